@@ -62,7 +62,6 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let cases = vec![
             Case::baseline("plain", || run(EntryFormat::Plain)),
             Case::new("packed", || run(EntryFormat::Packed)),
-            Case::new("packed_lz4", || run(EntryFormat::PackedLz4)),
         ];
         let title = format!("packed: {TICK_BYTES} B JSON ticks, {name}");
         compare(&bench.options, &title, columns, cases)?;

@@ -23,7 +23,7 @@ section! {
         /// beginning. Keys that move to another partition may be reordered across the change.
         partitions: Option<u32> = None, Opt(integer(1, 65_536)),
             set(n: u32) Some(n);
-        /// How messages are stored. `packed` and `packed_lz4` store many messages per stream entry, and support only
+        /// How messages are stored. `packed` stores many messages per stream entry, and supports only
         /// ordered consumers and live readers. Unset: the topic's recorded format, or `plain` for a new topic. An existing
         /// topic cannot change between plain and packed.
         format: Option<EntryFormat> = None, Opt(EntryFormat::CODEC),
@@ -173,10 +173,9 @@ choices! {
     pub enum EntryFormat {
         /// One message per stream entry. RedisEvents services read only this format.
         Plain = "plain",
-        /// Up to 32 KiB of messages per stream entry, like Kafka's record batches.
+        /// Up to 32 KiB of messages per stream entry, like Kafka's record batches. An entry is compressed with
+        /// LZ4 if that makes it smaller.
         Packed = "packed",
-        /// Like `Packed`, and each entry is compressed with LZ4.
-        PackedLz4 = "packed_lz4",
     }
 }
 
@@ -191,13 +190,12 @@ impl EntryFormat {
         match self {
             Self::Plain => 1,
             Self::Packed => 2,
-            Self::PackedLz4 => 3,
         }
     }
 
     /// Returns the format of a topic, or `None` if its version is missing or unknown.
     pub(crate) fn recorded(record: &TopicRecord) -> Option<Self> {
-        let all = [Self::Plain, Self::Packed, Self::PackedLz4];
+        let all = [Self::Plain, Self::Packed];
         all.into_iter()
             .find(|f| Some(f.version()) == record.version)
     }

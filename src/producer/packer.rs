@@ -6,7 +6,6 @@ use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_outpu
 
 use super::encoder::{Encoder, encode_fields};
 use crate::{
-    config::EntryFormat,
     resp,
     scripts::EvalMode,
     wire::{
@@ -114,7 +113,7 @@ impl Packer {
     ) {
         for entry in &mut self.entries[..self.len] {
             let mut field = (MESSAGES, &entry.block[..]);
-            if encoder.format() == EntryFormat::PackedLz4 && entry.block.len() <= MAX_BLOCK_BYTES {
+            if entry.block.len() <= MAX_BLOCK_BYTES {
                 (self.scratch).resize(get_maximum_output_size(entry.block.len()), 0);
                 let table = self.table.get_or_insert_with(CompressTable::small);
                 if let Ok(len) = compress_into_with_table(&entry.block, &mut self.scratch, table)

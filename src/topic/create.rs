@@ -268,16 +268,14 @@ fn infer_format(
     Ok(topic.format)
 }
 
-/// Fails if only one of the configured and the recorded format is packed. Compression may differ between publishers.
+/// Fails if the configured format differs from the recorded one.
 fn check_format(topic: TopicRef<'_>, record: &TopicRecord) -> Result<()> {
     match topic.settings.format.zip(EntryFormat::recorded(record)) {
-        Some((configured, recorded)) if configured.is_packed() != recorded.is_packed() => {
-            Err(Error::config(format!(
-                "topics.{}.format: the topic was created with the format {recorded}, not {configured}; remove the \
+        Some((configured, recorded)) if configured != recorded => Err(Error::config(format!(
+            "topics.{}.format: the topic was created with the format {recorded}, not {configured}; remove the \
              setting, or use a new topic",
-                topic.name
-            )))
-        }
+            topic.name
+        ))),
         _ => Ok(()),
     }
 }

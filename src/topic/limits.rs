@@ -399,11 +399,7 @@ impl LimitsCache {
     /// Returns the format as of the last refresh, which decides how messages are appended, counted and trimmed.
     pub(crate) fn format(&self) -> EntryFormat {
         let recorded = self.state.lock().format;
-        let configured = self.settings.format;
-        match recorded {
-            Some(recorded) if !(recorded.is_packed() && self.settings.is_packed()) => recorded,
-            _ => configured.unwrap_or(EntryFormat::Plain), // It selects the compression of a packed topic.
-        }
+        (recorded.or(self.settings.format)).unwrap_or(EntryFormat::Plain)
     }
 
     /// Refreshes and returns the limits for a caller that is about to append or trim.

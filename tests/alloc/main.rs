@@ -163,8 +163,8 @@ impl Fixture {
             .url(server.url())
             .with_topic("orders", topic())
             .with_topic("live", topic())
-            .with_topic("ticks", topic().format(EntryFormat::PackedLz4))
-            .with_topic("quotes", topic().format(EntryFormat::PackedLz4))
+            .with_topic("ticks", topic().format(EntryFormat::Packed))
+            .with_topic("quotes", topic().format(EntryFormat::Packed))
             .with_topic("apart", claim_check_topic(Duration::from_hours(1)))
             .with_topic("passing", claim_check_topic(Duration::from_secs(1)));
         let settings = match pki {

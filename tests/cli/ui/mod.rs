@@ -307,7 +307,7 @@ fn lists_show_every_message_once() {
 fn tool_and_dashboard_show_each_message_of_a_packed_topic() {
     let server = server();
     let tool = |args: &str| run(&server, &args.split(' ').collect::<Vec<_>>());
-    tool("topics create ticks --partitions 1 --format packed_lz4").stdout(0);
+    tool("topics create ticks --partitions 1 --format packed").stdout(0);
     let lines = (0..45).map(|n| format!("tick {n}")).collect::<Vec<_>>();
     let publish = ["publish", "ticks", "--type", "T", "--lines"];
     let published = run_with(&server, &publish, lines.join("\n").as_bytes()).stdout(0);
@@ -315,7 +315,7 @@ fn tool_and_dashboard_show_each_message_of_a_packed_topic() {
     assert!(number(&server, "XLEN re:s:{ticks}:0") < 3);
 
     let described = tool("topics describe ticks --json").object(0);
-    assert!(described["format"] == "packed_lz4" && described["entries"] == 45);
+    assert!(described["format"] == "packed" && described["entries"] == 45);
     let tail = tool(&format!("tail ticks --from {} --json", published[9])).objects(0);
     assert!(tail.iter().map(|m| &m["body"]).eq(&lines[10..]));
     let entry = tool(&format!(

@@ -110,7 +110,7 @@ impl Case {
 
     pub fn with_topic(mode: Mode, mut of_topic: TopicSettings) -> Self {
         if mode.is_packed {
-            of_topic = of_topic.format(EntryFormat::PackedLz4);
+            of_topic = of_topic.format(EntryFormat::Packed);
         }
         let (server, topic) = (server(), unique_topic());
         let settings = Settings::default().url(server.url());

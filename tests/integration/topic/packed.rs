@@ -16,7 +16,7 @@ use streamlane::{
     admin::{entries::StoredEntry, reset::ResetTo, trim::TrimTo},
     config::{
         Commit, Delivery,
-        EntryFormat::{self, Packed, PackedLz4, Plain},
+        EntryFormat::{self, Packed, Plain},
         PublisherSettings, TopicSettings, WhenFull,
     },
     consumer::{ConsumerBuilder, GapCause},
@@ -114,68 +114,67 @@ impl Fixture {
 
 #[test]
 fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
-    let bytes = [Packed, PackedLz4].map(|format| {
-        let f = Fixture::new(of_format(format).partitions(2));
-        let mut bodies: Vec<_> = (0..1200).map(|n| json_document(n, 200)).collect();
-        bodies[7].clear();
-        bodies[40] = json_document(40, 40_000);
-        bodies[700] = json_document(700, 200_000);
-        let record = |(n, body): (u32, _)| {
-            let record = Record::new(format!("T{n}"), body).key(format!("k{n}"));
-            record.header("n", n.to_string()).partition(n % 2)
-        };
-        let records: Vec<_> = (0..).zip(&bodies).map(record).collect();
-        let publisher = f.streams.publisher(&f.topic).unwrap();
-        let buffered = f.streams.buffered(&f.topic).unwrap();
-        let mut acks = publisher.send_batch(&records[..800]);
-        acks.push(publisher.send(&records[800]));
-        acks.push(publisher.dedicated().send(&records[801]));
-        let mut ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
-        let enqueue = |record| buffered.enqueue_tracked(record).unwrap();
-        let receipts: Vec<_> = records[802..].iter().map(enqueue).collect();
-        ids.extend((receipts.into_iter()).map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()));
-        assert!(ids.iter().zip(0..).all(|(id, n)| id.seq() == n / 2 + 1));
-        assert_eq!(publish_stats(&f.streams).stored.iter().sum::<u64>(), 1200);
+    let f = Fixture::new(of_format(Packed).partitions(2));
+    let mut bodies: Vec<_> = (0..1200).map(|n| json_document(n, 200)).collect();
+    bodies[7].clear();
+    bodies[40] = json_document(40, 40_000);
+    bodies[700] = json_document(700, 200_000);
+    let record = |(n, body): (u32, _)| {
+        let record = Record::new(format!("T{n}"), body).key(format!("k{n}"));
+        record.header("n", n.to_string()).partition(n % 2)
+    };
+    let records: Vec<_> = (0..).zip(&bodies).map(record).collect();
+    let publisher = f.streams.publisher(&f.topic).unwrap();
+    let buffered = f.streams.buffered(&f.topic).unwrap();
+    let mut acks = publisher.send_batch(&records[..800]);
+    acks.push(publisher.send(&records[800]));
+    acks.push(publisher.dedicated().send(&records[801]));
+    let mut ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
+    let enqueue = |record| buffered.enqueue_tracked(record).unwrap();
+    let receipts: Vec<_> = records[802..].iter().map(enqueue).collect();
+    ids.extend((receipts.into_iter()).map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()));
+    assert!(ids.iter().zip(0..).all(|(id, n)| id.seq() == n / 2 + 1));
+    assert_eq!(publish_stats(&f.streams).stored.iter().sum::<u64>(), 1200);
 
-        let seen = Seen::default();
-        let record = seen.clone();
-        let consumer = f.consumer().batch_handler(move |batch| {
-            assert!(batch.len() <= 100, "batch_size is exceeded");
-            batch.messages().for_each(|m| record.push(m.to_owned()));
-            Ok(())
-        });
-        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-        let mut messages = seen.all();
-        messages.sort_by_key(|m| (m.id.seq(), m.partition));
-        assert_eq!(messages.len(), 1200);
-        for (n, m) in messages.iter().enumerate() {
-            let text = |bytes: &[u8]| String::from_utf8(bytes.into()).unwrap();
-            let fields = [&m.message_type, &m.key, &m.headers[0].1, &m.body].map(|f| text(f));
-            let expected = [
-                format!("T{n}"),
-                format!("k{n}"),
-                n.to_string(),
-                bodies[n].clone(),
-            ];
-            assert_eq!((m.id, fields), (ids[n], expected));
-        }
-        let early = ["XRANGE", &f.key, "-", &ids[798].to_string()];
-        let early = run_command(&f.server, &early);
-        assert!(early.items().len() < 10, "the batch is not packed");
-        let described = f.streams.admin().describe(&f.topic).unwrap().unwrap();
-        assert_eq!((described.format, described.entries()), (format, 1200));
-        command_int(
-            &f.server,
-            &["MEMORY", "USAGE", &stream_key(&f.topic, 1), "SAMPLES", "0"],
-        )
+    let seen = Seen::default();
+    let record = seen.clone();
+    let consumer = f.consumer().batch_handler(move |batch| {
+        assert!(batch.len() <= 100, "batch_size is exceeded");
+        batch.messages().for_each(|m| record.push(m.to_owned()));
+        Ok(())
     });
-    assert!(bytes[1] < bytes[0], "{bytes:?}");
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    let mut messages = seen.all();
+    messages.sort_by_key(|m| (m.id.seq(), m.partition));
+    assert_eq!(messages.len(), 1200);
+    for (n, m) in messages.iter().enumerate() {
+        let text = |bytes: &[u8]| String::from_utf8(bytes.into()).unwrap();
+        let fields = [&m.message_type, &m.key, &m.headers[0].1, &m.body].map(|f| text(f));
+        let expected = [
+            format!("T{n}"),
+            format!("k{n}"),
+            n.to_string(),
+            bodies[n].clone(),
+        ];
+        assert_eq!((m.id, fields), (ids[n], expected));
+    }
+    let early = ["XRANGE", &f.key, "-", &ids[798].to_string()];
+    let early = run_command(&f.server, &early);
+    assert!(early.items().len() < 10, "the batch is not packed");
+    let described = f.streams.admin().describe(&f.topic).unwrap().unwrap();
+    assert_eq!((described.format, described.entries()), (Packed, 1200));
+    // Only entries that become smaller are compressed.
+    let block_field = |entry: &streamlane::testing::Reply| entry.items()[1].items()[2].text();
+    assert_eq!(block_field(&early.items()[0]), "lz4");
+    publisher.send(&Record::new("T", "1").partition(0)).unwrap();
+    let newest = run_command(&f.server, &["XREVRANGE", &f.key, "+", "-", "COUNT", "1"]);
+    assert_eq!(block_field(&newest.items()[0]), "messages");
 }
 
 #[test]
 fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
     for commit in [Commit::Interval, Commit::Batch, Commit::Message] {
-        let f = Fixture::new(of_format(PackedLz4));
+        let f = Fixture::new(of_format(Packed));
         let ids = f.publish(0..90, 30);
         f.reset_after(ids[39]);
         let progress = f.streams.admin().progress(&f.topic, "c").unwrap();
@@ -232,7 +231,7 @@ fn synchronous_commit_covers_no_more_than_batch_size() {
 
 #[test]
 fn read_that_decompresses_beyond_the_limit_skips_no_message() {
-    let f = Fixture::new(of_format(PackedLz4));
+    let f = Fixture::new(of_format(Packed));
     // Small entries raise the number of entries per read. Then 3 MB follow in about 100 entries.
     f.publish(0..200, 1);
     let bodies: Vec<_> = (200..3200).map(|n| format!("{n:<1000}")).collect();
@@ -343,18 +342,20 @@ fn failed_write_is_not_applied_only_for_the_messages_of_the_last_entry() {
 #[test]
 fn consumer_reads_every_entry_of_a_publisher_with_the_same_size_limit() {
     // Full entries that are far above the limit, and single messages that are above the size of a reply.
-    for (format, limit, count) in [(Packed, 100, 1000), (PackedLz4, 2 << 20, 2)] {
-        let f = Fixture::new(of_format(format));
+    for (limit, count) in [(100, 1000), (2 << 20, 2)] {
+        let f = Fixture::new(of_format(Packed));
         let settings = Settings::default().url(f.server.url());
         let streams = Streams::open(settings.max_message_bytes(limit)).unwrap();
-        let body = "x".repeat(limit as usize - "T".len());
-        let records = vec![Record::new("T", &body); count];
+        let mut rng = fastrand::Rng::with_seed(1); // Random text is hardly compressed.
+        let body = |_| (1..limit).map(|_| rng.alphanumeric()).collect();
+        let bodies: Vec<String> = (0..count).map(body).collect();
+        let records: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
         let publisher = streams.publisher(&f.topic).unwrap();
         assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
-        let e = publisher.send(&Record::new("TT", &body)).unwrap_err();
+        let e = publisher.send(&Record::new("TT", &bodies[0])).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::TooLarge);
         let consumer = streams.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
-        assert!(drain(consumer) == vec![body; count]);
+        assert!(drain(consumer) == bodies);
     }
 }
 
@@ -378,7 +379,7 @@ fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
 
 #[test]
 fn admin_reads_and_resets_single_messages() {
-    let f = Fixture::new(of_format(PackedLz4));
+    let f = Fixture::new(of_format(Packed));
     let (ids, admin) = (f.publish(0..100, 20), f.streams.admin());
     let entry = admin.entry(&f.topic, 0, ids[33]).unwrap().unwrap();
     assert_eq!(entry.field("b").unwrap(), "33");
@@ -454,7 +455,7 @@ fn dropped_messages_are_counted_as_a_gap() {
 
 #[test]
 fn backlog_limit_and_trimming_count_messages() {
-    let f = Fixture::new(of_format(PackedLz4).max_backlog(300).max_len(50));
+    let f = Fixture::new(of_format(Packed).max_backlog(300).max_len(50));
     let ids = f.publish(0..300, 20);
     let publisher = f.streams.publisher(&f.topic).unwrap();
     let e = publisher.publish("k", "T", "300").unwrap_err();
@@ -598,7 +599,7 @@ fn every_entry_of_a_rejected_batch_reports_the_cause() {
 
 #[test]
 fn replay_to_all_consumers_appends_a_packed_entry() {
-    let f = Fixture::new(of_format(PackedLz4));
+    let f = Fixture::new(of_format(Packed));
     f.publish(0..10, 10);
     let consumer = f.consumer().handler(|m| match m.body() {
         b"4" => Err(LedgerDown)?,
@@ -696,13 +697,13 @@ fn unsupported_features_are_refused_and_store_nothing() {
 
 #[test]
 fn format_survives_the_loss_of_the_metadata() {
-    let f = Fixture::new(of_format(PackedLz4));
+    let f = Fixture::new(of_format(Packed));
     let meta = format!("re:m:{{{}}}", f.topic);
     let version = || f.server.command(&["HGET", &meta, "v"]).unwrap().int();
     let publisher = f.streams.publisher(&f.topic).unwrap();
     f.publish(0..10, 10);
     run_command(&f.server, &["DEL", &meta]);
-    wait_until("the running client to restore it", || version() == Some(3));
+    wait_until("the running client to restore it", || version() == Some(2));
 
     drop((publisher, f.streams));
     run_command(&f.server, &["DEL", &meta]);
@@ -710,19 +711,13 @@ fn format_survives_the_loss_of_the_metadata() {
     let id = streams.publisher(&f.topic).unwrap().publish("k", "T", "10");
     assert_eq!(id.unwrap().seq(), 11);
     assert_eq!(version(), Some(2));
-
-    // The rebuilt metadata does not show the compression, so it must not lock out a service that sets it.
-    let streams = open_with_topic(&f.server.url(), &f.topic, of_format(PackedLz4));
-    publish_batch(&streams, &f.topic, 11..50);
-    let newest = run_command(&f.server, &["XREVRANGE", &f.key, "+", "-", "COUNT", "1"]);
-    assert_eq!(newest.items()[0].items()[1].items()[2].text(), "lz4");
 }
 
 #[test]
 fn running_client_keeps_the_format_after_the_server_loses_all_data() {
     let (server, topic) = (server(), unique_topic());
     let admin = connect_admin(&server);
-    admin.create(&topic, of_format(PackedLz4)).unwrap();
+    admin.create(&topic, of_format(Packed)).unwrap();
     let settings = Settings::default().url(server.url()).topic_refresh(HOUR);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(&topic).unwrap();
@@ -737,19 +732,19 @@ fn running_client_keeps_the_format_after_the_server_loses_all_data() {
     for set_up in set_up {
         run_command(&server, &["FLUSHALL"]);
         set_up();
-        assert_eq!(admin.describe(&topic).unwrap().unwrap().format, PackedLz4);
+        assert_eq!(admin.describe(&topic).unwrap().unwrap().format, Packed);
     }
 }
 
 #[test]
 fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
     for aof in [false, true] {
-        let f = Fixture::new(of_format(PackedLz4));
+        let f = Fixture::new(of_format(Packed));
         if aof {
             f.server.stop().unwrap();
             f.server.restart_with(&["--appendonly", "yes"]).unwrap();
             let admin = f.streams.admin();
-            admin.create(&f.topic, of_format(PackedLz4)).unwrap();
+            admin.create(&f.topic, of_format(Packed)).unwrap();
         }
         f.publish(0..60, 20);
         assert_eq!(drain(f.consumer()), numbers(0..60));
@@ -777,7 +772,7 @@ fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
 #[test]
 fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
-    let topic = of_format(PackedLz4).partitions(6).max_len(1_000_000);
+    let topic = of_format(Packed).partitions(6).max_len(1_000_000);
     let settings = Settings::default()
         .url(cluster.url())
         .publish_timeout(SECOND);
@@ -846,7 +841,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
         let settings = Settings::default().url(host_list([&pair.primary, &pair.replica]));
         let settings = settings
             .topic_refresh(SHORT)
-            .with_topic(&topic, of_format(PackedLz4));
+            .with_topic(&topic, of_format(Packed));
         let (writer, reader) = (
             Streams::open(settings.clone()).unwrap(),
             Streams::open(settings).unwrap(),

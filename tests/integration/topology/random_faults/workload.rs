@@ -413,7 +413,7 @@ impl Workload {
             let topic = TopicSettings::default()
                 .partitions(h.partitions)
                 .format(if h.is_packed() {
-                    EntryFormat::PackedLz4
+                    EntryFormat::Packed
                 } else {
                     EntryFormat::Plain
                 })
