@@ -44,11 +44,9 @@ section! {
         filter: Vec<String> = Vec::new(), StringList,
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
-        /// Where to start reading. `stored` resumes at the stored position. The other values apply only once per
-        /// consumer name, so a restart resumes at the stored position and delivers the backlog.
-        start_from: StartFrom = StartFrom::Stored, StartFrom::CODEC;
-        /// Where `stored` starts if no position is stored, like Kafka's `auto.offset.reset`.
-        start_from_when_missing: StartFrom = StartFrom::Beginning, StartFrom::CODEC;
+        /// Where to start reading if no progress is stored, like Kafka's `auto.offset.reset`. A restart resumes at the
+        /// stored position. To move that, use a reset.
+        start_from: StartFrom = StartFrom::Beginning, StartFrom::CODEC;
         /// When positions are committed: in the background (`interval`), before the next batch
         /// (`batch`), before the next message (`message`), or `never`.
         commit: Commit = Commit::Interval, Commit::CODEC;
@@ -359,20 +357,16 @@ choices! {
     }
 }
 
-/// Where a consumer starts reading.
+/// Where a consumer starts reading if no progress is stored.
 ///
-/// `Beginning`, `Now` and `Timestamp` apply only once per consumer name. Later starts resume at the
-/// stored position. An ordered consumer applies a changed value once more, if no other instance is
-/// running. A queue applies the value only when it creates its group; use a
-/// [reset](crate::admin::Admin::reset) after that. With [`Commit::Never`], it applies at every start.
+/// Later starts resume at the stored position, which only a [reset](crate::admin::Admin::reset) moves. With
+/// [`Commit::Never`], nothing is stored, so the value applies at every start.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum StartFrom {
-    /// At the stored position.
-    Stored,
     /// At the oldest retained message.
     Beginning,
-    /// After the newest message that exists when this consumer name first starts with this value.
+    /// After the newest message that exists when this consumer name first starts.
     ///
     /// A restart delivers the messages that were published in the meantime. To skip them at
     /// every start, also set [`Commit::Never`].
@@ -383,9 +377,8 @@ pub enum StartFrom {
 
 impl StartFrom {
     pub(super) const CODEC: Scalar<Self> = Scalar {
-        allowed: || "stored, beginning, now, or a timestamp such as 2026-01-31T08:00:00Z".into(),
+        allowed: || "beginning, now, or a timestamp such as 2026-01-31T08:00:00Z".into(),
         read: |text| match text.trim() {
-            "stored" => Some(Self::Stored),
             "beginning" => Some(Self::Beginning),
             "now" => Some(Self::Now),
             time => clock::parse_timestamp(time).ok().map(Self::Timestamp),
@@ -396,7 +389,6 @@ impl StartFrom {
 impl fmt::Display for StartFrom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stored => f.write_str("stored"),
             Self::Beginning => f.write_str("beginning"),
             Self::Now => f.write_str("now"),
             Self::Timestamp(time) => IsoTimestamp(*time).fmt(f),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     codec::FormattedDuration,
-    consumer::{Assignment, Commit, ConsumerSettings, Delivery, OnError, StartFrom},
+    consumer::{Assignment, Commit, ConsumerSettings, Delivery, OnError},
     problem::{Problems, are_lookalikes, check_spelling, entry_path, printable},
     root::Settings,
     section::Section,
@@ -317,13 +317,6 @@ fn check_consumer(s: &Settings, c: &ConsumerSettings, problems: &mut Problems) {
 }
 
 fn check_positions(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.start_from_when_missing == StartFrom::Stored {
-        v.conflict(
-            &["start_from_when_missing"],
-            "cannot be stored, because it applies only when no position is stored; use \
-             beginning, now or a timestamp",
-        );
-    }
     if c.commit.is_sync() && c.read_ahead {
         let text = format!(
             "while commit is {}; remove it or set commit to interval",
@@ -333,13 +326,6 @@ fn check_positions(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>
     }
     if c.commit != Commit::Never {
         return;
-    }
-    if c.start_from == StartFrom::Stored {
-        v.conflict(
-            &["commit", "start_from"],
-            "never stores no position, but start_from stored needs one; set start_from to \
-             beginning, now or a timestamp, or commit to interval",
-        );
     }
     let text = "while commit is never, which stores nothing; remove it or change commit";
     v.no_effect(&["commit_interval"], "commit", text);

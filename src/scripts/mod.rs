@@ -80,7 +80,6 @@ scripts! {
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter", "prune_records"];
     UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "dead_letter"];
-    APPLY_START_POINT = "apply_start_point", "allow-oom", ["clock", "lease"];
     DETECT_ERRORS = "detect_errors", "allow-oom", [];
 
     // Consumer groups

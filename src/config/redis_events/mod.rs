@@ -238,6 +238,12 @@ impl Import {
                 format!("Streams:Consumers:{i}:"),
             );
             converter.require_topic(&at, entry);
+            if entry.ignores_stored_position() {
+                converter.warnings.push(format!(
+                    "{at}StartFrom applies only if no position is stored, whereas RedisEvents applies it at every \
+                     start; use StartFromWhenMissing, or set Persist to None"
+                ));
+            }
             s.consumers
                 .push(converter.convert(consumer, &at, entry, names::CONSUMERS));
         }

@@ -17,6 +17,12 @@ impl Entry {
             .is_some_and(|v| v.eq_ignore_ascii_case(value))
     }
 
+    /// Returns whether RedisEvents would ignore a stored position at every start.
+    pub(super) fn ignores_stored_position(&self) -> bool {
+        let stores = !self.is("Persist", "None") && !self.is_work_queue();
+        stores && self.get("StartFrom").is_some() && !self.is("StartFrom", "Stored")
+    }
+
     fn is_work_queue(&self) -> bool {
         match self.get("Delivery") {
             Some(_) => self.is("Delivery", "WorkQueue"),
@@ -78,8 +84,9 @@ pub(super) const CONSUMERS: &[Row] = &[
     ("Consumer", "name", Same),
     ("BatchSize", "batch_size", Same),
     ("Filter", "filter", List),
+    ("StartFromWhenMissing", "start_from", With(start_from)),
+    // This row comes second, so that it takes precedence.
     ("StartFrom", "start_from", With(start_from)),
-    ("StartFromWhenMissing", "start_from_when_missing", With(start_from)),
     ("StartFromDate", "start_from", PART),
     ("Persist", "commit", Choice(&[
         ("AsyncBatch", "interval"), ("SyncBatch", "batch"), ("SyncMessage", "message"), ("None", "never"),
@@ -138,6 +145,7 @@ fn unless_default(value: &str, default: &str) -> Converted {
 
 fn start_from(entry: &Entry, value: &str) -> Converted {
     match (&*value.to_ascii_lowercase(), entry.get("StartFromDate")) {
+        ("stored", _) => Nothing,
         ("date", Some(date)) => Value(date.into()),
         ("date", None) => Rejected("is Date, but StartFromDate is not set"),
         (other, _) => Value(other.into()),
@@ -191,7 +199,7 @@ fn reset_on_start(entry: &Entry, _: &str) -> Converted {
         return Nothing;
     }
     Rejected(
-        "is refused, because every restart would reprocess all messages; set StartFrom to \
-         Beginning, which is applied once, or reset the position manually",
+        "is refused, because every restart would reprocess all messages; reset the position once with \
+         `streamlane reset`",
     )
 }

@@ -37,7 +37,7 @@ fn file_is_converted() {
             "BackgroundTrimIntervalSeconds": 5, "CoLocatePartitions": "False", "StateMetadata": true,
             "ClampReleaseThreshold": 0.5 } },
         "Consumers": [{ "Topic": "t", "Consumer": "c", "BatchSize": 5, "Filter": ["A", "B",],
-            "StartFrom": "date", "StartFromDate": "2026-01-31T08:00:00Z", "StartFromWhenMissing": "Now",
+            "StartFrom": "stored", "StartFromDate": "2026-01-31T08:00:00Z", "StartFromWhenMissing": "date",
             "Persist": "SyncBatch", "PersistIntervalMs": 6, "Backpressure": { "Enabled": true, "capacity": 1 },
             "ReadMode": "POLL", "MaxIdleDelayMs": 10, "OnError": "Fail", "UnhealthyBlockSeconds": 12,
             "UnhealthyStoppedSeconds": 15, "UnhealthyBehindSeconds": 16, "UnhealthyLagMs": 17,
@@ -67,7 +67,6 @@ fn file_is_converted() {
         .start_from(StartFrom::Timestamp(
             parse_timestamp("2026-01-31T08:00:00Z").unwrap(),
         ))
-        .start_from_when_missing(StartFrom::Now)
         .commit(Commit::Batch)
         .commit_interval(ms(6))
         .read_ahead(false)
@@ -128,6 +127,30 @@ fn keys_without_effect_are_warnings() {
         warnings[0],
         "Streams:Consumers:0:Persist has no effect: this is a work queue"
     );
+}
+
+#[test]
+fn start_from_warns_if_its_meaning_changes() {
+    use StartFrom::{Beginning, Now};
+    for (keys, from, warnings) in [
+        (r#""StartFromWhenMissing": "Now""#, Now, 0),
+        (r#""StartFrom": "Now""#, Now, 1),
+        (
+            r#""StartFrom": "Beginning", "StartFromWhenMissing": "Now""#,
+            Beginning,
+            1,
+        ),
+        (r#""StartFrom": "Now", "Persist": "None""#, Now, 0),
+        (r#""StartFrom": "Now", "Delivery": "WorkQueue""#, Now, 0),
+    ] {
+        let s = import(
+            &format!(r#"{{"Consumers": [{{"Topic": "t", {keys}}}]}}"#),
+            &[],
+        )
+        .unwrap();
+        let found = (s.consumers[0].start_from, s.check().unwrap().len());
+        assert_eq!(found, (from, warnings), "{keys}");
+    }
 }
 
 #[test]

@@ -42,9 +42,8 @@ fn conflicting_consumer_settings_are_rejected() {
     assert_errors("consumers", &[
         (json!({}), &[]),
         (json!({"topic": " "}), &["topic: blank"]),
-        (json!({"start_from_when_missing": "stored"}), &["start_from_when_missing: beginning, now or"]),
-        (json!({"start_from_when_missing": "2026-01-31T08:00:00Z"}), &[]),
-        (json!({"commit": "never"}), &["commit: start_from"]),
+        (json!({"start_from": "2026-01-31T08:00:00Z"}), &[]),
+        (json!({"commit": "never"}), &[]),
         (json!({"commit": "never", "start_from": "now", "max_deliveries": 0}), &[]),
         (json!({"commit": "never", "start_from": "now", "commit_interval": "1s", "max_deliveries": 3}),
             &["commit_interval: commit is never", "max_deliveries: commit is never"]),

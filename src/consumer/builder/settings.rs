@@ -77,13 +77,10 @@ impl ConsumerBuilder {
         /// Sets how messages are distributed to the consumer's instances. Default: [`Delivery::Ordered`].
         pub fn delivery(delivery: Delivery);
 
-        /// Sets where to start reading. Default: [`StartFrom::Stored`].
+        /// Sets where to start reading if no progress is stored. Default: [`StartFrom::Beginning`].
         ///
-        /// Applies only once per consumer name, so a restart delivers the backlog even with [`StartFrom::Now`].
+        /// A restart resumes at the stored position, and delivers the backlog even with [`StartFrom::Now`].
         pub fn start_from(from: StartFrom);
-
-        /// Sets where to start if no position is stored. Default: [`StartFrom::Beginning`].
-        pub fn start_from_when_missing(from: StartFrom);
 
         /// Sets when positions are committed. Default: [`Commit::Interval`].
         pub fn commit(commit: Commit);

@@ -22,14 +22,10 @@ pub(crate) enum GroupStart {
 impl GroupStart {
     /// Returns the start that `start_from` selects.
     pub(super) fn from_settings(settings: &ConsumerSettings) -> Self {
-        let from = match settings.start_from {
-            StartFrom::Stored => settings.start_from_when_missing,
-            from => from,
-        };
-        match from {
+        match settings.start_from {
             StartFrom::Now => Self::Tail,
             StartFrom::Timestamp(date) => Self::After(StreamId::starting_at(date).before()),
-            _ => Self::After(StreamId::MIN),
+            StartFrom::Beginning => Self::After(StreamId::MIN),
         }
     }
 

@@ -18,14 +18,10 @@ use crate::{
     error::{Error, Result},
     net::Connection,
     runtime::log,
-    scripts::{APPLY_START_POINT, write_despite_oom},
+    scripts::write_despite_oom,
     topic::date_position,
-    wire::{MAX_ORDINAL_BYTES, Ordinal, PRESENCE, StreamId},
+    wire::{MAX_ORDINAL_BYTES, Ordinal, StreamId},
 };
-
-/// The metadata field that records the applied `start_from`, so that a restart does not apply it
-/// again.
-const APPLIED: &str = "startFrom";
 
 /// The state that the lanes and the flusher of an ordered consumer share.
 pub(crate) struct Positions {
@@ -76,16 +72,6 @@ impl Positions {
     }
 }
 
-/// Returns the value to store once `start_from` is applied, or `None` for `stored`.
-fn label(from: StartFrom) -> Option<String> {
-    match from {
-        StartFrom::Stored => None,
-        StartFrom::Beginning => Some("Beginning".into()),
-        StartFrom::Now => Some("Now".into()),
-        StartFrom::Timestamp(time) => Some(format!("Date {}", StreamId::starting_at(time).ms())),
-    }
-}
-
 /// Partitions added after a consumer's first start are read from the beginning, so that no message
 /// is missed.
 const ADDED: CommittedPosition = CommittedPosition {
@@ -95,9 +81,8 @@ const ADDED: CommittedPosition = CommittedPosition {
 
 /// Returns the start position of each partition.
 ///
-/// With a `store`, a start point other than `stored` acts as a reset. It is applied once per
-/// consumer, and only if no other instance is alive. Missing positions are stored before this
-/// returns, which pins `Now`. Reset markers are left for the lanes.
+/// With a `store`, missing positions are stored before this returns, which pins `Now`. Reset markers are left for
+/// the lanes.
 fn resolve(
     connection: &mut Connection,
     env: &ConsumerEnv,
@@ -108,17 +93,6 @@ fn resolve(
         return initial_positions(connection, env, streams);
     };
     let partitions = streams.len() as u32;
-    let label = label(env.settings.start_from);
-    if let Some(label) = &label {
-        let applied = applied(connection, env, store)?;
-        if applied.as_deref() != Some(label.as_bytes()) {
-            let starts = initial_positions(connection, env, streams)?;
-            if apply(connection, env, store, label, &starts)? {
-                store.store_partition_count(connection, partitions, env.timeout)?;
-                return Ok(starts);
-            }
-        }
-    }
     let LoadedPositions {
         positions,
         known_partitions: known,
@@ -126,11 +100,6 @@ fn resolve(
     } = store.load(connection, 0..partitions, env.timeout)?;
     let (mut missing, mut gone) = (Vec::new(), Vec::new());
     let mut starts = Vec::with_capacity(positions.len());
-    let from = if label.is_some() {
-        env.settings.start_from
-    } else {
-        env.settings.start_from_when_missing
-    };
     for ((p, stored), key) in (0..).zip(positions).zip(streams) {
         starts.push(match stored {
             LoadedPosition::At(s) => s,
@@ -141,7 +110,7 @@ fn resolve(
                 let start = if known.is_some_and(|n| p >= n) {
                     ADDED
                 } else {
-                    initial_position(connection, env, p, key, from)?
+                    initial_position(connection, env, p, key)?
                 };
                 missing.push((p, start));
                 start
@@ -151,8 +120,9 @@ fn resolve(
     if !gone.is_empty() {
         log::error!(
             "stored positions have disappeared, messages may be redelivered or missed \
-             (event=position_lost key={} partitions={gone:?} start_from={from})",
+             (event=position_lost key={} partitions={gone:?} start_from={})",
             String::from_utf8_lossy(store.key()),
+            env.settings.start_from,
         );
     }
     for (p, existing) in store_initial(connection, store, &missing, env.timeout)? {
@@ -221,57 +191,6 @@ fn store_initial(
     Ok(others)
 }
 
-/// Loads the start point that was last applied.
-fn applied(
-    connection: &mut Connection,
-    env: &ConsumerEnv,
-    store: &PositionStore,
-) -> Result<Option<Vec<u8>>> {
-    commands::hget(store.meta_key(), APPLIED).run(connection, env.timeout)
-}
-
-/// Resets all positions to `starts`, unless `label` was already applied or another instance is
-/// alive. Uses a script because instances may start concurrently. Returns `true` if applied.
-fn apply(
-    connection: &mut Connection,
-    env: &ConsumerEnv,
-    store: &PositionStore,
-    label: &str,
-    starts: &[CommittedPosition],
-) -> Result<bool> {
-    let presence = format!("{PRESENCE}{}", env.instance);
-    let mut args: Vec<Vec<u8>> = vec![label.into(), presence.into()];
-    for (p, start) in starts.iter().enumerate() {
-        args.push(p.to_string().into());
-        args.push(store.value_of(start.id));
-        let ordinal = start.ordinal.map(|entries| {
-            let id = start.id;
-            Ordinal { id, entries }
-                .encode(&mut [0; MAX_ORDINAL_BYTES])
-                .to_vec()
-        });
-        args.push(ordinal.unwrap_or_default());
-    }
-    let keys = (
-        (store.key(), store.meta_key()),
-        &env.keys.ownership,
-        &env.keys.expiries,
-    );
-    let reply = APPLY_START_POINT.invoke::<String>(connection, keys, &args, env.timeout);
-    let reply = reply.map_err(|e| e.with_operation("apply start_from"))?;
-    match reply.strip_prefix(PRESENCE) {
-        Some(other) => log::warn!(
-            "start_from {} is not applied while another instance is running \
-             (event=start_from_ignored key={} instance={other})",
-            env.settings.start_from,
-            &env.keys.ownership
-        ),
-        None if reply.is_empty() => return Ok(true),
-        None => {} // Another instance applied it first.
-    }
-    Ok(false)
-}
-
 /// Computes the start position of every partition, ignoring stored positions.
 fn initial_positions(
     connection: &mut Connection,
@@ -293,9 +212,8 @@ fn initial_positions(
             .map(|&id| CommittedPosition { id, ordinal: None });
         return Ok(given.chain(iter::repeat(ADDED)).take(count).collect());
     }
-    let from = env.settings.start_from;
     let each = (0..).zip(streams);
-    each.map(|(p, key)| initial_position(connection, env, p, key, from))
+    each.map(|(p, key)| initial_position(connection, env, p, key))
         .collect()
 }
 
@@ -305,9 +223,8 @@ fn initial_position(
     env: &ConsumerEnv,
     partition: u32,
     key: &[u8],
-    from: StartFrom,
 ) -> Result<CommittedPosition> {
-    Ok(match from {
+    Ok(match env.settings.start_from {
         StartFrom::Beginning => {
             let ordinal = removed_baseline(connection, key, env.timeout)?;
             if let Some(count @ 1..) = ordinal.filter(|_| !env.is_live()) {
@@ -336,12 +253,6 @@ fn initial_position(
                 id = date_position(&env.key_names, key, &info, id)?;
             }
             CommittedPosition { id, ordinal: None }
-        }
-        StartFrom::Stored => {
-            return Err(Error::config(
-                "start_from_when_missing: stored is not allowed, because the setting applies \
-                 when no position is stored; use beginning, now or a timestamp",
-            ));
         }
     })
 }

@@ -180,7 +180,7 @@ fn reset_stops_when_cancelled() {
     let queue = streams.consumer("off-reset").name("queue");
     let queue = queue
         .delivery(Delivery::WorkQueue)
-        .start_from_when_missing(StartFrom::Beginning);
+        .start_from(StartFrom::Beginning);
     let seen = Seen::default();
     recording(queue, &seen)
         .start()

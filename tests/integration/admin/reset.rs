@@ -276,13 +276,9 @@ fn preview_reports_assumed_position_when_none_is_stored() {
     let p = single_partition(&preview);
     assert_eq!((p.target.cmp(&p.from), p.entries), (Ordering::Less, 3));
     assert_eq!((p.current, p.from), (None, id(3)));
-    for other in [
-        StartFrom::Stored,
-        StartFrom::Timestamp(std::time::UNIX_EPOCH),
-    ] {
-        let e = reset.clone().when_missing(other).preview().unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
-    }
+    let other = StartFrom::Timestamp(std::time::UNIX_EPOCH);
+    let e = reset.when_missing(other).preview().unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::Argument, "{e}");
 }
 
 #[test]

@@ -157,7 +157,6 @@ fn start_reports_all_invalid_settings_by_name() {
     for (builder, keys) in [
         (builder().batch_size(0), &["batch_size"][..]),
         (builder().block_timeout(ms(0)), &["block_timeout"]),
-        (builder().commit(Commit::Never), &["commit", "start_from"]),
         (
             builder().commit_interval(ms(0)).batch_bytes(1),
             &["commit_interval", "batch_bytes"],

@@ -284,19 +284,12 @@ pub fn max_in_flight_limits_calls_and_starves_no_partition(mode: Mode) {
 }
 
 pub fn start_from_now_skips_only_before_the_first_start(mode: Mode) {
-    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let starts: [Configure; 2] = [
-        |b| b.start_from(StartFrom::Now),
-        |b| b.start_from_when_missing(StartFrom::Now),
-    ];
-    for configure in starts {
-        let case = Case::new(mode, 1);
-        publish_to(&case.streams, &case.topic, 0, &["old"]);
-        case.start(configure).stop();
-        case.publish(0, &["new"]);
-        case.start(configure).finish();
-        assert_eq!(bodies(&case.calls.all()), ["new"]);
-    }
+    let case = Case::new(mode, 1);
+    publish_to(&case.streams, &case.topic, 0, &["old"]);
+    case.start(|b| b.start_from(StartFrom::Now)).stop();
+    case.publish(0, &["new"]);
+    case.start(|b| b.start_from(StartFrom::Now)).finish();
+    assert_eq!(bodies(&case.calls.all()), ["new"]);
 }
 
 pub fn running_consumer_follows_a_reset(mode: Mode) {

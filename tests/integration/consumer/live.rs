@@ -225,7 +225,6 @@ fn options_that_need_stored_state_are_refused() {
         (reader().assignment(Assignment::Lease), "assignment"),
         (reader().partition_filter(|p| p == 0), "assignment"),
         (reader().lease_ttl(SECOND), "lease_ttl"),
-        (reader().start_from(StartFrom::Stored), "stores no position"),
         (reader().start_after([id, id]), "has 1 partitions"),
         (
             reader().start_after([id]).start_from(StartFrom::Now),

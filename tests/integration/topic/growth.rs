@@ -206,7 +206,7 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     let streams = open_unconfigured(&server, Duration::from_millis(500));
     let start = |name: &str| {
         let consumer = streams.consumer("early").name(name);
-        let consumer = consumer.start_from_when_missing(StartFrom::Now);
+        let consumer = consumer.start_from(StartFrom::Now);
         handling(consumer, &seen).start().unwrap()
     };
     let (runs, stopped) = (start("runs"), start("stopped"));

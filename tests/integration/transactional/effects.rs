@@ -4,7 +4,7 @@ use std::thread;
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::{AclRole, Assignment, Commit, Delivery, OnError, StartFrom},
+    config::{AclRole, Assignment, Commit, Delivery, OnError},
     testing::{Disposition, TestConsumer, TestMessage},
     trace::Traceparent,
 };
@@ -229,9 +229,7 @@ fn only_a_reset_or_deletion_repeats_effects() {
     assert_adds(&[]);
 
     let all = ["a", "b", "skipped", "plain"];
-    let builder = bank.builder().start_from(StartFrom::Beginning);
-    let consumer = builder.transactional_handler(book).start();
-    consumer.unwrap().drain(WAIT_TIMEOUT).unwrap();
+    bank.reset(ResetTo::Start);
     assert_adds(&all);
 
     let admin = bank.streams.admin();

@@ -192,7 +192,7 @@ fn streams_beyond_the_recorded_count_are_read() {
                 .consumer(topic)
                 .name("c")
                 .delivery(delivery)
-                .start_from_when_missing(StartFrom::Now);
+                .start_from(StartFrom::Now);
             (streams.admin(), recording(builder, &seen).start().unwrap())
         };
         let unset = Settings::default().url(server.url());

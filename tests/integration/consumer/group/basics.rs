@@ -120,7 +120,7 @@ fn partition_added_while_stopped_is_read_from_start() {
     let topic = "added-meanwhile";
     let seen = Seen::default();
     let start = |streams: &Streams| {
-        let worker = worker(streams, topic).start_from_when_missing(StartFrom::Now);
+        let worker = worker(streams, topic).start_from(StartFrom::Now);
         recording(worker, &seen).start().unwrap()
     };
     let streams = open(&server.url(), topic, 1);

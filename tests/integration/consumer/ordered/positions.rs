@@ -234,10 +234,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
             .command(&["XTRIM", &format!("re:s:{{{topic}}}:0"), "MAXLEN", "1"])
             .unwrap();
         let seen = Seen::default();
-        let consumer = streams
-            .consumer(topic)
-            .name("c")
-            .start_from_when_missing(StartFrom::Now);
+        let consumer = streams.consumer(topic).name("c").start_from(StartFrom::Now);
         let consumer = recording(consumer.block_timeout(SOON).commit(persist), &seen)
             .start()
             .unwrap();

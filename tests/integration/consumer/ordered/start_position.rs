@@ -1,4 +1,4 @@
-//! The initial position: `start_from` and `start_from_when_missing`.
+//! The initial position: `start_from`.
 
 use std::{
     sync::mpsc,
@@ -56,28 +56,36 @@ fn run(builder: ConsumerBuilder) -> Vec<String> {
 }
 
 #[test]
-fn new_consumer_uses_start_from_when_missing() {
+fn start_from_applies_only_without_a_stored_position() {
     let server = server();
     let streams = filled(&server, "missing");
     let builder = |name: &str| streams.consumer("missing").name(name);
     assert_eq!(run(builder("default")), IDS);
-    let beginning = builder("beginning").start_from_when_missing(StartFrom::Beginning);
+    let beginning = builder("beginning").start_from(StartFrom::Beginning);
     assert_eq!(run(beginning), IDS);
-    assert!(run(builder("now").start_from_when_missing(StartFrom::Now)).is_empty());
+    assert!(run(builder("now").start_from(StartFrom::Now)).is_empty());
     let date = streams_with_date(&server, "missing", "date");
     assert_eq!(run(date.consumer("missing").name("date")), IDS[2..]);
-    // A restart resumes from the committed position.
+    // A restart resumes from the committed position, even with another value.
     add(&server, "missing", 0, "1700000000002-0");
-    for name in ["default", "beginning", "now"] {
-        assert_eq!(run(builder(name)), ["1700000000002-0"], "{name}");
+    for (name, from) in [
+        ("default", StartFrom::Now),
+        ("beginning", StartFrom::Timestamp(timestamp(PAST_MS))),
+        ("now", StartFrom::Beginning),
+    ] {
+        assert_eq!(
+            run(builder(name).start_from(from)),
+            ["1700000000002-0"],
+            "{name}"
+        );
     }
 }
 
-/// Configures `start_from_when_missing` with a date.
+/// Configures `start_from` with a date.
 fn streams_with_date(server: &PrivateServer, topic: &str, name: &str) -> Streams {
     let entry = ConsumerSettings::new(topic)
         .name(name)
-        .start_from_when_missing(StartFrom::Timestamp(timestamp(PAST_MS)));
+        .start_from(StartFrom::Timestamp(timestamp(PAST_MS)));
     Streams::open(settings(&server.url(), topic, 1).with_consumer(entry)).unwrap()
 }
 
@@ -98,60 +106,6 @@ fn missing_positions_are_resolved_per_partition() {
         ["6-0", "7-0"],
         "a position without a writer ID is valid"
     );
-}
-
-#[test]
-fn start_from_is_applied_once_per_value() {
-    let server = server();
-    let streams = filled(&server, "points");
-    let builder = || streams.consumer("points").name("c");
-    let beginning = || builder().start_from(StartFrom::Beginning);
-    let now = || builder().start_from(StartFrom::Now);
-    let date = |ms| builder().start_from(StartFrom::Timestamp(timestamp(ms)));
-    let none: [&str; 0] = [];
-    assert_eq!(run(builder()), IDS);
-    assert_eq!(run(beginning()), IDS, "a reset");
-    assert_eq!(run(beginning()), none, "once");
-    assert_eq!(run(date(PAST_MS)), IDS[2..]);
-    assert_eq!(run(date(PAST_MS)), none);
-    assert_eq!(
-        run(date(PAST_MS + 1)),
-        IDS[4..],
-        "a new date is applied again"
-    );
-    add(&server, "points", 0, "1700000000002-0");
-    assert_eq!(run(now()), none, "existing entries are skipped");
-    add(&server, "points", 0, "1700000000003-0");
-    assert_eq!(run(now()), ["1700000000003-0"], "Now is applied only once");
-    assert_eq!(run(beginning()).len(), 7);
-}
-
-#[test]
-fn start_from_is_deferred_while_other_instances_run() {
-    let server = server();
-    let streams = filled(&server, "shared");
-    let beginning = || {
-        streams
-            .consumer("shared")
-            .name("c")
-            .start_from(StartFrom::Beginning)
-    };
-    assert_eq!(run(streams.consumer("shared").name("c")), IDS);
-    let other = "i:11c7db43-78ec-ec85-be43-a32aea5fd96e";
-    let value = "11c7db43-78ec-ec85-be43-a32aea5fd96e|svc-1";
-    server
-        .command(&["HSET", "re:o:{shared}:c", other, value])
-        .unwrap();
-    assert!(run(beginning()).is_empty(), "the position is unchanged");
-    let line = logged(&[
-        "WARN",
-        "event=start_from_ignored key=re:o:{shared}:c",
-        "start_from beginning is not applied",
-        &other[2..],
-    ]);
-    assert_eq!(line.len(), 1);
-    server.command(&["HDEL", "re:o:{shared}:c", other]).unwrap();
-    assert_eq!(run(beginning()), IDS);
 }
 
 /// A consumer whose lanes do not read until the sender is dropped.
@@ -234,20 +188,5 @@ fn persist_none_applies_start_from_every_time() {
     assert_eq!(
         server.command(&["KEYS", "re:p:*"]).unwrap().items().len(),
         0
-    );
-}
-
-#[test]
-fn incomplete_start_settings_are_rejected() {
-    let server = server();
-    let streams = filled(&server, "bad-start");
-    let builder = streams
-        .consumer("bad-start")
-        .name("c")
-        .start_from_when_missing(StartFrom::Stored);
-    let e = recording(builder, &Seen::default()).start().unwrap_err();
-    assert!(
-        e.kind() == ErrorKind::Config && e.to_string().contains("start_from_when_missing"),
-        "{e}"
     );
 }
