@@ -8,7 +8,7 @@ use crate::{
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
     topic::{CommitMode, TopicId},
-    wire::{ConsumerKeys, InstanceId, Keys, LeaseHolder},
+    wire::{ConsumerKeys, Keys, LeaseHolder},
 };
 
 /// The longest `BLOCK` of a read that is not idle. Only an idle read is cancelled if its lane has other work.
@@ -21,7 +21,6 @@ pub(crate) struct ConsumerEnv {
     pub(crate) topic_id: TopicId,
     /// The consumer's name, which is also the name of a queue's consumer group.
     pub(crate) name: Arc<str>,
-    pub(crate) instance: InstanceId,
     /// This process's name in client names and, for a queue, in the consumer group.
     pub(crate) member: String,
     /// Every field has its effective value, including the defaults that depend on other settings.
@@ -71,7 +70,6 @@ impl ConsumerEnv {
             topic_id: TopicId::new(&key_names, topic, &target),
             keys: key_names.consumer(topic, &name),
             name: name.into(),
-            instance: holder.instance(),
             member: if is_queue {
                 holder.member_name()
             } else {
@@ -100,7 +98,7 @@ impl ConsumerEnv {
     )]
     pub(crate) fn for_test(url: &str, settings: ConsumerSettings) -> Self {
         let client = Settings::default().consumer_name("c");
-        let holder = LeaseHolder::new(InstanceId::derive("test"), "test");
+        let holder = LeaseHolder::new(crate::wire::InstanceId::derive("test"), "test");
         let target = Arc::new(Target::parse(url).expect("the URL is valid"));
         Self {
             timeout: Duration::from_secs(20),

@@ -1,4 +1,4 @@
-//! The consumer, task pool and server probes of both assignment strategies.
+//! The consumer, task pool and server probes of the assignment task.
 
 use std::{fmt, sync::Arc, time::Duration};
 

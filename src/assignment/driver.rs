@@ -6,37 +6,15 @@ use std::{
 };
 
 use super::{
-    context::AssignmentContext,
-    mailbox::{CLOSE, Mailbox, NOTIFY, RENEW_NOW, RebalanceListener},
+    leased::{Lease, Renewer},
+    mailbox::{CLOSE, NOTIFY, RENEW_NOW, RebalanceListener},
 };
 use crate::{
     background::{NextStep, Task, TaskHandle},
-    error::{Error, Result},
+    error::Result,
     net::{PooledConnection, STOP},
     runtime::clock,
 };
-
-/// The steps that differ between leased and static assignment.
-pub(super) trait Strategy: Send + 'static {
-    fn context(&self) -> &AssignmentContext;
-    fn mailbox(&self) -> &Mailbox;
-    fn connection(&mut self) -> &mut PooledConnection;
-    /// Renews this instance's entries and starts or stops lanes. Returns the delay until the next
-    /// renewal.
-    fn renew(&mut self) -> Result<Duration>;
-    /// Handles a failed renewal and returns the retry delay.
-    fn on_failure(&mut self, e: &Error) -> Duration;
-    /// Runs before each sleep between renewals, and returns its maximum duration.
-    fn before_sleep(&mut self) -> Duration;
-    /// Runs after each sleep. Returns `true` to renew early.
-    fn poll(&mut self) -> bool;
-    /// Releases the partitions when the consumer stops.
-    fn shut_down(&mut self, on_released: impl FnOnce());
-    /// Releases the partitions whose lanes have exited since the shutdown. Returns `true` if others remain.
-    fn release_late(&mut self) -> bool {
-        false
-    }
-}
 
 /// The consumer's side of the assignment task.
 pub(crate) struct AssignmentCallbacks {
@@ -47,12 +25,15 @@ pub(crate) struct AssignmentCallbacks {
     pub(crate) on_released: Option<Box<dyn FnOnce() + Send>>,
 }
 
-/// Runs a strategy in the background until the consumer stops.
-pub(super) fn spawn(strategy: impl Strategy, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
-    let context = strategy.context();
+/// Starts the task that renews the leases until the consumer stops.
+pub(crate) fn spawn_renewer(
+    lease: &Arc<Lease>,
+    callbacks: AssignmentCallbacks,
+) -> Result<TaskHandle> {
+    let context = lease.context();
     let (tasks, log_context) = (Arc::clone(&context.tasks), context.to_string());
     let driver = Driver {
-        strategy,
+        renewer: Renewer::new(lease, &callbacks.lanes),
         callbacks,
         next_renewal: clock::now(),
         shutdown_deadline: None,
@@ -61,8 +42,8 @@ pub(super) fn spawn(strategy: impl Strategy, callbacks: AssignmentCallbacks) -> 
     tasks.spawn(log_context, driver)
 }
 
-struct Driver<S> {
-    strategy: S,
+struct Driver {
+    renewer: Renewer,
     callbacks: AssignmentCallbacks,
     next_renewal: Instant,
     shutdown_deadline: Option<Instant>,
@@ -70,17 +51,14 @@ struct Driver<S> {
     release_deadline: Option<Instant>,
 }
 
-impl<S: Strategy> Task for Driver<S> {
+impl Task for Driver {
     fn step(&mut self) -> Option<NextStep> {
-        if self.strategy.mailbox().is_aborted() {
+        if self.renewer.mailbox().is_aborted() {
             return None;
         }
         if self.release_deadline.is_none() && self.is_renewal_due() {
             // Clear first, so that later signals cause another step.
-            self.strategy
-                .mailbox()
-                .interrupt()
-                .clear(RENEW_NOW | NOTIFY);
+            self.renewer.mailbox().interrupt().clear(RENEW_NOW | NOTIFY);
             if self.is_shutdown_due() {
                 self.shut_down();
             } else {
@@ -88,56 +66,56 @@ impl<S: Strategy> Task for Driver<S> {
             }
         }
         if let Some(deadline) = self.release_deadline {
-            self.strategy.mailbox().interrupt().clear(NOTIFY);
-            let is_waiting = self.strategy.release_late() && clock::now() < deadline;
+            self.renewer.mailbox().interrupt().clear(NOTIFY);
+            let is_waiting = self.renewer.release_late() && clock::now() < deadline;
             return is_waiting.then(|| NextStep::at(deadline, STOP | NOTIFY));
         }
-        let sleep = self.strategy.before_sleep().max(Duration::from_millis(1));
+        let sleep = self.renewer.before_sleep().max(Duration::from_millis(1));
         let due = self.next_renewal.min(clock::now() + sleep);
         Some(NextStep::at(due, STOP | NOTIFY | self.renewal_signals()))
     }
 
     fn connection(&mut self) -> &mut PooledConnection {
-        self.strategy.connection()
+        self.renewer.connection()
     }
 }
 
-impl<S: Strategy> Driver<S> {
+impl Driver {
     fn renewal_signals(&self) -> u32 {
         RENEW_NOW | self.shutdown_deadline.map_or(CLOSE, |_| NOTIFY)
     }
 
     /// Returns whether a renewal is scheduled, requested, or needed for a mailbox event.
     fn is_renewal_due(&mut self) -> bool {
-        let mailbox = self.strategy.mailbox();
+        let mailbox = self.renewer.mailbox();
         let signals = mailbox.interrupt().bits();
         mailbox.interrupt().clear(signals & NOTIFY);
         signals & self.renewal_signals() != 0
             || signals & NOTIFY != 0 && mailbox.has_events()
-            || self.strategy.poll()
+            || self.renewer.poll()
             || clock::now() >= self.next_renewal
     }
 
     fn is_shutdown_due(&mut self) -> bool {
-        if !self.strategy.mailbox().is_closing() {
+        if !self.renewer.mailbox().is_closing() {
             return false;
         }
-        let timeout = self.strategy.context().env.settings.shutdown_timeout;
+        let timeout = self.renewer.context().env.settings.shutdown_timeout;
         let deadline = *self.shutdown_deadline.get_or_insert(clock::now() + timeout);
         self.callbacks.lanes.all_done() || clock::now() >= deadline
     }
 
     fn renew(&mut self) {
         self.next_renewal = clock::now(); // A renewal that panics is repeated.
-        let result = self.strategy.renew();
+        let result = self.renewer.renew();
         let delay = match &result {
             Ok(delay) => *delay,
-            Err(e) => self.strategy.on_failure(e),
+            Err(e) => self.renewer.on_failure(e),
         };
         if let Some(on_started) = self.callbacks.on_started.take() {
             on_started(result.map(drop));
         }
-        let next = clock::now() + delay.min(self.strategy.context().renew());
+        let next = clock::now() + delay.min(self.renewer.context().renew());
         self.next_renewal = self
             .shutdown_deadline
             .map_or(next, |deadline| deadline.min(next));
@@ -145,8 +123,8 @@ impl<S: Strategy> Driver<S> {
 
     fn shut_down(&mut self) {
         // Set first, so that a shutdown that panics is not repeated.
-        self.release_deadline = Some(clock::now() + self.strategy.context().ttl());
+        self.release_deadline = Some(clock::now() + self.renewer.context().ttl());
         let on_released = self.callbacks.on_released.take();
-        self.strategy.shut_down(|| on_released.map_or((), |f| f()));
+        self.renewer.shut_down(|| on_released.map_or((), |f| f()));
     }
 }

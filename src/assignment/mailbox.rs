@@ -14,7 +14,6 @@ use super::{
     ownership::{LeaseState, Ownership},
 };
 use crate::{
-    config::Assignment,
     net::{Interrupt, STOP},
     runtime::clock,
     wire::LeaseHolder,
@@ -60,8 +59,6 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn running(&self) -> BTreeSet<u32>;
     /// Returns the lost partitions whose lane has not exited.
     fn lost_but_running(&self) -> BTreeSet<u32>;
-    /// Like [`on_lost`](Self::on_lost), but the partition stays in status reports with the given reason.
-    fn on_yielded(&self, partition: u32, reason: String);
     /// Returns `true` once all lanes have exited and the final commit was attempted.
     fn all_done(&self) -> bool;
 }
@@ -87,8 +84,9 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(context: &AssignmentContext, mode: Assignment, me: &LeaseHolder) -> Self {
+    pub(super) fn new(context: &AssignmentContext, me: &LeaseHolder) -> Self {
         let (topic, consumer) = (&context.env.topic, &context.env.name);
+        let mode = context.env.settings.assignment;
         let ownership = Ownership::initial(topic, consumer, mode, Some(me), context.renew());
         Self {
             interrupt: Arc::default(),

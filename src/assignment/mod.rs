@@ -1,27 +1,24 @@
 //! Assigns a consumer's partitions to its instances.
 //!
-//! - `leased`: the default strategy, in which instances acquire expiring leases.
-//! - `static_range`: the strategy in which the instance index determines a range of partitions.
-//! - `assignor`: the consumer's handle to either strategy. `driver` is their shared task.
+//! - `leased`: instances acquire expiring leases. `driver` is the task that renews them.
+//! - `instance_slot`: the range of partitions that a static instance leases.
 //! - `mailbox`: callbacks to the consumer, and events from it.
 //! - `ownership`: the ownership hash and its public view.
 //! - `context`: the consumer and server probes.
 
-mod assignor;
 mod context;
 mod driver;
+mod instance_slot;
 mod leased;
 mod mailbox;
 mod ownership;
-mod static_range;
 
 pub use self::ownership::{LeaseState, Member, Ownership};
 pub(crate) use self::{
-    assignor::Assignor,
     context::AssignmentContext,
-    driver::AssignmentCallbacks,
+    driver::{AssignmentCallbacks, spawn_renewer},
+    instance_slot::InstanceSlot,
     leased::Lease,
     mailbox::{ReadFault, RebalanceListener},
     ownership::OwnerEntries,
-    static_range::{ConflictingWriters, InstanceSlot, StaticAssignor},
 };

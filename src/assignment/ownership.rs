@@ -36,8 +36,6 @@ pub struct Ownership {
     pub owners: Vec<Option<Member>>,
     /// All live instances.
     pub members: Vec<Member>,
-    /// Partitions that a second instance also considers its own, with that instance.
-    pub contested: Vec<(u32, Member)>,
     /// How long there have been unassigned partitions; `None` if there are none.
     pub unowned_for: Option<Duration>,
     /// How long partitions may be unassigned before health is affected: one renewal interval.
@@ -117,7 +115,6 @@ impl Ownership {
             owned: Vec::new(),
             owners: Vec::new(),
             members: Vec::new(),
-            contested: Vec::new(),
             unowned_for: None,
             unowned_threshold,
         }
@@ -132,8 +129,7 @@ impl Ownership {
     /// The partitions leased to a process that is no longer a member, ascending. They are not read until the leases
     /// expire. This happens if an instance stops while a handler is still running.
     pub fn orphaned(&self) -> Vec<u32> {
-        let is_gone =
-            |owner: &Member| self.mode == Assignment::Lease && owner.is_gone(&self.members);
+        let is_gone = |owner: &Member| owner.is_gone(&self.members);
         let all = (0..).zip(&self.owners);
         all.filter_map(|(p, o)| is_gone(o.as_ref()?).then_some(p))
             .collect()
@@ -141,9 +137,7 @@ impl Ownership {
 
     /// Whether every partition has one owner, and none is [orphaned](Self::orphaned).
     pub fn is_fully_assigned(&self) -> bool {
-        self.owners.iter().all(Option::is_some)
-            && self.contested.is_empty()
-            && self.orphaned().is_empty()
+        self.owners.iter().all(Option::is_some) && self.orphaned().is_empty()
     }
 }
 

@@ -49,13 +49,6 @@ pub(crate) fn hdel(key: impl AsRef<[u8]>, fields: impl ToRedisArgs) -> Request<(
     request("HDEL", (key.as_ref(), fields))
 }
 
-pub(crate) fn hpexpire(key: impl AsRef<[u8]>, ttl_ms: u64, fields: &[String]) -> Request<()> {
-    request(
-        "HPEXPIRE",
-        (key.as_ref(), ttl_ms, "FIELDS", fields.len(), fields),
-    )
-}
-
 /// Returns the TTL of a field in milliseconds, or 0 if it has none.
 pub(crate) fn hpttl(key: impl AsRef<[u8]>, field: impl ToRedisArgs) -> Request<u64> {
     request("HPTTL", (key.as_ref(), "FIELDS", 1, field))

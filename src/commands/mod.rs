@@ -31,7 +31,7 @@ pub(crate) use self::{
     group::{
         PendingEntry, xack, xgroup_create, xgroup_destroy, xgroup_setid, xpending, xpending_summary,
     },
-    hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpexpire, hpttl, hset, hsetnx},
+    hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpttl, hset, hsetnx},
     history::{
         Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
         was_demoted,
@@ -40,10 +40,9 @@ pub(crate) use self::{
     packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
-    server::{client_list, config_get, discard, exec, info, multi, ping, time, unwatch, watch},
+    server::{client_list, config_get, discard, info, ping, time, unwatch},
     sorted_set::{
-        zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrangebyscore,
-        zrem, zscore,
+        zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrem, zscore,
     },
     stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
     stream_info::{StreamInfo, has_reached},

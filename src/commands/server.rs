@@ -33,20 +33,8 @@ pub(crate) fn client_list() -> Request<String> {
     request("CLIENT", ("LIST", "TYPE", "normal"))
 }
 
-pub(crate) fn watch(key: impl AsRef<[u8]>) -> Request<()> {
-    request("WATCH", key.as_ref())
-}
-
 pub(crate) fn unwatch() -> Request<()> {
     request("UNWATCH", NO_ARGS)
-}
-
-pub(crate) fn multi() -> Request<()> {
-    request("MULTI", NO_ARGS)
-}
-
-pub(crate) fn exec() -> Request<()> {
-    request("EXEC", NO_ARGS)
 }
 
 pub(crate) fn discard() -> Request<()> {

@@ -44,7 +44,3 @@ pub(crate) fn zrange_by_lex(key: &str, after: Option<&str>, limit: usize) -> Req
     let start = after.map_or("-".into(), |member| format!("({member}"));
     request("ZRANGE", (key, start, "+", "BYLEX", "LIMIT", 0, limit))
 }
-
-pub(crate) fn zrangebyscore(key: impl AsRef<[u8]>, max: u64) -> Request<Vec<Vec<u8>>> {
-    request("ZRANGEBYSCORE", (key.as_ref(), "-inf", max))
-}

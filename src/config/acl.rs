@@ -4,7 +4,7 @@
 //! of them to the error of a denied command.
 
 use super::{
-    consumer::{AckDelete, Assignment, ConsumerSettings},
+    consumer::{AckDelete, ConsumerSettings},
     topic::TopicSettings,
 };
 use crate::{
@@ -69,7 +69,6 @@ roles! {
         "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     RateLimit, "`rate_limit`": "get set";
-    StaticAssignment, "Static assignment": "exec multi unwatch watch";
     WaitForReplicas, "`wait_for_replicas`, and consumers of a spread topic": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
@@ -143,10 +142,6 @@ impl AclRules {
         self.with(AclRole::OrderedConsumer, !is_queue && !consumer.is_live)
             .with(AclRole::LiveReader, consumer.is_live)
             .with(AclRole::QueueConsumer, is_queue)
-            .with(
-                AclRole::StaticAssignment,
-                consumer.assignment != Assignment::Lease,
-            )
             .with(AclRole::RateLimit, consumer.rate_limit.is_some())
             .with(AclRole::Trimming, consumer.ack_delete != AckDelete::None)
             .with(AclRole::Trimming, !consumer.dead_letters_max_age.is_zero())

@@ -145,10 +145,6 @@ section! {
         degraded_silence: Duration = ZERO, duration(ZERO, TEN_YEARS);
         /// A blocked partition is Degraded, and becomes Unhealthy after this time.
         unhealthy_blocked: Duration = 5 * MINUTE, duration(ZERO, TEN_YEARS);
-        /// A partition that was yielded to a conflicting instance is Degraded, and becomes
-        /// Unhealthy after this time if it has unread messages. A partition stopped by `on_error` is
-        /// never worse than Degraded.
-        unhealthy_stopped: Duration = 5 * MINUTE, duration(ZERO, TEN_YEARS);
         /// An active partition is Unhealthy if it has unread messages and makes no progress for
         /// this long. 0 disables the check. Not for a `work_queue`.
         unhealthy_behind: Duration = ZERO, duration(ZERO, TEN_YEARS);
@@ -162,10 +158,6 @@ section! {
         retry_jitter: u32 = 25, integer(0, 100);
         /// While this many retries are waiting, a queue reads no new messages.
         retry_max_waiting: u64 = 100_000, integer(1, 1_000_000_000);
-        /// How long two static instances may commit the same partition before one yields it.
-        contested_grace: Duration = MINUTE, duration(ZERO, DAY);
-        /// How often to check whether a yielded partition can be resumed. 0 disables the check.
-        contested_recheck: Duration = 30 * SECOND, duration(ZERO, DAY);
         /// A pending message is reported if it is idle for longer than both this and `claim_idle`.
         degraded_pending: Duration = 15 * MINUTE, duration(ZERO, TEN_YEARS);
         /// A pending message is reported after this many deliveries.
@@ -274,7 +266,7 @@ pub enum Assignment {
     /// Renewable leases in Redis. Instances can join and leave, and a crashed instance's
     /// partitions are reassigned.
     Lease,
-    /// A fixed range of partitions for each instance.
+    /// Each instance leases a fixed range of partitions. A second instance with the same index is a standby.
     Static {
         /// This instance's number, from 0.
         index: u32,

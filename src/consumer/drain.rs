@@ -251,16 +251,13 @@ impl Drain<'_> {
     /// Returns whether `member` has renewed its lease or made progress since the first call for this lane.
     fn is_active(&mut self, member: &Member, lane: LaneId, progress: Progress) -> Result<bool> {
         let state = self.state;
-        let Some(lease) = state.assignor.lease() else {
-            return Ok(true);
-        };
         // Other implementations may hold leases without a heartbeat.
         let field = if member.epoch.is_empty() && lane != LaneId::Retry {
             lane.to_string()
         } else {
             format!("{PRESENCE}{}", member.instance)
         };
-        let request = if lease.has_field_ttl() {
+        let request = if state.lease.has_field_ttl() {
             commands::hpttl(&state.env.keys.ownership, field)
         } else {
             commands::zscore(&state.env.keys.expiries, field)
@@ -336,7 +333,7 @@ impl Drain<'_> {
             return Ok(Some(description));
         }
         let state = self.state;
-        let is_leased = state.assignor.lease().is_some();
+        let is_leased = !state.env.is_live();
         if !is_leased && self.grown_to.is_none() {
             return Ok(None);
         }

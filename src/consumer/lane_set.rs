@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Instant,
@@ -13,7 +13,7 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
-use super::lane::{LOCAL_PAUSE, LOST, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
+use super::lane::{LOCAL_PAUSE, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
 use crate::{
     error::{Error, ErrorKind, Result},
     health::LagTracker,
@@ -33,8 +33,6 @@ pub(super) struct LaneHandle {
     pub(super) stalled: AtomicBool,
     /// Whether to remove the lane from the set when it exits.
     dismissed: AtomicBool,
-    /// Why the lane yielded its partition. Such a lane remains visible in status reports.
-    yield_reason: OnceLock<String>,
     /// The thread has made its final check for dismissal, so a later dismissal must remove the lane
     /// itself.
     exited: AtomicBool,
@@ -118,7 +116,6 @@ impl LaneSet {
             exit,
             stalled: AtomicBool::new(false),
             dismissed: AtomicBool::new(false),
-            yield_reason: OnceLock::new(),
             exited: AtomicBool::new(false),
         });
         if state.paused {
@@ -155,14 +152,6 @@ impl LaneSet {
             state.remove(&lane);
         }
         !exited
-    }
-
-    /// Stops a lane whose partition is yielded to another instance, and records the reason.
-    pub(super) fn yield_partition(&self, partition: u32, cause: String) {
-        if let Some(lane) = self.get(LaneId::Partition(partition)) {
-            let _ = lane.yield_reason.set(cause); // Keep the first reason.
-            lane.spec.interrupt.abort(STOP | LOST);
-        }
     }
 
     pub(super) fn is_running(&self, id: LaneId) -> bool {
@@ -290,11 +279,6 @@ impl LaneSetState {
 impl LaneHandle {
     pub(super) fn state(&self) -> LaneState {
         self.spec.stats.state()
-    }
-
-    /// Returns why the partition was yielded to another instance, if it was.
-    pub(super) fn yield_reason(&self) -> Option<&str> {
-        self.yield_reason.get().map(String::as_str)
     }
 
     fn is_dismissed(&self) -> bool {

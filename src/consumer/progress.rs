@@ -6,7 +6,7 @@ use super::{
     group::{GroupContext, create_groups, create_groups_for_added},
     ordered::Positions,
 };
-use crate::{assignment::Assignor, consumer_env::ConsumerEnv, error::Result, net::Connection};
+use crate::{assignment::Lease, consumer_env::ConsumerEnv, error::Result, net::Connection};
 
 /// The state that all lanes of a consumer share in order to commit.
 pub(super) enum Progress {
@@ -21,15 +21,15 @@ impl Progress {
     pub(super) fn start(
         connection: &mut Connection,
         env: &Arc<ConsumerEnv>,
-        assignor: &Assignor,
+        lease: &Arc<Lease>,
         streams: &[Box<[u8]>],
     ) -> Result<Self> {
         if env.group().is_some() {
-            let group = GroupContext::new(env, assignor);
+            let group = GroupContext::new(env, lease);
             create_groups(&group, connection, streams)?;
             return Ok(Self::Group(Arc::new(group)));
         }
-        let positions = Positions::start(connection, env, assignor, streams)?;
+        let positions = Positions::start(connection, env, lease, streams)?;
         Ok(Self::Positions(Arc::new(positions)))
     }
 

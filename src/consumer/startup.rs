@@ -13,7 +13,7 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
-    assignment::{AssignmentContext, Assignor, InstanceSlot, Lease, StaticAssignor},
+    assignment::{AssignmentContext, InstanceSlot, Lease},
     config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
     consumer_env::ConsumerEnv,
     context::{Context, instance_name},
@@ -107,7 +107,11 @@ fn join(
         context.watch_topic(topic, &env.topic_settings)
     };
     context.expire_dead_letters(&partitions, consumer, env.settings.dead_letters_max_age);
-    let assignor = assignor(context, env, holder);
+    let assignment = AssignmentContext {
+        env: Arc::clone(env),
+        tasks: Arc::clone(&context.renewers),
+    };
+    let lease = Arc::new(Lease::new(assignment, holder, instance_slot(context, env)));
     let (progress, count, pauses) = context.retry_until_ready(|| {
         let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
         let prepare = if env.is_live() {
@@ -120,7 +124,7 @@ fn join(
             scope.check_source()?;
         }
         let (recorded, streams) = prepare(env, c, &partitions)?;
-        let progress = Progress::start(c, env, &assignor, &streams)?;
+        let progress = Progress::start(c, env, &lease, &streams)?;
         partitions.update_and_notify(recorded);
         let pauses = if env.is_live() {
             Pauses::default()
@@ -131,7 +135,7 @@ fn join(
     })?;
     partitions.note_streams(count);
     let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
-    let (fence, shared) = (assignor.fence(), Arc::clone(&histories));
+    let (fence, shared) = (Arc::clone(lease.fence()), Arc::clone(&histories));
     Ok(ConsumerState {
         env: Arc::clone(env),
         topic: partitions,
@@ -142,7 +146,7 @@ fn join(
         ),
         histories,
         progress,
-        assignor,
+        lease,
     })
 }
 
@@ -212,8 +216,6 @@ fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
         "concurrency to be unset, because it commits the messages of a partition in order"
     } else if entry.commit == Commit::Never {
         "committed positions, because they keep retention from deleting unprocessed messages"
-    } else if entry.assignment != Assignment::Lease {
-        "assignment by lease, because two static owners could both apply and dead-letter a message"
     } else {
         return Ok(());
     };
@@ -221,24 +223,23 @@ fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
     Err(Error::new(ErrorKind::Config, "start", message))
 }
 
-/// Creates the consumer's partition assignment strategy. Queues always use leases.
-fn assignor(context: &Context, env: &Arc<ConsumerEnv>, holder: LeaseHolder) -> Assignor {
-    let assignment = AssignmentContext {
-        env: Arc::clone(env),
-        tasks: Arc::clone(&context.renewers),
+/// Returns the partition range of a static instance, and warns if it is probably misconfigured.
+fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
+    let count = match env.settings.assignment {
+        Assignment::Lease => return None,
+        Assignment::Static { index, count } => return Some(InstanceSlot { index, count }),
+        Assignment::StatefulSet { count } => count,
     };
-    let (index, count) = match env.settings.assignment {
-        // A live reader is the only instance. Its assignment task is never started.
-        _ if env.is_live() => (Some(0), 1),
-        Assignment::Lease => return Assignor::Lease(Arc::new(Lease::new(assignment, holder))),
-        Assignment::Static { index, count } => (Some(index), count),
-        Assignment::StatefulSet { count } => (None, count),
-    };
-    let (slot, notice) = InstanceSlot::resolve(count, index, instance_name(&context.settings));
-    if let Some((level, message)) = notice {
-        log::log!(level, "{message} (event=static_instance_config {env})");
+    let named = instance_name(&context.settings).and_then(|pod| InstanceSlot::of_pod(&pod, count));
+    let slot = named.unwrap_or(InstanceSlot { index: 0, count });
+    if slot.index >= count || named.is_none() && count > 1 {
+        log::warn!(
+            "instance_name does not end in a number below the instance count, using index {} \
+             (event=static_instance_config {env} count={count}); correct instance_name or `assignment`",
+            slot.index
+        );
     }
-    Assignor::Static(Arc::new(StaticAssignor::new(assignment, slot, holder)))
+    Some(slot)
 }
 
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.

@@ -12,7 +12,7 @@ use super::{
     progress::Progress,
 };
 use crate::{
-    assignment::{Assignor, LeaseState, Ownership},
+    assignment::{Lease, LeaseState, Ownership},
     consumer_env::ConsumerEnv,
     context::ConsumerStatus,
     error::{Error, ErrorKind},
@@ -33,13 +33,13 @@ pub(super) struct ConsumerState {
     pub(super) lanes: LaneSet,
     pub(super) histories: Arc<ReadHistories>,
     pub(super) progress: Progress,
-    pub(super) assignor: Assignor,
+    pub(super) lease: Arc<Lease>,
 }
 
 impl ConsumerState {
     /// Returns whether the settings allow this instance to own a partition.
     pub(super) fn is_eligible(&self, partition: u32) -> bool {
-        self.env.settings.is_eligible(partition)
+        self.lease.is_eligible(partition, self.table.len())
     }
 
     pub(super) fn is_stalled(&self, lane: &LaneHandle) -> bool {
@@ -58,7 +58,7 @@ impl ConsumerState {
     pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
         use LaneState::{Blocked, Paused, Refused, Running, Starting};
         let spec = &lane.spec;
-        let (stats, epoch) = (&spec.stats, self.assignor.epoch());
+        let (stats, epoch) = (&spec.stats, self.lease.token().incarnation());
         let failing_worker = stats.failing_worker();
         let reported = failing_worker.as_ref().unwrap_or(stats);
         // A lane only sees a pause when its read or backoff ends.
@@ -79,8 +79,6 @@ impl ConsumerState {
             state,
             reason,
             in_state: Duration::from_millis(reported.in_state_ms()),
-            stopped_by_conflict: stats.state() == LaneState::Stopped
-                && lane.yield_reason().is_some(),
             position: self.position(spec.id),
             held_by: stats.held_by(),
             is_rate_limited: stats.is_rate_limited(),
@@ -162,7 +160,7 @@ impl ConsumerStatus for ConsumerState {
     }
 
     fn ownership(&self) -> Ownership {
-        let mut ownership = self.assignor.mailbox().ownership();
+        let mut ownership = self.lease.mailbox().ownership();
         if self.env.reads_all_partitions() {
             ownership.owned = (0..self.table.len()).collect(); // Every member reads every partition.
         }
@@ -194,7 +192,6 @@ impl ConsumerStatus for ConsumerState {
                 .collect(),
             owned: ownership.owned.len(),
             unowned: ownership.unowned().len(),
-            contested: ownership.contested.len(),
             eligible: eligible.count() as u64,
             max_partitions: self.env.settings.max_partitions,
             max_in_flight: self

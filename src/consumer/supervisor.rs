@@ -27,7 +27,7 @@ use super::{
     state::ConsumerState,
 };
 use crate::{
-    assignment::{AssignmentCallbacks, ReadFault, RebalanceListener},
+    assignment::{AssignmentCallbacks, ReadFault, RebalanceListener, spawn_renewer},
     background::{NextStep, Task, TaskHandle, TaskPool},
     config::Commit,
     context::{ConsumerStatus, Context, RunningConsumer},
@@ -266,7 +266,7 @@ impl Supervisor {
         let this = Arc::clone(self);
         let reclaimer = Reclaimer::new(
             Arc::clone(group),
-            state.assignor.clone(),
+            Arc::clone(&state.lease),
             self.workers.clone(),
             pool.connection(&state.env.target, &self.flush_interrupt),
             move || this.is_closing() && this.state.lanes.wait_all_exited(clock::now()),
@@ -295,10 +295,7 @@ impl Supervisor {
     fn on_lane_exit(&self, lane: &Arc<LaneHandle>, end: LaneExit, resources: &LaneResources) {
         let spec = &lane.spec;
         match end {
-            LaneExit::Stopped => {
-                let cause = lane.yield_reason().unwrap_or_default();
-                spec.stats.set_state(LaneState::Stopped, cause);
-            }
+            LaneExit::Stopped => spec.stats.set_state(LaneState::Stopped, ""),
             LaneExit::ByPolicy(cause) => {
                 spec.stats.set_state(LaneState::Stopped, &cause);
                 log::warn!("partition stopped: {cause} (event=partition_stopped {spec})");
@@ -339,7 +336,7 @@ impl Supervisor {
     /// After a lane exits, releases its partition or starts the next lane for it.
     fn release_or_restart(self: &Arc<Self>, lane: &Arc<LaneHandle>) {
         let dismissed = self.state.lanes.mark_exited(lane);
-        let mailbox = self.state.assignor.mailbox();
+        let mailbox = self.state.lease.mailbox();
         let LaneId::Partition(p) = lane.spec.id else {
             mailbox.notify();
             return;
@@ -433,11 +430,14 @@ impl Supervisor {
         let (exit_guard, exit) = exit_signal();
         let (sender, first_result) = crossbeam_channel::bounded(1);
         let _ = self.assignor_exit.set(exit);
-        let task = self.state.assignor.spawn(AssignmentCallbacks {
-            lanes: Arc::new(this),
-            on_started: Some(Box::new(move |result| drop(sender.try_send(result)))),
-            on_released: Some(Box::new(move || drop(exit_guard))),
-        })?;
+        let task = spawn_renewer(
+            &self.state.lease,
+            AssignmentCallbacks {
+                lanes: Arc::new(this),
+                on_started: Some(Box::new(move |result| drop(sender.try_send(result)))),
+                on_released: Some(Box::new(move || drop(exit_guard))),
+            },
+        )?;
         self.tasks.lock().push(task);
         match first_result.recv_timeout(timeout) {
             Ok(Err(e)) if !e.is_retryable() => Err(e),
@@ -488,7 +488,7 @@ impl Supervisor {
         let release = clock::now() + GRACE;
         if let Some(assignor_exit) = self.assignor_exit.get().filter(|c| !c.wait_until(release)) {
             // The server is unresponsive. Let the leases expire instead.
-            self.state.assignor.mailbox().abort();
+            self.state.lease.mailbox().abort();
             assignor_exit.wait_until(clock::now() + GRACE);
         }
         if lanes_exited {
@@ -574,7 +574,7 @@ impl Task for FlushTask {
         }
         *supervisor.uncommitted.lock() = uncommitted;
         drop(self.exit_guard.take());
-        supervisor.state.assignor.mailbox().notify();
+        supervisor.state.lease.mailbox().notify();
         None
     }
 
@@ -649,7 +649,7 @@ impl RunningConsumer for Supervisor {
         if env.is_live() {
             added.into_iter().try_for_each(|p| self.start_lane(p))?;
         }
-        self.state.assignor.mailbox().request_renewal();
+        self.state.lease.mailbox().request_renewal();
         Ok(())
     }
 
@@ -689,7 +689,7 @@ impl RunningConsumer for Supervisor {
             pool.close();
         }
         self.flush_interrupt.set(CLOSING);
-        self.state.assignor.mailbox().close();
+        self.state.lease.mailbox().close();
     }
 
     fn wait_stopped(&self) {
@@ -727,12 +727,6 @@ impl RebalanceListener for Arc<Supervisor> {
     fn on_lost(&self, partition: u32) {
         self.deferred.lock().remove(&partition);
         self.state.lanes.dismiss(partition, STOP | LOST);
-        self.discard_uncommitted(partition);
-    }
-
-    fn on_yielded(&self, partition: u32, cause: String) {
-        self.deferred.lock().remove(&partition);
-        self.state.lanes.yield_partition(partition, cause);
         self.discard_uncommitted(partition);
     }
 

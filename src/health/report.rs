@@ -67,14 +67,11 @@ rules! {
         DeadLettersFull: Unhealthy,
         /// A partition has been blocked for longer than `unhealthy_blocked`.
         BlockedTooLong: Unhealthy,
-        /// A partition with a backlog has been stopped by an ownership conflict for longer than
-        /// `unhealthy_stopped`.
-        StoppedTooLong: Unhealthy,
         /// A running partition with a backlog has made no progress for `unhealthy_behind`.
         BehindTail: Unhealthy,
         /// Consumers exist, but all of them were stopped on request or failed to start.
         NoConsumerStarted: Unhealthy,
-        /// Every partition was stopped by the error policy or an ownership conflict.
+        /// Every partition was stopped by the error policy.
         AllPartitionsStopped: Unhealthy,
         /// A partition's backlog is full, and a publish by this process was rejected.
         TopicFull: Unhealthy,
@@ -86,7 +83,7 @@ rules! {
         StartFailed: Degraded,
         /// A partition is blocked by a failing message that must not be skipped, or by too many waiting retries.
         Blocked: Degraded,
-        /// A partition was stopped by the error policy or an ownership conflict.
+        /// A partition was stopped by the error policy.
         Stopped: Degraded,
         /// A handler call has been running for longer than `degraded_stalled`.
         Stalled: Degraded,
@@ -99,8 +96,6 @@ rules! {
         /// Partitions have been unassigned for longer than one lease renewal interval.
         /// Also applies while partitions are [orphaned](Ownership::orphaned).
         Unassigned: Degraded,
-        /// Two instances both act as the owner of a partition.
-        Contested: Degraded,
         /// In the last 10 minutes, a failover or restart of Redis was found to have lost messages that this process
         /// published or read.
         TailLost: Degraded,

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     assignment::{LeaseState, Ownership},
-    config::{Assignment, FormattedDuration},
+    config::FormattedDuration,
     metrics::LaneState,
     runtime::Escaped,
 };
@@ -20,14 +20,13 @@ const EVENT_WINDOW: Duration = Duration::from_mins(10);
 type Applies = fn(&PartitionStatus) -> bool;
 
 /// The per-partition rules, in priority order.
-const PARTITION_RULES: [(Rule, Applies); 20] = [
+const PARTITION_RULES: [(Rule, Applies); 19] = [
     (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
     (Rule::Refused, |p| p.state == LaneState::Refused),
     (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
     (Rule::LeaseExpired, |p| p.state == LaneState::LeaseExpired),
     (Rule::DeadLettersFull, |p| p.dead_letters_full),
     (Rule::BlockedTooLong, blocked_too_long),
-    (Rule::StoppedTooLong, stopped_too_long),
     (Rule::BehindTail, |p| {
         let limit = p.thresholds.unhealthy_behind;
         is_reading(p) && !limit.is_zero() && p.behind_for >= Some(limit)
@@ -35,9 +34,7 @@ const PARTITION_RULES: [(Rule, Applies); 20] = [
     (Rule::Blocked, |p| {
         p.state == LaneState::Blocked && !blocked_too_long(p)
     }),
-    (Rule::Stopped, |p| {
-        p.state == LaneState::Stopped && !stopped_too_long(p)
-    }),
+    (Rule::Stopped, |p| p.state == LaneState::Stopped),
     (Rule::Stalled, is_stalled),
     (Rule::Paused, |p| {
         p.state == LaneState::Paused && !p.reason.is_empty()
@@ -86,14 +83,6 @@ fn is_reading(p: &PartitionStatus) -> bool {
 
 fn blocked_too_long(p: &PartitionStatus) -> bool {
     p.state == LaneState::Blocked && p.in_state > p.thresholds.unhealthy_blocked
-}
-
-fn stopped_too_long(p: &PartitionStatus) -> bool {
-    let has_backlog = p.lag_entries.is_some_and(|n| n > 0);
-    p.state == LaneState::Stopped
-        && p.stopped_by_conflict
-        && has_backlog
-        && p.in_state > p.thresholds.unhealthy_stopped
 }
 
 /// Returns the rules that match a partition. None match if it was stopped on request.
@@ -291,14 +280,6 @@ fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
             let blocked = in_state("has been blocked");
             format!("{blocked}; unhealthy_blocked is {limit}")
         }
-        Rule::StoppedTooLong => format!(
-            "{p} was stopped by an ownership conflict {} ago and is {} entries behind, past \
-             unhealthy_stopped of {}: {}",
-            seconds(p.in_state),
-            p.lag_entries.unwrap_or_default(),
-            FormattedDuration(p.thresholds.unhealthy_stopped),
-            p.reason,
-        ),
         Rule::BehindTail => format!(
             "{p} has been behind the tail for {} without progress, past \
              unhealthy_behind of {}: position {}, tail {}",
@@ -418,9 +399,7 @@ fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
             let message = format!("{subject}: the leases were not renewed in time");
             found.push((Rule::LeaseExpired, message));
         }
-        LeaseState::Joining
-            if o.me.is_some() && o.members.is_empty() && o.mode == Assignment::Lease =>
-        {
+        LeaseState::Joining if o.me.is_some() && o.members.is_empty() => {
             let message = format!("{subject}: waiting for the first lease renewal");
             found.push((Rule::Starting, message));
         }
@@ -430,10 +409,6 @@ fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
     if o.unowned_for > Some(o.unowned_threshold) {
         let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
         found.push((Rule::Unassigned, message));
-    }
-    if let Some((p, by)) = o.contested.first() {
-        let message = format!("{subject}: ownership conflict with {by} on partition {p}");
-        found.push((Rule::Contested, message));
     }
     found
 }
@@ -481,9 +456,7 @@ fn data(active: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]
         worst_lag_entries: worst.and_then(|p| p.lag_entries),
         connection: first_match(Rule::ConnectionDown).map(|r| r.message.clone()),
         behind: behind.and_then(|p| Some((p.to_string(), p.behind_for?))),
-        ownership_degraded: first_match(Rule::Unassigned)
-            .or(first_match(Rule::Contested))
-            .is_some(),
+        ownership_degraded: first_match(Rule::Unassigned).is_some(),
         idle_consumer: first_match(Rule::Idle).map(|r| r.subject.clone()),
     }
 }

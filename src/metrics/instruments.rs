@@ -290,11 +290,6 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Consumer(|c| (c.unowned > 0).then_some(c.unowned as u64)),
     ),
     Metric::new(
-        Gauge.named("streams.partitions.contested", PARTITIONS),
-        "Partitions with conflicting owners; absent if there are none.",
-        Consumer(|c| (c.contested > 0).then_some(c.contested as u64)),
-    ),
-    Metric::new(
         Counter.named("streams.trimmed", MESSAGES),
         "Messages trimmed by this process, excluding max_len trimming during publish.",
         Trims(TrimStats::messages),

@@ -37,8 +37,6 @@ pub struct PartitionStatus {
     pub last_error: String,
     /// The time spent in the current state.
     pub in_state: Duration,
-    /// Whether the lane was stopped by an ownership conflict rather than by the error policy.
-    pub stopped_by_conflict: bool,
     /// The position up to which messages are processed. Always the default value for a
     /// [queue](crate::config::Delivery).
     pub position: Position,
@@ -167,9 +165,6 @@ pub struct Thresholds {
     pub degraded_stalled: Duration,
     /// The time after which a blocked partition is unhealthy (`unhealthy_blocked`).
     pub unhealthy_blocked: Duration,
-    /// The time after which a partition that has a backlog and was stopped by an ownership conflict
-    /// is unhealthy (`unhealthy_stopped`).
-    pub unhealthy_stopped: Duration,
     /// The time without progress after which a partition with a backlog is unhealthy
     /// (`unhealthy_behind`). Zero disables the rule.
     pub unhealthy_behind: Duration,
@@ -206,7 +201,6 @@ impl Thresholds {
         Self {
             degraded_stalled: settings.degraded_stalled,
             unhealthy_blocked: settings.unhealthy_blocked,
-            unhealthy_stopped: settings.unhealthy_stopped,
             unhealthy_behind: behind,
             degraded_lag: settings.degraded_lag,
             degraded_silence: settings.degraded_silence,

@@ -34,7 +34,6 @@ pub(crate) struct ConsumerSnapshot {
     pub(crate) lanes: Vec<LaneSnapshot>,
     pub(crate) owned: usize,
     pub(crate) unowned: usize,
-    pub(crate) contested: usize,
     /// The number of partitions that this instance may lease, regardless of their current owners.
     pub(crate) eligible: u64,
     pub(crate) max_partitions: Option<u32>,

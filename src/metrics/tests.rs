@@ -119,7 +119,6 @@ fn full() -> MetricsSnapshot {
             lanes: vec![lane(0), lane(PartitionStatus::RETRIES)],
             owned: 1,
             unowned: 1,
-            contested: 1,
             eligible: 2,
             max_partitions: Some(1),
             max_in_flight: Some(4),
@@ -220,7 +219,7 @@ fn unknown_values_and_released_lanes_are_omitted() {
         consumer: "c".into(),
         ..PartitionStatus::default()
     };
-    (c.unowned, c.contested) = (0, 0);
+    c.unowned = 0;
     (c.max_partitions, c.max_in_flight, c.dead_letters) = (None, None, None);
     snapshot.topics[0].has_queue = false;
     let rest = series(&snapshot);
@@ -235,7 +234,6 @@ fn unknown_values_and_released_lanes_are_omitted() {
         "streams.dead.length",
         "streams.lag.entries",
         "streams.lag.ms",
-        "streams.partitions.contested",
         "streams.partitions.leased.max",
         "streams.partitions.unowned",
         "streams.pending",

@@ -70,7 +70,6 @@ scripts! {
 
     // Partition leases
     RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry"];
-    SHORTEN_EXPIRIES = "shorten_expiries", "allow-oom", ["clock", "deadline", "map", "expiry"];
     RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"];
     LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"];
 

@@ -161,8 +161,6 @@ fn member(m: &Member) -> Value {
 fn ownership(o: &Ownership) -> Value {
     let owners = o.owners.iter().enumerate();
     let owners = owners.map(|(p, m)| json!({ "partition": p, "owner": m.as_ref().map(member) }));
-    let contested = o.contested.iter();
-    let contested = contested.map(|(p, by)| json!({ "partition": p, "other": member(by) }));
     json!({
         "topic": &*o.topic,
         "consumer": &*o.consumer,
@@ -172,7 +170,6 @@ fn ownership(o: &Ownership) -> Value {
         "owned": o.owned,
         "partitions": owners.collect::<Vec<_>>(),
         "members": o.members.iter().map(member).collect::<Value>(),
-        "contested": contested.collect::<Vec<_>>(),
         "unowned_for_ms": ms(o.unowned_for),
     })
 }

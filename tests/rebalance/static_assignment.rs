@@ -15,7 +15,7 @@ use crate::{
     aof,
     fleet::{Fleet, INTERVAL, RENEW, TTL, WINDOW},
     leases::LeaseTable,
-    support::harness::{Kind, Rules, now_ns},
+    support::harness::{Kind, now_ns},
     workload::{SLACK, WAIT_TIMEOUT, serial_guard, worker::CommitPolicy},
 };
 
@@ -81,7 +81,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
 
     let killed = now_ns();
     fleet.workers.remove("svc-0").unwrap().kill();
-    let gap = "ownership gap: partitions 0,1,2,3 of 8";
+    let gap = "partitions=[0-3]";
     let took = await_log(
         &fleet,
         "svc-1",
@@ -96,7 +96,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
 
     fleet.workers["svc-1"].freeze();
     let thaw = Instant::now() + 3 * TTL;
-    let gap = "ownership gap: partitions 4,5,6,7 of 8";
+    let gap = "partitions=[4-7]";
     let took = await_log(
         &fleet,
         "svc-0",
@@ -127,55 +127,4 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
     assert_eq!(early, 0, "static partitions must not be taken over");
     fleet.server.stop().unwrap();
     aof::positions_in_order(&fleet.server, |before, stored| before.id <= stored.id);
-}
-
-/// Static assignment does not fence a replaced process, so duplicates are expected but loss is not.
-#[test]
-fn resumed_instance_and_its_replacement_both_log_the_conflict() {
-    let _serial = serial_guard();
-    let mut fleet = Fleet::under_load(CommitPolicy::Within(INTERVAL));
-    join(&mut fleet, 0);
-    join(&mut fleet, 1);
-    await_assignment(&fleet, &[0, 1]);
-    let frozen = fleet.workers.remove("svc-1").unwrap();
-    frozen.await_ready();
-    frozen.freeze();
-    await_assignment(&fleet, &[0]);
-    join(&mut fleet, 1);
-    await_assignment(&fleet, &[0, 1]);
-    thread::sleep(2 * RENEW);
-    let twice = "is processed twice";
-    assert!(
-        !fleet.workers["svc-1"].log_output().contains(twice),
-        "no conflict yet"
-    );
-
-    frozen.thaw();
-    await_log(&fleet, "svc-1", &["ERROR", "partition=5 ", twice]);
-    let is_logged = || frozen.log_output().contains(twice);
-    assert!(
-        eventually(WAIT_TIMEOUT, is_logged),
-        "{}",
-        frozen.log_output()
-    );
-    assert!(
-        !fleet.workers["svc-0"].log_output().contains(twice),
-        "svc-0 is not part of the conflict"
-    );
-    frozen.kill();
-    await_assignment(&fleet, &[0, 1]);
-    // The killed process may have committed an older position. Let the replacement commit again.
-    thread::sleep(5 * INTERVAL);
-
-    fleet.await_published(1001);
-    fleet.settle();
-    fleet.end();
-    let report = fleet.logs.check(Rules {
-        duplicate_window: Duration::MAX,
-        exclusive: false,
-        ..Rules::default()
-    });
-    assert!(report.counts.handled > 1000);
-    let of_others = |d: &&crate::support::harness::Duplicate| d.message.partition < HALF;
-    assert_eq!(report.duplicates.iter().filter(of_others).count(), 0);
 }

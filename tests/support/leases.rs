@@ -217,3 +217,17 @@ pub fn save_leases(server: &PrivateServer, topic: &str) -> impl FnOnce() {
         }
     }
 }
+
+/// Stores the entries of a RedisEvents member that holds `partitions`, and never renews them.
+pub fn add_foreign_member(server: &PrivateServer, topic: &str, ttl_ms: &str, partitions: &[&str]) {
+    const ADD: &str = "
+        for _, field in ipairs({'i:f', unpack(ARGV, 2)}) do
+          redis.call('HSET', KEYS[1], field, 'f|foreign')
+          if redis.pcall('HPEXPIRE', KEYS[1], ARGV[1], 'FIELDS', 1, field).err then
+            redis.call('ZADD', KEYS[2], redis.call('TIME')[1] * 1000 + ARGV[1], field)
+          end
+        end";
+    let [owners, expiries] = lease_keys(topic);
+    let eval = ["EVAL", ADD, "2", &owners, &expiries, ttl_ms];
+    run_command(server, &[&eval, partitions].concat());
+}

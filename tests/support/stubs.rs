@@ -17,6 +17,25 @@ pub fn one_partition_metadata(args: &[Vec<u8>]) -> Reply {
     Reply::Array(args[2..].iter().map(value).collect())
 }
 
+/// Returns whether a command is a script that reads the ownership hash.
+pub fn uses_lease(args: &[Vec<u8>]) -> bool {
+    args[0] == b"EVALSHA" && args.iter().any(|arg| arg.starts_with(b"re:o:"))
+}
+
+/// Answers a script that [uses a lease](uses_lease) as if the caller owned partition 0.
+pub fn owner_reply(args: &[Vec<u8>]) -> Reply {
+    if !args[3].starts_with(b"re:o:") {
+        return Reply::bulk("d"); // Committed.
+    }
+    let Some([presence, token]) = args.get(8..10).filter(|_| args.len() > 12) else {
+        return Reply::Int(1); // Released.
+    };
+    let fields = [&b"0"[..], token, presence, token].map(Reply::bulk);
+    let mut renewal = ["0", "", "", "-1 1 1000"].map(Reply::bulk).to_vec();
+    renewal.push(Reply::Array(fields.to_vec()));
+    Reply::Array(renewal)
+}
+
 /// Starts a stub server with an existing topic. The closure handles `XADD`.
 pub fn xadd_stub(mut answer: impl FnMut(&[Vec<u8>]) -> StubResponse + Send + 'static) -> Stub {
     Stub::start(move |args, _| match &args[0][..] {

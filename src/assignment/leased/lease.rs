@@ -6,17 +6,20 @@ use std::sync::{
 };
 
 use crate::{
-    assignment::{context::AssignmentContext, mailbox::Mailbox},
-    config::Assignment,
+    assignment::{context::AssignmentContext, instance_slot::InstanceSlot, mailbox::Mailbox},
     runtime::fence::Fence,
     wire::LeaseHolder,
 };
 
 /// The partition leases of one consumer instance.
+///
+/// A live reader needs no leases. Its fence never expires, and it starts no assignment task.
 #[derive(Debug)]
 pub(crate) struct Lease {
     context: AssignmentContext,
     token: LeaseHolder,
+    /// Set under static assignment.
+    slot: Option<InstanceSlot>,
     fence: Arc<Fence>,
     /// Whether the server supports hash field expiry.
     has_field_ttl: AtomicBool,
@@ -24,14 +27,36 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    pub(crate) fn new(context: AssignmentContext, token: LeaseHolder) -> Self {
+    pub(crate) fn new(
+        context: AssignmentContext,
+        token: LeaseHolder,
+        slot: Option<InstanceSlot>,
+    ) -> Self {
+        let fence = if context.env.is_live() {
+            Fence::never_expiring()
+        } else {
+            Fence::expired()
+        };
         Self {
-            mailbox: Mailbox::new(&context, Assignment::Lease, &token),
-            fence: Arc::new(Fence::expired()),
+            mailbox: Mailbox::new(&context, &token),
+            fence: Arc::new(fence),
             context,
             token,
+            slot,
             has_field_ttl: AtomicBool::new(false),
         }
+    }
+
+    /// Returns whether this instance may own one of `count` partitions.
+    pub(crate) fn is_eligible(&self, partition: u32, count: u32) -> bool {
+        match &self.slot {
+            Some(slot) => slot.range(count).contains(&partition),
+            None => self.context.env.settings.is_eligible(partition),
+        }
+    }
+
+    pub(super) fn slot(&self) -> Option<&InstanceSlot> {
+        self.slot.as_ref()
     }
 
     pub(crate) fn fence(&self) -> &Arc<Fence> {
@@ -61,7 +86,7 @@ impl Lease {
         self.has_field_ttl.store(has_field_ttl, Relaxed);
     }
 
-    pub(super) fn context(&self) -> &AssignmentContext {
+    pub(crate) fn context(&self) -> &AssignmentContext {
         &self.context
     }
 }

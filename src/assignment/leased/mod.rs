@@ -18,4 +18,4 @@ mod takeover_delay;
 mod tests;
 
 pub(crate) use self::lease::Lease;
-pub(super) use self::renewer::spawn;
+pub(super) use self::renewer::Renewer;

@@ -22,11 +22,9 @@ use super::{
 use crate::{
     assignment::{
         context::AssignmentContext,
-        driver::{self, AssignmentCallbacks, Strategy},
         mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, Ranges},
     },
-    background::TaskHandle,
     commands::{self, Request},
     error::{Error, ErrorKind, Result},
     net::PooledConnection,
@@ -54,7 +52,7 @@ impl ServerClock {
     }
 }
 
-struct Renewer {
+pub(crate) struct Renewer {
     lease: Arc<Lease>,
     lanes: Arc<dyn RebalanceListener>,
     rebalancer: Rebalancer,
@@ -77,37 +75,9 @@ struct Renewer {
     next_poll: Instant,
     outage: OutageLog,
     orphan_throttle: LogThrottle,
+    unassigned_throttle: LogThrottle,
     fault_throttle: LogThrottle,
     faults: FaultTracker,
-}
-
-/// Starts the task that renews the leases until the consumer stops.
-pub(crate) fn spawn(lease: &Arc<Lease>, callbacks: AssignmentCallbacks) -> Result<TaskHandle> {
-    let (context, mailbox) = (lease.context(), lease.mailbox());
-    let renewer = Renewer {
-        lease: Arc::clone(lease),
-        lanes: Arc::clone(&callbacks.lanes),
-        rebalancer: Rebalancer::default(),
-        takeover_delay: TakeoverDelay::default(),
-        local_members: LocalMembers::default(),
-        connection: context
-            .tasks
-            .connection(&context.env.target, mailbox.interrupt()),
-        probed: None,
-        unreleased: BTreeSet::new(),
-        server: ServerClock::default(),
-        first: true,
-        superseded: false,
-        start_failures: BTreeMap::new(),
-        length: None,
-        next_poll: clock::now(),
-
-        outage: OutageLog::default(),
-        orphan_throttle: LogThrottle::default(),
-        fault_throttle: LogThrottle::default(),
-        faults: FaultTracker::default(),
-    };
-    driver::spawn(renewer, callbacks)
 }
 
 impl Drop for Renewer {
@@ -116,20 +86,48 @@ impl Drop for Renewer {
     }
 }
 
-impl Strategy for Renewer {
-    fn context(&self) -> &AssignmentContext {
+impl Renewer {
+    pub(crate) fn new(lease: &Arc<Lease>, lanes: &Arc<dyn RebalanceListener>) -> Self {
+        let (context, mailbox) = (lease.context(), lease.mailbox());
+        Self {
+            lease: Arc::clone(lease),
+            lanes: Arc::clone(lanes),
+            rebalancer: Rebalancer::default(),
+            takeover_delay: TakeoverDelay::default(),
+            local_members: LocalMembers::default(),
+            connection: context
+                .tasks
+                .connection(&context.env.target, mailbox.interrupt()),
+            probed: None,
+            unreleased: BTreeSet::new(),
+            server: ServerClock::default(),
+            first: true,
+            superseded: false,
+            start_failures: BTreeMap::new(),
+            length: None,
+            next_poll: clock::now(),
+            outage: OutageLog::default(),
+            orphan_throttle: LogThrottle::default(),
+            unassigned_throttle: LogThrottle::default(),
+            fault_throttle: LogThrottle::default(),
+            faults: FaultTracker::default(),
+        }
+    }
+
+    pub(crate) fn context(&self) -> &AssignmentContext {
         self.lease.context()
     }
 
-    fn mailbox(&self) -> &Mailbox {
+    pub(crate) fn mailbox(&self) -> &Mailbox {
         self.lease.mailbox()
     }
 
-    fn connection(&mut self) -> &mut PooledConnection {
+    pub(crate) fn connection(&mut self) -> &mut PooledConnection {
         &mut self.connection
     }
 
-    fn renew(&mut self) -> Result<Duration> {
+    /// Renews the leases, and starts or stops lanes. Returns the delay until the next renewal.
+    pub(crate) fn renew(&mut self) -> Result<Duration> {
         self.check_expiry();
         self.connect()?;
         self.release()?;
@@ -166,7 +164,8 @@ impl Strategy for Renewer {
         Ok(next)
     }
 
-    fn on_failure(&mut self, e: &Error) -> Duration {
+    /// Handles a failed renewal and returns the retry delay.
+    pub(crate) fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
         self.on_connection_error(e);
         if !self.mailbox().is_aborted() {
@@ -181,7 +180,8 @@ impl Strategy for Renewer {
         Rebalancer::retry_delay(self.timing())
     }
 
-    fn shut_down(&mut self, on_released: impl FnOnce()) {
+    /// Releases the partitions when the consumer stops.
+    pub(crate) fn shut_down(&mut self, on_released: impl FnOnce()) {
         let lease = Arc::clone(&self.lease);
         let context = lease.context();
         let running = self.lanes.running();
@@ -208,7 +208,8 @@ impl Strategy for Renewer {
         self.unreleased = stuck;
     }
 
-    fn release_late(&mut self) -> bool {
+    /// Releases the partitions whose lanes have exited since the shutdown. Returns `true` if others remain.
+    pub(crate) fn release_late(&mut self) -> bool {
         let exited = &self.unreleased - &self.lanes.running();
         self.unreleased.retain(|p| !exited.contains(p));
         let is_released = exited.is_empty()
@@ -219,7 +220,8 @@ impl Strategy for Renewer {
         is_released && !self.unreleased.is_empty()
     }
 
-    fn before_sleep(&mut self) -> Duration {
+    /// Runs before each sleep between renewals, and returns its maximum duration.
+    pub(crate) fn before_sleep(&mut self) -> Duration {
         self.check_expiry();
         let until_poll = clock::until(self.next_poll);
         if self.rebalancer.held().is_empty() {
@@ -228,15 +230,14 @@ impl Strategy for Renewer {
         until_poll.min(self.lease.fence().remaining())
     }
 
-    fn poll(&mut self) -> bool {
+    /// Runs after each sleep. Returns `true` to renew early.
+    pub(crate) fn poll(&mut self) -> bool {
         self.release_stalled();
         let (faults, now) = (self.lanes.faults(), clock::now());
         self.faults.update(&faults, now, self.context().ttl())
             || now >= self.next_poll && self.has_changed()
     }
-}
 
-impl Renewer {
     fn timing(&self) -> LeaseTiming {
         LeaseTiming {
             renew: self.context().renew(),
@@ -311,6 +312,7 @@ impl Renewer {
         }
         self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
+        self.warn_of_missing_instances();
         actions.next
     }
 
@@ -369,6 +371,21 @@ impl Renewer {
             owner.incarnation(),
             remaining.as_millis()
         );
+    }
+
+    /// Logs an error while the range of another static instance is unassigned.
+    fn warn_of_missing_instances(&mut self) {
+        let ownership = self.mailbox().ownership();
+        if self.lease.slot().is_some() && ownership.unowned_for > Some(ownership.unowned_threshold)
+        {
+            log::error_throttled!(
+                self.unassigned_throttle,
+                "partitions are unassigned and not consumed (event=partitions_unassigned {} partitions={}); run \
+                 one instance for each index of `assignment`{suppressed}",
+                self.lease.context(),
+                Ranges(&ownership.unowned())
+            );
+        }
     }
 
     /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
@@ -575,12 +592,18 @@ impl Renewer {
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures
             .retain(|_, then| now.duration_since(*then) < context.renew());
-        let mut excluded: BTreeSet<u32> = (0..n)
-            .filter(|p| !context.env.settings.is_eligible(*p))
-            .collect();
+        let mut excluded: BTreeSet<u32> = (0..n).filter(|p| !lease.is_eligible(*p, n)).collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());
-        let adoptable = &self.rebalancer.adoptable(now, timing) - self.faults.unreadable();
+        // A static instance does not wait for the plan or for foreign members, which ignore its range.
+        let (adoptable, deferred) = match lease.slot() {
+            Some(slot) => (slot.range(n).collect(), BTreeSet::new()),
+            None => (
+                self.rebalancer.adoptable(now, timing),
+                (self.takeover_delay).deferred(n, now, context.env.settings.shutdown_timeout),
+            ),
+        };
+        let adoptable = &adoptable - self.faults.unreadable();
         if self.faults.declines_more(now) {
             excluded.extend(self.declined(&adoptable));
         }
@@ -590,9 +613,6 @@ impl Renewer {
             (false, true) => ("again", space_separated(self.rebalancer.held())),
             (false, false) => ("back", String::new()),
         };
-        let deferred = self
-            .takeover_delay
-            .deferred(n, now, context.env.settings.shutdown_timeout);
         let args = (
             lease.expiry_mode(),
             clock::ceil_ms(context.ttl()),

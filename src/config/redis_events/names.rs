@@ -60,6 +60,7 @@ use Converted::{Ignored, Nothing, Rejected, Value};
 pub(super) type Row = (&'static str, &'static str, Conversion);
 
 const PART: Conversion = With(|_, _| Nothing);
+const NO_CONFLICTS: Conversion = With(|_, _| Ignored("leases prevent ownership conflicts"));
 
 pub(super) const ROOT: &[Row] = &[
     ("ConnectionString", "url", Same),
@@ -101,12 +102,12 @@ pub(super) const CONSUMERS: &[Row] = &[
     })),
     ("OnError", "on_error", Choice(&[("BestEffort", "skip"), ("StopPartition", "stop_partition"), ("Fail", "fail")])),
     ("UnhealthyBlockSeconds", "unhealthy_blocked", Unit("s")),
-    ("UnhealthyStoppedSeconds", "unhealthy_stopped", Unit("s")),
+    ("UnhealthyStoppedSeconds", "", NO_CONFLICTS),
     ("UnhealthyBehindSeconds", "unhealthy_behind", Unit("s")),
     ("UnhealthyLagMs", "degraded_lag", Unit("ms")),
     ("DegradedSilenceSeconds", "degraded_silence", Unit("s")),
-    ("ContestedGraceSeconds", "contested_grace", Unit("s")),
-    ("ContestedRecheckSeconds", "contested_recheck", Unit("s")),
+    ("ContestedGraceSeconds", "", NO_CONFLICTS),
+    ("ContestedRecheckSeconds", "", NO_CONFLICTS),
     ("Delivery", "delivery", Choice(&[("Ordered", "ordered"), ("WorkQueue", "work_queue")])),
     ("UseConsumerGroup", "delivery", With(use_consumer_group)),
     ("ShutdownTimeoutSeconds", "shutdown_timeout", Unit("s")),

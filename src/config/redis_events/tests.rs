@@ -40,9 +40,9 @@ fn file_is_converted() {
             "StartFrom": "stored", "StartFromDate": "2026-01-31T08:00:00Z", "StartFromWhenMissing": "date",
             "Persist": "SyncBatch", "PersistIntervalMs": 6, "Backpressure": { "Enabled": true, "capacity": 1 },
             "ReadMode": "POLL", "MaxIdleDelayMs": 10, "OnError": "Fail", "UnhealthyBlockSeconds": 12,
-            "UnhealthyStoppedSeconds": 15, "UnhealthyBehindSeconds": 16, "UnhealthyLagMs": 17,
-            "DegradedSilenceSeconds": 18, "ShutdownTimeoutSeconds": 14, "ContestedGraceSeconds": 19,
-            "ContestedRecheckSeconds": 20, "ResetOnStart": false, "UseConsumerGroup": false,
+            "UnhealthyBehindSeconds": 16, "UnhealthyLagMs": 17,
+            "DegradedSilenceSeconds": 18, "ShutdownTimeoutSeconds": 14,
+            "ResetOnStart": false, "UseConsumerGroup": false,
             "Instances": { "Mode": "Static", "Count": 3, "Index": 1, "LeaseTtlSeconds": 6, "LeaseRenewSeconds": 1 } }],
         "Producers": [{ "Topic": "p", "Buffered": true, "MaxWaitMs": 1, "MaxBatch": 2, "MaxQueue": 3,
             "DropOldest": true }], } }"#;
@@ -73,13 +73,10 @@ fn file_is_converted() {
         .poll_interval(ms(10))
         .on_error(OnError::Fail)
         .unhealthy_blocked(seconds(12))
-        .unhealthy_stopped(seconds(15))
         .unhealthy_behind(seconds(16))
         .degraded_lag(ms(17))
         .degraded_silence(seconds(18))
         .shutdown_timeout(seconds(14))
-        .contested_grace(seconds(19))
-        .contested_recheck(seconds(20))
         .assignment(Assignment::Static { index: 1, count: 3 })
         .lease_ttl(seconds(6))
         .lease_renew(seconds(1));
@@ -118,11 +115,11 @@ fn defaults_are_those_of_redis_events() {
 fn keys_without_effect_are_warnings() {
     let json = r#"{"Consumers": [{"Topic": "t", "UseConsumerGroup": true, "Persist": "SyncBatch", "ReaderThreads": 4,
         "Backpressure": {"Enabled": false}, "UnhealthyBehindSeconds": 5, "Instances": {"Mode": "Static"},
-        "ReadMode": "Poll", "BlockMs": 5}]}"#;
+        "ReadMode": "Poll", "BlockMs": 5, "ContestedGraceSeconds": 19}]}"#;
     let s = import(json, &[]).unwrap();
     assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
     let warnings = s.check().unwrap();
-    assert_eq!(warnings.len(), 6, "{warnings:#?}");
+    assert_eq!(warnings.len(), 7, "{warnings:#?}");
     assert_eq!(
         warnings[0],
         "Streams:Consumers:0:Persist has no effect: this is a work queue"

@@ -169,7 +169,7 @@ impl ConsumerBuilder {
     /// All lanes call the closure concurrently, one message at a time. It can be called again for a message, but only
     /// one successful call takes effect.
     ///
-    /// [`start`](Self::start) fails for a queue, and with `concurrency`, static assignment or `Commit::Never`. It also
+    /// [`start`](Self::start) fails for a queue, and with `concurrency` or `Commit::Never`. It also
     /// fails if the topic is spread over a cluster.
     pub fn transactional_handler<F>(self, handle: F) -> Self
     where

@@ -41,7 +41,7 @@ impl ConsumerBuilder {
     /// Restricts this instance to the partitions for which `accepts` returns `true`. Default: all partitions.
     ///
     /// It is called often on background threads, so it must be fast and always give the same result for a partition.
-    /// A panic counts as `false`. Requires leased partitions, so neither a work queue nor a static assignment.
+    /// A panic counts as `false`. Cannot be combined with a work queue or a static assignment.
     pub fn partition_filter(self, accepts: impl Fn(u32) -> bool + Send + Sync + 'static) -> Self {
         self.with(move |mut s| {
             s.partition_filter = Some(PartitionFilter(Arc::new(accepts)));
@@ -200,10 +200,6 @@ impl ConsumerBuilder {
         /// Default: 5 min.
         pub fn unhealthy_blocked(after: Duration);
 
-        /// Sets how long a partition that was yielded to another instance may have unread messages before it
-        /// changes from degraded to unhealthy. Default: 5 min.
-        pub fn unhealthy_stopped(after: Duration);
-
         /// Sets how long a running partition may lag without any progress before it is unhealthy.
         /// Default: zero (disabled).
         pub fn unhealthy_behind(after: Duration);
@@ -215,8 +211,6 @@ impl ConsumerBuilder {
         #[doc(hidden)] pub fn claim_interval(interval: Duration);
         #[doc(hidden)] pub fn retry_jitter(percent: u32);
         #[doc(hidden)] pub fn retry_max_waiting(retries: u64);
-        #[doc(hidden)] pub fn contested_grace(grace: Duration);
-        #[doc(hidden)] pub fn contested_recheck(interval: Duration);
         #[doc(hidden)] pub fn degraded_pending(max: Duration);
         #[doc(hidden)] pub fn degraded_deliveries(deliveries: u32);
         #[doc(hidden)] pub fn degraded_dead_letters(count: u32);

@@ -14,7 +14,7 @@ use redis::Cmd;
 
 use super::{checkpoint::GroupCheckpoint, in_flight::InFlight, member::is_streamlane_member};
 use crate::{
-    assignment::{Assignor, Lease},
+    assignment::Lease,
     commands,
     config::AckDelete,
     consumer::lane::{LaneId, LaneSpec},
@@ -74,10 +74,10 @@ impl GroupLanes {
 }
 
 impl GroupContext {
-    pub(crate) fn new(env: &Arc<ConsumerEnv>, assignor: &Assignor) -> Self {
+    pub(crate) fn new(env: &Arc<ConsumerEnv>, lease: &Arc<Lease>) -> Self {
         Self {
             env: Arc::clone(env),
-            lease: assignor.lease().filter(|_| !env.is_work_queue()).cloned(),
+            lease: (!env.is_work_queue()).then(|| Arc::clone(lease)),
             lanes: GroupLanes::default(),
             deletes_on_ack: AtomicBool::default(),
             crosses_slots: AtomicBool::default(),

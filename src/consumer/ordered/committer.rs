@@ -424,8 +424,7 @@ impl Committer {
             if nth > 0 {
                 return Ok(()); // The reply to the diagnostics write.
             }
-            store.parse_results(reply, 1, |_, f| result = f)?;
-            store.check_conflict(partition, reply);
+            PositionStore::parse_results(reply, 1, |_, f| result = f)?;
             match result {
                 PositionCommit::Stored | PositionCommit::Stale => Ok(()),
                 result => Err(commit_error(result)),
@@ -476,11 +475,11 @@ impl Committer {
 
     /// Triggers a lease renewal or logs a warning, if the commit result calls for it.
     fn on_commit_result(&self, control: &Control, result: PositionCommit) {
-        match (result, self.store.lease()) {
-            (PositionCommit::NoLease | PositionCommit::NotOwner, Some(lease)) => {
-                lease.mailbox().request_renewal();
+        match result {
+            PositionCommit::NoLease | PositionCommit::NotOwner => {
+                self.store.lease().mailbox().request_renewal();
             }
-            (PositionCommit::Stale, _) => log::warn!(
+            PositionCommit::Stale => log::warn!(
                 "commit skipped: {}, moved by another writer (event=commit_stale {control})",
                 result.description()
             ),

@@ -324,12 +324,12 @@ impl Tracker for KeyedTask {
         let stored = retry(self, io, control, |Self { store, .. }, io| {
             let (letter, timeout) = (message.dead_letter(control), control.env().reply_timeout());
             let stored = store.dead_letter(io.connection(OPERATION)?, &letter, None, timeout);
-            let stored = stored.and_then(|(result, stored)| match (result, store.lease()) {
-                (PositionCommit::NoLease | PositionCommit::NotOwner, Some(lease)) => {
-                    lease.mailbox().request_renewal();
+            let stored = stored.and_then(|(result, stored)| match result {
+                PositionCommit::NoLease | PositionCommit::NotOwner => {
+                    store.lease().mailbox().request_renewal();
                     Err(commit_error(result))
                 }
-                (PositionCommit::Stored, _) => Ok(stored),
+                PositionCommit::Stored => Ok(stored),
                 _ => Err(commit_error(result)),
             });
             let stored = stored.map_err(|e| {

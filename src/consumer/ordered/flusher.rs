@@ -9,7 +9,6 @@ use super::{
     store::{MAX_PARTITIONS_PER_COMMIT, PositionCommit, PositionStore},
 };
 use crate::{
-    assignment::Lease,
     background::NextStep,
     consumer::lane::ReadHistories,
     consumer_env::ConsumerEnv,
@@ -150,10 +149,7 @@ impl Flusher {
         if self.dirty.is_empty() {
             return true;
         }
-        if self
-            .lease()
-            .is_some_and(|lease| !lease.fence().is_valid_strict())
-        {
+        if !self.store.lease().fence().is_valid_strict() {
             return false; // The leases may have expired.
         }
         self.results.clear();
@@ -244,16 +240,12 @@ impl Flusher {
                 );
             }
         }
-        if let Some(lease) = self.lease().filter(|_| lease_lost) {
-            lease.mailbox().request_renewal();
+        if lease_lost {
+            self.store.lease().mailbox().request_renewal();
         }
         if reset {
             self.poll_resets(group);
         }
-    }
-
-    fn lease(&self) -> Option<&Arc<Lease>> {
-        self.store.lease()
     }
 
     /// Polls a group's reset markers and signals the affected lanes.

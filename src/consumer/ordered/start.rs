@@ -10,7 +10,7 @@ use super::{
     store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore},
 };
 use crate::{
-    assignment::Assignor,
+    assignment::Lease,
     commands,
     commands::StreamInfo,
     config::{Commit, StartFrom},
@@ -37,14 +37,14 @@ impl Positions {
     pub(crate) fn start(
         connection: &mut Connection,
         env: &ConsumerEnv,
-        assignor: &Assignor,
+        lease: &Arc<Lease>,
         streams: &[Box<[u8]>],
     ) -> Result<Self> {
-        let mut store = PositionStore::new(&env.key_names, &env.topic, &env.name, env.instance);
+        let mut store = PositionStore::new(lease);
         let persisted = (env.settings.commit != Commit::Never).then_some(&mut store);
         Ok(Self {
             starts: Mutex::new(resolve(connection, env, streams, persisted)?),
-            store: store.with_assignor(assignor),
+            store,
             resets: Arc::default(),
             replays: ReplaySignal::default(),
         })

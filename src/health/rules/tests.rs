@@ -11,7 +11,6 @@ use proptest::prelude::*;
 use self::table::*;
 use super::*;
 use crate::{
-    assignment::Member,
     config::{Assignment, settings_table},
     health::Status,
     position::Position,
@@ -27,10 +26,9 @@ fn priority_cases() -> Vec<Row> {
         behind(Running, 3000),
         lags(Running, 120_001, None),
         p(Blocked, 301),
-        in_conflict(301, Some(1)),
     ];
     let without_the_first = |n: usize| {
-        let mut order = [2, 3, 0, 1].map(|i| many[i].clone()).to_vec();
+        let mut order = [2, 0, 1].map(|i| many[i].clone()).to_vec();
         order.drain(..n);
         order
     };
@@ -38,9 +36,8 @@ fn priority_cases() -> Vec<Row> {
     let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
     vec![
         (without_the_first(0), one(), Unhealthy, Rule::BlockedTooLong),
-        (without_the_first(1), one(), Unhealthy, Rule::StoppedTooLong),
-        (without_the_first(2), one(), Unhealthy, Rule::BehindTail),
-        (without_the_first(3), one(), Degraded, Rule::Lagging),
+        (without_the_first(1), one(), Unhealthy, Rule::BehindTail),
+        (without_the_first(2), one(), Degraded, Rule::Lagging),
         (
             vec![behind(Running, 3000)],
             consumers(1, 0),
@@ -90,19 +87,18 @@ fn priority_cases() -> Vec<Row> {
             Degraded,
             Rule::Lagging,
         ),
-        (vec![p(Running, 1)], contested(), Degraded, Rule::Contested),
         (
             vec![with(Running, |p| p.since_gap = Some(s(1)))],
-            contested(),
+            unassigned(),
             Degraded,
-            Rule::Contested,
+            Rule::Unassigned,
         ),
-        (vec![p(Blocked, 1)], contested(), Degraded, Rule::Blocked),
+        (vec![p(Blocked, 1)], unassigned(), Degraded, Rule::Blocked),
         (
             vec![idle_partition(0, 60_001)],
-            contested(),
+            unassigned(),
             Degraded,
-            Rule::Contested,
+            Rule::Unassigned,
         ),
         // Priority among the degraded rules.
         (
@@ -168,7 +164,6 @@ fn single_partition_uses_per_partition_rules() {
         (in_state(Blocked, 301), Unhealthy, Rule::BlockedTooLong),
         // `AllPartitionsStopped` is not a per-partition rule.
         (in_state(Stopped, 99_999), Degraded, Rule::Stopped),
-        (in_conflict(301, Some(1)), Unhealthy, Rule::StoppedTooLong),
         (behind(Running, 3000), Unhealthy, Rule::BehindTail),
         (lags(Running, 120_001, Some(1)), Degraded, Rule::Lagging),
         (idle_partition(0, 99_999_999), Healthy, Rule::Healthy),
@@ -245,15 +240,6 @@ fn description_includes_partition_duration_and_reason() {
         h.description,
         "orders[3]/billing has been blocked for 301.0 s: why; unhealthy_blocked is 5m"
     );
-    let text = description(&[in_conflict(301, Some(42)), in_state(Running, 1)]);
-    for part in [
-        "ownership conflict",
-        "42 entries behind",
-        "unhealthy_stopped of 5m",
-        "why",
-    ] {
-        assert!(text.contains(part), "{part}: {text}");
-    }
     let mut frozen = behind(Running, 3040);
     frozen.position = Position {
         id: StreamId::new(7, 1),
@@ -329,7 +315,7 @@ fn health_data_uses_redis_events_key_names() {
         consumers: 3,
         consumers_started: 2,
         connection_error: Some("away".into()),
-        ..contested()
+        ..unassigned()
     };
     let h = evaluate(&partitions, &context);
     let of = |name| {
@@ -462,14 +448,14 @@ fn maybe_time() -> impl Strategy<Value = Option<Duration>> {
 
 prop_compose! {
     fn any_partition()(
-        (state, reason, partition, in_state, stopped_by_conflict) in
-            (any_state(), any::<bool>(), prop::sample::select(vec![0, 1, PartitionStatus::RETRIES]), any_time(), any::<bool>()),
+        (state, reason, partition, in_state) in
+            (any_state(), any::<bool>(), prop::sample::select(vec![0, 1, PartitionStatus::RETRIES]), any_time()),
         (entries, lag, behind_for, handler_elapsed) in
             (prop::option::of(0..3u64), maybe_time(), maybe_time(), maybe_time()),
         (unchanged, since_gap, fresh, tail, caught_up) in
             (maybe_time(), maybe_time(), any::<bool>(), prop::option::of(0..3u64), any::<bool>()),
         (idle, deliveries, letters) in (maybe_time(), prop::option::of(0..20u64), 0..200u64),
-        limits in prop::array::uniform7(any_time()),
+        limits in prop::array::uniform6(any_time()),
         counts in (0..12u64, 0..120u64),
         consumer in 0..2u8,
     ) -> PartitionStatus {
@@ -477,7 +463,6 @@ prop_compose! {
             state,
             partition,
             in_state,
-            stopped_by_conflict,
             lag_entries: entries,
             lag,
             behind_for,
@@ -495,7 +480,7 @@ prop_compose! {
             ..PartitionStatus::default()
         };
         [
-            p.thresholds.unhealthy_blocked, p.thresholds.unhealthy_stopped,
+            p.thresholds.unhealthy_blocked,
             p.thresholds.unhealthy_behind, p.thresholds.degraded_lag,
             p.thresholds.degraded_stalled, p.thresholds.degraded_silence,
             p.thresholds.degraded_pending,

@@ -51,10 +51,35 @@ fn restarted_instance_continues_after_a_failover_restores_its_predecessor() {
             command_text(&server, &heartbeat).ends_with(&me.epoch)
         });
         thread::sleep(RENEW);
-        for event in ["instance_superseded", "duplicate_owner"] {
+        for event in ["instance_superseded", "leases_deleted"] {
             assert_eq!(logged(&[event, &format!("topic={topic} ")]), [""; 0]);
         }
     }
+}
+
+#[test]
+fn failover_after_a_restart_with_other_partitions_leaves_none_unassigned() {
+    let (server, topic) = (server(), &*unique_topic());
+    // Without a scheduled renewal, no member adopts a partition that its planned owner leaves free.
+    let slow = |b: ConsumerBuilder| b.lease_ttl(HOUR).lease_renew(HOUR / 3);
+    let predecessor = join_as(&server.url(), "a", topic, |b| {
+        slow(b).partition_filter(|p| [0, 1, 2, 7].contains(&p))
+    });
+    let b = join_as(&server.url(), "b", topic, slow);
+    wait_until_balanced(&[&predecessor, &b]);
+    let roll_back = save_leases(&server, topic);
+    predecessor.consumer.stop();
+    wait_until_balanced(&[&b]);
+    let a = join_as(&server.url(), "a", topic, slow);
+    wait_until_balanced(&[&a, &b]);
+    assert_eq!(a.consumer.owned(), [4, 5, 6, 7]);
+    roll_back();
+    wait_until("the takeover", || a.lanes() == [0, 1, 2, 7]);
+    wait_until_balanced(&[&a, &b]);
+    assert_eq!(
+        logged(&["leases_deleted", &format!("topic={topic} ")]),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -97,24 +122,11 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
     });
 }
 
-/// Stores the entries of a RedisEvents member that holds partitions 0 and 1, and never renews them.
-fn add_foreign_member(server: &PrivateServer, topic: &str, ttl_ms: &str) {
-    const ADD: &str = "
-        for _, field in ipairs({'i:f', '0', '1'}) do
-          redis.call('HSET', KEYS[1], field, 'f|foreign')
-          if redis.pcall('HPEXPIRE', KEYS[1], ARGV[1], 'FIELDS', 1, field).err then
-            redis.call('ZADD', KEYS[2], redis.call('TIME')[1] * 1000 + ARGV[1], field)
-          end
-        end";
-    let [owners, expiries] = lease_keys(topic);
-    run_command(server, &["EVAL", ADD, "2", &owners, &expiries, ttl_ms]);
-}
-
 #[test]
 fn leases_of_a_foreign_member_expire_although_the_clock_was_set_back() {
     let (server, topic) = (server(), &*unique_topic());
     let a = join(&server.url(), "a", topic);
-    add_foreign_member(&server, topic, "4000");
+    add_foreign_member(&server, topic, "4000", &["0", "1"]);
     wait_until("the lost leases", || a.owned_count() < 8);
     set_clock_back(&server, topic);
     wait_until_balanced(&[&a]);
@@ -124,7 +136,7 @@ fn leases_of_a_foreign_member_expire_although_the_clock_was_set_back() {
 #[test]
 fn partitions_are_offered_only_once_to_a_foreign_member() {
     let (server, topic) = (server(), &*unique_topic());
-    add_foreign_member(&server, topic, "600000");
+    add_foreign_member(&server, topic, "600000", &["0", "1"]);
     let members =
         ["a", "b"].map(|pod| join_as(&server.url(), pod, topic, |b| b.shutdown_timeout(SECOND)));
     let counts = || members.each_ref().map(Member::owned_count);

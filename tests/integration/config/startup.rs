@@ -1,7 +1,7 @@
 //! How settings, topic metadata and server configuration affect startup.
 
 use streamlane::{
-    config::{Commit, ConsumerSettings, Delivery, TopicSettings},
+    config::{ConsumerSettings, Delivery, TopicSettings},
     consumer::ConsumerBuilder,
     testing::PrivateServer,
     *,
@@ -86,7 +86,6 @@ fn builder_overrides_configured_health_thresholds() {
         .delivery(Delivery::LeasedQueue)
         .claim_idle(s(1))
         .unhealthy_blocked(s(11))
-        .unhealthy_stopped(s(12))
         .unhealthy_behind(s(13))
         .degraded_lag(s(14))
         .degraded_silence(s(15))
@@ -99,14 +98,13 @@ fn builder_overrides_configured_health_thresholds() {
     let p = consumer.partitions().swap_remove(0);
     let times = [
         p.thresholds.unhealthy_blocked,
-        p.thresholds.unhealthy_stopped,
         p.thresholds.unhealthy_behind,
         p.thresholds.degraded_lag,
         p.thresholds.degraded_silence,
         p.thresholds.degraded_pending,
         p.thresholds.degraded_stalled,
     ];
-    assert_eq!(times, [11, 12, 13, 14, 15, 16, 19].map(s));
+    assert_eq!(times, [11, 13, 14, 15, 16, 19].map(s));
     let counts = (
         p.thresholds.degraded_deliveries,
         p.thresholds.degraded_dead_letters,

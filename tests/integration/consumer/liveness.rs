@@ -38,13 +38,12 @@ fn two_messages(
             b"HMGET" => Reply::Array(vec![Reply::Nil; args.len() - 2]),
             // Only partition 0 has a stream.
             b"EXISTS" if args.len() > 2 => Reply::Int(0),
-            b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => Reply::Int(1),
+            b"EXISTS" | b"HSET" | b"HSETNX" | b"HLEN" => Reply::Int(1),
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
             // The consumer registers.
             b"EVALSHA" if args[3].starts_with(b"re:c:") => Reply::bulk(""),
-            // A heartbeat reads the time.
-            b"EVALSHA" if args[3].starts_with(b"re:o:") => Reply::Int(1000),
-            b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => Reply::Array(Vec::new()),
+            _ if uses_lease(args) => owner_reply(args),
+            b"HGETALL" | b"ZRANGE" => Reply::Array(Vec::new()),
             b"XREAD" if args.last().unwrap() == b"0-0" => {
                 let entries = Reply::Array(vec![entry("1-0"), entry("2-0")]);
                 Reply::Array(vec![Reply::Array(vec![Reply::bulk(&stream), entries])])
@@ -61,7 +60,7 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
     let mut reads = false;
     let stub = two_messages("hangs-up", move |args| {
         reads |= args[0] == b"XREAD";
-        (reads && args[0] == b"HSET" && args[1] == b"re:p:{hangs-up}:c")
+        (reads && uses_lease(args) && args[3] == b"re:p:{hangs-up}:c")
             .then_some(StubResponse::Close)
     });
     let streams = open(&stub.url(), "hangs-up", 1);
@@ -70,7 +69,6 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
         streams
             .consumer("hangs-up")
             .name("c")
-            .assignment(Assignment::Static { index: 0, count: 1 }) // Commits with plain HSET, without a script.
             .commit(Commit::Message),
         &seen,
     );
@@ -367,9 +365,9 @@ fn timed_out_position_connection_is_not_reused() {
                 (asked == 1).then(|| late(Reply::Array(vec![Reply::bulk("9-9")])))?
             }
             // Only the final position is delayed: an earlier one may or may not be flushed.
-            b"HSET" if started && args[1] == b"re:p:{tardy}:c" && args[3].starts_with(b"2-0|") => {
+            _ if started && uses_lease(args) && args.iter().any(|arg| arg.starts_with(b"2-0|")) => {
                 stores += 1;
-                (stores == 1).then(|| late(Reply::Int(1)))?
+                (stores == 1).then(|| late(owner_reply(args)))?
             }
             _ => None,
         }
@@ -379,7 +377,6 @@ fn timed_out_position_connection_is_not_reused() {
     let seen = Seen::default();
     let consumer = || {
         let consumer = streams.consumer("tardy").name("c");
-        let consumer = consumer.assignment(Assignment::Static { index: 0, count: 1 }); // Commits with plain HSET, without a script.
         recording(consumer.commit_interval(Duration::from_millis(10)), &seen)
     };
     let e = consumer()
@@ -395,7 +392,7 @@ fn timed_out_position_connection_is_not_reused() {
     assert_eq!(seen.wait_for(2), ["1-0", "2-0"]);
     let stores = || {
         let all = stub.received().into_iter();
-        let stores = all.filter(|s| s.text().contains("HSET re:p:{tardy}:c 0 2-0|"));
+        let stores = all.filter(|s| s.text().contains(" 0 2-0|"));
         stores.map(|s| s.connection).collect::<Vec<_>>()
     };
     wait_until("the position to be stored again", || stores().len() >= 2);

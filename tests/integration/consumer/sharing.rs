@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Assignment, Delivery, TopicSettings},
+    config::{Delivery, TopicSettings},
     testing::PrivateServer,
     *,
 };
@@ -110,34 +110,17 @@ fn idle_consumers_report_a_message_that_no_read_could_return() {
 
 #[test]
 fn error_replies_leave_shared_connections_open() {
-    use {Assignment::Lease, Delivery::*};
-    let fixed = Assignment::Static { index: 0, count: 1 };
+    use Delivery::*;
     let cases = [
-        (Ordered, fixed, "-hgetall", "leases", "heartbeat_failed"),
-        (
-            Ordered,
-            fixed,
-            "-zrangebyscore -hpexpire",
-            "leases",
-            "heartbeat_failed",
-        ),
-        (
-            Ordered,
-            Lease,
-            "-@scripting",
-            "leases",
-            "lease_renewal_failed",
-        ),
-        (Ordered, Lease, "-hmget", "positions", "reset_poll_failed"),
-        (WorkQueue, Lease, "-@scripting", "claims", "reclaim_failed"),
+        (Ordered, "-@scripting", "leases", "lease_renewal_failed"),
+        (Ordered, "-hmget", "positions", "reset_poll_failed"),
+        (WorkQueue, "-@scripting", "claims", "reclaim_failed"),
     ];
     let mut closed = Vec::new();
-    for (n, (delivery, instances, denied, task, event)) in cases.into_iter().enumerate() {
+    for (n, (delivery, denied, task, event)) in cases.into_iter().enumerate() {
         let (server, topic) = (server(), format!("rejected-task{n}"));
         let streams = open(&server.url(), &topic, 1);
-        let mut builder = worker(&streams, &topic)
-            .delivery(delivery)
-            .assignment(instances);
+        let mut builder = worker(&streams, &topic).delivery(delivery);
         if delivery == WorkQueue {
             builder = builder.claim_interval(SECOND);
         }
@@ -147,16 +130,8 @@ fn error_replies_leave_shared_connections_open() {
         let shared = || connections(&server, &format!("streams-{task}"));
         wait_until("the task to connect", || !shared().is_empty());
         let before = shared();
-        for rule in denied.split(' ') {
-            // HPEXPIRE is unknown before Redis 7.4.
-            let _ = server.command(&["ACL", "SETUSER", "default", rule]);
-        }
+        run_command(&server, &["ACL", "SETUSER", "default", denied]);
         wait_until(event, || !logged(&[event, &topic]).is_empty());
-        // This write flags any connection that still watches the key.
-        run_command(&server, &["ZADD", &format!("re:e:{{{topic}}}:c"), "0", "x"]);
-        wait_until("no key to be watched", || {
-            !command_text(&server, &["CLIENT", "LIST"]).contains("flags=d")
-        });
         closed.extend((shared() != before).then_some((task, denied)));
     }
     assert_eq!(closed, []);

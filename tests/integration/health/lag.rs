@@ -344,7 +344,7 @@ fn stopped_partition_is_still_sampled() {
             == Some(3)
     });
     let s = partition_status(&streams, "stopped-lag", 1).unwrap();
-    assert!(!s.stopped_by_conflict && s.behind_for.is_some(), "{s:?}");
+    assert!(s.behind_for.is_some(), "{s:?}");
     let other = partition_status(&streams, "stopped-lag", 0).unwrap();
     assert_eq!((other.caught_up, other.lag_entries), (true, Some(0)));
 }

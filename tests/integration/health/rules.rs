@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::{Assignment, ConsumerSettings, Delivery},
+    config::{ConsumerSettings, Delivery},
     consumer::{Gap, GapCause},
     health::{Health, Rule, Status},
     testing::{Aof, PrivateServer},
@@ -229,55 +229,6 @@ fn stopped_consumer_is_not_ready_until_dropped() {
     drop(consumer);
     let h = poller.wait_for(Rule::Healthy);
     assert_eq!(h.data.consumers, 0);
-}
-
-#[test]
-fn partition_stopped_by_conflict_becomes_unhealthy_with_backlog() {
-    let server = server();
-    let join = |pod: &str| {
-        let settings = settings(&server.url(), "left", 1).sample_interval(SECOND);
-        let consumer = ConsumerSettings::new("left").name("c");
-        let consumer = consumer.assignment(Assignment::Static { index: 0, count: 1 });
-        let consumer = consumer
-            .unhealthy_stopped(SECOND)
-            .contested_grace(Duration::ZERO);
-        let settings = settings.with_consumer(consumer).instance_name(pod);
-        let streams = Streams::open(settings).unwrap();
-        let builder = streams
-            .consumer("left")
-            .assignment(Assignment::Static { index: 0, count: 1 });
-        let builder = builder.lease_ttl(2 * SECOND).lease_renew(ms(300));
-        let builder = builder.commit_interval(ms(50)).block_timeout(ms(200));
-        let consumer = recording(builder, &Seen::default()).start().unwrap();
-        (streams, consumer)
-    };
-    let both = [join("left-a"), join("left-b")];
-    let publisher = open(&server.url(), "left", 1);
-    let pollers = both
-        .each_ref()
-        .map(|(streams, _)| HealthPoller::of(streams));
-    let mut degraded = None;
-    wait_until("one instance to report StoppedTooLong", || {
-        publish_to(&publisher, "left", 0, &["x"]);
-        thread::sleep(ms(100));
-        degraded = both
-            .iter()
-            .position(|(streams, _)| streams.health().rule == Rule::StoppedTooLong);
-        degraded.is_some()
-    });
-    let h = pollers[degraded.unwrap()].wait_for(Rule::StoppedTooLong);
-    for part in [
-        "ownership conflict",
-        "entries behind",
-        "unhealthy_stopped of 1",
-    ] {
-        assert!(h.description.contains(part), "{part}: {h}");
-    }
-    assert!(h.is_live(), "a restart would not help: {h}");
-    assert_ne!(
-        both[1 - degraded.unwrap()].0.health().status,
-        Status::Unhealthy
-    );
 }
 
 #[test]

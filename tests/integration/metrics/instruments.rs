@@ -428,23 +428,6 @@ fn gaps(peaks: &mut Peaks) {
     peaks.wait_for_nonzero(&streams, &["streams.missing"]);
 }
 
-fn conflicts(peaks: &mut Peaks) {
-    let server = server();
-    let topic = "m-contest";
-    let both = ["m-a", "m-b"].map(|pod| {
-        let settings = settings(&server.url(), topic, 1).instance_name(pod);
-        let streams = Streams::open(settings).unwrap();
-        let builder = streams
-            .consumer(topic)
-            .name("c")
-            .assignment(Assignment::Static { index: 0, count: 1 });
-        let builder = builder.lease_ttl(ms(2500)).lease_renew(ms(300));
-        let consumer = recording(builder, &Seen::default()).start().unwrap();
-        (streams, consumer)
-    });
-    peaks.wait_for_nonzero(&both[0].0, &["streams.partitions.contested"]);
-}
-
 fn trimming(peaks: &mut Peaks) {
     let server = server();
     let topic = "m-trim";
@@ -494,7 +477,6 @@ fn every_metric_becomes_nonzero() {
     dead_letters(&mut peaks);
     queueing(&mut peaks);
     gaps(&mut peaks);
-    conflicts(&mut peaks);
     trimming(&mut peaks);
     let names = Metrics::instruments().map(|i| i.name);
     let unseen: Vec<_> = names.filter(|name| !peaks.is_seen(name)).collect();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Assignment, StartFrom},
+    config::StartFrom,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -195,15 +195,12 @@ fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
         b"HMGET" => StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])),
         // Only partition 0 has a stream.
         b"EXISTS" if args.len() > 2 => StubResponse::Reply(Reply::Int(0)),
-        b"EXISTS" | b"HSET" | b"HSETNX" | b"ZADD" | b"WATCH" | b"UNWATCH" => {
-            StubResponse::Reply(Reply::Int(1))
-        }
+        b"EXISTS" | b"HSET" | b"HSETNX" | b"HLEN" => StubResponse::Reply(Reply::Int(1)),
         b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
         // The consumer registers.
         b"EVALSHA" if args[3].starts_with(b"re:c:") => StubResponse::Reply(Reply::bulk("")),
-        // A heartbeat reads the time.
-        b"EVALSHA" if args[3].starts_with(b"re:o:") => StubResponse::Reply(Reply::Int(1000)),
-        b"HGETALL" | b"ZRANGE" | b"ZRANGEBYSCORE" => StubResponse::Reply(Reply::Array(Vec::new())),
+        _ if uses_lease(args) => StubResponse::Reply(owner_reply(args)),
+        b"HGETALL" | b"ZRANGE" => StubResponse::Reply(Reply::Array(Vec::new())),
         b"XREAD" => {
             reads += 1;
             read(reads)
@@ -235,7 +232,6 @@ fn late_read_reconnects_only_beyond_read_slack() {
         let streams = open(&stub.url(), "stub", 1);
         let seen = Seen::default();
         let reads = streams.consumer("stub").name("c").block_timeout(ms(500));
-        let reads = reads.assignment(Assignment::Static { index: 0, count: 1 });
         let consumer = recording(reads.read_timeout(ms(slack)), &seen)
             .start()
             .unwrap();

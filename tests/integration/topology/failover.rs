@@ -8,7 +8,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Assignment, Commit, Delivery},
+    config::{Commit, Delivery},
     consumer::{ConsumerBuilder, LeaseState},
     testing::{PrivateServer, Relay},
     *,
@@ -113,11 +113,6 @@ fn clients_reconnect_to_new_primary_after_demotion(Mode { delivery, .. }: Mode) 
         if delivery == Delivery::Ordered {
             s.spawn(move || {
                 run_failover("moved-sync", delivery, ms(20), |b| b.commit(Commit::Batch));
-            });
-            s.spawn(move || {
-                run_failover("moved-static", delivery, ms(20), |b| {
-                    b.assignment(Assignment::Static { index: 0, count: 1 })
-                });
             });
         }
     });

@@ -4,7 +4,7 @@ use std::thread;
 
 use streamlane::{
     admin::reset::ResetTo,
-    config::{AclRole, Assignment, Commit, Delivery, OnError},
+    config::{AclRole, Commit, Delivery, OnError},
     testing::{Disposition, TestConsumer, TestMessage},
     trace::Traceparent,
 };
@@ -389,15 +389,11 @@ fn unsupported_combinations_are_refused_with_the_reason() {
     assert_eq!(errors.all(), [[ErrorKind::Argument; 3]]);
     bank.assert_booked(&["a"]);
 
-    let cases: [(Configure, &str); 5] = [
+    let cases: [(Configure, &str); 4] = [
         (|b| b.delivery(Delivery::WorkQueue), "ordered delivery"),
         (|b| b.delivery(Delivery::LeasedQueue), "ordered delivery"),
         (|b| b.concurrency(2), "concurrency to be unset"),
         (|b| b.commit(Commit::Never), "committed positions"),
-        (
-            |b| b.assignment(Assignment::Static { index: 0, count: 1 }),
-            "assignment by lease",
-        ),
     ];
     for (configure, reason) in cases {
         let builder = configure(bank.builder()).transactional_handler(book);

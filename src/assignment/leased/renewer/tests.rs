@@ -13,7 +13,9 @@ use std::{
 
 use super::*;
 use crate::{
-    assignment::{context::AssignmentContext, mailbox::ReadFault},
+    assignment::{
+        AssignmentCallbacks, context::AssignmentContext, mailbox::ReadFault, spawn_renewer,
+    },
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::InstanceId,
 };
@@ -70,8 +72,6 @@ impl RebalanceListener for FakeLanes {
         self.stalled()
     }
 
-    fn on_yielded(&self, _: u32, _: String) {}
-
     fn all_done(&self) -> bool {
         true
     }
@@ -82,6 +82,7 @@ fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Arc<Lease> {
     Arc::new(Lease::new(
         context,
         LeaseHolder::new(InstanceId::derive(pod), pod),
+        None,
     ))
 }
 
@@ -91,7 +92,7 @@ fn run(lease: &Arc<Lease>, lanes: &Arc<FakeLanes>) {
         on_started: None,
         on_released: None,
     };
-    spawn(lease, callbacks)
+    spawn_renewer(lease, callbacks)
         .unwrap()
         .join(clock::now() + 3 * TIMEOUT);
 }

@@ -19,7 +19,7 @@ use super::{
     in_flight::InFlight,
 };
 use crate::{
-    assignment::Assignor,
+    assignment::Lease,
     background::{NextStep, Task},
     consumer::lane::WorkerPool,
     consumer_env::MAX_BRIEF_BLOCK,
@@ -47,7 +47,7 @@ const MAX_REFRESH_MS: u64 = 8000;
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
     client: ReclaimerClient,
-    assignor: Assignor,
+    lease: Arc<Lease>,
     workers: Option<Arc<WorkerPool>>,
     /// Returns `true` once the consumer has stopped.
     is_done: Box<dyn Fn() -> bool + Send>,
@@ -60,14 +60,14 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     pub(crate) fn new(
         group: Arc<GroupContext>,
-        assignor: Assignor,
+        lease: Arc<Lease>,
         workers: Option<Arc<WorkerPool>>,
         connection: PooledConnection,
         is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
         Self {
             client: ReclaimerClient::new(group, connection),
-            assignor,
+            lease,
             workers,
             is_done: Box::new(is_done),
             orphans: OrphanClaimer::default(),
@@ -101,7 +101,7 @@ impl Reclaimer {
                 &mut self.client,
                 &lanes,
                 now,
-                self.assignor.mailbox().is_only_member(),
+                self.lease.mailbox().is_only_member(),
             )?;
         }
         self.orphans.scan_pending(&mut self.client).and(deleted)
@@ -110,7 +110,7 @@ impl Reclaimer {
     /// Returns `true` if a new job would wait for a worker here, although another member could read it.
     fn should_leave_jobs(&self) -> bool {
         (self.workers.as_ref()).is_some_and(|workers| workers.is_busy_for(MAX_BRIEF_BLOCK))
-            && !self.assignor.mailbox().is_only_member()
+            && !self.lease.mailbox().is_only_member()
     }
 
     /// Writes a checkpoint if the lane has made progress, and checks for gaps unless it is idle.
@@ -138,7 +138,7 @@ impl Task for Reclaimer {
             return None;
         }
         // A member whose own lease may have expired must neither claim entries nor wait for new ones.
-        let is_valid = self.assignor.fence().is_valid_strict();
+        let is_valid = self.lease.fence().is_valid_strict();
         if !is_valid || self.should_leave_jobs() {
             for lane in self.client.group().lanes.all() {
                 lane.wake();

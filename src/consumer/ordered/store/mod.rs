@@ -19,7 +19,7 @@ pub(crate) use self::{
 };
 use super::poison_detector::DeliveryCount;
 use crate::{
-    assignment::{Assignor, ConflictingWriters, Lease},
+    assignment::Lease,
     commands::{self, StreamInfo},
     consumer::lane::{PendingDeadLetter, StoredDeadLetter},
     error::Result,
@@ -35,8 +35,8 @@ use crate::{
         with_eval_fallback, write_despite_oom,
     },
     wire::{
-        InstanceId, Keys, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue,
-        ResetMarker, StreamId, slot_of,
+        InstanceId, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker,
+        StreamId, slot_of,
     },
 };
 
@@ -60,16 +60,16 @@ pub(crate) struct PositionStore {
     dead_letters_key: Box<[u8]>,
     dead_letters_meta_key: Box<[u8]>,
     instance: InstanceId,
-    /// The lease that fences writes; `None` under static assignment.
-    lease: Option<Arc<Lease>>,
-    /// Collects conflicting writers under static assignment; `None` with leases.
-    conflicts: Option<Arc<ConflictingWriters>>,
+    /// Fences the writes.
+    lease: Arc<Lease>,
     flushes: u32,
     text: String,
 }
 
 impl PositionStore {
-    pub(crate) fn new(keys: &Keys, topic: &str, consumer: &str, instance: InstanceId) -> Self {
+    pub(crate) fn new(lease: &Arc<Lease>) -> Self {
+        let env = &lease.context().env;
+        let (keys, topic, consumer) = (&env.key_names, &*env.topic, &*env.name);
         Self {
             positions_key: keys.positions(topic, consumer).into_bytes().into(),
             meta_key: keys.positions_meta(topic, consumer).into_bytes().into(),
@@ -77,24 +77,15 @@ impl PositionStore {
             expiries_key: keys.expiries(topic, consumer).into_bytes().into(),
             dead_letters_key: keys.dead_letters(topic, consumer).into_bytes().into(),
             dead_letters_meta_key: keys.dead_letters_meta(topic, consumer).into_bytes().into(),
-            instance,
-            lease: None,
-            conflicts: None,
+            instance: lease.token().instance(),
+            lease: Arc::clone(lease),
             flushes: 0,
             text: String::with_capacity(128),
         }
     }
 
-    /// Enables lease fencing or conflict detection, depending on the assignment strategy.
-    pub(crate) fn with_assignor(mut self, assignor: &Assignor) -> Self {
-        self.lease = assignor.lease().cloned();
-        self.conflicts = assignor.conflicts().cloned();
-        self
-    }
-
-    /// Returns `None` under static assignment.
-    pub(crate) fn lease(&self) -> Option<&Arc<Lease>> {
-        self.lease.as_ref()
+    pub(crate) fn lease(&self) -> &Lease {
+        &self.lease
     }
 
     /// Returns `true` if a failover rolls back the positions together with `stream`.
@@ -240,7 +231,7 @@ impl PositionStore {
     }
 }
 
-// Commits use a fenced script under leases, otherwise a plain `HSET` as in RedisEvents. Encoding does not allocate.
+// Commits use a fenced script. Encoding does not allocate.
 impl PositionStore {
     /// Overwrites a position, even backwards, and deletes its reset marker. Blocks for one or two
     /// round trips.
@@ -282,11 +273,8 @@ impl PositionStore {
                 .send_commands(deadline, |out| self.encode_commit_as(mode, out, positions))?;
             connection.read_each(deadline, count, |i, reply| {
                 let reply = reply.text()?;
-                if let Some((p, _)) = positions.get(i) {
-                    self.check_conflict(*p, reply);
-                }
                 match i {
-                    0 => self.parse_results(reply, positions.len(), &mut each),
+                    0 => Self::parse_results(reply, positions.len(), &mut each),
                     _ => Ok(()),
                 }
             })
@@ -295,8 +283,7 @@ impl PositionStore {
 
     /// Encodes a commit, assuming that the script is cached, and returns the number of replies.
     ///
-    /// Pass the first reply to [`parse_results`](Self::parse_results), and reply `i` to [`check_conflict`](Self::check_conflict) for
-    /// position `i`.
+    /// Pass the first reply to [`parse_results`](Self::parse_results).
     pub(crate) fn encode_commit(
         &mut self,
         out: &mut Vec<u8>,
@@ -307,15 +294,10 @@ impl PositionStore {
 
     /// Parses the results of `n` positions from the first reply.
     pub(crate) fn parse_results(
-        &self,
         reply: &[u8],
         n: usize,
         mut each: impl FnMut(usize, PositionCommit),
     ) -> Result<()> {
-        if self.lease.is_none() {
-            (0..n).for_each(|i| each(i, PositionCommit::Stored));
-            return Ok(());
-        }
         if reply.len() != n {
             return Err(invalid_script_reply());
         }
@@ -328,13 +310,6 @@ impl PositionStore {
         Ok(())
     }
 
-    /// Checks a position's previous value for a conflicting writer.
-    pub(crate) fn check_conflict(&self, partition: u32, reply: &[u8]) {
-        if let Some(conflicts) = &self.conflicts {
-            conflicts.observe(partition, reply);
-        }
-    }
-
     fn encode_commit_as(
         &mut self,
         eval: EvalMode,
@@ -343,56 +318,20 @@ impl PositionStore {
     ) -> usize {
         let diagnostics = self.flushes.is_multiple_of(DIAGNOSTICS_EVERY);
         self.flushes = self.flushes.wrapping_add(1);
-        let mut replies = 1;
-        if self.conflicts.is_some() {
-            // Read the previous values to detect conflicting writers.
-            replies += positions.len();
-            for (p, _) in positions {
-                resp::command(out, 3);
-                resp::arg(out, b"HGET");
-                resp::arg(out, &self.positions_key);
-                resp::arg_number(out, u64::from(*p));
-            }
+        self.encode_commit_script(eval, out, positions);
+        if !diagnostics {
+            return 1;
         }
-        if self.lease.is_some() {
-            self.encode_commit_script(eval, out, positions);
-        } else {
-            resp::command(out, 2 + 2 * positions.len());
-            resp::arg(out, b"HSET");
-            resp::arg(out, &self.positions_key);
-            for (p, s) in positions {
-                resp::arg_number(out, u64::from(*p));
-                self.value(out, *s);
-            }
-        }
-        let ordinals = match self.lease {
-            None => positions
-                .iter()
-                .filter(|(_, s)| s.ordinal.is_some())
-                .count(),
-            Some(_) => 0, // The script writes the ordinals.
-        };
-        let fields = ordinals + if diagnostics { 2 * positions.len() } else { 0 };
-        if fields == 0 {
-            return replies;
-        }
-        replies += 1;
-        resp::command(out, 2 + 2 * fields);
+        resp::command(out, 2 + 4 * positions.len());
         resp::arg(out, b"HSET");
         resp::arg(out, &self.meta_key);
-        for (p, s) in positions {
-            if ordinals > 0 && s.ordinal.is_some() {
-                self.arg(out, format_args!("{p}:ordinal"));
-                ordinal(out, *s);
-            }
-            if diagnostics {
-                self.arg(out, format_args!("{p}:updatedUtc"));
-                self.arg(out, format_args!("{}", IsoTimestamp(clock::wall())));
-                self.arg(out, format_args!("{p}:instanceId"));
-                resp::arg(out, &self.instance.encode());
-            }
+        for (p, _) in positions {
+            self.arg(out, format_args!("{p}:updatedUtc"));
+            self.arg(out, format_args!("{}", IsoTimestamp(clock::wall())));
+            self.arg(out, format_args!("{p}:instanceId"));
+            resp::arg(out, &self.instance.encode());
         }
-        replies
+        2
     }
 
     fn encode_commit_script(
@@ -424,12 +363,9 @@ impl PositionStore {
         resp::arg(out, value.encode(&mut [0; MAX_POSITION_BYTES]));
     }
 
-    /// Returns the lease token (empty without leases) and the expiry mode, as script arguments.
+    /// Returns the lease token and the expiry mode, as script arguments.
     pub(super) fn lease_args(&self) -> (&str, &'static str) {
-        match &self.lease {
-            Some(lease) => (lease.token().as_str(), lease.expiry_mode()),
-            None => ("", "s"),
-        }
+        (self.lease.token().as_str(), self.lease.expiry_mode())
     }
 
     /// Writes the dead letter and commits the position in one script. Allocates, and blocks for one
@@ -537,10 +473,6 @@ impl PositionStore {
         (field, value): (String, String),
         timeout: Duration,
     ) -> Result<PositionCommit> {
-        if self.lease.is_none() {
-            commands::hset(self.meta_key(), (field, value)).run(connection, timeout)?;
-            return Ok(PositionCommit::Stored);
-        }
         let (token, mode) = self.lease_args();
         let keys = (self.meta_key(), &*self.ownership_key, &*self.expiries_key);
         let args = (token, mode, partition, field, value);

@@ -26,12 +26,25 @@ impl Fixture {
         let server = PrivateServer::start().unwrap();
         let target = Target::parse(&server.url()).unwrap();
         let connection = target.connect("store", None, LONG).unwrap();
-        let store = PositionStore::new(&Keys::default(), "t", "c", InstanceId::derive("me"));
+        let store = PositionStore::new(&lease(&server.url()));
         Self {
             server,
             connection,
             store,
         }
+    }
+
+    /// Returns a fixture whose store has the lease of partition 0.
+    fn as_owner() -> Self {
+        let fixture = Self::new();
+        let set_owner = [
+            "HSET",
+            "re:o:{t}:c",
+            "0",
+            fixture.store.lease.token().as_str(),
+        ];
+        fixture.server.command(&set_owner).unwrap();
+        fixture
     }
 
     fn set(&self, fields: &[&str]) {
@@ -57,10 +70,10 @@ impl Fixture {
 }
 
 /// Creates a lease that uses the expiry set. The test writes the lease entries itself.
-fn lease(server: &PrivateServer) -> Arc<Lease> {
+fn lease(url: &str) -> Arc<Lease> {
     let me = InstanceId::derive("me");
-    let config = AssignmentContext::for_test(&server.url(), LONG, LONG);
-    Arc::new(Lease::new(config, LeaseHolder::new(me, "me")))
+    let config = AssignmentContext::for_test(url, LONG, LONG);
+    Arc::new(Lease::new(config, LeaseHolder::new(me, "me"), None))
 }
 
 fn at(ms: u64) -> Position {
@@ -74,11 +87,7 @@ fn at(ms: u64) -> Position {
 #[test]
 fn commit_checks_lease_reset_marker_and_stored_position() {
     let mut fixture = Fixture::new();
-    let lease = lease(&fixture.server);
-    fixture.store = fixture
-        .store
-        .clone()
-        .with_assignor(&Assignor::Lease(Arc::clone(&lease)));
+    let lease = Arc::clone(&fixture.store.lease);
     let me = lease.token().as_str();
     let (hash, set) = ("re:o:{t}:c", "re:e:{t}:c");
     let set_owner =
@@ -166,11 +175,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
 #[test]
 fn only_owner_can_move_position_back() {
     let mut fixture = Fixture::new();
-    let lease = lease(&fixture.server);
-    fixture.store = fixture
-        .store
-        .clone()
-        .with_assignor(&Assignor::Lease(Arc::clone(&lease)));
+    let lease = Arc::clone(&fixture.store.lease);
     let moves = |fixture: &mut Fixture, marker: Option<&str>| {
         let marker = marker.map(|m| StoredMarker::parse(m.as_bytes()).unwrap());
         let (to, c) = (StreamId::new(1, 0), &mut fixture.connection);
@@ -201,7 +206,7 @@ fn only_owner_can_move_position_back() {
 
 #[test]
 fn reset_commit_requires_matching_marker() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::as_owner();
     let position = |id: &str| format!("{id}|{}", InstanceId::derive("me"));
     fixture.set(&["0", "9-0", "__reset:0", "5-0|a", "__reset:1", "5-0|a"]);
     assert!(
@@ -308,7 +313,7 @@ fn dead_lettered_ids(fixture: &Fixture) -> Vec<u64> {
 
 #[test]
 fn dead_letter_commits_position_and_is_idempotent() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::as_owner();
     fixture.set(&["0", "3-0|x"]);
     let (commit_result, letter) = dead_letter(&mut fixture, 5, true);
     assert_eq!(commit_result, PositionCommit::Stored);
@@ -368,7 +373,7 @@ fn dead_letter_commits_position_and_is_idempotent() {
 
 #[test]
 fn dead_letter_is_idempotent_without_positions() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::as_owner();
     fixture.set(&["__reset:0", "1-0"]); // Ignored if positions are not persisted.
     let first = dead_letter(&mut fixture, 5, false);
     assert_eq!(dead_letter(&mut fixture, 5, false), first);
@@ -380,9 +385,7 @@ fn dead_letter_is_idempotent_without_positions() {
 #[test]
 fn dead_letter_checks_lease_and_reset_marker() {
     let mut fixture = Fixture::new();
-    let lease = lease(&fixture.server);
-    let claims = Assignor::Lease(Arc::clone(&lease));
-    fixture.store = fixture.store.clone().with_assignor(&claims);
+    let lease = Arc::clone(&fixture.store.lease);
     let me = lease.token().as_str();
     for (owner, commit_result) in [
         ("", PositionCommit::NoLease),
@@ -452,14 +455,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
 /// Includes values of equal length whose string order differs from their ID order.
 #[test]
 fn commit_compares_ids_numerically() {
-    let mut fixture = Fixture::new();
-    let lease = lease(&fixture.server);
-    fixture.store = fixture
-        .store
-        .clone()
-        .with_assignor(&Assignor::Lease(Arc::clone(&lease)));
-    let set_owner = ["HSET", "re:o:{t}:c", "0", lease.token().as_str()];
-    fixture.server.command(&set_owner).unwrap();
+    let mut fixture = Fixture::as_owner();
     let writer = |length: usize| "7".repeat(length);
     for (stored, own, commit_result) in [
         (
@@ -555,7 +551,7 @@ fn concurrent_start_is_not_mistaken_for_lost_position() {
     .unwrap();
     let target = Target::parse(&stub.url()).unwrap();
     let mut connection = target.connect("store", None, LONG).unwrap();
-    let store = PositionStore::new(&Keys::default(), "t", "c", InstanceId::derive("me"));
+    let store = PositionStore::new(&lease(&stub.url()));
     let LoadedPositions { positions, .. } = store.load(&mut connection, 0..1, LONG).unwrap();
     let began = CommittedPosition {
         id: StreamId::MIN,

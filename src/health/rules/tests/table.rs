@@ -48,15 +48,6 @@ fn failed_start(seconds_ago: u64, running: usize) -> HealthContext {
     }
 }
 
-/// A partition stopped by an ownership conflict, with the given backlog.
-pub(super) fn in_conflict(seconds: u64, waiting: Option<u64>) -> PartitionStatus {
-    PartitionStatus {
-        stopped_by_conflict: true,
-        lag_entries: waiting,
-        ..in_state(Stopped, seconds)
-    }
-}
-
 /// A partition without progress for `ms_behind`, with a 3 s threshold.
 pub(super) fn behind(state: LaneState, ms_behind: u64) -> PartitionStatus {
     with(state, |p| {
@@ -128,7 +119,6 @@ pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthConte
         owned: vec![0],
         owners: vec![None],
         members: Vec::new(),
-        contested: Vec::new(),
         unowned_for: None,
         unowned_threshold: s(10),
     };
@@ -139,13 +129,8 @@ pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthConte
     }
 }
 
-pub(super) fn contested() -> HealthContext {
-    let by = Member {
-        instance: "i".into(),
-        pod: "other".into(),
-        epoch: String::new(),
-    };
-    with_ownership(|o| o.contested.push((3, by)))
+pub(super) fn unassigned() -> HealthContext {
+    with_ownership(|o| o.unowned_for = Some(s(11)))
 }
 
 /// The inputs, followed by the expected status and rule.
@@ -281,37 +266,6 @@ pub(super) fn lane_cases() -> Vec<Row> {
             Degraded,
             Rule::Stopped,
         ),
-        // Stopped by an ownership conflict: unhealthy with a backlog after more than 300 s.
-        (
-            vec![in_conflict(301, Some(42)), p(Running, 1)],
-            one(),
-            Unhealthy,
-            Rule::StoppedTooLong,
-        ),
-        (
-            vec![in_conflict(301, Some(1))],
-            one(),
-            Unhealthy,
-            Rule::StoppedTooLong,
-        ),
-        (
-            vec![in_conflict(300, Some(42)), p(Running, 1)],
-            one(),
-            Degraded,
-            Rule::Stopped,
-        ),
-        (
-            vec![in_conflict(long, Some(0)), p(Running, 1)],
-            one(),
-            Degraded,
-            Rule::Stopped,
-        ),
-        (
-            vec![in_conflict(long, None), p(Running, 1)],
-            one(),
-            Degraded,
-            Rule::Stopped,
-        ),
         // All partitions stopped.
         (
             vec![p(Stopped, 1), p(Stopped, 1)],
@@ -320,7 +274,7 @@ pub(super) fn lane_cases() -> Vec<Row> {
             Rule::AllPartitionsStopped,
         ),
         (
-            vec![in_conflict(1, Some(1))],
+            vec![p(Stopped, 1)],
             one(),
             Unhealthy,
             Rule::AllPartitionsStopped,

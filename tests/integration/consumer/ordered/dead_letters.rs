@@ -10,10 +10,10 @@ use std::{
 
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason},
-    config::{Assignment, Commit, ConsumerSettings, OnError, StartFrom},
+    config::{Commit, ConsumerSettings, OnError, StartFrom},
     consumer::ConsumerBuilder,
     handler::Action,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply},
+    testing::{PrivateServer, Reply},
     *,
 };
 
@@ -231,13 +231,10 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
 fn dead_letter_commits_position_in_every_persist_mode() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
     let hour = Duration::from_hours(1);
-    let cases: [(&str, Configure); 5] = [
+    let cases: [(&str, Configure); 4] = [
         ("async", |b| b),
         ("batch", |b| b.commit(Commit::Batch)),
         ("message", |b| b.commit(Commit::Message)),
-        ("static", |b| {
-            b.assignment(Assignment::Static { index: 0, count: 1 })
-        }),
         ("nowhere", |b| {
             b.commit(Commit::Never).start_from(StartFrom::Beginning)
         }),
@@ -279,56 +276,6 @@ fn dead_letter_commits_position_in_every_persist_mode() {
         }
         consumer.stop();
         assert_eq!(read_dead_letters(&streams, topic).len(), 1, "{topic}");
-    }
-}
-
-#[test]
-fn lost_reply_does_not_duplicate_dead_letter() {
-    type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
-    let cases: [(&str, Configure); 2] = [
-        ("unheard-parks", |b| b),
-        ("unheard-parks-static", |b| {
-            b.assignment(Assignment::Static { index: 0, count: 1 })
-        }),
-    ];
-    for (topic, configure) in cases {
-        let server = server();
-        let relay = Arc::new(Relay::to(&server).unwrap());
-        let direct = open(&server.url(), topic, 1);
-        let ids = publish_to(&direct, topic, 0, &["0", "1", "2"]);
-        let streams = open(&relay.url(), topic, 1);
-        let builder = dead_lettering(&streams, topic).block_timeout(Duration::from_millis(100));
-        // Without read-ahead, the write uses the existing, faulty connection.
-        let builder = builder
-            .read_timeout(Duration::from_millis(500))
-            .read_ahead(false);
-        let fault = Arc::clone(&relay);
-        let consumer = configure(builder).handler(move |m| {
-            if body_text(m) == "1" {
-                // Message 0 has already cached the script.
-                fault.fault_existing(Direction::Replies, Fault::Swallow);
-            }
-            if body_text(m) == "2" {
-                Ok(())
-            } else {
-                Err(LedgerDown).or_dead_letter()
-            }
-        });
-        let consumer = consumer.start().unwrap();
-        wait_until("the last message to be processed", || {
-            consumer.partitions()[0].handled == 1
-        });
-        let status = &consumer.partitions()[0];
-        assert!(
-            status.connects > 1 && status.dead_lettered == 2,
-            "{status:?}"
-        );
-        assert_eq!(last_ids(&read_dead_letters(&direct, topic)), ids[..2]);
-        assert!(
-            warned(&format!("topic={topic} partition=0 consumer=c"))
-                .iter()
-                .any(|l| l.contains("store a dead letter"))
-        );
     }
 }
 
