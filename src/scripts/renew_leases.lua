@@ -87,14 +87,15 @@ if replaces then
   end
 end
 -- Restore leases that were deleted while valid. Such a renewal neither acquires nor releases,
--- because other members' leases may have been deleted too.
+-- because other members' leases may have been deleted too. Nothing was deleted if a failover has
+-- restored the entries of an earlier process, so those leases are not reported.
 local restored = {}
 if phase == 'again' then
   if not presence_token then restored[1] = 'p' end
   for p = 0, partitions - 1 do
     if valid[p] and not before[tostring(p)] and redis.call('HSETNX', owners_key, p, token) == 1 then
       extend(tostring(p))
-      restored[#restored + 1] = p
+      if not replaces then restored[#restored + 1] = p end
     end
   end
 end
