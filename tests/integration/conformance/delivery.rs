@@ -277,9 +277,14 @@ pub fn max_in_flight_limits_calls_and_starves_no_partition(mode: Mode) {
         running.fetch_sub(1, SeqCst);
         Ok(())
     };
-    case.consume(|b| b.max_in_flight(2), handler);
+    let limit = if mode.has_pool {
+        ConsumerBuilder::concurrency
+    } else {
+        ConsumerBuilder::max_in_flight
+    };
+    case.consume(|b| limit(b, 2), handler);
     assert_eq!(case.processed.len(), 36);
-    let has_one_thread = mode.is_polled || mode.is_retry || mode.is_double;
+    let has_one_thread = mode.is_polled || mode.is_double || mode.is_retry && !mode.has_pool;
     assert_eq!(peak.load(SeqCst), if has_one_thread { 1 } else { 2 });
 }
 

@@ -1,8 +1,9 @@
 //! Every promise of the guide, tested in every way to consume.
 //!
 //! Each row of the table is a function that takes a [`Mode`], and each cell is a test named
-//! `conformance::<row>::<mode>`. A row lists the exceptions that apply to it. The test of such a cell checks that the
-//! documentation still states the exception.
+//! `conformance::<row>::<mode>`. A row lists its exceptions, and their cells have no test.
+//!
+//! Modes that mostly repeat the code of other modes are in the submodule `extra`, which `.ci/test` skips.
 
 mod case;
 mod dead_letters;
@@ -16,8 +17,6 @@ mod limits;
 mod outages;
 mod policies;
 
-use streamlane::config::Delivery::WorkQueue;
-
 pub use self::{
     case::{Case, bodies},
     instance::Instance,
@@ -27,22 +26,96 @@ use crate::support::{Mode, in_modes};
 /// Declares the cells of each row.
 macro_rules! promises {
     ($($module:ident::$row:ident $(except $($exception:ident),+)?;)+) => {$(
-        in_modes!(
-            $row,
-            |mode| run_cell(mode, $module::$row, &[$($($exception),+)?]),
-            ordered, keyed, work_queue, pool, leased_queue,
-            transactional, polling, polling_queue, batch, batch_queue, packed,
-            retry_lane, pool_retry_lane, leased_retry_lane,
-            double, double_transactional, double_pool, double_leased_batch, double_keyed
-        );
+        mod $row {
+            promises!(
+                @cells $module::$row [$($($exception)+)?]
+                ordered keyed work_queue pool transactional polling packed retry_lane
+                double double_transactional double_pool double_leased_batch double_keyed
+            );
+            mod extra {
+                promises!(
+                    @cells $module::$row [$($($exception)+)?]
+                    leased_queue polling_queue batch batch_queue pool_retry_lane leased_retry_lane
+                );
+            }
+        }
     )+};
+    (@cells $module:ident::$row:ident $exceptions:tt $($mode:ident)+) => {
+        $(cell!($module::$row $mode $exceptions);)+
+    };
 }
 
-/// Declares each [`Exception`].
+/// Takes the documented reasons why a promise does not hold in some modes. Each has a file in `src`, and a phrase of it.
+///
+/// Defines `cell!`, which declares the test of a row in one mode, unless one of the row's exceptions lists that mode.
+/// The first argument is a dollar sign, for use in that macro.
 macro_rules! exceptions {
-    ($($name:ident: $applies:expr, $page:literal, $quote:literal;)+) => {$(
-        const $name: Exception = Exception { applies: $applies, page: $page, quote: $quote };
-    )+};
+    ($d:tt $($name:ident: $($mode:ident)+, $page:literal, $quote:literal;)+) => {
+        macro_rules! cell {
+            $($(($d module:ident::$d row:ident $mode [$name $d($d rest:ident)*]) => {};)+)+
+            ($d module:ident::$d row:ident $d mode:ident [$d other:ident $d($d rest:ident)*]) => {
+                cell!($d module::$d row $d mode [$d($d rest)*]);
+            };
+            ($d module:ident::$d row:ident $d mode:ident []) => {
+                #[test]
+                fn $d mode() {
+                    crate::conformance::$d module::$d row(crate::support::Mode::named(stringify!($d mode)));
+                }
+            };
+        }
+
+        #[test]
+        fn every_exception_is_documented() {
+            $(assert_documented($page, $quote);)+
+        }
+    };
+}
+
+exceptions! { $
+    NEEDS_SERVER: double double_transactional double_pool double_leased_batch double_keyed,
+        "docs/testing.md", "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
+    NO_CLAIM_CHECK: packed,
+        "docs/packed-topics.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
+    NO_OTHER_WRITERS: packed,
+        "docs/packed-topics.md", "other clients must not write to its streams";
+    UNORDERED: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane leased_retry_lane double_pool,
+        "docs/guarantees.md", "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
+    NEEDS_MEMORY: transactional,
+        "docs/outbox.md", "Redis is out of memory | The partition waits";
+    REPEATS_CALLS: transactional,
+        "docs/outbox.md", "because the handler is called again after a conflict or a lost connection";
+    ONE_OWNER: ordered keyed leased_queue transactional polling batch packed leased_retry_lane,
+        "docs/concepts.md", "Instances with the same topic and consumer name divide the partitions between them.";
+    NO_OWNERS: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
+        "docs/polling.md", "not in a `work_queue`, which has no assignments";
+    NO_SCHEDULED_RETRIES: ordered keyed transactional polling batch packed,
+        "docs/error-handling.md", "Only for [work queues].";
+    RETRIES_CONTINUE: retry_lane pool_retry_lane leased_retry_lane,
+        "docs/work-queues.md", "are reported as blocked. Retries continue.";
+    POOL_CONTINUES: pool pool_retry_lane double_pool,
+        "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
+    BATCHES_OF_ONE: keyed double_keyed,
+        "docs/concurrency.md", "A batch handler receives one message at a time.";
+    BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
+        "docs/work-queues.md", "The consumer has a batch handler or is polled. Only `batch_size` limits its reads";
+    ONE_POLLING_THREAD: polling polling_queue,
+        "docs/polling.md", "A poll returns a batch of one partition";
+    NO_HANDLER: polling polling_queue,
+        "docs/polling.md", "Use `start_polling` instead of a handler";
+    POLLED_DRAIN: polling polling_queue,
+        "consumer/polling.rs", "times out if there is a backlog, because the application cannot poll";
+    STOP_WAITS_FOR_A_BATCH: polling polling_queue,
+        "docs/polling.md", "`Streams::stop` waits for a batch that you hold";
+    SHARED_RETRY_LANE: retry_lane pool_retry_lane leased_retry_lane,
+        "docs/work-queues.md", "A retry that blocks or stops that lane holds up the other retries";
+    RETRIES_PAUSE_TOGETHER: retry_lane pool_retry_lane,
+        "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
+    ONE_RETRY_LANE: retry_lane leased_retry_lane,
+        "docs/work-queues.md", "Each instance has one more lane for the retries of all partitions";
+    RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
+        "admin/reset/mod.rs", "Scheduled retries are not affected.";
+    RETRIES_ARE_NOT_TRIMMED: retry_lane pool_retry_lane leased_retry_lane,
+        "docs/retention.md", "Trimming does not delete scheduled retries.";
 }
 
 promises! {
@@ -58,7 +131,7 @@ promises! {
     delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
     delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
     delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
-    delivery::max_in_flight_limits_calls_and_starves_no_partition except POOL_LIMITS_CALLS;
+    delivery::max_in_flight_limits_calls_and_starves_no_partition;
     delivery::start_from_now_skips_only_before_the_first_start except NEEDS_SERVER;
     delivery::running_consumer_follows_a_reset except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
     delivery::reset_during_a_call_is_not_undone_by_its_commit except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
@@ -87,18 +160,17 @@ promises! {
     policies::stopped_or_blocked_message_stays_unprocessed;
     policies::stopped_or_blocked_message_holds_up_later_ones except POOL_CONTINUES;
     policies::stopped_or_blocked_partition_does_not_hold_up_others except SHARED_RETRY_LANE;
-    policies::blocked_job_occupies_one_worker except NO_POOL;
+    policies::blocked_message_holds_up_other_keys_only_without_a_pool;
     policies::stopped_partition_is_reported except NEEDS_SERVER;
     policies::blocked_partition_is_reported_and_retried_with_backoff except NEEDS_SERVER;
     policies::messages_before_a_blocked_one_are_committed except NEEDS_SERVER;
     policies::fail_policy_stops_all_consumers_and_wait_returns_the_error except NEEDS_SERVER;
     policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
-    policies::panic_is_a_failure_of_one_message except POLLED_PANIC;
+    policies::panic_affects_only_its_message;
     policies::handler_state_lasts_until_a_panic except NO_HANDLER;
     policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER, BATCHES_OF_ONE;
     policies::undecodable_body_fails_without_a_call except NO_HANDLER;
-    policies::malformed_entry_fails_without_a_call_or_retry except BATCH_HAS_MALFORMED, POLL_HAS_MALFORMED;
-    policies::batches_include_malformed_entries except NO_BATCHES;
+    policies::malformed_entry_fails_without_a_call_unless_it_is_in_a_batch;
 
     limits::deferral_uses_no_attempt_and_replaces_the_backoff;
     limits::deferral_neither_resets_nor_avoids_the_retry_limit;
@@ -218,78 +290,8 @@ mod within_entry {
     }
 }
 
-exceptions! {
-    NEEDS_SERVER: |m| m.is_double, "docs/testing.md",
-        "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
-    NO_CLAIM_CHECK: |m| m.is_packed, "docs/packed-topics.md",
-        "Dedupe IDs, delayed messages and `claim_check_above`.";
-    NO_OTHER_WRITERS: |m| m.is_packed, "docs/packed-topics.md",
-        "other clients must not write to its streams";
-    UNORDERED: |m| m.delivery == WorkQueue || m.is_retry, "docs/guarantees.md",
-        "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
-    NEEDS_MEMORY: |m| m.is_transactional, "docs/outbox.md",
-        "Redis is out of memory | The partition waits";
-    REPEATS_CALLS: |m| m.is_transactional, "docs/outbox.md",
-        "because the handler is called again after a conflict or a lost connection";
-    ONE_OWNER: |m| m.delivery != WorkQueue, "docs/concepts.md",
-        "Instances with the same topic and consumer name divide the partitions between them.";
-    NO_OWNERS: |m| m.delivery == WorkQueue, "docs/polling.md",
-        "not in a `work_queue`, which has no assignments";
-    NO_SCHEDULED_RETRIES: |m| !m.is_queue(), "docs/error-handling.md",
-        "Only for [work queues].";
-    RETRIES_CONTINUE: |m| m.is_retry, "docs/work-queues.md",
-        "are reported as blocked. Retries continue.";
-    NO_POOL: |m| !m.has_pool, "docs/work-queues.md",
-        "Without a pool, an instance runs one handler call at a time per partition";
-    POOL_CONTINUES: |m| m.has_pool && m.is_queue(), "docs/work-queues.md",
-        "A job that blocks or is retried in place occupies one worker.";
-    POOL_LIMITS_CALLS: |m| m.has_pool, "docs/work-queues.md",
-        "A pool cannot be combined with `max_in_flight`.";
-    BATCHES_OF_ONE: |m| m.is_keyed(), "docs/concurrency.md",
-        "A batch handler receives one message at a time.";
-    NO_BATCHES: |m| !m.has_batch_handler && !m.is_polled, "docs/error-handling.md",
-        "Unlike message handlers, raw batch handlers also receive malformed entries.";
-    BATCH_HAS_MALFORMED: |m| m.has_batch_handler, "docs/error-handling.md",
-        "raw batch handlers also receive malformed entries";
-    POLL_HAS_MALFORMED: |m| m.is_polled, "consumer/polling.rs",
-        "Calls `f` for each message, including [malformed](Message::malformed) ones";
-    BATCHES_ARE_FULL: |m| m.has_batch_handler || m.is_polled, "docs/work-queues.md",
-        "The consumer has a batch handler or is polled. Only `batch_size` limits its reads";
-    ONE_POLLING_THREAD: |m| m.is_polled, "docs/polling.md",
-        "A poll returns a batch of one partition";
-    NO_HANDLER: |m| m.is_polled, "docs/polling.md",
-        "Use `start_polling` instead of a handler";
-    POLLED_PANIC: |m| m.is_polled, "docs/polling.md",
-        "A later poll returns the same messages. This does not count as a failure.";
-    POLLED_DRAIN: |m| m.is_polled, "consumer/polling.rs",
-        "times out if there is a backlog, because the application cannot poll";
-    STOP_WAITS_FOR_A_BATCH: |m| m.is_polled, "docs/polling.md",
-        "`Streams::stop` waits for a batch that you hold";
-    SHARED_RETRY_LANE: |m| m.is_retry, "docs/work-queues.md",
-        "A retry that blocks or stops that lane holds up the other retries";
-    RETRIES_PAUSE_TOGETHER: |m| m.is_retry && m.delivery == WorkQueue, "consumer/handle.rs",
-        "In a `work_queue`, the partition's retries continue";
-    ONE_RETRY_LANE: |m| m.is_retry && !m.has_pool, "docs/work-queues.md",
-        "Each instance has one more lane for the retries of all partitions";
-    RETRIES_ARE_NOT_RESET: |m| m.is_retry, "admin/reset/mod.rs",
-        "Scheduled retries are not affected.";
-    RETRIES_ARE_NOT_TRIMMED: |m| m.is_retry, "docs/retention.md",
-        "Trimming does not delete scheduled retries.";
-}
-
-/// A documented reason why a promise does not hold in some modes.
-struct Exception {
-    applies: fn(Mode) -> bool,
-    /// A path relative to `src`.
-    page: &'static str,
-    /// A phrase of the page. Line breaks and comment markers are ignored.
-    quote: &'static str,
-}
-
-fn run_cell(mode: Mode, row: fn(Mode), exceptions: &[Exception]) {
-    let Some(Exception { page, quote, .. }) = exceptions.iter().find(|e| (e.applies)(mode)) else {
-        return row(mode);
-    };
+/// Asserts that a file in `src` contains `quote`. Line breaks and comment markers are ignored.
+fn assert_documented(page: &str, quote: &str) {
     let text =
         std::fs::read_to_string(format!("{}/src/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let words: Vec<_> = text

@@ -324,12 +324,13 @@ pub fn stopped_or_blocked_partition_does_not_hold_up_others(mode: Mode) {
     }
 }
 
-pub fn blocked_job_occupies_one_worker(mode: Mode) {
+pub fn blocked_message_holds_up_other_keys_only_without_a_pool(mode: Mode) {
     let case = Case::new(mode, 1);
     for body in ["block", "a", "b"] {
         case.send(&Record::new("T", body).key(body).partition(0));
     }
-    case.expect(|b| b, &[Blocked, Processed, Processed]);
+    let others = if mode.has_pool { Processed } else { Pending };
+    case.expect(|b| b, &[Blocked, others, others]);
 }
 
 pub fn stopped_partition_is_reported(mode: Mode) {
@@ -442,8 +443,24 @@ pub fn on_fail_hook_runs_once_and_only_its_consumer_stops(mode: Mode) {
     assert_eq!(errors.all(), [ErrorKind::Handler]);
 }
 
-pub fn panic_is_a_failure_of_one_message(mode: Mode) {
+pub fn panic_affects_only_its_message(mode: Mode) {
     let case = Case::new(mode, 1);
+    if mode.is_polled {
+        // The panic reaches the application, and the next poll returns the message again.
+        case.publish(0, &["a"]);
+        let is_first = std::sync::atomic::AtomicBool::new(true);
+        let dead_letters = case.consume(
+            |b| b,
+            move |_| {
+                assert!(
+                    !is_first.swap(false, std::sync::atomic::Ordering::Relaxed),
+                    "out of ink"
+                );
+                Ok(())
+            },
+        );
+        return assert_eq!((case.attempts("a"), dead_letters), (vec![1, 1], 0));
+    }
     case.publish(0, &["a", "panic", "b"]);
     let expected = [Processed, Skipped, Processed];
     assert_eq!(case.expect(|b| b.on_error(OnError::Skip), &expected), 1);
@@ -542,7 +559,18 @@ fn add_malformed(case: &Case) {
     }
 }
 
-pub fn malformed_entry_fails_without_a_call_or_retry(mode: Mode) {
+pub fn malformed_entry_fails_without_a_call_unless_it_is_in_a_batch(mode: Mode) {
+    if mode.has_batch_handler || mode.is_polled {
+        let case = Case::new(mode, 1);
+        add_malformed(&case);
+        case.expect(|b| b, &[Processed; 5]);
+        let malformed = case.calls.all().into_iter().map(|call| call.is_malformed);
+        assert_eq!(
+            malformed.collect::<Vec<_>>(),
+            [false, true, true, true, false]
+        );
+        return;
+    }
     for policy in retrying_policies(mode).chain([OnError::Skip]) {
         let case = Case::new(mode, 1);
         add_malformed(&case);
@@ -566,15 +594,4 @@ pub fn malformed_entry_fails_without_a_call_or_retry(mode: Mode) {
     let case = Case::new(mode, 1);
     case.append(0, "t T");
     case.expect(|b| b.on_error(OnError::StopPartition), &[PartitionStopped]);
-}
-
-pub fn batches_include_malformed_entries(mode: Mode) {
-    let case = Case::new(mode, 1);
-    add_malformed(&case);
-    case.expect(|b| b, &[Processed; 5]);
-    let malformed = case.calls.all().into_iter().map(|call| call.is_malformed);
-    assert_eq!(
-        malformed.collect::<Vec<_>>(),
-        [false, true, true, true, false]
-    );
 }
