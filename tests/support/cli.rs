@@ -226,10 +226,6 @@ impl Terminal {
         self.device.try_clone().unwrap().into()
     }
 
-    pub(crate) fn send_keys(&self, keys: &str) {
-        (&self.controller).write_all(keys.as_bytes()).unwrap();
-    }
-
     /// Reads output until it contains the given text or the terminal closes.
     pub(crate) fn read_until(&self, words: &str) -> String {
         let (mut seen, mut buf) = (String::new(), [0; 4096]);

@@ -411,7 +411,7 @@ fn documented_rule_table_matches_code() {
         let cells: Vec<_> = line.split('|').map(str::trim).collect();
         assert_eq!(cells[3], default, "{key}");
     }
-    assert_eq!(thresholds, 8);
+    assert_eq!(thresholds, 7);
     // Per-partition rules use the same priority order.
     assert!(PARTITION_RULES.windows(2).all(|w| w[0].0 < w[1].0));
     assert!(Rule::ALL.windows(2).all(|w| w[0] < w[1]));

@@ -601,10 +601,7 @@ fn label_cardinality_is_bounded() {
         .consumer(topic)
         .name("c")
         .assignment(Assignment::Static { index: 0, count: 1 });
-    let ordered = ordered
-        .block_timeout(SHORT)
-        .lease_renew(ms(200))
-        .lease_ttl(ms(2000));
+    let ordered = ordered.block_timeout(SHORT).lease_renew(ms(200));
     let ordered = ordered
         .on_error(config::OnError::Skip)
         .handler(handle)

@@ -264,7 +264,7 @@ fn lost_reply_affects_only_the_messages_of_its_entry() {
 /// Returns the URL of a proxy that closes the first connection to send a zero byte, and forwards only the bytes before it.
 ///
 /// Unlike a `Relay`, it uses a Unix socket, whose send buffer does not grow.
-fn cut_at_first_zero(server: &PrivateServer) -> String {
+fn cut_at_first_delete_byte(server: &PrivateServer) -> String {
     let (path, upstream) = (server.dir().join("proxy"), server.socket_path());
     let (listener, was_cut) = (UnixListener::bind(&path).unwrap(), AtomicBool::new(false));
     let forward = Arc::new(move |mut client: UnixStream| -> io::Result<()> {
@@ -273,8 +273,8 @@ fn cut_at_first_zero(server: &PrivateServer) -> String {
         thread::spawn(move || io::copy(&mut from, &mut to));
         let mut buffer = [0; 4096];
         while let Ok(len @ 1..) = client.read(&mut buffer) {
-            let zero = buffer[..len].iter().position(|byte| *byte == 0);
-            let cut = zero.filter(|_| !was_cut.swap(true, Relaxed));
+            let found = buffer[..len].iter().position(|byte| *byte == 0x7f);
+            let cut = found.filter(|_| !was_cut.swap(true, Relaxed));
             server.write_all(&buffer[..cut.unwrap_or(len)])?;
             if cut.is_some() {
                 break;
@@ -300,11 +300,11 @@ fn failed_write_is_not_applied_only_for_the_messages_of_the_last_entry() {
     let prefix = "k".repeat((socket.send_buffer_size().unwrap() + 128 * 1024) / LAST as usize);
     // The last message is in the first entry, and the connection closes in the second.
     let partitions = || (0..=LAST).chain((0..=LAST).rev());
-    let record = |p| Record::new("T", if p == 1 { "\0" } else { "body" }).partition(p);
+    let record = |p| Record::new("T", if p == 1 { "\x7f" } else { "body" }).partition(p);
     let records: Vec<_> = partitions().map(record).collect();
     for is_buffered in [false, true] {
         let server = server();
-        let settings = Settings::default().url(cut_at_first_zero(&server));
+        let settings = Settings::default().url(cut_at_first_delete_byte(&server));
         let settings = (settings.key_prefix(&prefix).publish_timeout(WAIT_TIMEOUT))
             .with_topic("t", of_format(Packed).partitions(LAST + 1))
             .with_publisher(PublisherSettings::new("t").linger(HOUR));

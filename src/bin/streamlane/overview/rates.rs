@@ -7,6 +7,7 @@ use std::{
 
 use streamlane::admin::consumers::ConsumerProgress;
 
+use super::Overview;
 use crate::output::format::with_commas;
 
 /// The time to catch up is extrapolated from this many samples.
@@ -27,9 +28,9 @@ struct Totals {
 }
 
 impl RateTracker {
-    pub(crate) fn record<'a>(&mut self, consumers: impl Iterator<Item = &'a ConsumerProgress>) {
+    pub(crate) fn record(&mut self, overview: &Overview) {
         let mut previous = std::mem::take(&mut self.0);
-        for progress in consumers {
+        for progress in overview.consumers() {
             let mut totals = previous.remove(&key(progress)).unwrap_or_default();
             totals.record(progress);
             self.0.insert(key(progress), totals);

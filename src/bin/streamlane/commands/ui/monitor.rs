@@ -101,7 +101,7 @@ impl Snapshot {
 
     fn record(&mut self, overview: Overview, valid_for: Duration) {
         let at_ns = clock::now_ns();
-        self.rates.record(overview.consumers());
+        self.rates.record(&overview);
         let mut samples = Vec::new();
         let mut topics = Vec::new();
         for topic in &overview.topics {
