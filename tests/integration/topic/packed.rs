@@ -261,7 +261,7 @@ fn lost_reply_affects_only_the_messages_of_its_entry() {
     );
 }
 
-/// Returns the URL of a proxy that closes the first connection to send a zero byte, and forwards only the bytes before it.
+/// Returns the URL of a proxy that closes the first connection to send the byte 0x7f, and forwards only the bytes before it.
 ///
 /// Unlike a `Relay`, it uses a Unix socket, whose send buffer does not grow.
 fn cut_at_first_delete_byte(server: &PrivateServer) -> String {
