@@ -109,7 +109,7 @@ section! {
         /// that, the message fails without calling the handler and `on_error` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
         /// Failed reads do not count. The queue modes treat 1 as 2.
-        max_deliveries: u32 = 20, integer(0, 1_000_000);
+        max_deliveries: u32 = 5, integer(0, 1_000_000);
         /// Maximum number of dead letters. At the limit, a failed message blocks its partition until
         /// dead letters are deleted, unless `dead_letters_evict` is set. Health is Degraded from half
         /// of the limit.

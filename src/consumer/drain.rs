@@ -12,7 +12,7 @@ use std::{
 use super::{
     lane::{LaneId, WAKE},
     lane_set::LaneHandle,
-    ordered::ReplayScan,
+    ordered::has_replay,
     progress,
     state::ConsumerState,
 };
@@ -315,7 +315,7 @@ impl Drain<'_> {
         positions.replays.raise();
         state.lanes.wake();
         for lane in state.lanes.all() {
-            if self.query(|c, _| ReplayScan::exists(c, env, lane.spec.id.number()))? {
+            if self.query(|c, _| has_replay(c, env, lane.spec.id.number()))? {
                 let description =
                     format!("a replayed message is waiting: {}", self.describe(&lane));
                 if lane.state() == LaneState::Stopped && state.lanes.is_active(&lane) {

@@ -34,11 +34,8 @@ pub use self::{
     polling::{PolledBatch, PollingConsumer},
 };
 pub(crate) use self::{
-    group::{
-        GroupCheckpoint, GroupStart, RetryMetadata, checkpoint_fields, create_group,
-        is_streamlane_member,
-    },
-    lane::LaneId,
+    group::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
+    lane::{LaneId, RetryMetadata},
 };
 pub use crate::{
     assignment::{LeaseState, Member, Ownership},

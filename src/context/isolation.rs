@@ -12,13 +12,12 @@ use parking_lot::Mutex;
 use crate::runtime::clock;
 
 /// A message with this many deliveries without a result is a suspected poison message.
-pub(crate) const ISOLATION_THRESHOLD: u32 = 3;
+pub(crate) const ISOLATION_THRESHOLD: u32 = 2;
 
-/// How long a message at the threshold waits for the lock.
-const MIN_WAIT: Duration = Duration::from_secs(10);
-const MAX_DOUBLINGS: u32 = 6;
+/// How long other suspects wait for the call of a suspect, by its number of crashes above the threshold.
+const WAIT_SECONDS: [u64; 3] = [10, 80, 640];
 
-/// Holds the time at which the lock was taken.
+/// Holds the time until which other suspects wait for the holder.
 #[derive(Debug, Default)]
 pub(crate) struct IsolationLock(Mutex<Option<Instant>>);
 
@@ -34,21 +33,21 @@ pub(crate) enum Isolation {
 }
 
 impl IsolationLock {
-    /// Tries to take the lock for a message that has `unfinished` deliveries and has been waiting `since`.
+    /// Tries to take the lock for a message that has `unfinished` deliveries.
     ///
-    /// The timeout doubles with each further crash. A slow message beside a poison message therefore gets the time to
-    /// finish before it reaches `max_deliveries`.
-    pub(crate) fn poll(self: &Arc<Self>, unfinished: u32, since: Instant) -> Isolation {
+    /// The holder gets more time after each further crash. A slow message beside a poison message can therefore finish
+    /// before it reaches `max_deliveries`.
+    pub(crate) fn poll(self: &Arc<Self>, unfinished: u32) -> Isolation {
         let mut held = self.0.lock();
-        let Some(held_since) = *held else {
-            *held = Some(clock::now());
-            return Isolation::Acquired(IsolationGuard(Arc::clone(self)));
-        };
-        let doublings = unfinished.saturating_sub(ISOLATION_THRESHOLD);
-        if since.min(held_since).elapsed() < MIN_WAIT * (1 << doublings.min(MAX_DOUBLINGS)) {
-            Isolation::Waiting
-        } else {
-            Isolation::TimedOut
+        match *held {
+            Some(until) if clock::now() < until => Isolation::Waiting,
+            Some(_) => Isolation::TimedOut,
+            None => {
+                let crashes = unfinished.saturating_sub(ISOLATION_THRESHOLD) as usize;
+                let seconds = WAIT_SECONDS[crashes.min(WAIT_SECONDS.len() - 1)];
+                *held = Some(clock::after(Duration::from_secs(seconds)));
+                Isolation::Acquired(IsolationGuard(Arc::clone(self)))
+            }
         }
     }
 }
@@ -66,18 +65,14 @@ mod tests {
     #[test]
     fn wait_is_bounded_and_grows_with_each_crash() {
         let lock = Arc::<IsolationLock>::default();
-        let ago = |seconds| clock::now().checked_sub(Duration::from_secs(seconds));
-        let guard = lock.poll(3, clock::now());
-        assert!(matches!(guard, Isolation::Acquired(_)));
-        for (unfinished, limit) in [(0, 10), (3, 10), (4, 20), (9, 640), (u32::MAX, 640)] {
-            let poll = |seconds| lock.poll(unfinished, ago(seconds).unwrap());
-            assert!(matches!(poll(limit - 5), Isolation::Waiting));
-            assert!(matches!(poll(limit), Isolation::TimedOut));
+        for (unfinished, limit) in [(0, 10), (2, 10), (3, 80), (4, 640), (u32::MAX, 640)] {
+            let guard = lock.poll(unfinished);
+            assert!(matches!(guard, Isolation::Acquired(_)));
+            assert!(matches!(lock.poll(2), Isolation::Waiting));
+            let wait = clock::until(lock.0.lock().unwrap()).as_secs();
+            assert!((limit - 5..=limit).contains(&wait), "{wait}");
+            *lock.0.lock() = Some(clock::now());
+            assert!(matches!(lock.poll(2), Isolation::TimedOut));
         }
-        // Later messages do not wait again for a holder that hangs.
-        *lock.0.lock() = ago(10);
-        assert!(matches!(lock.poll(3, clock::now()), Isolation::TimedOut));
-        drop(guard);
-        assert!(matches!(lock.poll(3, clock::now()), Isolation::Acquired(_)));
     }
 }

@@ -1,8 +1,8 @@
--- Counts a delivery of an ordered consumer's replayed message, or removes the message.
+-- Loads or sets the delivery count of an ordered consumer's replayed message, or removes the message.
 --
 -- KEYS: 1 retry stream, 2 ownership hash, 3 expiry set, 4 dead-letter stream, 5 dead-letter metadata.
--- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 `count`, `uncount`, `remove` or
---   `dead-letter`, 5 entry ID, 6.. see prelude/dead_letter.lua.
+-- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 `count`, `remove` or
+--   `dead-letter`, 5 entry ID, 6 the new count, if any, or 6.. see prelude/dead_letter.lua.
 -- Reply: `x` if the entry does not exist. Otherwise the number of deliveries without a result, an
 --   empty string after `remove`, or the result of `append_dead_letter`.
 local stream, owners_key, expiries_key, dead_letters_key, records_key = unpack(KEYS)
@@ -20,7 +20,6 @@ if operation == 'remove' then return remove() end
 -- A no-op, to raise a permission error before the message is delivered or dead-lettered.
 redis.call('XDEL', stream, '0-0')
 if operation == 'dead-letter' then return append_dead_letter(dead_letters_key, 6, remove) end
+if ARGV[6] then redis.call('HSET', records_key, field, id .. ' ' .. ARGV[6]) end
 local counted_id, count = string.match(redis.call('HGET', records_key, field) or '', '^(%S+) (%d+)$')
-count = math.max(0, (counted_id == id and count or 0) + (operation == 'count' and 1 or -1))
-redis.call('HSET', records_key, field, id .. ' ' .. count)
-return tostring(count)
+return counted_id == id and count or '0'

@@ -29,7 +29,7 @@ fn only_the_crashing_message_is_dead_lettered() {
         (true, CommitPolicy::Within(INTERVAL), 20, 4),
         (false, CommitPolicy::EachMessage, 20, 4),
         (true, CommitPolicy::EachMessage, 0, 5),
-        (false, CommitPolicy::Default, 0, 20), // 20 is the default.
+        (false, CommitPolicy::Default, 0, 5), // 5 is the default.
         (true, CommitPolicy::Default, 29, 1),
     ] {
         let fixture = Fixture::new();
@@ -39,7 +39,7 @@ fn only_the_crashing_message_is_dead_lettered() {
             dead_letters: true,
             batches,
             commit_policy: keeps,
-            max_deliveries: (delivery_limit != 20).then_some(delivery_limit),
+            max_deliveries: (delivery_limit != 5).then_some(delivery_limit),
             aborts_at: Some((at.to_string(), Duration::ZERO)),
             ..WorkerConfig::new(&fixture.server, &fixture.logs, format!("life-{run}"))
         });
@@ -59,9 +59,9 @@ fn only_the_crashing_message_is_dead_lettered() {
         );
         let expected = format!("delivered {delivery_limit} times without a result");
         assert!(letter.error.contains(&expected), "{}", letter.error);
-        // Up to three crashes are needed to isolate the message.
+        // The crashes before a lane has counted the message are additional.
         assert!(
-            (delivery_limit..=delivery_limit + 3).contains(&crashes),
+            (delivery_limit..=delivery_limit + 2).contains(&crashes),
             "{case}"
         );
         fixture.check(&[ids[at]]);
@@ -69,7 +69,7 @@ fn only_the_crashing_message_is_dead_lettered() {
 }
 
 #[test]
-fn slow_message_survives_five_kills_with_default_settings() {
+fn slow_message_survives_four_kills_with_default_settings() {
     let _serial = serial_guard();
     for dead_letters in [true, false] {
         let fixture = Fixture::new();
@@ -78,7 +78,7 @@ fn slow_message_survives_five_kills_with_default_settings() {
             dead_letters,
             ..WorkerConfig::new(&fixture.server, &fixture.logs, "first")
         };
-        for n in 0..5 {
+        for n in 0..4 {
             let worker = Worker::start(WorkerConfig {
                 hangs_at: Some("0".into()),
                 ..job.replacement(&format!("life-{n}"))

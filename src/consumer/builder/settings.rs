@@ -155,7 +155,7 @@ impl ConsumerBuilder {
         /// Limits the deliveries of a message that crashes the process or hangs the handler.
         ///
         /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
-        /// means no limit. Default: 20.
+        /// means no limit. Default: 5.
         pub fn max_deliveries(max: u32);
 
         /// Sets the number of dead letters at which a failed message blocks its partition. Default: 100,000.

@@ -17,7 +17,7 @@ use crate::{
     assignment::Lease,
     commands,
     config::AckDelete,
-    consumer::lane::{LaneId, LaneSpec},
+    consumer::lane::{Gap, GapCause, LaneId, LaneSpec},
     consumer_env::ConsumerEnv,
     error::{Error, Result},
     metrics::PartitionTrims,
@@ -47,6 +47,8 @@ pub(crate) struct GroupContext {
     checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
     /// The number of lost messages already reported for each lane.
     reported_losses: Mutex<BTreeMap<LaneId, u64>>,
+    /// The deleted streams that were logged and not passed to the `on_gap` hook yet.
+    deletions: Mutex<BTreeMap<LaneId, Gap>>,
 }
 
 /// The running lanes, as seen by the reclaimer.
@@ -84,6 +86,7 @@ impl GroupContext {
             scheduled_retries: AtomicU64::default(),
             checkpoints: Mutex::default(),
             reported_losses: Mutex::default(),
+            deletions: Mutex::default(),
         }
     }
 
@@ -130,6 +133,30 @@ impl GroupContext {
         if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
             checkpoint.delivered = checkpoint.delivered.min(id);
         }
+    }
+
+    /// Records that a partition's stream was deleted after it had been read up to `position`.
+    pub(super) fn record_deletion(
+        &self,
+        partition: u32,
+        position: StreamId,
+        first: Option<StreamId>,
+    ) {
+        let gap = Gap {
+            topic: Arc::clone(&self.env.topic),
+            consumer: Arc::clone(&self.env.name),
+            partition,
+            position,
+            first,
+            lost: None,
+            cause: GapCause::Recreated,
+            resumes_after: StreamId::MIN,
+        };
+        (self.deletions.lock()).insert(LaneId::Partition(partition), gap);
+    }
+
+    pub(super) fn take_deletion(&self, lane: LaneId) -> Option<Gap> {
+        self.deletions.lock().remove(&lane)
     }
 
     pub(super) fn reset_reported_losses(&self, lane: LaneId) {

@@ -7,14 +7,13 @@
 
 use std::{collections::BTreeSet, mem, ops::Range, sync::Arc};
 
-use super::{context::GroupContext, retry_metadata::RetryMetadata, retry_router::holding_member};
+use super::{context::GroupContext, retry_router::holding_member};
 use crate::{
     commands,
-    config::ConsumerSettings,
     consumer::lane::{
         CallPlan, Control, FailedMessage, FailureSummary, FetchedBatch, Fetcher, LaneId, LaneIo,
+        RetryMetadata, suspicion_threshold,
     },
-    context::ISOLATION_THRESHOLD,
     error::Result,
     message::IndexEntry,
     metrics::Loss,
@@ -26,15 +25,6 @@ use crate::{
 
 /// Limits how long one script call blocks the server.
 const MAX_ENTRIES_PER_CALL: usize = 500;
-
-/// The delivery count from which an entry is dispatched alone. It is below `max_deliveries`, so an entry is never
-/// failed only because another entry of its batch crashed the process.
-fn isolation_threshold(settings: &ConsumerSettings) -> u32 {
-    match settings.max_deliveries {
-        0 => ISOLATION_THRESHOLD,
-        max => ISOLATION_THRESHOLD.min(max - 1),
-    }
-}
 
 /// The delivery count to store for a pending entry.
 #[derive(Clone, Copy, Debug)]
@@ -216,10 +206,11 @@ impl Deliveries {
         info.clone_into(&mut self.info);
     }
 
-    /// Returns the earlier deliveries of the entry at `index`, if it may have crashed the process repeatedly.
-    pub(super) fn suspicion(&self, settings: &ConsumerSettings, index: usize) -> Option<u32> {
-        let unfinished = self.info.get(index)?.prior_deliveries;
-        (unfinished >= isolation_threshold(settings)).then_some(unfinished)
+    /// Returns the earlier deliveries of the entry at `index`, unless it is new. Redis counts the read of a new entry.
+    #[inline]
+    pub(super) fn unfinished(&self, index: usize) -> Option<u32> {
+        let info = self.is_reread.then(|| self.info.get(index))?;
+        info.map(|info| info.prior_deliveries)
     }
 
     /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned).
@@ -255,10 +246,6 @@ impl Deliveries {
         self.is_reread
     }
 
-    pub(super) fn is_counted(&self) -> bool {
-        self.is_counted
-    }
-
     pub(super) fn info(&self, lane: LaneId, message: &FailedMessage<'_>) -> DeliveryInfo {
         let info = self.info.get(message.index).copied();
         info.unwrap_or_else(|| DeliveryInfo::first(lane, &message.record))
@@ -280,21 +267,18 @@ impl Deliveries {
 
     /// Describes the next handler call. It covers only entries with the same partition and number of retries.
     #[inline]
-    pub(super) fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan {
+    pub(super) fn plan_call(&self, index: usize) -> CallPlan {
         let Some(first) = self.info.get(index) else {
             return CallPlan::FIRST;
         };
-        let (origin, threshold) = (first.origin, isolation_threshold(settings));
+        let origin = first.origin;
         let compatible = self.info[index..].iter().take_while(|info| {
-            info.origin.partition == origin.partition
-                && info.origin.attempts == origin.attempts
-                && info.prior_deliveries < threshold
+            info.origin.partition == origin.partition && info.origin.attempts == origin.attempts
         });
         CallPlan {
-            max_messages: compatible.count().max(1),
+            max_messages: compatible.count(),
             partition: Some(origin.partition),
             attempt_offset: origin.deliveries.saturating_add(first.prior_deliveries),
-            unfinished: first.prior_deliveries,
             retries: origin.attempts,
         }
     }
@@ -333,10 +317,7 @@ impl Deliveries {
         let clamp = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
         let counts = pending.iter().map(|e| (e.id, clamp(e.deliveries)));
         self.pending_counts = counts.collect();
-        let (counts, threshold) = (
-            &self.pending_counts,
-            isolation_threshold(control.settings()),
-        );
+        let (counts, threshold) = (&self.pending_counts, suspicion_threshold(settings));
         let suspect = counts.iter().position(|(_, n)| *n >= threshold);
         fetcher.set_max_count(suspect.unwrap_or(counts.len()).max(1) as u32);
 
@@ -360,6 +341,9 @@ impl Deliveries {
         control: &Control,
         is_counted: bool,
     ) -> Result<()> {
+        if self.is_counted == is_counted {
+            return Ok(());
+        }
         let count = |index| self.count_of(batch.records(), index, is_counted);
         let counts: Vec<_> = self.unprocessed.clone().map(count).collect();
         self.is_counted = is_counted;

@@ -9,7 +9,7 @@
 //!
 //! - `reader` and `tracker`: connect the parts below to a lane. `context` holds the state that all lanes share.
 //! - `acks`: buffers and sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
-//! - `deliveries`: delivery counts. `retry_stream` and `retry_metadata`: due retries and their metadata.
+//! - `deliveries`: delivery counts. `retry_stream`: due retries.
 //! - `retry_router`: under leases, passes each retry to the owner of its partition.
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
@@ -32,7 +32,6 @@ mod reader;
 mod reclaimer;
 mod recovery;
 mod reject;
-mod retry_metadata;
 mod retry_router;
 mod retry_stream;
 mod tracker;
@@ -45,5 +44,4 @@ pub(crate) use self::{
     reader::GroupReader,
     reclaimer::Reclaimer,
     recovery::{create_group, create_groups, create_groups_for_added, reject_other_groups},
-    retry_metadata::RetryMetadata,
 };

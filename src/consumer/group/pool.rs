@@ -155,7 +155,7 @@ impl Task for JobTask {
                 self.tracker.on_stop(io, batch, control);
             }
             control.stats().set_state(LaneState::Running, "");
-            control.stats().reset_in_flight();
+            control.stats().set_failed_calls(0);
         }
         self.release(is_processed);
     }

@@ -25,8 +25,8 @@ use crate::{
     commands::{self, is_group_missing},
     config::OnError,
     consumer::lane::{
-        Control, FetchResult, Fetched, FetchedBatch, Fetcher, LaneEvent, LaneId, LaneIo, LaneSpec,
-        PartitionLocks, RESET, Reader, Step, Tracker, WorkerPool, poll_signals,
+        Control, FetchResult, Fetched, FetchedBatch, Fetcher, Interruption, LOST, LaneId, LaneIo,
+        LaneSpec, PartitionLocks, Reader, Step, Tracker, WorkerPool, poll_signals,
     },
     error::{Error, ErrorKind, Outcome, Result},
     message::SkipReason,
@@ -48,24 +48,30 @@ pub(crate) struct GroupReader {
     lane: LaneId,
     tracker: AckTracker,
     in_flight: Arc<InFlight>,
-    gap_checks: GapCheckSchedule,
     processed: Rc<RefCell<ProcessedIds>>,
-    /// Whether this member's pending entries must be read before new ones.
-    must_read_pending: bool,
     /// Until this time, the server may still deliver entries to a read on a lost connection.
     lost_read_end: Option<Instant>,
+    retry_move_throttle: LogThrottle,
+    read_limit: Arc<ReadLimit>,
+    batch_started: Instant,
+    /// Set for a lane whose messages are processed by workers. Their jobs continue during a rebuild.
+    pool: Option<JobSender>,
+    session: Session,
+}
+
+/// The state that an interruption invalidates. It starts with a new connection, and therefore with the pending entries.
+#[derive(Default)]
+struct Session {
+    gap_checks: GapCheckSchedule,
+    /// Whether this member's pending entries must be read before new ones.
+    must_read_pending: bool,
     /// Under leases: whether the next new entries could overtake those of a lost read.
     must_check_order: bool,
     /// Under leases: whether the previous owners' pending entries have been claimed.
     has_claimed: bool,
-    retry_move_throttle: LogThrottle,
     retry_router: RetryRouter,
     /// The instance's number of scheduled retries when the waiting ones were last found to be below the limit.
     checked_retries: u64,
-    read_limit: Arc<ReadLimit>,
-    batch_started: Instant,
-    /// Set for a lane whose messages are processed by workers.
-    pool: Option<JobSender>,
 }
 
 impl GroupReader {
@@ -86,17 +92,12 @@ impl GroupReader {
                 tracker: AckTracker::new(group, spec.id),
                 pool: pool.map(|pool| JobSender::new(pool, group, spec, &in_flight, &read_limit)),
                 in_flight,
-                gap_checks: GapCheckSchedule::default(),
                 processed: Rc::clone(&processed),
-                must_read_pending: true,
                 lost_read_end: None,
-                must_check_order: false,
-                has_claimed: false,
                 retry_move_throttle: LogThrottle::default(),
-                retry_router: RetryRouter::default(),
-                checked_retries: 0,
                 read_limit,
                 batch_started: clock::now(),
+                session: Session::default(),
             })
         }
     }
@@ -122,7 +123,7 @@ impl GroupReader {
                     poll_signals(&mut self.tracker, io, control)?;
                 }
                 Ok(_) => {
-                    self.checked_retries = scheduled;
+                    self.session.checked_retries = scheduled;
                     break;
                 }
                 Err(e) => {
@@ -145,16 +146,20 @@ impl GroupReader {
         self.tracker.connect(&mut fetcher.io, control)?;
         if self.tracker.take_reconnected() {
             // Entries in a lost reply are pending for this member but were never received.
-            self.must_read_pending = true;
-            self.must_check_order = self.group.lease.is_some() && self.lane != LaneId::Retry;
-            self.gap_checks = GapCheckSchedule::default();
+            self.session.must_read_pending = true;
+            self.session.must_check_order =
+                self.group.lease.is_some() && self.lane != LaneId::Retry;
+            self.session.gap_checks = GapCheckSchedule::default();
         }
         if !fetcher.io.is_outstanding() {
             self.prepare_read(fetcher, control)?;
             self.ack_and_request(fetcher, batch, control)?;
         }
         let was_reading_pending = fetcher.is_reading_pending();
-        let (sent_acks, sent_check) = (self.tracker.acks.is_in_flight(), self.gap_checks.sent);
+        let (sent_acks, sent_check) = (
+            self.tracker.acks.is_in_flight(),
+            self.session.gap_checks.sent,
+        );
         let before = usize::from(sent_acks) + usize::from(sent_check);
         let (mut acked, acks) = (AckResult::default(), &mut self.tracker.acks);
 
@@ -192,14 +197,14 @@ impl GroupReader {
 
     /// Makes the requests that need their own round trip before a read. Usually there are none.
     fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        self.has_claimed &= !self.in_flight.take_strays();
+        self.session.has_claimed &= !self.in_flight.take_strays();
         if self.tracker.deliveries.has_abandoned() {
             let connection = fetcher.io.connection("set delivery counts")?;
             self.tracker
                 .deliveries
                 .store_abandoned(connection, control)?;
         }
-        if !self.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
+        if !self.session.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
             self.initial_check(&mut fetcher.io, control)?;
         }
         let has_ended = self.lost_read_end.take_if(|end| *end <= clock::now());
@@ -220,9 +225,9 @@ impl GroupReader {
             }
             if let Some(locks) = &control.resources().partition_locks {
                 max_block = max_block.min(self.claim_retries(fetcher, control, locks)?);
-                self.retry_router.set_next_due(next_due);
+                self.session.retry_router.set_next_due(next_due);
             }
-        } else if !self.has_claimed && self.group.lease.is_some() {
+        } else if !self.session.has_claimed && self.group.lease.is_some() {
             self.claim_partition_pending(&mut fetcher.io, control)?;
         }
         if self
@@ -233,13 +238,13 @@ impl GroupReader {
             max_block = Duration::ZERO;
         }
         fetcher.set_max_block(max_block);
-        self.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
-        if self.must_read_pending || !self.tracker.acks.can_pipeline() {
+        self.session.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
+        if self.session.must_read_pending || !self.tracker.acks.can_pipeline() {
             // Acknowledge first, so that processed entries are not reread as pending.
             self.tracker.acks.flush(&mut fetcher.io, control)?;
         }
-        if self.must_read_pending && !fetcher.is_reading_pending() {
-            self.must_read_pending = false;
+        if self.session.must_read_pending && !fetcher.is_reading_pending() {
+            self.session.must_read_pending = false;
             fetcher.reread_pending();
         }
         if fetcher.is_reading_pending() {
@@ -262,14 +267,14 @@ impl GroupReader {
         control: &Control,
     ) -> Result<()> {
         let average_size = batch.bytes().len() / batch.records().len().max(1);
-        self.gap_checks.next(control, average_size);
+        self.session.gap_checks.next(control, average_size);
         fetcher.request(!control.has_just_caught_up(), |out| {
             if !self.tracker.acks.is_empty() {
                 self.tracker
                     .acks
                     .encode(EvalMode::EvalSha, out, control.key());
             }
-            if self.gap_checks.sent {
+            if self.session.gap_checks.sent {
                 encode_check(
                     &self.group,
                     EvalMode::EvalSha,
@@ -285,7 +290,10 @@ impl GroupReader {
     fn initial_check(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         let connection = io.connection("check the group")?;
         check_group(&self.group, connection, &self.in_flight, CheckScope::All)?;
-        self.gap_checks.has_checkpoint = true;
+        self.session.gap_checks.has_checkpoint = true;
+        if let Some(gap) = self.group.take_deletion(self.lane) {
+            control.call_gap_hook(&gap);
+        }
         if let Some(delivered) = self.in_flight.ahead() {
             let connection = io.connection("check the group")?;
             resolve_ahead(&self.group, connection, control, &self.in_flight, delivered)?;
@@ -307,9 +315,9 @@ impl GroupReader {
             );
         }
         control.report_loss(Loss::Pending(&all.deleted));
-        self.must_read_pending = true;
+        self.session.must_read_pending = true;
         taken?;
-        self.has_claimed = true;
+        self.session.has_claimed = true;
         Ok(())
     }
 
@@ -320,12 +328,12 @@ impl GroupReader {
         control: &Control,
         locks: &PartitionLocks,
     ) -> Result<Duration> {
-        if self.must_read_pending || fetcher.is_reading_pending() {
+        if self.session.must_read_pending || fetcher.is_reading_pending() {
             return Ok(Duration::ZERO);
         }
-        let (router, mut claimed) = (&mut self.retry_router, ClaimedEntries::default());
+        let (router, mut claimed) = (&mut self.session.retry_router, ClaimedEntries::default());
         let max_block = router.claim(&self.group, &mut fetcher.io, control, locks, &mut claimed);
-        self.must_read_pending = router.has_claimed(); // Even a failed request may have claimed entries.
+        self.session.must_read_pending = router.has_claimed(); // Even a failed request may have claimed entries.
         control.report_loss(Loss::Pending(&claimed.deleted));
         max_block
     }
@@ -342,7 +350,8 @@ impl GroupReader {
             processed.extend(self.tracker.acks.take_all());
             processed.prune(stream);
             control.spec().history.truncate(StreamId::MIN);
-            self.must_read_pending = true;
+            self.session.must_read_pending = true;
+            self.session.gap_checks = GapCheckSchedule::default();
         })
     }
 
@@ -351,47 +360,6 @@ impl GroupReader {
         if let Some(gap) = self.in_flight.take_gap() {
             control.call_gap_hook(&gap);
         }
-    }
-
-    /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
-    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
-        let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
-        for (id, reason) in batch.index().skipped() {
-            self.tracker.acks.add(*id);
-            if *reason == SkipReason::Deleted {
-                deleted.push(*id);
-            }
-        }
-        self.processed
-            .borrow_mut()
-            .filter(batch.records_mut().1, |id| self.tracker.acks.add(id));
-        if fetcher.is_reading_pending()
-            && self
-                .tracker
-                .deliveries
-                .truncate_at_unknown_count(&mut fetcher.io, batch, control)
-        {
-            self.must_read_pending = true; // Flushes the acknowledgements before the next read.
-            fetcher.reread_pending();
-        }
-        self.tracker
-            .deliveries
-            .start_batch(batch, self.lane, fetcher.is_reading_pending());
-        // Forward the whole batch, so that the other instances do not wait for this one's handler.
-        let must_forward = self.lane == LaneId::Retry
-            && (control.resources().partition_locks.as_ref()).is_some_and(|locks| {
-                !(self.tracker.deliveries.batch_info().iter())
-                    .all(|i| locks.is_available(i.origin.partition))
-            });
-        if must_forward || self.must_check_order && !self.check_order(fetcher, batch, control) {
-            self.tracker.deliveries.end_batch(batch.records(), control);
-            batch.records_mut().1.clear();
-        }
-        let records = batch.records();
-        self.in_flight
-            .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
-        control.report_loss(Loss::Pending(&deleted));
-        self.batch_started = clock::now();
     }
 
     /// Returns `false` if a lost read may have received older entries than `batch`. The lane then rereads both.
@@ -413,12 +381,13 @@ impl GroupReader {
             .and_then(|c| commands::xpending_summary(control.key(), &*env.name).run(c, env.timeout))
             .inspect_err(|e| io.disconnect_if_broken(e));
         let is_oldest = pending.is_ok_and(|p| p.first.is_none_or(|oldest| oldest >= first.id));
-        self.has_claimed &= is_oldest;
-        self.must_check_order = self.lost_read_end.is_some();
+        self.session.has_claimed &= is_oldest;
+        self.session.must_check_order = self.lost_read_end.is_some();
         is_oldest
     }
 
-    fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+    fn release_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+        self.release_worker();
         self.in_flight.clear();
         self.tracker.deliveries.end_batch(batch.records(), control);
     }
@@ -440,7 +409,7 @@ impl Reader for GroupReader {
             self.read_limit.disable();
         }
         let scheduled = self.group.scheduled_retries.load(Relaxed);
-        if scheduled != self.checked_retries && self.lane != LaneId::Retry {
+        if scheduled != self.session.checked_retries && self.lane != LaneId::Retry {
             self.wait_for_retries(io, control, scheduled)?;
         }
         // A starting or failing lane reads at once, because only a read can update its state.
@@ -483,8 +452,54 @@ impl Reader for GroupReader {
                 return Err(e);
             }
         }
-        let caught_up = !self.must_read_pending && self.in_flight.ahead().is_none();
-        Ok(Fetched::Empty { caught_up })
+        Ok(Fetched::Empty)
+    }
+
+    fn has_unprocessed(&self) -> bool {
+        self.session.must_read_pending || self.in_flight.ahead().is_some()
+    }
+
+    /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
+    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
+        let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
+        for (id, reason) in batch.index().skipped() {
+            self.tracker.acks.add(*id);
+            if *reason == SkipReason::Deleted {
+                deleted.push(*id);
+            }
+        }
+        self.processed
+            .borrow_mut()
+            .filter(batch.records_mut().1, |id| self.tracker.acks.add(id));
+        if fetcher.is_reading_pending()
+            && self
+                .tracker
+                .deliveries
+                .truncate_at_unknown_count(&mut fetcher.io, batch, control)
+        {
+            self.session.must_read_pending = true; // Flushes the acknowledgements before the next read.
+            fetcher.reread_pending();
+        }
+        self.tracker
+            .deliveries
+            .start_batch(batch, self.lane, fetcher.is_reading_pending());
+        // Forward the whole batch, so that the other instances do not wait for this one's handler.
+        let must_forward = self.lane == LaneId::Retry
+            && (control.resources().partition_locks.as_ref()).is_some_and(|locks| {
+                !(self.tracker.deliveries.batch_info().iter())
+                    .all(|i| locks.is_available(i.origin.partition))
+            });
+        if must_forward
+            || self.session.must_check_order && !self.check_order(fetcher, batch, control)
+        {
+            self.tracker.deliveries.end_batch(batch.records(), control);
+            batch.records_mut().1.clear();
+        }
+        let records = batch.records();
+        self.in_flight
+            .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
+        control.report_loss(Loss::Pending(&deleted));
+        self.batch_started = clock::now();
     }
 
     fn offer_to_workers(
@@ -508,65 +523,56 @@ impl Reader for GroupReader {
     }
 
     #[inline]
-    fn on_event(
-        &mut self,
-        fetcher: &mut Fetcher,
-        batch: &mut FetchedBatch,
-        control: &Control,
-        event: LaneEvent,
-    ) {
-        if !matches!(event, LaneEvent::BatchStarted) {
-            self.release_worker();
+    fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+        // Workers record their own time.
+        if self.pool.is_none() || batch.records().is_empty() {
+            self.read_limit
+                .record_work(batch.index().read(), self.batch_started.elapsed());
         }
-        match event {
-            LaneEvent::Started => {}
-            LaneEvent::BatchStarted => self.start_batch(fetcher, batch, control),
-            LaneEvent::BatchDone => {
-                // Workers record their own time.
-                if self.pool.is_none() || batch.records().is_empty() {
-                    self.read_limit
-                        .record_work(batch.index().read(), self.batch_started.elapsed());
-                }
-                self.end_batch(batch, control);
-            }
-            LaneEvent::Paused => self.tracker.on_pause(&mut fetcher.io, control),
-            // Reset markers do not apply to consumer groups.
-            LaneEvent::Reset => {
-                control.spec().interrupt.clear(RESET);
-                self.end_batch(batch, control);
-                self.must_read_pending = true;
-            }
-            LaneEvent::LeaseExpired => {
-                // Shared streams are not fenced, so processed entries can still be acknowledged.
-                let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
-                if is_shared
-                    && !self.tracker.acks.is_empty()
-                    && self.tracker.connect(&mut fetcher.io, control).is_ok()
-                {
-                    self.tracker.acks.try_flush(&mut fetcher.io, control);
-                }
-                self.end_batch(batch, control);
-                fetcher.seek(StreamId::MIN);
-                self.has_claimed = false;
-            }
-            LaneEvent::HistoryChanged(common) => {
-                // The new server may have assigned these IDs to other messages.
+        self.release_batch(batch, control);
+    }
+
+    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
+        self.release_worker();
+        self.tracker.on_pause(io, control);
+    }
+
+    fn close(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        cause: &Interruption,
+    ) {
+        self.release_batch(batch, control);
+        // Shared streams are not fenced, so processed entries can still be acknowledged without a lease.
+        let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
+        match cause {
+            Interruption::Exit(_) if control.has_signal(LOST) => {
                 self.tracker.acks.take_all();
-                self.processed.take();
-                self.group.limit_checkpoint(self.lane, common);
-                self.tracker.deliveries.discard();
-                self.end_batch(batch, control);
-                fetcher.seek(StreamId::MIN);
-                self.has_claimed = false;
+                self.tracker.abandon_on_exit(io, batch, control);
             }
-            LaneEvent::Lost => {
-                self.tracker.acks.take_all();
-                self.tracker.abandon_on_exit(&fetcher.io, batch, control);
-            }
-            LaneEvent::Stopped => {
+            Interruption::Exit(_) => {
                 self.report_gap(control);
-                self.tracker.on_stop(&fetcher.io, batch, control);
+                self.tracker.on_stop(io, batch, control);
             }
+            Interruption::LeaseExpired if is_shared => {
+                let tracker = &mut self.tracker;
+                if !tracker.acks.is_empty() && tracker.connect(io, control).is_ok() {
+                    tracker.acks.try_flush(io, control);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn rebuild(&mut self, _: &Control, common: Option<StreamId>) {
+        self.session = Session::default();
+        if let Some(common) = common {
+            // The new server may have assigned the remembered IDs to other messages.
+            self.tracker = AckTracker::new(&self.group, self.lane);
+            self.processed.take();
+            self.group.limit_checkpoint(self.lane, common);
         }
     }
 

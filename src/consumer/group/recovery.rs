@@ -90,7 +90,7 @@ pub(crate) fn create_groups(
             after,
             reason,
             checkpoint: Some(checkpoint),
-        }) = recreate_group(connection, group, lane, stream, &info, known)?
+        }) = recreate_group(connection, group, lane, stream, &info, known, None)?
         {
             let how =
                 format!("while no member was running and was recreated after {after}, {reason}");
@@ -216,8 +216,8 @@ struct RecreatedGroup {
 
 /// Creates a missing group at its checkpoint, so that messages may be redelivered but are not skipped.
 ///
-/// `known` is the partition count at the consumer's last start. Returns `None` if the group exists.
-/// Blocks for two round trips.
+/// `known` is the partition count at the consumer's last start. `last_read` is set for a running lane.
+/// Returns `None` if the group exists. Blocks for two round trips.
 fn recreate_group(
     connection: &mut Connection,
     group: &GroupContext,
@@ -225,6 +225,7 @@ fn recreate_group(
     stream: &[u8],
     info: &StreamInfo,
     known: Option<u32>,
+    last_read: Option<StreamId>,
 ) -> Result<Option<RecreatedGroup>> {
     let stored = commands::hget(group.checkpoints_key(stream), &checkpoint_fields(lane)[0]);
     let stored: Option<Vec<u8>> = stored.run(connection, group.env.timeout)?;
@@ -261,6 +262,17 @@ fn recreate_group(
         reason = "at the beginning, because the stream was recreated";
     }
     let created = create_lane_group(group, connection, (lane, stream), start)?;
+    if let Some(position) = last_read.max(checkpoint.map(|c| c.delivered))
+        && let Some(partition) = lane.partition()
+        && created
+    {
+        // Unless entries were removed, the stream still has the last entry that was read.
+        let is_entry = position > StreamId::MIN && !position.is_time_boundary();
+        let is_missing = position > info.last || info.removed == 0 && info.first > Some(position);
+        if is_entry && is_missing || last_read.is_some() && info.added == 0 {
+            group.record_deletion(partition, position, info.first);
+        }
+    }
     let is_first_start = created && checkpoint.is_none();
     if is_first_start
         && start == GroupStart::After(StreamId::MIN)
@@ -292,7 +304,8 @@ pub(super) fn recover_group(
     let (lane, key) = (control.spec().id, control.key());
     let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
     let known = known_partitions(group, connection)?;
-    let recreated = recreate_group(connection, group, lane, key, &info, known);
+    let last_read = control.spec().history.last_id().unwrap_or_default();
+    let recreated = recreate_group(connection, group, lane, key, &info, known, Some(last_read));
     on_attempt(&info);
     let (name, code) = (&group.env.name, e.server_code().unwrap_or("none"));
     let context = format!(

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use super::{context::GroupContext, deliveries::DeliveryInfo, retry_metadata::RetryMetadata};
+use super::{context::GroupContext, deliveries::DeliveryInfo};
 use crate::{
     commands::{is_group_missing, xpending},
     config::TopicSettings,
-    consumer::lane::{Control, FailedMessage, LaneId, LaneIo, StoredDeadLetter},
+    consumer::lane::{Control, FailedMessage, LaneId, LaneIo, RetryMetadata, StoredDeadLetter},
     error::{Error, ErrorKind, Result},
     net::Connection,
     producer::DurableWait,

@@ -98,23 +98,6 @@ impl AckTracker {
             self.deliveries.discard();
         }
     }
-
-    /// Counts or uncounts the current delivery of the unprocessed entries. A failure does not hold up the handler.
-    #[cold]
-    fn set_counted(
-        &mut self,
-        io: &mut LaneIo,
-        batch: &FetchedBatch,
-        control: &Control,
-        is_counted: bool,
-    ) {
-        let stored = (self.connect(io, control))
-            .and_then(|()| self.deliveries.set_counted(io, batch, control, is_counted));
-        if let Err(e) = stored {
-            log::debug!("cannot update delivery counts: {e} ({control})");
-            io.disconnect_if_broken(&e);
-        }
-    }
 }
 
 impl Tracker for AckTracker {
@@ -127,39 +110,24 @@ impl Tracker for AckTracker {
     }
 
     #[inline]
-    fn needs_admission(&self) -> bool {
-        self.deliveries.is_reread()
+    fn unfinished(&self, _: &FetchedBatch, index: usize) -> Option<u32> {
+        self.deliveries.unfinished(index)
     }
 
-    fn suspicion(
-        &self,
-        _: &FetchedBatch,
-        settings: &ConsumerSettings,
-        index: usize,
-    ) -> Option<u32> {
-        self.deliveries.suspicion(settings, index)
-    }
-
-    fn admit(
+    fn set_counted(
         &mut self,
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
         _: usize,
-    ) -> Step {
-        if !self.deliveries.is_counted() {
-            self.set_counted(io, batch, control, true);
-        }
-        Ok(())
-    }
-
-    fn uncount(&mut self, io: &mut LaneIo, batch: &FetchedBatch, control: &Control) {
-        self.set_counted(io, batch, control, false);
+        is_counted: bool,
+    ) -> Result<()> {
+        self.deliveries.set_counted(io, batch, control, is_counted)
     }
 
     #[inline]
-    fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan {
-        self.deliveries.plan_call(settings, index)
+    fn plan_call(&self, _: &ConsumerSettings, index: usize) -> CallPlan {
+        self.deliveries.plan_call(index)
     }
 
     /// Does nothing: entries are acknowledged after the call, to save round trips.

@@ -6,7 +6,7 @@ use super::{io::LaneIo, payloads::Payloads};
 use crate::{
     consumer_env::ConsumerEnv,
     error::{Outcome, Result},
-    message::{Arena, ArenaPool, Filter, Index, IndexEntry},
+    message::{Arena, ArenaPool, Index, IndexEntry},
     wire::StreamId,
 };
 
@@ -101,14 +101,6 @@ impl FetchedBatch {
         assert!(self.arena.grow_to(reply.len()), "the batch is too large");
         self.arena.unfilled()[..reply.len()].copy_from_slice(reply);
         self.arena.advance(reply.len());
-        self.finish_reply();
-    }
-
-    /// Replaces the contents with the messages of `reply`, which the caller has encoded like a read of the stream `key`.
-    pub(crate) fn load_reply(&mut self, key: &[u8], reply: &[u8], filter: &Filter) {
-        self.copy_reply(reply);
-        (self.index.advance(reply, key, StreamId::MIN, filter))
-            .expect("the caller encodes a valid reply");
         self.finish_reply();
     }
 

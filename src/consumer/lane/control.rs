@@ -28,9 +28,6 @@ use crate::{
     wire::StreamId,
 };
 
-/// A worker generation that is always stale, so that the worker returns its messages to the lane.
-const ABANDONED: u64 = u64::MAX;
-
 /// Delay before retrying a failed request.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -54,10 +51,24 @@ pub(crate) enum LaneExit {
     Failed(Error),
 }
 
-/// Why a lane abandons its current batch. Must be propagated to the lane loop, which acts on it.
+/// Why a lane or a worker abandons its messages. A lane then exits or rebuilds its reader.
 pub(crate) enum Interruption {
+    /// Another instance may have processed the messages.
     LeaseExpired,
+    /// An operator has moved the position.
     Reset,
+    /// The server has changed in a failover or restart, so the IDs may belong to other messages.
+    HistoryChanged,
+    /// The stream was replaced by a shorter one while workers had its messages.
+    StreamReplaced,
+    /// A transactional lane must claim its high-water mark again, because of this error.
+    MarkLost(Box<Error>),
+    /// A worker leaves a paused lane.
+    Paused,
+    /// A worker leaves a lane whose server is unreachable.
+    Unreachable,
+    /// A worker returns a message that is to be retried after this delay.
+    RetryAfter(Duration),
     Exit(LaneExit),
 }
 
@@ -77,6 +88,10 @@ pub(crate) struct Control {
     short_lived: Cell<bool>,
     /// For a pool worker: the history generation in which its messages were read.
     worker_generation: Cell<Option<u64>>,
+    /// For a pool worker: whether its lane's server was unreachable since it took its messages.
+    is_unreachable: Cell<bool>,
+    /// The first cause passed to [`interrupt`](Self::interrupt).
+    cause: Cell<Option<Interruption>>,
 }
 
 impl Control {
@@ -91,6 +106,8 @@ impl Control {
             connected_ms: Cell::default(),
             short_lived: Cell::default(),
             worker_generation: Cell::default(),
+            is_unreachable: Cell::default(),
+            cause: Cell::default(),
         }
     }
 
@@ -147,17 +164,40 @@ impl Control {
     /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.
     pub(crate) fn set_worker_generation(&self, generation: u64) {
         self.worker_generation.set(Some(generation));
+        self.is_unreachable.set(false);
     }
 
     pub(super) fn is_worker(&self) -> bool {
         self.worker_generation.get().is_some()
     }
 
-    /// Returns `true` if a failover may have assigned the IDs of a worker's messages to other messages.
+    /// Returns `true` if a worker must return its messages without a commit, because a failover may have assigned
+    /// their IDs to other messages.
     pub(crate) fn has_stale_ids(&self) -> bool {
-        self.worker_generation
-            .get()
-            .is_some_and(|g| g != self.spec.history.generation())
+        let is_stale = |g| g != self.spec.history.generation() || self.is_unreachable.get();
+        self.worker_generation.get().is_some_and(is_stale)
+    }
+
+    /// Interrupts the lane at its next check of the signals, and its workers too. For code that cannot return a [`Step`].
+    pub(crate) fn interrupt(&self, cause: Interruption) {
+        self.cause.set(self.cause.take().or(Some(cause)));
+        self.spec.interrupt.set(RESET);
+    }
+
+    /// Call after the lane has rebuilt its reader.
+    pub(super) fn clear_interruption(&self) {
+        self.cause.set(None);
+        self.spec.interrupt.clear(RESET);
+    }
+
+    #[cold]
+    fn take_cause(&self) -> Interruption {
+        match self.cause.take() {
+            Some(cause) => cause,
+            None if self.is_unreachable.get() => Interruption::Unreachable,
+            None if self.has_stale_ids() => Interruption::HistoryChanged,
+            None => Interruption::Reset,
+        }
     }
 
     /// Sleeps for `delay`, or until a stop or reset.
@@ -178,7 +218,7 @@ impl Control {
                 return Err(Interruption::LeaseExpired);
             }
             if bits & RESET != 0 || self.has_stale_ids() {
-                return Err(Interruption::Reset);
+                return Err(self.take_cause());
             }
             if bits & PAUSE == 0 || self.is_worker() {
                 return Ok(());
@@ -199,17 +239,13 @@ impl Control {
     /// Makes a worker return its messages to a paused lane, because other partitions need the worker.
     pub(super) fn leave_if_paused(&self) -> Step {
         if self.is_worker() && self.has_signal(PAUSE) {
-            return Err(Interruption::Reset);
+            return Err(Interruption::Paused);
         }
         Ok(())
     }
 
-    /// Reports the expired lease, calls `before_wait`, and blocks until the lease is valid again or the lane is stopped.
-    /// Resets also wait for the lease.
-    pub(super) fn wait_for_lease(&self, before_wait: impl FnOnce()) {
-        let reason = "the lease may have expired and has not been renewed yet";
-        self.stats().set_state(LaneState::LeaseExpired, reason);
-        before_wait();
+    /// Blocks until the lease is valid again or the lane is stopped.
+    pub(super) fn wait_for_lease(&self) {
         let (fence, interrupt) = (&self.resources.fence, &self.spec.interrupt);
         while !fence.is_valid_strict() && !interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {}
     }
@@ -227,7 +263,6 @@ impl Control {
         io.connect()?;
         self.stats().set_connecting(false);
         self.stats().add(LaneCounter::Connects, 1);
-        self.stats().mark_behind();
         self.connected_ms.set(clock::coarse_ms());
         let timeout = self.env.settings.read_timeout.max(self.env.timeout);
         self.verify_history(io.connection("connect")?, timeout)
@@ -257,7 +292,7 @@ impl Control {
             return Ok(());
         }
         if !is_worker {
-            self.spec.interrupt.set(RESET);
+            self.interrupt(Interruption::HistoryChanged);
         }
         let e = Error::new(
             ErrorKind::Connect,
@@ -265,14 +300,6 @@ impl Control {
             "the server changed in a failover or restart",
         );
         Err(self.error_at(self.key(), e))
-    }
-
-    /// If the server's history has changed, calls `discard` and reports lost messages.
-    #[cold]
-    pub(super) fn resolve_history(&self, discard: impl FnOnce(StreamId)) {
-        if let Some(divergence) = self.spec.history.resolve(discard) {
-            self.report_history_change(divergence.lost, divergence.common);
-        }
     }
 
     /// Reports that the lane resumes on another server, which lacks the entry `lost`.
@@ -309,22 +336,12 @@ impl Control {
 
     /// Records a read that returned entries.
     pub(super) fn on_entries(&mut self) {
-        self.stats().mark_behind();
         self.mark_recovered();
         self.idle.reset();
     }
 
     /// Records an empty read, and sleeps unless the server has blocked.
-    pub(super) fn on_empty_read(
-        &mut self,
-        block: Option<Duration>,
-        requested_ms: u64,
-        caught_up: bool,
-    ) {
-        if caught_up {
-            self.stats().add(LaneCounter::EmptyReads, 1);
-            self.stats().mark_caught_up();
-        }
+    pub(super) fn on_empty_read(&mut self, block: Option<Duration>, requested_ms: u64) {
         self.mark_recovered(); // A running lane that is not caught up reports lag.
         // Some servers ignore BLOCK and reply immediately; back off to avoid a busy loop.
         let blocked = block.is_some_and(|block| {
@@ -336,6 +353,7 @@ impl Control {
         } else {
             let wait = self.idle.next_delay();
             if !wait.is_zero() {
+                self.stats().allow_delay(wait);
                 self.sleep(wait);
             }
         }
@@ -368,7 +386,7 @@ impl Control {
             && self.env.target.for_key(self.key()).outage().is_some()
         {
             // Other partitions need the worker. The lane reports the outage and rereads the entries.
-            self.set_worker_generation(ABANDONED);
+            self.is_unreachable.set(true);
             return;
         }
         let lived = clock::coarse_ms().saturating_sub(self.connected_ms.get());

@@ -158,6 +158,12 @@ pub(crate) struct PendingDeadLetter<'a> {
 }
 
 impl PendingDeadLetter<'_> {
+    /// Adds the earlier deliveries that ended without a result.
+    pub(crate) fn after_crashes(mut self, unfinished: u32) -> Self {
+        self.metadata.deliveries = self.metadata.deliveries.saturating_add(unfinished);
+        self
+    }
+
     /// Returns the arguments with which each dead-letter script ends.
     pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
         let (max_len, max_age) = self.retention;

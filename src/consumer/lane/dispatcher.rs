@@ -15,6 +15,7 @@ use super::{
     backoff::retry_delay,
     batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
+    crashes::{self, Admission},
     dead_letter::{FailedMessage, FailureSummary, payload_reference},
     failure_log::{Ids, SharedFailureLog},
     handler_timer::HandlerTimer,
@@ -28,8 +29,7 @@ use super::{
     tracker::{CallPlan, Tracker, poll_signals, retry},
 };
 use crate::{
-    config::{Commit, ConsumerSettings, OnError},
-    context::{Isolation, IsolationGuard},
+    config::{Commit, OnError},
     error::{Error, ErrorKind, Outcome},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
     message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
@@ -38,12 +38,6 @@ use crate::{
     runtime::{BlockBackoff, clock, log, unwind},
     wire::{DeadLetterReason, MAX_FIELDS, StreamId},
 };
-
-/// Before a retry delay of at least this length, the delivery is removed from the stored crash
-/// count.
-const LONG_DELAY: Duration = Duration::from_secs(1);
-
-const ISOLATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Retry state of the first unprocessed message.
 #[derive(Default)]
@@ -72,6 +66,14 @@ struct CallRange {
 }
 
 impl CallRange {
+    fn single(start: usize) -> Self {
+        Self {
+            start,
+            delivered: 1,
+            done: None,
+        }
+    }
+
     fn records<'a>(&self, batch: &'a FetchedBatch) -> &'a [IndexEntry] {
         &batch.records()[self.start..][..self.delivered]
     }
@@ -108,8 +110,6 @@ pub(crate) struct Dispatcher {
     tokens: Option<Tokens>,
     /// In a leased queue: the lock of the current partition.
     partition_lock: Option<Arc<PartitionLock>>,
-    /// Held while the delivery of a suspected poison message is counted in Redis.
-    isolation: Option<IsolationGuard>,
     log: SharedFailureLog,
 }
 
@@ -147,7 +147,6 @@ impl Dispatcher {
             attempts: RetryState::default(),
             tokens: resources.rate_limit.map(Tokens::new),
             partition_lock: None,
-            isolation: None,
             log,
         }
     }
@@ -185,7 +184,6 @@ impl Dispatcher {
         }
         self.attempts = RetryState::default();
         let result = self.deliver_each(tracker, io, batch, control);
-        self.isolation = None;
         if result.is_ok() && self.attempts.calls > 0 {
             self.reset_attempts(control);
         }
@@ -225,7 +223,7 @@ impl Dispatcher {
         let times_each_call = self.takes_batches() || settings.commit == Commit::Message;
         let mut start = 0;
         while start < total {
-            let now_ms = self.prepare(tracker, io, batch, control, start)?;
+            let (admission, now_ms) = self.prepare(tracker, io, batch, control, start)?;
             let plan = tracker.plan_call(settings, start);
             if !self.select_partition(control, plan) {
                 return Ok(());
@@ -248,10 +246,15 @@ impl Dispatcher {
 
             stats.start_call(now_ms);
             self.timer.start(start);
-            let (result, call) = if exceeds_max_deliveries(settings, plan) {
-                fail_poison_message(start, plan)
-            } else {
-                self.call(tracker, batch, control, start, plan.max_messages)
+            let max_messages = match admission {
+                Admission::Together => plan.max_messages,
+                _ => 1,
+            };
+            let (result, call) = match admission {
+                Admission::Refused(unfinished) => {
+                    (Err(crashes::refusal(unfinished)), CallRange::single(start))
+                }
+                _ => self.call(tracker, batch, control, start, max_messages),
             };
             stats.end_call();
             start += call.delivered;
@@ -260,6 +263,9 @@ impl Dispatcher {
             }
             drop(permit);
             drop(guard);
+            if let Admission::Alone(_lock) = admission {
+                crashes::set_counted(tracker, io, batch, control, call.start, false);
+            }
 
             if control.has_signal(RESET | LOST) {
                 discard_result(batch, control, result, call);
@@ -315,7 +321,7 @@ impl Dispatcher {
     }
 
     /// Fetches the payload of the message at `start`, takes a token and counts the delivery, where needed. Checks the
-    /// signals and the fence after each wait. Returns the coarse time.
+    /// signals and the fence after each wait. Also returns the coarse time.
     #[inline(always)]
     fn prepare(
         &mut self,
@@ -324,7 +330,7 @@ impl Dispatcher {
         batch: &mut FetchedBatch,
         control: &Control,
         start: usize,
-    ) -> Step<u64> {
+    ) -> Step<(Admission, u64)> {
         let is_missing = || batch.records()[start].location == BodyLocation::Missing;
         if batch.needs_payload(start) || self.attempts.calls > 0 && is_missing() {
             self.timer.stop(control.stats(), start);
@@ -334,34 +340,51 @@ impl Dispatcher {
         let is_signalled = control.has_signal(INTERRUPTS | PAUSE);
         if !is_signalled
             && control.resources().fence.is_valid_at(now_ms)
-            && !tracker.needs_admission()
+            && tracker.unfinished(batch, start).is_none()
             && self.tokens.is_none()
         {
-            return Ok(now_ms);
+            return Ok((Admission::Together, now_ms));
         }
         self.timer.stop(control.stats(), start);
         if let Some(tokens) = &mut self.tokens {
             tokens.take(tracker, io, control)?;
         }
         poll_signals(tracker, io, control)?;
-        if tracker.needs_admission() {
-            let settings = control.settings();
-            if let Some(unfinished) = tracker.suspicion(batch, settings, start)
-                && unfinished < settings.max_deliveries
-            {
-                self.wait_for_poll(tracker, io, control, start)?;
-                self.isolate(tracker, io, control, unfinished)?;
-            }
-            tracker.admit(io, batch, control, start)?;
-            poll_signals(tracker, io, control)?;
-        }
         control.leave_if_paused()?;
-        Ok(clock::coarse_ms())
+        let admission = match tracker.unfinished(batch, start) {
+            Some(unfinished) => self.admit(tracker, io, batch, control, start, unfinished)?,
+            None => Admission::Together,
+        };
+        Ok((admission, clock::coarse_ms()))
+    }
+
+    /// Applies the rule for [crashes] before the call for the message at `start`.
+    #[cold]
+    #[inline(never)]
+    fn admit(
+        &mut self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        start: usize,
+        unfinished: u32,
+    ) -> Step<Admission> {
+        let mut admission = Admission::new(unfinished, control.settings());
+        match &mut admission {
+            Admission::Refused(_) => return Ok(admission),
+            Admission::Alone(lock) => {
+                self.wait_for_poll(tracker, io, control, start)?;
+                *lock = crashes::isolate(tracker, io, control, unfinished)?;
+            }
+            Admission::Together => {}
+        }
+        crashes::set_counted(tracker, io, batch, control, start, true);
+        poll_signals(tracker, io, control)?;
+        Ok(admission)
     }
 
     /// Delays the counting of a suspected poison message until the application polls for it.
-    #[cold]
-    #[inline(never)]
     fn wait_for_poll(
         &mut self,
         tracker: &mut impl Tracker,
@@ -379,30 +402,6 @@ impl Dispatcher {
             poll_signals(tracker, io, control)?;
             if was_polled {
                 break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Waits until no other suspected poison message is running, or the wait times out.
-    #[cold]
-    #[inline(never)]
-    fn isolate(
-        &mut self,
-        tracker: &mut impl Tracker,
-        io: &mut LaneIo,
-        control: &Control,
-        unfinished: u32,
-    ) -> Step {
-        let since = clock::now();
-        while self.isolation.is_none() {
-            match control.resources().isolation.poll(unfinished, since) {
-                Isolation::Acquired(guard) => self.isolation = Some(guard),
-                Isolation::TimedOut => break,
-                Isolation::Waiting => {
-                    control.sleep(ISOLATION_POLL_INTERVAL);
-                    poll_signals(tracker, io, control)?;
-                }
             }
         }
         Ok(())
@@ -549,7 +548,9 @@ impl Dispatcher {
         let since = *self.attempts.failed_since.get_or_insert_with(clock::now);
         let (calls, policy_retries) = (self.attempts.calls, self.attempts.policy_retries);
         let action = self.choose_action(control, &failure);
-        let is_poison = exceeds_max_deliveries(settings, plan);
+        let admission =
+            (tracker.unfinished(batch, call.start)).map(|n| Admission::new(n, settings));
+        let is_poison = matches!(admission, Some(Admission::Refused(_)));
         let failed = (batch.bytes(), call.failed_records(batch));
         let FailureDecision { finished, next } = decide(&FailedCall {
             policy: settings.on_error,
@@ -588,10 +589,6 @@ impl Dispatcher {
                 let id = batch.records()[start.min(batch.records().len() - 1)].id;
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
                     tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
-                    if delay >= LONG_DELAY && tracker.needs_admission() {
-                        tracker.uncount(io, batch, control);
-                        self.isolation = None;
-                    }
                     tracker.wait_for_retry(control, delay)?;
                 }
                 return Ok(start);
@@ -793,12 +790,6 @@ pub(super) fn fetch_payloads(
     Ok(())
 }
 
-#[inline]
-fn exceeds_max_deliveries(settings: &ConsumerSettings, plan: CallPlan) -> bool {
-    // Test the common case first to avoid loading the configuration.
-    plan.unfinished > 0 && (1..=plan.unfinished).contains(&settings.max_deliveries)
-}
-
 fn classify(control: &Control, failure: &Failure) -> Option<Action> {
     let classify = control.resources().hooks.classify.as_ref()?;
     unwind::catch(|| classify(failure)).unwrap_or_else(|cause| {
@@ -863,23 +854,6 @@ fn discard_result(batch: &FetchedBatch, control: &Control, result: HandlerResult
         "handler failed, result discarded because the partition was reset or reassigned, or its lease \
          expired: {cause} (event=result_discarded {control} id={ids})"
     );
-}
-
-/// Fails a message that reached `max_deliveries`, without calling the handler.
-#[cold]
-fn fail_poison_message(start: usize, plan: CallPlan) -> (HandlerResult, CallRange) {
-    let description = format!(
-        "the message was delivered {} times without a result and may be crashing the \
-         process; it is not delivered again (max_deliveries)",
-        plan.unfinished
-    );
-    let call = CallRange {
-        start,
-        delivered: 1,
-        done: None,
-    };
-    let e = Error::new(ErrorKind::Handler, "deliver", description);
-    (Err(e.into()), call)
 }
 
 /// Builds the failure for a message whose external payload is missing.

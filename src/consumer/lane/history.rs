@@ -217,6 +217,11 @@ impl ReadHistory {
         self.state.lock().mark_origin = Some((server, start));
     }
 
+    /// Returns the furthest ID that the lane has reached.
+    pub(crate) fn last_id(&self) -> Option<StreamId> {
+        self.state.lock().last.map(|anchor| anchor.id)
+    }
+
     /// Forgets the entries after `id`, once their loss has been reported.
     pub(crate) fn truncate(&self, id: StreamId) {
         self.state.lock().truncate(id);
@@ -232,7 +237,7 @@ impl ReadHistory {
         self.must_reconnect() && self.must_reconnect.swap(false, Relaxed)
     }
 
-    /// Checks a lane's new connection. After `false`, the lane must [`resolve`](Self::resolve) the
+    /// Checks a lane's new connection. After `false`, the lane must [`accept`](Self::accept) the
     /// divergence before it uses any connection.
     pub(super) fn verify(
         &self,
@@ -271,17 +276,19 @@ impl ReadHistory {
         self.state.lock().watched = None;
     }
 
-    /// If there is a divergence, calls `discard` with the common ID and then accepts the new server.
-    /// This order keeps the flusher from committing an old position there.
-    pub(super) fn resolve(&self, discard: impl FnOnce(StreamId)) -> Option<Divergence> {
-        let divergence = self.state.lock().divergence?;
-        discard(divergence.common);
+    /// Returns the change of server that a new connection has revealed, until it is accepted.
+    pub(super) fn divergence(&self) -> Option<Divergence> {
+        self.state.lock().divergence
+    }
+
+    /// Accepts the new server. The lane must have discarded its progress, or the flusher could commit it there.
+    pub(super) fn accept(&self, divergence: Divergence) {
         let mut state = self.state.lock();
         state.truncate(divergence.common);
         (state.server, state.flusher) = (Some(divergence.server), None);
         self.generation.fetch_add(1, Relaxed);
         self.has_effects.store(false, Relaxed);
-        state.divergence.take()
+        state.divergence = None;
     }
 
     /// Returns the result of `load`, or `None` if that position may be invalid on the flusher's

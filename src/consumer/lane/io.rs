@@ -48,6 +48,13 @@ impl LaneIo {
         }
     }
 
+    /// Moves the connection to a new value.
+    pub(super) fn take(&mut self) -> Self {
+        let (target, interrupt) = (Arc::clone(&self.target), Arc::clone(&self.interrupt));
+        let unconnected = Self::new(&self.env, target, self.client_name.clone(), interrupt);
+        std::mem::replace(self, unconnected)
+    }
+
     pub(super) fn target(&self) -> &Target {
         &self.target
     }

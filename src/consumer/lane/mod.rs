@@ -6,18 +6,19 @@
 //! - `fetcher`: `XREAD` or `XREADGROUP`. The `reader` trait decides what it reads. Uses `fetch_size`.
 //! - `batch`: the reply in the arena, with its index. Uses `payloads`.
 //! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore`,
-//!   `tokens`, `partition_lock` and `failure_log`.
+//!   `tokens`, `partition_lock` and `failure_log`. `crashes` has the rule for `max_deliveries`.
 //! - `tracker`: the trait for committing progress. `ordered` and `group` implement both traits.
 //!
 //! `control` checks the `signals` and the fence, backs off and reports the state. It uses `history` after a failover.
 //! `spec` identifies a lane, and `resources` has what all lanes share. `backoff` computes retry delays, `dead_letter` builds
 //! dead letters and `span` adds tracing to handlers. `loan` replaces the handler call when the application polls, and
 //! `rebalance_hooks` reports assignments. `pool` and `worker` run the dispatcher on other threads. `offline` serves the
-//! test consumer.
+//! test consumer. `retry_metadata` parses the entries of the retry stream.
 
 mod backoff;
 mod batch;
 mod control;
+mod crashes;
 mod dead_letter;
 mod dispatcher;
 mod failure_log;
@@ -36,6 +37,7 @@ mod pool;
 mod reader;
 mod rebalance_hooks;
 mod resources;
+mod retry_metadata;
 mod run_loop;
 mod semaphore;
 mod signals;
@@ -51,6 +53,7 @@ pub use self::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
     batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
+    crashes::suspicion_threshold,
     dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
     dispatcher::{Dispatcher, RetryState},
     fetcher::{FetchResult, Fetcher},
@@ -60,8 +63,9 @@ pub(crate) use self::{
     loan::{Lender, Loan, LoanQueue},
     partition_lock::PartitionLocks,
     pool::{CHECK_INTERVAL, PoolSender, PooledLane, Task, WorkerPool, wait_until},
-    reader::{Fetched, LaneEvent, Reader},
+    reader::{Fetched, Reader},
     resources::{Hooks, LaneResources},
+    retry_metadata::RetryMetadata,
     run_loop::Lane,
     signals::{INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE, WAKE},
     spec::{LaneId, LaneSpec},

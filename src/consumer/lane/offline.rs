@@ -12,7 +12,7 @@ use super::{
     spec::{LaneId, LaneSpec},
     tracker::Tracker,
 };
-use crate::{message::IndexEntry, net::STOP};
+use crate::{message::IndexEntry, net::STOP, wire::StreamId};
 
 /// A dispatcher and a batch, which run on the caller's thread.
 pub(crate) struct OfflineLane {
@@ -50,7 +50,11 @@ impl OfflineLane {
 
     /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
     pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
-        (self.batch).load_reply(key, reply, &self.control.env().filter);
+        let (batch, filter) = (&mut self.batch, &self.control.env().filter);
+        batch.copy_reply(reply);
+        (batch.index.advance(reply, key, StreamId::MIN, filter))
+            .expect("the caller encodes a valid reply");
+        batch.finish_reply();
         self.batch.records()
     }
 

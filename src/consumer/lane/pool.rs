@@ -230,11 +230,7 @@ impl PoolSender {
                 .waiting
                 .front()
                 .is_some_and(|w| Arc::ptr_eq(w, interrupt));
-            let has_worker = state.available_workers() > 0;
-            if !has_worker {
-                control.stats().mark_behind(); // Jobs can arrive while the lane does not read.
-            }
-            is_first && has_worker
+            is_first && state.available_workers() > 0
         });
         let mut state = pool.state.lock();
         state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));
@@ -255,10 +251,14 @@ impl PoolSender {
         }
     }
 
+    pub(crate) fn is_idle(&self) -> bool {
+        self.lane.checkouts.load(SeqCst) == 0
+    }
+
     /// Returns `true` if no worker runs for this lane. Otherwise waits briefly for a worker to finish.
     pub(crate) fn poll_idle(&self) -> bool {
         let (pool, mut state) = (&self.lane.pool, self.lane.pool.state.lock());
-        let is_idle = self.lane.checkouts.load(SeqCst) == 0;
+        let is_idle = self.is_idle();
         if !is_idle {
             pool.checkout_ended.wait_for(&mut state, CHECK_INTERVAL);
         }

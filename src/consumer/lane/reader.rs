@@ -2,7 +2,7 @@
 
 use super::{
     batch::FetchedBatch,
-    control::{Control, Step},
+    control::{Control, Interruption, Step},
     dispatcher::Dispatcher,
     fetcher::Fetcher,
     io::LaneIo,
@@ -11,6 +11,9 @@ use super::{
 use crate::{error::Result, metrics::LaneState, wire::StreamId};
 
 /// Decides what a lane reads next. Its [`Tracker`] commits the messages.
+///
+/// A reader keeps all state that an [`Interruption`] invalidates in a *session*, which [`rebuild`](Self::rebuild)
+/// replaces with an empty one. The next [`fetch`](Self::fetch) loads it from Redis, as when the lane starts.
 pub(crate) trait Reader {
     fn tracker(&mut self) -> &mut impl Tracker;
 
@@ -27,34 +30,46 @@ pub(crate) trait Reader {
         control: &Control,
     ) -> Result<Fetched>;
 
+    /// After an empty read, returns `true` if earlier messages may still be unprocessed.
+    fn has_unprocessed(&self) -> bool;
+
     /// Returns `true` if [`deliver_replay`](Self::deliver_replay) should replace the next read.
     fn has_replays(&self) -> bool {
         false
     }
 
     /// Searches for a replayed dead letter of this lane, and delivers it. No read may be outstanding.
-    fn deliver_replay(
-        &mut self,
-        _: &mut Dispatcher,
-        _: &mut LaneIo,
-        _: &mut FetchedBatch,
-        _: &Control,
-    ) -> Step {
+    fn deliver_replay(&mut self, _: &mut Dispatcher, _: &mut LaneIo, _: &Control) -> Step {
         Ok(())
     }
+
+    /// Called before the fetched entries are delivered.
+    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control);
 
     /// Passes the batch to the worker pool. Returns `false` if the lane must deliver it itself.
     fn offer_to_workers(&mut self, _: &mut LaneIo, _: &FetchedBatch, _: &Control) -> Step<bool> {
         Ok(false)
     }
 
-    fn on_event(
+    /// Called when all fetched entries are processed or passed on.
+    fn end_batch(&mut self, batch: &FetchedBatch, control: &Control);
+
+    /// Called before the lane blocks in a pause between two batches.
+    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
+        self.tracker().on_pause(io, control);
+    }
+
+    /// Ends the session: abandons the unprocessed messages, and makes the last writes that `cause` allows.
+    fn close(
         &mut self,
-        fetcher: &mut Fetcher,
-        batch: &mut FetchedBatch,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
         control: &Control,
-        event: LaneEvent,
+        cause: &Interruption,
     );
+
+    /// Replaces the closed session. After a failover, the old and the new stream appear to agree up to `common`.
+    fn rebuild(&mut self, control: &Control, common: Option<StreamId>);
 
     /// Returns the state to report after a failed fetch, if it does not follow from the error.
     fn fetch_error_state(&self) -> Option<LaneState>;
@@ -64,31 +79,8 @@ pub(crate) trait Reader {
 #[derive(Clone, Copy)]
 pub(crate) enum Fetched {
     /// Entries were read. With `prefetch`, the next read is sent before they are delivered.
-    Batch { prefetch: bool },
-    /// Nothing was read. With `caught_up`, this proves that the stream has no unread entries.
-    Empty { caught_up: bool },
-}
-
-/// A change in a lane's activity.
-#[derive(Clone, Copy)]
-pub(crate) enum LaneEvent {
-    /// The lane has started and has not read yet.
-    Started,
-    /// Fetched entries are about to be delivered.
-    BatchStarted,
-    /// All fetched entries are processed, except retries of partitions that are unavailable in this instance.
-    BatchDone,
-    /// The lane is about to block in a pause, between two batches.
-    Paused,
-    /// A reset is pending. The reader must clear the signal.
-    Reset,
-    /// Fetched messages must be discarded, because another instance may process them.
-    LeaseExpired,
-    /// The server has changed, so fetched messages and uncommitted progress must be discarded. The old and the new
-    /// stream appear to agree up to this ID.
-    HistoryChanged(StreamId),
-    /// The lane exits after losing its partition. Only the new owner may commit.
-    Lost,
-    /// The lane exits because of a stop request or its error policy.
-    Stopped,
+    Batch {
+        prefetch: bool,
+    },
+    Empty,
 }

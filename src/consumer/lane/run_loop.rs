@@ -8,13 +8,14 @@ use super::{
     dispatcher::{Dispatcher, fetch_payloads},
     fetcher::Fetcher,
     io::LaneIo,
-    reader::{Fetched, LaneEvent, Reader},
+    reader::{Fetched, Reader},
     rebalance_hooks::{RebalanceNotifier, RevokeCause},
     resources::LaneResources,
     signals::LOST,
     spec::{LaneId, LaneSpec},
 };
 use crate::{
+    error::Error,
     metrics::{LaneCounter, LaneState},
     net::STOP,
     runtime::{LogThrottle, clock, log, unwind},
@@ -82,10 +83,8 @@ impl<R: Reader> Lane<R> {
             on_start(partition);
         }
         let (env, control) = (&resources.env, Control::new(resources, spec.clone()));
-        let (target, name) = (env.target.for_key(&spec.key), spec.client_name.clone());
-        let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
         Self {
-            fetcher: Fetcher::new(env, io, spec.key.clone()),
+            fetcher: new_fetcher(&control),
             batch: FetchedBatch::new(env, &resources.arenas),
             dispatcher: Dispatcher::new(&control),
             rebalance: resources.rebalance_notifier(),
@@ -96,36 +95,33 @@ impl<R: Reader> Lane<R> {
 
     fn run_loop(&mut self) -> LaneExit {
         self.control.spec().history.on_lane_start();
-        self.notify(LaneEvent::Started);
         self.dispatcher.wait_for_first_poll(&self.control);
         let exit = loop {
-            match self.fetch_and_deliver() {
-                Ok(()) => {}
-                Err(Interruption::Reset) => {
-                    self.control.stats().reset_in_flight();
-                    self.notify(LaneEvent::Reset);
-                    self.resolve_history();
+            let Err(cause) = self.fetch_and_deliver() else {
+                continue;
+            };
+            if matches!(cause, Interruption::LeaseExpired) {
+                let reason = "the lease may have expired and has not been renewed yet";
+                (self.control.stats()).set_state(LaneState::LeaseExpired, reason);
+            }
+            (self.reader).close(&mut self.fetcher.io, &self.batch, &self.control, &cause);
+            match cause {
+                Interruption::Exit(exit) => break exit,
+                Interruption::LeaseExpired => {
+                    self.rebuild();
+                    (self.rebalance).revoke(self.control.spec(), RevokeCause::Lost);
+                    self.control.wait_for_lease();
                 }
-                Err(Interruption::LeaseExpired) => {
-                    let control = &self.control;
-                    control.stats().reset_in_flight();
-                    control.wait_for_lease(|| {
-                        let event = LaneEvent::LeaseExpired;
-                        self.reader
-                            .on_event(&mut self.fetcher, &mut self.batch, control, event);
-                        self.rebalance.revoke(control.spec(), RevokeCause::Lost);
-                    });
+                Interruption::MarkLost(e) => {
+                    self.rebuild();
+                    self.back_off(*e);
                 }
-                Err(Interruption::Exit(exit)) => break exit,
+                _ => self.rebuild(),
             }
         };
-        let lost = self.control.has_signal(LOST);
-        self.notify(if lost {
-            LaneEvent::Lost
-        } else {
-            LaneEvent::Stopped
-        });
-        self.resolve_history();
+        if self.control.spec().history.divergence().is_some() {
+            self.rebuild(); // The final commit must not store progress from the old server.
+        }
         let spec = self.control.spec();
         if let Some(partition) = spec.id.partition() {
             spec.history
@@ -133,6 +129,22 @@ impl<R: Reader> Lane<R> {
         }
         self.dispatcher.close(&self.control);
         exit
+    }
+
+    /// Discards the connection, the cursor and the reader's session. The next fetch resumes from the state in Redis.
+    #[cold]
+    fn rebuild(&mut self) {
+        let (control, history) = (&self.control, &self.control.spec().history);
+        let divergence = history.divergence();
+        self.fetcher = new_fetcher(control);
+        self.reader.rebuild(control, divergence.map(|d| d.common));
+        if let Some(divergence) = divergence {
+            history.accept(divergence);
+            control.report_history_change(divergence.lost, divergence.common);
+        }
+        control.stats().set_failed_calls(0);
+        control.stats().end_read(false);
+        control.clear_interruption();
     }
 
     /// Reads one batch and delivers it. The next read carries its commit.
@@ -144,17 +156,20 @@ impl<R: Reader> Lane<R> {
         }
         let (reader, fetcher, control) = (&mut self.reader, &mut self.fetcher, &mut self.control);
         if reader.has_replays() && !fetcher.io.is_outstanding() {
-            let (dispatcher, batch) = (&mut self.dispatcher, &mut self.batch);
-            return reader.deliver_replay(dispatcher, &mut fetcher.io, batch, control);
+            return reader.deliver_replay(&mut self.dispatcher, &mut fetcher.io, control);
         }
         reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
+
         let requested_ms = clock::coarse_ms();
+        control.stats().start_read(requested_ms);
         let fetched = reader.fetch(fetcher, &mut self.batch, control);
         let (was_idle, is_cancelled) = (fetcher.io.is_idle(), fetcher.io.end_idle());
+        let is_caught_up = matches!(fetched, Ok(Fetched::Empty)) && !reader.has_unprocessed();
+        control.stats().end_read(is_caught_up);
         match fetched {
             Ok(Fetched::Batch { prefetch }) => {
                 if was_idle {
-                    control.stats().mark_caught_up(); // The lag starts with these entries.
+                    control.stats().restart_lag();
                 }
                 control.on_entries();
                 control.spec().history.record_read(&self.batch);
@@ -163,18 +178,24 @@ impl<R: Reader> Lane<R> {
                 }
                 self.deliver()?;
             }
-            Ok(Fetched::Empty { caught_up }) => {
-                control.on_empty_read(fetcher.block_timeout(), requested_ms, caught_up);
+            Ok(Fetched::Empty) => {
+                (control.stats()).add(LaneCounter::EmptyReads, is_caught_up.into());
+                control.on_empty_read(fetcher.block_timeout(), requested_ms);
                 fetcher.randomize_block();
             }
             Err(_) if is_cancelled => {}
-            Err(e) => {
-                let e = fetcher.with_default_context(e);
-                let e = control.explain_wrong_type(&mut fetcher.io, e);
-                control.back_off(&mut fetcher.io, &e, reader.fetch_error_state());
-            }
+            Err(e) => self.back_off(e),
         }
         Ok(())
+    }
+
+    /// Reports a failed read, and sleeps before the next one.
+    #[cold]
+    fn back_off(&mut self, e: Error) {
+        let e = self.fetcher.with_default_context(e);
+        let (io, control) = (&mut self.fetcher.io, &self.control);
+        let e = control.explain_wrong_type(io, e);
+        control.back_off(io, &e, self.reader.fetch_error_state());
     }
 
     /// Sends the next read early, unless payload requests would have to queue behind it.
@@ -197,37 +218,27 @@ impl<R: Reader> Lane<R> {
         self.control
             .stats()
             .add(LaneCounter::Filtered, filtered.into());
-        self.notify(LaneEvent::BatchStarted);
+        (self.reader).start_batch(&mut self.fetcher, &mut self.batch, &self.control);
         let (io, batch, control) = (&mut self.fetcher.io, &mut self.batch, &self.control);
         if !self.reader.offer_to_workers(io, batch, control)? {
             self.dispatcher
                 .deliver(self.reader.tracker(), io, batch, control)?;
         }
-        self.notify(LaneEvent::BatchDone);
+        self.reader.end_batch(batch, control);
         Ok(())
     }
 
     /// Checks the signals and the fence, and blocks while the lane is paused.
     #[inline]
     fn poll_signals(&mut self) -> Step {
-        let (fetcher, batch, control) = (&mut self.fetcher, &mut self.batch, &self.control);
-        control.poll(|| {
-            self.reader
-                .on_event(fetcher, batch, control, LaneEvent::Paused);
-        })
+        let (io, control) = (&mut self.fetcher.io, &self.control);
+        control.poll(|| self.reader.before_pause(io, control))
     }
+}
 
-    fn resolve_history(&mut self) {
-        let (fetcher, batch, control) = (&mut self.fetcher, &mut self.batch, &self.control);
-        control.resolve_history(|id| {
-            self.reader
-                .on_event(fetcher, batch, control, LaneEvent::HistoryChanged(id));
-        });
-    }
-
-    #[inline]
-    fn notify(&mut self, event: LaneEvent) {
-        self.reader
-            .on_event(&mut self.fetcher, &mut self.batch, &self.control, event);
-    }
+fn new_fetcher(control: &Control) -> Fetcher {
+    let (env, spec) = (&control.resources().env, control.spec());
+    let (target, name) = (env.target.for_key(&spec.key), spec.client_name.clone());
+    let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
+    Fetcher::new(env, io, spec.key.clone())
 }

@@ -11,7 +11,7 @@ pub(crate) const STORED_PAUSE: u32 = 1 << 2;
 /// The signals that pause a lane.
 pub(crate) const PAUSE: u32 = LOCAL_PAUSE | STORED_PAUSE;
 
-/// Set while a reset or a change of history is pending for the lane.
+/// Set until the lane has rebuilt its reader, after an operator's reset or `Control::interrupt`.
 pub(crate) const RESET: u32 = 1 << 3;
 
 /// Set with [`STOP`] when this instance lost the partition. In-flight results are discarded.

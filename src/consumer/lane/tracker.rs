@@ -26,23 +26,23 @@ pub(crate) trait Tracker {
     /// Connects if needed, and then discards state that belongs to the previous connection.
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()>;
 
-    /// Returns `true` if [`admit`](Self::admit) must be called before the next delivery.
-    fn needs_admission(&self) -> bool {
-        false
-    }
-
-    /// If the message at `index` may have crashed the process repeatedly, returns its deliveries without a result.
-    fn suspicion(&self, _: &FetchedBatch, _: &ConsumerSettings, _index: usize) -> Option<u32> {
+    /// Returns the earlier deliveries of the message at `index` that ended without a result. Returns `None` if the
+    /// message is no [suspect](super::crashes) and this delivery needs no counting.
+    fn unfinished(&self, _: &FetchedBatch, _index: usize) -> Option<u32> {
         None
     }
 
-    /// Counts the delivery of the message at `index` in Redis.
-    fn admit(&mut self, _: &mut LaneIo, _: &FetchedBatch, _: &Control, _index: usize) -> Step {
+    /// Stores whether the current delivery of the message at `index` is unfinished.
+    fn set_counted(
+        &mut self,
+        _: &mut LaneIo,
+        _: &FetchedBatch,
+        _: &Control,
+        _index: usize,
+        _is_counted: bool,
+    ) -> Result<()> {
         Ok(())
     }
-
-    /// Undoes [`admit`](Self::admit) before a long retry delay, during which no handler runs.
-    fn uncount(&mut self, _: &mut LaneIo, _: &FetchedBatch, _: &Control) {}
 
     /// Describes the handler call that starts with the message at `index`.
     fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan;
@@ -110,8 +110,6 @@ pub(crate) struct CallPlan {
     pub(crate) partition: Option<u32>,
     /// Added to the attempt number that the handler sees.
     pub(crate) attempt_offset: u32,
-    /// Earlier deliveries that ended without a result.
-    pub(crate) unfinished: u32,
     /// Out-of-order retries made by the error policy.
     pub(crate) retries: u32,
 }
@@ -122,7 +120,6 @@ impl CallPlan {
         max_messages: usize::MAX,
         partition: None,
         attempt_offset: 0,
-        unfinished: 0,
         retries: 0,
     };
 }

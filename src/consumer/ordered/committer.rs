@@ -23,14 +23,11 @@ use crate::{
 };
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
-#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Committer {
     persist: Commit,
     writer: PositionWriter,
     /// The ordinal of the fetcher's cursor before the last read.
     base: Option<u64>,
-    /// Whether the last fetched batch is in flight and not yet included in `base`.
-    in_flight: bool,
     store: PositionStore,
     resets: Arc<LaneResets>,
     /// A reset whose position is not committed yet.
@@ -60,7 +57,6 @@ impl Committer {
             persist,
             base: writer.load().ordinal,
             writer,
-            in_flight: false,
             store,
             pending_reset: resets.applied(),
             resets,
@@ -99,20 +95,17 @@ impl Committer {
         self.base.map(|n| n + u64::from(nth))
     }
 
-    pub(super) fn start_batch(&mut self, control: &Control, entries: u32) {
+    pub(super) fn start_batch(&self, control: &Control, entries: u32) {
         control.stats().set_read_ordinal(self.ordinal(entries));
-        self.in_flight = true;
     }
 
     pub(super) fn end_batch(&mut self, entries: u32) {
         self.base = self.ordinal(entries);
-        self.in_flight = false;
     }
 
     /// Sets the number of entries ever added up to the cursor.
     pub(super) fn set_base(&mut self, control: &Control, ordinal: Option<u64>) {
         self.base = ordinal;
-        self.in_flight = false;
         control.stats().set_read_ordinal(ordinal);
     }
 
@@ -146,18 +139,32 @@ impl Committer {
         self.writer.mark_committed(self.writer.load().version);
     }
 
-    /// Discards uncommitted progress after a failover, and moves the in-memory position back to `common`.
-    pub(super) fn roll_back(&mut self, fetcher: &mut Fetcher, control: &Control, common: StreamId) {
+    /// Discards uncommitted progress. Moves the in-memory position back to `common` after a failover, and to the target
+    /// of a pending reset.
+    pub(super) fn rebuild(&mut self, control: &Control, common: Option<StreamId>) {
         self.discard_uncommitted();
-        let is_unverified = std::mem::take(&mut self.has_unverified_commits);
-        if common < self.position().id {
-            self.writer.store_committed(common, None);
-            if is_unverified || !self.shares_history(control) {
-                self.max_loaded = Some(common);
+        if let Some(common) = common {
+            let is_unverified = std::mem::take(&mut self.has_unverified_commits);
+            if common < self.position().id {
+                self.writer.store_committed(common, None);
+                if is_unverified || !self.shares_history(control) {
+                    self.max_loaded = Some(common);
+                }
             }
         }
-        self.set_base(control, self.position().ordinal);
-        fetcher.seek(self.position().id);
+        if let Some(marker) = self.resets.take() {
+            let (from, to) = (self.position().id, marker.start().id);
+            self.writer.store_committed(to, None); // A paused lane reports it before it has loaded the marker.
+            log::warn!("position reset (event=position_reset {control} from={from} to={to})");
+        }
+    }
+
+    /// Moves the cursor to the position.
+    pub(super) fn seek(&mut self, fetcher: &mut Fetcher, control: &Control) {
+        let position = self.position();
+        self.set_base(control, position.ordinal);
+        fetcher.move_to(position.id);
+        control.spec().history.record_seek(position.id);
     }
 
     /// Returns whether a failover rolls back the stored position together with the stream.
@@ -199,22 +206,25 @@ impl Committer {
     }
 
     /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
-    /// takes precedence; returns `true` if there is one. Blocks for a few round trips.
-    pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
+    /// takes precedence, and is committed before the next read. Blocks for a few round trips.
+    pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
         let (p, slack) = (control.partition(), control.settings().read_timeout);
         let connection = fetcher.io.connection("load position")?;
         let loaded = self.store.load(connection, p..p + 1, slack)?;
         self.has_mark = loaded.has_mark;
         self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
+        let was_logged = self.resets.applied().is_some();
         self.resets.init(self.pending_reset.as_ref());
         self.checkpoint = None; // Another owner may have overwritten it.
         match (&self.pending_reset, loaded.positions[0]) {
             (Some(marker), _) => {
                 let (reset, start) = (marker.reset, marker.start());
-                log::warn!(
-                    "reset marker found at lane start: {reset} (event=reset_found_at_start \
+                if !was_logged {
+                    log::warn!(
+                        "reset marker found at lane start: {reset} (event=reset_found_at_start \
                  {control})"
-                );
+                    );
+                }
                 self.set(start.id, start.ordinal);
             }
             (None, LoadedPosition::At(stored)) => {
@@ -243,12 +253,9 @@ impl Committer {
                 self.set(known.id, known.ordinal);
             }
         }
-        self.pending_commit = None;
-        self.set_base(control, self.position().ordinal);
-        fetcher.move_to(self.position().id);
-        self.max_loaded = None;
-        control.spec().history.record_seek(self.position().id);
-        Ok(self.pending_reset.is_some())
+        (self.pending_commit, self.max_loaded) = (None, None);
+        self.seek(fetcher, control);
+        Ok(())
     }
 
     pub(super) fn has_mark(&self) -> bool {
@@ -282,40 +289,12 @@ impl Committer {
             self.rewind(&mut fetcher.io, control, to)?;
         }
         self.set(to.id, to.ordinal);
-        self.set_base(control, to.ordinal);
-        fetcher.move_to(to.id);
-        control.spec().history.record_seek(to.id);
+        self.seek(fetcher, control);
         Ok(())
     }
 
     pub(super) fn pending_reset(&self) -> Option<&StoredMarker> {
         self.pending_reset.as_ref()
-    }
-
-    /// Applies the pending reset and discards fetched messages. Returns `false` if there is no reset. The new position
-    /// is committed before the next read.
-    pub(super) fn apply_reset(
-        &mut self,
-        fetcher: &mut Fetcher,
-        batch: &FetchedBatch,
-        control: &Control,
-    ) -> bool {
-        let Some(marker) = self.resets.take() else {
-            return false;
-        };
-        let (from, to) = (self.position().id, marker.start().id);
-        // If the target is in flight, its ordinal is known and later gaps can be sized.
-        let target = batch.records().iter().find(|r| r.id == to);
-        let ordinal = target
-            .filter(|_| self.in_flight)
-            .and_then(|r| self.ordinal(r.nth));
-        fetcher.seek(to);
-        control.spec().history.record_seek(to);
-        self.set(to, ordinal);
-        self.set_base(control, ordinal);
-        (self.pending_commit, self.pending_reset) = (None, Some(marker));
-        log::warn!("position reset (event=position_reset {control} from={from} to={to})");
-        true
     }
 
     /// Commits the applied reset, if any, and deletes its marker.

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::{
     committer::{Committer, commit_error, wait_for_dead_letter},
+    crash_counts::CrashCounts,
     gap_check::ReadPosition,
     store::{PositionCommit, PositionStore},
     window::Window,
@@ -98,18 +99,23 @@ pub(super) struct WindowSender {
 }
 
 impl WindowSender {
-    pub(super) fn new(pool: &Arc<WorkerPool>, spec: &LaneSpec, store: &PositionStore) -> Self {
+    pub(super) fn new(
+        pool: &Arc<WorkerPool>,
+        spec: &LaneSpec,
+        store: &PositionStore,
+        crashes: &CrashCounts,
+    ) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
             stats: spec.stats.for_worker(WINDOW_STATS),
             ..Shared::default()
         }));
-        let (of_task, store) = (Arc::clone(&shared), store.clone());
+        let (of_task, store, crashes) = (Arc::clone(&shared), store.clone(), crashes.clone());
         let new_task = move || KeyedTask {
             shared: Arc::clone(&of_task),
             store: store.clone(),
+            crashes: crashes.clone(),
             taken: None,
             is_processed: false,
-            retry_delay: None,
         };
         Self {
             workers: PoolSender::new(pool, spec, new_task),
@@ -119,6 +125,12 @@ impl WindowSender {
 
     pub(super) fn is_empty(&self) -> bool {
         self.shared.lock().window.oldest().is_none()
+    }
+
+    /// Returns `true` if no call is running, and every unprocessed message waits for a retry or is behind one.
+    pub(super) fn only_waits(&self) -> bool {
+        let shared = self.shared.lock();
+        !shared.window.has_ready() && self.workers.is_idle()
     }
 
     /// Returns `true` if the lane may read. Fails if it must reload its position.
@@ -199,11 +211,10 @@ impl Drop for WindowSender {
 struct KeyedTask {
     shared: Arc<Mutex<Shared>>,
     store: PositionStore,
+    crashes: CrashCounts,
     /// The sequence number of the message that is being delivered.
     taken: Option<u64>,
     is_processed: bool,
-    /// Set if the message is to be retried.
-    retry_delay: Option<Duration>,
 }
 
 impl Task for KeyedTask {
@@ -218,11 +229,14 @@ impl Task for KeyedTask {
         let Some((sequence, mut retry)) = self.take(lane, batch, control) else {
             return;
         };
-        (self.taken, self.is_processed, self.retry_delay) = (Some(sequence), false, None);
+        (self.taken, self.is_processed) = (Some(sequence), false);
         let result = dispatcher.resume(&mut retry, self, io, batch, control);
         let has_expired = matches!(result, Err(Interruption::LeaseExpired));
-        if let Err(Interruption::Exit(exit)) = result {
-            lane.stop(exit);
+        let mut retry_delay = None;
+        match result {
+            Err(Interruption::RetryAfter(delay)) => retry_delay = Some(delay),
+            Err(Interruption::Exit(exit)) => lane.stop(exit),
+            _ => {}
         }
 
         let (mut shared, stats) = (self.shared.lock(), control.stats());
@@ -232,7 +246,7 @@ impl Task for KeyedTask {
         if self.is_processed {
             can_advance = shared.window.finish(sequence);
             shared.set_blocked(sequence, None);
-        } else if let Some(delay) = self.retry_delay {
+        } else if let Some(delay) = retry_delay {
             shared.window.put_back(sequence, retry, clock::after(delay));
             let is_blocked = stats.state() == LaneState::Blocked;
             shared.set_blocked(sequence, is_blocked.then_some(stats));
@@ -290,6 +304,25 @@ impl Tracker for KeyedTask {
         control.connect(io).map(drop)
     }
 
+    fn unfinished(&self, batch: &FetchedBatch, index: usize) -> Option<u32> {
+        self.crashes.unfinished(batch.records()[index].id)
+    }
+
+    fn set_counted(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        index: usize,
+        is_counted: bool,
+    ) -> Result<()> {
+        let (c, id) = (
+            io.connection("count a delivery")?,
+            batch.records()[index].id,
+        );
+        self.crashes.count_call(c, control, id, is_counted)
+    }
+
     fn plan_call(&self, _: &ConsumerSettings, _: usize) -> CallPlan {
         CallPlan::FIRST
     }
@@ -307,8 +340,7 @@ impl Tracker for KeyedTask {
     }
 
     fn wait_for_retry(&mut self, _: &Control, delay: Duration) -> Step {
-        self.retry_delay = Some(delay);
-        Err(Interruption::Reset)
+        Err(Interruption::RetryAfter(delay))
     }
 
     /// Stores the dead letter without a position, because earlier messages may be unprocessed.
@@ -321,8 +353,10 @@ impl Tracker for KeyedTask {
     ) -> Step<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
         control.spec().history.record_effects();
+        let unfinished = self.crashes.unfinished(message.record.id).unwrap_or(0);
         let stored = retry(self, io, control, |Self { store, .. }, io| {
-            let (letter, timeout) = (message.dead_letter(control), control.env().reply_timeout());
+            let letter = message.dead_letter(control).after_crashes(unfinished);
+            let timeout = control.env().reply_timeout();
             let stored = store.dead_letter(io.connection(OPERATION)?, &letter, None, timeout);
             let stored = stored.and_then(|(result, stored)| match result {
                 PositionCommit::NoLease | PositionCommit::NotOwner => {

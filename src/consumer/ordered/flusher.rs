@@ -41,6 +41,8 @@ pub(crate) struct Flusher {
     results: Vec<PositionCommit>,
     /// The partitions of the current group to poll for reset markers.
     owned: Vec<u32>,
+    /// Whether the last flush found an invalid position, and therefore closed the connection.
+    was_invalid: bool,
     outage: OutageLog,
     poll_throttle: LogThrottle,
     stale_throttle: LogThrottle,
@@ -65,6 +67,7 @@ impl Flusher {
             dirty: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             results: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
             owned: Vec::with_capacity(MAX_PARTITIONS_PER_COMMIT),
+            was_invalid: false,
             outage: OutageLog::default(),
             poll_throttle: LogThrottle::default(),
             stale_throttle: LogThrottle::default(),
@@ -162,6 +165,7 @@ impl Flusher {
             let each = |_, result| f.results.push(result);
             f.store.commit(connection, &f.dirty, f.timeout, each)
         });
+        self.was_invalid = !all_valid;
         if !all_valid {
             // This connection may be the one that still reaches the old primary.
             self.connection.close();
@@ -194,6 +198,10 @@ impl Flusher {
             all_valid &= loaded.is_some();
             if history.must_reconnect() {
                 self.resets.wake(p);
+            }
+            if loaded.is_none() && self.was_invalid && !self.resets.has_lane(p) {
+                // No lane will rebuild this position, and the partition's release waits for it.
+                self.table.mark_committed(p, self.dirty[i].1.version);
             }
             if let Some(position) = loaded.flatten() {
                 self.dirty[i].1 = position;

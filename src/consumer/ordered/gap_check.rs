@@ -83,6 +83,13 @@ pub(crate) fn check_gap(
         Some(_) => gap(rollback_cause, None, first, end, upto),
         None => gap(GapCause::Uncounted, None, first, end, upto),
     };
+    // The start of a stream is valid in its replacement too, so only the earlier state shows the loss.
+    if let Some(previous) = observed.previous.filter(|p| p.first.is_some())
+        && (id == StreamId::MIN && !observed.has_new_history)
+        && (now.added < previous.added || !now.is_same_stream(&previous))
+    {
+        return gap(rollback_cause, None, now.first, id, now.removed);
+    }
     if id == StreamId::MIN && ordinal.is_none() {
         if observed.has_new_history && now.removed > 0 {
             // The lane cannot determine whether it had read all the removed entries.

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     commands::StreamInfo,
     config::Commit,
-    consumer::lane::{Control, Fetcher, Gap, GapCause, LaneIo},
+    consumer::lane::{Control, Fetcher, Gap, GapCause, Interruption, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::Loss,
     resp::{self, Cursor, Head},
@@ -42,7 +42,7 @@ enum PositionValidity {
 }
 
 /// The gap detection state of one lane.
-#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+#[derive(Default)]
 pub(super) struct GapDetector {
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
@@ -64,8 +64,6 @@ pub(super) struct GapDetector {
     expires: bool,
 
     deleted_throttle: LogThrottle,
-    /// Whether messages before the cursor are unprocessed. A check then leaves the position behind the cursor.
-    pub(super) has_unprocessed: bool,
 }
 
 struct CheckReplies {
@@ -79,24 +77,6 @@ struct CheckReplies {
 }
 
 impl GapDetector {
-    pub(super) fn new() -> Self {
-        Self {
-            due_ms: 0,
-            backoff: CheckBackoff::default(),
-            last_info: None,
-            checks_until_save: 0,
-
-            validity: PositionValidity::default(),
-            has_new_history: false,
-            failed_checks: 0,
-            unavailable: false,
-            expires: false,
-
-            deleted_throttle: LogThrottle::default(),
-            has_unprocessed: false,
-        }
-    }
-
     /// Schedules an immediate check, because the new connection may be to a different server.
     pub(super) fn on_reconnect(&mut self) {
         if self.failed_checks < MAX_FAILED_CHECKS {
@@ -105,23 +85,19 @@ impl GapDetector {
         }
     }
 
-    /// Schedules validation of a newly loaded or reset position.
-    pub(super) fn invalidate(&mut self) {
-        self.validity = PositionValidity::Unchecked;
-        self.due_ms = 0;
-    }
-
-    /// Discards the observations of a previous server.
-    pub(super) fn forget_stream(&mut self) {
-        self.last_info = None;
-        self.has_new_history = true;
-        self.invalidate();
+    /// Returns the detector of the next session. It knows the last state of the stream, unless the server has changed.
+    pub(super) fn successor(&self, has_new_history: bool) -> Self {
+        Self {
+            last_info: self.last_info.filter(|_| !has_new_history),
+            has_new_history: has_new_history || self.has_new_history,
+            ..Self::default()
+        }
     }
 
     /// Records the first entry of a previously empty stream, which helps to detect recreation.
     pub(super) fn record_first_id(&mut self, id: StreamId) {
         if let Some(last_info) = self.last_info.as_mut().filter(|s| s.first.is_none()) {
-            last_info.first = Some(id);
+            (last_info.first, last_info.added) = (Some(id), last_info.added + 1);
             self.due_ms = 0;
             self.checks_until_save = 0;
         }
@@ -143,7 +119,7 @@ impl GapDetector {
     }
 
     /// Checks the stream for all of these problems. No read may be outstanding. Usually blocks for one
-    /// round trip.
+    /// round trip. If workers have messages before the cursor (`has_unprocessed`), the position does not move forward.
     ///
     /// # Errors
     ///
@@ -154,6 +130,7 @@ impl GapDetector {
         fetcher: &mut Fetcher,
         control: &Control,
         committer: &mut Committer,
+        has_unprocessed: bool,
     ) -> Result<()> {
         let began_ms = clock::coarse_ms();
         let results = match self.query_stream(&mut fetcher.io, control, committer) {
@@ -181,7 +158,14 @@ impl GapDetector {
                     committer.check_history(&mut fetcher.io, control)?;
                 }
                 self.last_info = self.last_info.or(results.saved_info);
-                self.apply_gap_check(fetcher, control, committer, &now, results.is_stored)?;
+                self.apply_gap_check(
+                    fetcher,
+                    control,
+                    committer,
+                    &now,
+                    results.is_stored,
+                    has_unprocessed,
+                )?;
                 self.save_stream_info(&mut fetcher.io, control, committer, &now);
             }
             Err(e) if e.is_retryable() && e.kind() == ErrorKind::Server => {
@@ -250,6 +234,7 @@ impl GapDetector {
         committer: &mut Committer,
         now: &StreamInfo,
         is_stored: Option<bool>,
+        has_unprocessed: bool,
     ) -> Result<()> {
         let position = ReadPosition {
             id: fetcher.cursor(),
@@ -283,7 +268,7 @@ impl GapDetector {
                     );
                 }
                 committer.set_base(control, ordinal);
-                if learned && !self.has_unprocessed {
+                if learned && !has_unprocessed {
                     // The flusher commits the ordinal later; delivery need not wait.
                     committer.set(position.id, ordinal);
                 }
@@ -303,9 +288,14 @@ impl GapDetector {
         };
         if let Some((cause, lost, first, at)) = gap {
             // This is the only backward move other than a reset, and it is committed first.
-            if at.id < position.id {
+            if at.id < committer.position().id {
                 committer.rewind(&mut fetcher.io, control, at)?;
             }
+            if at.id < position.id && has_unprocessed {
+                control.spec().history.truncate(at.id);
+                control.interrupt(Interruption::StreamReplaced);
+            }
+            self.checks_until_save = 0;
             let gap = Gap {
                 topic: control.spec().topic.clone(),
                 consumer: control.spec().consumer.clone(),
@@ -324,7 +314,7 @@ impl GapDetector {
             committer.set_base(control, at.ordinal);
             if at.id != position.id {
                 fetcher.move_to(at.id);
-                if !self.has_unprocessed {
+                if !has_unprocessed {
                     committer.advance(at.id, at.ordinal);
                 }
             }

@@ -12,7 +12,7 @@ use std::{fmt, sync::Arc};
 use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
     commands::history_id,
-    consumer::lane::{Control, Fetcher, LaneIo, RESET},
+    consumer::lane::{Control, Fetcher, Interruption, LaneExit, LaneIo},
     error::{Error, ErrorKind, Result},
     outbox::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
     producer::Encoder,
@@ -90,9 +90,6 @@ pub(super) struct MarkStore {
     /// The stored fields after this lane's last write.
     expected: Reply,
     checked_ms: u64,
-    /// The error that ended the last claim, until the lane reports it.
-    unreported: Option<Error>,
-    stop_reason: Option<String>,
 }
 
 impl MarkStore {
@@ -106,8 +103,6 @@ impl MarkStore {
             mark: Mark::default(),
             expected: Reply::Nil,
             checked_ms: 0,
-            unreported: None,
-            stop_reason: None,
         }
     }
 
@@ -119,15 +114,6 @@ impl MarkStore {
         self.transaction.is_some()
     }
 
-    /// Returns the reason if the partition must stop.
-    pub(super) fn stop_reason(&self) -> Option<&str> {
-        self.stop_reason.as_deref()
-    }
-
-    pub(super) fn take_error(&mut self) -> Option<Error> {
-        self.unreported.take()
-    }
-
     /// Fails unless the mark is claimed.
     pub(super) fn transaction(&mut self) -> Result<&mut BatchTransaction> {
         let changed = || mark_changed(&self.key);
@@ -135,18 +121,17 @@ impl MarkStore {
     }
 
     /// Releases the claim, and closes its connection.
-    fn release(&mut self) {
+    pub(super) fn release(&mut self) {
         if let Some(transaction) = self.transaction.take() {
             self.topics = transaction.into_topics();
         }
     }
 
-    /// Releases the claim during a batch, which makes the lane report `e` and read again after a new claim.
+    /// Releases the claim, which makes the lane report `e` and read again after a new claim.
     #[cold]
     pub(super) fn interrupt(&mut self, control: &Control, e: &Error) {
         self.release();
-        self.unreported.get_or_insert_with(|| e.clone());
-        control.spec().interrupt.set(RESET);
+        control.interrupt(Interruption::MarkLost(e.clone().into()));
     }
 
     /// Takes the mark over, applies a pending reset to it, and moves the position and the cursor there. Call it after
@@ -181,13 +166,16 @@ impl MarkStore {
         let error = field(1).map(|text| Escaped(String::from_utf8_lossy(text)).to_string());
         let Some(mut mark) = self.choose_start(stored, control, committer)? else {
             let key = &self.key;
-            self.stop(format!("the high-water mark {key} is missing or corrupt"));
+            self.stop(
+                control,
+                format!("the high-water mark {key} is missing or corrupt"),
+            );
             return Ok(());
         };
         if let Some(error) = error.filter(|_| stored.unwrap_or_default().reset == mark.reset) {
             committer.resume_at(fetcher, control, mark.position())?;
             self.mark = mark;
-            self.stop(error);
+            self.stop(control, error);
             return Ok(());
         }
         mark.failing = None;
@@ -262,7 +250,12 @@ impl MarkStore {
 
     /// Moves the mark to a position that has passed only messages without effects, and periodically checks it. The
     /// position can be lower only if `is_rewound`.
-    pub(super) fn follow(&mut self, committer: &Committer, is_rewound: bool) -> Result<()> {
+    pub(super) fn follow(
+        &mut self,
+        control: &Control,
+        committer: &Committer,
+        is_rewound: bool,
+    ) -> Result<()> {
         let (id, ordinal) = (committer.position().id, committer.position().ordinal);
         let result = if id < self.mark.id && !is_rewound {
             Err(mark_changed(&self.key))
@@ -273,7 +266,7 @@ impl MarkStore {
         } else {
             Ok(())
         };
-        result.inspect_err(|_| self.release())
+        result.inspect_err(|e| self.interrupt(control, e))
     }
 
     /// Call before a write that depends on the earlier commits: the dead letter of the message `failing`, or the removal
@@ -333,10 +326,10 @@ impl MarkStore {
             Ok(BatchResult::PartlyFailed(id, e)) => {
                 let reply = e.server_reply().unwrap_or_default();
                 let (name, key) = (e.operation(), e.key().unwrap_or_default());
-                self.store_error(format!(
-                    "Redis rejected {name} {key} of message {id}: {reply}"
-                ));
-                control.spec().interrupt.set(RESET);
+                self.store_error(
+                    control,
+                    format!("Redis rejected {name} {key} of message {id}: {reply}"),
+                );
                 Ok(true)
             }
             Err(e) if e.is_permanent_rejection() => return Err(e),
@@ -376,17 +369,17 @@ impl MarkStore {
 
     /// Stops the partition, also under its next owners.
     #[cold]
-    fn store_error(&mut self, reason: String) {
+    fn store_error(&mut self, control: &Control, reason: String) {
         let set = Command::new("HSET").key(&self.key).arg("error");
         if let Err(e) = (self.transaction()).and_then(|t| t.call(&set.arg(&reason))) {
             log::debug!("cannot store why the partition stops: {e}");
         }
-        self.stop(Escaped(reason).to_string());
+        self.stop(control, Escaped(reason).to_string());
     }
 
-    fn stop(&mut self, reason: String) {
+    fn stop(&mut self, control: &Control, reason: String) {
         self.release();
-        self.stop_reason = Some(match self.mark.id {
+        let reason = match self.mark.id {
             StreamId::MIN => {
                 reason + "; reset the partition to its last applied message, and restart"
             }
@@ -394,7 +387,8 @@ impl MarkStore {
                 "{reason}; everything else up to message {id} is applied: repair the state, \
                  reset the partition to that ID, and restart"
             ),
-        });
+        };
+        control.interrupt(Interruption::Exit(LaneExit::ByPolicy(reason)));
     }
 }
 

@@ -5,7 +5,7 @@
 //! - `store`: the Redis commands that read and write positions. `checkpoint` copies them to the stream's node.
 //! - `start`: the first position of a partition. `resets` passes an operator's reset to the lane.
 //! - `gap_detector`: queries the stream for lost entries. `gap_check` interprets the replies.
-//! - `poison_detector`: finds messages that crash the process.
+//! - `crash_counts`: the deliveries that ended in a crash.
 //! - `replays`: delivers replayed dead letters.
 //! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects.
 //! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key.
@@ -13,11 +13,11 @@
 mod checkpoint;
 mod committer;
 mod concurrent;
+mod crash_counts;
 mod flusher;
 mod gap_check;
 mod gap_detector;
 mod mark;
-mod poison_detector;
 mod replays;
 mod resets;
 mod start;
@@ -28,7 +28,7 @@ mod window;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
-    replays::ReplayScan,
+    replays::has_replay,
     start::Positions,
     store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
     tracker::PositionTracker,

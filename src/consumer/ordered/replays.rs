@@ -4,6 +4,7 @@
 //! between two batches and delivers those of its own partition, one at a time. They do not affect the position.
 
 use std::{
+    mem,
     ops::Range,
     sync::{
         Arc,
@@ -14,18 +15,17 @@ use std::{
 
 use super::transactions::{Source, Transactions};
 use crate::{
-    commands::{self, StreamEntry},
+    commands,
     config::ConsumerSettings,
     consumer::lane::{
-        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, LaneIo, Step, StoredDeadLetter,
-        Tracker, TransactionCall, retry,
+        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, LaneIo, RetryMetadata,
+        Step, StoredDeadLetter, Tracker, TransactionCall, retry,
     },
     consumer_env::ConsumerEnv,
     error::Result,
     handler::HandlerResult,
     message::IndexEntry,
     net::Connection,
-    resp,
     runtime::log,
     scripts::UPDATE_REPLAY,
     wire::{StreamId, decimal, topic::parse_partition},
@@ -34,7 +34,7 @@ use crate::{
 const OPERATION: &str = "deliver a replayed message";
 
 /// The entries per request of a scan. They include their bodies.
-const PAGE_LEN: usize = 8;
+const PAGE_LEN: u32 = 8;
 
 /// Timeout for the last write of an interrupted delivery.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,117 +55,90 @@ impl ReplaySignal {
     pub(crate) fn set_waiting(&self, is_waiting: bool) {
         self.is_waiting.store(is_waiting, Relaxed);
     }
-}
-
-/// A scan of the retry stream for the entries of one partition.
-#[derive(Default)]
-pub(crate) struct ReplayScan {
-    signal: ReplaySignal,
-    /// The value of the signal before the scan last reached the end of the stream.
-    seen: u64,
-    /// All entries before this ID belong to other partitions.
-    from: StreamId,
-}
-
-/// A replayed message.
-pub(crate) struct Replay {
-    /// The ID in the retry stream.
-    entry: StreamId,
-    /// The message, encoded as the reply to a read of the retry stream.
-    reply: Vec<u8>,
-}
-
-impl ReplayScan {
-    pub(super) fn new(signal: ReplaySignal) -> Self {
-        Self {
-            signal,
-            ..Self::default()
-        }
-    }
-
-    #[inline]
-    pub(super) fn is_due(&self) -> bool {
-        self.signal.raised.load(Relaxed) != self.seen
-    }
 
     /// Returns `true` if the signal will be raised again, because any partition still has replays.
     #[inline]
     pub(super) fn is_repeating(&self) -> bool {
-        self.signal.is_waiting.load(Relaxed)
+        self.is_waiting.load(Relaxed)
+    }
+}
+
+/// A scan of the retry stream for the entries of one partition.
+#[derive(Default)]
+pub(super) struct ReplayScan {
+    /// The value of the signal before the scan last reached the end of the stream.
+    seen: u64,
+    /// All entries up to this ID belong to other partitions.
+    after: StreamId,
+}
+
+/// A replayed message.
+pub(super) struct Replay {
+    /// The ID in the retry stream.
+    entry: StreamId,
+    /// Has only this message, or none if it was filtered out.
+    batch: FetchedBatch,
+}
+
+impl ReplayScan {
+    #[inline]
+    pub(super) fn is_due(&self, signal: &ReplaySignal) -> bool {
+        signal.raised.load(Relaxed) != self.seen
     }
 
-    /// Call after a failover, which may have restored entries.
-    pub(super) fn restart(&mut self) {
-        self.from = StreamId::MIN;
-    }
-
-    /// Reads the next page. Returns the oldest replay of `partition` if the page has one.
+    /// Reads the next page. Returns the oldest replay of the lane's partition, or else a filtered entry of any partition.
     pub(super) fn step(
         &mut self,
-        connection: &mut Connection,
-        env: &ConsumerEnv,
-        partition: u32,
+        signal: &ReplaySignal,
+        io: &mut LaneIo,
+        control: &Control,
     ) -> Result<Option<Replay>> {
-        let (signal, key) = (self.signal.raised.load(Relaxed), &env.keys.retries);
-        let page = commands::xrange(key, self.from, StreamId::MAX, PAGE_LEN);
-        let page = page.run(connection, env.timeout)?;
-        for entry in &page {
-            if let Some(replay) = Replay::parse(key, entry, partition) {
-                return Ok(Some(replay));
-            }
-            self.from = entry.0.next();
+        let raised = signal.raised.load(Relaxed);
+        let mut batch = Fetcher::read_replays(io, control, self.after, PAGE_LEN)?;
+        let own = batch.records().iter().copied().find_map(|mut record| {
+            let origin = RetryMetadata::strip(batch.bytes(), &mut record)?;
+            let entry = mem::replace(&mut record.id, origin.first);
+            (origin.partition == control.partition()).then_some((entry, Some(record)))
+        });
+        let filtered = batch.index().skipped().first().map(|(id, _)| (*id, None));
+        if let Some((entry, record)) = own.or(filtered) {
+            batch.load_records(record.as_slice());
+            return Ok(Some(Replay { entry, batch }));
         }
-        if page.len() < PAGE_LEN {
-            self.seen = signal;
+        match batch.index().last() {
+            Some(last) => self.after = last,
+            None => self.seen = raised,
         }
         Ok(None)
     }
+}
 
-    /// Returns `true` if a replay of `partition` is waiting. Blocks for one round trip per page.
-    pub(crate) fn exists(c: &mut Connection, env: &ConsumerEnv, partition: u32) -> Result<bool> {
-        let mut scan = Self::default();
-        scan.signal.raise();
-        while scan.is_due() {
-            if scan.step(c, env, partition)?.is_some() {
-                return Ok(true);
-            }
+/// Returns `true` if a replay of `partition` is waiting. Blocks for one round trip per page.
+pub(crate) fn has_replay(c: &mut Connection, env: &ConsumerEnv, partition: u32) -> Result<bool> {
+    let mut from = StreamId::MIN;
+    loop {
+        let page = commands::xrange(&env.keys.retries, from, StreamId::MAX, PAGE_LEN as usize);
+        let page = page.run(c, env.timeout)?;
+        let Some((last, _)) = page.last() else {
+            return Ok(false);
+        };
+        let mut fields =
+            (page.iter()).filter_map(|(_, all)| all.iter().find(|f| f.0 == b"!partition"));
+        if fields.any(|(_, value)| parse_partition(value) == Some(partition)) {
+            return Ok(true);
         }
-        Ok(false)
+        from = last.next();
     }
 }
 
 impl Replay {
-    /// Returns `None` unless the entry is a message of `partition`. `RetryMetadata` describes the fields.
-    fn parse(key: &str, (entry, fields): &StreamEntry, partition: u32) -> Option<Self> {
-        let (_, count) = fields.first().filter(|(name, _)| name == b"!")?;
-        let (metadata, fields) = fields.split_at_checked(decimal::parse(count)? as usize)?;
-        let get = |name: &[u8]| metadata.iter().find(|f| f.0 == name).map(|f| &*f.1);
-        parse_partition(get(b"!partition")?).filter(|p| *p == partition)?;
-        let id = StreamId::parse(get(b"!first")?).filter(|id| *id > StreamId::MIN)?;
-        let mut reply = Vec::new();
-        resp::command(&mut reply, 1);
-        resp::command(&mut reply, 2);
-        resp::arg(&mut reply, key.as_bytes());
-        resp::command(&mut reply, 1);
-        resp::command(&mut reply, 2);
-        resp::arg(&mut reply, id.to_string().as_bytes());
-        resp::command(&mut reply, 2 * fields.len());
-        for (name, value) in fields {
-            resp::arg(&mut reply, name);
-            resp::arg(&mut reply, value);
-        }
-        let entry = *entry;
-        Some(Self { entry, reply })
-    }
-
     /// Delivers the message and removes it from the retry stream. No read may be outstanding.
     pub(super) fn deliver(
-        &self,
+        mut self,
         lane: &mut impl ReplayLane,
         lease_args: (&str, &str),
         dispatcher: &mut Dispatcher,
         io: &mut LaneIo,
-        batch: &mut FetchedBatch,
         control: &Control,
     ) -> Step {
         let mut tracker = ReplayTracker {
@@ -173,7 +146,6 @@ impl Replay {
             lease_args,
             entry: self.entry,
             unfinished: 0,
-            is_counted: false,
             is_processed: false,
         };
         if (tracker.lane.transactions()).is_some_and(|t| self.entry <= t.marks.mark().replay) {
@@ -182,24 +154,21 @@ impl Replay {
         let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
             return Ok(()); // A previous owner has just removed it.
         };
-        tracker.unfinished = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
-        tracker.is_counted = true;
-        let env = control.env();
-        batch.load_reply(env.keys.retries.as_bytes(), &self.reply, &env.filter);
+        tracker.unfinished = u32::try_from(count).unwrap_or(u32::MAX);
         dispatcher.set_replay_id(Some(self.entry));
-        let result = dispatcher.deliver(&mut tracker, io, batch, control);
+        let result = dispatcher.deliver(&mut tracker, io, &mut self.batch, control);
         dispatcher.set_replay_id(None);
         let result = result.and_then(|()| tracker.update(io, control, "remove").map(drop));
-        if result.is_err() && (tracker.is_processed || tracker.is_counted) {
+        if result.is_err() {
             // A signal may have closed the lane's own connection.
             let operation = if tracker.is_processed {
                 "remove"
             } else {
-                "uncount"
+                "count"
             };
-            let (id, timeout) = ([self.entry.to_string().into()], FINAL_WRITE_TIMEOUT);
+            let (args, timeout) = (tracker.count_args(false), FINAL_WRITE_TIMEOUT);
             let written = (control.dial_separate(io, timeout))
-                .and_then(|mut c| tracker.run_script(&mut c, control, operation, &id, timeout));
+                .and_then(|mut c| tracker.run_script(&mut c, control, operation, &args, timeout));
             if let Err(e) = written {
                 log::debug!("cannot update a replayed message: {e} ({control})");
             }
@@ -223,12 +192,15 @@ struct ReplayTracker<'a, T> {
     entry: StreamId,
     /// Earlier deliveries that ended without a result.
     unfinished: u32,
-    /// Whether the stored count includes this delivery.
-    is_counted: bool,
     is_processed: bool,
 }
 
 impl<T: ReplayLane> ReplayTracker<'_, T> {
+    fn count_args(&self, is_counted: bool) -> [Vec<u8>; 2] {
+        let count = self.unfinished.saturating_add(is_counted.into());
+        [self.entry.to_string().into(), count.to_string().into()]
+    }
+
     /// Runs an operation of the script that takes only the entry's ID, until it succeeds or is interrupted.
     fn update(&mut self, io: &mut LaneIo, control: &Control, operation: &str) -> Step<Vec<u8>> {
         self.update_with(io, control, operation, &[self.entry.to_string().into()])
@@ -282,32 +254,24 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         self.lane.connect(io, control)
     }
 
-    fn needs_admission(&self) -> bool {
-        true
+    fn unfinished(&self, _: &FetchedBatch, _: usize) -> Option<u32> {
+        Some(self.unfinished)
     }
 
-    fn suspicion(&self, _: &FetchedBatch, _: &ConsumerSettings, _: usize) -> Option<u32> {
-        (self.unfinished > 0).then_some(self.unfinished)
-    }
-
-    fn admit(&mut self, io: &mut LaneIo, _: &FetchedBatch, control: &Control, _: usize) -> Step {
-        if !self.is_counted {
-            self.update(io, control, "count")?;
-            self.is_counted = true;
-        }
-        Ok(())
-    }
-
-    fn uncount(&mut self, io: &mut LaneIo, _: &FetchedBatch, control: &Control) {
-        // The dispatcher sees an interruption before its next call.
-        self.is_counted = self.update(io, control, "uncount").is_err();
+    fn set_counted(
+        &mut self,
+        io: &mut LaneIo,
+        _: &FetchedBatch,
+        control: &Control,
+        _: usize,
+        is_counted: bool,
+    ) -> Result<()> {
+        let (args, timeout) = (self.count_args(is_counted), control.env().timeout);
+        (self.run_script(io.connection(OPERATION)?, control, "count", &args, timeout)).map(drop)
     }
 
     fn plan_call(&self, _: &ConsumerSettings, _: usize) -> CallPlan {
-        CallPlan {
-            unfinished: self.unfinished,
-            ..CallPlan::FIRST
-        }
+        CallPlan::FIRST
     }
 
     fn mark_done(&mut self, _: &IndexEntry) {
@@ -340,9 +304,8 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         control: &Control,
         message: &FailedMessage<'_>,
     ) -> Step<Option<StoredDeadLetter>> {
-        let mut letter = message.dead_letter(control);
+        let mut letter = message.dead_letter(control).after_crashes(self.unfinished);
         letter.metadata.last = self.entry;
-        letter.metadata.deliveries = letter.metadata.deliveries.saturating_add(self.unfinished);
         let reply = self.update_with(io, control, "dead-letter", &letter.script_args())?;
         control.mark_recovered();
         Ok(StoredDeadLetter::parse(&reply))

@@ -89,6 +89,10 @@ impl Resets {
         (self.slot(partition).lane.iter()).for_each(|lane| lane.set(WAKE));
     }
 
+    pub(crate) fn has_lane(&self, partition: u32) -> bool {
+        self.slot(partition).lane.is_some()
+    }
+
     /// Returns `true` if a reset is in progress, during which the flusher must not commit.
     pub(crate) fn is_in_progress(&self, partition: u32) -> bool {
         let stage = &self.slot(partition).stage;

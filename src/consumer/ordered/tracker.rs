@@ -5,29 +5,27 @@ use std::{cell::Cell, ops::Range, rc::Rc, sync::Arc, time::Duration};
 use super::{
     committer::{Committer, wait_for_dead_letter},
     concurrent::WindowSender,
+    crash_counts::{CrashCounts, Probation},
     gap_check::ReadPosition,
     gap_detector::GapDetector,
     mark::MarkStore,
-    poison_detector::{Admission, DeliveryCount, PoisonDetector},
-    replays::{ReplayLane, ReplayScan},
+    replays::{ReplayLane, ReplayScan, ReplaySignal},
     start::Positions,
-    store::PositionCommit,
     transactions::{Source, Transactions},
 };
 use crate::{
     config::{Commit, ConsumerSettings},
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
-        FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneEvent, LaneExit, LaneIo,
-        LaneSpec, PAUSE, Reader, Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool,
-        poll_signals, retry,
+        FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneIo, LaneSpec, PAUSE, Reader,
+        Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool, poll_signals, retry,
     },
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
-    error::{Outcome, Result},
+    error::Result,
     handler::HandlerResult,
     message::IndexEntry,
     metrics::LaneState,
-    net::STOP,
+    net::Connection,
     position::PositionWriter,
     runtime::{clock, log},
     wire::StreamId,
@@ -41,13 +39,24 @@ pub(crate) struct PositionTracker {
     /// Set if workers process the messages. Dropped first, so that their calls end before another lane can start.
     window: Option<WindowSender>,
     committer: Committer,
-    gaps: GapDetector,
-    poison: PoisonDetector,
-    replays: ReplayScan,
+    crashes: CrashCounts,
+    replays: ReplaySignal,
     /// Set if the handler is transactional.
     transactions: Option<Box<Transactions>>,
-    /// Whether the stored position has been loaded since the partition was assigned.
-    loaded: Rc<Cell<bool>>,
+    /// Whether the position in memory is at least as new as the stored one. Survives a panic.
+    is_loaded: Rc<Cell<bool>>,
+    session: Session,
+}
+
+/// The state that an interruption invalidates.
+#[derive(Default)]
+struct Session {
+    /// Whether [`PositionTracker::open`] has succeeded.
+    is_open: bool,
+    gaps: GapDetector,
+    replays: ReplayScan,
+    /// Set while reads are counted for `max_deliveries`.
+    probation: Option<Probation>,
 }
 
 impl PositionTracker {
@@ -59,22 +68,78 @@ impl PositionTracker {
         writer: PositionWriter,
         pool: Option<Arc<WorkerPool>>,
     ) -> impl FnMut() -> Option<Self> {
-        // Survives restarts, because the in-memory position is newer than the stored one.
-        let loaded = Rc::<Cell<bool>>::default();
+        let is_loaded = Rc::<Cell<bool>>::default();
+        let crashes = CrashCounts::new(positions.store.clone(), &env.settings);
         let resets = Arc::new(positions.resets.join(spec.id.number(), &spec.interrupt));
         let reacquire = writer.reacquirer();
         let mut first = Some(writer);
         move || {
             let (writer, store) = (first.take().or_else(&reacquire)?, positions.store.clone());
             Some(Self {
-                window: (pool.as_ref()).map(|pool| WindowSender::new(pool, spec, &store)),
+                window: (pool.as_ref()).map(|pool| WindowSender::new(pool, spec, &store, &crashes)),
                 committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.commit),
-                gaps: GapDetector::new(),
-                poison: PoisonDetector::new(Arc::clone(env)),
-                replays: ReplayScan::new(positions.replays.clone()),
+                crashes: crashes.clone(),
+                replays: positions.replays.clone(),
                 transactions: None,
-                loaded: Rc::clone(&loaded),
+                is_loaded: Rc::clone(&is_loaded),
+                session: Session::default(),
             })
+        }
+    }
+
+    /// Starts a session: loads the position, claims the high-water mark and loads the crash counts.
+    #[cold]
+    fn open(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let (settings, scope) = (control.settings(), &control.resources().hooks.transactions);
+        self.committer.seek(fetcher, control);
+        self.connect(&mut fetcher.io, control)?;
+        if settings.commit != Commit::Never && (!self.is_loaded.get() || scope.is_some()) {
+            self.committer.load(fetcher, control)?;
+        }
+        if let Some(scope) = scope {
+            let new = || Box::new(Transactions::new(scope, control));
+            let marks = &mut self.transactions.get_or_insert_with(new).marks;
+            marks.claim(fetcher, control, &mut self.committer)?;
+            marks.transaction()?; // Fails if the partition stops.
+        } else if self.committer.has_mark() {
+            (self.committer).store_has_mark(&mut fetcher.io, control, false)?;
+        }
+        if settings.max_deliveries > 0 {
+            let (c, position) = (
+                fetcher.io.connection("load position")?,
+                self.committer.position().id,
+            );
+            let is_reset = self.committer.pending_reset().is_some();
+            self.session.probation = Some(self.crashes.load(c, control, position, is_reset)?);
+        }
+        self.is_loaded.set(true);
+        self.session.is_open = true;
+        Ok(())
+    }
+
+    /// Checks the stream for lost entries, and saves the checkpoint. No read may be outstanding.
+    fn check_stream(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        let (cursor, has_unprocessed) = (fetcher.cursor(), self.has_unprocessed());
+        let checked =
+            (self.session.gaps).check(fetcher, control, &mut self.committer, has_unprocessed);
+        if let Some(window) = &self.window {
+            let (id, ordinal) = (fetcher.cursor(), self.committer.base());
+            window.set_end(ReadPosition { id, ordinal });
+        }
+        checked?;
+        self.update_mark(control, fetcher.cursor() < cursor)?;
+        self.committer.save_checkpoint(&mut fetcher.io, control)
+    }
+
+    /// Limits `BLOCK` if the lane has other work between its reads.
+    fn max_block(&self) -> Duration {
+        if self.has_unprocessed() {
+            CHECK_INTERVAL // The position moves only between reads.
+        } else if self.replays.is_repeating() || self.transactions.is_some() {
+            // Each replay signal would cancel an idle read. A mark is checked between reads, which keeps its connection open.
+            MAX_BRIEF_BLOCK
+        } else {
+            Duration::MAX
         }
     }
 
@@ -82,39 +147,6 @@ impl PositionTracker {
     #[inline(always)]
     fn advance_to(&mut self, id: StreamId, nth: u32) {
         self.committer.advance(id, self.committer.ordinal(nth));
-        if self.poison.needs_sync_commit() {
-            self.committer.require_commit();
-        }
-    }
-
-    /// Loads the position and claims the high-water mark, each if needed. Returns `false` if the partition must stop.
-    fn prepare_position(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<bool> {
-        if let Some(marks) = self.marks().filter(|marks| !marks.is_claimed()) {
-            fetcher.io.cancel_read();
-            marks.take_error().map_or(Ok(()), Err)?;
-            self.loaded.set(false);
-        }
-        self.connect(&mut fetcher.io, control)?;
-        let must_load = !self.loaded.get() && control.settings().commit != Commit::Never;
-        if must_load {
-            if self.committer.load(fetcher, control)? {
-                self.poison.reset();
-            } else {
-                self.poison.invalidate();
-            }
-            self.gaps.invalidate();
-            if self.transactions.is_none() && self.committer.has_mark() {
-                (self.committer).store_has_mark(&mut fetcher.io, control, false)?;
-            }
-            self.loaded.set(true);
-        }
-        if let Some(t) = &mut self.transactions
-            && (must_load || self.committer.pending_reset().is_some())
-        {
-            t.marks.claim(fetcher, control, &mut self.committer)?;
-            return Ok(t.marks.is_claimed());
-        }
-        Ok(true)
     }
 
     fn marks(&mut self) -> Option<&mut MarkStore> {
@@ -122,145 +154,75 @@ impl PositionTracker {
     }
 
     /// See [`MarkStore::follow`].
-    fn update_mark(&mut self, is_rewound: bool) -> Result<()> {
+    fn update_mark(&mut self, control: &Control, is_rewound: bool) -> Result<()> {
         let Some(t) = &mut self.transactions else {
             return Ok(());
         };
-        t.marks.follow(&self.committer, is_rewound)
+        t.marks.follow(control, &self.committer, is_rewound)
+    }
+}
+
+// During a probation, each read is counted in Redis. A failed write does not hold up the handler.
+impl PositionTracker {
+    /// Returns `true` if an earlier lane may have crashed in the messages that are read next.
+    #[inline]
+    fn follows_crash(&self) -> bool {
+        (self.session.probation.as_ref()).is_some_and(|p| p.follows_crash)
     }
 
-    /// Loads the stored count if needed and sets the fetch size. No read may be outstanding. Blocks
-    /// for at most one round trip.
-    fn prepare_poison_check(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        if self.poison.needs_load() {
-            let (p, slack) = (control.partition(), control.settings().read_timeout);
-            let connection = fetcher.io.connection("count a delivery")?;
-            let stored = self
-                .committer
-                .store()
-                .load_delivery_count(connection, p, slack)?;
-            self.poison.on_loaded(stored);
-            if let Some(t) = stored.filter(|_| self.poison.is_isolating()) {
-                log::warn!(
-                    "lanes started {} times at the same message without getting past it, \
-                     temporarily reading one message at a time (event=poison_suspected \
-                     {control} id={})",
-                    t.count,
-                    t.message
-                );
-            }
+    /// Ends the probation if it is over. Otherwise, after a crash, makes the next read carry a commit.
+    #[cold]
+    fn review_probation(&mut self) {
+        let (probation, position) = (&mut self.session.probation, self.committer.position().id);
+        probation.take_if(|p| p.is_over(position));
+        if (probation.as_ref()).is_some_and(|p| p.follows_crash && p.has_started()) {
+            self.committer.require_commit();
         }
+    }
 
-        self.poison.before_read(clock::now());
-        fetcher.set_max_count(if self.poison.is_isolating() {
-            1
-        } else if self.poison.needs_sync_commit() {
-            control.settings().batch_size // The next isolation must cover a whole read, even of packed entries.
-        } else {
-            u32::MAX
+    /// Counts a read whose `last` entry has this ID.
+    #[cold]
+    fn count_read(&mut self, io: &mut LaneIo, control: &Control, last: StreamId) {
+        let range = (self.committer.position().id, last);
+        self.write_count(io, control, |this, c| match &mut this.session.probation {
+            Some(probation) => this.crashes.count_read(c, control, probation, range),
+            None => Ok(()),
         });
-        Ok(())
     }
 
-    /// Undoes the count of a message that is unprocessed although its handler returned. If the
-    /// write fails, the delivery counts as a crash.
-    ///
-    /// Blocks for one round trip, with a one-second timeout during shutdown.
-    fn undo_delivery_count(&mut self, io: &mut LaneIo, control: &Control) {
-        let position = self.committer.position().id;
-        let Some(before) = self.poison.undo_count(position) else {
-            return;
+    /// Call when the lane has nothing to read. Ends the probation unless a first call is still to return.
+    fn pass_probation(&mut self, io: &mut LaneIo, control: &Control) {
+        let window = &self.window;
+        let has_passed = |p: &mut Probation| {
+            p.has_started() && window.as_ref().is_none_or(WindowSender::only_waits)
         };
-        let written = if control.has_signal(STOP) {
-            // The stop signal has closed the lane's own connection.
-            let (store, timeout) = (self.committer.store(), SHUTDOWN_WRITE_TIMEOUT);
-            control.dial_separate(io, timeout).and_then(|mut c| {
-                store.store_delivery_count(&mut c, control.partition(), before, timeout)
-            })
-        } else {
-            self.write_delivery_count(io, control, before)
-        };
-        match written {
-            Ok(PositionCommit::Stored) => {}
-            Ok(commit_result) => log::debug!(
-                "cannot undo the delivery count: {} ({control})",
-                commit_result.description()
-            ),
-            Err(e) => log::debug!("cannot undo the delivery count: {e} ({control})"),
+        if self.session.probation.take_if(has_passed).is_some() && self.has_unprocessed() {
+            self.write_count(io, control, |this, c| this.crashes.clear_range(c, control));
         }
     }
 
-    /// Counts the lane's first message right after the read, so that prefetching can start. On failure,
-    /// [`admit`](Self::admit) retries.
-    fn count_early(
+    fn write_count(
         &mut self,
-        fetcher: &mut Fetcher,
-        batch: &FetchedBatch,
+        io: &mut LaneIo,
         control: &Control,
-        fetched: FetchResult,
+        write: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) {
-        if fetched == FetchResult::Empty {
-            self.poison.on_caught_up();
-            fetcher.set_max_count(u32::MAX);
-        } else if let Some(first) = batch.records().first()
-            && self.poison.counts_only_first()
-            && let Admission::CountAndDeliver(count) = self.poison.admit(first.id)
-        {
-            let _ = self.count_delivery(&mut fetcher.io, control, count);
-        }
-    }
-
-    /// Stores the count of a message that is about to be delivered.
-    fn count_delivery(
-        &mut self,
-        io: &mut LaneIo,
-        control: &Control,
-        count: DeliveryCount,
-    ) -> Result<PositionCommit> {
-        let result = self.write_delivery_count(io, control, count);
-        let outcome = match &result {
-            Ok(PositionCommit::Stored) => Outcome::Applied,
-            Err(e) if !e.is_connection_reusable() => Outcome::Unknown,
-            _ => Outcome::NotApplied,
-        };
-        self.poison.on_count_written(count, outcome);
-        result
-    }
-
-    /// Writes the count. Disconnects if an error leaves the connection unusable.
-    fn write_delivery_count(
-        &mut self,
-        io: &mut LaneIo,
-        control: &Control,
-        count: DeliveryCount,
-    ) -> Result<PositionCommit> {
         io.cancel_read();
-        self.connect(io, control)?;
-        let (store, slack) = (self.committer.store(), control.settings().read_timeout);
-        let connection = io.connection("count a delivery")?;
-        store
-            .store_delivery_count(connection, control.partition(), count, slack)
-            .inspect_err(|e| io.disconnect_if_broken(e))
-            .map_err(|e| control.error_at(store.meta_key(), e.with_operation("count a delivery")))
+        let written = (self.connect(io, control))
+            .and_then(|()| write(self, io.connection("count a delivery")?));
+        if let Err(e) = written {
+            log::debug!("cannot store a delivery count: {e} ({control})");
+            io.disconnect_if_broken(&e);
+        }
     }
 }
 
 // With workers, the position follows the window.
 impl PositionTracker {
-    /// Returns `true` if workers have messages before the cursor.
-    #[inline]
-    fn has_unprocessed(&self) -> bool {
-        self.window.as_ref().is_some_and(|w| !w.is_empty())
-    }
-
     /// Moves the position past the messages that the workers have processed.
     fn follow_workers(&mut self, control: &Control) {
         if let Some(to) = self.window.as_ref().and_then(|w| w.advance(control)) {
             self.committer.advance(to.id, to.ordinal);
-            self.poison.on_position_moved(to.id);
-            if self.poison.needs_sync_commit() {
-                self.committer.require_commit();
-            }
         }
     }
 
@@ -275,6 +237,7 @@ impl PositionTracker {
                 Some(window) if !window.has_room(control.settings())? => {}
                 _ => return Ok(()),
             }
+            self.pass_probation(io, control);
             interrupt.wait(wakes, clock::after(CHECK_INTERVAL));
             poll_signals(self, io, control)?;
         }
@@ -300,16 +263,6 @@ impl PositionTracker {
         self.window.iter().for_each(|w| w.set_suspended(false));
         result
     }
-
-    /// Waits for the running calls, discards the window and moves the cursor back to the position.
-    #[cold]
-    fn discard_window(&mut self, fetcher: &mut Fetcher, control: &Control) {
-        let clear = |this: &mut Self| this.window.iter().for_each(|w| w.clear(control));
-        self.without_workers(control, || true, clear);
-        let position = self.committer.position();
-        fetcher.seek(position.id);
-        self.committer.set_base(control, position.ordinal);
-    }
 }
 
 impl Reader for PositionTracker {
@@ -319,12 +272,9 @@ impl Reader for PositionTracker {
 
     fn wait_for_capacity(&mut self, io: &mut LaneIo, control: &Control, _: bool) -> Step {
         if self.window.is_some() {
-            return self.wait_for_room(io, control);
+            self.wait_for_room(io, control)?;
         }
-        match self.marks().and_then(|marks| marks.stop_reason()) {
-            Some(reason) => Err(Interruption::Exit(LaneExit::ByPolicy(reason.into()))),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn fetch(
@@ -333,63 +283,52 @@ impl Reader for PositionTracker {
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Result<Fetched> {
-        if !self.prepare_position(fetcher, control)? {
-            return Ok(Fetched::Empty { caught_up: false });
+        if !self.session.is_open {
+            self.open(fetcher, control)?;
         }
+        self.connect(&mut fetcher.io, control)?;
+
+        // The requests that need their own round trip. Usually there are none.
         self.committer.commit_reset(&mut fetcher.io, control)?;
-        if !self.poison.is_normal() && !fetcher.io.is_outstanding() {
-            self.prepare_poison_check(fetcher, control)?;
+        if self.session.probation.is_some() {
+            self.review_probation();
         }
         if self.committer.needs_separate_commit(control) {
             self.committer.commit(&mut fetcher.io, control)?;
         }
-        let has_unprocessed = self.has_unprocessed();
-        if !fetcher.io.is_outstanding() && self.gaps.is_due() {
-            let cursor = fetcher.cursor();
-            self.gaps.has_unprocessed = has_unprocessed;
-            let checked = self.gaps.check(fetcher, control, &mut self.committer);
-            if let Some(window) = &self.window {
-                let (id, ordinal) = (fetcher.cursor(), self.committer.base());
-                window.set_end(ReadPosition { id, ordinal });
-            }
-            checked?;
-            self.update_mark(fetcher.cursor() < cursor)?;
-            self.committer.save_checkpoint(&mut fetcher.io, control)?;
-            if fetcher.cursor() != cursor && self.poison.needs_sync_commit() {
-                self.committer.require_commit();
-            }
+        if !fetcher.io.is_outstanding() && self.session.gaps.is_due() {
+            self.check_stream(fetcher, control)?;
         }
+        self.update_mark(control, false)?;
 
-        self.update_mark(false)?;
-        fetcher.set_max_block(if has_unprocessed {
-            CHECK_INTERVAL // The position moves only between reads.
-        } else if self.replays.is_repeating() || self.transactions.is_some() {
-            // Each replay signal would cancel an idle read. A mark is checked between reads, which keeps its connection open.
-            MAX_BRIEF_BLOCK
-        } else {
-            Duration::MAX
-        });
+        fetcher.set_max_block(self.max_block());
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
-        if !self.poison.is_normal() && !has_unprocessed {
-            self.count_early(fetcher, batch, control, fetched);
-        }
         let FetchResult::Entries { full } = fetched else {
-            return Ok(Fetched::Empty {
-                caught_up: !has_unprocessed,
-            });
+            self.pass_probation(&mut fetcher.io, control);
+            return Ok(Fetched::Empty);
         };
-        // Delivery counts and gap checks need a connection with no outstanding read.
+        if self.session.probation.is_some() {
+            let last = fetcher.cursor();
+            self.count_read(&mut fetcher.io, control, last);
+        }
+        // The other requests need a connection with no outstanding read.
         let prefetch = full
             && control.settings().reads_ahead()
-            && (self.poison.is_normal() || self.poison.is_first_counted())
-            && !self.gaps.is_due()
-            && !self.replays.is_due();
+            && !self.follows_crash()
+            && !self.session.gaps.is_due()
+            && !self.has_replays();
         Ok(Fetched::Batch { prefetch })
+    }
+
+    /// Returns `true` if workers have messages before the cursor.
+    #[inline]
+    fn has_unprocessed(&self) -> bool {
+        self.window.as_ref().is_some_and(|w| !w.is_empty())
     }
 
     #[inline]
     fn has_replays(&self) -> bool {
-        self.replays.is_due() && (self.transactions.as_ref()).is_none_or(|t| t.marks.is_claimed())
+        self.session.replays.is_due(&self.replays) && self.session.is_open
     }
 
     #[cold]
@@ -397,110 +336,88 @@ impl Reader for PositionTracker {
         &mut self,
         dispatcher: &mut Dispatcher,
         io: &mut LaneIo,
-        batch: &mut FetchedBatch,
         control: &Control,
     ) -> Step {
         let found = retry(self, io, control, |tracker, io| {
             tracker.committer.commit(io, control)?; // No read will carry it.
-            let (env, connection) = (control.env(), io.connection("read replayed messages")?);
-            (tracker.replays.step(connection, env, control.partition()))
-                .map_err(|e| control.error_at(env.keys.retries.as_bytes(), e))
+            (tracker.session.replays).step(&tracker.replays, io, control)
         })?;
         let Some(replay) = found else { return Ok(()) };
-        control.stats().mark_behind(); // New messages wait for the replay.
         let (token, mode) = self.committer.store().lease_args();
         let token = token.to_owned();
         // A worker may have a message with the same key.
         let deliver = |this: &mut Self| match &this.window {
             Some(window) if !window.poll_idle() => Ok(()), // The next scan finds the replay again.
-            _ => replay.deliver(this, (&token, mode), dispatcher, io, batch, control),
+            _ => replay.deliver(this, (&token, mode), dispatcher, io, control),
         };
         self.without_workers(control, || control.may_deliver(), deliver)
     }
 
     #[inline]
-    fn offer_to_workers(
-        &mut self,
-        io: &mut LaneIo,
-        batch: &FetchedBatch,
-        control: &Control,
-    ) -> Step<bool> {
-        // The lane delivers suspected poison messages itself, one at a time. The window is then empty.
-        if self.window.is_none() || self.poison.is_isolating() {
-            return Ok(false);
+    fn start_batch(&mut self, _: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
+        if let Some(first) = batch.records().first().filter(|r| r.nth == 1) {
+            self.session.gaps.record_first_id(first.id);
         }
-        if !self.has_unprocessed() {
-            if batch.records().is_empty() {
-                return Ok(false); // All entries were filtered out.
-            }
-            if self.needs_admission() {
-                self.admit(io, batch, control, 0)?;
-            }
-        }
-        self.window
-            .iter()
-            .for_each(|w| w.push(batch, &self.committer));
-        Ok(true)
+        self.committer.start_batch(control, batch.index().read());
     }
 
     #[inline]
-    fn on_event(
+    fn offer_to_workers(
         &mut self,
-        fetcher: &mut Fetcher,
-        batch: &mut FetchedBatch,
+        _: &mut LaneIo,
+        batch: &FetchedBatch,
+        _: &Control,
+    ) -> Step<bool> {
+        match &self.window {
+            // If all entries were filtered out and the window is empty, the lane moves the position itself.
+            Some(window) if !batch.records().is_empty() || !window.is_empty() => {
+                window.push(batch, &self.committer);
+                Ok(true)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    #[inline]
+    fn end_batch(&mut self, batch: &FetchedBatch, _: &Control) {
+        self.committer.end_batch(batch.index().read());
+    }
+
+    fn close(
+        &mut self,
+        io: &mut LaneIo,
+        _: &FetchedBatch,
         control: &Control,
-        event: LaneEvent,
+        cause: &Interruption,
     ) {
-        use LaneEvent::{LeaseExpired, Lost, Reset, Stopped};
-        if matches!(event, Reset | LeaseExpired | Lost | Stopped) && self.window.is_some() {
-            self.discard_window(fetcher, control);
-        }
-        match event {
-            LaneEvent::Started => {
-                let scope = control.resources().hooks.transactions.as_ref();
-                self.transactions = scope.map(|scope| Box::new(Transactions::new(scope, control)));
-                let id = self.committer.position().id;
-                fetcher.move_to(id);
-                control.spec().history.record_seek(id);
-            }
-            LaneEvent::BatchStarted => {
-                if let Some(first) = batch.records().first().filter(|r| r.nth == 1) {
-                    self.gaps.record_first_id(first.id);
-                }
-                self.committer.start_batch(control, batch.index().read());
-                self.poison.on_fetched();
-            }
-            LaneEvent::BatchDone => {
-                self.committer.end_batch(batch.index().read());
-                if !self.has_unprocessed() {
-                    self.poison.on_batch_done();
-                }
-            }
-            // After a stop, the flusher commits the final position.
-            LaneEvent::Stopped => {
-                let _ = self.update_mark(false); // Otherwise the next owner skips the same messages again.
-                self.undo_delivery_count(&mut fetcher.io, control);
-            }
-            LaneEvent::Paused => self.on_pause(&mut fetcher.io, control),
-            LaneEvent::Reset => {
-                if self.committer.apply_reset(fetcher, batch, control) {
-                    self.poison.reset();
-                    self.gaps.invalidate();
-                }
-            }
-            LaneEvent::LeaseExpired => {
-                fetcher.seek(self.committer.position().id);
+        let clear = |this: &mut Self| this.window.iter().for_each(|w| w.clear(control));
+        self.without_workers(control, || true, clear);
+        match cause {
+            Interruption::Exit(_) if control.has_signal(LOST) => {
                 self.committer.discard_uncommitted();
-                self.loaded.set(false);
             }
-            LaneEvent::HistoryChanged(common) => {
-                self.committer.roll_back(fetcher, control, common);
-                self.gaps.forget_stream();
-                self.replays.restart();
-                self.loaded.set(false);
+            // The flusher commits the final position.
+            Interruption::Exit(_) => {
+                let _ = self.update_mark(control, false); // Otherwise the next owner skips the same messages again.
+                // The stop signal has closed the lane's own connection.
+                let (position, timeout) = (self.committer.position().id, SHUTDOWN_WRITE_TIMEOUT);
+                let connect = || control.dial_separate(io, timeout);
+                if let Err(e) = self.crashes.undo(control, position, timeout, connect) {
+                    log::debug!("cannot undo a delivery count: {e} ({control})");
+                }
             }
-            LaneEvent::Lost => self.committer.discard_uncommitted(),
+            _ => {}
         }
+    }
+
+    fn rebuild(&mut self, control: &Control, common: Option<StreamId>) {
+        self.session = Session {
+            gaps: self.session.gaps.successor(common.is_some()),
+            ..Session::default()
+        };
+        self.is_loaded.set(false);
+        self.committer.rebuild(control, common);
+        self.marks().into_iter().for_each(MarkStore::release);
     }
 
     fn fetch_error_state(&self) -> Option<LaneState> {
@@ -518,56 +435,32 @@ impl Tracker for PositionTracker {
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
         if control.connect(io)? {
             self.committer.on_reconnect();
-            self.gaps.on_reconnect();
+            self.session.gaps.on_reconnect();
         }
         Ok(())
     }
 
     #[inline]
-    fn needs_admission(&self) -> bool {
-        !self.poison.is_normal()
+    fn unfinished(&self, batch: &FetchedBatch, index: usize) -> Option<u32> {
+        if !self.follows_crash() {
+            return None;
+        }
+        self.crashes.unfinished(batch.records()[index].id)
     }
 
-    fn suspicion(&self, batch: &FetchedBatch, _: &ConsumerSettings, index: usize) -> Option<u32> {
-        let unfinished = || self.poison.deliveries_of(batch.records()[index].id);
-        self.poison.is_isolating().then(unfinished)
-    }
-
-    #[cold]
-    fn admit(
+    fn set_counted(
         &mut self,
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
         index: usize,
-    ) -> Step {
-        let id = batch.records()[index].id;
-        while let Admission::CountAndDeliver(count) = self.poison.admit(id) {
-            match self.count_delivery(io, control, count) {
-                Ok(PositionCommit::Stored) if control.has_outage() => control.mark_recovered(),
-                Ok(PositionCommit::Stored) => {}
-                Ok(result) => {
-                    let e = self.committer.commit_rejected(control, result);
-                    let e = e.with_operation("count a delivery");
-                    control.back_off(io, &e, self.error_state());
-                }
-                Err(e) if e.is_connection_reusable() => {
-                    // A rejected count must not block delivery.
-                    log::debug!(
-                        "cannot store the delivery count, delivering anyway: {e} ({control})"
-                    );
-                    self.poison.skip_count();
-                    break;
-                }
-                Err(e) => control.back_off(io, &e, self.error_state()),
-            }
-            poll_signals(self, io, control)?;
-        }
-        Ok(())
-    }
-
-    fn uncount(&mut self, io: &mut LaneIo, _: &FetchedBatch, control: &Control) {
-        self.undo_delivery_count(io, control);
+        is_counted: bool,
+    ) -> Result<()> {
+        let (c, id) = (
+            io.connection("count a delivery")?,
+            batch.records()[index].id,
+        );
+        self.crashes.count_call(c, control, id, is_counted)
     }
 
     #[inline]
@@ -577,9 +470,6 @@ impl Tracker for PositionTracker {
             Commit::Message => 1, // Each message is committed before the next is delivered.
             _ => settings.batch_size as usize, // A read of packed entries can have more.
         };
-        if !self.poison.is_normal() {
-            plan.unfinished = self.poison.prior_deliveries();
-        }
         plan
     }
 
@@ -635,9 +525,8 @@ impl Tracker for PositionTracker {
     ) -> Step<Option<StoredDeadLetter>> {
         let record = &message.record;
         let stored = retry(self, io, control, |tracker, io| {
-            let mut letter = message.dead_letter(control);
-            let earlier = tracker.poison.deliveries_of(record.id);
-            letter.metadata.deliveries = letter.metadata.deliveries.saturating_add(earlier);
+            let unfinished = tracker.crashes.unfinished(record.id).unwrap_or(0);
+            let letter = message.dead_letter(control).after_crashes(unfinished);
             if let Some(marks) = tracker.marks() {
                 marks.confirm(control, Some(record.id))?;
             }
@@ -647,9 +536,7 @@ impl Tracker for PositionTracker {
         })?;
         self.advance_to(record.id, record.nth);
         self.committer.mark_committed(); // The script committed the position.
-        if let (Err(e), Some(marks)) = (self.update_mark(false), self.marks()) {
-            marks.interrupt(control, &e);
-        }
+        let _ = self.update_mark(control, false); // A failure interrupts the lane.
         control.mark_recovered();
         Ok(stored)
     }
@@ -663,7 +550,7 @@ impl Tracker for PositionTracker {
     }
 
     fn error_state(&self) -> Option<LaneState> {
-        if self.gaps.is_ahead() {
+        if self.session.gaps.is_ahead() {
             return Some(LaneState::Ahead);
         }
         self.committer

@@ -98,12 +98,14 @@ impl Window {
 
     /// Sets the position that follows the last message.
     pub(super) fn set_end(&mut self, end: ReadPosition) {
-        // If the stream was recreated, the positions of the remaining messages are not valid in it.
-        let moves_back = self.slots.back().is_some_and(|s| s.position.id > end.id);
-        let count = if moves_back { usize::MAX } else { 1 };
-        for slot in self.slots.iter_mut().rev().take(count) {
+        if let Some(slot) = self.slots.back_mut() {
             slot.position = end;
         }
+    }
+
+    /// Returns `true` if a message can be taken for its first call.
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     /// Returns `Some` if a message can be taken, with the time before which none can.

@@ -12,6 +12,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -27,6 +28,9 @@ use crate::{
     runtime::{Escaped, LogThrottle, clock},
     wire::StreamId,
 };
+
+/// A lane that does not start its next read within this time is no longer caught up, whatever it waits for.
+const MAX_TIME_BETWEEN_READS_MS: u64 = 500;
 
 /// The state of a lane, the thread that reads one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
@@ -176,8 +180,8 @@ pub(crate) struct LaneStats {
     payload_missing_ms: AtomicU64,
     /// When the last wait for the rate limit ends, on the coarse clock; 0 if there was none.
     rate_limited_ms: AtomicU64,
-    /// Whether the last read was empty.
-    is_caught_up: AtomicBool,
+    /// Until this time on the coarse clock, the last empty read shows that the lane is caught up.
+    caught_up_until_ms: AtomicU64,
     /// Time of the last empty read on the coarse clock; 0 if none.
     caught_up_ms: AtomicU64,
     /// Consecutive failed handler calls for the in-flight messages.
@@ -297,26 +301,40 @@ impl LaneStats {
         })
     }
 
-    /// Records an empty read.
-    pub(crate) fn mark_caught_up(&self) {
-        self.caught_up_ms.store(clock::coarse_ms().max(1), Relaxed);
-        self.is_caught_up.store(true, Relaxed);
-    }
-
-    /// Clears the caught-up flag, after a non-empty read or a restart.
+    /// Records that the lane starts a read. If it is caught up, it remains so while that read blocks.
     #[inline]
-    pub(crate) fn mark_behind(&self) {
-        self.is_caught_up.store(false, Relaxed);
+    pub(crate) fn start_read(&self, now_ms: u64) {
+        if now_ms < self.caught_up_until_ms.load(Relaxed) {
+            self.caught_up_until_ms.store(u64::MAX, Relaxed);
+        }
     }
 
-    /// Records that the in-flight messages were discarded and will be fetched again.
-    pub(crate) fn reset_in_flight(&self) {
-        self.mark_behind();
-        self.set_failed_calls(0);
+    /// Records the end of a read, and whether it was empty with all earlier messages processed.
+    #[inline]
+    pub(crate) fn end_read(&self, is_caught_up: bool) {
+        let mut until_ms = 0;
+        if is_caught_up {
+            self.restart_lag();
+            until_ms = clock::coarse_ms() + MAX_TIME_BETWEEN_READS_MS;
+        }
+        self.caught_up_until_ms.store(until_ms, Relaxed);
     }
 
+    /// Records that the lane polls, and sleeps for `delay` before its next read.
+    pub(crate) fn allow_delay(&self, delay: Duration) {
+        if self.is_caught_up() {
+            (self.caught_up_until_ms).fetch_add(clock::ceil_ms(delay), Relaxed);
+        }
+    }
+
+    /// Records that no unprocessed message is older than the current time.
+    pub(crate) fn restart_lag(&self) {
+        self.caught_up_ms.store(clock::coarse_ms().max(1), Relaxed);
+    }
+
+    /// Returns `true` if the last read was empty, and the lane has not waited for anything but messages since.
     pub(crate) fn is_caught_up(&self) -> bool {
-        self.is_caught_up.load(Relaxed)
+        clock::coarse_ms() < self.caught_up_until_ms.load(Relaxed)
     }
 
     /// Returns the time of the last empty read, on the coarse clock.

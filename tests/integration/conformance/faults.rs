@@ -75,10 +75,7 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
         let streams = Streams::open(settings).unwrap();
         let start = |mode: Mode, topic| {
             let builder = mode.configure(streams.consumer(topic));
-            let builder = builder
-                .max_deliveries(6)
-                .on_error(OnError::DeadLetter)
-                .retries(0);
+            let builder = builder.on_error(OnError::DeadLetter).retries(0);
             let handler = |m: &Message<'_>| {
                 if m.body() == b"poison" {
                     thread::sleep(ms(60));
@@ -98,8 +95,8 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
     publish_to(&case.streams, OTHER, 0, &["slow"]);
     let job = format!("{} {}", case.server.url(), case.topic);
     let run = || Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
-    let mut exits = (0..20).map(|_| run().0.wait().unwrap().code());
-    assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
+    let exits: Vec<_> = (0..6).map(|_| run().0.wait().unwrap().code()).collect();
+    assert_eq!(exits, [9, 9, 9, 9, 9, 0].map(Some));
     let letters = case.dead_letters();
     assert_eq!(
         letters.iter().map(|l| l.first_id).collect::<Vec<_>>(),
@@ -121,10 +118,10 @@ pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
         if mode.is_queue() {
             let _ = case.server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
             case.redis(&format!("XREADGROUP GROUP c x#00000000 STREAMS {key} >"));
-            case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT 3"));
+            case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT 2"));
         } else {
             let meta = format!("{}:meta", positions_key(topic));
-            let (field, count) = (format!("{p}:deliveries"), format!("{id} 3"));
+            let (field, count) = (format!("{p}:deliveries"), format!("0-0 {id} 2"));
             run_command(&case.server, &["HSET", &meta, &field, &count]);
         }
     }

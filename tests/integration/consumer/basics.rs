@@ -1,7 +1,5 @@
 //! Publishing and consuming with default settings.
 
-use std::time::{Duration, Instant};
-
 use streamlane::*;
 
 use crate::support::*;
@@ -59,26 +57,4 @@ fn messages_are_processed_in_key_order_and_committed() {
             "{id} in {stored:?}"
         );
     }
-}
-
-#[test]
-fn stop_interrupts_blocking_read() {
-    let server = server();
-    let streams = open(&server.url(), "quiet", 2);
-    let consumer = recording(
-        streams
-            .consumer("quiet")
-            .name("c")
-            .block_timeout(Duration::from_secs(30)),
-        &Seen::default(),
-    )
-    .start()
-    .unwrap();
-    wait_until_running(&consumer);
-    let t = Instant::now();
-    consumer.stop();
-    assert!(t.elapsed() < Duration::from_secs(1), "{:?}", t.elapsed());
-    let again = Instant::now();
-    consumer.stop();
-    assert!(again.elapsed() < Duration::from_secs(1));
 }

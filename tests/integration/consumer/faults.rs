@@ -3,7 +3,7 @@
 use streamlane::{
     admin::consumers::ProgressState,
     config::OnError,
-    consumer::{ConsumerBuilder, LaneState, LeaseState},
+    consumer::{ConsumerBuilder, GapCause, LaneState, LeaseState},
     health::{Rule, Status},
     *,
 };
@@ -171,3 +171,49 @@ fn an_instance_whose_reads_are_denied_releases_its_partitions(mode: Mode) {
     check_handover(mode, "ACL SETUSER limited -xread -xreadgroup");
 }
 in_modes!(an_instance_whose_reads_are_denied_releases_its_partitions: ordered, leased_queue);
+
+/// The lane has read the message and has committed nothing when the stream is deleted.
+fn stream_that_is_deleted_before_the_first_commit_is_a_gap(mode: Mode) {
+    for closes_connections in [false, true] {
+        let (case, gaps) = (Case::new(mode, 1), Seen::default());
+        case.publish(0, &["hold", "a"]);
+        let record = gaps.clone();
+        let instance = case.start(|b| b.on_gap(move |gap| record.push(gap.cause)));
+        case.gate.wait_for(0);
+        case.redis(&format!("DEL {}", stream_key(&case.topic, 0)));
+        if closes_connections {
+            case.redis("CLIENT KILL TYPE normal");
+        }
+        case.gate.open();
+        gaps.wait_for(1);
+        instance.wait_for_rule(Rule::Gap);
+        case.publish(0, &["new"]);
+        wait_until("the new message", || !case.attempts("new").is_empty());
+        assert_eq!(gaps.all(), [GapCause::Recreated]);
+    }
+}
+in_modes!(
+    stream_that_is_deleted_before_the_first_commit_is_a_gap:
+    ordered, keyed, transactional, work_queue, pool, leased_queue
+);
+
+fn queue_calls_on_gap_if_its_stream_was_deleted_but_not_only_its_group(mode: Mode) {
+    let (case, gaps) = (Case::new(mode, 1), Seen::default());
+    let (key, record) = (stream_key(&case.topic, 0), gaps.clone());
+    case.publish(0, &["a"]);
+    let instance = case.start(|b| b.on_gap(move |gap| record.push(gap.cause)));
+    case.processed.wait_for(1);
+    case.redis(&format!("XGROUP DESTROY {key} c"));
+    case.publish(0, &["b"]);
+    instance.finish();
+    assert_eq!(gaps.all(), []);
+    case.restart(); // Stores a checkpoint.
+
+    case.redis(&format!("DEL {key}"));
+    case.publish(0, &["c"]);
+    let record = gaps.clone();
+    case.start(|b| b.on_gap(move |gap| record.push(gap.cause)))
+        .finish();
+    assert_eq!(gaps.all(), [GapCause::Recreated]);
+}
+in_modes!(queue_calls_on_gap_if_its_stream_was_deleted_but_not_only_its_group: work_queue, leased_queue);

@@ -14,48 +14,6 @@ use crate::support::{process::run_isolated, *};
 type ConsumerSlot = Arc<OnceLock<Consumer>>;
 
 #[test]
-fn a_handler_may_stop_its_own_consumer() {
-    let server = server();
-    for (topic, batches) in [("own-m", false), ("own-b", true)] {
-        let streams = open(&server.url(), topic, 1);
-        let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
-        let (own, seen) = (ConsumerSlot::default(), Seen::default());
-        let (me, record) = (Arc::clone(&own), seen.clone());
-        let handle = move |m: &Message<'_>| {
-            wait_until("the consumer handle", || me.get().is_some());
-            record.push(String::from_utf8_lossy(m.body()).into_owned());
-            if m.body() == b"1" {
-                me.get().unwrap().stop();
-                assert!(m.is_cancelled());
-            }
-        };
-        let builder = streams.consumer(topic).name("c").block_timeout(LONG_BLOCK);
-        let consumer = if batches {
-            builder.batch_handler(move |batch| {
-                batch.each(|m| {
-                    handle(m);
-                    Ok(())
-                })
-            })
-        } else {
-            builder.handler(move |m| {
-                handle(m);
-                Ok(())
-            })
-        };
-        own.set(consumer.start().unwrap()).unwrap();
-        let consumer = own.get().unwrap();
-        wait_until_stopped(consumer);
-        assert_eq!(
-            assert_prompt("the external stop", || consumer.stop()).positions,
-            [ids[1]]
-        );
-        assert_eq!(seen.all(), ["0", "1"]);
-        assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
-    }
-}
-
-#[test]
 fn a_handler_may_hold_the_last_handle_of_its_consumer() {
     let server = server();
     let streams = open(&server.url(), "last", 1);

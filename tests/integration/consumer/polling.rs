@@ -203,7 +203,7 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
     if delivery == Delivery::Ordered {
         run_command(
             &server,
-            &["HSET", &meta, "0:deliveries", &format!("{id} 5")],
+            &["HSET", &meta, "0:deliveries", &format!("0-0 {id} 2 {id} 3")],
         );
     } else {
         run_command(
@@ -212,13 +212,13 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
         );
         run_command(
             &server,
-            &["XCLAIM", &stream, "c", "old", "0", &id, "RETRYCOUNT", "5"],
+            &["XCLAIM", &stream, "c", "old", "0", &id, "RETRYCOUNT", "3"],
         );
     }
     let count = || {
         if delivery == Delivery::Ordered {
             let stored = command_text(&server, &["HGET", &meta, "0:deliveries"]);
-            Reply::Int(stored[id.len() + 1..].parse().unwrap())
+            Reply::Int(stored.rsplit(' ').next().unwrap().parse().unwrap())
         } else {
             run_command(&server, &["XPENDING", &stream, "c", "-", "+", "1"]).items()[0].items()[3]
                 .clone()
@@ -229,9 +229,9 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
     consumer.consumer().resume();
     wait_for_state(consumer.consumer(), 0, LaneState::Running);
     thread::sleep(SHORT);
-    wait_until("the old count", || count() == Reply::Int(5));
+    wait_until("the old count", || count() == Reply::Int(3));
     drop(next(&mut consumer));
     let batch = next(&mut consumer);
-    assert_eq!((batch.len(), count()), (1, Reply::Int(6)));
+    assert_eq!((batch.len(), count()), (1, Reply::Int(4)));
 }
 in_modes!(suspected_poison_message_is_counted_only_when_polled: ordered, leased_queue);

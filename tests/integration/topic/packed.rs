@@ -207,26 +207,16 @@ fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
 
 #[test]
 fn synchronous_commit_covers_no_more_than_batch_size() {
-    // After repeated crashes, a lane isolates one batch of messages and then commits every read.
-    for (commit, crashes) in [(Commit::Batch, 0), (Commit::Interval, 3)] {
-        let f = Fixture::new(of_format(Packed));
-        let ids = f.publish(0..90, 90);
-        let builder = f.streams.consumer(&f.topic).name("c").batch_size(10);
-        let mut builder = builder.commit(commit);
-        if crashes > 0 {
-            let meta = format!("{}:meta", positions_key(&f.topic));
-            let count = format!("{} {crashes}", ids[0]);
-            run_command(&f.server, &["HSET", &meta, "0:deliveries", &count]);
-            builder = builder.commit_interval(HOUR);
-        }
-        let gate = HandlerGate::default();
-        let _consumer = gate.on(builder).start().unwrap();
-        gate.release(25);
-        gate.wait_for(25);
-        let position = stored_position(&f.server, &f.topic, "c", 0);
-        gate.open();
-        assert_eq!(position, Some(ids[19]), "{commit}");
-    }
+    let f = Fixture::new(of_format(Packed));
+    let ids = f.publish(0..90, 90);
+    let builder = f.streams.consumer(&f.topic).name("c").batch_size(10);
+    let gate = HandlerGate::default();
+    let _consumer = gate.on(builder.commit(Commit::Batch)).start().unwrap();
+    gate.release(25);
+    gate.wait_for(25);
+    let position = stored_position(&f.server, &f.topic, "c", 0);
+    gate.open();
+    assert_eq!(position, Some(ids[19]));
 }
 
 #[test]

@@ -254,6 +254,36 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
     });
 }
 
+/// The lane is in a call during the failover, and exits without connecting to the new primary.
+#[test]
+fn partition_with_a_lost_position_is_released_before_the_shutdown_timeout() {
+    let (pair, topic, seen) = (Replicated::start(), &*unique_topic(), Seen::default());
+    let address = Relay::to(&pair.primary).unwrap();
+    let start = |url: &str, pod| {
+        let streams = Streams::open(settings(url, topic, 2).instance_name(pod)).unwrap();
+        let (builder, seen) = (streams.consumer(topic).name("c"), seen.clone());
+        let handler = move |m: &Message<'_>| {
+            seen.push(body_text(m));
+            wait_until("the revocation", || m.body() != b"lost" || m.is_cancelled());
+            Ok(())
+        };
+        let builder = builder.lease_renew(SHORT).shutdown_timeout(HOUR);
+        let consumer = builder.handler(handler).start().unwrap();
+        (streams, consumer)
+    };
+    let (streams, _first) = start(&address.url(), "a");
+    publish_to(&streams, topic, 1, &["kept"]);
+    seen.wait_for(1);
+    pair.catch_up();
+    pair.promote();
+    publish_to(&streams, topic, 1, &["lost"]);
+    seen.wait_for(2);
+    address.redirect_to(&pair.replica).unwrap();
+    address.reset();
+    let (_streams, joined) = start(&pair.replica.url(), "b");
+    wait_until("the release", || joined.owned() == [1]);
+}
+
 #[test]
 fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
     // This consumer neither blocks nor commits, so it stays connected during the demotion.

@@ -290,7 +290,7 @@ fn extreme_numbers_stop_neither_consumers_nor_admin_calls(mode: Mode) {
         "HSET re:p:{@}:c 4294967295 5-0",
         "HSET re:p:{@}:c:meta 0:ordinal LAST~MAX",
         "HSET re:p:{@}:c:meta 0:ordinal LAST~9223372036854775807",
-        "HSET re:p:{@}:c:meta partitions 4294967295 0:deliveries 1-0~4294967295",
+        "HSET re:p:{@}:c:meta partitions 4294967295 0:deliveries 0-0~1-0~4294967295~1-0~4294967295",
         "HSET re:m:{@} maxLen 9223372036854775807 retentionSeconds 9223372036854775807",
         "HSET re:m:{@} retentionVersion 9223372036854775807 clampReleaseThreshold nan",
         "ZADD re:dl:{@} inf a 9e18 b -inf c",

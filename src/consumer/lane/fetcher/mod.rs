@@ -10,12 +10,12 @@ use std::{
 use smallvec::SmallVec;
 
 use self::request::RequestPrefix;
-use super::{batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo};
+use super::{batch::FetchedBatch, control::Control, fetch_size::FetchSize, io::LaneIo};
 use crate::{
     config::Commit,
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Outcome, Result},
-    message::{ParseProgress, UnpackOptions},
+    message::{Index, ParseProgress, UnpackOptions},
     resp::{self, ByteRange},
     runtime::{clock, log},
     wire::{MAX_ID_BYTES, StreamId},
@@ -42,6 +42,7 @@ const MAX_JITTER_MS: u64 = 100;
 
 /// Reads one stream, and keeps the cursor and the size of the next read.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Fetcher {
     pub(crate) io: LaneIo,
     env: Arc<ConsumerEnv>,
@@ -49,6 +50,8 @@ pub(crate) struct Fetcher {
     prefix: RequestPrefix,
     /// Read this member's pending entries after the cursor instead of new entries (`>`).
     reading_pending: bool,
+    /// Whether packed entries are replaced with their messages. A queue cannot acknowledge part of an entry.
+    unpacks: bool,
     /// A temporary upper bound on `COUNT`.
     max_count: u32,
     /// A temporary upper bound on `BLOCK`.
@@ -76,6 +79,7 @@ impl Fetcher {
             fetch_size: FetchSize::new(env.settings.batch_size, env.settings.batch_bytes as usize),
             prefix: RequestPrefix::default(),
             reading_pending: false,
+            unpacks: env.group().is_none(),
             max_count: u32::MAX,
             max_block: Duration::MAX,
             block_jitter: Duration::ZERO,
@@ -85,6 +89,30 @@ impl Fetcher {
             confirmed: false,
             lost_connection: false,
         }
+    }
+
+    /// Reads up to `count` entries of the retry stream of an ordered consumer, on a lane's connection. Does not block,
+    /// and lists the filtered entries.
+    pub(crate) fn read_replays(
+        io: &mut LaneIo,
+        control: &Control,
+        after: StreamId,
+        count: u32,
+    ) -> Result<FetchedBatch> {
+        let (env, arenas) = (&control.resources().env, &control.resources().arenas);
+        let mut batch = FetchedBatch::new(env, arenas);
+        batch.index = Index::with_capacity(count as usize).tracking_skipped();
+        let mut fetcher = Self {
+            cursor: after,
+            max_count: count,
+            max_block: Duration::ZERO,
+            unpacks: false,
+            ..Self::new(env, io.take(), env.keys.retries.as_bytes().into())
+        };
+        let read = (fetcher.request(true, |_| {}))
+            .and_then(|()| fetcher.receive(&mut batch, 0, None, |_, _| Ok(())));
+        *io = fetcher.io;
+        read.map(|_| batch)
     }
 
     pub(crate) fn cursor(&self) -> StreamId {
@@ -100,13 +128,6 @@ impl Fetcher {
     pub(crate) fn move_to(&mut self, id: StreamId) {
         debug_assert!(!self.io.is_outstanding());
         self.cursor = id;
-    }
-
-    /// Sets the cursor and discards a prefetched reply.
-    pub(crate) fn seek(&mut self, id: StreamId) {
-        self.io.disconnect();
-        self.cursor = id;
-        self.lost_connection = false;
     }
 
     /// Rereads this member's pending entries from the start, then continues with new entries.
@@ -275,16 +296,15 @@ impl Fetcher {
     /// Replaces packed entries with their messages. Returns the number of entries in the batch.
     #[inline]
     fn unpack(&self, batch: &mut FetchedBatch) -> u32 {
-        // A queue cannot acknowledge part of an entry, so it dead-letters the whole entry.
-        if !batch.index.has_packed() || self.env.group().is_some() {
+        if !batch.index.has_packed() || !self.unpacks {
             return batch.index.read();
         }
         let options = UnpackOptions {
             cursor: self.cursor,
             filter: &self.env.filter,
             max_messages: match self.env.settings.commit {
-                Commit::Batch => self.max_count.min(self.env.settings.batch_size),
-                _ => self.max_count,
+                Commit::Batch => self.env.settings.batch_size,
+                _ => u32::MAX,
             },
             max_bytes: self.max_reply_bytes(),
         };

@@ -17,7 +17,6 @@ pub(crate) use self::{
     reply::PositionCommit,
     values::{CommittedPosition, LoadedPosition, LoadedPositions, StoredMarker},
 };
-use super::poison_detector::DeliveryCount;
 use crate::{
     assignment::Lease,
     commands::{self, StreamInfo},
@@ -429,31 +428,30 @@ impl PositionStore {
     }
 
     /// Loads the count. Blocks for one round trip.
-    pub(crate) fn load_delivery_count(
+    pub(crate) fn load_crash_record(
         &self,
         connection: &mut Connection,
         partition: u32,
         timeout: Duration,
-    ) -> Result<Option<DeliveryCount>> {
+    ) -> Result<Option<Vec<u8>>> {
         // HMGET needs the same ACL permission as loading positions.
         let get = commands::hmget(self.meta_key(), [delivery_count_field(partition)]);
-        let found = get.run(connection, timeout)?.pop().flatten();
-        Ok(found.and_then(|text| DeliveryCount::parse(&text)))
+        Ok(get.run(connection, timeout)?.pop().flatten())
     }
 
-    /// Stores the count. Blocks for one round trip, or two if the script is not cached.
-    pub(crate) fn store_delivery_count(
+    /// Stores the record. Blocks for one round trip, or two if the script is not cached.
+    pub(crate) fn store_crash_record(
         &self,
         connection: &mut Connection,
         partition: u32,
-        count: DeliveryCount,
+        record: String,
         timeout: Duration,
     ) -> Result<PositionCommit> {
-        let pair = (delivery_count_field(partition), count.to_string());
+        let pair = (delivery_count_field(partition), record);
         self.store_as_owner(connection, partition, pair, timeout)
     }
 
-    /// Stores [`LoadedPositions::has_mark`]. Blocks like [`store_delivery_count`](Self::store_delivery_count).
+    /// Stores [`LoadedPositions::has_mark`]. Blocks like [`store_crash_record`](Self::store_crash_record).
     pub(crate) fn store_has_mark(
         &self,
         connection: &mut Connection,

@@ -12,7 +12,7 @@ fn delivery_count_comes_from_server() {
     let streams = open(&server.url(), "server-count", 1);
     publish(&streams, "server-count", 0..1);
     leave_pending(&server, "server-count", "ghost");
-    set_delivery_count(&server, "server-count", "7");
+    set_delivery_count(&server, "server-count", "3");
     let seen = Seen::default();
     let builder = worker(&streams, "server-count")
         .on_error(OnError::Retry)
@@ -24,8 +24,8 @@ fn delivery_count_comes_from_server() {
         .start()
         .unwrap();
     let letter = wait_for_dead_letters(&streams, "server-count", 1).remove(0);
-    assert_eq!((letter.deliveries, letter.attempts), (8, 0));
-    assert_eq!(seen.all()[0].attempt, 8);
+    assert_eq!((letter.deliveries, letter.attempts), (4, 0));
+    assert_eq!(seen.all()[0].attempt, 4);
 }
 
 #[test]

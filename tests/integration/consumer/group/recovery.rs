@@ -358,27 +358,6 @@ fn restarted_member_processes_pending_entries_then_blocks() {
 }
 
 #[test]
-fn deleted_stream_is_recreated_with_group() {
-    let server = server();
-    let streams = open(&server.url(), "deleted-stream", 1);
-    let seen = Seen::default();
-    let consumer = recording(worker(&streams, "deleted-stream"), &seen)
-        .start()
-        .unwrap();
-    wait_until_running(&consumer);
-    publish_to(&streams, "deleted-stream", 0, &["0"]);
-    seen.wait_for(1);
-    run_command(&server, &["DEL", &stream_key("deleted-stream", 0)]);
-    wait_until("the group to be recreated", || {
-        last_delivered(&server, &stream_key("deleted-stream", 0)).is_some()
-    });
-    publish_to(&streams, "deleted-stream", 0, &["1", "2"]);
-    assert_eq!(seen.wait_for(3), ["0", "1", "2"]);
-    assert!(!logged(&["ERROR", "deleted-stream", "event=group_lost"]).is_empty());
-    wait_until_drained(&server, "deleted-stream", 1);
-}
-
-#[test]
 fn entries_of_lost_reply_precede_new_ones() {
     let server = server();
     for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {

@@ -220,11 +220,30 @@ fn message_of_a_replaced_stream_does_not_move_the_position() {
     wait_until_held(&instance, old);
     case.redis(&format!("DEL {key}"));
     case.redis(&format!("XADD {key} 5-0 t T k new b new"));
-    assert_eq!(case.processed.wait_for(1)[0].body, "new");
+    wait_until("the gap", || instance.total(|p| p.gaps) == 1);
     case.gate.open();
-    case.processed.wait_for(2);
+    assert_eq!(case.processed.wait_for(2)[1].body, "new");
     instance.stop();
     assert_eq!(position(&case), Some(StreamId::new(5, 0)));
+}
+
+#[test]
+fn restored_copy_of_the_stream_does_not_move_the_position_past_a_waiting_message() {
+    let case = keyed();
+    let key = stream_key(&case.topic, 0);
+    let ids = publish_keys(&case, ["a", "later", "b"]);
+    case.redis(&format!("COPY {key} copy"));
+    publish_keys(&case, ["lost"]);
+    let instance = case.start(|b| b);
+    case.processed.wait_for(3);
+    case.redis(&format!("COPY copy {key} REPLACE"));
+    wait_until("the gap", || instance.total(|p| p.gaps) == 1);
+    publish_keys(&case, ["new"]);
+    wait_until("the new message", || !case.attempts("new").is_empty());
+    instance.stop();
+    assert!(position(&case) < Some(ids[1]));
+    assert_eq!(instance.total(|p| p.gaps), 1);
+    assert_eq!(bodies(&case.restart()), ["b", "later", "new"]);
 }
 
 #[test]
@@ -348,7 +367,7 @@ fn child_builder() -> Option<(Streams, ConsumerBuilder, String)> {
 #[test]
 fn only_the_poison_message_among_many_keys_fails() {
     if let Some((_streams, builder, _)) = child_builder() {
-        let consumer = builder.max_deliveries(4).batch_size(20).handler(|m| {
+        let consumer = builder.batch_size(20).handler(|m| {
             thread::sleep(if m.key() == "slow" { SOON } else { ms(1) });
             if m.body() == b"poison" {
                 process::exit(9);
@@ -362,13 +381,37 @@ fn only_the_poison_message_among_many_keys_fails() {
     publish_keys(&case, ["slow"; 10]);
     publish_keys(&case, numbers(0..40));
     let poison = publish_keys(&case, ["poison", "last"])[0];
-    let mut exits = (0..40).map(|_| start_child(&case, "a").0.wait().unwrap().code());
+    let mut exits = (0..8).map(|_| start_child(&case, "a").0.wait().unwrap().code());
     assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
     let letters = case.dead_letters();
     assert_eq!(
         letters.iter().map(|l| l.first_id).collect::<Vec<_>>(),
         [poison]
     );
+}
+
+#[test]
+fn unrelated_kills_do_not_isolate_a_deferred_key() {
+    if let Some((streams, builder, _)) = child_builder() {
+        let consumer = builder.handler(|m| match m.body() {
+            b"later" => Err(LedgerDown).or_retry_after(SOON),
+            _ => Ok(()),
+        });
+        let _consumer = consumer.start().unwrap();
+        wait_until("the other key", || {
+            streams.partitions().iter().any(|p| p.handled == 1)
+        });
+        thread::sleep(SECOND);
+        process::exit(9);
+    }
+    let case = keyed();
+    publish_keys(&case, ["later", "a"]);
+    for _ in 0..3 {
+        assert_eq!(start_child(&case, "a").0.wait().unwrap().code(), Some(9));
+    }
+    let _instance = case.start(|b| b);
+    assert_eq!(bodies(&case.processed.wait_for(1)), ["a"]);
+    assert_eq!(case.logged(&["event=poison_suspected"]), [""; 0]);
 }
 
 /// Each body is the number of the message within its key.

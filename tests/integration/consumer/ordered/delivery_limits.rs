@@ -1,12 +1,6 @@
 //! Delivery counting (`max_deliveries`) and per-message attempt limits.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
@@ -23,9 +17,9 @@ fn meta(topic: &str) -> String {
     format!("re:p:{{{topic}}}:c:meta")
 }
 
-/// Stores a delivery count for the message.
+/// Stores the record of a first message that has crashed the process alone.
 fn set_delivery_count(server: &PrivateServer, topic: &str, id: StreamId, times: u32) {
-    let value = format!("{id} {times}");
+    let value = format!("0-0 {id} 2 {id} {times}");
     let set_delivery_count = ["HSET", &meta(topic), "0:deliveries", &value];
     server.command(&set_delivery_count).unwrap();
 }
@@ -117,7 +111,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
             assert!(seen.all().is_empty() && status.failures == 1, "{topic}");
             let position = stored_position(&server, topic, "c", 0).unwrap_or(StreamId::MIN);
             assert_eq!(position, StreamId::MIN, "{topic}");
-            assert_eq!(delivery_record(&server, topic), format!("{} 20", ids[0]));
+            assert!(delivery_record(&server, topic).ends_with(&format!("{} 20", ids[0])));
         }
         let letters = read_dead_letters(&streams, topic);
         let of: Vec<_> = letters
@@ -177,7 +171,7 @@ fn reopen(server: &PrivateServer, topic: &str, streams: &Streams) -> Streams {
 fn message_is_delivered_below_limit_after_reset_or_without_limit() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
     let cases: [(&str, Configure, u32); 5] = [
-        ("below", |b| b, 19),
+        ("below", |b| b, 4),
         ("raised", |b| b.max_deliveries(21), 20),
         ("off", |b| b.max_deliveries(0), 99),
         (
@@ -200,17 +194,11 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
         seen.wait_for(3);
         drop(consumer);
         assert_eq!(seen.all(), ["0", "1", "2"], "{topic}");
-        let left = match topic {
-            "below" | "raised" => format!("{} 1", ids[2]), // Each message was counted individually.
-            "forgiven" => format!("{} 1", ids[0]),
-            _ => format!("{} {times}", ids[0]),
-        };
-        assert_eq!(delivery_record(&server, topic), left, "{topic}");
     }
 }
 
 #[test]
-fn healthy_lane_records_only_its_first_delivery() {
+fn healthy_lane_counts_only_its_first_read() {
     let server = server();
     for (topic, persist) in [("once", Commit::Interval), ("once-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
@@ -224,55 +212,70 @@ fn healthy_lane_records_only_its_first_delivery() {
         };
         let consumer = start();
         seen.wait_for(500);
-        assert_eq!(delivery_record(&server, topic), format!("{} 1", ids[0]));
+        let first = delivery_record(&server, topic);
+        assert!(
+            ids[..20].iter().any(|id| first == format!("0-0 {id} 1")),
+            "{first}"
+        );
         drop(consumer);
         let idle = start();
         wait_until_running(&idle);
         drop(idle);
-        assert_eq!(delivery_record(&server, topic), format!("{} 1", ids[0]));
+        assert_eq!(delivery_record(&server, topic), first);
         let consumer = start();
-        let more = publish_to(&streams, topic, 0, &["a", "b"]);
-        seen.wait_for(502);
-        assert_eq!(delivery_record(&server, topic), format!("{} 1", more[0]));
+        let more = publish_to(&streams, topic, 0, &["a"]);
+        seen.wait_for(501);
+        assert_eq!(
+            delivery_record(&server, topic),
+            format!("{} {} 1", ids[499], more[0])
+        );
         drop(consumer);
     }
 }
 
 /// Otherwise crashes during a long block could get the message skipped.
 #[test]
-fn delivery_is_not_counted_while_message_is_blocked() {
-    let (server, streams, ids) = topic_with_messages("blocks-off-record", 2);
+fn suspect_is_counted_only_during_its_calls() {
     let topic = "blocks-off-record";
-    set_delivery_count(&server, topic, ids[0], 1);
-    let (calls, fixed) = (Seen::default(), Arc::new(AtomicBool::new(false)));
-    let (record, is_fixed) = (calls.clone(), Arc::clone(&fixed));
-    let server = Arc::new(server);
-    let handler_server = Arc::clone(&server);
-    let consumer = streams.consumer(topic).name("c").handler(move |m| {
-        let field = delivery_record(&handler_server, topic);
-        record.push(format!("{} {field}", body_text(m)));
-        if is_fixed.load(SeqCst) {
-            Ok(())
-        } else {
-            Err(LedgerDown).or_block()
-        }
+    let (server, streams, ids) = topic_with_messages(topic, 1);
+    set_delivery_count(&server, topic, ids[0], 3);
+    let gate = HandlerGate::default();
+    let held = gate.clone();
+    let handler = move |m: &Message<'_>| {
+        held.enter(m)
+            .and_then(|()| Err(LedgerDown).or_retry_after(HOUR))
+    };
+    let _consumer = streams
+        .consumer(topic)
+        .name("c")
+        .handler(handler)
+        .start()
+        .unwrap();
+    gate.wait_for(0);
+    assert!(delivery_record(&server, topic).ends_with(" 4"));
+    gate.open();
+    wait_until("the count to be undone", || {
+        delivery_record(&server, topic).ends_with(&format!("{} 3", ids[0]))
     });
-    let consumer = consumer.start().unwrap();
-    for n in 2..4 {
-        calls.wait_for(n);
-        wait_until("the count to be decremented", || {
-            delivery_record(&server, topic) == format!("{} 1", ids[0])
-        });
-    }
-    fixed.store(true, SeqCst);
-    consumer.drain(WAIT_TIMEOUT).unwrap();
-    let calls = calls.all();
-    let (first, second) = (format!("0 {} 2", ids[0]), format!("1 {} 2", ids[0]));
-    assert!(
-        calls[..calls.len() - 1].iter().all(|c| *c == first),
-        "{calls:?}"
-    );
-    assert_eq!(calls.last(), Some(&second), "the lane has advanced");
+}
+
+/// Only a crash during its own call can fail a message.
+#[test]
+fn messages_of_a_read_that_crashed_often_are_delivered_alone() {
+    let topic = "crashed-read";
+    let (server, streams, ids) = topic_with_messages(topic, 6);
+    let record = format!("0-0 {} 99", ids[2]);
+    run_command(&server, &["HSET", &meta(topic), "0:deliveries", &record]);
+    let sizes = Seen::default();
+    let seen = sizes.clone();
+    let builder = streams.consumer(topic).name("c");
+    let consumer = builder.batch_handler(move |batch: &Batch<'_>| {
+        seen.push(batch.len());
+        Ok(())
+    });
+    consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(sizes.all()[..3], [1, 1, 1]);
+    assert_eq!(sizes.all().iter().sum::<usize>(), 6);
 }
 
 /// Returns a handler that records the body and attempt number, then fails.

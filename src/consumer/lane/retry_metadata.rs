@@ -21,12 +21,12 @@ use crate::{
 /// A retried message's original location and earlier failures.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RetryMetadata {
-    pub(super) partition: u32,
-    pub(super) first: StreamId,
-    pub(super) since_ms: u64,
-    pub(super) attempts: u32,
+    pub(crate) partition: u32,
+    pub(crate) first: StreamId,
+    pub(crate) since_ms: u64,
+    pub(crate) attempts: u32,
     /// Includes deliveries under earlier entry IDs.
-    pub(super) deliveries: u32,
+    pub(crate) deliveries: u32,
 }
 
 const FIELD_COUNT: usize = 6;
@@ -57,7 +57,7 @@ impl RetryMetadata {
 
     /// Parses and strips the metadata fields from `record`. Returns `None` and leaves it unchanged
     /// if they are missing or invalid.
-    pub(super) fn strip(bytes: &[u8], record: &mut IndexEntry) -> Option<Self> {
+    pub(crate) fn strip(bytes: &[u8], record: &mut IndexEntry) -> Option<Self> {
         let mut c = Cursor::new(bytes, record.fields as usize);
         let mut pair = || {
             let name = c.text().ok()??;
