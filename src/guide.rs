@@ -3,8 +3,8 @@
 //! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
 //!   [testing].
 //! - **Features:** [publishing], [work queues](work_queues), [concurrency and rate limits](concurrency),
-//!   [polling], [live readers](live_readers), [packed topics](packed_topics), [outbox and idempotency](outbox),
-//!   [recipes], [codecs], [event sourcing](event_sourcing), [tracing],
+//!   [polling], [live readers](live_readers), [packed topics](packed_topics), [exactly once](exactly_once),
+//!   [outbox and idempotency](outbox), [recipes], [codecs], [event sourcing](event_sourcing), [tracing],
 //!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
 //! - **Production:** [configuration], [retention], [deployment], [failover], [security],
 //!   [Redis Cluster](cluster), [operations], [performance], [sizing],
@@ -29,6 +29,7 @@ macro_rules! pages {
 [deployment]: crate::guide::deployment
 [error handling]: crate::guide::error_handling
 [event sourcing]: crate::guide::event_sourcing
+[exactly once]: crate::guide::exactly_once
 [failover]: crate::guide::failover
 [getting started]: crate::guide::getting_started
 [guarantees]: crate::guide::guarantees
@@ -69,6 +70,7 @@ pages! {
     polling: "polling.md",
     live_readers: "live-readers.md",
     packed_topics: "packed-topics.md",
+    exactly_once: "exactly-once.md",
     outbox: "outbox.md",
     recipes: "recipes.md",
     #[cfg(any(not(doctest), feature = "msgpack"))]

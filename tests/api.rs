@@ -53,6 +53,8 @@ fn public_types_implement_expected_traits() {
     owned::<BufferedPublisher>();
     owned::<Outbox>();
     owned::<StateStore>();
+    owned::<outbox::KeyedState<std::rc::Rc<u8>>>();
+    owned::<outbox::StateReader<std::rc::Rc<u8>>>();
     owned::<AppendResult>();
     owned::<StateEvent>();
     owned::<Command>();

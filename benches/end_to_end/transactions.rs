@@ -1,6 +1,7 @@
-//! Measures exactly-once processing: one `HINCRBY` and two outputs for each message.
+//! Measures exactly-once processing: blind writes against a bare socket, and a wallet against batching by hand.
 
 use std::{
+    collections::{BTreeSet, HashMap},
     sync::{
         atomic::{AtomicU64, Ordering::Relaxed},
         mpsc,
@@ -9,11 +10,11 @@ use std::{
 };
 
 use streamlane::{
-    Record, Settings, Streams,
+    HandlerResult, Message, Record, Settings, Streams,
     config::{TopicSettings, WhenFull},
     consumer::ConsumerBuilder,
-    idempotency::SourcePosition,
-    outbox::{Command, Condition},
+    outbox::{Command, HandlerTransaction, KeyedState},
+    testing::{Direction, Fault, Relay},
 };
 
 use crate::{
@@ -29,39 +30,135 @@ const OUTPUTS: [&str; 2] = ["txn-ledger", "txn-audit"];
 const BALANCES: &str = "re:{txn-ledger}:state:balances";
 const BATCH: u32 = 100;
 const BODY: [u8; 100] = [b'x'; 100];
-const DELETE_MARKERS: &str = "for _, pattern in ipairs(ARGV) do \
-        for _, key in ipairs(redis.call('KEYS', pattern)) do redis.call('DEL', key) end end";
+const WALLETS: KeyedState<u64> = KeyedState::new("wallets");
 
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
-    let labels = [
-        "bare socket",
-        "outbox and forwarder",
-        "transactional handler",
-    ];
-    if !labels.iter().any(|label| bench.options.wants(TITLE, label)) {
-        return Ok(());
+    measure_writes(bench)?;
+    if bench.options.tls {
+        return Ok(()); // The `redis` crate is built without TLS.
     }
+    [10_000, 10]
+        .into_iter()
+        .try_for_each(|accounts| measure_wallet(bench, accounts))
+}
+
+/// Opens a client whose `source` keeps all messages.
+fn open(settings: Settings, source: &str) -> BenchResult<Streams> {
     let topic = |max_len| {
         let topic = TopicSettings::default().when_full(WhenFull::DropOldest);
         topic.partitions(1).max_len(max_len)
     };
-    let settings: Settings = bench.streams.settings().clone();
     let settings = OUTPUTS
         .iter()
         .fold(settings, |s, name| s.with_topic(*name, topic(MAX_LEN)));
-    let streams = &Streams::open(settings.with_topic(SOURCE, topic(100_000_000)))?;
+    Ok(Streams::open(
+        settings.with_topic(source, topic(100_000_000)),
+    )?)
+}
+
+/// Each message reads a balance, writes it and publishes a receipt.
+fn measure_wallet(bench: &Bench, accounts: u64) -> BenchResult<()> {
+    let labels = ["redis crate, batched by hand", "keyed state"];
+    for delay in [Duration::ZERO, Duration::from_micros(500)] {
+        let title = format!(
+            "wallet, {accounts} accounts, {} µs delay",
+            delay.as_micros()
+        );
+        if !labels
+            .iter()
+            .any(|label| bench.options.wants(&title, label))
+        {
+            continue;
+        }
+        let relay = Relay::to(&bench.server)?;
+        relay.fault(Direction::Requests, Fault::Delay(delay));
+        let direct = bench.streams.settings();
+        let url = match (delay.is_zero(), bench.options.unix) {
+            (false, _) => relay.url(),
+            (true, true) => bench.server.url(),
+            (true, false) => bench.server.tcp_url(),
+        };
+        let source = &format!("wallet-{accounts}-{}", delay.as_micros());
+        let (streams, messages) = (
+            &open(direct.clone().url(&url), source)?,
+            bench.options.entries / 6,
+        );
+        let record = |n| Record::new(TYPE, &BODY[..]).key(format!("account-{}", n % accounts));
+        let records: Vec<_> = (0..messages).map(record).collect();
+        for id in streams.publisher(source)?.send_batch(&records) {
+            id?;
+        }
+        let cases = vec![
+            Case::baseline(labels[0], move || wallet_by_hand(&url, source, messages)),
+            Case::new(labels[1], move || wallet(streams, source, messages)),
+        ];
+        compare(&bench.options, &title, &["messages/s"], cases)?;
+    }
+    Ok(())
+}
+
+/// Takes three round trips per batch: `XREAD`; `WATCH` and `MGET`; `MULTI` to `EXEC`.
+fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64>> {
+    type Entries = Vec<(String, HashMap<String, Vec<u8>>)>;
+    let mut c = redis::Client::open(url)?.get_connection()?;
+    let (source, receipts) = (baseline::stream(source), baseline::stream(OUTPUTS[0]));
+    let (mut cursor, mut done, started) = ("0-0".to_owned(), 0, Instant::now());
+    while done < messages {
+        let read = ("COUNT", BATCH, "STREAMS", &source, &cursor);
+        let ((_, entries),): ((String, Entries),) = redis::cmd("XREAD").arg(read).query(&mut c)?;
+        let key_of = |fields: &HashMap<_, Vec<u8>>| [&b"wallets:"[..], &fields["k"]].concat();
+        let keys: BTreeSet<_> = entries.iter().map(|(_, fields)| key_of(fields)).collect();
+        let mut load = redis::pipe();
+        load.cmd("WATCH").arg("wallet-position").arg(&keys).ignore();
+        let (values,): (Vec<Option<u64>>,) = load.cmd("MGET").arg(&keys).query(&mut c)?;
+        let values = values.into_iter().map(Option::unwrap_or_default);
+        let mut balances: HashMap<_, _> = keys.into_iter().zip(values).collect();
+        let mut commit = redis::pipe();
+        for (id, fields) in &entries {
+            let balance = balances.entry(key_of(fields)).or_default();
+            *balance += 1;
+            let entry = ("b", *balance, "t", TYPE, "k", &fields["k"]);
+            let head = (&receipts, "MAXLEN", "~", MAX_LEN, "*");
+            commit.cmd("XADD").arg(head).arg(entry).ignore();
+            cursor.clone_from(id);
+        }
+        commit
+            .cmd("MSET")
+            .arg(&balances)
+            .arg(("wallet-position", &cursor))
+            .ignore();
+        commit
+            .atomic()
+            .query::<Option<()>>(&mut c)?
+            .ok_or("conflict")?;
+        done += entries.len() as u64;
+    }
+    Ok(vec![messages as f64 / started.elapsed().as_secs_f64()])
+}
+
+fn wallet(streams: &Streams, source: &str, messages: u64) -> BenchResult<Vec<f64>> {
+    run(streams.consumer(source), messages, |m, tx| {
+        let balance = tx.get(WALLETS, m.key())?.unwrap_or(0) + 1;
+        tx.set(WALLETS, m.key(), &balance)?;
+        let receipt = Record::json(TYPE, &balance)?.key(m.key());
+        Ok(tx.send(OUTPUTS[0], &receipt)?)
+    })
+}
+
+/// Each message causes one `HINCRBY` and two outputs.
+fn measure_writes(bench: &Bench) -> BenchResult<()> {
+    let labels = ["bare socket", "transactional handler"];
+    if !labels.iter().any(|label| bench.options.wants(TITLE, label)) {
+        return Ok(());
+    }
+    let streams = &open(bench.streams.settings().clone(), SOURCE)?;
     let messages = bench.options.entries / 6;
     setup::fill(bench, &baseline::stream(SOURCE), &BODY, messages)?;
     let cases = vec![
         Case::baseline(labels[0], move || bare(bench, messages)),
-        Case::baseline(labels[1], move || recipe(bench, streams, messages / 5)),
-        Case::new(labels[2], move || transactional(streams, messages)),
+        Case::new(labels[1], move || transactional(streams, messages)),
     ];
     compare(&bench.options, TITLE, &["messages/s"], cases)
-}
-
-fn add_to_balance() -> Command {
-    Command::new("HINCRBY").key(BALANCES).arg(KEY).arg(1)
 }
 
 /// Reads each batch, and sends the same commands in one pipelined `MULTI`.
@@ -87,62 +184,32 @@ fn bare(bench: &Bench, messages: u64) -> BenchResult<Vec<f64>> {
     Ok(vec![messages as f64 / started.elapsed().as_secs_f64()])
 }
 
-/// Guards the update and the first output with a marker key, and forwards the second output.
-fn recipe(bench: &Bench, streams: &Streams, messages: u64) -> BenchResult<Vec<f64>> {
-    let (outbox, forwarder) = (streams.outbox(OUTPUTS[0])?, streams.forwarder(OUTPUTS[1])?);
-    let rate = run(streams, messages, |builder, count| {
-        builder.handler(move |m| {
-            let record = Record::new(TYPE, m.body()).key(KEY);
-            let marker = outbox.state_key(format!("done:{}:{}", m.consumer(), m.id()))?;
-            let transaction = outbox
-                .transaction()
-                .when(Condition::key_not_exists(&marker));
-            let transaction = transaction.command(Command::new("SET").key(&marker).arg(""));
-            let _ = transaction
-                .command(add_to_balance())
-                .send(&record)
-                .commit()?;
-            let _ = forwarder.forward(&SourcePosition::from_message(m), &[record])?;
-            count();
-            Ok(())
-        })
-    });
-    let patterns = ["re:{txn-ledger}:state:done:*", "re:dedupe:{txn-audit}:*"];
-    bench
-        .server
-        .command(&[&["EVAL", DELETE_MARKERS, "0"][..], &patterns].concat())?;
-    rate
-}
-
 fn transactional(streams: &Streams, messages: u64) -> BenchResult<Vec<f64>> {
-    run(streams, messages, |builder, count| {
-        builder.transactional_handler(move |m, tx| {
-            let record = Record::new(TYPE, m.body()).key(KEY);
-            tx.command(add_to_balance())?;
-            for topic in OUTPUTS {
-                tx.send(topic, &record)?;
-            }
-            count();
-            Ok(())
-        })
+    run(streams.consumer(SOURCE), messages, |m, tx| {
+        let record = Record::new(TYPE, m.body()).key(KEY);
+        tx.command(Command::new("HINCRBY").key(BALANCES).arg(KEY).arg(1))?;
+        Ok(OUTPUTS
+            .iter()
+            .try_for_each(|topic| tx.send(topic, &record))?)
     })
 }
 
 /// Returns the rate between the first handler call and call number `messages`, rounded down to whole batches.
 fn run(
-    streams: &Streams,
+    builder: ConsumerBuilder,
     messages: u64,
-    set_handler: impl FnOnce(ConsumerBuilder, Box<dyn Fn() + Send + Sync>) -> ConsumerBuilder,
+    handle: fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult,
 ) -> BenchResult<Vec<f64>> {
     let measured = (messages - 1) / u64::from(BATCH) * u64::from(BATCH);
     let (calls, (sender, times)) = (AtomicU64::new(0), mpsc::channel());
-    let count = move || {
+    let builder = builder.name(setup::group()).batch_size(BATCH);
+    let builder = builder.transactional_handler(move |m, tx| {
         if [0, measured].contains(&calls.fetch_add(1, Relaxed)) {
             let _ = sender.send(Instant::now());
         }
-    };
-    let builder = streams.consumer(SOURCE).name(setup::group());
-    let consumer = set_handler(builder.batch_size(BATCH), Box::new(count)).start()?;
+        handle(m, tx)
+    });
+    let consumer = builder.start()?;
     let next = || times.recv_timeout(Duration::from_mins(1));
     let (first, last) = (next()?, next()?);
     consumer.stop();

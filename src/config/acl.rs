@@ -62,7 +62,8 @@ roles! {
     Outbox, "Outbox and state store, in addition to your own commands":
         "discard exec get hexists multi unwatch watch";
     TransactionalHandler, "Transactional handler, in addition to a publisher's and your own commands":
-        "del discard exec get hdel multi pexpire set unwatch watch";
+        "del discard exec get hdel mget mset multi pexpire set unwatch watch";
+    StateReader, "`StateReader`": "get";
     Packed, "Publishing to a packed topic": "time xdel xsetid";
     Forwarder, "Forwarder": "del hdel set xdel";
     Trimming, "Trimming by age, `dead_letters_max_age` and `ack_delete`":

@@ -12,20 +12,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-use redis::{Cmd, Value};
+use redis::Value;
 
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
     commands,
-    config::{AclRole, AclRules},
+    config::AclRole,
     context::Context,
-    error::{Error, Result},
-    net::{PooledConnection, Target, follow_redirects},
-    producer::{check_marker, check_ttl, dial, lock_until},
-    runtime::{Deadline, clock, log},
+    error::Result,
+    outbox::PrefixClient,
+    producer::{check_marker, check_ttl},
+    runtime::{clock, log},
     scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
-    wire::{InstanceId, client_name, slot_of},
+    wire::InstanceId,
 };
 
 /// Detects repeated IDs, so that redelivered messages and retried requests are not processed twice.
@@ -51,18 +50,9 @@ use crate::{
 ///
 /// If the work is a publish, use [`Record::dedupe`](crate::Record::dedupe), which stores the message
 /// and marker atomically.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Idempotency {
-    shared: Arc<IdempotencyShared>,
-}
-
-struct IdempotencyShared {
-    target: Arc<Target>,
-    connect_timeout: Duration,
-    timeout: Duration,
-    /// Marker key prefix; the ID is appended.
-    prefix: String,
-    connection: Mutex<PooledConnection>,
+    shared: Arc<PrefixClient>,
 }
 
 /// Marker value for completed work, shared with other RedisEvents clients.
@@ -71,20 +61,10 @@ const DONE: &str = "1";
 impl Idempotency {
     pub(crate) fn new(context: &Context, scope: &str) -> Self {
         let prefix = context.keys.idempotency_prefix(scope);
-        let acl = AclRules::of(AclRole::Markers).keys(&prefix);
-        let target = context
-            .target
-            .for_slot(slot_of(prefix.as_bytes()))
-            .with_acl(acl);
-        let client_name = client_name(&["streams-dedupe", scope, &context.pod]);
+        let client =
+            PrefixClient::new(context, ["streams-dedupe", scope], AclRole::Markers, prefix);
         Self {
-            shared: Arc::new(IdempotencyShared {
-                connection: Mutex::new(PooledConnection::private(&client_name, &target)),
-                target,
-                connect_timeout: context.settings.connect_timeout,
-                timeout: context.settings.publish_timeout,
-                prefix,
-            }),
+            shared: Arc::new(client),
         }
     }
 
@@ -110,7 +90,7 @@ impl Idempotency {
     /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
     /// [`Error::outcome`] then indicates whether the ID may have been marked.
     pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
-        let before = self.shared.mark(id.as_ref(), DONE, ttl)?;
+        let before = self.mark(id.as_ref(), DONE, ttl)?;
         Ok(before.is_none())
     }
 
@@ -180,7 +160,7 @@ impl Idempotency {
         let token = InstanceId::random().to_string();
         let requested_at = clock::now();
         let id = id.as_ref();
-        Ok(match self.shared.mark(id, &token, ttl)? {
+        Ok(match self.mark(id, &token, ttl)? {
             None => ClaimResult::Acquired(Claim {
                 shared: Arc::clone(&self.shared),
                 key: self.shared.key(id),
@@ -235,15 +215,6 @@ fn is_token(existing: &[u8]) -> bool {
     InstanceId::parse(existing).is_some()
 }
 
-impl fmt::Debug for Idempotency {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Idempotency")
-            .field("keys", &self.shared.prefix)
-            .field("endpoint", &self.shared.target.endpoint())
-            .finish_non_exhaustive()
-    }
-}
-
 /// An exclusive claim on an ID, held until it is completed, released or expires. See
 /// [`Idempotency::claim`].
 ///
@@ -252,7 +223,7 @@ impl fmt::Debug for Idempotency {
 /// removes another caller's claim.
 #[must_use = "dropping a claim releases it"]
 pub struct Claim {
-    shared: Arc<IdempotencyShared>,
+    shared: Arc<PrefixClient>,
     key: Vec<u8>,
     /// The marker's value while the claim is held. Other RedisEvents clients treat it as a plain
     /// marker.
@@ -304,7 +275,7 @@ impl Claim {
     }
 
     fn run(&self, operation: &'static str, script: &Script, args: &[&[u8]]) -> Result<bool> {
-        let deadline = Deadline::after(self.shared.timeout);
+        let deadline = self.shared.deadline();
         let run = |mode| {
             self.shared
                 .call(&script.command(mode, &self.key[..], args), deadline)
@@ -337,40 +308,19 @@ impl fmt::Debug for Claim {
     }
 }
 
-impl IdempotencyShared {
-    fn key(&self, id: &[u8]) -> Vec<u8> {
-        [self.prefix.as_bytes(), id].concat()
-    }
-
+impl Idempotency {
     /// Sets the marker if it is absent. Otherwise returns its current value.
     fn mark(&self, id: &[u8], value: &str, ttl: Duration) -> Result<Option<Vec<u8>>> {
-        check_marker("claim", id, ttl).map_err(|e| self.add_context(e))?;
-        let cmd = commands::set_nx_get(self.key(id), value, clock::ceil_ms(ttl));
+        check_marker("claim", id, ttl).map_err(|e| self.shared.add_context(e))?;
+        let cmd = commands::set_nx_get(self.shared.key(id), value, clock::ceil_ms(ttl));
         let reply = self
-            .call(&cmd, Deadline::after(self.timeout))
+            .shared
+            .call(&cmd, self.shared.deadline())
             .map_err(|e| e.with_operation("claim"))?;
         Ok(match reply {
             Value::Nil => None,
             Value::BulkString(existing) => Some(existing),
             other => Some(format!("{other:?}").into_bytes()),
         })
-    }
-
-    fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
-        let lock = lock_until(&self.connection, deadline, "other callers");
-        let mut connection = lock.map_err(|e| self.add_context(e))?;
-        follow_redirects(&self.target, deadline, || {
-            let connected = dial(self.connect_timeout, deadline, |wait| {
-                connection.take_or_connect(wait)
-            });
-            let mut c = connected.map_err(|e| self.add_context(e))?;
-            let reply = c.call(cmd, deadline);
-            connection.restore(c);
-            reply.inspect_err(|e| connection.on_error(e))
-        })
-    }
-
-    fn add_context(&self, e: Error) -> Error {
-        self.target.add_context(e.with_key(&self.prefix))
     }
 }

@@ -27,7 +27,7 @@ pub use self::msgpack::MessagePack;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
-    scratch::recycle_vec,
+    scratch::{decode_owned, recycle_vec},
     view::{Batch, Message, MessageContext},
 };
 pub use self::{

@@ -7,7 +7,10 @@ use std::{
     any::type_name, cell::Cell, error::Error as StdError, fmt, marker::PhantomData, mem, ops::Range,
 };
 
-use serde::{Deserialize, Serialize, de::DeserializeSeed};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, DeserializeSeed},
+};
 use simd_json::{Buffers, Tape, fill_tape_padded};
 
 use super::{
@@ -238,6 +241,11 @@ fn fall_back<'t, S: DeserializeSeed<'t>>(
     value
         .and_then(|value| parser.end().map(|()| value))
         .or_else(|e| inexact.ok_or_else(|| describe(&e, type_name::<S::Value>())))
+}
+
+/// Decodes a small document without buffers. An error does not contain the document.
+pub(crate) fn decode_owned<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_slice(json).map_err(|e| describe(&e, type_name::<T>()))
 }
 
 /// Adds the target type to an error and removes the contents of the document.

@@ -6,6 +6,8 @@ use super::{
     command::{Command, Reply},
     condition::Condition,
     exec_reply::{exec_error, protocol_error},
+    keyed_state::StateKey,
+    state_cache::{StateCache, StateValue},
     transaction::{begin, discard},
 };
 use crate::{
@@ -110,6 +112,7 @@ pub(crate) struct BatchTransaction {
     topics: Vec<Arc<Encoder>>,
     current: Effects,
     completed: Effects,
+    state: StateCache,
     encode_buffers: EncodeBuffers,
 }
 
@@ -125,6 +128,7 @@ impl BatchTransaction {
             topics,
             current: Effects::default(),
             completed: Effects::default(),
+            state: StateCache::default(),
             encode_buffers: EncodeBuffers::default(),
         })
     }
@@ -152,7 +156,7 @@ impl BatchTransaction {
     }
 
     pub(crate) fn completed_bytes(&self) -> usize {
-        self.completed.encoded.len()
+        self.completed.encoded.len() + self.state.written_bytes()
     }
 
     /// Runs a read and adds it as a condition, without a commit.
@@ -179,6 +183,51 @@ impl BatchTransaction {
         if command.keys().next().is_none() {
             current.keys.push(ANY_KEY);
         }
+        Ok(())
+    }
+
+    /// Loads a value of keyed state unless it is cached. The same round trip loads that state for the keys `others`.
+    pub(crate) fn load_state(
+        &mut self,
+        key: &StateKey,
+        others: impl Iterator<Item: AsRef<[u8]>>,
+    ) -> Result<()> {
+        let index = self.state.index(&key.bytes);
+        if self.state.peek(index).is_some() {
+            return Ok(());
+        }
+        self.check_slot(key.split().0)?;
+        let (deadline, state) = (self.deadline(), &mut self.state);
+        let others = others.map(|other| state.index(&[key.split().0, other.as_ref()].concat()));
+        let mut missing: Vec<_> = others.chain([index]).collect();
+        missing.retain(|index| state.peek(*index).is_none());
+        missing.sort_unstable();
+        missing.dedup();
+        let reply = self.connection.request(deadline, |out| {
+            resp::command(out, 1 + missing.len());
+            resp::arg(out, b"MGET");
+            for index in &missing {
+                resp::arg(out, state.key(*index));
+            }
+        })?;
+        let mut values = vec![None; missing.len()];
+        reply.for_each_value(missing.len(), |i, value| values[i] = Some(value.into()))?;
+        for (index, value) in missing.into_iter().zip(values) {
+            state.set_stored(index, value);
+        }
+        Ok(())
+    }
+
+    /// Returns a value after [`load_state`](Self::load_state), and adds it as a condition.
+    pub(crate) fn read_state(&mut self, key: &StateKey) -> Option<&[u8]> {
+        let index = self.state.index(&key.bytes);
+        self.state.read(index)
+    }
+
+    pub(crate) fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
+        self.check_slot(key.split().0)?;
+        let index = self.state.index(&key.bytes);
+        self.state.write(index, value);
         Ok(())
     }
 
@@ -256,6 +305,7 @@ impl BatchTransaction {
 
     /// Completes the current message. A failed one (`None`) keeps only its reads, which decided the failure.
     pub(crate) fn complete(&mut self, succeeded: Option<StreamId>) {
+        self.state.complete(succeeded.is_some());
         let (current, completed) = (&mut self.current, &mut self.completed);
         completed.reads.append(&mut current.reads);
         if let Some(message) = succeeded {
@@ -270,6 +320,7 @@ impl BatchTransaction {
 
     /// Discards all effects.
     pub(crate) fn clear(&mut self) {
+        self.state.clear();
         for effects in [&mut self.current, &mut self.completed] {
             effects.reads.clear();
             effects.clear_writes();
@@ -278,7 +329,9 @@ impl BatchTransaction {
 
     /// Returns `true` if the completed messages have neither reads nor writes.
     pub(crate) fn is_empty(&self) -> bool {
-        self.completed.reads.is_empty() && self.completed.origins.is_empty()
+        self.completed.reads.is_empty()
+            && self.completed.origins.is_empty()
+            && self.state.is_empty()
     }
 
     /// Runs the commands of the completed messages between `before` and `after`, if their reads and `conditions` hold.
@@ -289,8 +342,10 @@ impl BatchTransaction {
         before: &[Command],
         after: &[Command],
     ) -> Result<BatchResult> {
-        self.completed.reads.extend(conditions);
-        let result = self.execute(before, after);
+        let (unchanged, mut writes) = self.state.take_commit();
+        (self.completed.reads).extend(conditions.into_iter().chain(unchanged));
+        writes.extend_from_slice(before);
+        let result = self.execute(&writes, after);
         self.completed.reads.clear();
         self.completed.clear_writes();
         result.map_err(|e| self.target.add_context(e))

@@ -2,41 +2,105 @@
 
 use std::fmt;
 
-use super::command::{Command, Reply};
-use crate::{error::Result, producer::Record};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    command::{Command, Reply},
+    keyed_state::{KeyedState, StateKey, encode_state},
+    state_cache::StateValue,
+};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    producer::Record,
+    wire::Keys,
+};
 
 /// Executes the calls of a [`HandlerTransaction`]: a lane, or the test consumer.
 pub(crate) trait TransactionBackend {
+    fn read_state(&mut self, key: &StateKey) -> Result<Option<&[u8]>>;
+    fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()>;
     fn read(&mut self, command: &Command) -> Result<Reply>;
     fn command(&mut self, command: &Command) -> Result<()>;
     fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()>;
 }
 
-/// The reads, commands and outputs of one message in a
+/// The state changes and outputs of one message in a
 /// [transactional handler](crate::consumer::ConsumerBuilder::transactional_handler).
 ///
-/// Commands and outputs are buffered. If the handler succeeds, they are committed in order, together with the consumer's
+/// They are buffered. If the handler succeeds, they are committed together with the consumer's
 /// progress. If it fails or panics, they are discarded.
 ///
 /// If a call fails because of a conflict, an outage, a missing permission, a full or unsupported topic, or a key in
 /// another cluster slot, the handler's result is ignored and the message is delivered again without using an attempt.
 pub struct HandlerTransaction<'a> {
     backend: &'a mut dyn TransactionBackend,
-    state_prefix: &'a str,
+    keys: &'a Keys,
+    topic: &'a str,
 }
 
 impl<'a> HandlerTransaction<'a> {
-    pub(crate) fn new(backend: &'a mut dyn TransactionBackend, state_prefix: &'a str) -> Self {
+    pub(crate) fn new(
+        backend: &'a mut dyn TransactionBackend,
+        keys: &'a Keys,
+        topic: &'a str,
+    ) -> Self {
         Self {
             backend,
-            state_prefix,
+            keys,
+            topic,
         }
     }
 
-    /// Returns a key in the transaction's cluster slot. It equals the [`state_key`](super::Outbox::state_key) of the
+    /// Returns the value of `state` for `key`, or `None` if there is none.
+    ///
+    /// The result includes all earlier writes, also those of this message. If another writer changes the value before
+    /// the commit, the handler is called again.
+    ///
+    /// The first call with the message's own key loads the values for all messages of the batch. Any other key can
+    /// take a round trip, once per batch. Each blocks for at most `publish_timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the stored value is not a `T`, and [`ErrorKind::Argument`] if `key` is empty.
+    /// Also fails if the Redis request fails, or the state is in another cluster slot.
+    pub fn get<T: DeserializeOwned>(
+        &mut self,
+        state: KeyedState<T>,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<T>> {
+        let key = state.key(self.keys, key.as_ref())?;
+        key.decode(self.backend.read_state(&key)?)
+    }
+
+    /// Sets the value of `state` for `key`. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty, `value` cannot be serialized, or the state is in another cluster slot.
+    pub fn set<T: Serialize>(
+        &mut self,
+        state: KeyedState<T>,
+        key: impl AsRef<[u8]>,
+        value: &T,
+    ) -> Result<()> {
+        let key = state.key(self.keys, key.as_ref())?;
+        self.backend.write_state(&key, Some(encode_state(value)?))
+    }
+
+    /// Deletes the value of `state` for `key`, if there is one. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty, or the state is in another cluster slot.
+    pub fn delete<T>(&mut self, state: KeyedState<T>, key: impl AsRef<[u8]>) -> Result<()> {
+        let key = state.key(self.keys, key.as_ref())?;
+        self.backend.write_state(&key, None)
+    }
+
+    /// Returns a key for raw commands, in the transaction's cluster slot. It equals the [`state_key`](super::Outbox::state_key) of the
     /// consumer's topic.
     pub fn state_key(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
-        [self.state_prefix.as_bytes(), name.as_ref()].concat()
+        [self.keys.state(self.topic, "").as_bytes(), name.as_ref()].concat()
     }
 
     /// Runs a read-only command. If its reply changes before the commit, the handler is called again.
@@ -47,10 +111,12 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// # Errors
     ///
-    /// Fails like [`Outbox::read`](super::Outbox::read), except that any key is allowed outside a cluster.
+    /// Fails like [`Outbox::read`](super::Outbox::read), except that any key is allowed outside a cluster. Keys of
+    /// a [`KeyedState`] are refused.
     pub fn read(&mut self, command: &Command) -> Result<Reply> {
         command.check_read_only()?;
         command.check_watchable()?;
+        self.reject_keyed_state(command)?;
         self.backend.read(command)
     }
 
@@ -58,7 +124,7 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the command blocks or changes the connection.
+    /// Returns [`ErrorKind::Argument`] if the command blocks, changes the connection or names a key of a [`KeyedState`].
     /// Also fails if a key is in another cluster slot.
     #[expect(
         clippy::needless_pass_by_value,
@@ -66,7 +132,17 @@ impl<'a> HandlerTransaction<'a> {
     )]
     pub fn command(&mut self, command: Command) -> Result<()> {
         command.check()?;
+        self.reject_keyed_state(&command)?;
         self.backend.command(&command)
+    }
+
+    /// The batch's copy of such a value would differ from the one that Redis has.
+    fn reject_keyed_state(&self, command: &Command) -> Result<()> {
+        if !command.args().any(|arg| self.keys.is_keyed_state(arg)) {
+            return Ok(());
+        }
+        let reason = "the command names a key of a KeyedState; use get, set or delete";
+        Err(Error::new(ErrorKind::Argument, "access state", reason))
     }
 
     /// Adds a message to publish to `topic`.

@@ -3,16 +3,22 @@
 //! An [`Outbox`] creates a [`Transaction`] of [`Command`]s and messages, which runs only if its
 //! [`Condition`]s hold. [`StateStore`] builds an event store with optimistic concurrency on top of
 //! it. See [outbox and idempotency](crate::guide::outbox).
+//!
+//! A consumer's [`HandlerTransaction`] updates [`KeyedState`] and publishes [exactly once](crate::guide::exactly_once).
 
 // `transaction` sends the `command`s and `condition`s, and `exec_reply` interprets the replies.
 // `update` (read, decide, commit) and `state_store` (an event store) build on top.
 // `batch` commits the `handler_transaction`s of several consumed messages with the same two round trips.
+// `state_cache` holds their `keyed_state`.
 
 mod batch;
 mod command;
 mod condition;
 mod exec_reply;
 mod handler_transaction;
+mod keyed_state;
+mod prefix_client;
+mod state_cache;
 mod state_store;
 mod transaction;
 mod update;
@@ -25,11 +31,15 @@ use self::transaction::{TransactionConnection, TransactionParts};
 pub(crate) use self::{
     batch::{BatchResult, BatchTransaction, TransactionScope},
     handler_transaction::TransactionBackend,
+    keyed_state::StateKey,
+    prefix_client::PrefixClient,
+    state_cache::StateValue,
 };
 pub use self::{
     command::{Command, Reply, ToArg},
     condition::Condition,
     handler_transaction::HandlerTransaction,
+    keyed_state::{KeyedState, StateReader},
     state_store::{AppendResult, StateEvent, StateStore},
     update::Update,
 };

@@ -16,6 +16,8 @@ use std::{
 
 use parking_lot::Mutex;
 
+use serde::de::DeserializeOwned;
+
 use crate::{
     admin::Admin,
     config::{AclRole, Settings},
@@ -23,7 +25,7 @@ use crate::{
     context::Context,
     error::Result,
     idempotency::{Forwarder, Idempotency},
-    outbox::{Outbox, StateStore},
+    outbox::{KeyedState, Outbox, StateReader, StateStore},
     producer::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
     wire::{check_scope, client_name},
 };
@@ -203,6 +205,11 @@ impl Streams {
             AclRole::Forwarder,
             &target.into(),
         )?)
+    }
+
+    /// Creates a reader for the values that transactional handlers have committed to `state`. Connects on first use.
+    pub fn state_reader<T: DeserializeOwned>(&self, state: KeyedState<T>) -> StateReader<T> {
+        StateReader::new(&self.context, state)
     }
 
     /// Creates an [`Idempotency`] store, which detects IDs that were already processed.

@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+use serde::{Serialize, de::DeserializeOwned};
+
 use super::{
     message::{TestMessage, encode_reply},
     publisher::MemoryPublisher,
@@ -28,7 +30,7 @@ use crate::{
     handler::{Failure, HandlerResult, NextAction},
     message::IndexEntry,
     net::STOP,
-    outbox::{Command, Reply},
+    outbox::{Command, HandlerTransaction, KeyedState, Reply},
     runtime::unwind,
 };
 
@@ -150,8 +152,40 @@ impl TestConsumer {
         })
     }
 
-    /// Sets the reply that a [transactional handler](ConsumerBuilder::transactional_handler) receives for a read. Other
-    /// reads fail. Commands are recorded but not executed, so they do not change the reply.
+    /// Returns the value that a [transactional handler](ConsumerBuilder::transactional_handler) has committed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty or the value is not a `T`.
+    pub fn state<T: DeserializeOwned>(
+        &self,
+        state: KeyedState<T>,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<T>> {
+        let key = state.key(&self.resources.env.key_names, key.as_ref())?;
+        key.decode(self.transactions.value(&key))
+    }
+
+    /// Stores a value for the following messages.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty or `value` cannot be serialized.
+    pub fn set_state<T: Serialize>(
+        &mut self,
+        state: KeyedState<T>,
+        key: impl AsRef<[u8]>,
+        value: &T,
+    ) -> Result<()> {
+        let env = &self.resources.env;
+        HandlerTransaction::new(&mut self.transactions, &env.key_names, &env.topic)
+            .set(state, key, value)?;
+        self.transactions.finish(true);
+        Ok(())
+    }
+
+    /// Sets the reply that a transactional handler receives for a raw read. Other
+    /// raw reads fail. Commands are recorded but not executed, so they do not change the reply.
     pub fn set_reply(&mut self, read: &Command, reply: Reply) {
         self.transactions.replies.insert(text_of(read), reply);
     }

@@ -1,12 +1,12 @@
 //! Records the effects of a transactional handler in a test consumer.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 use super::{message::TestMessage, publisher::MemoryPublisher};
 use crate::{
     config::Settings,
     error::{Error, ErrorKind, Result},
-    outbox::{Command, Reply, TransactionBackend},
+    outbox::{Command, Reply, StateKey, StateValue, TransactionBackend},
     producer::Record,
 };
 
@@ -17,13 +17,25 @@ pub(super) struct MemoryTransactions {
     pub(super) replies: BTreeMap<String, Reply>,
     pub(super) commands: Vec<String>,
     pub(super) topics: BTreeMap<String, MemoryPublisher>,
+    state: BTreeMap<Vec<u8>, StateValue>,
+    new_state: BTreeMap<Vec<u8>, StateValue>,
     new_commands: Vec<String>,
     new_messages: Vec<(MemoryPublisher, TestMessage)>,
 }
 
 impl MemoryTransactions {
+    pub(super) fn value(&self, key: &StateKey) -> Option<&[u8]> {
+        let value = self.new_state.get(&key.bytes);
+        value.or_else(|| self.state.get(&key.bytes))?.as_deref()
+    }
+
     /// Commits or discards the effects of the current message.
     pub(super) fn finish(&mut self, succeeded: bool) {
+        (self.state).extend(
+            mem::take(&mut self.new_state)
+                .into_iter()
+                .filter(|_| succeeded),
+        );
         (self.commands).extend(self.new_commands.drain(..).filter(|_| succeeded));
         for (topic, message) in self.new_messages.drain(..).filter(|_| succeeded) {
             topic.store(message);
@@ -32,6 +44,15 @@ impl MemoryTransactions {
 }
 
 impl TransactionBackend for MemoryTransactions {
+    fn read_state(&mut self, key: &StateKey) -> Result<Option<&[u8]>> {
+        Ok(self.value(key))
+    }
+
+    fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
+        self.new_state.insert(key.bytes.clone(), value);
+        Ok(())
+    }
+
     fn read(&mut self, command: &Command) -> Result<Reply> {
         let text = text_of(command);
         self.replies.get(&text).cloned().ok_or_else(|| {

@@ -29,7 +29,7 @@ pub(crate) enum KeyOwner {
 pub(crate) struct KeyRow {
     pub(crate) kind: KeyKind,
     /// The name after the prefix. Placeholders: `T` (topic), `T*` (topic or whole stream key),
-    /// `p` (partition), `C` (consumer), and `TAG`, `SCOPE`, `ID` and `NAME`.
+    /// `p` (partition), `C` (consumer), and `TAG`, `SCOPE`, `STATE`, `ID` and `NAME`.
     pattern: &'static str,
     /// The Redis `TYPE`, or `any` if the application chooses it.
     pub(crate) redis_type: &'static str,
@@ -130,6 +130,9 @@ key_table! {
          message is due soon.";
     TrimLease: "tr:{T}", "string", Expires, Topic,
         "The lease of the process that trims the topic by age (`retention`).";
+    KeyedState: "kv:{STATE}:ID", "string", Persistent, User,
+        "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
+         Written by transactional handlers.";
     State: "{T}:state:NAME", "any", Persistent, User,
         "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
          ends in `:high-water`).";
@@ -144,7 +147,7 @@ key_table! {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KeyName<'a> {
     pub(crate) kind: KeyKind,
-    /// The topic, or the scope of an idempotency key. Empty for global keys.
+    /// The topic, the scope of an idempotency key, or the name of a keyed state. Empty for global keys.
     pub(crate) topic: &'a str,
     /// Empty unless the key belongs to a consumer.
     pub(crate) consumer: &'a str,

@@ -9,6 +9,7 @@ pub(crate) const DEFAULT_PREFIX: &str = "re:";
 
 /// Suffix of metadata keys.
 const META: &str = ":meta";
+const KEYED_STATE: &[u8] = b"kv:{";
 
 /// Builds key names. The topic is the hash tag, so all its keys share a cluster slot. A hash tag in the prefix takes
 /// precedence.
@@ -268,6 +269,22 @@ impl Keys {
     /// An application state key in the topic's slot.
     pub(crate) fn state(&self, topic: &str, name: &str) -> String {
         format!("{}{{{topic}}}:state:{name}", self.prefix)
+    }
+
+    /// A value of the keyed state `name`.
+    pub(crate) fn keyed_state(&self, name: &str, key: &[u8]) -> Vec<u8> {
+        [
+            self.prefix.as_bytes(),
+            KEYED_STATE,
+            name.as_bytes(),
+            b"}:",
+            key,
+        ]
+        .concat()
+    }
+
+    pub(crate) fn is_keyed_state(&self, key: &[u8]) -> bool {
+        (key.strip_prefix(self.prefix.as_bytes())).is_some_and(|rest| rest.starts_with(KEYED_STATE))
     }
 
     /// A hash of views in the topic's slot.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::{
-    Message, Streams,
+    Message, Settings, Streams,
     config::OnError,
     testing::{Reply, eventually},
 };
@@ -11,6 +11,7 @@ use streamlane::{
 use crate::{
     harness::PrivateCluster,
     support::{CliOutput, program},
+    ui::Dashboard,
 };
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -124,6 +125,30 @@ fn commands_are_routed_to_each_topics_node() {
         let are_letters = |key: &Reply| key.text().starts_with("re:d:{orders}:billing");
         assert!(keys.items().iter().all(are_letters), "{keys:?}");
     }
+}
+
+#[test]
+fn commands_and_dashboard_work_with_a_hash_tag_in_the_prefix() {
+    let (cluster, prefix) = (PrivateCluster::start(3, 0).unwrap(), "{bank}:");
+    let run = |line: &str| run(&cluster, &format!("{line} --key-prefix {prefix}"));
+    run("publish orders --create --type T --key k hello").stdout(0);
+    let settings = Settings::default().url(cluster.url()).key_prefix(prefix);
+    let consumer = Streams::open(settings).unwrap().consumer("orders");
+    let consumer = consumer.name("billing").handler(|_| Err("no".into()));
+    consumer.start().unwrap().drain(TIMEOUT).unwrap();
+    let mut ui = program(&["ui", "--listen", "127.0.0.1:0", "--key-prefix", prefix]);
+    Dashboard::spawn(ui.args(["--url", &cluster.url()])).wait_for("?topic=orders", "billing");
+    for (line, status, expected) in [
+        ("topics list", 0, "orders"),
+        ("tail orders --from start", 0, "hello"),
+        ("dead-letters list orders billing --json", 0, "hello"),
+        ("doctor", 1, "orders"),
+        ("topics delete orders --yes --force", 0, ""),
+    ] {
+        let output = run(line).stdout(status);
+        assert!(output.contains(expected), "{line}: {output}");
+    }
+    assert!(run("topics list --json").objects(0).is_empty());
 }
 
 #[test]

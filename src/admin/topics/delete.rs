@@ -344,7 +344,7 @@ fn parse_topic_key<'a>(keys: &Keys, topic: &str, key: &'a [u8]) -> Option<KeyNam
     let name = keys.read(key)?;
     let is_topic_key = !matches!(
         name.kind,
-        KeyKind::Dedupe | KeyKind::Topics | KeyKind::StreamUsers
+        KeyKind::Dedupe | KeyKind::KeyedState | KeyKind::Topics | KeyKind::StreamUsers
     );
     (is_topic_key && name.topic == topic).then_some(name)
 }

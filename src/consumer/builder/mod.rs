@@ -160,8 +160,8 @@ impl ConsumerBuilder {
         self.with_handler(Arc::new(move |p| Handler::Messages(Box::new(make(p)))))
     }
 
-    /// Sets a handler whose Redis commands and outputs take effect exactly once. See [transactional
-    /// handlers](crate::guide::outbox#transactional-handlers) for an example and the limits.
+    /// Sets a handler whose state changes and outputs take effect exactly once. See [exactly
+    /// once](crate::guide::exactly_once) for an example and the limits.
     ///
     /// In a cluster, the source and all keys and topics that the handler uses must share a slot. A hash tag in
     /// [`key_prefix`](crate::Settings::key_prefix) does that. On one server, the handler can use any keys and topics.
@@ -176,12 +176,12 @@ impl ConsumerBuilder {
         F: Fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult + Send + Sync + 'static,
     {
         let (topic, context) = (self.topic.clone(), Arc::clone(&self.context));
-        let shared = Arc::new((handle, context.keys.state(&topic, "")));
+        let shared = Arc::new((handle, context.keys.clone(), topic.clone()));
         let mut builder = self.with_handler(Arc::new(move |_| {
             let shared = Arc::clone(&shared);
             Handler::Transactional(Box::new(move |m, backend| {
-                let (handle, state_prefix) = &*shared;
-                handle(m, &mut HandlerTransaction::new(backend, state_prefix))
+                let (handle, keys, topic) = &*shared;
+                handle(m, &mut HandlerTransaction::new(backend, keys, topic))
             }))
         }));
         builder.hooks.transactions = Some(TransactionScope { context, topic });

@@ -1,7 +1,8 @@
 //! Runs a transactional handler: calls it for consecutive messages and commits their effects together.
 //!
-//! After a conflict, the dispatcher delivers the uncommitted messages again in a smaller transaction. A lane with repeated
-//! conflicts takes the consumer's *priority lock*, which blocks the commits of all other partitions.
+//! After a conflict, the dispatcher delivers the uncommitted messages again. A lane with repeated conflicts takes the
+//! consumer's *priority lock*, which blocks the commits of all other partitions. If that does not help, it commits fewer
+//! messages at a time.
 
 use std::{ops::Range, time::Duration};
 
@@ -15,8 +16,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
     outbox::{
-        BatchTransaction, Command, Condition, Reply, TransactionBackend, TransactionScope,
-        conflict_backoff,
+        BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
+        TransactionScope, conflict_backoff,
     },
     producer::{Record, requires_reconnect},
     runtime::{clock, random},
@@ -26,6 +27,8 @@ use crate::{
 /// A transaction is committed early once it has this age or size.
 const MAX_OPEN_MS: u64 = 100;
 const MAX_BYTES: usize = 512 * 1024;
+/// The time that Redis needs for `WATCH` grows with the square of the number of keys.
+const MAX_MESSAGES: usize = 1000;
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
 /// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
 const MAX_CONFLICTS: u32 = 20;
@@ -61,7 +64,7 @@ impl Transactions {
             marks: MarkStore::new(scope, control),
             lock_key: (env.key_names).priority_lock(&env.topic, &env.name),
             lock_token: hex::encode(random::bytes::<8>()),
-            limit: usize::MAX,
+            limit: MAX_MESSAGES,
             conflicts: 0,
             last_attempt: Duration::ZERO,
         }
@@ -93,6 +96,8 @@ impl Transactions {
         let started_ms = clock::coarse_ms();
         let mut attempt = Attempt {
             next: self.marks.mark(),
+            batch,
+            remaining: range.start..range.end.min(range.start + self.limit),
             lane: self,
             control,
             committed: 0,
@@ -100,7 +105,7 @@ impl Transactions {
             pending_ids: (StreamId::MIN, StreamId::MIN),
             end: None,
         };
-        let result = attempt.run(source, batch, range, call);
+        let result = attempt.run(source, call);
         let (committed, pending, mut end) = (attempt.committed, attempt.pending, attempt.end);
         self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
         let is_stuck = committed == 0 && matches!(end, Some(End::Conflict));
@@ -119,13 +124,16 @@ impl Transactions {
         }
         match end {
             None => {
-                self.limit = self.limit.saturating_mul(2);
+                self.limit = MAX_MESSAGES.min(2 * self.limit);
                 (committed, result)
             }
             Some(End::Failed(failure)) => (committed, Err(failure)),
             Some(End::Interrupted) => (committed, Ok(())),
-            Some(End::Conflict | End::Rejected) => {
-                self.limit = (pending / 2).max(1);
+            Some(end @ (End::Conflict | End::Rejected)) => {
+                // Partitions that share keys must take turns, and small transactions would make that slow.
+                if needs_lock || matches!(end, End::Rejected) {
+                    self.limit = (pending / 2).max(1);
+                }
                 if self.conflicts > 0 {
                     control.sleep(conflict_backoff(self.conflicts));
                 }
@@ -165,6 +173,9 @@ enum End {
 struct Attempt<'a> {
     lane: &'a mut Transactions,
     control: &'a Control,
+    batch: &'a FetchedBatch,
+    /// The indexes of the current message and of those that may follow it.
+    remaining: Range<usize>,
     /// The mark after the pending messages.
     next: Mark,
     committed: usize,
@@ -176,16 +187,11 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Returns the failure of the handler, which applies only if `end` stays `None`.
-    fn run(
-        &mut self,
-        source: Source,
-        batch: &FetchedBatch,
-        range: Range<usize>,
-        call: &mut TransactionCall<'_>,
-    ) -> HandlerResult {
+    fn run(&mut self, source: Source, call: &mut TransactionCall<'_>) -> HandlerResult {
         let (until_ms, mut result) = (clock::coarse_ms() + MAX_OPEN_MS, Ok(()));
-        for index in range.take(self.lane.limit) {
-            let record = &batch.records()[index];
+        for index in self.remaining.clone() {
+            self.remaining.start = index;
+            let record = &self.batch.records()[index];
             result = call(record, self);
             let (None, Ok(transaction)) = (&self.end, self.lane.marks.transaction()) else {
                 return result;
@@ -195,7 +201,7 @@ impl Attempt<'_> {
                 break;
             }
             let is_due = transaction.completed_bytes() >= MAX_BYTES;
-            self.add_pending(source, batch, index);
+            self.add_pending(source, index);
             if is_due || clock::coarse_ms() >= until_ms || !self.control.may_deliver() {
                 break;
             }
@@ -204,8 +210,8 @@ impl Attempt<'_> {
         result
     }
 
-    fn add_pending(&mut self, source: Source, batch: &FetchedBatch, index: usize) {
-        let record = &batch.records()[index];
+    fn add_pending(&mut self, source: Source, index: usize) {
+        let (batch, record) = (self.batch, &self.batch.records()[index]);
         if self.pending == 0 {
             self.pending_ids.0 = record.id;
         }
@@ -270,6 +276,19 @@ impl Attempt<'_> {
 }
 
 impl TransactionBackend for Attempt<'_> {
+    fn read_state(&mut self, key: &StateKey) -> Result<Option<&[u8]>> {
+        let (batch, remaining) = (self.batch, self.remaining.clone());
+        let mut keys = (batch.records()[remaining].iter()).map(|r| r.key.of(batch.bytes()));
+        // The following messages probably read this state for their own keys too.
+        let is_own = keys.next() == Some(key.split().1);
+        self.with_transaction(|t| t.load_state(key, keys.take_while(|_| is_own)))?;
+        Ok(self.lane.marks.transaction()?.read_state(key))
+    }
+
+    fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
+        self.with_transaction(|t| t.write_state(key, value))
+    }
+
     fn read(&mut self, command: &Command) -> Result<Reply> {
         if self.with_transaction(|t| Ok(t.has_buffered_write(command)))? {
             self.commit()?;

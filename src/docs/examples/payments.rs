@@ -11,12 +11,13 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use streamlane::{
     HandlerResult, Message, Record, Settings, Streams,
-    outbox::{Command, HandlerTransaction},
+    outbox::{HandlerTransaction, KeyedState},
 };
 
+const BALANCES: KeyedState<i64> = KeyedState::new("balances");
 const ACCOUNTS: [&str; 4] = ["ann", "bob", "cem", "dia"];
 const OPENING_BALANCE: i64 = 500;
-const PAYMENTS: usize = 1000;
+const PAYMENTS: usize = 900;
 
 #[derive(Serialize, Deserialize)]
 struct Payment {
@@ -25,25 +26,30 @@ struct Payment {
     cents: i64,
 }
 
-/// Books or declines one payment. Its commands and its result take effect exactly once.
-fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>, results: &str) -> HandlerResult {
-    let payment: Payment = m.json()?;
-    let (from, to) = (tx.state_key(&payment.from), tx.state_key(&payment.to));
-    if tx.read(&Command::new("GET").key(&from))?.int() < Some(payment.cents) {
-        return Ok(tx.send(results, &Record::new("Declined", m.body()))?);
+/// Books or declines one payment. The new balances and the result take effect exactly once.
+fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
+    let Payment { from, to, cents } = m.json()?;
+    let funds = tx.get(BALANCES, &from)?.unwrap_or(OPENING_BALANCE);
+    if funds < cents {
+        return Ok(tx.send("results", &Record::new("Declined", m.body()))?);
     }
-    tx.command(Command::new("DECRBY").key(from).arg(payment.cents))?;
-    tx.command(Command::new("INCRBY").key(to).arg(payment.cents))?;
-    Ok(tx.send(results, &Record::new("Paid", m.body()))?)
+    tx.set(BALANCES, &from, &(funds - cents))?;
+    let savings = tx.get(BALANCES, &to)?.unwrap_or(OPENING_BALANCE);
+    tx.set(BALANCES, &to, &(savings + cents))?;
+    Ok(tx.send("results", &Record::new("Paid", m.body()))?)
+}
+
+/// The hash tag in the prefix puts both topics and the balances into one slot, which a cluster needs.
+fn connect(url: &str, bank: &str) -> streamlane::Result<Streams> {
+    let settings = Settings::default().url(url).instance_name("worker");
+    Streams::open(settings.key_prefix(format!("{{{bank}}}:")))
 }
 
 /// Processes the backlog, but sends itself `SIGKILL` in the middle of payment number `fatal`.
-fn work(url: &str, topic: &str, fatal: String) -> support::Result {
-    let streams = Streams::open(Settings::default().url(url).instance_name("worker"))?;
-    let results = format!("{topic}-results");
-    let consumer = streams.consumer(topic).name("payments");
+fn work(streams: &Streams, fatal: String) -> support::Result {
+    let consumer = streams.consumer("payments").name("bank");
     let consumer = consumer.transactional_handler(move |m, tx| {
-        pay(m, tx, &results)?;
+        pay(m, tx)?;
         if m.correlation_id() == *fatal {
             kill_process(getpid(), Signal::KILL)?;
         }
@@ -54,20 +60,12 @@ fn work(url: &str, topic: &str, fatal: String) -> support::Result {
 }
 
 fn main() -> support::Result {
-    if let [_, url, topic, fatal] = &env::args().collect::<Vec<_>>()[..] {
-        return work(url, topic, fatal.clone());
+    if let [_, url, bank, fatal] = &env::args().collect::<Vec<_>>()[..] {
+        return work(&connect(url, bank)?, fatal.clone());
     }
     let sandbox = support::Sandbox::start("payments")?;
-    let (streams, topic) = (Streams::connect(&sandbox.url)?, &sandbox.topic);
-    let bank = streams.outbox(topic)?;
-    for account in ACCOUNTS {
-        let open = Command::new("SET").key(bank.state_key(account)?);
-        let _ = bank
-            .transaction()
-            .command(open.arg(OPENING_BALANCE))
-            .commit()?;
-    }
-    let publisher = streams.publisher(topic)?;
+    let streams = connect(&sandbox.url, &sandbox.topic)?;
+    let publisher = streams.publisher("payments")?;
     for n in 0..PAYMENTS {
         let payment = Payment {
             from: ACCOUNTS[n % 4].into(),
@@ -78,16 +76,18 @@ fn main() -> support::Result {
         publisher.send(&record.correlation_id(n.to_string()))?;
     }
 
-    for fatal in ["150", "500", "850", "none"] {
+    // These payments have the same key, so each worker reaches its own.
+    for fatal in ["148", "500", "848", "none"] {
         let mut worker = process::Command::new(env::current_exe()?);
-        let status = worker.args([&sandbox.url, topic, fatal]).status()?;
+        let status = worker
+            .args([&sandbox.url, &sandbox.topic, fatal])
+            .status()?;
         println!("worker ended with {status}");
     }
 
     // Each payment has one result, and the results explain every balance.
-    let results = streams
-        .admin()
-        .recent(format!("{topic}-results"), 2 * PAYMENTS)?;
+    let results = streams.admin().recent("results", PAYMENTS + 1)?;
+    let balances = streams.state_reader(BALANCES);
     assert_eq!(results.len(), PAYMENTS);
     for account in ACCOUNTS {
         let mut expected = OPENING_BALANCE;
@@ -96,8 +96,7 @@ fn main() -> support::Result {
             expected +=
                 paid.cents * (i64::from(paid.to == account) - i64::from(paid.from == account));
         }
-        let balance = bank.read(&Command::new("GET").key(bank.state_key(account)?))?;
-        assert!(balance.int() == Some(expected) && expected >= 0);
+        assert!(balances.get(account)? == Some(expected) && expected >= 0);
         println!("{account} has {expected} cents");
     }
     println!("{PAYMENTS} payments, each applied once");

@@ -36,7 +36,7 @@ impl Dashboard {
         Self::spawn(&mut program_for(server, &["ui", "--listen", "127.0.0.1:0"]))
     }
 
-    fn spawn(command: &mut Command) -> Self {
+    pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut child = command
             .arg("--json")
             .stdout(Stdio::piped())
@@ -66,7 +66,7 @@ impl Dashboard {
 
     /// Returns a page when it contains the text.
     #[track_caller]
-    fn wait_for(&self, query: &str, text: &str) -> String {
+    pub(crate) fn wait_for(&self, query: &str, text: &str) -> String {
         let mut page = String::new();
         let is_shown = eventually(TIMEOUT, || {
             page = self.get(query);

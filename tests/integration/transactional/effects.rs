@@ -339,6 +339,7 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
     for topic in ["orders", "payments"] {
         rules.extend([format!("~re:*{{{topic}}}*"), format!("~re:s:{topic}:0")]);
     }
+    rules.push("~re:kv:{balances}:*".into());
     let roles = [
         AclRole::OrderedConsumer,
         AclRole::FieldExpiry,
@@ -356,9 +357,13 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
     }
     let url = server.tcp_url().replace("://", "://app:pw@");
     let bank = Bank::open(&url);
-    let _consumer = bank.start(|m, tx| match m.body() {
-        b"fail" => Err("no".into()),
-        _ => book(m, tx),
+    let _consumer = bank.start(|m, tx| {
+        if m.body() == b"fail" {
+            return Err("no".into());
+        }
+        let balance = tx.get(BALANCES, "ann")?.unwrap_or(0);
+        tx.set(BALANCES, "ann", &balance)?;
+        book(m, tx)
     });
     assert!(bank.wait_for_state(LaneState::Blocked).contains("hincrby"));
     run_command(&server, &["ACL", "SETUSER", "app", "+hincrby"]);
@@ -421,7 +426,9 @@ fn anything_in_another_slot_blocks_or_is_refused() {
     let bank = Bank::with(settings.clone());
     bank.order(&["a"]);
     let remedy = "a new prefix starts empty";
-    let calls: [(Call, &str); 4] = [
+    let calls: [(Call, &str); 6] = [
+        (|tx| tx.get(BALANCES, "ann").map(drop), remedy),
+        (|tx| tx.delete(BALANCES, "ann"), remedy),
         (|tx| tx.send("payments", &Record::new("T", "")), remedy),
         (|tx| tx.command(Command::new("DEL").key("other")), remedy),
         (

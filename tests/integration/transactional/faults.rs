@@ -294,6 +294,28 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
 }
 
 #[test]
+fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
+    let pair = Replicated::start();
+    let address = Relay::to(&pair.primary).unwrap();
+    let (bank, former) = (Bank::open(&address.url()), Bank::open(&pair.primary.url()));
+    former.order(&["a"]);
+    let _consumer = bank.start(book);
+    former.assert_booked(&["a"]);
+    pair.catch_up();
+    pair.promote();
+    // Only the connection for transactions breaks, so the lane still reads from the former primary.
+    address.redirect_to(&pair.replica).unwrap();
+    let clients = command_text(&pair.primary, &["CLIENT", "LIST"]);
+    let client = clients.lines().find(|c| c.contains("streams-txn")).unwrap();
+    let id = client.split([' ', '=']).nth(1).unwrap();
+    run_command(&pair.primary, &["CLIENT", "KILL", "ID", id]);
+    former.order(&["lost"]);
+    let survivor = Bank::open(&pair.replica.url());
+    survivor.order(&["b"]);
+    survivor.assert_booked(&["a", "b"]);
+}
+
+#[test]
 fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
     let server = server();
     let bank = Bank::open(&server.url());

@@ -2,18 +2,20 @@
 
 mod effects;
 mod faults;
+mod keyed_state;
 
 use std::collections::BTreeMap;
 
 use streamlane::{
     config::TopicSettings,
     consumer::{ConsumerBuilder, LaneState},
-    outbox::{Command, HandlerTransaction, Reply},
+    outbox::{Command, HandlerTransaction, KeyedState, Reply},
     *,
 };
 
 use crate::support::*;
 
+const BALANCES: KeyedState<i64> = KeyedState::new("balances");
 const MARK: &str = "re:hw:{orders}:c:0";
 const COUNTS: &str = "re:{orders}:state:counts";
 

@@ -214,6 +214,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let locked = is_locked.clone();
     let conflicting = streams.consumer("used").name("transactional");
     let conflicting = conflicting.transactional_handler(move |_, tx| {
+        tx.set(outbox::KeyedState::new("calls"), "last", &1)?;
         let key = tx.state_key("hot");
         tx.read(&Command::new("GET").key(&key))?;
         if !locked.is_on() {
@@ -227,6 +228,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let conflicting = conflicting.start().unwrap();
     wait_until("the priority lock", || has_scanned("hl:{T}:C"));
     is_locked.turn_on();
+    wait_until("the keyed state", || has_scanned("kv:{STATE}:ID"));
     conflicting.stop();
 
     // Dead letter replay.

@@ -112,8 +112,18 @@ impl Schedule {
             self.remaining.clone_from(&self.kinds);
         }
         let at = self.rng.below(self.remaining.len() as u64);
+        let kind = self.remaining.swap_remove(at as usize);
+        self.plan(kind)
+    }
+
+    /// Returns a failover that loses the latest writes.
+    pub(super) fn lagging_failover(&mut self) -> PlannedFault {
+        self.plan(FaultKind::LaggingFailover)
+    }
+
+    fn plan(&mut self, kind: FaultKind) -> PlannedFault {
         let mut first = PlannedFault {
-            kind: self.remaining.swap_remove(at as usize),
+            kind,
             target: self.rng.below(120) as usize,
             delay: self.rng.ms(0..200),
             duration: self.rng.ms(200..1200),
@@ -254,7 +264,7 @@ impl PlannedFault {
             FaultKind::Reshard => {
                 let mut streams = Vec::new();
                 for shard in 0..3 {
-                    let keys = run_command(deployment.shard(shard)[0].server, &["KEYS", "re:s:*"]);
+                    let keys = run_command(deployment.shard(shard)[0].server, &["KEYS", "*re:s:*"]);
                     streams.extend(keys.items().iter().map(Reply::text).map(|key| (key, shard)));
                 }
                 streams.sort();

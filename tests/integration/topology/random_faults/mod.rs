@@ -5,6 +5,7 @@
 //! `STREAMLANE_SEED` repeats the order, targets and durations of the faults, but not the scheduling of
 //! threads. Each test prints its row of the table in `src/docs/failover.md`.
 
+mod bank;
 mod deployment;
 mod faults;
 mod workload;

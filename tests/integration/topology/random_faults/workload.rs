@@ -12,7 +12,6 @@ use streamlane::{
     consumer::{ConsumerBuilder, GapCause},
     health::Rule,
     idempotency::SourcePosition,
-    outbox::Command,
     *,
 };
 
@@ -192,37 +191,6 @@ impl TopicRecord {
             Ok(())
         });
         builder.start()
-    }
-
-    /// Starts a transactional handler that counts each message.
-    fn book(&self, streams: &Streams, timeouts: Timeouts) -> Consumer {
-        retry(|| {
-            let builder = self.builder(streams, Delivery::Ordered, timeouts);
-            let builder = builder.name("Transactional");
-            let builder = builder.transactional_handler(move |m, tx| {
-                let count = Command::new("HINCRBY").key(tx.state_key("counts"));
-                Ok(tx.command(count.arg(m.body()).arg(1))?)
-            });
-            builder.start()
-        })
-    }
-
-    /// Describes a message that [`book`](Self::book) has applied twice, or not yet.
-    fn find_misbooked(&self, streams: &Streams) -> Option<String> {
-        let outbox = streams.outbox(&*self.topic).unwrap();
-        let counts = Command::new("HGETALL").key(outbox.state_key("counts").unwrap());
-        let counts = retry(|| outbox.read(&counts));
-        let pairs = counts.items().chunks(2);
-        let counts: HashMap<_, _> = pairs
-            .map(|p| (p[0].int().unwrap(), p[1].int().unwrap()))
-            .collect();
-        let attempts = self.attempts.lock().unwrap();
-        let wrong = attempts.iter().zip(0..).find(|(attempt, n)| {
-            counts
-                .get(n)
-                .map_or(attempt.is_acknowledged(), |count| *count != 1)
-        });
-        wrong.map(|(attempt, n)| format!("{n} is booked {:?} times: {attempt:?}", counts.get(&n)))
     }
 
     fn builder(&self, streams: &Streams, mode: Delivery, timeouts: Timeouts) -> ConsumerBuilder {
@@ -454,7 +422,6 @@ impl Workload {
             };
             reader.handler(record).start()
         }));
-        consumers.extend(instances.iter().map(|s| records[1].book(s, timeouts)));
         let gaps = Seen::default();
         consumers.extend(GAP_MODES.map(|mode| {
             retry(|| {
@@ -588,10 +555,6 @@ impl Workload {
             Some(format!("the live reader missed {n}: {:?}", attempts[n]))
         };
         totals.violations.extend(wait_for_none(find_unread).err());
-        let find_misbooked = || self.records[1].find_misbooked(&self.instances[0]);
-        totals
-            .violations
-            .extend(wait_for_none(find_misbooked).err());
         for topic_record in &self.records {
             totals
                 .violations
@@ -621,7 +584,7 @@ impl Drop for Workload {
 }
 
 /// Repeats a startup step, which can time out on a busy machine.
-fn retry<T>(step: impl Fn() -> Result<T>) -> T {
+pub(super) fn retry<T>(step: impl Fn() -> Result<T>) -> T {
     let start = Instant::now();
     loop {
         match step() {
@@ -634,7 +597,7 @@ fn retry<T>(step: impl Fn() -> Result<T>) -> T {
 }
 
 /// Returns the time until there is no problem, or the problem that remains after the timeout.
-fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result<Duration, String> {
+pub(super) fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result<Duration, String> {
     let (start, mut is_reported) = (Instant::now(), false);
     while let Some(problem) = find_problem() {
         if start.elapsed() > PROGRESS_TIMEOUT {
