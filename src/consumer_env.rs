@@ -7,7 +7,7 @@ use crate::{
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
-    topic::{CommitMode, TopicId},
+    topic::{Cleanup, CommitMode, TopicId},
     wire::{ConsumerKeys, Keys, LeaseHolder},
 };
 
@@ -42,6 +42,7 @@ pub(crate) struct ConsumerEnv {
     pub(crate) target: Arc<Target>,
     pub(crate) counters: Arc<ConsumerCounters>,
     pub(crate) trims: Arc<TrimCounters>,
+    pub(crate) cleanup: Arc<Cleanup>,
 }
 
 impl ConsumerEnv {
@@ -69,6 +70,7 @@ impl ConsumerEnv {
             topic: topic.into(),
             topic_id: TopicId::new(&key_names, topic, &target),
             keys: key_names.consumer(topic, &name),
+            cleanup: Arc::new(Cleanup::new(&name, &settings)),
             name: name.into(),
             member: if is_queue {
                 holder.member_name()

@@ -17,15 +17,15 @@ use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::Backlog,
     net::{Connection, Interrupt},
-    retention::{Holders, PartitionReader, measure, readers},
+    retention::{PartitionReader, measure, readers},
     runtime::{
         Deadline,
         clock::{self, parse_timestamp},
         log,
     },
     topic::{
-        ClientRole, CommitMode, ConsumerScan, RetentionLimits, RetentionRecord, TopicRef,
-        count_streams, infer_partition_count, read_positions, registered,
+        ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord, TopicRef,
+        count_streams, infer_partition_count, read_positions,
     },
     wire::{
         ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
@@ -301,7 +301,7 @@ impl<'a> TopicClient<'a> {
     }
 
     pub(super) fn registered(&mut self) -> Result<BTreeMap<String, CommitMode>> {
-        registered(self.connection, self.keys, self.topic, self.timeout())
+        Ok(Registry::read(self.connection, self.keys, self.topic, self.timeout())?.modes)
     }
 
     /// Returns the progress of a partition's registered consumers and of those in `scanned`.
@@ -320,21 +320,29 @@ impl<'a> TopicClient<'a> {
         readers(self.connection, self.keys, location, scanned, timeout)
     }
 
-    /// Measures the backlog that `readers` have in a partition.
+    /// Measures the backlog that `readers` have in a partition. Its reserve depends on the number of `partitions`.
     pub(super) fn backlog(
         &mut self,
         partition: u32,
         stream: &str,
         readers: &[PartitionReader],
         limits: &RetentionLimits,
+        partitions: usize,
     ) -> Result<Backlog> {
         let location = PartitionStream {
             topic: self.topic,
             partition,
             key: stream.as_bytes(),
         };
-        let (holders, timeout) = (Holders::of(readers), self.timeout());
-        measure(self.connection, location, holders, limits, timeout)
+        let by = self.deadline();
+        measure(
+            self.connection,
+            location,
+            readers,
+            limits,
+            partitions as u64,
+            by,
+        )
     }
 
     /// Returns a consumer's position in each partition.

@@ -12,7 +12,7 @@ use crate::{
     commands,
     config::{AclRole, AclRules, Settings},
     error::Result,
-    metrics::{Backlog, DeadLetterStats, TrimCounters},
+    metrics::{DeadLetterStats, TrimCounters},
     net::{Connection, Pool, Target, follow_redirects},
     runtime::{Deadline, clock},
     wire::{Keys, slot_of},
@@ -45,8 +45,6 @@ pub(super) struct MonitoringCache {
     pub(super) pool: Arc<Pool>,
     /// By server: the time of the last scan, and the topics and consumers that it found.
     pub(super) scans: Mutex<BTreeMap<String, (Instant, Arc<ScanResult>)>>,
-    /// By topic: when to measure the backlogs again, and their last measurement.
-    pub(super) backlogs: Mutex<BTreeMap<String, (Instant, Vec<Backlog>)>>,
 }
 
 /// The names of consumers by topic.

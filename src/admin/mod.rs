@@ -88,14 +88,12 @@ impl Admin {
     /// Returns an `Admin` for reading many topics repeatedly, as a dashboard does.
     ///
     /// It keeps its connections open. [`consumers`](Self::consumers) and [`backlogs`](Self::backlogs) share one keyspace
-    /// scan per server and minute, so a new `RedisEvents` consumer can be missing for that long. Measured backlogs are
-    /// reused for 20 times as long as the measurement took.
+    /// scan per server and minute, so a new `RedisEvents` consumer can be missing for that long.
     #[must_use]
     pub fn for_monitoring(&self) -> Self {
         let cache = MonitoringCache {
             pool: Pool::new(&self.context.client_name),
             scans: Mutex::default(),
-            backlogs: Mutex::default(),
         };
         self.with(|context| context.cache = Some(Arc::new(cache)))
     }

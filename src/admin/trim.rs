@@ -31,7 +31,7 @@ pub enum TrimTo {
 }
 
 impl Admin {
-    /// Runs one retention pass on a topic, regardless of which instance holds the trimmer lease.
+    /// Runs one retention pass on a topic now.
     ///
     /// Deletes entries older than `retention`. Unread entries are kept unless
     /// `clamp_release_threshold` is exceeded. Runs a throttled `SCAN` to find unregistered consumers.
@@ -68,7 +68,6 @@ impl Admin {
                     topic,
                     partition,
                     unregistered: &names,
-                    is_scan_complete: true,
                     connection: client.connection,
                     stream: stream.as_bytes(),
                     counts: &context.trims.for_partition(topic, partition),

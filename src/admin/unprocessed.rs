@@ -69,11 +69,11 @@ pub(super) fn replay_allowance(
     let limits = client.retention()?.limits();
     if limits.rejects() {
         let readers = client.readers(partition, stream, &BTreeSet::new())?;
-        let mut backlog = client.backlog(partition, stream, &readers, &limits)?;
+        let mut backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
         if backlog.is_full() && backlog.slowest.is_empty() {
             let scanned = scan.consumers(client)?;
             let readers = client.readers(partition, stream, &scanned)?;
-            backlog = client.backlog(partition, stream, &readers, &limits)?;
+            backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
         }
         if backlog.is_full() {
             return Err(backlog.to_error().with_operation("replay"));
@@ -126,7 +126,7 @@ pub(super) fn kept_for(
         let mut readers = client.readers(partition, stream, &names)?;
         readers.retain(|reader| reader.name == consumer);
         if slowest(&readers).is_some() {
-            let backlog = client.backlog(partition, stream, &readers, &limits)?;
+            let backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
             kept += backlog.messages.saturating_sub(limits.max_len);
         }
     }

@@ -4,7 +4,7 @@ use std::{iter, mem, sync::Arc, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, Interrupt, PooledConnection, STOP, Target},
+    net::{Connection, PooledConnection, Target},
 };
 
 /// Connect timeout for a server known to be down, so that it does not delay work on other servers.
@@ -58,12 +58,6 @@ impl Round {
     /// Returns the timeout for connecting and for each round trip.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout
-    }
-
-    /// Returns a function that long work should poll. It returns `true` once the service must stop.
-    pub(crate) fn stop_signal(&self) -> impl Fn() -> bool + use<> {
-        let interrupt: Arc<Interrupt> = Arc::clone(self.connection.interrupt());
-        move || interrupt.bits() & STOP != 0
     }
 
     /// Closes all connections. For a service that has no work.

@@ -26,9 +26,9 @@ pub(crate) fn memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
     request("MEMORY", ("USAGE", key.as_ref()))
 }
 
-/// Unlike [`memory_usage`], visits every node of a stream. Sampling is far off if message sizes vary.
-pub(crate) fn exact_memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
-    request("MEMORY", ("USAGE", key.as_ref(), "SAMPLES", 0)).map(Option::unwrap_or_default)
+/// Like [`memory_usage`], with more samples, because sizes vary. Returns 0 for a missing key.
+pub(crate) fn sampled_memory_usage(key: impl AsRef<[u8]>) -> Request<u64> {
+    request("MEMORY", ("USAGE", key.as_ref(), "SAMPLES", 200)).map(Option::unwrap_or_default)
 }
 
 /// `TYPE`. The reply is `none` for a missing key.

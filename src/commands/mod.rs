@@ -36,16 +36,19 @@ pub(crate) use self::{
         Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
         was_demoted,
     },
-    keys::{exact_memory_usage, exists, getrange, key_type, memory_usage, set_nx_get, unlink},
+    keys::{exists, getrange, key_type, memory_usage, sampled_memory_usage, set_nx_get, unlink},
     packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
-    server::{client_list, config_get, discard, info, ping, time, unwatch},
+    server::{client_list, config_get, discard, info, ping, server_memory, time, unwatch},
     sorted_set::{
         zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrem, zscore,
     },
-    stream::{StreamEntry, first_id, id_args, last_id, xdel, xlen, xrange, xread, xrevrange},
+    stream::{
+        StreamEntry, first_id, id_args, last_id, measure_stream, xdel, xlen, xrange, xread,
+        xrevrange,
+    },
     stream_info::{StreamInfo, has_reached},
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},
-    xtrim::{TrimOptions, TrimStrategy, has_holes, trim, trim_oldest, xtrim_acked},
+    xtrim::{TrimOptions, TrimStrategy, trim, trim_oldest},
 };

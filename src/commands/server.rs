@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use super::request::{Request, request};
+use crate::scripts::SERVER_MEMORY;
 
 const NO_ARGS: Option<&str> = None;
 
@@ -23,6 +24,11 @@ pub(crate) fn info() -> Request<HashMap<String, String>> {
             .map(|(name, value)| (name.into(), value.into()))
             .collect()
     })
+}
+
+/// Returns the used memory and `maxmemory` of the node that has `key`. The latter is 0 if it is unset or unknown.
+pub(crate) fn server_memory(key: &[u8]) -> Request<(u64, u64)> {
+    request("EVAL", (SERVER_MEMORY.text, 1, key))
 }
 
 pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {

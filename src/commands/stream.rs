@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::request::{Parsed, Request, request};
 use crate::{
     runtime::clock,
+    scripts::MEASURE_STREAM,
     wire::{StreamId, packed},
 };
 
@@ -65,6 +66,12 @@ pub(super) fn first_entry(
 pub(super) fn first_packed_id((id, fields): &StreamEntry) -> Option<StreamId> {
     let (name, value) = fields.first()?;
     packed::first_id(*id, name, value)
+}
+
+/// Returns the approximate size of a stream in bytes, and the ID of its newest entry or 0-0.
+pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<(u64, StreamId)> {
+    request("EVAL", (MEASURE_STREAM.text, 1, key.as_ref()))
+        .try_map(|(bytes, id): (u64, Vec<u8>)| Ok((bytes, parse_id(&id)?)))
 }
 
 /// Returns the ID of the newest entry.

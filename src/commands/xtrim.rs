@@ -42,11 +42,6 @@ fn xtrim(stream: &[u8], strategy: TrimStrategy, operator: &str) -> Request<u64> 
     }
 }
 
-/// Deletes the entries before `id` that every group has acknowledged. Requires Redis 8.2.
-pub(crate) fn xtrim_acked(stream: &[u8], id: StreamId) -> Request<u64> {
-    xtrim(stream, TrimStrategy::MinId(id), "=").arg("ACKED")
-}
-
 /// Trims a stream and returns the number of deleted entries, or 0 if it does not exist. Pending
 /// lists are not changed.
 ///
@@ -130,7 +125,7 @@ pub(crate) fn trim_oldest(
 ///
 /// If a node ends with deleted entries and an exact trim removes the rest, some servers keep the
 /// empty node and then cannot load their own dump.
-pub(crate) fn has_holes(
+fn has_holes(
     connection: &mut Connection,
     stream: &[u8],
     id: StreamId,

@@ -66,8 +66,8 @@ roles! {
     StateReader, "`StateReader`": "get";
     Packed, "Publishing to a packed topic": "time xdel xsetid";
     Forwarder, "Forwarder": "del hdel set xdel";
-    Trimming, "Trimming by age, `dead_letters_max_age` and `ack_delete`":
-        "del eval evalsha exists get hget hgetall memory|usage pexpire scan set time xdel \
+    Trimming, "Every client of a topic with `retention`, and consumers with `dead_letters_max_age` and `ack_delete`":
+        "eval evalsha exists hget hgetall hmget hsetnx info memory|usage scan time xdel \
          xinfo|groups xinfo|stream xlen xpending xrange xrevrange xtrim";
     RateLimit, "`rate_limit`": "get set";
     WaitForReplicas, "`wait_for_replicas`, and consumers of a spread topic": "set wait";
@@ -172,7 +172,7 @@ impl AclRules {
         }
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
             .with(AclRole::WaitForFsync, topic.wait_for_fsync)
-            .with(AclRole::Trimming, topic.is_trimmed_by_age())
+            .with(AclRole::Trimming, topic.retention.is_some())
     }
 
     /// Adds a placeholder for the keys of a topic, for a service that handles many.

@@ -52,5 +52,6 @@ pub(crate) use self::{
     credentials::CredentialsProvider,
     root::Settings,
     section::Section,
+    topic::expiry_interval,
     url::{Address, ConnectOptions},
 };

@@ -30,8 +30,8 @@ section! {
             set(format: EntryFormat) Some(format);
         /// What happens when consumers fall behind. `reject` keeps every unprocessed message, and fails publishes
         /// once the backlog is full. `drop_oldest` deletes messages beyond `max_len` even if they are unread.
-        /// Unset: the topic's recorded choice. A new topic records `reject`, and a topic without a record, such as
-        /// one that RedisEvents created, behaves as `drop_oldest`. Only `topics alter` replaces a recorded `reject`.
+        /// Unset: the topic's recorded choice. A new topic records `reject`, and a topic whose metadata
+        /// RedisEvents has written behaves as `drop_oldest`. Only `topics alter` replaces a recorded `reject`.
         when_full: Option<WhenFull> = None, Opt(WhenFull::CODEC),
             set(choice: WhenFull) Some(choice);
         /// With `reject`, the maximum number of unprocessed messages per partition. Each publishing process can
@@ -50,11 +50,11 @@ section! {
         /// keeps exactly `max_len`. `none` never trims, so memory use is unbounded.
         /// Recorded with the topic, like `max_len`.
         trim: Trim = Trim::Approx, Trim::CODEC;
-        /// The age at which messages are deleted, unless a consumer has not read them. One of the processes that set
-        /// it trims the topic every tenth of this age, and at least once a minute. Requires `max_len`, which still applies.
+        /// The age at which messages are deleted, unless a consumer has not read them. Each process that uses
+        /// the topic trims it every tenth of this age, and at least once a minute. Requires `max_len`, which still applies.
         /// Recorded with the topic, like `max_len`. Only `topics alter` adds an age limit to a topic that has messages.
         retention: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(age: Duration) Some(age);
-        /// With `drop_oldest`: once a partition reaches this fraction of `max_len`, the background trimmer shortens it
+        /// With `drop_oldest`: once a partition reaches this fraction of `max_len`, trimming by age shortens it
         /// and deletes messages older than `retention` even if they are unread. The loss is
         /// counted and logged as an error. With 0, only age is considered.
         /// Recorded with the topic, like `max_len`.
@@ -145,14 +145,12 @@ impl TopicSettings {
         self
     }
 
-    /// Returns whether this process takes part in trimming the topic by age.
-    pub(crate) fn is_trimmed_by_age(&self) -> bool {
-        let is_enabled = if self.is_set("background_trim_interval") {
-            !self.background_trim_interval.is_zero()
-        } else {
-            self.retention.is_some()
-        };
-        is_enabled && self.trim != Trim::None
+    /// Returns how often this process deletes the messages that are older than `age`, or `None` if it does not.
+    pub(crate) fn trim_interval(&self, age: Duration) -> Option<Duration> {
+        if self.is_set("background_trim_interval") {
+            return Some(self.background_trim_interval).filter(|interval| !interval.is_zero());
+        }
+        Some(expiry_interval(age))
     }
 
     /// Returns whether publishes wait for replicas or disk.
@@ -166,6 +164,11 @@ impl TopicSettings {
         self.claim_check_above
             .map_or(usize::MAX, |bytes| bytes as usize)
     }
+}
+
+/// Returns how often to delete the entries that are older than `age`.
+pub(crate) fn expiry_interval(age: Duration) -> Duration {
+    (age / 10).clamp(SECOND, Duration::from_mins(1))
 }
 
 choices! {

@@ -383,7 +383,7 @@ impl Drain<'_> {
         let Some(group) = state.progress.group().filter(|_| is_leased) else {
             return Ok(None);
         };
-        let retries = self.query(|c, timeout| group.count_retries(c, timeout))?;
+        let (retries, _) = self.query(|c, timeout| group.count_retries(c, timeout))?;
         for member in other_members(&ownership) {
             if retries == 0 || self.is_active(member, LaneId::Retry, Progress::default())? {
                 return Ok(None);

@@ -20,10 +20,11 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::Connection,
     position::PositionTable,
+    retention,
     runtime::{Deadline, log},
     topic::{
-        ClientRole, Pauses, Topic, TopicRef, count_streams, ensure_topic, inspect_topic,
-        register_consumer, warn_of_stream_with_topic_name,
+        ClientRole, Pauses, Topic, count_streams, ensure_topic, inspect_topic, register_consumer,
+        warn_of_stream_with_topic_name,
     },
     wire::LeaseHolder,
 };
@@ -100,13 +101,12 @@ fn join(
     handler: HandlerFactory,
     hooks: Hooks,
 ) -> Result<ConsumerState> {
-    let (topic, consumer) = (&*env.topic, &*env.name);
+    let topic = &*env.topic;
     let partitions = if env.is_live() {
         context.watch_topic_read_only(topic, &env.topic_settings)
     } else {
         context.watch_topic(topic, &env.topic_settings)
     };
-    context.expire_dead_letters(&partitions, consumer, env.settings.dead_letters_max_age);
     let assignment = AssignmentContext {
         env: Arc::clone(env),
         tasks: Arc::clone(&context.renewers),
@@ -134,6 +134,7 @@ fn join(
         Ok((progress, streams.len() as u32, pauses))
     })?;
     partitions.note_streams(count);
+    partitions.add_cleanup(&env.cleanup);
     let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
     let (fence, shared) = (Arc::clone(lease.fence()), Arc::clone(&histories));
     Ok(ConsumerState {
@@ -159,10 +160,7 @@ fn join_topic(
 ) -> Result<(u32, Vec<Box<[u8]>>)> {
     let (keys, settings, name) = (&env.key_names, &env.settings, &env.topic);
     let deadline = || Deadline::after(env.timeout);
-    let topic = TopicRef {
-        format: partitions.limits.format(),
-        ..TopicRef::new(keys, name, &env.topic_settings)
-    };
+    let topic = partitions.to_ref();
     let mut streams = ensure_topic(c, topic, ClientRole::Consumer(&env.name), deadline())?;
     let recorded = streams.len() as u32;
     if !env.topic_settings.has_existing_streams() {
@@ -187,6 +185,10 @@ fn join_topic(
     }
     let names = (&**name, &*env.name);
     register_consumer(c, keys, names, &streams, commit_mode, env.timeout)?;
+    if env.cleanup.ack_delete == AckDelete::Immediate {
+        partitions.note_streams(count);
+        retention::start_deleting_on_ack(c, partitions, &env.cleanup, env.timeout)?;
+    }
     Ok((recorded, streams))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! - `consumers`: the started consumers and the shutdown signal.
 //! - `isolation`: the lock that suspected poison messages take.
-//! - `topic_watcher`: the service that detects new partitions and changed retention limits.
+//! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
 //! - `counters`: per-topic metrics.
@@ -37,7 +37,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     health::Sampler,
     net::{Connection, Pool, Target},
-    retention::{BacklogKeeper, Trimmer},
+    retention::Janitor,
     runtime::{clock, jittered, log, random},
     topic::{ActiveTopics, Topic, TopicStates},
     trace::Tracing,
@@ -68,7 +68,6 @@ pub(crate) struct Context {
     pub(crate) watcher: Arc<ServiceHandle>,
     pub(crate) delays: Arc<ServiceHandle>,
     sampler: ServiceHandle,
-    trimmer: ServiceHandle,
     pub(crate) counters: TopicCounters,
     pub(crate) trace: Tracing,
 }
@@ -108,15 +107,15 @@ impl Context {
             |name, target| ServiceHandle::new(name, &pod, target, settings.connect_timeout);
         let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
         let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
-        let trimmer_target = with_acl(AclRules::of(AclRole::Trimming));
         let (watcher, sampler) = (service("topics", &target), service("sampler", &target));
         let registry_client = client_name(&["streams-topics", &pod]);
-        let topics = ActiveTopics::new(&keys, &target, registry_client, watcher.interrupt());
+        let (counters, wake) = (TopicCounters::default(), watcher.interrupt());
+        let topics = ActiveTopics::new(&keys, &target, registry_client, wake, &counters.trims);
         let context = Self {
             topics: Arc::new(topics),
             token: hex::encode(random::bytes::<8>()).into(),
             publisher_pools: Arc::default(),
-            counters: TopicCounters::default(),
+            counters,
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
@@ -124,7 +123,6 @@ impl Context {
             delays: Arc::new(service("delays", &delays_target)),
             consumers: Arc::new(ConsumerSet::new(sampler.interrupt())),
             sampler,
-            trimmer: service("retention", &trimmer_target),
             keys,
             instance: InstanceId::of_process(name.as_deref()),
             pod,
@@ -217,8 +215,8 @@ impl Context {
             (self.delays)
                 .start(|| DelayScheduler::new(&self.topics, &self.token, &counters.published));
         }
-        if Trimmer::is_needed(&topic) {
-            self.wake_trimmer();
+        if settings.retention.is_some() {
+            self.watcher.wake();
         }
         topic
     }
@@ -235,26 +233,12 @@ impl Context {
             topics: TopicStates::new(&self.topics),
             interval: self.settings.topic_refresh,
             next_refresh: clock::after(self.settings.topic_refresh),
-            backlogs: BacklogKeeper::new(&self.topics, &counters.trims),
+            refreshes: 0,
+            janitor: Janitor::new(&self.topics, &counters.dead_letters),
             consumers: Arc::clone(&self.consumers),
             counters: counters.clone(),
             publisher_pools: Arc::clone(&self.publisher_pools),
         });
-    }
-
-    /// Deletes a consumer's dead letters that are older than `age`, for as long as the topic is active.
-    /// Does nothing if `age` is zero.
-    pub(crate) fn expire_dead_letters(&self, topic: &Topic, consumer: &str, age: Duration) {
-        if !age.is_zero() {
-            topic.expire_dead_letters(consumer, age);
-            self.wake_trimmer();
-        }
-    }
-
-    fn wake_trimmer(&self) {
-        let (trims, dead_letters) = (&self.counters.trims, &self.counters.dead_letters);
-        (self.trimmer).start(|| Trimmer::new(&self.topics, &self.token, trims, dead_letters));
-        self.trimmer.wake();
     }
 
     /// Creates a pool whose surplus connections the topic watcher closes.

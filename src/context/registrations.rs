@@ -5,7 +5,7 @@ use crate::{
     background::Round,
     commands::{self, run_each},
     error::ErrorKind,
-    topic::register_consumer,
+    topic::{CommitMode, register_consumer},
 };
 
 /// Takes one round trip per server, unless an entry is missing.
@@ -17,7 +17,8 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
         |env| &env.target,
         |c, envs, errors| {
             let requests = envs.iter().map(|env| {
-                commands::hget::<Vec<u8>>(env.key_names.consumers(&env.topic), &*env.name)
+                commands::hget::<String>(env.key_names.consumers(&env.topic), &*env.name)
+                    .map(|value| CommitMode::parse(&value?))
             });
             for (env, entry) in envs.iter().zip(run_each(c, requests, timeout)?) {
                 if errors.check(entry)? != Some(None) {

@@ -17,7 +17,7 @@ use crate::{
     commands::{self, run_each},
     error::{Error, ErrorKind, Result},
     net::{Connection, Pool},
-    retention::BacklogKeeper,
+    retention::{Check, Janitor},
     runtime::{Deadline, LogThrottle, OutageLog, clock, log},
     topic::{
         ServedTopic, Topic, TopicStates, count_streams, has_more_streams, inspect_topic,
@@ -28,15 +28,20 @@ use crate::{
 /// A probe looks up 64 keys, so a long pipeline of them would delay other clients.
 const MAX_PIPELINED_PROBES: usize = 4;
 
+/// The streams of a topic that this process neither consumes nor publishes to are checked at every nth refresh.
+const IDLE_CHECK_PERIOD: u64 = 6;
+
 /// How long a surplus publisher connection stays unused before it is closed.
 const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
 
-/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and watches backlogs.
+/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
 pub(super) struct TopicWatcher {
     pub(super) topics: TopicStates<WatchState>,
     pub(super) interval: Duration,
     pub(super) next_refresh: Instant,
-    pub(super) backlogs: BacklogKeeper,
+    /// The number of refreshes so far.
+    pub(super) refreshes: u64,
+    pub(super) janitor: Janitor,
     /// The consumers to notify of new partitions and replays.
     pub(super) consumers: Arc<ConsumerSet>,
     pub(super) counters: TopicCounters,
@@ -59,7 +64,7 @@ impl Service for TopicWatcher {
     const IF_NOT_STARTED: &str = "new partitions will not be detected";
 
     fn idle_time(&self) -> Duration {
-        let next_step = self.backlogs.next_step().into_iter();
+        let next_step = self.janitor.next_step().into_iter();
         clock::until(next_step.fold(self.next_refresh, Instant::min))
     }
 
@@ -69,14 +74,21 @@ impl Service for TopicWatcher {
         let requests =
             (topics.into_iter().chain(read_only.clone())).filter(|t| t.take_refresh_request());
         if requests.count() == 0 && clock::now() < self.next_refresh {
-            return self.backlogs.run_round(round, false);
+            return self.janitor.run_round(round, Check::Requested);
         }
+        let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
+        self.refreshes += 1;
         restore_registrations(round, &self.consumers);
-        self.refresh_topics(round);
+        self.refresh_topics(round, checks_idle);
         refresh_read_only(round, &mut read_only);
         self.notify_consumers(round);
         self.find_replays(round);
-        self.backlogs.run_round(round, true);
+        let check = if checks_idle {
+            Check::All
+        } else {
+            Check::InUse
+        };
+        self.janitor.run_round(round, check);
         self.remove_deleted(round);
         let publisher_pools = self.publisher_pools.lock().clone();
         for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
@@ -95,7 +107,7 @@ impl Service for TopicWatcher {
 
 impl TopicWatcher {
     /// Refreshes the topics whose metadata has been read before.
-    fn refresh_topics(&mut self, round: &mut Round) {
+    fn refresh_topics(&mut self, round: &mut Round, checks_idle: bool) {
         let timeout = round.timeout();
         (self.topics).sync(|topic| (topic.count() > 0).then(WatchState::default));
         let mut topics = self.topics.select(|_| true);
@@ -111,7 +123,7 @@ impl TopicWatcher {
         }
         round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
             refresh_counts(c, topics, errors, timeout)?;
-            find_unrecorded(c, topics, errors, timeout)
+            find_unrecorded(c, topics, checks_idle, errors, timeout)
         });
     }
 
@@ -270,6 +282,7 @@ fn restore(c: &mut Connection, t: &mut WatchedTopic<'_>, deadline: Deadline) -> 
 fn find_unrecorded(
     c: &mut Connection,
     topics: &mut [WatchedTopic<'_>],
+    checks_idle: bool,
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
@@ -277,7 +290,8 @@ fn find_unrecorded(
     let can_have_more = |Topic { settings, .. }: &Topic| {
         !settings.has_existing_streams() && (settings.co_locate_partitions || !is_in_cluster)
     };
-    let mut topics: Vec<_> = (topics.iter_mut().filter(|t| can_have_more(&t.topic))).collect();
+    let is_due = |topic: &Topic| (checks_idle || topic.has_consumer()) && can_have_more(topic);
+    let mut topics: Vec<_> = (topics.iter_mut().filter(|t| is_due(&t.topic))).collect();
     for chunk in topics.chunks_mut(MAX_PIPELINED_PROBES) {
         let probes = (chunk.iter().map(|t| &t.topic))
             .map(|topic| has_more_streams(|p| topic.stream(p), topic.readable()));

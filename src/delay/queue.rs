@@ -6,9 +6,9 @@ use redis::Value;
 
 use crate::{
     config::Trim,
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Outcome, Result},
     net::Connection,
-    scripts::{PUBLISH_DUE, PUBLISH_DUE_DESPITE_OOM},
+    scripts::PUBLISH_DUE,
     wire::Keys,
 };
 
@@ -43,8 +43,6 @@ pub(crate) struct DelayQueue<'a, K> {
     pub(crate) dead_letters: Option<(&'a [u8], &'a [&'a [u8]])>,
     /// Stream keys, indexed by an item's target.
     pub(crate) targets: &'a [K],
-    /// Whether to move items even at `maxmemory`. Retries need this: only processing them frees their memory.
-    pub(crate) allow_oom: bool,
     /// The trim mode and length limit of the streams.
     pub(crate) limit: Option<(Trim, u64)>,
     pub(crate) skip: &'a Skip,
@@ -79,7 +77,7 @@ const MAX_ITEMS_PER_CALL: u32 = 100;
 
 impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
     /// Publishes one batch of due items. Blocks for one round trip, or two if the script is not
-    /// cached. Safe to retry.
+    /// cached. Safe to retry. Also works at `maxmemory`, because only processing the items frees their memory.
     ///
     /// # Errors
     ///
@@ -106,13 +104,7 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
             &self.skip.last,
             dead_letter_args,
         );
-        let mut reply = PUBLISH_DUE.invoke(connection, &keys, args, timeout);
-        let is_oom = |e: &Error| e.server_error_kind() == Some(ServerErrorKind::OutOfMemory);
-        if self.allow_oom && reply.as_ref().is_err_and(is_oom) {
-            reply = PUBLISH_DUE_DESPITE_OOM.invoke(connection, &keys, args, timeout);
-        }
-
-        parse_reply(&reply?).ok_or_else(|| {
+        parse_reply(&PUBLISH_DUE.invoke(connection, &keys, args, timeout)?).ok_or_else(|| {
             let description = "unexpected reply from the delay queue script";
             let e = Error::new(ErrorKind::Protocol, "publish due messages", description);
             e.with_outcome(Outcome::Unknown).with_key(self.queue)

@@ -15,14 +15,13 @@ use crate::{
     background::{BackgroundLock, Round, RoundErrors, Service, group_by_server, release_locks},
     commands::{self, run_each},
     config::{AclRole, AclRules},
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     metrics::{PublishCounter, PublishCountsByTopic},
     net::{Connection, Target},
-    retention::{FULL_POLL_INTERVAL, admit},
+    retention::{FULL_POLL_INTERVAL, check_room},
     runtime::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
     topic::{
-        ActiveTopics, Price, ServedTopic, Size, StreamKeys, Topic, TopicStates,
-        read_partition_count,
+        ActiveTopics, ServedTopic, Size, StreamKeys, Topic, TopicStates, read_partition_count,
     },
 };
 
@@ -34,6 +33,9 @@ const LOCK_HORIZON: Duration = Duration::from_secs(2);
 
 /// How often the skipped items are checked again, because a new item can be due before them.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The maximum number of queues that one `EXISTS` checks.
+const MAX_KEYS_PER_POLL: usize = 64;
 
 /// How long a queue is skipped after a `NOPERM` error.
 const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
@@ -116,11 +118,12 @@ impl QueueState {
     ) -> Result<()> {
         let mut is_full = Vec::new();
         for partition in targets.filter(|_| topic.limits.current().rejects()) {
-            is_full.push(match admit(c, topic, partition, by) {
-                Err(e) if e.kind() == ErrorKind::TopicFull => true,
-                Err(e) if !e.is_wrong_type() => return Err(e),
+            is_full.push(match check_room(c, topic, partition, by) {
+                // Moving a message needs no memory.
+                Ok(full) => full.is_some_and(|backlog| backlog.is_at_limit()),
                 // The script reports a key of the wrong type.
-                _ => false,
+                Err(e) if e.is_wrong_type() => false,
+                Err(e) => return Err(e),
             });
         }
         if is_full != self.skip.is_full || self.next_rescan <= clock::now() {
@@ -275,6 +278,19 @@ fn check_for_items(
     timeout: Duration,
 ) -> Result<()> {
     let mut queues = select_queues(topics, |queue| queue.suspended_until.is_none());
+    // Most queues stay empty, which one command can confirm. A cluster accepts only keys of one slot.
+    if !c.is_in_cluster() {
+        let mut empty: Vec<_> = queues.extract_if(.., |(_, q)| !q.has_items).collect();
+        while !empty.is_empty() {
+            let chunk = empty.split_off(empty.len().saturating_sub(MAX_KEYS_PER_POLL));
+            let keys: Vec<_> = chunk.iter().map(|(_, q)| &q.keys.queue).collect();
+            match commands::exists(keys).run(c, timeout) {
+                Ok(false) => {}
+                Err(e) if !e.is_connection_reusable() => return Err(e),
+                _ => queues.extend(chunk),
+            }
+        }
+    }
     // One pipeline per node, because a pipeline fails as a whole if one of its nodes is down.
     for queues in group_by_server(&mut queues, |(_, queue)| &queue.node) {
         let requests = queues.iter().map(|(_, q)| commands::exists(&q.keys.queue));
@@ -386,7 +402,6 @@ fn publish_due_items(
             let limits = (topic.limits).load(c, streams.len() as u32, deadline)?;
             queue.update_skip(c, topic, targets.clone(), deadline)?;
             let due = DelayQueue {
-                allow_oom: false,
                 queue: queue.keys.queue.as_bytes(),
                 items: queue.keys.items.as_bytes(),
                 dead_letters: None,
@@ -397,13 +412,13 @@ fn publish_due_items(
             let result = due.publish(c, timeout)?;
             // Some items may have been handled before a general error ended the run.
             record_result(topic, &mut state.log_throttle, counts, &result);
-            if let Some(price) = Price::new(&limits) {
+            if limits.rejects() {
                 // The reply does not report which partitions have grown.
                 let size = Size {
                     messages: result.published,
                     bytes: result.bytes,
                 };
-                (targets.clone()).for_each(|p| topic.credit(p).debit(price, size));
+                (targets.clone()).for_each(|p| topic.credit(p).debit(size));
             }
             if result.next == Some(Duration::ZERO) && result.last_skipped != queue.skip.last {
                 // Starting again before the end would never reach the items of the other partitions.

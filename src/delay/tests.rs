@@ -99,7 +99,6 @@ impl Fixture {
             b"malformed",
         ];
         let due = DelayQueue {
-            allow_oom: false,
             queue: QUEUE.as_bytes(),
             items: ITEMS.as_bytes(),
             dead_letters: letters.map(|key| (key.as_bytes(), &letter[..])),
@@ -354,14 +353,7 @@ fn items_stay_queued_when_server_rejects_writes() {
     let mut w = fixture();
     w.add("1", -2, &item(0, b"one"));
     w.add("2", -1, &item(0, b"two"));
-    w.command(&["CONFIG", "SET", "maxmemory", "1"]);
-    let e = w.run(1, None).unwrap_err();
-    assert_eq!(
-        e.server_error_kind(),
-        Some(ServerErrorKind::OutOfMemory),
-        "{e}"
-    );
-    w.command(&["CONFIG", "SET", "maxmemory", "0"]);
+    w.command(&["CONFIG", "SET", "maxmemory", "1"]); // Does not prevent the final run.
     w.command(&["REPLICAOF", "127.0.0.1", "1"]);
     let e = w.run(1, None).unwrap_err();
     assert_eq!(

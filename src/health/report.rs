@@ -63,7 +63,8 @@ rules! {
         Superseded: Unhealthy,
         /// This instance's leases expired. It delivers no messages until it reacquires them.
         LeaseExpired: Unhealthy,
-        /// A partition is blocked because its consumer has `dead_letters_max_len` dead letters.
+        /// A partition is blocked because its consumer has `dead_letters_max_len` dead letters, or they use a tenth of
+        /// `maxmemory`.
         DeadLettersFull: Unhealthy,
         /// A partition has been blocked for longer than `unhealthy_blocked`.
         BlockedTooLong: Unhealthy,
@@ -73,7 +74,7 @@ rules! {
         NoConsumerStarted: Unhealthy,
         /// Every partition was stopped by the error policy.
         AllPartitionsStopped: Unhealthy,
-        /// A partition's backlog is full, and a publish by this process was rejected.
+        /// A partition's backlog or server is full, and a publish by this process was rejected.
         TopicFull: Unhealthy,
         /// A call that starts a consumer has not returned, or partitions are starting and none is being read yet.
         /// Also applies until a consumer's first lease renewal, and while a restarted consumer owns nothing because
@@ -91,7 +92,7 @@ rules! {
         Paused: Degraded,
         /// A partition's estimated lag exceeds `degraded_lag`.
         Lagging: Degraded,
-        /// A partition's backlog has reached 80% of `max_backlog` or `max_backlog_bytes`.
+        /// A partition's backlog has reached 80% of `max_backlog` or `max_backlog_bytes`, or its server 75% of `maxmemory`.
         BacklogHigh: Degraded,
         /// Partitions have been unassigned for longer than one lease renewal interval.
         /// Also applies while partitions are [orphaned](Ownership::orphaned).

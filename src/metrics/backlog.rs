@@ -25,16 +25,36 @@ pub struct Backlog {
     pub percent: u64,
     /// The consumers that are furthest behind. Empty if no consumer stores its progress.
     pub slowest: Vec<String>,
+    /// The used share of the server's `maxmemory`, if it has that limit.
+    pub memory_percent: Option<u64>,
+    /// Whether the partition, including its processed messages, has used up the
+    /// [reserve](crate::guide::retention#server-memory) that it may fill on a nearly full server.
+    pub exceeds_reserve: bool,
 }
 
 impl Backlog {
-    /// Returns `true` from 80%, where health checks start to warn.
+    /// From this share of `maxmemory`, a partition may only fill its reserve.
+    pub(crate) const FULL_MEMORY_PERCENT: u64 = 80;
+
+    /// Returns `true` if health checks warn: from 80% of the backlog limit, or if the server
+    /// [is low on memory](Self::is_low_on_memory).
     pub fn is_high(&self) -> bool {
-        self.percent >= 80
+        self.percent >= 80 || self.is_low_on_memory()
+    }
+
+    /// Returns `true` if the server uses 75% of `maxmemory`, and the partition has used up its reserve.
+    pub fn is_low_on_memory(&self) -> bool {
+        self.exceeds_reserve && self.memory_percent >= Some(75)
     }
 
     /// Returns `true` if publishing to the partition fails with [`ErrorKind::TopicFull`].
     pub fn is_full(&self) -> bool {
+        self.is_at_limit()
+            || self.exceeds_reserve && self.memory_percent >= Some(Self::FULL_MEMORY_PERCENT)
+    }
+
+    /// Returns `true` if the backlog has reached `max_backlog` or `max_backlog_bytes`.
+    pub(crate) fn is_at_limit(&self) -> bool {
         self.percent >= 100
     }
 
@@ -54,11 +74,27 @@ impl fmt::Display for Backlog {
             bytes,
             percent,
             slowest,
+            ..
         } = self;
-        write!(
-            f,
-            "the backlog of {topic}[{partition}] is {percent}% full ({messages} messages, {bytes} bytes)"
-        )?;
+        let memory = self
+            .memory_percent
+            .filter(|_| self.is_low_on_memory() && !self.is_at_limit());
+        let raise = if let Some(memory) = memory {
+            let full = Self::FULL_MEMORY_PERCENT;
+            write!(
+                f,
+                "the server uses {memory}% of maxmemory, and publishing fails from {full}%; {topic}[{partition}] has \
+                 a backlog"
+            )?;
+            "raise maxmemory".to_owned()
+        } else {
+            write!(f, "the backlog of {topic}[{partition}] is {percent}% full")?;
+            format!(
+                "run `streamlane topics alter {topic}` with --max-backlog, --max-backlog-bytes or --when-full \
+                 drop_oldest"
+            )
+        };
+        write!(f, " ({messages} messages, {bytes} bytes)")?;
         if slowest.is_empty() {
             return write!(
                 f,
@@ -68,8 +104,7 @@ impl fmt::Display for Backlog {
         }
         write!(
             f,
-            " and the slowest consumer is {}; check its health and let it catch up, or run `streamlane topics alter \
-             {topic}` with --max-backlog, --max-backlog-bytes or --when-full drop_oldest; if it is no longer used, run \
+            " and the slowest consumer is {}; check its health and let it catch up, or {raise}; if it is no longer used, run \
              `streamlane consumers delete {topic} {}`",
             Escaped(slowest.join(", ")),
             Escaped(&slowest[0])

@@ -58,6 +58,17 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         }),
     ),
     Metric::new(
+        Gauge.named("streams.server.memory.used", "percent"),
+        "Used share of maxmemory on the partition's server, as of its last measurement; alert at 75.",
+        Custom(BY_PARTITION, |snapshot, out| {
+            for b in &snapshot.backlogs {
+                if let Some(percent) = b.memory_percent {
+                    out.number(&[&b.topic, &b.partition.to_string()], percent);
+                }
+            }
+        }),
+    ),
+    Metric::new(
         Gauge.named("streams.buffer.queued", MESSAGES),
         "Messages queued in a buffered publisher; absent after it is closed.",
         Topic(|t| t.has_queue.then_some(t.published.queued)),

@@ -110,6 +110,7 @@ fn full() -> MetricsSnapshot {
         backlogs: vec![Backlog {
             topic: SPECIAL_CHARS.into(),
             percent: 80,
+            memory_percent: Some(10),
             ..Backlog::default()
         }],
         consumers: vec![ConsumerSnapshot {

@@ -216,7 +216,7 @@ impl PublishContext {
         if self.topic.settings.claim_check_above.is_some() {
             (self.topic.limits.format()).require_plain(&self.topic.name, "claim_check_above")?;
         }
-        let without_credit = (0..count).filter(|p| self.topic.credit(*p).balance() <= 0);
+        let without_credit = (0..count).filter(|p| !self.topic.credit(*p).is_available());
         match renew_small(
             c,
             &self.topic,

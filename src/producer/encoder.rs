@@ -23,7 +23,7 @@ use crate::{
     resp::Head,
     runtime::Deadline,
     scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED},
-    topic::{PartitionCredit, PartitionTail, Price, RetentionLimits, Size, StreamKeys},
+    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys},
     wire::{Entry, Keys, StreamId, packed},
 };
 
@@ -43,8 +43,6 @@ pub(crate) struct Encoder {
     format: EntryFormat,
     limits: RetentionLimits,
     limits_generation: u32,
-    /// `None` if the topic does not limit its backlog.
-    price: Option<Price>,
     /// By partition.
     credits: Vec<Arc<PartitionCredit>>,
     /// The encoded `XADD` arguments after the key, up to and including `*`.
@@ -153,7 +151,6 @@ impl Encoder {
                 .into_iter()
                 .zip(tails)
                 .collect(),
-            price: Price::new(&limits),
             credits: (0..streams.len() as u32)
                 .map(|p| context.topic.credit(p))
                 .collect(),
@@ -241,14 +238,14 @@ impl Encoder {
     /// [`TopicConnection::admit`](super::topic_connection::TopicConnection::admit).
     #[inline]
     pub(crate) fn has_credit(&self, partition: u32) -> bool {
-        self.price.is_none() || self.credits[partition as usize].balance() > 0
+        !self.limits.rejects() || self.credits[partition as usize].is_available()
     }
 
     /// Counts a message of `bytes` towards the partition's backlog. Call this before sending it.
     #[inline]
     pub(crate) fn debit(&self, partition: u32, bytes: usize) {
-        if let Some(price) = self.price {
-            self.credits[partition as usize].debit(price, Size::of_message(bytes));
+        if self.limits.rejects() {
+            self.credits[partition as usize].debit(Size::of_message(bytes));
         }
     }
 

@@ -321,6 +321,18 @@ impl TopicConnection {
             .inspect_err(|e| self.on_error(e))
     }
 
+    /// Fails unless the server has memory for a delayed message of `bytes`. Call [`Self::ensure_ready`] first.
+    pub(super) fn admit_delayed(
+        &mut self,
+        partition: u32,
+        bytes: usize,
+        by: Deadline,
+    ) -> Result<()> {
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        retention::admit_delayed(c, &self.context.topic, partition, bytes, by)
+            .inspect_err(|e| self.on_error(e))
+    }
+
     /// Admits all messages of a transaction, or none. `partitions` has the partition of each.
     pub(crate) fn admit_all(
         &mut self,

@@ -125,6 +125,8 @@ impl TopicWriter {
         let encoder = c.ensure_ready(deadline)?;
         encoder.require_plain("delayed messages")?;
         let partition = encoder.route(m, || encoder.next_partition())?;
+        c.admit_delayed(partition, m.size(), deadline)
+            .map_err(|e| encoder.add_context(e, partition))?;
         let request = ScheduleRequest {
             entry: &entry,
             dedupe,

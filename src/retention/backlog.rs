@@ -1,23 +1,31 @@
-//! Measures the backlog of a topic that rejects messages when it is full, renews the credit for appending,
-//! and deletes processed messages.
+//! Admits or rejects appends to a topic that rejects messages when it is full, renews the credit for them, and
+//! deletes processed messages by length and memory.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use super::low_watermark::{PartitionReader, readers, slowest};
+use super::{
+    discovery::scan_now,
+    low_watermark::{PartitionReader, readers_of, slowest},
+    memory::Memory,
+    usage::Usage,
+};
 use crate::{
-    commands::{self, StreamInfo, if_available, run_each},
+    commands::{self, StreamInfo, if_available},
     config::Trim,
     error::{Error, ErrorKind, Outcome, Result},
-    metrics::Backlog,
+    metrics::{Backlog, TrimReason},
     net::Connection,
-    runtime::{Deadline, clock},
+    runtime::{Deadline, clock, log},
     scripts::TRIM_PROCESSED,
-    topic::{BacklogMeter, ConsumerScan, PartitionCredit, Price, RetentionLimits, Size, Topic},
-    wire::{Keys, PartitionStream, StreamId},
+    topic::{RetentionLimits, Size, Topic},
+    wire::StreamId,
 };
 
 /// How often a full partition is measured while a message waits for room.
 pub(crate) const FULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// One credit is at most a backlog limit divided by this.
+const CREDIT_DIVISOR: u64 = 32;
+const MAX_DELAYED_CREDIT: u64 = 8 << 20;
 
 /// Returns once a message, batch or transaction may be appended to a partition. Without credit, blocks for a
 /// measurement of the backlog.
@@ -26,248 +34,264 @@ pub(crate) const FULL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// Fails with [`ErrorKind::TopicFull`], or if the measurement fails.
 pub(crate) fn admit(c: &mut Connection, topic: &Topic, partition: u32, by: Deadline) -> Result<()> {
-    let credit = topic.credit(partition);
-    if credit.balance() > 0 || topic.id.is_handled_by_this_thread() {
+    let Some(backlog) = check_room(c, topic, partition, by)? else {
         return Ok(());
-    }
-    let recent_ms = clock::coarse_ms().saturating_sub(clock::ceil_ms(FULL_POLL_INTERVAL));
-    let backlog = match credit.latest() {
-        Some(latest) if latest.backlog.is_full() && latest.at_ms > recent_ms => latest.backlog,
-        _ => {
-            let measured =
-                renew_small(c, topic, &[partition], by).and_then(|rest| match rest[..] {
-                    [] => Ok(Backlog::default()),
-                    _ if topic.has_started_consumer_scan() => Ok(renew(c, topic, partition, by)?.0),
-                    _ => renew_before_first_scan(c, topic, partition, by),
-                });
-            measured.map_err(|e| e.with_outcome(Outcome::NotApplied))?
-        }
     };
-    if !backlog.is_full() {
-        return Ok(());
-    }
-    credit.note_rejection();
+    topic.credit(partition).note_rejection();
     Err(backlog.to_error())
 }
 
-/// Like [`renew`], but also does the keeper's work if it is overdue, because a process can exit before its first
-/// refresh. A topic with only such processes would never be trimmed, and would not find its unregistered consumers.
-fn renew_before_first_scan(
+/// Like [`admit`], but returns the backlog if the partition is full.
+pub(crate) fn check_room(
     c: &mut Connection,
     topic: &Topic,
     partition: u32,
     by: Deadline,
-) -> Result<Backlog> {
-    let mut limits = topic.limits.current();
-    let length = topic.length(partition).run(c, by)?;
-    let (backlog, _) = renew(c, topic, partition, by)?;
-    let processed = length.saturating_sub(backlog.messages);
-    let is_untrimmed = limits.trim != Trim::None && processed / 2 > limits.max_len;
-    let lacks_consumers = backlog.is_full() && backlog.slowest.is_empty();
-    if !is_untrimmed && !lacks_consumers {
-        return Ok(backlog);
+) -> Result<Option<Backlog>> {
+    let credit = topic.credit(partition);
+    if credit.is_available() || topic.id.is_handled_by_this_thread() {
+        return Ok(None);
     }
-    let mut scan = ConsumerScan::new(&topic.keys, Some(&topic.name));
-    let mut is_denied = false;
-    while !scan.done && !is_denied && by.remaining() > by.timeout() / 2 {
-        let found = if_available(scan.step(c, &topic.keys, by.io_timeout()))?;
-        is_denied = found.is_none();
-        topic.add_unregistered_consumers(&found.unwrap_or_default());
+    let recent_ms = clock::coarse_ms().saturating_sub(clock::ceil_ms(FULL_POLL_INTERVAL));
+    match credit.latest() {
+        Some(m) if m.backlog.is_full() && m.at_ms > recent_ms => Ok(Some(m.backlog)),
+        _ => make_room(c, topic, partition, by).map_err(|e| e.with_outcome(Outcome::NotApplied)),
     }
-    let (backlog, low) = renew(c, topic, partition, by)?;
-    if let Some(low) = low.filter(|_| scan.done) {
-        // Limit the delay of the publish.
-        limits.max_len = (limits.max_len).max(length.saturating_sub(limits.max_backlog));
-        let (stream, is_packed) = (topic.stream(partition), topic.is_packed());
-        let trimmed = trim_processed(
-            c,
-            (stream.as_bytes(), is_packed),
-            low,
-            &limits,
-            by.io_timeout(),
-        );
-        if_available(trimmed)?;
-    }
-    Ok(backlog)
 }
 
-/// Renews the credit of the partitions that are [small](Size::is_small) even with their processed messages, and
-/// returns the other partitions. Blocks for two round trips.
+/// Measures a partition, and does the janitor's work instead of rejecting a message that would then fit. Also does it
+/// before the first scan, because a topic whose processes all exit early would otherwise never be trimmed.
+fn make_room(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: u32,
+    by: Deadline,
+) -> Result<Option<Backlog>> {
+    if renew_small(c, topic, &[partition], by)?.is_empty() {
+        return Ok(None);
+    }
+    let mut state = Partition::renew(c, topic, partition, by)?;
+    let processed = (state.usage.stored.messages).saturating_sub(state.backlog.messages);
+    let is_overdue = topic.scan_expiry().is_none()
+        && (state.backlog.is_full() || processed / 2 > state.limits.max_len);
+    if is_overdue {
+        scan_now(c, topic, by.remaining() / 2)?;
+        state = Partition::renew(c, topic, partition, by)?;
+    }
+    let lacks_memory = state.backlog.is_full() && state.backlog.is_low_on_memory();
+    if is_overdue || lacks_memory {
+        // Limit the delay of the publish.
+        let Partition { usage, limits, .. } = &mut state;
+        limits.max_len =
+            (limits.max_len).max(usage.stored.messages.saturating_sub(limits.max_backlog));
+        if if_available(state.trim(c, topic, by.io_timeout()))? > Some(0) {
+            state = Partition::renew(c, topic, partition, by)?;
+        }
+    }
+    if lacks_memory {
+        topic.credit(partition).request_renewal(); // The janitor trims the other partitions.
+    }
+    Ok(Some(state.backlog).filter(Backlog::is_full))
+}
+
+/// Returns once a delayed message of `bytes` may be scheduled. A delay queue has a reserve like a partition.
+pub(crate) fn admit_delayed(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: u32,
+    bytes: usize,
+    by: Deadline,
+) -> Result<()> {
+    // Co-located partitions share one queue.
+    let is_shared = topic.settings.co_locate_partitions;
+    let credit = topic.credit(if is_shared { 0 } else { partition });
+    if !credit.delayed.is_available() && topic.limits.current().rejects() {
+        let stream = topic.stream(partition);
+        let key = topic
+            .keys
+            .delay_items(if is_shared { &topic.name } else { &stream });
+        let (debited, mut amount) = (credit.delayed.debited(), MAX_DELAYED_CREDIT);
+        let not_applied = |e: Error| e.with_outcome(Outcome::NotApplied);
+        let memory = Memory::read(c, key.as_bytes(), topic.partitions_in_use(), by);
+        if let Some(memory) = memory.map_err(not_applied)? {
+            let held = if_available(commands::sampled_memory_usage(&key).run(c, by));
+            amount = amount.min(memory.credit(held.map_err(not_applied)?.unwrap_or(u64::MAX)));
+            if amount == 0 {
+                credit.request_renewal();
+                let message = format!(
+                    "the server uses {}% of maxmemory, and the delayed messages of {} have used up their reserve; \
+                     wait until they are due and the consumers catch up, or raise maxmemory",
+                    memory.percent(),
+                    topic.name
+                );
+                return Err(Error::new(ErrorKind::TopicFull, "publish", message));
+            }
+        }
+        credit.delayed.renew(debited, amount);
+    }
+    credit.delayed.debit(Size::of_message(bytes).bytes);
+    Ok(())
+}
+
+/// Renews the credit of the partitions that are [small](Usage::is_small) even with their processed messages, and
+/// returns the other partitions.
 pub(crate) fn renew_small(
     c: &mut Connection,
     topic: &Topic,
     partitions: &[u32],
     by: Deadline,
 ) -> Result<Vec<u32>> {
-    let limits = topic.limits.current();
-    let Some(price) = Price::new(&limits) else {
-        return Ok(Vec::new());
-    };
-    let credits: Vec<_> = partitions.iter().map(|p| topic.credit(*p)).collect();
-    // A measurement in progress renews the credit anyway.
-    let lock = |credit| lock_meter(credit, Deadline::after(Duration::ZERO)).ok();
-    let locked = credits.iter().map(|c| Some((lock(c)?, c.balance())));
-    let locked: Vec<_> = locked.collect();
-    let lengths = run_each(c, partitions.iter().map(|p| topic.length(*p)), by)?;
-
-    let (mut short, mut rest) = (Vec::new(), Vec::new());
-    for (i, length) in lengths.into_iter().enumerate() {
-        match (
-            length.map(|messages| Size { messages, bytes: 0 }),
-            &locked[i],
-        ) {
-            (Ok(size), Some((_, before))) if size.is_small(&limits) => {
-                short.push((partitions[i], &credits[i], *before, size));
-            }
-            _ => rest.push(partitions[i]),
-        }
+    let (limits, mut rest) = (topic.limits.current(), Vec::new());
+    if !limits.rejects() {
+        return Ok(rest);
     }
-    let used = short.iter().filter(|(.., size)| size.messages > 0);
-    let requests = used.map(|(p, ..)| commands::exact_memory_usage(topic.stream(*p)));
-    let mut usages = run_each(c, requests, by)?.into_iter();
-    for (partition, credit, before, mut size) in short {
-        if size.messages > 0 {
-            size.bytes = usages.next().and_then(Result::ok).unwrap_or(u64::MAX);
-        }
-        if size.is_small(&limits) {
-            let backlog = describe(&topic.name, partition, size, &limits);
-            credit.renew(price, before, backlog);
-        } else {
-            rest.push(partition);
+    for (partition, usage) in partitions
+        .iter()
+        .zip(Usage::read(c, topic, partitions, by)?)
+    {
+        match usage {
+            Ok(usage) if usage.is_small(&limits) => {
+                let backlog = usage.describe(&topic.name, usage.stored, &[], &limits);
+                grant_credit(topic, &usage, backlog, &limits);
+            }
+            _ => rest.push(*partition),
         }
     }
     Ok(rest)
 }
 
-/// Measures the backlog of a partition and renews its credit. Also returns the low watermark, if it is known.
-pub(super) fn renew(
-    c: &mut Connection,
-    topic: &Topic,
-    partition: u32,
-    by: Deadline,
-) -> Result<(Backlog, Option<StreamId>)> {
-    let (credit, limits) = (topic.credit(partition), topic.limits.current());
-    let Some(price) = Price::new(&limits) else {
-        return Ok((Backlog::default(), None));
+fn grant_credit(topic: &Topic, usage: &Usage, backlog: Backlog, limits: &RetentionLimits) {
+    let room = |used, limit: u64| {
+        limit
+            .saturating_sub(used)
+            .min(limit.div_ceil(CREDIT_DIVISOR))
     };
-    let mut meter = lock_meter(&credit, by)?;
-    let (before, stream) = (credit.balance(), topic.stream(partition));
-    let location = PartitionStream {
-        topic: &topic.name,
-        partition,
-        key: stream.as_bytes(),
+    let memory = usage
+        .memory
+        .map_or(u64::MAX, |m| m.credit(usage.stored.bytes));
+    let amount = Size {
+        messages: room(backlog.messages, limits.max_backlog),
+        bytes: room(backlog.bytes, limits.max_backlog_bytes).min(memory),
     };
-    let (unregistered, timeout) = (topic.unregistered_consumers(), by.io_timeout());
-    // The positions can be unreadable while the stream is not, for example on another cluster node.
-    let holders = match Holders::read(c, &topic.keys, location, &unregistered, timeout) {
-        Err(e) if !e.is_connection_reusable() => return Err(e),
-        holders => holders,
-    };
-    let known = holders.as_ref().ok().map(|holders| holders.low);
-    let low = known.unwrap_or_else(|| meter.low_watermark());
-    let size = meter.measure(c, location.key, low, Some(&limits), timeout)?;
-    let mut backlog = describe(&topic.name, partition, size, &limits);
-    match holders {
-        Ok(holders) => backlog.slowest = holders.names,
-        Err(e) if backlog.is_full() || e.is_permanent_rejection() => return Err(e),
-        Err(_) => {}
-    }
-    credit.renew(price, before, backlog.clone());
-    Ok((backlog, known))
+    (topic.credit(usage.partition)).renew(usage.debited, amount, backlog);
 }
 
-/// Measures the backlog of a partition without estimates. `timeout` is for each round trip.
-pub(crate) fn measure(
-    c: &mut Connection,
-    location: PartitionStream<'_>,
-    holders: Holders,
-    limits: &RetentionLimits,
-    timeout: Duration,
-) -> Result<Backlog> {
-    let size = BacklogMeter::default().measure(c, location.key, holders.low, None, timeout)?;
-    let mut backlog = describe(location.topic, location.partition, size, limits);
-    backlog.slowest = holders.names;
-    Ok(backlog)
+/// A partition whose backlog and readers were just measured.
+pub(super) struct Partition {
+    pub(super) usage: Usage,
+    backlog: Backlog,
+    /// The low watermark. It is 0-0 if no consumer stores its progress, or if that is unknown.
+    low: StreamId,
+    limits: RetentionLimits,
 }
 
-/// The slowest consumers of a partition.
-pub(crate) struct Holders {
-    /// Their position. If no consumer stores its progress, every message is unprocessed.
-    pub(crate) low: StreamId,
-    names: Vec<String>,
-}
-
-impl Holders {
-    fn read(
+impl Partition {
+    /// Measures a partition and renews its credit.
+    pub(super) fn renew(
         c: &mut Connection,
-        keys: &Keys,
-        location: PartitionStream<'_>,
-        unregistered: &BTreeSet<String>,
-        timeout: Duration,
+        topic: &Topic,
+        partition: u32,
+        by: Deadline,
     ) -> Result<Self> {
-        Ok(Self::of(&readers(
-            c,
-            keys,
-            location,
-            unregistered,
-            timeout,
-        )?))
+        let (limits, timeout) = (topic.limits.current(), by.io_timeout());
+        let usage = Usage::read(c, topic, &[partition], by)?.remove(0)?;
+        // The positions can be unreadable while the stream is not, for example on another cluster node.
+        let (readers, error): (Vec<PartitionReader>, _) =
+            match readers_of(c, topic, partition, timeout) {
+                Err(e) if e.is_connection_reusable() && !e.is_permanent_rejection() => {
+                    (Vec::new(), Some(e))
+                }
+                readers => (readers?, None),
+            };
+        let low = slowest(&readers).map_or(StreamId::MIN, |(low, _)| low);
+        let mut backlog = usage.describe(&topic.name, usage.stored, &readers, &limits);
+        // Far from the limits, this upper bound is precise enough.
+        if backlog.percent >= 50 || backlog.is_high() || usage.is_processed(low) {
+            let unprocessed =
+                usage.unprocessed(c, topic.stream(partition).as_bytes(), &readers, timeout)?;
+            backlog = usage.describe(&topic.name, unprocessed, &readers, &limits);
+        }
+        if let Some(e) = error.filter(|_| backlog.is_full()) {
+            return Err(e);
+        }
+        grant_credit(topic, &usage, backlog.clone(), &limits);
+        Ok(Self {
+            usage,
+            backlog,
+            low,
+            limits,
+        })
     }
 
-    pub(crate) fn of(readers: &[PartitionReader]) -> Self {
-        let (low, names) = slowest(readers).unwrap_or((StreamId::MIN, Vec::new()));
-        let names = names.into_iter().map(String::from).collect();
-        Self { low, names }
+    /// Returns whether nothing can be trimmed until the partition grows.
+    pub(super) fn is_settled(&self) -> bool {
+        self.usage.is_processed(self.low) && self.usage.scarce_memory().is_none()
+    }
+
+    /// Deletes the processed messages that exceed `max_len` or the server's memory, and returns their number.
+    pub(super) fn trim(&self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<u64> {
+        let (
+            Self {
+                usage, limits, low, ..
+            },
+            key,
+        ) = (self, topic.stream(self.usage.partition));
+        if *low == StreamId::MIN {
+            return Ok(0);
+        }
+        let (stream, stored) = ((key.as_bytes(), topic.is_packed()), usage.stored);
+        let mut deleted = 0;
+        if limits.trim != Trim::None && stored.messages > limits.max_len {
+            let exact = limits.trim == Trim::Exact;
+            deleted = trim_processed(c, stream, (*low, limits.max_len), exact, timeout)?;
+        }
+        // A RedisEvents consumer that is not registered yet relies on `max_len`.
+        let has_scanned = topic
+            .scan_expiry()
+            .is_some_and(|expiry| expiry > clock::now());
+        if let Some(memory) = usage.scarce_memory().filter(|_| has_scanned) {
+            let kept_bytes = (stored.bytes.saturating_sub(memory.excess())).max(memory.kept());
+            let mut trim = |keep| trim_processed(c, stream, (low.next(), keep), false, timeout);
+            let mut freed = trim(kept_bytes / stored.mean())?;
+            if deleted + freed == 0 && self.backlog.exceeds_reserve && memory.is_full() {
+                freed = trim(0)?; // The kept messages are larger than the average, and would block the partition.
+            }
+            if freed > 0 {
+                log::warn_throttled!(
+                    topic.memory_log.lock(),
+                    "deleted processed messages before max_len, because the server uses {}% of maxmemory \
+                     (event=memory_trimmed topic={} count={freed}); to keep them, raise maxmemory{suppressed}",
+                    memory.percent(),
+                    topic.name
+                );
+            }
+            deleted += freed;
+        }
+        topic.trims(usage.partition).add(TrimReason::MinId, deleted);
+        Ok(deleted)
     }
 }
 
-fn describe(topic: &str, partition: u32, size: Size, limits: &RetentionLimits) -> Backlog {
-    Backlog {
-        topic: topic.to_owned(),
-        partition,
-        messages: size.messages,
-        bytes: size.bytes,
-        percent: size.percent(limits),
-        slowest: Vec::new(),
-    }
-}
-
-fn lock_meter(
-    credit: &PartitionCredit,
-    by: Deadline,
-) -> Result<parking_lot::MutexGuard<'_, BacklogMeter>> {
-    credit.meter.try_lock_for(by.remaining()).ok_or_else(|| {
-        let reason = "timed out waiting for another thread to measure the backlog";
-        Error::new(ErrorKind::Timeout, "publish", reason)
-    })
-}
-
-/// Deletes the messages before `low` that exceed the length limit, and returns their number. `timeout` is for each
-/// round trip.
+/// Deletes the messages before `low`, but keeps at least `keep`. Returns their number. `timeout` is for each round trip.
 pub(crate) fn trim_processed(
     c: &mut Connection,
     (stream, is_packed): (&[u8], bool),
-    low: StreamId,
-    limits: &RetentionLimits,
+    (low, keep): (StreamId, u64),
+    mut exact: bool,
     timeout: Duration,
 ) -> Result<u64> {
-    let operator = match limits.trim {
-        _ if low == StreamId::MIN => return Ok(0),
-        Trim::None => return Ok(0),
-        _ if is_packed => {
-            let bounds = (low, limits.max_len);
-            return commands::trim_packed(c, stream, bounds, timeout, &mut |_| true);
-        }
-        Trim::Approx => "~",
-        Trim::Exact => {
-            // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
-            let info = StreamInfo::without_bodies(c, stream, timeout)?;
-            if info.deleted >= info.first { "~" } else { "=" }
-        }
-    };
+    if low == StreamId::MIN {
+        return Ok(0);
+    } else if is_packed {
+        return commands::trim_packed(c, stream, (low, keep), timeout, &mut |_| true);
+    } else if exact {
+        // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
+        let info = StreamInfo::without_bodies(c, stream, timeout)?;
+        exact = info.deleted < info.first;
+    }
     let mut deleted = 0;
     loop {
-        let args = (low.to_string(), limits.max_len, operator);
+        let args = (low.to_string(), keep, if exact { "=" } else { "~" });
         match TRIM_PROCESSED.invoke::<u64>(c, stream, args, timeout)? {
             0 => return Ok(deleted),
             n => deleted += n,

@@ -9,19 +9,17 @@ use crate::{
     commands::{self, StreamInfo},
     error::Result,
     net::Connection,
-    topic::{CommitMode, read_existing, registered, stream_users},
-    wire::{Keys, PartitionStream, PositionValue, StreamId},
+    topic::{CommitMode, Registry, Topic, read_existing, stream_users},
+    wire::{Keys, Ordinal, PartitionStream, PositionValue, StreamId},
 };
 
 /// The progress of one reader of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReaderProgress {
-    /// All entries up to this ID are processed.
-    At(StreamId),
-    /// A consumer whose position for this partition is missing or beyond the end of the stream.
-    NoPosition,
-    /// A queue consumer whose group does not exist on this stream.
-    NoGroup,
+    /// All entries up to this ID are processed. With their approximate number since the stream was created, if known.
+    At(StreamId, Option<u64>),
+    /// A consumer whose position or group is missing, or beyond the end of the stream.
+    Missing,
     /// A consumer that does not store its progress.
     Untracked,
 }
@@ -34,8 +32,8 @@ pub(crate) struct PartitionReader {
 }
 
 /// Returns the readers of a partition: the groups on its stream or on partition 0, the topic's
-/// registered consumers, those of the `unregistered` consumers that have positions or leases, and
-/// the consumers of other topics that list the stream.
+/// registered consumers, and the consumers of other topics that list the stream. A caller that has
+/// scanned without registering the result passes it as `unregistered`.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
@@ -48,7 +46,7 @@ pub(crate) fn readers(
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
     commands::require_stable_slot(connection, &keys.topic_meta(topic), timeout)?;
-    let registered = registered(connection, keys, topic, timeout)?;
+    let Registry { modes, mut found } = Registry::read(connection, keys, topic, timeout)?;
     let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
     let mut readers = Vec::new();
     let mut add = |name: &str, progress| {
@@ -56,44 +54,56 @@ pub(crate) fn readers(
         readers.push(PartitionReader { name, progress });
     };
     let mut positions = Vec::new();
-    for (name, mode) in &registered {
+    for (name, mode) in &modes {
         match mode {
             CommitMode::Untracked => add(name, ReaderProgress::Untracked),
-            CommitMode::Positions => positions.push((name, true)),
+            CommitMode::Positions => positions.push((name, true, false)),
             CommitMode::Group | CommitMode::DeletingGroup => {
                 if !groups.iter().any(|g| g.name == name.as_bytes()) {
-                    add(name, ReaderProgress::NoGroup);
+                    add(name, ReaderProgress::Missing);
                 }
             }
         }
     }
-    let unregistered = unregistered.iter().filter(|n| !registered.contains_key(*n));
-    positions.extend(unregistered.map(|name| (name, false)));
+    for name in unregistered.iter().filter(|n| !modes.contains_key(*n)) {
+        found.entry(name.clone()).or_insert(true);
+    }
+    positions.extend(found.iter().map(|(name, is_new)| (name, false, *is_new)));
     let requests: Vec<_> = positions
         .iter()
-        .flat_map(|(name, _)| {
-            let key = keys.positions(topic, name);
+        .flat_map(|(name, _, is_new)| {
+            let (key, meta) = (
+                keys.positions(topic, name),
+                keys.positions_meta(topic, name),
+            );
             // A consumer holds leases before it stores its first position.
             let is_group = groups.iter().any(|g| g.name == name.as_bytes());
-            let leases = (!is_group).then(|| keys.ownership(topic, name));
-            let position = commands::hget::<Value>(&key, partition).into_cmd();
-            [commands::exists((&key, leases)).into_cmd(), position]
+            let leases = (*is_new && !is_group).then(|| keys.ownership(topic, name));
+            [
+                commands::exists((&key, leases)).into_cmd(),
+                commands::hget::<Value>(&key, partition).into_cmd(),
+                commands::hget::<Value>(meta, format!("{partition}:ordinal")).into_cmd(),
+            ]
         })
         .collect();
     let mut replies = connection.pipeline(&requests, timeout)?.into_iter();
-    for (name, is_registered) in positions {
+    for (name, has_registered, _) in positions {
         let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
         let (exists, position) = (reply()?, reply()?);
+        let ordinal = match reply() {
+            Ok(Value::BulkString(value)) => Ordinal::parse(&value).map(|o| o.entries),
+            _ => None,
+        };
         let position = match &position {
             Value::BulkString(value) => PositionValue::parse(value),
             _ => None,
         };
         match position {
-            Some(position) => add(name, ReaderProgress::At(position.id)),
-            None if is_registered || matches!(exists, Value::Int(1..)) => {
-                add(name, ReaderProgress::NoPosition);
+            Some(position) => add(name, ReaderProgress::At(position.id, ordinal)),
+            None if has_registered || matches!(exists, Value::Int(1..)) => {
+                add(name, ReaderProgress::Missing);
             }
-            // The unregistered consumer was deleted.
+            // The consumer of another client was deleted, or stores no progress.
             None => {}
         }
     }
@@ -105,7 +115,8 @@ pub(crate) fn readers(
         {
             at = at.min(first.before());
         }
-        add(&group.display_name(), ReaderProgress::At(at));
+        let ordinal = group.read.map(|read| read.saturating_sub(group.pending));
+        add(&group.display_name(), ReaderProgress::At(at, ordinal));
     }
     let mut first = keys.first_stream(topic, partition, stream);
     if keys.is_existing(stream) {
@@ -121,10 +132,10 @@ pub(crate) fn readers(
                     let position = commands::hget::<Vec<u8>>(user.positions_key()?, user.partition);
                     let position = position.run(connection, timeout)?;
                     let position = position.and_then(|value| PositionValue::parse(&value));
-                    position.map_or(ReaderProgress::NoPosition, |p| ReaderProgress::At(p.id))
+                    position.map_or(ReaderProgress::Missing, |p| ReaderProgress::At(p.id, None))
                 }
                 _ if groups.iter().any(|g| g.name == user.consumer.as_bytes()) => continue,
-                _ => ReaderProgress::NoGroup,
+                _ => ReaderProgress::Missing,
             };
             add(
                 &format!("{} of {user}", user.consumer.escape_debug()),
@@ -135,7 +146,7 @@ pub(crate) fn readers(
     if partition > 0 {
         // An unregistered group may not exist yet on a partition that was added later.
         for group in commands::xinfo_groups(first).run(connection, timeout)? {
-            let (name, progress) = (group.display_name(), ReaderProgress::NoGroup);
+            let (name, progress) = (group.display_name(), ReaderProgress::Missing);
             if readers.iter().all(|reader| reader.name != name) {
                 readers.push(PartitionReader { name, progress });
             }
@@ -144,48 +155,35 @@ pub(crate) fn readers(
     // Query the stream last, so that a concurrent commit does not appear to be beyond its end.
     let info = StreamInfo::without_bodies(connection, stream, timeout)?;
     for reader in &mut readers {
-        if matches!(reader.progress, ReaderProgress::At(id) if !info.is_valid_position(id)) {
-            reader.progress = ReaderProgress::NoPosition;
+        if matches!(reader.progress, ReaderProgress::At(id, _) if !info.is_valid_position(id)) {
+            reader.progress = ReaderProgress::Missing;
         }
     }
     Ok(readers)
 }
 
-/// The ID up to which all readers have processed a stream.
-#[derive(PartialEq, Eq, Debug)]
-pub(crate) enum LowWatermark {
-    At(StreamId),
-    /// The watermark is unknown for this reason.
-    Unknown(String),
-}
-
-/// Computes the low watermark. It is unknown if any reader's progress is unknown.
-pub(crate) fn low_watermark(readers: &[PartitionReader]) -> LowWatermark {
-    let mut low = None;
-    for PartitionReader { name, progress } in readers {
-        let reason = match progress {
-            ReaderProgress::At(id) => {
-                low = Some(low.map_or(*id, |low: StreamId| low.min(*id)));
-                continue;
-            }
-            ReaderProgress::NoGroup => "has no group on this partition",
-            ReaderProgress::NoPosition => "has no position within this partition",
-            ReaderProgress::Untracked => "does not store its progress (commit never)",
-        };
-        return LowWatermark::Unknown(format!("consumer {name:?} {reason}"));
-    }
-    low.map_or_else(
-        || LowWatermark::Unknown("the stream has no consumers".into()),
-        LowWatermark::At,
-    )
+/// Like [`readers`], for a topic that this process uses.
+pub(super) fn readers_of(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: u32,
+    timeout: Duration,
+) -> Result<Vec<PartitionReader>> {
+    let key = topic.stream(partition);
+    let location = PartitionStream {
+        topic: &topic.name,
+        partition,
+        key: key.as_bytes(),
+    };
+    readers(c, &topic.keys, location, &BTreeSet::new(), timeout)
 }
 
 /// Returns the lowest position and the readers at it. A missing position or group counts as 0-0.
 /// Returns `None` if no reader stores its progress.
 pub(crate) fn slowest(readers: &[PartitionReader]) -> Option<(StreamId, Vec<&str>)> {
     let position = |reader: &PartitionReader| match reader.progress {
-        ReaderProgress::At(id) => Some(id),
-        ReaderProgress::NoPosition | ReaderProgress::NoGroup => Some(StreamId::MIN),
+        ReaderProgress::At(id, _) => Some(id),
+        ReaderProgress::Missing => Some(StreamId::MIN),
         ReaderProgress::Untracked => None,
     };
     let low = readers.iter().filter_map(position).min()?;
@@ -195,53 +193,29 @@ pub(crate) fn slowest(readers: &[PartitionReader]) -> Option<(StreamId, Vec<&str
 
 #[cfg(test)]
 mod tests {
-    use ReaderProgress::{At, NoGroup, NoPosition, Untracked};
+    use ReaderProgress::{Missing, Untracked};
 
     use super::*;
 
     #[test]
     fn watermark_is_position_of_slowest_reader() {
-        let id = |ms| StreamId::new(ms, 0);
-        let rows: [(&[ReaderProgress], _, _); 8] = [
-            (&[], None, "no consumers"),
-            (&[At(id(5))], Some((id(5), "a")), ""),
-            (&[At(id(5)), At(id(3)), At(id(9))], Some((id(3), "b")), ""),
-            (&[At(id(3)), At(id(5)), At(id(3))], Some((id(3), "ac")), ""),
-            (
-                &[At(id(3)), NoPosition],
-                Some((id(0), "b")),
-                "\"b\" has no position",
-            ),
-            (
-                &[NoGroup, At(id(3))],
-                Some((id(0), "a")),
-                "\"a\" has no group",
-            ),
-            (
-                &[Untracked, At(id(3))],
-                Some((id(3), "b")),
-                "\"a\" does not store",
-            ),
-            (&[Untracked], None, "\"a\" does not store"),
+        let at = |ms| ReaderProgress::At(StreamId::new(ms, 0), None);
+        let rows: [(&[ReaderProgress], _); 7] = [
+            (&[], None),
+            (&[at(5)], Some((5, "a"))),
+            (&[at(5), at(3), at(9)], Some((3, "b"))),
+            (&[at(3), at(5), at(3)], Some((3, "ac"))),
+            (&[at(3), Missing], Some((0, "b"))),
+            (&[Untracked, at(3)], Some((3, "b"))),
+            (&[Untracked], None),
         ];
-        for (states, clamp, unknown) in rows {
-            let names = ["a", "b", "c"].map(String::from);
-            let each = names.into_iter().zip(states);
-            let readers: Vec<_> = each
-                .map(|(name, progress)| PartitionReader {
-                    name,
-                    progress: *progress,
-                })
-                .collect();
-            let found = slowest(&readers).map(|(low, names)| (low, names.concat()));
-            let clamp = clamp.map(|(low, names): (_, &str)| (low, names.to_owned()));
-            assert_eq!(found, clamp, "{states:?}");
-            match low_watermark(&readers) {
-                LowWatermark::At(low) => assert_eq!((Some(low), unknown), (clamp.map(|c| c.0), "")),
-                LowWatermark::Unknown(reason) => {
-                    assert!(!unknown.is_empty() && reason.contains(unknown), "{reason}");
-                }
-            }
+        for (states, expected) in rows {
+            let names = ["a", "b", "c"].map(String::from).into_iter();
+            let reader = |(name, &progress)| PartitionReader { name, progress };
+            let readers: Vec<_> = names.zip(states).map(reader).collect();
+            let found = slowest(&readers).map(|(low, names)| (low.ms(), names.concat()));
+            let expected = expected.map(|(low, names): (_, &str)| (low, names.to_owned()));
+            assert_eq!(found, expected, "{states:?}");
         }
     }
 }

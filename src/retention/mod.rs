@@ -1,29 +1,31 @@
-//! Deletes old messages, and limits the backlog of topics that keep their unprocessed messages.
+//! Deletes old messages, and limits the backlog and memory of topics that keep their unprocessed messages.
 //!
-//! - `backlog`: measures a backlog, and admits or rejects an append.
-//! - `keeper`: the background part of that, which also trims processed messages by length.
+//! - `janitor`: the only background task that deletes. It also renews credit.
+//! - `low_watermark`: finds the readers of a partition and their progress, which bounds every deletion.
+//! - `discovery`: scans for the consumers that do not register, and registers them.
+//! - `usage`: measures partitions and their server. `memory` has the rules for a nearly full server.
+//! - `backlog`: admits or rejects an append, renews credit, and trims by length and memory.
+//! - `expiry`: trims by age and acknowledgement, and expires dead letters.
+//! - `sweep`: trims one partition by age. `trim_bound` decides how far, and `report_log` logs the result.
 //!
-//! The other modules trim by age. A short-lived lock key elects one trimming process per topic. Two
-//! concurrent trimmers are harmless, because decisions depend only on server state. One thread
-//! serves all topics of a client and also expires dead letters.
-//!
-//! - `low_watermark`: finds the readers of a partition and their progress.
-//! - `trim_bound`: decides whether unread messages are still protected.
-//! - `sweep`: trims one partition. `report_log` logs the result.
-//! - `trimmer`: the service that schedules consumer scans and sweeps.
+//! Every process that uses a topic does all of this. They need no lock, because decisions depend only on server state.
 
 mod backlog;
-mod keeper;
+mod discovery;
+mod expiry;
+mod janitor;
 mod low_watermark;
+mod memory;
 mod report_log;
 mod sweep;
 mod trim_bound;
-mod trimmer;
+mod usage;
 
 pub(crate) use self::{
-    backlog::{FULL_POLL_INTERVAL, Holders, admit, measure, renew_small, trim_processed},
-    keeper::BacklogKeeper,
-    low_watermark::{LowWatermark, PartitionReader, low_watermark, readers, slowest},
+    backlog::{FULL_POLL_INTERVAL, admit, admit_delayed, check_room, renew_small, trim_processed},
+    expiry::start_deleting_on_ack,
+    janitor::{Check, Janitor},
+    low_watermark::{PartitionReader, readers, slowest},
     sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
-    trimmer::Trimmer,
+    usage::measure,
 };

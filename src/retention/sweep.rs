@@ -1,9 +1,9 @@
-//! Applies the retention policy to one partition.
+//! Trims one partition by age.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    low_watermark::{PartitionReader, ReaderProgress, readers, slowest},
+    low_watermark::{readers, slowest},
     trim_bound::{PartitionStats, TrimDecision, TrimLimits, decide},
 };
 use crate::{
@@ -15,9 +15,6 @@ use crate::{
     topic::{RetentionLimits, require_time_ids},
     wire::{Keys, PartitionStream, StreamId},
 };
-
-/// A placeholder reader that protects unread entries if the consumer scan did not complete.
-const UNKNOWN: &str = "(consumer scan in progress)";
 
 /// A topic's retention policy.
 #[derive(Clone, Copy, Debug)]
@@ -82,8 +79,6 @@ pub(crate) struct TrimJob<'a> {
     pub(crate) stream: &'a [u8],
     /// Consumers that have position keys but may not be registered.
     pub(crate) unregistered: &'a BTreeSet<String>,
-    /// Whether the scan for those consumers has completed.
-    pub(crate) is_scan_complete: bool,
     pub(crate) counts: &'a PartitionTrims,
     /// The timeout of one request.
     pub(crate) timeout: Duration,
@@ -107,13 +102,7 @@ pub(crate) fn sweep(
         partition: job.partition,
         key: stream,
     };
-    let mut readers = readers(c, job.keys, location, job.unregistered, timeout)?;
-    if !job.is_scan_complete {
-        readers.push(PartitionReader {
-            name: UNKNOWN.into(),
-            progress: ReaderProgress::NoPosition,
-        });
-    }
+    let readers = readers(c, job.keys, location, job.unregistered, timeout)?;
     let (length, mut trimmed) = (commands::length(stream, info.is_packed), 0);
     let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
         let options = TrimOptions { exact, timeout };

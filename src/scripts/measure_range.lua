@@ -2,8 +2,7 @@
 --
 -- KEYS: 1 stream.
 -- ARGV: 1 XRANGE or XREVRANGE, 2 and 3 its bounds, 4 the maximum number of entries.
--- Reply: the number of messages, the bytes of their values, and the last measured ID, which is
---   empty if the whole range was measured.
+-- Reply: the number of messages, the bytes of their values, and 1 if the whole range was measured, else 0.
 local from, count, messages, bytes, page = ARGV[2], 0, 0, 0, 1
 while true do
   local entries = redis.call(ARGV[1], KEYS[1], from, ARGV[3], 'COUNT', page)
@@ -13,8 +12,7 @@ while true do
     for i = 2, #fields, 2 do bytes = bytes + #fields[i] end
   end
   count = count + #entries
-  if #entries < page or entries[page][1] == ARGV[3] then return {messages, bytes, ''} end
-  local last = entries[page][1]
-  if count >= tonumber(ARGV[4]) or bytes >= 262144 then return {messages, bytes, last} end
-  from, page = '(' .. last, math.min(page * 2, 32)
+  if #entries < page or entries[page][1] == ARGV[3] then return {messages, bytes, 1} end
+  if count >= tonumber(ARGV[4]) or bytes >= 262144 then return {messages, bytes, 0} end
+  from, page = '(' .. entries[page][1], math.min(page * 2, 32)
 end

@@ -58,6 +58,8 @@ scripts! {
     IS_STREAM = "is_stream", "no-writes", [];
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
     MEASURE_RANGE = "measure_range", "no-writes", [];
+    MEASURE_STREAM = "measure_stream", "no-writes", [];
+    SERVER_MEMORY = "server_memory", "no-writes", ["memory"];
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];
     TRIM_PACKED = "trim_packed", "allow-oom", ["map", "stream_id", "packed", "packed_trim"];
     PACKED_LENGTH = "packed_length", "no-writes", ["map", "stream_id", "packed", "packed_trim"];
@@ -65,8 +67,7 @@ scripts! {
     // Delay queues
     SCHEDULE = "schedule", [];
     CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [];
-    PUBLISH_DUE = "publish_due", ["clock"];
-    PUBLISH_DUE_DESPITE_OOM = "publish_due", "allow-oom", ["clock"];
+    PUBLISH_DUE = "publish_due", "allow-oom", ["clock"];
 
     // Partition leases
     RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry"];
@@ -77,13 +78,13 @@ scripts! {
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
     SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
-    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "dead_letter", "prune_records"];
-    UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "dead_letter"];
+    DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "memory", "dead_letter", "prune_records"];
+    UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "memory", "dead_letter"];
     DETECT_ERRORS = "detect_errors", "allow-oom", [];
 
     // Consumer groups
     ACK = "ack", "allow-oom", ["clock", "lease", "group"];
-    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", ["clock", "lease", "group", "dead_letter"];
+    DEAD_LETTER_AND_ACK = "dead_letter_and_ack", "allow-oom", ["clock", "lease", "group", "memory", "dead_letter"];
     RETRY_AND_ACK = "retry_and_ack", "allow-oom", ["clock", "lease", "group"];
     CLAIM = "claim", "allow-oom", ["clock", "lease", "group"];
     CLAIM_IDLE = "claim_idle", "allow-oom", ["map", "stream_id"];
@@ -93,11 +94,11 @@ scripts! {
     CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"];
     DROP_PENDING = "drop_pending", "allow-oom", [];
     HAS_REPLICA = "has_replica", "no-writes", [];
-    COUNT_RETRIES = "count_retries", "no-writes", [];
+    COUNT_RETRIES = "count_retries", "no-writes", ["memory"];
 
     // Other
     TAKE_TOKENS = "take_tokens", "allow-oom", [];
-    REPLAY_DEAD_LETTER = "replay_dead_letter", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records"];
+    REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records"];
     STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
 }

@@ -11,7 +11,7 @@
 --   XADD arguments of a dead letter, after the key.
 -- Reply: the number published, ms until the next item (or -1), their bytes, the last skipped item,
 --   then an ID and an error for each failed item.
---   An empty ID marks an error that affects all items, such as OOM, and ended the run.
+--   An empty ID marks an error that affects all items, such as READONLY, and ended the run.
 local now = now_ms()
 local reply, published, bytes = {0, -1, 0, ''}, 0, 0
 -- The number of items at the start of the queue that wait for a full target.
@@ -48,7 +48,7 @@ local function try(f)
   if not ok then return type(err) == 'table' and err.err or tostring(err) end
 end
 local function affects_all_items(reason)
-  for _, text in ipairs({'OOM ', 'READONLY ', 'MISCONF ', 'NOREPLICAS ', 'NOPERM', 'ACL failure',
+  for _, text in ipairs({'READONLY ', 'MISCONF ', 'NOREPLICAS ', 'NOPERM', 'ACL failure',
     'user executing the script'}) do
     if string.find(reason, text, 1, true) then return true end
   end

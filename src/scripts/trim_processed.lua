@@ -8,7 +8,7 @@ local length = redis.call('XLEN', KEYS[1])
 local surplus = length - tonumber(ARGV[2])
 if surplus <= 0 then return 0 end
 -- A node that is larger than the limit is not deleted.
-for _, limit in ipairs({math.min(surplus, 5000), surplus}) do
+for _, limit in ipairs({math.min(surplus, 500), surplus}) do
   local deleted = redis.call('XTRIM', KEYS[1], 'MINID', '~', ARGV[1], 'LIMIT', limit)
   if deleted > 0 then return deleted end
 end

@@ -7,20 +7,28 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{limits::LimitsCache, metadata::TopicRef, registry::TopicRegistry, state::Topic};
+use super::{
+    limits::LimitsCache,
+    metadata::TopicRef,
+    registry::TopicRegistry,
+    state::{SharedState, Topic},
+};
 use crate::{
     config::TopicSettings,
+    metrics::TrimCounters,
     net::{Interrupt, Target},
     wire::Keys,
 };
+
+/// Beyond this many topics, the metadata of the inactive ones is forgotten.
+const MAX_REMEMBERED_TOPICS: usize = 1024;
 
 /// The topics that have a publisher or consumer. Does not keep them alive.
 #[derive(Debug)]
 pub(crate) struct ActiveTopics {
     keys: Keys,
     target: Arc<Target>,
-    registry: Arc<TopicRegistry>,
-    watcher: Arc<Interrupt>,
+    shared: Arc<SharedState>,
     topics: Mutex<BTreeMap<String, TopicEntry>>,
     /// The topics of live readers. No service writes to Redis for them.
     read_only: Mutex<Vec<Weak<Topic>>>,
@@ -29,7 +37,8 @@ pub(crate) struct ActiveTopics {
 #[derive(Debug)]
 struct TopicEntry {
     topic: Weak<Topic>,
-    /// Configured limits outlive the topic, so that opening it again does not undo `Admin::alter`.
+    /// Configured limits outlive the topic, so that opening it again does not undo `Admin::alter`. So do the
+    /// partition count and format, in case Redis loses them.
     limits: Arc<LimitsCache>,
 }
 
@@ -40,12 +49,17 @@ impl ActiveTopics {
         target: &Arc<Target>,
         client_name: String,
         watcher: &Arc<Interrupt>,
+        trims: &Arc<TrimCounters>,
     ) -> Self {
         Self {
             keys: keys.clone(),
             target: Arc::clone(target),
-            registry: Arc::new(TopicRegistry::new(keys, target, client_name)),
-            watcher: Arc::clone(watcher),
+            shared: Arc::new(SharedState {
+                registry: TopicRegistry::new(keys, target, client_name),
+                watcher: Arc::clone(watcher),
+                trims: Arc::clone(trims),
+                partitions: 0.into(),
+            }),
             topics: Mutex::default(),
             read_only: Mutex::default(),
         }
@@ -66,11 +80,15 @@ impl ActiveTopics {
         if let Some(topic) = topics.get(name).and_then(|entry| entry.topic.upgrade()) {
             return topic;
         }
-        topics.retain(|_, entry| entry.topic.strong_count() > 0 || entry.limits.is_configured());
+        if topics.len() >= MAX_REMEMBERED_TOPICS {
+            topics
+                .retain(|_, entry| entry.topic.strong_count() > 0 || entry.limits.is_configured());
+        }
         let entry = topics.entry(name.to_owned()).or_insert_with(|| TopicEntry {
             topic: Weak::new(),
             limits: Arc::new(LimitsCache::new(&self.keys, name, settings)),
         });
+        entry.limits.reopen();
         let topic = self.new_topic(name, settings, &entry.limits);
         entry.topic = Arc::downgrade(&topic);
         topic
@@ -93,13 +111,7 @@ impl ActiveTopics {
         limits: &Arc<LimitsCache>,
     ) -> Arc<Topic> {
         let (topic, server) = (TopicRef::new(&self.keys, name, settings), self.server(name));
-        Arc::new(Topic::new(
-            topic,
-            server,
-            limits,
-            &self.registry,
-            &self.watcher,
-        ))
+        Arc::new(Topic::new(topic, server, limits, &self.shared))
     }
 
     /// Returns the topic of each live reader.
@@ -118,7 +130,13 @@ impl ActiveTopics {
     #[cfg(test)]
     pub(crate) fn unreachable() -> Self {
         let target = Arc::new(Target::parse("redis://127.0.0.1:1").unwrap());
-        Self::new(&Keys::default(), &target, String::new(), &Arc::default())
+        Self::new(
+            &Keys::default(),
+            &target,
+            String::new(),
+            &Arc::default(),
+            &Arc::default(),
+        )
     }
 }
 

@@ -1,18 +1,26 @@
 //! The registry of a topic's consumers and their commit modes.
 //!
 //! Consumers register at startup, and again if their entry is lost. This prevents one name from being used with
-//! incompatible modes, and lets trimming find the consumers it must wait for.
+//! incompatible modes, and lets trimming find the consumers it must wait for. RedisEvents consumers do not register, so
+//! a scan does that for them. Their entries hold the time of their discovery instead of a mode.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use crate::{
     commands,
     config::{AckDelete, Commit, Delivery},
     error::{Error, ErrorKind, Result},
     net::Connection,
-    scripts::REGISTER_CONSUMER,
+    runtime::clock,
+    scripts::{REGISTER_CONSUMER, write_despite_oom},
     wire::Keys,
 };
+
+/// How long the leases of a discovered consumer protect messages before it has stored any position.
+const FIRST_POSITION_TIMEOUT_MS: u64 = 30_000;
 
 /// How a consumer commits its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +55,7 @@ impl CommitMode {
         matches!(self, Self::Group | Self::DeletingGroup)
     }
 
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mode| mode.texts().0 == text)
     }
 
@@ -68,7 +76,8 @@ impl CommitMode {
     }
 }
 
-/// Registers a consumer of the topic. Blocks for one or two round trips.
+/// Registers a consumer of the topic. Blocks for one or two round trips. `has_group` is whether a consumer group
+/// has its name.
 ///
 /// # Errors
 ///
@@ -78,11 +87,12 @@ pub(super) fn register(
     connection: &mut Connection,
     keys: &Keys,
     (topic, consumer): (&str, &str),
-    mode: CommitMode,
+    (mode, has_group): (CommitMode, bool),
     timeout: Duration,
 ) -> Result<()> {
     let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
-    let args = (consumer, mode.texts().0);
+    let group = has_group.then(|| CommitMode::Group.texts().0);
+    let args = (consumer, mode.texts().0, group.unwrap_or_default());
     let reply: String = REGISTER_CONSUMER
         .invoke(connection, (&key, &positions), args, timeout)
         .map_err(|e| {
@@ -94,33 +104,64 @@ pub(super) fn register(
         Some(("m", existing)) => format!(
             "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
              configured with {}, and progress does not carry over; use another consumer name \
-             or, if this one is no longer in use, run HDEL {key} {consumer:?}",
+             or, if this one is no longer in use, run `streamlane consumers delete {topic} {consumer}`",
             CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
             mode.texts().1,
         ),
         Some((_, other)) => format!(
             "ack_delete immediate deletes messages before other consumers read them, so this \
              consumer and {other:?} cannot share topic {topic:?}; set ack_delete none and \
-             rely on trimming or, if that consumer is no longer in use, run HDEL {key} \
-             {other:?}"
+             rely on trimming or, if that consumer is no longer in use, run `streamlane consumers \
+             delete {topic} {}`",
+            other.escape_debug()
         ),
     };
     Err(Error::new(ErrorKind::Config, "start", description))
 }
 
-/// Returns the topic's registered consumers. Other RedisEvents implementations do not register.
-pub(crate) fn registered(
+/// Registers the consumers that a scan has found, unless they are registered.
+pub(crate) fn register_found(
     connection: &mut Connection,
     keys: &Keys,
     topic: &str,
+    names: &BTreeSet<String>,
     timeout: Duration,
-) -> Result<BTreeMap<String, CommitMode>> {
-    let all: BTreeMap<String, String> =
-        commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
-    let all = all.into_iter();
-    Ok(all
-        .filter_map(|(name, mode)| Some((name, CommitMode::parse(&mode)?)))
-        .collect())
+) -> Result<()> {
+    let (key, now_ms) = (keys.consumers(topic), clock::unix_ms(clock::wall()));
+    let insert = |name| commands::hsetnx(&key, (name, now_ms)).into_cmd();
+    let inserts: Vec<_> = names.iter().map(insert).collect();
+    write_despite_oom(connection, key.as_bytes(), &inserts, timeout).map(drop)
+}
+
+/// The consumers of a topic.
+#[derive(Default)]
+pub(crate) struct Registry {
+    /// The consumers that have registered themselves.
+    pub(crate) modes: BTreeMap<String, CommitMode>,
+    /// The consumers that a scan has found, and whether they may still store their first position.
+    pub(crate) found: BTreeMap<String, bool>,
+}
+
+impl Registry {
+    pub(crate) fn read(
+        connection: &mut Connection,
+        keys: &Keys,
+        topic: &str,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let all: BTreeMap<String, String> =
+            commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
+        let (mut registry, now_ms) = (Self::default(), clock::unix_ms(clock::wall()));
+        for (name, value) in all {
+            if let Some(mode) = CommitMode::parse(&value) {
+                registry.modes.insert(name, mode);
+            } else if let Ok(found_ms) = value.parse() {
+                let is_new = now_ms.abs_diff(found_ms) < FIRST_POSITION_TIMEOUT_MS;
+                registry.found.insert(name, is_new);
+            }
+        }
+        Ok(registry)
+    }
 }
 
 #[cfg(all(test, not(loom)))]
@@ -142,16 +183,13 @@ mod tests {
                 topic,
                 existing.first().unwrap_or(&"-"),
             ];
-            args.extend([name, mode.texts().0]);
+            args.extend([name, mode.texts().0, ""]);
             server.command(&args).unwrap().text()
         };
-        assert_eq!(register("t", "a", Positions, &[]), "");
-        assert_eq!(
-            register("t", "a", Untracked, &[]),
-            "",
-            "both modes are ordered"
-        );
+        assert_eq!(register("t", "a", Untracked, &[]), "");
         assert_eq!(register("t", "a", Group, &[]), "mnothing");
+        assert_eq!(register("t", "a", Positions, &[]), "");
+        assert_eq!(register("t", "a", Untracked, &[]), "mpositions");
         assert_eq!(register("t", "b", Group, &[]), "");
         assert_eq!(register("t", "b", Positions, &[]), "mgroup");
         assert_eq!(register("t", "b", DeletingGroup, &[]), "oa");
@@ -167,6 +205,9 @@ mod tests {
         // Positions of an unregistered consumer.
         server.command(&["HSET", "p", "0", "1-0|x"]).unwrap();
         assert_eq!(register("v", "a", Group, &["p"]), "mpositions");
+        server.command(&["HSET", "v", "a", "123"]).unwrap();
+        assert_eq!(register("v", "a", Untracked, &["p"]), "mpositions");
+        assert_eq!(register("v", "a", Positions, &["p"]), "");
         for mode in CommitMode::ALL {
             assert_eq!(CommitMode::parse(mode.texts().0), Some(mode));
         }

@@ -66,10 +66,15 @@ pub(crate) fn ensure_topic(
     }
     let existed = record.partitions.is_some();
     if record.partitions.is_none() || record.version.is_none() {
-        let wanted = resolve_partitions(name, settings.partitions, &record)?.partitions();
+        let known = topic
+            .known
+            .partitions
+            .filter(|_| record.partitions.is_none());
+        let wanted = resolve_partitions(name, settings.partitions.or(known), &record)?.partitions();
         let mut inferred = match record.partitions {
             Some(_) => None,
-            None => infer_partition_count(connection, topic, role, deadline)?,
+            None => infer_partition_count(connection, topic, role, deadline)?
+                .map(|n| n.max(known.unwrap_or(0))),
         };
         if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
             inferred = None; // Another process created the topic concurrently.
@@ -81,15 +86,17 @@ pub(crate) fn ensure_topic(
             OPEN_NEW
         };
         let open = (is_new && matches!(role, ClientRole::Consumer(_))).then_some(open);
-        // Streams without metadata or a registered consumer were written by a RedisEvents outbox.
-        let consumers = commands::exists(topic.keys.consumers(name));
-        let is_own = is_new && (inferred.is_none() || consumers.run(connection, deadline)?);
         let configured = RetentionRecord::configured(settings);
-        let limits = RetentionRecord {
-            seconds: configured.seconds.filter(|_| is_new),
-            when_full: settings.when_full.or(is_own.then_some(WhenFull::Reject)),
-            ..configured
-        };
+        let mut limits = topic
+            .known
+            .limits
+            .filter(|_| is_new)
+            .unwrap_or(RetentionRecord {
+                seconds: configured.seconds.filter(|_| is_new),
+                ..configured
+            });
+        // Metadata without this choice, which RedisEvents writes, means `drop_oldest`.
+        limits.when_full = limits.when_full.or(is_new.then_some(WhenFull::Reject));
         let partitions = inferred.unwrap_or(wanted);
         let format = infer_format(connection, topic, inferred.or(record.partitions), deadline)?;
         record = create_metadata(
@@ -195,12 +202,11 @@ pub(crate) fn restore_metadata(
         let n = infer_partition_count(connection, topic, ClientRole::Publisher, deadline)?;
         let n = n.map_or(seen, |n| n.max(seen));
         let open = (has_consumer && record == TopicRecord::default()).then_some(OPEN_REBUILT);
-        // `LimitsCache` restores the age limit and `when_full`, which may not be the configured ones.
-        let limits = RetentionRecord {
+        let limits = topic.known.limits.unwrap_or(RetentionRecord {
             seconds: None,
-            when_full: None,
+            when_full: topic.settings.when_full.or(Some(WhenFull::Reject)),
             ..RetentionRecord::configured(topic.settings)
-        };
+        });
         create_metadata(connection, topic, (n, topic.format), limits, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
@@ -240,7 +246,7 @@ fn create_metadata(
         (field::PARTITIONS, partitions.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
-    let max_len = Some(settings.max_len);
+    let max_len = limits.max_len.or(Some(settings.max_len));
     let limits = RetentionRecord { max_len, ..limits };
     let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));

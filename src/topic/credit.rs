@@ -1,72 +1,102 @@
-//! Enforces the backlog limits without adding a command to each publish.
+//! Enforces the backlog and memory limits without adding a command to each publish.
 //!
 //! A process may append to a partition while it has *credit* for it. Each measurement of the backlog replaces the
 //! credit with a small part of the remaining room. Processes do not coordinate, so the backlog can exceed its limit
 //! by the sum of their credit.
-//!
-//! Credit is a share of the limits, so that one atomic covers both the number of messages and their size.
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::{
-    backlog_meter::{BacklogMeter, Size},
-    limits::RetentionLimits,
-};
+use super::limits::RetentionLimits;
 use crate::{
     background::WAKE,
-    config::TopicSettings,
     metrics::Backlog,
     net::{Interrupt, Target},
     runtime::clock,
     wire::{Keys, hash_of},
 };
 
-/// The cost of a full backlog.
-const FULL: u64 = TopicSettings::HIGHEST_BACKLOG_LIMIT;
-const MAX_CREDIT: i64 = FULL.cast_signed() / 32;
-/// Below this, the topic watcher renews the credit, so that publishers need not wait.
-const LOW_CREDIT: i64 = MAX_CREDIT / 2;
+/// The approximate memory that Redis uses for an entry besides its contents.
+const ENTRY_OVERHEAD: u64 = 32;
 
-/// Converts message sizes to credit.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Price {
-    per_message: u64,
-    per_byte: u64,
+/// A number of messages and their size.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Size {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
 }
 
-impl Price {
-    /// Returns `None` if the topic has no backlog limits.
-    pub(crate) fn new(limits: &RetentionLimits) -> Option<Self> {
-        limits.rejects().then(|| Self {
-            per_message: FULL.div_ceil(limits.max_backlog),
-            per_byte: FULL.div_ceil(limits.max_backlog_bytes),
-        })
+impl Size {
+    #[inline]
+    pub(crate) fn of_message(bytes: usize) -> Self {
+        let bytes = bytes as u64 + ENTRY_OVERHEAD;
+        Self { messages: 1, bytes }
+    }
+
+    /// Returns the used share of the backlog limit that is closer to being reached.
+    pub(crate) fn percent(self, limits: &RetentionLimits) -> u64 {
+        let share = |n: u64, limit: u64| n.saturating_mul(100) / limit;
+        share(self.messages, limits.max_backlog).max(share(self.bytes, limits.max_backlog_bytes))
+    }
+
+    /// Returns the size of one message on average, and at least 1.
+    pub(crate) fn mean(self) -> u64 {
+        (self.bytes / self.messages.max(1)).max(1)
+    }
+}
+
+/// Credit for one quantity. Relaxed, because the limits are soft and it synchronizes no other memory.
+#[derive(Debug, Default)]
+pub(crate) struct Credit {
+    /// The sum of all debits.
+    debited: AtomicU64,
+    /// The sum at which half of the credit is used.
+    half: AtomicU64,
+    /// The sum at which all of it is used.
+    end: AtomicU64,
+}
+
+impl Credit {
+    #[inline]
+    pub(crate) fn debited(&self) -> u64 {
+        self.debited.load(Relaxed)
     }
 
     #[inline]
-    fn of(self, size: Size) -> i64 {
-        let by_count = self.per_message.saturating_mul(size.messages);
-        let by_bytes = self.per_byte.saturating_mul(size.bytes);
-        by_count.max(by_bytes).min(FULL).cast_signed()
+    pub(crate) fn is_available(&self) -> bool {
+        self.debited() < self.end.load(Relaxed)
+    }
+
+    /// Returns `true` if this debit has used up the first half of the credit.
+    #[inline]
+    pub(crate) fn debit(&self, amount: u64) -> bool {
+        let before = self.debited.fetch_add(amount, Relaxed);
+        (before..before + amount).contains(&self.half.load(Relaxed))
+    }
+
+    /// Replaces the credit. `debited` is from before the measurement, which may have missed the later debits.
+    pub(crate) fn renew(&self, debited: u64, amount: u64) {
+        self.half.store(debited + amount / 2, Relaxed);
+        self.end.store(debited + amount, Relaxed);
     }
 }
 
 /// This process's credit for one partition, and its latest measurement.
 #[derive(Debug)]
 pub(crate) struct PartitionCredit {
-    credit: AtomicI64,
+    messages: Credit,
+    bytes: Credit,
+    /// The bytes that may be scheduled as delayed messages.
+    pub(crate) delayed: Credit,
     is_renewal_requested: AtomicBool,
     watcher: Arc<Interrupt>,
     /// Never held across a round trip.
     latest: Mutex<Option<Measurement>>,
-    /// Held during a measurement.
-    pub(crate) meter: Mutex<BacklogMeter>,
 }
 
 #[derive(Clone, Debug)]
@@ -81,36 +111,39 @@ pub(crate) struct Measurement {
 impl PartitionCredit {
     pub(super) fn new(watcher: &Arc<Interrupt>) -> Self {
         Self {
-            credit: AtomicI64::new(0),
+            messages: Credit::default(),
+            bytes: Credit::default(),
+            delayed: Credit::default(),
             is_renewal_requested: AtomicBool::new(false),
             watcher: Arc::clone(watcher),
             latest: Mutex::default(),
-            meter: Mutex::default(),
         }
     }
 
-    /// Any positive balance admits a message, batch or transaction of any size.
+    /// Any credit admits a message, batch or transaction of any size.
     #[inline]
-    pub(crate) fn balance(&self) -> i64 {
-        // Relaxed: the limit is soft, and the balance does not synchronize other memory.
-        self.credit.load(Relaxed)
+    pub(crate) fn is_available(&self) -> bool {
+        self.messages.is_available() && self.bytes.is_available()
     }
 
-    pub(crate) fn has_enough(&self) -> bool {
-        self.balance() >= LOW_CREDIT
+    /// Returns the sum of all debits.
+    pub(crate) fn debited(&self) -> Size {
+        Size {
+            messages: self.messages.debited(),
+            bytes: self.bytes.debited(),
+        }
     }
 
+    /// Once half of the credit is used, the janitor renews it, so that publishers need not wait.
     #[inline]
-    pub(crate) fn debit(&self, price: Price, size: Size) {
-        let cost = price.of(size);
-        let before = self.credit.fetch_sub(cost, Relaxed);
-        if before >= LOW_CREDIT && before - cost < LOW_CREDIT {
+    pub(crate) fn debit(&self, size: Size) {
+        if self.messages.debit(size.messages) | self.bytes.debit(size.bytes) {
             self.request_renewal();
         }
     }
 
     #[cold]
-    fn request_renewal(&self) {
+    pub(crate) fn request_renewal(&self) {
         self.is_renewal_requested.store(true, Relaxed);
         self.watcher.set(WAKE);
     }
@@ -119,17 +152,11 @@ impl PartitionCredit {
         self.is_renewal_requested.swap(false, Relaxed)
     }
 
-    /// Stores a measurement and replaces the credit. `before` is the balance from before the measurement, which may
-    /// have missed the messages that were debited since.
-    pub(crate) fn renew(&self, price: Price, before: i64, backlog: Backlog) {
-        let size = Size {
-            messages: backlog.messages,
-            bytes: backlog.bytes,
-        };
-        let room = FULL.cast_signed() - price.of(size);
-        self.credit
-            .fetch_add(room.min(MAX_CREDIT) - before, Relaxed);
+    /// Stores a measurement and replaces the credit; see [`Credit::renew`].
+    pub(crate) fn renew(&self, debited: Size, amount: Size, backlog: Backlog) {
         let mut latest = self.latest.lock();
+        self.messages.renew(debited.messages, amount.messages);
+        self.bytes.renew(debited.bytes, amount.bytes);
         *latest = Some(Measurement {
             has_rejected: backlog.is_full() && latest.as_ref().is_some_and(|m| m.has_rejected),
             backlog,

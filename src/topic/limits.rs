@@ -12,7 +12,6 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::metadata::TopicRef;
 use crate::{
     commands::{self, Request},
     config::{
@@ -87,7 +86,7 @@ pub struct RetentionLimits {
     pub max_len: u64,
     /// How `max_len` is enforced (`trim`).
     pub trim: Trim,
-    /// The age at which the background trimmer deletes messages (`retention`), if any.
+    /// The age at which processed messages are deleted (`retention`), if any.
     pub retention: Option<Duration>,
     /// With [`WhenFull::DropOldest`], the fraction of `max_len` at which trimming by age stops waiting for consumers
     /// (`clamp_release_threshold`).
@@ -323,6 +322,13 @@ pub(crate) struct LimitsCache {
     state: Mutex<LimitsState>,
 }
 
+/// The metadata that this process has last read.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct KnownMetadata {
+    pub(super) partitions: Option<u32>,
+    pub(super) limits: Option<RetentionRecord>,
+}
+
 /// The reply to [`LimitsCache::request`].
 #[derive(Clone, Copy)]
 pub(crate) struct LimitsReply {
@@ -340,6 +346,8 @@ struct LimitsState {
     record: Option<RetentionRecord>,
     /// The last format that was recorded.
     format: Option<EntryFormat>,
+    /// The last partition count that was recorded.
+    recorded_partitions: Option<u32>,
     /// A stream is far longer than the limit, so trimming by length is suspended.
     suspended: bool,
     /// The length limit was lowered and the streams have not been within it since. They are expected to be long.
@@ -379,6 +387,27 @@ impl LimitsCache {
 
     pub(crate) fn is_configured(&self) -> bool {
         self.configured != RetentionRecord::default()
+    }
+
+    /// Forgets limits that are not configured, because the topic may have been recreated while it was not in use.
+    pub(super) fn reopen(&self) {
+        if !self.is_configured() {
+            let mut state = self.state.lock();
+            self.enforced.store(false, Relaxed);
+            *state = LimitsState {
+                format: state.format,
+                recorded_partitions: state.recorded_partitions,
+                ..LimitsState::default()
+            };
+        }
+    }
+
+    pub(super) fn known(&self) -> KnownMetadata {
+        let state = self.state.lock();
+        KnownMetadata {
+            partitions: state.recorded_partitions,
+            limits: state.record,
+        }
     }
 
     #[inline]
@@ -438,6 +467,8 @@ impl LimitsCache {
         let max_len = self.configured.max_len;
         self.enforced.load(Relaxed)
             && !stored.limits().rejects()
+            // Only streamlane writes packed entries, and one of them can exceed any slack.
+            && !self.format().is_packed()
             && (max_len.is_none() || max_len < stored.max_len)
     }
 
@@ -450,11 +481,11 @@ impl LimitsCache {
             stored,
             known,
             format,
-            ..
+            partitions: recorded,
         }: LimitsReply,
         by: Deadline,
     ) -> Result<()> {
-        self.set_format(format);
+        self.set_layout(format, recorded);
         let known_version = known.map(|r| r.version);
         let mut configured = self.configured;
         let checks_length = self.checks_length(stored);
@@ -528,11 +559,21 @@ impl LimitsCache {
         Ok(())
     }
 
-    fn set_format(&self, recorded: Option<EntryFormat>) {
+    fn set_layout(&self, format: Option<EntryFormat>, partitions: Option<u32>) {
         let mut state = self.state.lock();
-        if recorded.is_some() && state.format != recorded {
-            state.format = recorded;
-            self.generation.fetch_add(1, Relaxed);
+        state.recorded_partitions = partitions.or(state.recorded_partitions);
+        let Some(format) = format.filter(|format| state.format != Some(*format)) else {
+            return;
+        };
+        let known = state.format.replace(format);
+        self.generation.fetch_add(1, Relaxed);
+        drop(state);
+        if let Some(known) = known {
+            log::warn!(
+                "the topic was recreated with the format {format} instead of {known} (event=topic_format_changed \
+                 topic={}); if that was not intended, set the format in every service and recreate the topic",
+                self.topic
+            );
         }
     }
 
@@ -548,10 +589,11 @@ impl LimitsCache {
         state.partitions = state.partitions.max(partitions);
         let partitions = state.partitions;
         drop(state);
-        let streams = TopicRef::new(&self.keys, &self.topic, &self.settings).streams(0..partitions);
+        let co_located = self.settings.co_locate_partitions;
+        let streams = (0..partitions).map(|p| self.keys.stream(&self.topic, p, co_located));
         let mut longest = None;
         let is_packed = self.format().is_packed();
-        let lengths = streams.iter().map(|key| commands::length(key, is_packed));
+        let lengths = streams.map(|key| commands::length(key, is_packed));
         let read = commands::run_each(c, lengths, by).and_then(|all| {
             longest = all.iter().flatten().max().copied();
             all.into_iter().try_for_each(|length| length.map(drop))

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::limits::KnownMetadata;
 use crate::{
     commands::{self, Request},
     config::{EntryFormat, TopicSettings},
@@ -30,6 +31,8 @@ pub(crate) struct TopicRef<'a> {
     pub(crate) settings: &'a TopicSettings,
     /// The format to record if the metadata is missing.
     pub(crate) format: EntryFormat,
+    /// The other metadata to record then.
+    pub(crate) known: KnownMetadata,
 }
 
 impl<'a> TopicRef<'a> {
@@ -39,6 +42,7 @@ impl<'a> TopicRef<'a> {
             name,
             settings,
             format: settings.format.unwrap_or(EntryFormat::Plain),
+            known: KnownMetadata::default(),
         }
     }
 

@@ -6,12 +6,12 @@
 //! - `existing` records topics that consist of another application's streams, and
 //!   `stream_users` lists the consumers of such a stream.
 //! - `limits` stores and caches the retention limits. `tail` detects messages lost in a failover.
-//! - `credit` limits appends to a partition, and `backlog_meter` measures its unprocessed messages.
+//! - `credit` limits appends to a partition. `cleanup` has the deletions that a consumer requests.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
 
 mod active;
-mod backlog_meter;
+mod cleanup;
 mod consumer_registry;
 mod consumer_scan;
 mod create;
@@ -30,11 +30,11 @@ mod tail;
 pub use self::limits::RetentionLimits;
 pub(crate) use self::{
     active::{ActiveTopics, ServedTopic, TopicStates},
-    backlog_meter::{BacklogMeter, Size},
-    consumer_registry::{CommitMode, registered},
+    cleanup::Cleanup,
+    consumer_registry::{CommitMode, Registry, register_found},
     consumer_scan::ConsumerScan,
     create::{ensure_topic, infer_partition_count, inspect_topic, restore_metadata},
-    credit::{HandlerScope, Measurement, PartitionCredit, Price, TopicId},
+    credit::{HandlerScope, Measurement, PartitionCredit, Size, TopicId},
     existing::{date_position, read_existing, require_time_ids, warn_of_stream_with_topic_name},
     extra_partitions::{count_streams, has_more_streams},
     limits::{LimitsCache, RetentionRecord},

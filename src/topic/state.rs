@@ -1,17 +1,17 @@
 //! A topic that this client uses.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::Instant,
 };
 
 use parking_lot::Mutex;
 
 use super::{
+    cleanup::Cleanup,
     credit::{Measurement, PartitionCredit, TopicId},
     limits::LimitsCache,
     metadata::TopicRef,
@@ -23,13 +23,25 @@ use crate::{
     commands::{self, Request},
     config::TopicSettings,
     error::Result,
+    metrics::{PartitionTrims, TrimCounters},
     net::{Connection, Interrupt, Target},
-    runtime::Deadline,
+    runtime::{Deadline, LogThrottle},
     wire::{
         Keys,
         topic::{TopicRecord, field},
     },
 };
+
+/// The state that all topics of a client share.
+#[derive(Debug)]
+pub(super) struct SharedState {
+    pub(super) registry: TopicRegistry,
+    /// Wakes the topic watcher.
+    pub(super) watcher: Arc<Interrupt>,
+    pub(super) trims: Arc<TrimCounters>,
+    /// The number of partitions that have a [`PartitionCredit`].
+    pub(super) partitions: AtomicUsize,
+}
 
 /// The settings and cached metadata of a topic, shared by its publishers and consumers in one client.
 ///
@@ -44,24 +56,31 @@ pub(crate) struct Topic {
     pub(crate) target: Arc<Target>,
     pub(crate) limits: Arc<LimitsCache>,
     pub(crate) tails: Arc<TopicTails>,
+    /// Throttles the warning that messages were deleted to free memory.
+    pub(crate) memory_log: Mutex<LogThrottle>,
     /// The recorded partition count, or 0 until the metadata is first read. It never decreases.
     count: AtomicU32,
     /// One more than the highest partition found to have a stream.
     streams: AtomicU32,
     /// By partition.
     credits: Mutex<Vec<Arc<PartitionCredit>>>,
-    /// The consumers of other RedisEvents clients that a scan has found. `None` before the first scan.
-    unregistered: Mutex<Option<BTreeSet<String>>>,
+    /// Until when the latest scan for consumers counts as recent. `None` before the first attempt.
+    scan_expiry: Mutex<Option<Instant>>,
     /// For a live reader: why the topic does not match the settings, as of the last refresh.
     mismatch: Mutex<Option<String>>,
-    watcher: Arc<Interrupt>,
+    shared: Arc<SharedState>,
     is_refresh_requested: AtomicBool,
-    registry: Arc<TopicRegistry>,
     /// Whether registering the topic has succeeded or failed permanently.
     registered: AtomicBool,
     has_consumer: AtomicBool,
-    /// The maximum age of dead letters, by consumer.
-    dead_letter_ages: Mutex<BTreeMap<String, Duration>>,
+    cleanups: Mutex<Vec<Weak<Cleanup>>>,
+}
+
+impl Drop for Topic {
+    fn drop(&mut self) {
+        let count = self.credits.get_mut().len();
+        self.shared.partitions.fetch_sub(count, Ordering::Relaxed);
+    }
 }
 
 impl Topic {
@@ -69,8 +88,7 @@ impl Topic {
         topic: TopicRef<'_>,
         target: Arc<Target>,
         limits: &Arc<LimitsCache>,
-        registry: &Arc<TopicRegistry>,
-        watcher: &Arc<Interrupt>,
+        shared: &Arc<SharedState>,
     ) -> Self {
         Self {
             name: topic.name.to_owned(),
@@ -80,23 +98,24 @@ impl Topic {
             target,
             limits: Arc::clone(limits),
             tails: Arc::default(),
+            memory_log: Mutex::default(),
             count: AtomicU32::new(0),
             streams: AtomicU32::new(0),
             credits: Mutex::default(),
-            unregistered: Mutex::default(),
+            scan_expiry: Mutex::default(),
             mismatch: Mutex::default(),
-            watcher: Arc::clone(watcher),
+            shared: Arc::clone(shared),
             is_refresh_requested: AtomicBool::new(false),
-            registry: Arc::clone(registry),
             registered: AtomicBool::new(false),
             has_consumer: AtomicBool::new(false),
-            dead_letter_ages: Mutex::default(),
+            cleanups: Mutex::default(),
         }
     }
 
     pub(crate) fn to_ref(&self) -> TopicRef<'_> {
         TopicRef {
             format: self.limits.format(),
+            known: self.limits.known(),
             ..TopicRef::new(&self.keys, &self.name, &self.settings)
         }
     }
@@ -123,7 +142,7 @@ impl Topic {
     /// Fails only if the connection has become unusable.
     pub(crate) fn register(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
         if !self.registered.load(Ordering::Relaxed)
-            && self.registry.register(c, &self.name, deadline)?
+            && self.shared.registry.register(c, &self.name, deadline)?
         {
             self.registered.store(true, Ordering::Relaxed);
         }
@@ -157,6 +176,14 @@ impl Topic {
         self.count().max(self.streams.load(Ordering::Relaxed))
     }
 
+    /// Returns the partitions, except those on a cluster node that is down, which must not delay the others.
+    pub(crate) fn reachable_partitions(&self) -> impl Iterator<Item = u32> {
+        (0..self.readable()).filter(|p| {
+            !self.target.is_in_cluster()
+                || (self.target.for_key(self.stream(*p).as_bytes()).outage()).is_none()
+        })
+    }
+
     /// Stores a result of [`count_streams`](super::extra_partitions::count_streams).
     pub(crate) fn note_streams(&self, n: u32) {
         self.streams.fetch_max(n, Ordering::Relaxed);
@@ -178,7 +205,7 @@ impl Topic {
     /// Makes the topic watcher read the metadata now.
     pub(crate) fn request_refresh(&self) {
         self.is_refresh_requested.store(true, Ordering::Relaxed);
-        self.watcher.set(WAKE);
+        self.shared.watcher.set(WAKE);
     }
 
     pub(crate) fn take_refresh_request(&self) -> bool {
@@ -195,9 +222,21 @@ impl Topic {
 
     pub(crate) fn credit(&self, partition: u32) -> Arc<PartitionCredit> {
         let mut credits = self.credits.lock();
-        let len = credits.len().max(partition as usize + 1);
-        credits.resize_with(len, || Arc::new(PartitionCredit::new(&self.watcher)));
+        while credits.len() <= partition as usize {
+            credits.push(Arc::new(PartitionCredit::new(&self.shared.watcher)));
+            self.shared.partitions.fetch_add(1, Ordering::Relaxed);
+        }
         Arc::clone(&credits[partition as usize])
+    }
+
+    /// Returns the number of partitions among which this client divides a server's free memory.
+    pub(crate) fn partitions_in_use(&self) -> u64 {
+        let count = self.shared.partitions.load(Ordering::Relaxed) as u64;
+        count.max(self.readable().into())
+    }
+
+    pub(crate) fn trims(&self, partition: u32) -> Arc<PartitionTrims> {
+        self.shared.trims.for_partition(&self.name, partition)
     }
 
     /// Returns the partitions that have become low on credit since the last call.
@@ -221,28 +260,25 @@ impl Topic {
             .collect()
     }
 
-    pub(crate) fn unregistered_consumers(&self) -> BTreeSet<String> {
-        self.unregistered.lock().clone().unwrap_or_default()
+    pub(crate) fn scan_expiry(&self) -> Option<Instant> {
+        *self.scan_expiry.lock()
     }
 
-    pub(crate) fn has_started_consumer_scan(&self) -> bool {
-        self.unregistered.lock().is_some()
+    pub(crate) fn note_scan(&self, expiry: Instant) {
+        let mut known = self.scan_expiry.lock();
+        *known = (*known).max(Some(expiry));
     }
 
-    /// Stores the (topic, consumer) pairs of a scan that belong to this topic.
-    pub(crate) fn add_unregistered_consumers(&self, found: &[(String, String)]) {
-        let own = found.iter().filter(|(topic, _)| *topic == self.name);
-        let mut known = self.unregistered.lock();
-        (known.get_or_insert_default()).extend(own.map(|(_, name)| name.clone()));
+    /// Makes the janitor do a consumer's deletions for as long as `cleanup` exists.
+    pub(crate) fn add_cleanup(&self, cleanup: &Arc<Cleanup>) {
+        self.cleanups.lock().push(Arc::downgrade(cleanup));
+        self.shared.watcher.set(WAKE);
     }
 
-    /// Makes the trimmer delete the dead letters of `consumer` that are older than `age`.
-    pub(crate) fn expire_dead_letters(&self, consumer: &str, age: Duration) {
-        self.dead_letter_ages.lock().insert(consumer.into(), age);
-    }
-
-    pub(crate) fn dead_letter_ages(&self) -> BTreeMap<String, Duration> {
-        self.dead_letter_ages.lock().clone()
+    pub(crate) fn cleanups(&self) -> Vec<Arc<Cleanup>> {
+        let mut cleanups = self.cleanups.lock();
+        cleanups.retain(|cleanup| cleanup.strong_count() > 0);
+        cleanups.iter().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -260,7 +296,7 @@ mod tests {
     #[test]
     fn count_never_decreases_and_growth_wakes_watcher() {
         let p = ActiveTopics::unreachable().open("orders", &TopicSettings::default());
-        let watcher = &p.watcher;
+        let watcher = &p.shared.watcher;
         p.update_and_notify(4);
         assert_eq!(
             (p.count(), watcher.bits()),

@@ -143,7 +143,25 @@ pub(crate) fn register_consumer(
     for user in &users {
         user.check(connection, keys, timeout)?;
     }
-    register(connection, keys, (topic, consumer), mode, timeout)?;
+    // On an existing stream, a group of this name can belong to another application.
+    let mut has_group = false;
+    if let Some(first) = streams
+        .first()
+        .filter(|_| users.is_empty() && !mode.is_group())
+    {
+        let groups = match commands::xinfo_groups(first).run(connection, timeout) {
+            Err(e) if e.is_connection_reusable() => Vec::new(), // The lane reports the stream.
+            groups => groups?,
+        };
+        has_group = groups.iter().any(|g| g.name == consumer.as_bytes());
+    }
+    register(
+        connection,
+        keys,
+        (topic, consumer),
+        (mode, has_group),
+        timeout,
+    )?;
     for user in &users {
         let key = Keys::stream_users(user.stream.as_bytes());
         let pair = (user.field(), user.encode());

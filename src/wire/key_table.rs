@@ -71,7 +71,8 @@ key_table! {
         "A partition's stream when `co_locate_partitions` is false.";
     Consumers: "c:{T}", "hash", Persistent, Topic,
         "The topic's consumers and how each tracks its progress. Written by consumers at \
-         startup, and again if their entry is missing.";
+         startup, and again if their entry is missing. A scan adds RedisEvents consumers, with \
+         the time of their discovery.";
     Positions: "p:{T}:C", "hash", Persistent, Consumer,
         "Committed positions and reset markers, by partition. Written by partition \
          owners.";
@@ -128,8 +129,6 @@ key_table! {
     DelayLease: "dl:{T*}:mover", "string", Expires, TopicOrPartition,
         "The lease of the process that publishes delayed messages. Exists only while a \
          message is due soon.";
-    TrimLease: "tr:{T}", "string", Expires, Topic,
-        "The lease of the process that trims the topic by age (`retention`).";
     KeyedState: "kv:{STATE}:ID", "string", Persistent, User,
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
          Written by transactional handlers.";
@@ -376,7 +375,6 @@ mod tests {
             (keys.delay_items(&spread), KeyKind::DelayItems, "", Some(3)),
             (keys.delay_lock("a:b"), KeyKind::DelayLease, "", None),
             (keys.delay_lock(&spread), KeyKind::DelayLease, "", Some(3)),
-            (keys.trim_lock("a:b"), KeyKind::TrimLease, "", None),
             (keys.state("a:b", "x:{y}"), KeyKind::State, "", None),
             (keys.view("a:b", "o", "v"), KeyKind::View, "", None),
             (

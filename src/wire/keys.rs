@@ -251,11 +251,6 @@ impl Keys {
         format!("{}dl:{{{tag}}}:mover", self.prefix)
     }
 
-    /// The background trimmer's lease.
-    pub(crate) fn trim_lock(&self, topic: &str) -> String {
-        format!("{}tr:{{{topic}}}", self.prefix)
-    }
-
     /// The prefix of external payload keys. See [`dedupe_marker_prefix`](Self::dedupe_marker_prefix) for `tag`.
     pub(crate) fn payload(&self, tag: &str) -> String {
         format!("{}x:{{{tag}}}:", self.prefix)
@@ -457,7 +452,6 @@ mod tests {
         assert_eq!(keys.delays("orders"), "re:dl:{orders}");
         assert_eq!(keys.delay_items(&spread), "re:di:{re:s:orders:3}");
         assert_eq!(keys.delay_lock("orders"), "re:dl:{orders}:mover");
-        assert_eq!(keys.trim_lock("orders"), "re:tr:{orders}");
         assert_eq!(keys.payload("orders"), "re:x:{orders}:");
         assert_eq!(keys.payload(&spread), "re:x:{re:s:orders:3}:");
         assert_eq!(keys.state("bets", "123"), "re:{bets}:state:123");

@@ -10,16 +10,12 @@ use streamlane::{
 
 use super::{PAST_MS, SECOND, stream_key, wait_up_to};
 
-/// Timeout that allows for lease expiry and several trim passes.
+/// Timeout that allows for several trim passes.
 pub const TRIM_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Returns settings for a topic that deletes its oldest messages even if they are unread.
 pub fn dropping() -> TopicSettings {
     TopicSettings::default().when_full(WhenFull::DropOldest)
-}
-
-pub fn trim_lease_key(topic: &str) -> String {
-    format!("re:tr:{{{topic}}}")
 }
 
 /// The id of the n-th old entry.

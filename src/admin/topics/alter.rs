@@ -105,8 +105,8 @@ impl AlterTopic {
         self
     }
 
-    /// Sets the age limit in whole seconds, or removes it. Processes that set `retention` and
-    /// [`Admin::trim_now`] enforce it.
+    /// Sets the age limit in whole seconds, or removes it. Every process that uses the topic
+    /// enforces it.
     pub fn retention(mut self, age: Option<Duration>) -> Self {
         self.changes.seconds = Some(age.map_or(u64::MAX, |age| age.as_secs()));
         self
@@ -197,10 +197,6 @@ impl AlterTopic {
         limits: &RetentionLimits,
     ) -> Result<u64> {
         let trim = (self.operation.admin).trim(client.topic, TrimTo::Length(limits.max_len));
-        let exact = RetentionLimits {
-            trim: Trim::Exact,
-            ..*limits
-        };
         let mut deleted = 0;
         for plan in trim.plan(client, "; increase the timeout")? {
             let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
@@ -208,7 +204,8 @@ impl AlterTopic {
                 (plan.stream.as_bytes(), plan.info.is_packed),
                 client.timeout(),
             );
-            deleted += trim_processed(client.connection, stream, low, &exact, timeout)?;
+            let bounds = (low, limits.max_len);
+            deleted += trim_processed(client.connection, stream, bounds, true, timeout)?;
         }
         Ok(deleted)
     }
@@ -266,7 +263,8 @@ impl AlterTopic {
         let (keys, until) = (client.keys, Deadline::after(client.timeout() / 2));
         for plan in plans {
             let length = plan.info.length();
-            if changes.max_len.is_none() && !before.rejects() && after.is_far_exceeded_by(length) {
+            let is_shared = !before.rejects() && !plan.info.is_packed;
+            if changes.max_len.is_none() && is_shared && after.is_far_exceeded_by(length) {
                 let message = format!(
                     "a partition is far longer than the recorded limit (topic={} length={length} max_len={}); give \
                      the intended length limit (--max-len) as well",

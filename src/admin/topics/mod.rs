@@ -24,7 +24,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::Backlog,
     net::Connection,
-    runtime::{clock, log},
+    runtime::log,
     topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic},
     wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
 };
@@ -143,18 +143,12 @@ impl Admin {
     ///
     /// The result is empty if the topic does not exist or does not [reject](crate::config::WhenFull::Reject) messages
     /// when it is full. Blocks for a few round trips per partition and a `SCAN` for [consumers](Self::consumers).
-    /// A long backlog that follows many processed messages is read, which takes a few seconds per million messages.
     ///
     /// # Errors
     ///
     /// Fails if the topic name is invalid, or if Redis is unreachable, returns an error or times out.
     pub fn backlogs(&self, topic: impl AsRef<str>) -> Result<Vec<Backlog>> {
-        let (topic, cache) = (topic.as_ref(), self.context.cache.as_ref());
-        let cached = cache.and_then(|cache| cache.backlogs.lock().get(topic).cloned());
-        if let Some((_, backlogs)) = cached.filter(|(until, _)| clock::now() < *until) {
-            return Ok(backlogs);
-        }
-        Operation::new(self, topic).run("measure the backlog", |client| {
+        Operation::new(self, topic.as_ref()).run("measure the backlog", |client| {
             let limits = client.retention()?.limits();
             if !limits.rejects() {
                 return Ok(Vec::new());
@@ -162,24 +156,16 @@ impl Admin {
             let (streams, scanned) = (client.streams()?, client.discover_consumers()?);
             let measure = |(partition, stream): (u32, &String)| {
                 let readers = client.readers(partition, stream, &scanned)?;
-                client.backlog(partition, stream, &readers, &limits)
+                client.backlog(partition, stream, &readers, &limits, streams.len())
             };
-            let since = clock::now();
-            let backlogs: Vec<_> = (0..).zip(&streams).map(measure).collect::<Result<_>>()?;
-            if let Some(cache) = cache {
-                let until = clock::after(since.elapsed() * 20);
-                cache
-                    .backlogs
-                    .lock()
-                    .insert(topic.into(), (until, backlogs.clone()));
-            }
-            Ok(backlogs)
+            (0..).zip(&streams).map(measure).collect()
         })
     }
 
     /// Creates a topic, with [2 partitions](TopicSettings::partitions) by default.
     ///
-    /// Returns `false` and leaves the topic unchanged if it already exists. Publishers and
+    /// Returns `false` and leaves the topic unchanged if it already exists. Streams without metadata, such as
+    /// those that another client has created with `MKSTREAM`, become the topic's partitions. Publishers and
     /// consumers also create topics automatically. Blocks for a few round trips, at most the [timeout](Admin::timeout).
     ///
     /// # Errors
@@ -195,10 +181,12 @@ impl Admin {
         all.check()?;
         Operation::new(self, topic).run("create a topic", |client| {
             let layout = client.layout()?;
-            let is_new =
-                layout.partitions == 0 || layout.has_existing_streams() && !layout.has_metadata;
+            let (is_new, mut settings) = (!layout.has_metadata, all.topic(topic));
+            if layout.partitions > 0 && !layout.has_existing_streams() {
+                settings.co_locate_partitions = layout.co_located;
+            }
             if is_new {
-                ensure(client, &all.topic(topic))?;
+                ensure(client, &settings)?;
             }
             client.run_on_registry(&register_topic(client.keys, topic))?;
             Ok(is_new)

@@ -97,7 +97,7 @@ fn defaults_are_those_of_redis_events() {
         without_section.topic("unlisted").when_full,
         Some(WhenFull::DropOldest)
     );
-    assert!(!s.topic("t").is_trimmed_by_age());
+    assert_eq!(s.topic("t").trim_interval(Duration::MAX), None);
     assert!(s.check().unwrap()[0].contains("only to manual trims"));
     let consumer = ConsumerSettings::new("t").resolved(s.has_redis_events_defaults);
     assert_eq!(

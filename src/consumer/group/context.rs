@@ -37,8 +37,6 @@ pub(crate) struct GroupContext {
     /// The lease that fences writes; `None` if every member reads every partition.
     pub(super) lease: Option<Arc<Lease>>,
     pub(super) lanes: GroupLanes,
-    /// Set under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
-    deletes_on_ack: AtomicBool,
     /// Set if a stream is outside the topic's slot in a cluster.
     crosses_slots: AtomicBool,
     /// The number of retries that this instance has scheduled.
@@ -81,7 +79,6 @@ impl GroupContext {
             env: Arc::clone(env),
             lease: (!env.is_work_queue()).then(|| Arc::clone(lease)),
             lanes: GroupLanes::default(),
-            deletes_on_ack: AtomicBool::default(),
             crosses_slots: AtomicBool::default(),
             scheduled_retries: AtomicU64::default(),
             checkpoints: Mutex::default(),
@@ -92,25 +89,11 @@ impl GroupContext {
 
     /// Returns whether acknowledging an entry of a partition also deletes it.
     pub(super) fn deletes_on_ack(&self) -> bool {
-        self.deletes_on_ack.load(Relaxed)
-    }
-
-    /// Returns the previous value.
-    pub(super) fn set_deletes_on_ack(&self, deletes: bool) -> bool {
-        self.deletes_on_ack.swap(deletes, Relaxed)
+        self.env.cleanup.deletes_on_ack()
     }
 
     pub(super) fn checkpoint(&self, lane: LaneId) -> Option<GroupCheckpoint> {
         self.checkpoints.lock().get(&lane).copied()
-    }
-
-    /// Returns the last delivered ID of each partition at its latest checkpoint.
-    pub(super) fn delivered(&self) -> BTreeMap<u32, StreamId> {
-        let checkpoints = self.checkpoints.lock();
-        checkpoints
-            .iter()
-            .filter_map(|(lane, c)| Some((lane.partition()?, c.delivered)))
-            .collect()
     }
 
     /// Records a checkpoint and the total number of lost messages. Returns the number of new losses.
@@ -208,13 +191,14 @@ impl GroupContext {
     }
 
     /// Counts the retries that are scheduled, due or in flight. A script reads both keys atomically, because
-    /// retries move between them in both directions.
+    /// retries move between them in both directions. Also returns whether they have used up their memory budget.
     pub(crate) fn count_retries(
         &self,
         connection: &mut Connection,
         timeout: Duration,
-    ) -> Result<u64> {
-        let keys = (&self.env.keys.retry_queue, &self.env.keys.retries);
+    ) -> Result<(u64, bool)> {
+        let keys = &self.env.keys;
+        let keys = (&keys.retry_queue, &keys.retries, &keys.retry_items);
         let cmd = COUNT_RETRIES.command(EvalMode::Eval, keys, NO_ARGS);
         connection.query(&cmd, timeout)
     }

@@ -15,13 +15,11 @@
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
 //! - `pool`: passes batches to worker threads. `read_limit` sizes reads by the speed of the handler.
 //! - `gap_check`: detects entries trimmed before delivery.
-//! - `discovery`: finds the topic's other consumers for `ack_delete`.
 
 mod acks;
 mod checkpoint;
 mod context;
 mod deliveries;
-mod discovery;
 mod gap_check;
 mod in_flight;
 mod member;

@@ -115,8 +115,10 @@ impl GroupReader {
         while io.is_connected() && !io.is_outstanding() {
             let connection = io.connection("count retries");
             match connection.and_then(|c| self.group.count_retries(c, timeout)) {
-                Ok(waiting) if waiting >= limit => {
-                    let reason = format!("{waiting} retries are waiting; the limit is {limit}");
+                Ok((waiting, exceeds_budget)) if waiting >= limit || exceeds_budget => {
+                    let reason = format!(
+                        "{waiting} retries are waiting; the limit is {limit}, or a tenth of maxmemory"
+                    );
                     control.stats().set_state(LaneState::Blocked, &reason);
                     self.tracker.acks.try_flush(io, control);
                     control.sleep(MIN_RETRY_CHECK_INTERVAL);

@@ -5,12 +5,10 @@ use std::{ops::Range, time::Duration};
 use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
     context::GroupContext,
-    discovery::ConsumerDiscovery,
     in_flight::InFlight,
 };
 use crate::{
     commands::{self, StreamInfo},
-    config::AckDelete,
     consumer::{
         lane::{Control, LaneId},
         ordered::KNOWN_PARTITIONS_FIELD,
@@ -53,15 +51,6 @@ pub(crate) fn create_groups(
 ) -> Result<()> {
     if connection.is_in_cluster() {
         group.detect_spread(streams);
-    }
-    if group.env.settings.ack_delete == AckDelete::Immediate {
-        // If one step is not enough or SCAN is denied, the reclaimer continues and reports it.
-        let mut discovery = ConsumerDiscovery::new(group);
-        let is_alone = match discovery.step(connection, group) {
-            Err(e) if e.is_connection_reusable() => false,
-            complete => complete? && discovery.consumers.is_empty(),
-        };
-        group.set_deletes_on_ack(is_alone);
     }
     let known = known_partitions(group, connection)?;
 

@@ -50,7 +50,6 @@ pub(super) fn move_due_retries(
         items: keys.retry_items.as_bytes(),
         dead_letters: Some((keys.dead_letters.as_bytes(), &letter)),
         targets: &[&keys.retries],
-        allow_oom: true,
         limit: None,
         skip: &Skip::default(),
     };

@@ -1,4 +1,4 @@
--- Appends a dead letter to the stream `key`. Requires `clock`.
+-- Appends a dead letter to the stream `key`. Requires `clock` and `memory`.
 --
 -- ARGV from index `first`: maximum length, `1` to evict or else `0`, maximum age in ms (or 0), ms since
 -- the first failure, ms since the last failure, number of metadata fields, the metadata fields, the
@@ -10,11 +10,13 @@ local function append_dead_letter(key, first, on_added)
   local max_len, evicts, max_age, first_failure, last_failure, field_count = unpack(ARGV, first, first + 5)
   local now, old_len = now_ms(), redis.call('XLEN', key)
   local function ago(ms) return string.format('%.0f', now - ms) end
+  local remedy = 'dead_letters_max_len'
+  if exceeds_budget({key}) and old_len < tonumber(max_len) then max_len, remedy = math.max(old_len, 1), 'maxmemory' end
   if evicts == '0' and old_len >= tonumber(max_len) then
     if max_age ~= '0' then old_len = old_len - redis.call('XTRIM', key, 'MINID', ago(max_age)) end
     if old_len >= tonumber(max_len) then
       return redis.error_reply('DEADLETTERSFULL the consumer has ' .. old_len ..
-        ' dead letters; replay and delete them, or raise dead_letters_max_len')
+        ' dead letters; replay and delete them, or raise ' .. remedy)
     end
   end
   local id = redis.call('XADD', key, 'MAXLEN', '~', max_len, '*', '!', field_count,

@@ -10,10 +10,10 @@ end
 -- the number of deleted messages. Requires `stream_id`.
 --
 -- The millisecond of an offset is unknown, so each step deletes the entries of one millisecond. The
--- number of steps is limited to avoid blocking the server.
+-- number of steps is limited to avoid blocking the server. A caller that passes `before` repeats the call.
 local function trim_packed(stream, state, upto, before)
   local first, entries = state['first-entry'], 0
-  for _ = 1, 512 do
+  for _ = 1, before and 16 or 512 do
     if not first or upto < 1 then break end
     local bound = string.format('%s-%.0f', string.match(first[1], '^%d+'), upto + 1)
     if before and id_less(before, bound) then bound = before end

@@ -133,11 +133,6 @@ fn trim_now_applies_retention_settings() {
     server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
     let done = streams.admin().trim_now("byhand").unwrap();
     assert_eq!((done[0].trimmed, done[0].length), (21, 22));
-    assert_eq!(
-        command_int(&server, &["EXISTS", "re:tr:{byhand}"]),
-        0,
-        "a manual trim takes no lease"
-    );
 }
 
 #[test]

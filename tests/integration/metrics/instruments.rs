@@ -448,12 +448,14 @@ fn trimming(peaks: &mut Peaks) {
     let _publisher = streams.publisher(topic).unwrap();
     let late = recording(streams.consumer(topic).name("late"), &seen);
     late.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "50mb"]);
     let limited = TopicSettings::default().max_backlog(10);
     streams.admin().create("m-backlog", limited).unwrap();
     let rejecting = streams.publisher("m-backlog").unwrap();
     rejecting.publish("k", "T", "x").unwrap();
     let known = [
         "streams.backlog.used",
+        "streams.server.memory.used",
         "streams.trimmed",
         "streams.trimmed.before.start",
         "streams.trim.attempts",

@@ -301,11 +301,7 @@ fn failed_publish_leaves_no_payload() {
     for (api, send) in publish_apis(&streams, "none") {
         if api != "buffered" {
             let e = send(message()).unwrap_err();
-            assert_eq!(
-                e.server_error_kind(),
-                Some(ServerErrorKind::OutOfMemory),
-                "{api}: {e}"
-            );
+            assert!(e.to_string().contains("maxmemory"), "{api}: {e}");
         }
     }
     assert_eq!(payloads(&server, "none").len(), 2);

@@ -101,6 +101,9 @@ fn script_is_sent_only_after_noscript() {
             .send(&Record::new("T", &id).dedupe(&id, HOUR))
             .unwrap();
     };
+    publisher.send(&Record::new("T", "0")).unwrap(); // The first publish measures the topic.
+    run_command(&server, &["DEL", "re:s:{orders}:0"]);
+    run_command(&server, &["CONFIG", "RESETSTAT"]);
     (0..5).for_each(publish);
     assert_eq!(
         (calls(&server, "evalsha").0, calls(&server, "eval").0),

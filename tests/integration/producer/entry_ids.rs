@@ -42,7 +42,11 @@ fn all_publish_apis_use_server_generated_ids() {
     assert_eq!(entries(&server, "orders", 0).len(), apis);
     let seen = stub.received();
     let adds = |s: &&crate::support::harness::ReceivedCommand| {
-        let script = ["EVAL", "EVALSHA"].contains(&&*s.name());
+        let is_read_only = s
+            .args
+            .iter()
+            .any(|a| a.starts_with(b"#!lua flags=no-writes"));
+        let script = ["EVAL", "EVALSHA"].contains(&&*s.name()) && !is_read_only;
         s.name() == "XADD" || script && s.args.iter().any(|a| a == STREAM.as_bytes())
     };
     let mut n = 0;

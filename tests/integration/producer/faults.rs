@@ -213,7 +213,10 @@ fn a_signal_does_not_extend_the_publish_timeout() {
 
 /// Commands that make the server reject publishes, and commands that undo them.
 const FAULTS: [[&str; 2]; 3] = [
-    ["CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"],
+    [
+        "CONFIG SET min-replicas-to-write 1",
+        "CONFIG SET min-replicas-to-write 0",
+    ],
     ["ACL SETUSER default -xadd", "ACL SETUSER default +xadd"],
     ["SET re:s:{rejected}:0 x", "DEL re:s:{rejected}:0"],
 ];

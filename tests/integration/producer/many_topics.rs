@@ -57,14 +57,24 @@ fn idle_topics_share_connections_and_are_only_polled() {
     });
     let monitor = Monitor::of(&server);
     wait_for_refreshes(&server, 200);
-    let mut reads = Vec::new();
-    for command in monitor.commands(&server, &[]) {
+    let (mut reads, commands) = (Vec::new(), monitor.commands(&server, &[]));
+    for command in &commands {
         match &*command[0] {
             "HMGET" => reads.push(command[1].clone()),
-            "EXISTS" | "XLEN" => {}
-            _ => assert_eq!(command, ["INFO", "commandstats"]),
+            "EXISTS" | "XLEN" | "INFO" => {}
+            _ => assert!(
+                command.iter().any(|arg| arg.contains("server_memory")),
+                "{command:?}"
+            ),
         }
     }
+    // Every sixth refresh also checks the streams, with three commands per topic.
+    let others = commands.len() - reads.len();
+    assert!(
+        others < 700 + reads.len() * 3 / 4,
+        "{others} of {}",
+        commands.len()
+    );
     assert!(reads.windows(2).all(|pair| pair[0] != pair[1]));
     assert_eq!(connections(&server, "streams-pub").len(), 2);
     assert_eq!(connections(&server, "streams").len(), 4);

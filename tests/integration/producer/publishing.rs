@@ -171,10 +171,10 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .send(&draft.header("source", "web").header("k", "v"))
             .unwrap();
     }
-    // The delay scheduler polls in the background.
+    // The delay scheduler polls in the background, and read-only scripts measure the topic.
     let foreground = || {
         let mut all = commands(&stub);
-        all.retain(|c| c != "EXISTS re:dl:{t1}");
+        all.retain(|c| c != "EXISTS re:dl:{t1}" && !c.contains("flags=no-writes"));
         all
     };
     let sent = foreground();
@@ -240,21 +240,14 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         .unwrap();
     let repeated = foreground().split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
-    let harmless = [
-        "HMGET",
-        "EXISTS",
-        "XLEN",
-        "MEMORY",
-        "INFO",
-        "ZADD re:topics ",
-    ];
+    let harmless = ["HMGET", "EXISTS", "XLEN", "INFO", "ZADD re:topics "];
     assert!(
         reads
             .clone()
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 15, "{repeated:?}");
+    assert!(reads.count() == 13, "{repeated:?}");
 }
 
 #[test]

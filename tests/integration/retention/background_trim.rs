@@ -1,11 +1,11 @@
-//! Age-based retention, protection of unread messages, and the trimmer lease.
+//! Age-based retention, and protection of unread messages.
 
 use std::{thread, time::Duration};
 
 use streamlane::{
     config::{AckDelete, Delivery, TopicSettings, Trim},
     metrics::TrimReason,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply},
+    testing::PrivateServer,
     *,
 };
 
@@ -179,6 +179,7 @@ fn registered_consumer_without_position_blocks_trim() {
 fn dead_consumer_stops_blocking_trim_at_threshold() {
     let server = server();
     let settings = retention_settings(SECOND)
+        .when_full(config::WhenFull::DropOldest)
         .max_len(100)
         .clamp_release_threshold(0.5);
     let (streams, _publisher) = open_trimmer(&server.url(), "dead", settings, "p");
@@ -261,62 +262,16 @@ fn forced_trim_keeps_recent_entries_that_fit() {
 }
 
 #[test]
-fn one_process_trims_and_another_takes_over_on_stop() {
+fn recorded_age_limit_is_enforced_without_a_setting() {
     let server = server();
-    add_expired_topic(&server, "two", 10);
-    let one = open_trimmer(&server.url(), "two", retention_settings(HOUR), "one");
-    wait_for_trim("a lease", || {
-        command_int(&server, &["EXISTS", &trim_lease_key("two")]) == 1
-    });
-    let two = open_trimmer(&server.url(), "two", retention_settings(HOUR), "two");
-    wait_for_trim("a trim pass", || stream_len(&server, "two", 0) == 0);
-    sleep_trim_intervals();
-    add_old_entries(&server, "two", 10..20);
-    wait_for_trim("another trim pass", || stream_len(&server, "two", 0) == 0);
-    assert_trimmed(&one.0, TrimReason::Age, 20);
-    assert_eq!(trimmed(&two.0, TrimReason::Age), 0);
-    let held = || server.command(&["GET", &trim_lease_key("two")]).unwrap();
-    let (before, ttl) = (
-        held(),
-        command_int(&server, &["PTTL", &trim_lease_key("two")]),
-    );
-    assert!((1..=6000).contains(&ttl), "{ttl}");
-    drop(one);
-    // The second process can take the lease as soon as it is released.
-    assert_ne!(held(), before, "the lease is released");
-    add_old_entries(&server, "two", 20..30);
-    wait_for_trim("the second process to take over", || {
-        stream_len(&server, "two", 0) == 0
-    });
-    assert_trimmed(&two.0, TrimReason::Age, 10);
-    assert!(held() != Reply::Nil && held() != before);
-}
-
-#[test]
-fn disconnected_trimmer_loses_lease() {
-    let server = server();
-    add_expired_topic(&server, "cut", 10);
-    let relay = Relay::to(&server).unwrap();
-    let one = open_trimmer(&relay.url(), "cut", retention_settings(HOUR), "one");
-    wait_for_trim("a trim pass", || stream_len(&server, "cut", 0) == 0);
-    let two = open_trimmer(&server.url(), "cut", retention_settings(HOUR), "two");
-    sleep_trim_intervals();
-    for way in [Direction::Requests, Direction::Replies] {
-        relay.fault(way, Fault::BlackHole);
-    }
-    add_old_entries(&server, "cut", 10..20);
-    wait_for_trim("the second process to take over", || {
-        stream_len(&server, "cut", 0) == 0
-    });
-    assert_trimmed(&one.0, TrimReason::Age, 10);
-    assert_trimmed(&two.0, TrimReason::Age, 10);
-    relay.heal();
-    drop(one);
-    let held = server.command(&["GET", &trim_lease_key("cut")]).unwrap();
-    assert!(
-        held != Reply::Nil,
-        "the old holder must not release the new lease"
-    );
+    add_old_topic(&server, "recorded", 10);
+    let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
+    let streams = Streams::open(settings).unwrap();
+    let consumer = recording(streams.consumer("recorded").name("c"), &Seen::default());
+    let _consumer = consumer.start().unwrap();
+    let alter = streams.admin().alter("recorded").retention(Some(SECOND));
+    alter.force().apply().unwrap();
+    wait_for_trim("the trim", || stream_len(&server, "recorded", 0) == 0);
 }
 
 #[test]
@@ -348,7 +303,7 @@ fn dead_letters_expire_without_new_writes() {
 fn consumer_that_starts_between_slow_scans_keeps_its_entries() {
     let server = server();
     // Scans of this many keys are several trim intervals apart.
-    server.command(&["DEBUG", "POPULATE", "80000"]).unwrap();
+    server.command(&["DEBUG", "POPULATE", "12000"]).unwrap();
     add_expired_topic(&server, "late", 1);
     let _trimmer = open_trimmer(&server.url(), "late", retention_settings(HOUR), "p");
     wait_for_trim("the first sweep", || stream_len(&server, "late", 0) == 0);
@@ -356,25 +311,6 @@ fn consumer_that_starts_between_slow_scans_keeps_its_entries() {
     add_old_entries(&server, "late", 1..11);
     wait_for_trim("another sweep", || stream_len(&server, "late", 0) <= 7);
     assert_eq!(stream_len(&server, "late", 0), 7);
-}
-
-#[test]
-fn nothing_is_trimmed_without_scan_permission() {
-    let server = server();
-    add_expired_topic(&server, "rights", 10);
-    let user = [
-        "ACL", "SETUSER", "u", "on", ">p", "~*", "&*", "+@all", "-scan",
-    ];
-    server.command(&user).unwrap();
-    let url = server.tcp_url().replace("redis://", "redis://u:p@");
-    let (_streams, _publisher) = open_trimmer(&url, "rights", retention_settings(HOUR), "p");
-    wait_until("the warning", || {
-        warned("event=retention_failed")
-            .iter()
-            .any(|l| l.contains("+scan"))
-            && !warned("event=retention_blocked topic=rights partition=0").is_empty()
-    });
-    assert_eq!(stream_len(&server, "rights", 0), 10);
 }
 
 #[test]

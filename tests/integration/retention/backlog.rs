@@ -1,6 +1,6 @@
 //! Topics that keep their unprocessed messages, and reject publishes when the backlog is full.
 
-use std::thread;
+use std::{thread, time::Instant};
 
 use streamlane::{
     config::{Commit, StartFrom, TopicSettings, Trim, WhenFull},
@@ -73,7 +73,11 @@ impl Fixture {
 
     fn commit(&self, consumer: &str, id: StreamId) {
         let key = format!("re:p:{{{}}}:{consumer}", self.topic);
-        run_command(&self.server, &["HSET", &key, "0", &id.to_string()]);
+        let (stream, id) = (stream_key(&self.topic, 0), id.to_string());
+        let script = "redis.call('HSET', KEYS[1], 0, ARGV[1])
+            local count = #redis.call('XRANGE', KEYS[2], '-', ARGV[1])
+            return redis.call('HSET', KEYS[1] .. ':meta', '0:ordinal', ARGV[1] .. ' ' .. count)";
+        run_command(&self.server, &["EVAL", script, "2", &key, &stream, &id]);
     }
 
     fn len(&self) -> u64 {
@@ -339,7 +343,7 @@ fn size_limit_holds_for_mixed_sizes() {
 #[test]
 fn small_messages_do_not_hide_earlier_large_ones() {
     let f = Fixture::new(limited().max_backlog(100_000).max_backlog_bytes(4 << 20));
-    f.commit("c", f.send_batch(500, "x").unwrap()[499]);
+    f.commit("c", f.send_batch(100, "x").unwrap()[99]);
     let large = "x".repeat(100_000);
     let bodies = [vec![&*large; 50], vec!["x"; 200]].concat();
     let record = |body| Record::new("T", body).partition(0);
@@ -370,38 +374,89 @@ fn process_that_exits_before_its_first_refresh_publishes_and_trims() {
     }
 }
 
-/// With a backlog limit of 100, the first publish tries to trim. Otherwise only the background task does.
 #[test]
-fn nothing_is_trimmed_until_scan_is_allowed() {
-    for max_backlog in [LIMIT, 1_000_000] {
-        let (server, topic) = (server(), &unique_topic());
-        let of_topic = TopicSettings::default().max_backlog(max_backlog);
-        let of_topic = of_topic.partitions(1).max_len(10).trim(Trim::Exact);
-        connect_admin(&server).create(topic, of_topic).unwrap();
+fn one_scan_serves_all_topics_and_protects_other_processes() {
+    let server = server();
+    let topics: Vec<_> = (0..20).map(|n| format!("scanned{n}")).collect();
+    let of_topic = || {
+        TopicSettings::default()
+            .partitions(1)
+            .max_len(10)
+            .trim(Trim::Exact)
+    };
+    for topic in &topics {
+        connect_admin(&server).create(topic, of_topic()).unwrap();
         add_old_entries(&server, topic, 0..LIMIT);
-        set_position(&server, topic, "c", LIMIT - 1);
-        set_position(&server, topic, "unregistered", LIMIT - 21);
-        let registry = format!("re:c:{{{topic}}}");
-        run_command(&server, &["HSET", &registry, "c", "positions"]);
-        run_command(&server, &["ACL", "SETUSER", "default", "-scan"]);
-        let streams = open_fast(&server.url(), topic, TopicSettings::default());
-        let f = Fixture {
-            publisher: streams.publisher(topic).unwrap(),
-            topic: topic.clone(),
-            server,
-            streams,
-        };
-        f.publish(0, "x").unwrap();
-        wait_until("the warning", || {
-            let lines = warned(&format!("event=backlog_check_failed topic={topic}"));
-            lines.iter().any(|line| line.contains("+scan"))
-        });
-        f.wait_for_refreshes();
-        assert_eq!(f.len(), LIMIT + 1, "{max_backlog}");
-        run_command(&f.server, &["ACL", "SETUSER", "default", "+scan"]);
-        wait_until("the trim", || f.len() <= 22);
-        assert_eq!(f.len(), 22, "{max_backlog}");
+        set_position(&server, topic, "foreign", LIMIT - 21);
     }
+    let publish_all = || {
+        let streams = open_fast(&server.url(), "unused", of_topic());
+        let open = |topic| streams.publisher(topic).unwrap();
+        let all: Vec<_> = topics.iter().map(open).collect();
+        for publisher in &all {
+            publisher.publish("k", "T", "x").unwrap();
+        }
+        all
+    };
+    let wait_for_length = |n| {
+        wait_until("the trim", || {
+            topics.iter().all(|t| stream_len(&server, t, 0) == n)
+        })
+    };
+    let (started, publishers) = (Instant::now(), publish_all());
+    wait_for_length(22);
+    assert!(call_count(&server, "scan") <= 1 + started.elapsed().as_secs());
+    drop(publishers);
+
+    run_command(&server, &["ACL", "SETUSER", "default", "-scan"]);
+    for topic in &topics {
+        set_position(&server, topic, "foreign", LIMIT - 16);
+    }
+    let _publishers = publish_all();
+    wait_for_length(18);
+    wait_for_log(&["event=consumer_scan_denied", "+scan"]);
+}
+
+#[test]
+fn foreign_consumer_that_stores_no_position_holds_nothing_back() {
+    let f = Fixture::new(
+        TopicSettings::default()
+            .partitions(1)
+            .max_len(10)
+            .trim(Trim::Exact),
+    );
+    let key = |kind| format!("re:{kind}:{{{}}}", f.topic);
+    run_command(
+        &f.server,
+        &["HSET", &format!("{}:peer", key("o")), "0", "pod"],
+    );
+    f.commit("c", f.send_batch(100, "x").unwrap()[99]);
+    wait_until("the discovery", || {
+        command_int(&f.server, &["HEXISTS", &key("c"), "peer"]) == 1
+    });
+    f.wait_for_refreshes();
+    assert_eq!(f.len(), 100, "the consumer may still store a position");
+    // Move the time of its discovery back.
+    run_command(&f.server, &["HINCRBY", &key("c"), "peer", "-30000"]);
+    wait_until("the trim", || f.len() == 10);
+}
+
+#[test]
+fn measuring_does_not_grow_with_the_backlog() {
+    let f = Fixture::new(limited().max_backlog(30_000).max_len(100_000));
+    f.commit("c", f.send_batch(60_000, "x").unwrap()[19_999]);
+    let other = Streams::connect(f.server.url()).unwrap();
+    let before = call_count(&f.server, "xrange");
+    assert_eq!(
+        other.admin().backlogs(&f.topic).unwrap()[0].messages,
+        40_000
+    );
+    let published = other
+        .publisher(&f.topic)
+        .unwrap()
+        .send(&Record::new("T", "x").partition(0));
+    assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
+    assert!(call_count(&f.server, "xrange") - before < 500);
 }
 
 #[test]
@@ -670,7 +725,7 @@ fn trimming_frees_a_server_that_is_out_of_memory() {
     let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
     let ids = f.send_batch(2000, &"x".repeat(4096)).unwrap();
     run_command(&f.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
-    assert_eq!(f.publish(0, "x").unwrap_err().server_code(), Some("OOM"));
+    assert!(f.publish(0, "x").unwrap_err().is_retryable());
     f.streams
         .admin()
         .alter(&f.topic)

@@ -2,4 +2,6 @@
 
 mod background_trim;
 mod backlog;
+mod memory;
+mod recreation;
 mod redis_events_defaults;

@@ -553,7 +553,7 @@ fn plain_entry_at_the_start_causes_no_false_gap() {
 fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
     for count in ["0", "-inf", "99999999999"] {
         let f = Fixture::new(of_format(Packed));
-        let corrupt: [&[u8]; 4] = [b"packed", count.as_bytes(), b"messages", &vec![0; 300_000]];
+        let corrupt: [&[u8]; 4] = [b"packed", count.as_bytes(), b"messages", &vec![0; 100_000]];
         let ids = [(); 4].map(|()| f.append(1, &corrupt));
         f.reset_after(ids[1]);
         let admin = f.streams.admin();

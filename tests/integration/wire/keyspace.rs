@@ -251,9 +251,6 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .apply()
         .unwrap();
     streams.admin().pause("used", "stopped", None).unwrap();
-    wait_until("the background trimmer to take its lease", || {
-        has_scanned("tr:{T}")
-    });
     for consumer in consumers.into_iter().chain([queue, leased]) {
         consumer.stop();
     }

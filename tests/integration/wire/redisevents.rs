@@ -136,24 +136,17 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
 }
 
 #[test]
-fn ack_delete_waits_for_a_complete_scan() {
+fn ack_delete_and_listings_work_without_scan() {
     let (server, topic) = (server(), "peer-no-scan");
-    run(&server, topic, "DEBUG POPULATE 25000");
     run(&server, topic, "ACL SETUSER default -scan");
     fill(&server, topic);
     let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
-    let builder = worker(&streams, topic).ack_delete(AckDelete::Immediate);
+    let builder = worker(&streams, topic).ack_delete(AckDelete::AllGroups);
     let _consumer = recording(builder, &seen).start().unwrap();
-    seen.wait_for(10);
-    wait_until("acknowledgements", || {
-        pending_count(&server, &stream_key(topic, 0)) == 0
-    });
-    expect_warning("event=ack_delete_suspended topic=peer-no-scan");
-    assert_eq!(stream_len(&server, topic, 0), 10);
+    wait_until("deletion", || stream_len(&server, topic, 0) == 0);
+    expect_warning("event=consumer_scan_denied");
     assert_eq!(streams.admin().consumers(topic).unwrap().len(), 1);
     expect_warning("event=consumer_scan_failed topic=peer-no-scan");
-    run(&server, topic, "ACL SETUSER default +scan");
-    wait_until("deletion", || stream_len(&server, topic, 0) == 0);
 }
 
 #[test]

@@ -152,6 +152,18 @@ fn backlog_problem(topic: &TopicStatus) -> Option<Problem> {
             names.join(", ")
         ),
     };
+    let partitions = high.iter().map(|b| b.partition).collect();
+    if let Some(used) = worst
+        .memory_percent
+        .filter(|_| worst.percent < 100 && worst.is_low_on_memory())
+    {
+        let cause =
+            format!("the server uses {used}% of maxmemory{effect}; {slowest}, or raise maxmemory");
+        return Some(Problem {
+            partitions,
+            ..Problem::new((&topic.name, None), class, cause, "doctor")
+        });
+    }
     let cause = format!(
         "the backlog is {}% full{effect}; {slowest}, or raise the limit",
         worst.percent
@@ -169,7 +181,7 @@ fn backlog_problem(topic: &TopicStatus) -> Option<Problem> {
         )
     };
     Some(Problem {
-        partitions: high.iter().map(|b| b.partition).collect(),
+        partitions,
         ..Problem::new(
             (&topic.name, None),
             class,

@@ -1,7 +1,7 @@
 //! The reclaimer task: resets the idle time of in-flight entries and claims the pending entries
 //! of dead members. It never reads messages or calls handlers.
 //!
-//! `orphans` claims entries, `ack_delete` deletes processed ones, and `client` is their connection.
+//! `orphans` claims entries, and `client` is its connection.
 
 use std::{
     sync::Arc,
@@ -9,7 +9,6 @@ use std::{
 };
 
 use self::{
-    ack_delete::AckDeleter,
     client::{ReclaimerClient, ignore_missing},
     orphans::OrphanClaimer,
 };
@@ -30,7 +29,6 @@ use crate::{
     wire::StreamId,
 };
 
-mod ack_delete;
 mod client;
 mod orphans;
 
@@ -52,7 +50,6 @@ pub(crate) struct Reclaimer {
     /// Returns `true` once the consumer has stopped.
     is_done: Box<dyn Fn() -> bool + Send>,
     orphans: OrphanClaimer,
-    deleter: AckDeleter,
     next_check: Instant,
     log_throttle: LogThrottle,
 }
@@ -71,7 +68,6 @@ impl Reclaimer {
             workers,
             is_done: Box::new(is_done),
             orphans: OrphanClaimer::default(),
-            deleter: AckDeleter::default(),
             next_check: clock::now(),
             log_throttle: LogThrottle::default(),
         }
@@ -83,20 +79,11 @@ impl Reclaimer {
             skip_node_failure(keep_alive(&mut self.client, in_flight))?;
         }
         let now = clock::now();
-        let is_check_due = now >= self.next_check;
-        if is_check_due {
+        if now >= self.next_check {
             self.next_check = now + CHECK_INTERVAL;
             lanes
                 .iter()
                 .try_for_each(|lane| skip_node_failure(self.checkpoint(lane)))?;
-            self.deleter.start_discovery(self.client.group(), &lanes);
-        }
-        // One unreachable or unreadable partition must not prevent claiming in the others.
-        let deleted = self.deleter.continue_discovery(&mut self.client);
-        if deleted.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
-            return deleted;
-        }
-        if is_check_due {
             self.orphans.check_members(
                 &mut self.client,
                 &lanes,
@@ -104,7 +91,7 @@ impl Reclaimer {
                 self.lease.mailbox().is_only_member(),
             )?;
         }
-        self.orphans.scan_pending(&mut self.client).and(deleted)
+        self.orphans.scan_pending(&mut self.client)
     }
 
     /// Returns `true` if a new job would wait for a worker here, although another member could read it.
@@ -125,7 +112,6 @@ impl Reclaimer {
         let (group, connection) = (Arc::clone(self.client.group()), self.client.connection()?);
         ignore_missing(check_group(&group, connection, in_flight, scope))?;
         if scope == CheckScope::All {
-            self.deleter.on_progress(&group, in_flight.lane());
             in_flight.mark_checkpointed();
         }
         Ok(())
@@ -146,8 +132,6 @@ impl Task for Reclaimer {
         }
         if is_valid && let Err(e) = self.run_once() {
             self.connection().on_error(&e);
-            // Other consumers can appear unnoticed until the next scan succeeds.
-            self.client.group().set_deletes_on_ack(false);
             if !self.client.interrupt().is_aborted() {
                 log::warn_throttled!(
                     self.log_throttle,

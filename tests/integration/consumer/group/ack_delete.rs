@@ -77,7 +77,7 @@ fn ack_delete_runs_after_slowest_consumer_catches_up() {
 }
 
 #[test]
-fn consumer_blocking_ack_delete_is_logged() {
+fn consumer_without_progress_does_not_block_ack_delete() {
     let server = server();
     let streams = open(&server.url(), "in-the-way", 1);
     let seen = Seen::default();
@@ -91,12 +91,7 @@ fn consumer_blocking_ack_delete_is_logged() {
     let _deleting = recording(deleting, &seen).start().unwrap();
     publish(&streams, "in-the-way", 0..1);
     seen.wait_for(1);
-    wait_until("the warning", || {
-        let warnings = warned("topic=in-the-way consumer=c");
-        warnings
-            .iter()
-            .any(|l| l.contains("forgetful") && l.contains("all_groups"))
-    });
+    wait_until("the deletion", || stream_len(&server, "in-the-way", 0) == 0);
 }
 
 #[test]

@@ -126,15 +126,17 @@ fn failed_replay_writes_nothing() {
         sizes.collect::<BTreeMap<_, _>>()
     };
     let all = dead_letter_admin(&streams, "replay-atomic");
-    for (config, refuses, allows) in [("maxmemory", "1", "0"), ("min-replicas-to-write", "1", "0")]
-    {
+    let to_all = all.clone().to_all_consumers();
+    for (config, letters) in [
+        ("maxmemory", &to_all),
+        ("min-replicas-to-write", &to_all),
+        ("min-replicas-to-write", &all),
+    ] {
         let before = keys();
-        run_command(&server, &["CONFIG", "SET", config, refuses]);
-        for letters in [all.clone(), all.clone().to_all_consumers()] {
-            let e = letters.replay(&[letter.id]).unwrap_err();
-            assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
-        }
-        run_command(&server, &["CONFIG", "SET", config, allows]);
+        run_command(&server, &["CONFIG", "SET", config, "1"]);
+        let e = letters.replay(&[letter.id]).unwrap_err();
+        assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
+        run_command(&server, &["CONFIG", "SET", config, "0"]);
         assert_eq!(keys(), before, "{config}");
     }
     let done = all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
@@ -182,14 +184,10 @@ fn failed_replay_keeps_dead_letter() {
     publish(&streams, "replay-fails", 0..1);
     let first = wait_for_dead_letters(&streams, "replay-fails", 1)[0].id;
     let all = dead_letter_admin(&streams, "replay-fails");
-    run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    run_command(&server, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
     let e = all.replay(&[first]).unwrap_err();
-    assert_eq!(
-        e.server_error_kind(),
-        Some(ServerErrorKind::OutOfMemory),
-        "{e}"
-    );
-    run_command(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    assert_eq!(e.server_code(), Some("NOREPLICAS"), "{e}");
+    run_command(&server, &["CONFIG", "SET", "min-replicas-to-write", "0"]);
     assert_eq!(
         wait_for_dead_letters(&streams, "replay-fails", 1)[0].replayed,
         None

@@ -184,11 +184,16 @@ fn memory(facts: &ServerFacts) -> Finding {
             .with_fix("set maxmemory below the machine's available memory");
     }
     let usage = format!("{used_mb} MB of {limit_mb} MB are in use");
-    if used < limit / 10 * 9 {
+    if used < limit / 4 * 3 {
         return CheckStatus::Ok.finding("memory", usage);
     }
-    let message = format!("{usage}: publishing fails when memory is full");
-    CheckStatus::Error.finding("memory", message).with_fix(
+    let status = if used < limit / 5 * 4 {
+        CheckStatus::Warn
+    } else {
+        CheckStatus::Error
+    };
+    let message = format!("{usage}: from 80%, publishing fails for partitions that have a backlog");
+    status.finding("memory", message).with_fix(
         "raise maxmemory, let the consumers that are behind catch up, or run `streamlane trim`",
     )
 }

@@ -91,9 +91,10 @@ fn checks_persistence_settings() {
 #[test]
 fn checks_memory_usage_and_eviction_policy() {
     let mb = |n: u64| (n << 20).to_string();
-    let (limit, low, high) = (mb(100), mb(89), mb(90));
+    let (limit, low, near, high) = (mb(100), mb(74), mb(75), mb(80));
     for (used, limit, expected) in [
         (&low, &*limit, Fine),
+        (&near, &limit, Warn),
         (&high, &limit, Error),
         (&high, "0", Warn),
     ] {

@@ -1,0 +1,42 @@
+//! The deletions that a running consumer requests from the janitor.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use crate::config::{AckDelete, ConsumerSettings};
+
+/// The `ack_delete` and `dead_letters_max_age` of one consumer.
+#[derive(Debug)]
+pub(crate) struct Cleanup {
+    pub(crate) consumer: String,
+    pub(crate) ack_delete: AckDelete,
+    pub(crate) dead_letters_max_age: Option<Duration>,
+    deletes_on_ack: AtomicBool,
+}
+
+impl Cleanup {
+    pub(crate) fn new(consumer: &str, settings: &ConsumerSettings) -> Self {
+        let is_queue = settings.delivery.is_queue();
+        Self {
+            consumer: consumer.to_owned(),
+            ack_delete: if is_queue {
+                settings.ack_delete
+            } else {
+                AckDelete::None
+            },
+            dead_letters_max_age: Some(settings.dead_letters_max_age).filter(|age| !age.is_zero()),
+            deletes_on_ack: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns `true` under [`AckDelete::Immediate`] while the topic is known to have no other consumer.
+    pub(crate) fn deletes_on_ack(&self) -> bool {
+        self.deletes_on_ack.load(Relaxed)
+    }
+
+    pub(crate) fn set_deletes_on_ack(&self, deletes: bool) {
+        self.deletes_on_ack.store(deletes, Relaxed);
+    }
+}

@@ -1,0 +1,294 @@
+//! A server that approaches `maxmemory`, with default settings.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+};
+
+use streamlane::{
+    config::{EntryFormat, OnError, TopicSettings},
+    consumer::LaneState,
+    health::Rule,
+    producer::DeliveryTime,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::{rng::Rng, *};
+
+const MAX_MEMORY: usize = 16 << 20;
+const BODY: &[u8] = &[b'x'; 4000];
+
+fn small_server() -> (PrivateServer, Streams) {
+    let server = server();
+    run_command(
+        &server,
+        &["CONFIG", "SET", "maxmemory", &MAX_MEMORY.to_string()],
+    );
+    let streams = Streams::connect(server.url()).unwrap();
+    (server, streams)
+}
+
+#[track_caller]
+fn assert_no_oom(server: &PrivateServer) {
+    let errors = command_text(server, &["INFO", "errorstats"]);
+    assert!(!errors.contains("errorstat_OOM"), "{errors}");
+}
+
+/// Repeats a publish while it is rejected.
+fn insist<T>(mut publish: impl FnMut() -> Result<T>) {
+    wait_up_to(3 * WAIT_TIMEOUT, "room", || match publish() {
+        Err(e) if e.kind() == ErrorKind::TopicFull => false,
+        result => result.map(|_| true).unwrap(),
+    });
+}
+
+/// Returns the number of successful calls, and the error that ends them.
+fn fill<T>(mut publish: impl FnMut() -> Result<T>) -> (usize, Error) {
+    let failure = (0..MAX_MEMORY / BODY.len()).find_map(|n| Some((n, publish().err()?)));
+    let (count, e) = failure.expect("the server is full");
+    assert_eq!(
+        (e.kind(), e.is_retryable()),
+        (ErrorKind::TopicFull, true),
+        "{e}"
+    );
+    assert!(count > MAX_MEMORY / BODY.len() / 3, "{count}");
+    (count, e)
+}
+
+#[test]
+fn processed_messages_give_way() {
+    for format in [EntryFormat::Plain, EntryFormat::Packed] {
+        let ((server, streams), topic, seen) = (small_server(), &unique_topic(), Seen::default());
+        let of_topic = TopicSettings::default().format(format);
+        streams.admin().create(topic, of_topic).unwrap();
+        let ids = seen.clone();
+        let consumer = streams.consumer(topic).handler(move |m| {
+            ids.push(m.id());
+            Ok(())
+        });
+        let (_consumer, publisher) = (consumer.start().unwrap(), streams.publisher(topic).unwrap());
+        let body = BODY.repeat(5);
+        let count = 2 * MAX_MEMORY / body.len();
+        (0..count).for_each(|_| insist(|| publisher.publish("", "T", &body)));
+        assert_eq!(seen.wait_for(count).len(), count);
+        wait_for_log(&["event=memory_trimmed", topic]);
+        assert_no_oom(&server);
+    }
+}
+
+#[test]
+fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
+    let (server, streams) = small_server();
+    let start = |topic, seen| {
+        recording(streams.consumer(topic).name("c"), seen)
+            .start()
+            .unwrap()
+    };
+    let (stopped, running) = (Seen::default(), Seen::default());
+    drop(start("slow", &stopped));
+    let (slow, mut has_warned) = (streams.publisher("slow").unwrap(), false);
+    let _running = start("fast", &running);
+    let (count, e) = fill(|| {
+        has_warned |= streams.health().rule == Rule::BacklogHigh;
+        slow.publish("k", "T", BODY)
+    });
+    assert!(has_warned);
+    for part in [
+        "% of maxmemory",
+        "slowest consumer is c;",
+        "raise maxmemory",
+    ] {
+        assert!(e.to_string().contains(part), "{e}");
+    }
+    assert!(
+        streams
+            .metrics()
+            .to_prometheus()
+            .contains("streams_server_memory_used{")
+    );
+    assert!(
+        streams
+            .admin()
+            .backlogs("slow")
+            .unwrap()
+            .iter()
+            .any(|b| b.is_low_on_memory())
+    );
+
+    // Several reserves, and a message that is larger than one.
+    let fast = streams.publisher("fast").unwrap();
+    insist(|| fast.publish("k", "T", BODY.repeat(100)));
+    (0..100).for_each(|_| insist(|| fast.publish("k", "T", BODY)));
+    running.wait_for(101);
+
+    let _consumer = start("slow", &stopped);
+    insist(|| slow.publish("k", "T", BODY));
+    assert_eq!(stopped.wait_for(count + 1).len(), count + 1);
+    assert_no_oom(&server);
+}
+
+#[test]
+fn delayed_messages_are_rejected_and_still_become_due() {
+    let ((server, streams), seen) = (small_server(), Seen::default());
+    let publisher = streams.publisher("t").unwrap();
+    let schedule = || publisher.schedule(&Record::new("T", BODY), DeliveryTime::After(HOUR));
+    let (count, e) = fill(schedule);
+    assert!(e.to_string().contains("% of maxmemory"), "{e}");
+    run_command(
+        &server,
+        &[
+            "ZUNIONSTORE",
+            "re:dl:{t}",
+            "1",
+            "re:dl:{t}",
+            "WEIGHTS",
+            "0.5",
+        ],
+    );
+    wait_until("the move", || !exists(&server, "re:dl:{t}"));
+    let _consumer = recording(streams.consumer("t"), &seen).start().unwrap();
+    seen.wait_for(count);
+    insist(schedule);
+    assert_no_oom(&server);
+}
+
+in_modes!(dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server: ordered, work_queue);
+
+fn dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server(mode: Mode) {
+    let ((server, streams), fixed, seen) = (small_server(), Switch::default(), Seen::default());
+    let publisher = streams.publisher("t").unwrap();
+    for _ in 0..1000 {
+        publisher
+            .send(&Record::new("T", BODY).partition(0))
+            .unwrap();
+    }
+    let (is_fixed, ids) = (fixed.clone(), seen.clone());
+    let consumer = mode.configure(streams.consumer("t")).handler(move |m| {
+        if !is_fixed.is_on() {
+            return Err("failed").or_dead_letter();
+        }
+        ids.push(m.id());
+        Ok(())
+    });
+    let consumer = consumer.start().unwrap();
+    let reason = wait_for_state(&consumer, 0, LaneState::Blocked).reason;
+    assert!(reason.contains("raise maxmemory"), "{reason}");
+    let letters = dead_letter_admin(&streams, "t");
+    let count = letters.count().unwrap();
+    assert!((250..=420).contains(&count), "{count}");
+
+    fixed.turn_on();
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+    let ids: Vec<_> = letters
+        .page(None, 10)
+        .unwrap()
+        .items
+        .iter()
+        .map(|l| l.id)
+        .collect();
+    assert_eq!(letters.replay(&ids).unwrap().replayed, 10);
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "0"]);
+    seen.wait_for(1000 - count as usize);
+}
+
+#[test]
+fn retries_block_at_their_budget() {
+    let (server, streams) = small_server();
+    let publisher = streams.publisher("t").unwrap();
+    for _ in 0..2000 {
+        publisher
+            .send(&Record::new("T", BODY).partition(0))
+            .unwrap();
+    }
+    let builder = worker(&streams, "t")
+        .on_error(OnError::Retry)
+        .batch_size(20);
+    let consumer = builder.handler(|_| Err("later").or_retry_after(HOUR));
+    let reason = wait_for_state(&consumer.start().unwrap(), 0, LaneState::Blocked).reason;
+    assert!(reason.contains("maxmemory"), "{reason}");
+    let waiting = command_int(&server, &["ZCARD", "re:r:{t}:c"]);
+    assert!((250..=500).contains(&waiting), "{waiting}");
+}
+
+/// `in` -> a stage that doubles -> `mid` -> a transactional stage -> `out` -> a queue that fails for a while.
+#[test]
+fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
+    // The topics receive five messages of 16 KB for each one from the source.
+    const COUNT: usize = 10 * MAX_MEMORY / (4 * BODY.len()) / 5 + 1;
+    let (mut rng, (server, streams)) = (Rng::new("pipeline"), small_server());
+    let [stop_at, fail_from] = [(); 2].map(|()| rng.below(COUNT as u64 / 2) as usize);
+    let number = |body: &[u8]| {
+        str::from_utf8(&body[..8])
+            .unwrap()
+            .parse::<usize>()
+            .unwrap()
+    };
+    let body = |n: usize| [format!("{n:08}").as_bytes(), &BODY.repeat(4)].concat();
+
+    let mid = streams.publisher("mid").unwrap();
+    let double = streams.consumer("in").name("c").handler(move |m| {
+        for half in 0..2 {
+            mid.publish(m.key(), "T", body(2 * number(m.body()) + half))?;
+        }
+        Ok(())
+    });
+    let start_forward = || {
+        let builder = streams.consumer("mid").name("c");
+        let builder =
+            builder.transactional_handler(|m, tx| Ok(tx.send("out", &Record::new("T", m.body()))?));
+        builder.start().unwrap()
+    };
+    let (seen, calls) = (Seen::default(), Arc::new(AtomicUsize::new(0)));
+    let processed = seen.clone();
+    let sink = streams
+        .consumer("out")
+        .name("c")
+        .delivery(config::Delivery::WorkQueue);
+    let sink = sink.handler(move |m| {
+        if (fail_from..fail_from + 50).contains(&calls.fetch_add(1, Relaxed)) {
+            return Err("failed").or_dead_letter();
+        }
+        processed.push(number(m.body()));
+        Ok(())
+    });
+    let (_double, _sink) = (double.start().unwrap(), sink.start().unwrap());
+    let (mut forward, source) = (Some(start_forward()), streams.publisher("in").unwrap());
+    for n in 0..COUNT {
+        if n == stop_at {
+            forward = None;
+        }
+        // A source that is always faster would keep the server full, which limits each stage to its reserve.
+        wait_up_to(3 * WAIT_TIMEOUT, "progress", || {
+            forward.is_none() || 2 * n < seen.len() + 150
+        });
+        let (key, body) = (rng.below(100).to_string(), body(n));
+        insist(|| {
+            let result = source.publish(&key, "T", &body);
+            // The stage stays stopped until the server is full.
+            if result.is_err() && forward.is_none() {
+                thread::sleep(SECOND);
+                forward = Some(start_forward());
+            }
+            result
+        });
+    }
+    assert!(forward.is_some());
+    let letters = wait_for_dead_letters(&streams, "out", 50);
+    let dead: Vec<_> = letters.iter().map(|l| number(l.body().unwrap())).collect();
+    wait_up_to(3 * WAIT_TIMEOUT, "every message", || {
+        seen.len() + dead.len() >= 2 * COUNT
+            && seen
+                .all()
+                .iter()
+                .chain(&dead)
+                .collect::<BTreeSet<_>>()
+                .len()
+                == 2 * COUNT
+    });
+    assert_no_oom(&server);
+}
