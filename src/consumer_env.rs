@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    config::{Commit, ConsumerSettings, Delivery, Section as _, Settings, TopicSettings},
+    config::{Commit, ConsumerSettings, Delivery, ResolvedSettings, Settings, TopicSettings},
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
     net::Target,
@@ -23,8 +23,7 @@ pub(crate) struct ConsumerEnv {
     pub(crate) name: Arc<str>,
     /// This process's name in client names and, for a queue, in the consumer group.
     pub(crate) member: String,
-    /// Every field has its effective value, including the defaults that depend on other settings.
-    pub(crate) settings: ConsumerSettings,
+    pub(crate) settings: ResolvedSettings,
     /// Whether `on_error` was left unset.
     pub(crate) has_default_policy: bool,
     /// Whether a retryable error of this library blocks a message, regardless of the policy.
@@ -55,7 +54,7 @@ impl ConsumerEnv {
         trims: Arc<TrimCounters>,
     ) -> Self {
         let is_queue = settings.delivery.is_queue();
-        let has_default_policy = !settings.is_set("on_error");
+        let has_default_policy = settings.on_error.is_none();
         let mut settings = settings.resolved(client.has_redis_events_defaults);
         settings.max_deliveries = match settings.max_deliveries {
             // Redis counts the first read even if the handler never saw the entry.
@@ -82,7 +81,7 @@ impl ConsumerEnv {
             has_default_policy,
             blocks_on_retryable_errors: !client.has_redis_events_defaults,
             topic_settings,
-            timeout: client.connect_timeout,
+            timeout: client.effective_connect_timeout(),
             max_entry_bytes: client.max_message_bytes as usize,
             sample_interval: client.sample_interval,
             key_names,

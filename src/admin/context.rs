@@ -96,7 +96,9 @@ impl AdminContext {
         target: &Arc<Target>,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let timeout = deadline.remaining().min(self.settings.connect_timeout);
+        let timeout = deadline
+            .remaining()
+            .min(self.settings.effective_connect_timeout());
         match &self.cache {
             Some(cache) => cache
                 .pool

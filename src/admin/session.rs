@@ -69,7 +69,7 @@ pub struct Session {
 
 impl Session {
     fn open(context: &AdminContext, node: &Arc<Target>) -> Result<Self> {
-        let connect_timeout = context.settings.connect_timeout;
+        let connect_timeout = context.settings.effective_connect_timeout();
         let mut connection = PooledConnection::private(&context.client_name, node);
         Ok(Self {
             endpoint: connection

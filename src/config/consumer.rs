@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    ops::Deref,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -9,12 +10,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{
-    codec::{
-        DAY, FLAG, HOUR, MILLISECOND, Opt, Rate, SECOND, STRING, Scalar, SettingCodec, StringList,
-        TEN_YEARS, duration, integer, size,
-    },
-    section::Section as _,
+use super::codec::{
+    DAY, FLAG, HOUR, MILLISECOND, Opt, Rate, SECOND, STRING, Scalar, SettingCodec, StringList,
+    TEN_YEARS, duration, integer, size,
 };
 use crate::{
     runtime::{
@@ -26,6 +24,8 @@ use crate::{
 
 const ZERO: Duration = Duration::ZERO;
 const MINUTE: Duration = Duration::from_mins(1);
+const DEFAULT_RETRIES: u32 = 5;
+const DEFAULT_MAX_DELIVERIES: u32 = 5;
 
 section! {
     /// Settings for one consumer of one topic. An entry of `consumers`, keyed by consumer name.
@@ -45,8 +45,9 @@ section! {
             set(types: impl IntoIterator<Item = impl Into<String>>)
                 types.into_iter().map(Into::into).collect();
         /// Where to start reading if no progress is stored, like Kafka's `auto.offset.reset`. A restart resumes at the
-        /// stored position. To move that, use a reset.
-        start_from: StartFrom = StartFrom::Beginning, StartFrom::CODEC;
+        /// stored position. To move that, use a reset. Unset: `beginning`, or `now` for a live reader.
+        start_from: Option<StartFrom> = None, Opt(StartFrom::CODEC),
+            set(from: StartFrom) Some(from);
         /// When positions are committed: in the background (`interval`), before the next batch
         /// (`batch`), before the next message (`message`), or `never`.
         commit: Commit = Commit::Interval, Commit::CODEC;
@@ -95,21 +96,26 @@ section! {
         /// The policy for ordinary handler errors. `dead_letter` retries the message in
         /// order, then dead-letters it. `retry` (queue modes only, and their default) retries it later, out of order,
         /// then dead-letters it. `skip` skips it. `stop_partition` stops its partition. `fail`
-        /// stops all consumers.
-        on_error: OnError = OnError::DeadLetter, OnError::CODEC;
+        /// stops all consumers. Unset: `dead_letter` for an ordered consumer.
+        on_error: Option<OnError> = None, Opt(OnError::CODEC),
+            set(policy: OnError) Some(policy);
         /// Number of retries before a message is dead-lettered. The `streamlane-max-attempts` header can lower the
-        /// limit. The default is 0 for an ordered consumer that does not set `on_error`.
-        retries: u32 = 5, integer(0, 1_000_000);
-        /// The delay before the first retry. It doubles with each retry, and up to 25% of jitter is added. The default
-        /// is 100 ms under `dead_letter`.
-        retry_backoff: Duration = SECOND, duration(ZERO, DAY);
-        /// Maximum delay before a retry, without jitter. The default is 10 s under `dead_letter`.
-        retry_backoff_max: Duration = MINUTE, duration(ZERO, DAY);
+        /// limit. Unset: 5, or 0 for an ordered consumer that does not set `on_error`.
+        retries: Option<u32> = None, Opt(integer(0, 1_000_000)),
+            set(retries: u32) Some(retries);
+        /// The delay before the first retry. It doubles with each retry, and up to 25% of jitter is added. Unset: 1 s under
+        /// `retry`, and 100 ms under `dead_letter`.
+        retry_backoff: Option<Duration> = None, Opt(duration(ZERO, DAY)),
+            set(delay: Duration) Some(delay);
+        /// Maximum delay before a retry, without jitter. Unset: 1 minute under `retry`, and 10 s under `dead_letter`.
+        retry_backoff_max: Option<Duration> = None, Opt(duration(ZERO, DAY)),
+            set(delay: Duration) Some(delay);
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `on_error` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
-        /// Failed reads do not count. The queue modes treat 1 as 2.
-        max_deliveries: u32 = 5, integer(0, 1_000_000);
+        /// Failed reads do not count. The queue modes treat 1 as 2. Unset: 5.
+        max_deliveries: Option<u32> = None, Opt(integer(0, 1_000_000)),
+            set(max: u32) Some(max);
         /// Maximum number of dead letters. At the limit, a failed message blocks its partition until
         /// dead letters are deleted, unless `dead_letters_evict` is set. Health is Degraded from half
         /// of the limit.
@@ -151,9 +157,11 @@ section! {
     }
     internal {
         /// The lease renewal interval. Follows from `lease_ttl` unless set.
-        lease_renew: Duration = 10 * SECOND, duration(20 * MILLISECOND, DAY);
+        lease_renew: Option<Duration> = None, Opt(duration(20 * MILLISECOND, DAY)),
+            set(interval: Duration) Some(interval);
         /// How often to check for idle pending messages. Follows from `claim_idle` unless set.
-        claim_interval: Duration = 30 * SECOND, duration(50 * MILLISECOND, HOUR);
+        claim_interval: Option<Duration> = None, Opt(duration(50 * MILLISECOND, HOUR)),
+            set(interval: Duration) Some(interval);
         /// Maximum random increase of each backoff, in percent.
         retry_jitter: u32 = 25, integer(0, 100);
         /// While this many retries are waiting, a queue reads no new messages.
@@ -183,41 +191,48 @@ impl ConsumerSettings {
     }
 
     /// Fills in the defaults that depend on other settings.
-    pub(crate) fn resolved(&self, has_redis_events_defaults: bool) -> Self {
+    pub(crate) fn resolved(&self, has_redis_events_defaults: bool) -> ResolvedSettings {
         let mut s = self.clone();
-        if self.is_live && !self.is_set("start_from") {
-            s.start_from = StartFrom::Now;
-        }
-        if !self.is_set("on_error") {
-            s.on_error = match (self.delivery, has_redis_events_defaults) {
+        let start_from = if s.is_live {
+            StartFrom::Now
+        } else {
+            StartFrom::Beginning
+        };
+        let on_error = *s
+            .on_error
+            .get_or_insert(match (s.delivery, has_redis_events_defaults) {
                 (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Skip,
                 (Delivery::Ordered, false) => OnError::DeadLetter,
                 _ => OnError::Retry,
-            };
-            if s.on_error != OnError::Retry && !self.is_set("retries") {
-                s.retries = 0;
-            }
-        }
-        let (initial, max) = match s.on_error {
+            });
+        let retries = if self.on_error.is_some() || on_error == OnError::Retry {
+            DEFAULT_RETRIES
+        } else {
+            0
+        };
+        let (initial, max) = match on_error {
             OnError::Retry => (SECOND, MINUTE),
             _ => (100 * MILLISECOND, 10 * SECOND),
         };
-        if !self.is_set("retry_backoff") {
-            s.retry_backoff = initial.min(self.retry_backoff_max);
+        let retry_backoff =
+            *(s.retry_backoff).get_or_insert(initial.min(s.retry_backoff_max.unwrap_or(max)));
+        let max_deliveries = if has_redis_events_defaults {
+            0
+        } else {
+            DEFAULT_MAX_DELIVERIES
+        };
+        let claim_interval = (s.claim_idle / 10).clamp(50 * MILLISECOND, 30 * SECOND);
+        ResolvedSettings {
+            start_from: *s.start_from.get_or_insert(start_from),
+            on_error,
+            retries: *s.retries.get_or_insert(retries),
+            retry_backoff,
+            retry_backoff_max: *s.retry_backoff_max.get_or_insert(max.max(retry_backoff)),
+            max_deliveries: *s.max_deliveries.get_or_insert(max_deliveries),
+            lease_renew: s.lease_renew.unwrap_or(s.lease_ttl / 3),
+            claim_interval: s.claim_interval.unwrap_or(claim_interval),
+            all: s,
         }
-        if !self.is_set("retry_backoff_max") {
-            s.retry_backoff_max = max.max(s.retry_backoff);
-        }
-        if has_redis_events_defaults && !self.is_set("max_deliveries") {
-            s.max_deliveries = 0;
-        }
-        if !self.is_set("lease_renew") {
-            s.lease_renew = self.lease_ttl / 3;
-        }
-        if !self.is_set("claim_interval") {
-            s.claim_interval = (self.claim_idle / 10).clamp(50 * MILLISECOND, self.claim_interval);
-        }
-        s
     }
 
     /// Returns whether the next batch is prefetched.
@@ -240,6 +255,28 @@ impl ConsumerSettings {
     pub(crate) fn is_eligible(&self, partition: u32) -> bool {
         let filter = self.partition_filter.as_ref();
         filter.is_none_or(|filter| unwind::catch(|| filter.0(partition)).unwrap_or(false))
+    }
+}
+
+/// The effective values of the settings whose default depends on others. Dereferences to the remaining settings.
+#[derive(Clone, Debug)]
+pub(crate) struct ResolvedSettings {
+    pub(crate) start_from: StartFrom,
+    pub(crate) on_error: OnError,
+    pub(crate) retries: u32,
+    pub(crate) retry_backoff: Duration,
+    pub(crate) retry_backoff_max: Duration,
+    pub(crate) max_deliveries: u32,
+    pub(crate) lease_renew: Duration,
+    pub(crate) claim_interval: Duration,
+    all: ConsumerSettings,
+}
+
+impl Deref for ResolvedSettings {
+    type Target = ConsumerSettings;
+
+    fn deref(&self) -> &ConsumerSettings {
+        &self.all
     }
 }
 

@@ -38,7 +38,12 @@ impl Settings {
         for entry in &self.consumers {
             let name = self.name_of(entry);
             let entry = entry.resolved(self.has_redis_events_defaults);
-            let _ = write!(line, "; consumers.{}: {}", printable(&name), values(&entry));
+            let _ = write!(
+                line,
+                "; consumers.{}: {}",
+                printable(&name),
+                values(&*entry)
+            );
         }
         for entry in &self.publishers {
             let _ = write!(
@@ -144,10 +149,10 @@ mod tests {
             .summary();
         for part in [
             "url=h:1,password=*** password=*** consumer_name=streamlane",
-            "; topics.t: max_backlog=1000000 max_backlog_bytes=256MiB",
+            "; topics.t: co_locate_partitions=true",
             "; consumers.c: topic=a\\nb name=c delivery=ordered filter=x,y",
             "on_error=dead_letter retries=0 retry_backoff=100ms",
-            "; publishers.p: batch_size=500 linger=0s",
+            "; publishers.p: batch_size=500",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }

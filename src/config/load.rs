@@ -131,7 +131,7 @@ fn load_key<S: Section>(
         _ => None,
     };
     match values {
-        Some(values) if section.put(key, &values) => {}
+        Some(values) if (key.put)(section, &values) => {}
         Some(values) => problems.reject_value(path, key, &values.concat()),
         None => problems.reject(path, &format!("has the wrong type; expected {allowed}")),
     }
@@ -186,13 +186,12 @@ mod tests {
         assert_eq!(s.publish_timeout, Duration::from_secs(2));
         let topic = TopicSettings::default().partitions(8).trim(Trim::Exact);
         assert_eq!(s.topic("t"), topic.max_backlog_bytes(1 << 30));
-        assert!(s.topic("t").is_set("trim") && !s.topic("t").is_set("max_len"));
         let [first, second] = ["t", "d"].map(|t| s.consumer_for(t, None).unwrap());
         assert_eq!([s.name_of(&first), s.name_of(&second)], ["billing"; 2]);
         assert_eq!((first.commit, first.read_ahead), (Commit::Batch, false));
         assert_eq!([first.filter, second.filter], [["A", "B,C"], ["A", "B"]]);
         assert_eq!(second.assignment, Assignment::Static { index: 1, count: 2 });
-        assert_eq!(s.publisher_for("t").linger, Duration::from_millis(5));
+        assert_eq!(s.publisher_for("t").linger, Some(Duration::from_millis(5)));
         assert_eq!(
             serde_json::from_str::<Settings>("{}").unwrap(),
             Settings::default()
@@ -255,7 +254,7 @@ mod tests {
                 names[n as usize % names.len()].into(),
                 names[0].into(),
             ];
-            let is_valid = |text: &String| S::default().put(key, std::slice::from_ref(text));
+            let is_valid = |text: &String| (key.put)(&mut S::default(), std::slice::from_ref(text));
             Some((
                 key.name,
                 candidates.into_iter().find(is_valid).expect(key.name),
@@ -272,13 +271,11 @@ mod tests {
     fn assert_loaded<S: Section + PartialEq + Clone>(section: &S, table: &Value) {
         let mut copy = section.clone();
         for key in S::KEYS {
-            assert_eq!(
-                section.is_set(key.name),
-                table.get(key.name).is_some(),
-                "{}",
-                key.name
-            );
-            copy.put(key, &(key.get)(section));
+            let loaded = table.get(key.name).and_then(Value::as_str);
+            let mut expected = S::default();
+            assert!(loaded.is_none_or(|text| (key.put)(&mut expected, &[text.into()])));
+            assert_eq!((key.get)(section), (key.get)(&expected), "{}", key.name);
+            (key.put)(&mut copy, &(key.get)(section));
             assert!(copy == *section, "{}", key.name);
         }
     }

@@ -48,10 +48,9 @@ pub use self::{
 pub(crate) use self::{
     acl::AclRules,
     codec::{FormattedDuration, FormattedSize},
-    consumer::PartitionFilter,
+    consumer::{PartitionFilter, ResolvedSettings},
     credentials::CredentialsProvider,
     root::Settings,
-    section::Section,
     topic::expiry_interval,
     url::{Address, ConnectOptions},
 };

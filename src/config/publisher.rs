@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use super::{
-    codec::{DAY, FLAG, HOUR, MILLISECOND, Opt, SECOND, SettingCodec, duration, integer},
-    section::Section,
-};
+use super::codec::{DAY, FLAG, HOUR, MILLISECOND, Opt, SECOND, SettingCodec, duration, integer};
 
 section! {
     /// Settings for the [buffered publisher](crate::Streams::buffered) of one topic. An entry of `publishers`, keyed
@@ -13,9 +10,10 @@ section! {
     pub struct PublisherSettings in "publishers.<topic>." {
         /// Maximum number of messages per batch.
         batch_size: u32 = 500, integer(1, 100_000);
-        /// Maximum time a message waits for its batch to fill. With 0, a message is sent at once, and those that
+        /// Maximum time a message waits for its batch to fill. If unset or 0, a message is sent at once, and those that
         /// arrive during a write form the next batch.
-        linger: Duration = Duration::ZERO, duration(Duration::ZERO, HOUR);
+        linger: Option<Duration> = None, Opt(duration(Duration::ZERO, HOUR)),
+            set(time: Duration) Some(time);
         /// Maximum number of messages queued in memory, including their bodies. The current batch
         /// holds up to `batch_size` more.
         buffer_size: u32 = 100_000, integer(1, 10_000_000);
@@ -49,8 +47,8 @@ impl PublisherSettings {
 
     /// Fills in the defaults that depend on other settings.
     pub(super) fn resolved(mut self, has_redis_events_defaults: bool) -> Self {
-        if has_redis_events_defaults && !self.is_set("linger") {
-            self.linger = 20 * MILLISECOND;
+        if has_redis_events_defaults {
+            self.linger.get_or_insert(20 * MILLISECOND);
         }
         self
     }

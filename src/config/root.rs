@@ -12,7 +12,6 @@ use super::{
     problem::check_spelling,
     publisher::PublisherSettings,
     secret::{Secret, SecretBytes},
-    section::Section,
     tls::{PemSource, TlsOptions},
     topic::{TopicSettings, WhenFull},
     url::{Address, ConnectOptions, ConnectionString},
@@ -68,8 +67,9 @@ section! {
         /// share topics. A hash tag, as in `{bank}:`, puts all topics into one cluster slot.
         key_prefix: String = DEFAULT_PREFIX.into(), PREFIX, set(text: impl Into<String>) text.into();
         /// Timeout for connecting to one server, including the handshake. If unset, the `connectTimeout` option of
-        /// `url` is used when present.
-        connect_timeout: Duration = 5 * SECOND, duration(MILLISECOND, 600 * SECOND);
+        /// `url` is used when present. Otherwise it is 5 s.
+        connect_timeout: Option<Duration> = None, Opt(duration(MILLISECOND, 600 * SECOND)),
+            set(timeout: Duration) Some(timeout);
         /// Total timeout for one publish call. Reconnects are a second apart, so with less than 1.5
         /// s a call just after an outage may fail without an attempt.
         publish_timeout: Duration = 5 * SECOND, duration(MILLISECOND, HOUR);
@@ -187,9 +187,11 @@ impl Settings {
 
     /// Applies the `connectTimeout` option of `url`, unless `connect_timeout` is set.
     pub(crate) fn apply_connect_timeout(&mut self, configured: Option<Duration>) {
-        if let Some(timeout) = configured.filter(|_| !self.is_set("connect_timeout")) {
-            self.connect_timeout = timeout;
-        }
+        self.connect_timeout = self.connect_timeout.or(configured);
+    }
+
+    pub(crate) fn effective_connect_timeout(&self) -> Duration {
+        self.connect_timeout.unwrap_or(5 * SECOND)
     }
 
     /// Returns a topic's settings, or the defaults if it is not listed.
@@ -315,12 +317,15 @@ mod tests {
         let configured = Some(Duration::from_millis(1500));
         let mut settings = Settings::default();
         settings.apply_connect_timeout(None);
-        assert_eq!(settings.connect_timeout, Duration::from_secs(5));
+        assert_eq!(settings.effective_connect_timeout(), Duration::from_secs(5));
         settings.apply_connect_timeout(configured);
-        assert_eq!(settings.connect_timeout, Duration::from_millis(1500));
+        assert_eq!(
+            settings.effective_connect_timeout(),
+            Duration::from_millis(1500)
+        );
         // Explicitly set to the default value.
         let mut settings = Settings::default().connect_timeout(Duration::from_secs(5));
         settings.apply_connect_timeout(configured);
-        assert_eq!(settings.connect_timeout, Duration::from_secs(5));
+        assert_eq!(settings.effective_connect_timeout(), Duration::from_secs(5));
     }
 }

@@ -1,18 +1,6 @@
 //! The [`section!`] macro, which generates a settings struct, its defaults, setters and key table
 //! from one declaration.
 
-use std::collections::BTreeSet;
-
-/// The keys that were set explicitly. Always compares equal, so that sections compare by value.
-#[derive(Clone, Default, Debug)]
-pub(crate) struct ExplicitKeys(pub(super) BTreeSet<&'static str>);
-
-impl PartialEq for ExplicitKeys {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
 /// Metadata and accessors for one setting. Values are strings, as they are in environment variables.
 pub(crate) struct SettingKey<S> {
     /// The name of the key, the field and the setter.
@@ -25,6 +13,7 @@ pub(crate) struct SettingKey<S> {
     pub(crate) get: fn(&S) -> Vec<String>,
     /// Like `get`, with secrets masked.
     pub(crate) show: fn(&S) -> Vec<String>,
+    pub(crate) is_default: fn(&S) -> bool,
 }
 
 /// A struct of settings made by [`section!`].
@@ -35,29 +24,15 @@ pub(crate) trait Section: Default + 'static {
     /// Values that are not settings. This crate's tool and tests, and the RedisEvents importer, change them.
     const INTERNAL_KEYS: &'static [SettingKey<Self>];
 
-    fn explicit(&self) -> &ExplicitKeys;
-    fn explicit_mut(&mut self) -> &mut ExplicitKeys;
-
     fn all_keys() -> impl Iterator<Item = &'static SettingKey<Self>> {
         Self::KEYS.iter().chain(Self::INTERNAL_KEYS)
     }
 
-    /// Returns whether the key was set explicitly, even to its default.
-    fn is_set(&self, name: &str) -> bool {
+    /// Returns whether a key has its default value, which is `None` if the effective value depends on something else.
+    fn is_default(&self, name: &str) -> bool {
         let key = Self::all_keys().find(|k| k.name == name);
         debug_assert!(key.is_some(), "unknown setting {name}");
-        key.is_some_and(|key| {
-            let value = (key.get)(self);
-            // A directly assigned field is not recorded.
-            !value.is_empty()
-                && (self.explicit().0.contains(name) || value != (key.get)(&Self::default()))
-        })
-    }
-
-    /// Sets a key explicitly. Returns `false` if the value is invalid.
-    fn put(&mut self, key: &SettingKey<Self>, values: &[String]) -> bool {
-        self.explicit_mut().0.insert(key.name);
-        (key.put)(self, values)
+        key.is_none_or(|key| (key.is_default)(self))
     }
 }
 
@@ -77,7 +52,8 @@ macro_rules! section {
             )*
         }
         internal {
-            $( $(#[doc = $idoc:literal])+ $ifield:ident: $ity:ty = $idefault:expr, $icodec:expr; )*
+            $( $(#[doc = $idoc:literal])+ $ifield:ident: $ity:ty = $idefault:expr, $icodec:expr
+                $(, set($iarg:ident: $iargty:ty) $iconv:expr)?; )*
         }
         plus { $( $(#[$pattr:meta])* $pvis:vis $pfield:ident: $pty:ty, )* }
     ) => {
@@ -87,7 +63,6 @@ macro_rules! section {
             $( $(#[doc = $doc])+ pub $field: $ty, )*
             $( $(#[doc = $idoc])+ #[doc(hidden)] pub $ifield: $ity, )*
             $( $(#[$pattr])* $pvis $pfield: $pty, )*
-            explicit: super::section::ExplicitKeys,
         }
 
         impl Default for $name {
@@ -96,7 +71,6 @@ macro_rules! section {
                     $( $field: $default, )*
                     $( $ifield: $idefault, )*
                     $( $pfield: Default::default(), )*
-                    explicit: Default::default(),
                 }
             }
         }
@@ -106,7 +80,7 @@ macro_rules! section {
                 @setter doc = concat!("Sets [`", stringify!($field), "`](field@Self::", stringify!($field), ")."),
                 $field, $ty $(, ($($arg: $argty),+), $conv)?
             ); )*
-            $( section!(@setter doc(hidden), $ifield, $ity); )*
+            $( section!(@setter doc(hidden), $ifield, $ity $(, ($iarg: $iargty), $iconv)?); )*
         }
 
         impl super::section::Section for $name {
@@ -115,14 +89,6 @@ macro_rules! section {
                 &[$( section!(@key $field, $codec, $($doc)+) ),*];
             const INTERNAL_KEYS: &'static [super::section::SettingKey<Self>] =
                 &[$( section!(@key $ifield, $icodec, $($idoc)+) ),*];
-
-            fn explicit(&self) -> &super::section::ExplicitKeys {
-                &self.explicit
-            }
-
-            fn explicit_mut(&mut self) -> &mut super::section::ExplicitKeys {
-                &mut self.explicit
-            }
         }
     };
     (@key $field:ident, $codec:expr, $($doc:literal)+) => {
@@ -133,6 +99,7 @@ macro_rules! section {
             put: |s, values| $codec.read_all(values).map(|value| s.$field = value).is_some(),
             get: |s| $codec.write(&s.$field),
             show: |s| $codec.show(&s.$field),
+            is_default: |s| s.$field == Self::default().$field,
         }
     };
     (@setter $doc:meta, $field:ident, $ty:ty) => {
@@ -143,7 +110,6 @@ macro_rules! section {
         #[must_use]
         pub fn $field(mut self, $($arg: $argty),+) -> Self {
             self.$field = $conv;
-            self.explicit.0.insert(stringify!($field));
             self
         }
     };

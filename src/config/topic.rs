@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use super::{
-    codec::{
-        FLAG, FRACTION, Opt, SECOND, STRING, SettingCodec, StringList, TEN_YEARS, duration,
-        integer, size,
-    },
-    section::Section as _,
+use super::codec::{
+    FLAG, FRACTION, Opt, SECOND, STRING, SettingCodec, StringList, TEN_YEARS, duration, integer,
+    size,
 };
 use crate::{
     error::{Error, Result},
@@ -35,21 +32,23 @@ section! {
         when_full: Option<WhenFull> = None, Opt(WhenFull::CODEC),
             set(choice: WhenFull) Some(choice);
         /// With `reject`, the maximum number of unprocessed messages per partition. Each publishing process can
-        /// exceed it by about 3%. Recorded with the topic, like `max_len`.
-        max_backlog: u64 = TopicSettings::DEFAULT_MAX_BACKLOG,
-            integer(1, TopicSettings::HIGHEST_BACKLOG_LIMIT);
-        /// Like `max_backlog`, for the size of the unprocessed messages.
-        max_backlog_bytes: u64 = TopicSettings::DEFAULT_MAX_BACKLOG_BYTES,
-            size(1, TopicSettings::HIGHEST_BACKLOG_LIMIT);
+        /// exceed it by about 3%. Recorded with the topic, like `max_len`. A new topic has 1000000.
+        max_backlog: Option<u64> = None, Opt(integer(1, TopicSettings::HIGHEST_BACKLOG_LIMIT)),
+            set(messages: u64) Some(messages);
+        /// Like `max_backlog`, for the size of the unprocessed messages. A new topic has 256MiB.
+        max_backlog_bytes: Option<u64> = None, Opt(size(1, TopicSettings::HIGHEST_BACKLOG_LIMIT)),
+            set(bytes: u64) Some(bytes);
         /// Number of messages that each partition keeps. With `reject`, older messages are deleted once every
         /// consumer has processed them. With `drop_oldest`, publishing deletes them even if they are unread.
-        /// Unset: the topic's recorded limit; the default applies to a new topic. A larger value raises the record; a
+        /// Unset: the topic's recorded limit, or 10000 for a new topic. A larger value raises the record; a
         /// smaller one is ignored with a warning. `topics alter` lowers it.
-        max_len: u64 = TopicSettings::DEFAULT_MAX_LEN, integer(1, i64::MAX as u64);
+        max_len: Option<u64> = None, Opt(integer(1, i64::MAX as u64)),
+            set(messages: u64) Some(messages);
         /// How partitions are trimmed to `max_len`. `approx` is cheap and may keep slightly more. `exact`
         /// keeps exactly `max_len`. `none` never trims, so memory use is unbounded.
-        /// Recorded with the topic, like `max_len`.
-        trim: Trim = Trim::Approx, Trim::CODEC;
+        /// Recorded with the topic, like `max_len`. A new topic has `approx`.
+        trim: Option<Trim> = None, Opt(Trim::CODEC),
+            set(trim: Trim) Some(trim);
         /// The age at which messages are deleted, unless a consumer has not read them. Each process that uses
         /// the topic trims it every tenth of this age, and at least once a minute. Requires `max_len`, which still applies.
         /// Recorded with the topic, like `max_len`. Only `topics alter` adds an age limit to a topic that has messages.
@@ -57,8 +56,9 @@ section! {
         /// With `drop_oldest`: once a partition reaches this fraction of `max_len`, trimming by age shortens it
         /// and deletes messages older than `retention` even if they are unread. The loss is
         /// counted and logged as an error. With 0, only age is considered.
-        /// Recorded with the topic, like `max_len`.
-        clamp_release_threshold: f64 = TopicSettings::DEFAULT_RELEASE_THRESHOLD, FRACTION;
+        /// Recorded with the topic, like `max_len`. A new topic has 0.8.
+        clamp_release_threshold: Option<f64> = None, Opt(FRACTION),
+            set(fraction: f64) Some(fraction);
         /// Whether all partitions share one hash slot. If false, transactions cannot span
         /// partitions. Set it to false to spread a topic over the nodes of a cluster.
         co_locate_partitions: bool = true, FLAG;
@@ -99,7 +99,8 @@ section! {
     }
     internal {
         /// If set, replaces the interval that follows from `retention`. 0 disables background trimming.
-        background_trim_interval: Duration = Duration::ZERO, duration(Duration::ZERO, TEN_YEARS);
+        background_trim_interval: Option<Duration> = None, Opt(duration(Duration::ZERO, TEN_YEARS)),
+            set(interval: Duration) Some(interval);
         /// The recorded name of the partitioner. The tool sets it without having the function.
         partitioner_name: String = XXH3.into(), STRING;
     }
@@ -147,10 +148,10 @@ impl TopicSettings {
 
     /// Returns how often this process deletes the messages that are older than `age`, or `None` if it does not.
     pub(crate) fn trim_interval(&self, age: Duration) -> Option<Duration> {
-        if self.is_set("background_trim_interval") {
-            return Some(self.background_trim_interval).filter(|interval| !interval.is_zero());
-        }
-        Some(expiry_interval(age))
+        let interval = self
+            .background_trim_interval
+            .unwrap_or(expiry_interval(age));
+        (!interval.is_zero()).then_some(interval)
     }
 
     /// Returns whether publishes wait for replicas or disk.

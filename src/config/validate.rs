@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     codec::FormattedDuration,
-    consumer::{Assignment, Commit, ConsumerSettings, Delivery, OnError},
+    consumer::{Assignment, Commit, ConsumerSettings, Delivery, OnError, ResolvedSettings},
     problem::{Problems, are_lookalikes, check_spelling, entry_path, printable},
     root::Settings,
     section::Section,
@@ -108,7 +108,7 @@ impl<'a, S: Section> Validator<'a, S> {
         let mut scratch = S::default();
         for key in S::all_keys() {
             let values = (key.get)(section);
-            if !values.is_empty() && !scratch.put(key, &values) {
+            if !values.is_empty() && !(key.put)(&mut scratch, &values) {
                 problems.reject_value(format!("{at}{}", key.name), key, &values.concat());
             }
         }
@@ -123,9 +123,9 @@ impl<'a, S: Section> Validator<'a, S> {
         self.problems.conflict(&self.at, keys, text);
     }
 
-    /// Rejects each of `keys` that is set, because the value of `cause` disables it.
+    /// Rejects each of `keys` that differs from its default, because the value of `cause` disables it.
     fn no_effect(&mut self, keys: &[&str], cause: &str, text: &str) {
-        for key in keys.iter().filter(|key| self.section.is_set(key)) {
+        for key in keys.iter().filter(|key| !self.section.is_default(key)) {
             self.conflict(&[key, cause], &format!("has no effect {text}"));
         }
     }
@@ -175,14 +175,14 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
         "stream_keys",
         text,
     );
-    if topic.trim == Trim::None {
+    if topic.trim == Some(Trim::None) {
         let text = "while trim is none; remove one of the two";
         return v.no_effect(&["max_len", "retention"], "trim", text);
     }
     let Some(age) = topic.retention else {
         return;
     };
-    if !topic.is_set("max_len") {
+    if topic.max_len.is_none() {
         v.conflict(
             &["retention", "max_len"],
             "needs max_len, which is not configured; its default of 10000 could trim messages \
@@ -247,7 +247,7 @@ fn consumer_path(s: &Settings, c: &ConsumerSettings) -> String {
 
 /// Refuses the options of a live reader that need state in Redis.
 fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.start_after.is_some() && (!c.is_live || c.is_set("start_from")) {
+    if c.start_after.is_some() && (!c.is_live || c.start_from.is_some()) {
         v.conflict(
             &["start_from"],
             "start_after replaces start_from, and is only for a live reader; remove one of them, or \
@@ -259,11 +259,11 @@ fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
         ("commit", c.commit != Commit::Never),
         (
             "on_error",
-            matches!(c.on_error, OnError::DeadLetter | OnError::Retry),
+            matches!(c.on_error, Some(OnError::DeadLetter | OnError::Retry)),
         ),
         (
             "assignment",
-            c.is_set("assignment") || c.partition_filter.is_some(),
+            c.assignment != Assignment::Lease || c.partition_filter.is_some(),
         ),
     ];
     let unused = [
@@ -275,7 +275,7 @@ fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
         "dead_letters_evict",
         "dead_letters_max_age",
     ];
-    let unused = unused.map(|name| (name, c.is_set(name)));
+    let unused = unused.map(|name| (name, !c.is_default(name)));
     for (name, _) in needs_state
         .into_iter()
         .chain(unused)
@@ -316,14 +316,7 @@ fn check_consumer(s: &Settings, c: &ConsumerSettings, problems: &mut Problems) {
     check_retries(c, v);
 }
 
-fn check_positions(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.commit.is_sync() && c.read_ahead {
-        let text = format!(
-            "while commit is {}; remove it or set commit to interval",
-            c.commit
-        );
-        v.no_effect(&["read_ahead"], "commit", &text);
-    }
+fn check_positions(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
     if c.commit != Commit::Never {
         return;
     }
@@ -338,10 +331,7 @@ fn check_positions(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>
 fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
     if c.delivery.is_queue() {
         let text = "unless delivery is ordered; remove it or change delivery";
-        v.no_effect(&["commit", "read_ahead"], "delivery", text);
-        if c.assignment != Assignment::Lease {
-            v.no_effect(&["assignment"], "delivery", text);
-        }
+        v.no_effect(&["commit", "read_ahead", "assignment"], "delivery", text);
     } else {
         let text = "unless delivery is work_queue or leased_queue; remove it or change delivery";
         v.no_effect(&["claim_idle", "ack_delete"], "delivery", text);
@@ -363,7 +353,7 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
     }
 }
 
-fn check_leases(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+fn check_leases(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
     if c.lease_renew >= c.lease_ttl {
         let text = format!(
             "must exceed the renewal interval of {}",
@@ -395,7 +385,7 @@ fn check_leases(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
     }
 }
 
-fn check_retries(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
+fn check_retries(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
     match c.on_error {
         OnError::Retry if !c.delivery.is_queue() => v.conflict(
             &["on_error", "delivery"],

@@ -404,7 +404,7 @@ impl Drain<'_> {
     fn query<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
         let (target, remaining) = (&self.state.env.target, || self.deadline.remaining());
         follow_redirects(target, self.deadline, || {
-            let timeout = remaining().min(self.context.settings.connect_timeout);
+            let timeout = remaining().min(self.context.settings.effective_connect_timeout());
             run(self.connection.get_or_connect(timeout)?, remaining())
                 .inspect_err(|e| self.connection.on_error(e))
         })

@@ -103,8 +103,9 @@ impl Context {
                 .collect(),
         );
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
-        let service =
-            |name, target| ServiceHandle::new(name, &pod, target, settings.connect_timeout);
+        let service = |name, target| {
+            ServiceHandle::new(name, &pod, target, settings.effective_connect_timeout())
+        };
         let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
         let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
         let (watcher, sampler) = (service("topics", &target), service("sampler", &target));
@@ -195,7 +196,7 @@ impl Context {
         }
         let (target, timeout) = (
             self.consumer_target(consumer),
-            self.settings.connect_timeout,
+            self.settings.effective_connect_timeout(),
         );
         let probe = commands::hpttl(self.keys.topic_meta(&consumer.topic), "");
         let connection = self.dial(&target, "streams-admin", timeout);
@@ -276,7 +277,11 @@ impl Context {
         timeout: Duration,
     ) -> Result<Connection> {
         let name = client_name(&[role, &self.pod]);
-        target.connect(&name, None, timeout.min(self.settings.connect_timeout))
+        target.connect(
+            &name,
+            None,
+            timeout.min(self.settings.effective_connect_timeout()),
+        )
     }
 
     /// Connects to any primary, so that startup does not depend on an unrelated cluster node.

@@ -122,7 +122,11 @@ impl BatchTransaction {
         let (context, target) = (&scope.context, scope.target());
         let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
         Ok(Self {
-            connection: target.connect(&name, None, context.settings.connect_timeout)?,
+            connection: target.connect(
+                &name,
+                None,
+                context.settings.effective_connect_timeout(),
+            )?,
             context: Arc::clone(context),
             target,
             topics,

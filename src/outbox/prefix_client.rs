@@ -37,7 +37,7 @@ impl PrefixClient {
         Self {
             connection: Mutex::new(PooledConnection::private(&client_name, &target)),
             target,
-            connect_timeout: context.settings.connect_timeout,
+            connect_timeout: context.settings.effective_connect_timeout(),
             timeout: context.settings.publish_timeout,
             prefix,
         }

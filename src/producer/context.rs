@@ -85,7 +85,7 @@ impl PublishContext {
             target: context.topic_target(topic).with_acl(rules),
             topic: context.watch_topic(topic, &topic_settings),
             client_name: client_name(&[name, topic, &context.pod]),
-            connect_timeout: settings.connect_timeout,
+            connect_timeout: settings.effective_connect_timeout(),
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
             counts,

@@ -246,7 +246,7 @@ fn create_metadata(
         (field::PARTITIONS, partitions.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
-    let max_len = limits.max_len.or(Some(settings.max_len));
+    let max_len = (limits.max_len.or(settings.max_len)).or(Some(TopicSettings::DEFAULT_MAX_LEN));
     let limits = RetentionRecord { max_len, ..limits };
     let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));

@@ -14,9 +14,7 @@ use parking_lot::Mutex;
 
 use crate::{
     commands::{self, Request},
-    config::{
-        EntryFormat, FormattedDuration, FormattedSize, Section, TopicSettings, Trim, WhenFull,
-    },
+    config::{EntryFormat, FormattedDuration, FormattedSize, TopicSettings, Trim, WhenFull},
     error::Result,
     net::Connection,
     runtime::{Deadline, LogThrottle, log},
@@ -161,17 +159,15 @@ impl RetentionRecord {
     /// Returns the limits that are set explicitly.
     pub(crate) fn configured(s: &TopicSettings) -> Self {
         Self {
-            max_len: s.is_set("max_len").then_some(s.max_len),
-            trim: s.is_set("trim").then_some(s.trim),
-            threshold: s
-                .is_set("clamp_release_threshold")
-                .then_some(s.clamp_release_threshold),
+            max_len: s.max_len,
+            trim: s.trim,
+            threshold: s.clamp_release_threshold,
             seconds: s
                 .retention
                 .map(|age| age.as_secs() + u64::from(age.subsec_nanos() > 0)),
             when_full: s.when_full,
-            max_backlog: s.is_set("max_backlog").then_some(s.max_backlog),
-            max_backlog_bytes: s.is_set("max_backlog_bytes").then_some(s.max_backlog_bytes),
+            max_backlog: s.max_backlog,
+            max_backlog_bytes: s.max_backlog_bytes,
             version: None,
         }
     }

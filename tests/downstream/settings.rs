@@ -72,11 +72,11 @@ fn file_is_loaded_and_all_errors_are_reported() {
         let s = load(FILE).unwrap().streamlane;
         s.check().unwrap();
         assert_eq!(s.topic("orders").partitions, Some(8));
-        assert_eq!(s.topic("orders").max_backlog_bytes, 1 << 30);
+        assert_eq!(s.topic("orders").max_backlog_bytes, Some(1 << 30));
         assert_eq!(s.consumers[0].delivery, Delivery::WorkQueue);
         let day = std::time::UNIX_EPOCH + Duration::from_hours(24);
-        assert_eq!(s.consumers[0].start_from, StartFrom::Timestamp(day));
-        assert_eq!(s.publishers[0].linger, Duration::from_millis(5));
+        assert_eq!(s.consumers[0].start_from, Some(StartFrom::Timestamp(day)));
+        assert_eq!(s.publishers[0].linger, Some(Duration::from_millis(5)));
 
         let e = load(&FILE.replace("url", "ur").replace("5ms", "5")).unwrap_err();
         assert!(e.contains("ur: unknown key; did you mean url?"), "{e}");
@@ -107,7 +107,7 @@ fn environment_overrides_the_file() {
         s.check().unwrap();
         assert_eq!(s.password, Some("1234".into()));
         let topic = s.topic("orders");
-        assert_eq!((topic.partitions, topic.max_len), (Some(8), 2_000_000));
+        assert_eq!((topic.partitions, topic.max_len), (Some(8), Some(2_000_000)));
         assert_eq!(s.consumers[0].filter, ["Placed", "Paid"]);
         assert_eq!(s.consumers[0].commit_interval, Duration::from_millis(250));
         assert!(s.publishers[0].drop_oldest);

@@ -222,10 +222,8 @@ impl AlterTopic {
             .max_len(limits.max_len)
             .clamp_release_threshold(limits.clamp_release_threshold);
         ranges.retention = limits.retention;
-        ranges.max_backlog = changes.max_backlog.unwrap_or(limits.max_backlog);
-        ranges.max_backlog_bytes = changes
-            .max_backlog_bytes
-            .unwrap_or(limits.max_backlog_bytes);
+        ranges.max_backlog = changes.max_backlog;
+        ranges.max_backlog_bytes = changes.max_backlog_bytes;
         Settings::default().with_topic(topic, ranges).check()?;
         self.operation.run(OPERATION, |client| {
             client.streams()?;

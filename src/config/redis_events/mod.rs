@@ -224,7 +224,7 @@ impl Import {
             }
             let topic = TopicSettings::default().background_trim_interval(Duration::ZERO);
             let topic = converter.convert(topic, &at, entry, names::TOPICS);
-            if topic.retention.is_some() && topic.background_trim_interval.is_zero() {
+            if topic.retention.is_some() && topic.background_trim_interval == Some(Duration::ZERO) {
                 let text = "applies only to manual trims while BackgroundTrimIntervalSeconds is 0";
                 converter
                     .warnings
@@ -310,7 +310,7 @@ impl Converter<'_> {
                         _ => vec![value],
                     };
                     let key = S::all_keys().find(|key| key.name == *setting);
-                    if let Some(key) = key.filter(|key| !section.put(key, &values)) {
+                    if let Some(key) = key.filter(|key| !(key.put)(&mut section, &values)) {
                         self.problems.reject_value(path, key, &values.concat());
                     }
                 }

@@ -107,7 +107,11 @@ fn defaults_are_those_of_redis_events() {
     let json = r#"{"Producers": [{"Topic": "listed"}, {"Topic": "immediate", "MaxWaitMs": 0}]}"#;
     let s = import(json, &[]).unwrap();
     for (topic, ms) in [("listed", 20), ("unlisted", 20), ("immediate", 0)] {
-        assert_eq!(s.publisher_for(topic).linger.as_millis(), ms, "{topic}");
+        assert_eq!(
+            s.publisher_for(topic).linger.unwrap().as_millis(),
+            ms,
+            "{topic}"
+        );
     }
 }
 
@@ -145,7 +149,7 @@ fn start_from_warns_if_its_meaning_changes() {
             &[],
         )
         .unwrap();
-        let found = (s.consumers[0].start_from, s.check().unwrap().len());
+        let found = (s.consumers[0].start_from.unwrap(), s.check().unwrap().len());
         assert_eq!(found, (from, warnings), "{keys}");
     }
 }
@@ -169,12 +173,12 @@ fn environment_overrides_the_file() {
         ("STREAMS_INSTANCE_INDEX", "2"),
     ];
     let s = import(json, &variables).unwrap();
-    assert_eq!(s.topic("orders").max_len, 5_000_000);
+    assert_eq!(s.topic("orders").max_len, Some(5_000_000));
     assert_eq!(
         s.topics["eu-ticks"],
         TopicSettings::default().partitions(3).max_len(5)
     );
-    assert_eq!(s.topic("refunds").trim, Trim::None);
+    assert_eq!(s.topic("refunds").trim, Some(Trim::None));
     // The code names a topic that the file does not.
     let e = s.check_topic("unlisted").unwrap_err();
     assert!(

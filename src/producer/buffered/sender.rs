@@ -225,7 +225,11 @@ impl BatchSender {
                 None => (1, Duration::MAX),
                 Some(oldest) => {
                     let waited = Duration::from_millis(oldest.age_ms());
-                    let left = shared.settings.linger.saturating_sub(waited);
+                    let left = shared
+                        .settings
+                        .linger
+                        .unwrap_or_default()
+                        .saturating_sub(waited);
                     (max - self.batch.len(), left)
                 }
             };

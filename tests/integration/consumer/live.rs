@@ -222,7 +222,10 @@ fn options_that_need_stored_state_are_refused() {
         (reader().delivery(Delivery::WorkQueue), "delivery"),
         (reader().commit(Commit::Interval), "commit"),
         (reader().on_error(OnError::DeadLetter), "on_error"),
-        (reader().assignment(Assignment::Lease), "assignment"),
+        (
+            reader().assignment(Assignment::StatefulSet { count: 1 }),
+            "assignment",
+        ),
         (reader().partition_filter(|p| p == 0), "assignment"),
         (reader().lease_ttl(SECOND), "lease_ttl"),
         (reader().start_after([id, id]), "has 1 partitions"),
