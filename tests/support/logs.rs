@@ -1,7 +1,7 @@
 //! Captures and searches log output.
 
 use std::{
-    cell::RefCell,
+    cell::{OnceCell, RefCell},
     collections::HashMap,
     sync::{Arc, Mutex},
 };
@@ -39,7 +39,13 @@ impl log::Log for Capture {
     fn flush(&self) {}
 }
 
+thread_local! {
+    /// The length of the log at this thread's first [`capture_logs`]. Earlier lines belong to other tests.
+    static START: OnceCell<usize> = const { OnceCell::new() };
+}
+
 pub fn capture_logs() {
+    START.with(|start| _ = start.get_or_init(|| LOG.0.lock().unwrap().len()));
     if log::set_logger(&LOG).is_ok() {
         log::set_max_level(log::LevelFilter::Debug);
     }
@@ -54,7 +60,10 @@ pub fn logged(texts: &[&str]) -> Vec<String> {
     // Tests poll this function. Searching the whole log under the lock would stall every thread
     // that logs.
     SEARCHES.with_borrow_mut(|searches| {
-        let (searched, matches) = searches.entry(texts.join("\0")).or_default();
+        let start = START.with(|start| start.get().copied().unwrap_or(0));
+        let (searched, matches) = searches
+            .entry(texts.join("\0"))
+            .or_insert((start, Vec::new()));
         let new = LOG.0.lock().unwrap()[*searched..].to_vec();
         *searched += new.len();
         let wanted = new

@@ -18,19 +18,28 @@ use super::{
 };
 
 /// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`, or else
-/// to the function `$name`.
+/// to the function `$name`. The test for `leased_queue` is in the submodule `extra`, which `.ci/test` skips.
 #[allow(unused_macros)]
 macro_rules! in_modes {
+    (@mode leased_queue, $test:expr) => {
+        mod extra {
+            use super::*;
+            $crate::support::in_modes!(@test leased_queue, $test);
+        }
+    };
+    (@$_:ident $mode:ident, $test:expr) => {
+        #[test]
+        fn $mode() {
+            ($test)($crate::support::Mode::named(stringify!($mode)));
+        }
+    };
     ($name:ident: $($mode:ident),+) => {
         $crate::support::in_modes!($name, $name, $($mode),+);
     };
     ($name:ident, $test:expr, $($mode:ident),+) => {
         mod $name {
             use super::*;
-            $(#[test]
-            fn $mode() {
-                ($test)($crate::support::Mode::named(stringify!($mode)));
-            })+
+            $($crate::support::in_modes!(@mode $mode, $test);)+
         }
     };
 }

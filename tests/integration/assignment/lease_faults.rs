@@ -296,7 +296,7 @@ fn failed_commits_are_retried() {
         server.command(&["DEL", &key]).unwrap();
         server.command(&["SET", &key, "no hash"]).unwrap();
         fill(&server, topic, &["1", "2"]);
-        thread::sleep(Duration::from_secs(10));
+        thread::sleep(2 * TTL);
         let expected = if persist == Commit::Message { 16 } else { 24 };
         assert_eq!(a.seen.len(), expected, "{persist:?}");
         assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);

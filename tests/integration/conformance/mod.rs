@@ -3,7 +3,7 @@
 //! Each row of the table is a function that takes a [`Mode`], and each cell is a test named
 //! `conformance::<row>::<mode>`. A row lists its exceptions, and their cells have no test.
 //!
-//! Modes that mostly repeat the code of other modes are in the submodule `extra`, which `.ci/test` skips.
+//! `.ci/test` runs a representative set of modes. It skips the submodule `extra`, which holds the others.
 
 mod case;
 mod dead_letters;
@@ -29,13 +29,14 @@ macro_rules! promises {
         mod $row {
             promises!(
                 @cells $module::$row [$($($exception)+)?]
-                ordered keyed work_queue pool transactional polling packed retry_lane
+                ordered keyed pool leased_queue transactional
                 double double_transactional double_pool double_leased_batch double_keyed
             );
             mod extra {
                 promises!(
                     @cells $module::$row [$($($exception)+)?]
-                    leased_queue polling_queue batch batch_queue pool_retry_lane leased_retry_lane
+                    work_queue polling polling_queue batch batch_queue packed
+                    retry_lane pool_retry_lane leased_retry_lane
                 );
             }
         }

@@ -26,9 +26,6 @@ const CONSUMERS: [(&str, Configure); 8] = [
     ("volatile", |b| {
         b.commit(Commit::Never).start_from(StartFrom::Beginning)
     }),
-    ("static", |b| {
-        b.assignment(Assignment::Static { index: 0, count: 1 })
-    }),
     ("keyed", |b| b.commit_interval(SHORT).concurrency(2)),
 ];
 

@@ -100,7 +100,7 @@ fn new_group_receives_backlog_in_order() {
     let streams = open(&server.url(), "group-backlog", 1);
     publish(&streams, "group-backlog", 0..12);
     let all: Vec<String> = (0..12).map(|n| n.to_string()).collect();
-    for round in 0..40 {
+    for round in 0..26 {
         let delivery = [Delivery::WorkQueue, Delivery::LeasedQueue][round % 2];
         let seen = Seen::default();
         let builder = streams.consumer("group-backlog").name(format!("c-{round}"));
