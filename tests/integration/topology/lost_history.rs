@@ -14,7 +14,7 @@ use crate::support::{replication::Replicated, *};
 
 type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
 
-const CONSUMERS: [(&str, Configure); 8] = [
+const CONSUMERS: [(&str, Configure); 7] = [
     ("ordered", |b| b.commit_interval(SHORT)),
     ("work", |b| b.delivery(Delivery::WorkQueue)),
     ("leased", |b| b.delivery(Delivery::LeasedQueue)),
@@ -357,7 +357,7 @@ fn idle_lane_follows_the_flusher_to_the_new_primary() {
 /// The replica has every entry, so only the dead letter is missing.
 #[test]
 fn message_whose_dead_letter_was_lost_is_redelivered() {
-    let consumers = [CONSUMERS[0], CONSUMERS[4], CONSUMERS[7]];
+    let consumers = [CONSUMERS[0], CONSUMERS[4], CONSUMERS[6]];
     for_each("lost-letter", &consumers, |d| {
         let gate = HandlerGate::default();
         let (held, (_streams, builder)) = (gate.clone(), d.builder(&d.address.url(), "a"));
