@@ -17,7 +17,7 @@ use super::{
     transactions::{MemoryTransactions, text_of},
 };
 use crate::{
-    config::{ConsumerSettings, Settings},
+    config::{ResolvedSettings, Settings},
     consumer::{
         ConsumerBuilder,
         lane::{
@@ -372,7 +372,7 @@ impl Tracker for MemoryTracker<'_> {
         Ok(())
     }
 
-    fn plan_call(&self, _: &ConsumerSettings, index: usize) -> CallPlan {
+    fn plan_call(&self, _: &ResolvedSettings, index: usize) -> CallPlan {
         let first = &self.batch[index];
         CallPlan {
             partition: Some(first.message.message().partition()),

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::{
-    config::{ConsumerSettings, StartFrom},
+    config::{ResolvedSettings, StartFrom},
     consumer::lane::LaneId,
     wire::StreamId,
 };
@@ -21,7 +21,7 @@ pub(crate) enum GroupStart {
 
 impl GroupStart {
     /// Returns the start that `start_from` selects.
-    pub(super) fn from_settings(settings: &ConsumerSettings) -> Self {
+    pub(super) fn from_settings(settings: &ResolvedSettings) -> Self {
         match settings.start_from {
             StartFrom::Now => Self::Tail,
             StartFrom::Timestamp(date) => Self::After(StreamId::starting_at(date).before()),

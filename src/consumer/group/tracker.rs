@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     commands::is_group_missing,
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     consumer::lane::{
         CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, LaneId, LaneIo, PAUSE, Step,
         StoredDeadLetter, Tracker, retry,
@@ -126,7 +126,7 @@ impl Tracker for AckTracker {
     }
 
     #[inline]
-    fn plan_call(&self, _: &ConsumerSettings, index: usize) -> CallPlan {
+    fn plan_call(&self, _: &ResolvedSettings, index: usize) -> CallPlan {
         self.deliveries.plan_call(index)
     }
 

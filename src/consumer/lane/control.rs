@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     commands,
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Result},
     metrics::{
@@ -115,7 +115,7 @@ impl Control {
         &self.env
     }
 
-    pub(crate) fn settings(&self) -> &ConsumerSettings {
+    pub(crate) fn settings(&self) -> &ResolvedSettings {
         &self.env.settings
     }
 

@@ -16,7 +16,7 @@ use super::{
     tracker::{Tracker, poll_signals},
 };
 use crate::{
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     context::{ISOLATION_THRESHOLD, Isolation, IsolationGuard},
     error::{Error, ErrorKind},
     handler::Failure,
@@ -26,7 +26,7 @@ use crate::{
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the number of unfinished deliveries from which a message is a suspect.
-pub(crate) fn suspicion_threshold(settings: &ConsumerSettings) -> u32 {
+pub(crate) fn suspicion_threshold(settings: &ResolvedSettings) -> u32 {
     ISOLATION_THRESHOLD.min(settings.max_deliveries.wrapping_sub(1)) // 0 means no limit.
 }
 
@@ -40,7 +40,7 @@ pub(super) enum Admission {
 }
 
 impl Admission {
-    pub(super) fn new(unfinished: u32, settings: &ConsumerSettings) -> Self {
+    pub(super) fn new(unfinished: u32, settings: &ResolvedSettings) -> Self {
         if (1..=unfinished).contains(&settings.max_deliveries) {
             Self::Refused(unfinished)
         } else if unfinished >= suspicion_threshold(settings) {

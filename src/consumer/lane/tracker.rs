@@ -9,7 +9,7 @@ use super::{
     io::LaneIo,
 };
 use crate::{
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     error::Result,
     handler::{Action, Failure, HandlerResult, NextAction},
     message::IndexEntry,
@@ -45,7 +45,7 @@ pub(crate) trait Tracker {
     }
 
     /// Describes the handler call that starts with the message at `index`.
-    fn plan_call(&self, settings: &ConsumerSettings, index: usize) -> CallPlan;
+    fn plan_call(&self, settings: &ResolvedSettings, index: usize) -> CallPlan;
 
     /// Records that a running batch handler has marked all messages up to `record` as done.
     fn mark_done(&mut self, record: &IndexEntry);

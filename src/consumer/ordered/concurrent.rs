@@ -16,7 +16,7 @@ use super::{
     window::Window,
 };
 use crate::{
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption, LOST, LaneIo,
         LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step, StoredDeadLetter,
@@ -134,7 +134,7 @@ impl WindowSender {
     }
 
     /// Returns `true` if the lane may read. Fails if it must reload its position.
-    pub(super) fn has_room(&self, settings: &ConsumerSettings) -> Step<bool> {
+    pub(super) fn has_room(&self, settings: &ResolvedSettings) -> Step<bool> {
         let shared = self.shared.lock();
         if shared.has_expired {
             return Err(Interruption::LeaseExpired);
@@ -323,7 +323,7 @@ impl Tracker for KeyedTask {
         self.crashes.count_call(c, control, id, is_counted)
     }
 
-    fn plan_call(&self, _: &ConsumerSettings, _: usize) -> CallPlan {
+    fn plan_call(&self, _: &ResolvedSettings, _: usize) -> CallPlan {
         CallPlan::FIRST
     }
 

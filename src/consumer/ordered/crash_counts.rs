@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::store::{PositionCommit, PositionStore};
 use crate::{
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     consumer::lane::{Control, suspicion_threshold},
     error::Result,
     net::Connection,
@@ -118,7 +118,7 @@ struct State {
 }
 
 impl CrashCounts {
-    pub(super) fn new(store: PositionStore, settings: &ConsumerSettings) -> Self {
+    pub(super) fn new(store: PositionStore, settings: &ResolvedSettings) -> Self {
         Self {
             store,
             threshold: suspicion_threshold(settings),

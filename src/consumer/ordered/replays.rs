@@ -16,7 +16,7 @@ use std::{
 use super::transactions::{Source, Transactions};
 use crate::{
     commands,
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, LaneIo, RetryMetadata,
         Step, StoredDeadLetter, Tracker, TransactionCall, retry,
@@ -270,7 +270,7 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         (self.run_script(io.connection(OPERATION)?, control, "count", &args, timeout)).map(drop)
     }
 
-    fn plan_call(&self, _: &ConsumerSettings, _: usize) -> CallPlan {
+    fn plan_call(&self, _: &ResolvedSettings, _: usize) -> CallPlan {
         CallPlan::FIRST
     }
 

@@ -14,7 +14,7 @@ use super::{
     transactions::{Source, Transactions},
 };
 use crate::{
-    config::{Commit, ConsumerSettings},
+    config::{Commit, ResolvedSettings},
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
         FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneIo, LaneSpec, PAUSE, Reader,
@@ -464,7 +464,7 @@ impl Tracker for PositionTracker {
     }
 
     #[inline]
-    fn plan_call(&self, settings: &ConsumerSettings, _: usize) -> CallPlan {
+    fn plan_call(&self, settings: &ResolvedSettings, _: usize) -> CallPlan {
         let mut plan = CallPlan::FIRST;
         plan.max_messages = match settings.commit {
             Commit::Message => 1, // Each message is committed before the next is delivered.

@@ -6,7 +6,7 @@ use redis::Value;
 
 use crate::{
     commands::{self, is_group_missing},
-    config::ConsumerSettings,
+    config::ResolvedSettings,
     consumer::{group::context::GroupContext, lane::LaneId},
     error::Result,
     net::{Connection, Interrupt, PooledConnection},
@@ -28,7 +28,7 @@ impl ReclaimerClient {
         &self.group
     }
 
-    pub(super) fn settings(&self) -> &ConsumerSettings {
+    pub(super) fn settings(&self) -> &ResolvedSettings {
         &self.group.env.settings
     }
 

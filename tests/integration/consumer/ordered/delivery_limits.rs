@@ -1,7 +1,5 @@
 //! Delivery counting (`max_deliveries`) and per-message attempt limits.
 
-use std::time::Duration;
-
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
     config::{Assignment, Commit, OnError, StartFrom},
@@ -276,13 +274,4 @@ fn messages_of_a_read_that_crashed_often_are_delivered_alone() {
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(sizes.all()[..3], [1, 1, 1]);
     assert_eq!(sizes.all().iter().sum::<usize>(), 6);
-}
-
-/// Returns a handler that records the body and attempt number, then fails.
-fn failing(seen: &Seen<String>) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
-    let seen = seen.clone();
-    move |m: &Message<'_>| {
-        seen.push(format!("{} {}", body_text(m), m.attempt()));
-        Err(LedgerDown)?
-    }
 }
