@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     commands::{self, StreamInfo},
-    config::{EntryFormat, WhenFull},
+    config::{EntryFormat, TopicSettings, WhenFull},
     error::{Error, Result},
     net::Connection,
     runtime::{Deadline, clock, clock::IsoTimestamp, log},

@@ -176,7 +176,10 @@ fn environment_overrides_the_file() {
     assert_eq!(s.topic("orders").max_len, Some(5_000_000));
     assert_eq!(
         s.topics["eu-ticks"],
-        TopicSettings::default().partitions(3).max_len(5)
+        TopicSettings::default()
+            .partitions(3)
+            .max_len(5)
+            .background_trim_interval(Duration::ZERO)
     );
     assert_eq!(s.topic("refunds").trim, Some(Trim::None));
     // The code names a topic that the file does not.
