@@ -97,8 +97,8 @@ fn every_warning_and_error_has_an_event_name() {
             for (start, _) in code.match_indices(name) {
                 calls += 1;
                 let call = macro_call(&code[start..]);
-                if call.ends_with("$($args)+)") {
-                    continue; // The definition of another log macro.
+                if call.ends_with("$($args)+)") || call.contains("Level::Info") {
+                    continue; // The definition of another log macro, or no warning.
                 }
                 if event_names(call).next().is_none() && !PREFORMATTED.contains(&call) {
                     let line = code[..=start].lines().count();

@@ -196,7 +196,10 @@ impl Schedule {
                 let (keys, timeout) = ((&queue.ids, &queue.items), client.timeout());
                 CANCEL_SCHEDULED.invoke(client.connection, keys, id, timeout)
             })?;
-            log::warn!("scheduled messages cancelled on request (event=scheduled_cancelled {} count={count})", self.0);
+            log::warn!(
+                "scheduled messages cancelled on request (event=admin_change {} count={count})",
+                self.0
+            );
             Ok(count)
         })
     }

@@ -247,7 +247,7 @@ impl TrimTopic {
             // Log even after an error, so that operators can trace the deleted messages.
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
-                "topic trimmed on request (event=topic_trimmed topic={} count={deleted} \
+                "topic trimmed on request (event=admin_change topic={} count={deleted} \
                  to={:?} forced={}){}",
                 client.topic,
                 self.to,

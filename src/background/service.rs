@@ -95,7 +95,7 @@ impl ServiceHandle {
         match self.pool.spawn(format_args!("service={}", self.name), task) {
             Ok(task) => *running = Some((task, STOP_GRACE * u32::from(S::USES_LOCKS))),
             Err(e) => log::warn!(
-                "failed to start a background thread, {}: {e} (event=worker_spawn_failed thread={})",
+                "failed to start a background thread, {}: {e} (event=thread_spawn_failed thread={})",
                 S::IF_NOT_STARTED,
                 self.name
             ),

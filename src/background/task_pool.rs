@@ -233,7 +233,7 @@ impl TaskPool {
                     log::warn_throttled!(
                         log_throttle,
                         "failed to start a background thread, a slow consumer can delay others: {e} \
-                         (event=worker_spawn_failed thread={}){suppressed}",
+                         (event=thread_spawn_failed thread={}){suppressed}",
                         self.thread_name
                     );
                 }

@@ -455,7 +455,7 @@ impl ConnectOptions {
             // Do not log the name: it could be the tail of a password that contains a comma.
             _ => log::warn!(
                 "ignoring an unknown connection string option \
-                 (event=unknown_connection_option); the supported options are password, \
+                 (event=questionable_setting); the supported options are password, \
                  user, serviceName, sentinelUser, sentinelPassword, \
                  defaultDatabase, connectTimeout, abortConnect, ssl and sslHost"
             ),

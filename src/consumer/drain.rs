@@ -75,7 +75,7 @@ pub(super) fn await_drained(
     if owned < all as usize {
         log::info!(
             "drained {owned} of {all} partitions; the others are unassigned or owned by \
-             other instances (event=partial_drain {state})"
+             other instances ({state})"
         );
     }
     Ok(())

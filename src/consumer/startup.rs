@@ -237,7 +237,7 @@ fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
     if slot.index >= count || named.is_none() && count > 1 {
         log::warn!(
             "instance_name does not end in a number below the instance count, using index {} \
-             (event=static_instance_config {env} count={count}); correct instance_name or `assignment`",
+             (event=questionable_setting {env} count={count}); correct instance_name or `assignment`",
             slot.index
         );
     }

@@ -315,9 +315,7 @@ impl Supervisor {
                         );
                         self.signal_stop();
                         if let Err(cause) = unwind::catch(|| hook(&e)) {
-                            log::error!(
-                                "on_fail hook panicked: {cause} (event=on_fail_panicked {self})"
-                            );
+                            log::error!("on_fail hook panicked: {cause} (event=panicked {self})");
                         }
                     }
                     Some(_) => {}
@@ -388,7 +386,7 @@ impl Supervisor {
             && self.state.lanes.resources().is_some()
         {
             log::error!(
-                "cannot start lane: {e} (event=lane_start_failed {self} partition={partition})"
+                "cannot start lane: {e} (event=thread_spawn_failed {self} partition={partition})"
             );
         }
         result.is_ok()
@@ -450,9 +448,7 @@ impl Supervisor {
         let thread = spawn_consumer(name, move || {
             // Also catches panics from dropping the user closures that `f` owns.
             if let Err(cause) = unwind::catch(f) {
-                log::error!(
-                    "consumer thread panicked: {cause} (event=consumer_thread_panicked {label})"
-                );
+                log::error!("consumer thread panicked: {cause} (event=panicked {label})");
             }
         });
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
@@ -498,7 +494,7 @@ impl Supervisor {
             if !tasks.is_empty() {
                 let totals = self.state.lanes.totals();
                 log::info!(
-                    "consumer stopped (event=consumer_stopped {self} handled={} \
+                    "consumer stopped ({self} handled={} \
                      skipped={} dead_letters={})",
                     totals.handled,
                     totals.skipped,
@@ -643,7 +639,7 @@ impl RunningConsumer for Supervisor {
         }
         log::info!(
             "the topic has grown, reading new partitions from the beginning \
-             (event=partitions_added {self} partitions={added:?})"
+             ({self} partitions={added:?})"
         );
         self.state.table.grow(added.end);
         if env.is_live() {
@@ -673,9 +669,7 @@ impl RunningConsumer for Supervisor {
         if self.state.lanes.set_stored_pauses(pauses) {
             let paused = (self.state.lanes)
                 .partitions_where(|lane| lane.spec.interrupt.bits() & STORED_PAUSE != 0);
-            log::info!(
-                "an operator paused or resumed partitions (event=pauses_changed {self} paused={paused:?})"
-            );
+            log::info!("an operator paused or resumed partitions ({self} paused={paused:?})");
         }
     }
 

@@ -167,7 +167,7 @@ impl ConsumerSet {
 
     /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
     pub(crate) fn fail(&self, error: Error) {
-        log::error!("stopping all consumers: {error} (event=consumers_stopping)");
+        log::error!("stopping all consumers: {error} (event=consumer_failed)");
         self.all().iter().for_each(|c| c.signal_stop());
         let mut shutdown = self.shutdown.lock();
         shutdown.stopped = true;

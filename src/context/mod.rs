@@ -152,7 +152,7 @@ impl Context {
                 Err(e) if e.is_retryable() => {
                     log::warn!(
                         "cannot connect, starting anyway because abortConnect=false: {e} \
-                     (event=started_disconnected)"
+                     (event=server_not_ready)"
                     );
                 }
                 Err(e) => return Err(context.with_all_acl_rules(e)),

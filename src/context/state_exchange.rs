@@ -126,7 +126,7 @@ impl StateExchange {
                     log::warn_throttled!(
                         self.throttle,
                         "cannot read pauses or report the state of lanes, retrying: {e} \
-                         (event=state_exchange_failed {}){suppressed}",
+                         (event=background_task_failed {}){suppressed}",
                         consumer.status().env()
                     );
                 }

@@ -100,7 +100,7 @@ impl Service for TopicWatcher {
     fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
         log::warn_throttled!(
             failures,
-            "topic refresh failed, retrying: {e} (event=topic_refresh_failed){suppressed}"
+            "topic refresh failed, retrying: {e} (event=background_task_failed){suppressed}"
         );
     }
 }
@@ -332,8 +332,7 @@ fn update_count(ServedTopic { topic, state }: &mut WatchedTopic<'_>, n: u32) {
     let before = topic.update(n);
     if before < n {
         log::info!(
-            "topic has grown from {before} to {n} partitions (event=topic_growth_detected \
-             topic={})",
+            "topic has grown from {before} to {n} partitions (topic={})",
             topic.name
         );
     }

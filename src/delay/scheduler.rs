@@ -196,7 +196,7 @@ impl Service for DelayScheduler {
         log::warn_throttled!(
             failures,
             "failed to poll delayed messages, retrying: {e} \
-             (event=delayed_poll_failed){suppressed}"
+             (event=delayed_publish_failed){suppressed}"
         );
     }
 
@@ -485,7 +485,7 @@ fn record_result(
         log::error_throttled!(
             log_throttle,
             "delayed message was not published when due: {reason} \
-             (event=delayed_message_failed topic={} id={id}){suppressed}",
+             (event=delayed_publish_failed topic={} id={id}){suppressed}",
             topic.name
         );
     }

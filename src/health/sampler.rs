@@ -218,7 +218,7 @@ impl Sampler {
     fn log_rejection(&mut self, target: &SampleTarget, quantity: &str, e: &Error) {
         log::warn_throttled!(
             self.throttle,
-            "cannot sample {quantity} for health checks: {e} (event=lag_sample_rejected \
+            "cannot sample {quantity} for health checks: {e} (event=lag_sample_failed \
          {target}){suppressed}; check the XINFO and XPENDING permissions"
         );
     }

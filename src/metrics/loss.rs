@@ -56,7 +56,7 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         permit.map(SuppressedLosses)
     };
     match loss {
-        Loss::Gap(gap) if !is_certain => log::info!("{gap} (event=possible_gap {context})"),
+        Loss::Gap(gap) if !is_certain => log::info!("{gap} ({context})"),
         Loss::Gap(gap) if gap.cause == GapCause::Failover => {
             log::error!("{gap} (event=tail_lost {context}); {FAILOVER_REMEDY}");
         }

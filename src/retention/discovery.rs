@@ -79,7 +79,7 @@ impl Discovery {
                 if !std::mem::replace(&mut self.was_denied, true) {
                     log::warn!(
                         "cannot scan for RedisEvents consumers, so trimming does not wait for them: {e} \
-                         (event=consumer_scan_denied); if any read these topics, grant +scan"
+                         (event=consumer_scan_failed); if any read these topics, grant +scan"
                     );
                 }
                 scan.cursor.done = true;

@@ -238,7 +238,7 @@ pub(super) fn expire_dead_letters(
     if count > 0 {
         stats.count(&topic.name, consumer, |counts| counts.trimmed += count);
         log::info!(
-            "deleted expired dead letters (event=dead_letters_expired topic={} consumer={consumer} count={count} \
+            "deleted expired dead letters (topic={} consumer={consumer} count={count} \
              key={key})",
             topic.name
         );

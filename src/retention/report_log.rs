@@ -42,7 +42,7 @@ impl ReportLog {
             if *unread > 0 {
                 log::warn_throttled!(
                     self.log_throttle,
-                    "deleted more unread messages (event=retention_still_forced \
+                    "deleted more unread messages (event=retention_forced \
                      topic={topic} partition={p} consumer={names} count={unread}){suppressed}"
                 );
             }
@@ -50,7 +50,7 @@ impl ReportLog {
         }
         if self.released.remove(p) {
             log::info!(
-                "unread messages are protected again (event=unread_protected topic={topic} \
+                "unread messages are protected again (topic={topic} \
              partition={p})"
             );
         }

@@ -42,6 +42,6 @@ pub(crate) fn spawn_consumer(
 pub(crate) fn log_panic(throttle: &mut LogThrottle, reason: &str, context: impl fmt::Display) {
     log::error_throttled!(
         throttle,
-        "background thread panicked, restarting: {reason} (event=worker_panicked {context}){suppressed}"
+        "background thread panicked, restarting: {reason} (event=panicked {context}){suppressed}"
     );
 }

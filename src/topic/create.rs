@@ -115,7 +115,7 @@ pub(crate) fn ensure_topic(
         if let Some(n) = inferred {
             log::error!(
                 "topic metadata was missing and was rebuilt from the existing partitions \
-                 (event=topic_metadata_recreated topic={name} partitions={n} \
+                 (event=topic_metadata_restored topic={name} partitions={n} \
                  partitioner={:?}); check for eviction (maxmemory-policy), TTLs or manual \
                  deletion",
                 settings.partitioner_name

@@ -617,9 +617,7 @@ impl LimitsCache {
 
         let (topic, limits) = (&self.topic, record.limits());
         match written {
-            Ok(()) => log::info!(
-                "raised the topic's retention (event=retention_raised topic={topic} {limits})"
-            ),
+            Ok(()) => log::info!("raised the topic's retention (topic={topic} {limits})"),
             Err(e) if e.is_connection_reusable() => {
                 log::warn_throttled!(
                     self.state.lock().write_log,

@@ -387,7 +387,7 @@ impl Tracing {
             log::error_throttled!(
                 self.0.log_throttle.lock(),
                 "span hook panicked, continuing without the span \
-                 (event=span_hook_panicked){suppressed}"
+                 (event=panicked){suppressed}"
             );
         }
         result.ok()

@@ -169,7 +169,7 @@ impl DeleteConsumer {
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);
             client.run(&commands::hdel(registry, consumer))?;
-            log::warn!("consumer deleted on request (event=consumer_deleted {operation})");
+            log::warn!("consumer deleted on request (event=admin_change {operation})");
             Ok(found)
         })
     }

@@ -41,7 +41,7 @@ impl Admin {
             );
             write_despite_oom(client.connection, key.as_bytes(), &[write], timeout)?;
             log::warn!(
-                "consumer paused on request (event=consumer_paused {operation} partition={field})"
+                "consumer paused on request (event=admin_change {operation} partition={field})"
             );
             Ok(())
         })

@@ -254,7 +254,7 @@ impl Reset {
             }
             let moved: Vec<_> = resets.iter().map(|p| (p.partition, p.target)).collect();
             log::warn!(
-                "consumer reset requested (event=reset_requested {operation} positions={moved:?})"
+                "consumer reset requested (event=admin_change {operation} positions={moved:?})"
             );
             Ok(moved)
         })

@@ -163,7 +163,7 @@ impl AlterTopic {
             let after = preview.after;
             log::warn!(
                 "changed the topic's retention \
-                 (event=retention_altered topic={topic} {after})"
+                 (event=admin_change topic={topic} {after})"
             );
             if preview.deleted == 0 || !self.trims_by_length(after) {
                 return Ok(0);

@@ -170,7 +170,7 @@ impl DeleteTopic {
         unprocessed::check_deletable(&self.operation, in_use, &found.unprocessed)?;
         let n = self.delete_keys(client, &layout)?;
         log::warn!(
-            "topic deleted on request (event=topic_deleted topic={topic} keys={n} entries={})",
+            "topic deleted on request (event=admin_change topic={topic} keys={n} entries={})",
             found.entries
         );
         Ok(n)

@@ -156,8 +156,7 @@ impl Renewer {
         if let Some(outage) = outage {
             log::log!(
                 outage.recovery_level(),
-                "lease renewal resumed after {outage} (event=lease_renewal_recovered \
-                 {})",
+                "lease renewal resumed after {outage} ({})",
                 self.lease.context()
             );
         }
@@ -303,12 +302,12 @@ impl Renewer {
         if !actions.revoked.is_empty() {
             let to = ranges(&actions.revoked);
             log::info!(
-                "revoking partitions to rebalance (event=partitions_revoked {context} \
+                "revoking partitions to rebalance ({context} \
              partitions={to})"
             );
         }
         if let Some(ownership) = changed {
-            log::info!("{ownership} (event=ownership_changed {context})");
+            log::info!("{ownership} ({context})");
         }
         self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
@@ -457,7 +456,7 @@ impl Renewer {
         }
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
-             as set by release_stalled (event=stalled_partitions_released {} \
+             as set by release_stalled (event=handler_stalled {} \
              partitions={})",
             self.lease.context(),
             ranges(&own)
@@ -509,7 +508,7 @@ impl Renewer {
             self.mailbox()
                 .retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(
-                "released partitions (event=partitions_released {} partitions={})",
+                "released partitions ({} partitions={})",
                 self.lease.context(),
                 ranges(&released)
             );
@@ -526,7 +525,7 @@ impl Renewer {
             let args = (token.as_str(), partitions, token.presence(), member.field);
             if self.call(&RELEASE_LEASES, args, "release leases")? != Value::Int(0) {
                 log::info!(
-                    "released the leases of a process that has exited (event=dead_process_released {} \
+                    "released the leases of a process that has exited ({} \
                      owner={} pid={})",
                     self.lease.context(),
                     Member::from(&token),

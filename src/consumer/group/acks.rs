@@ -176,7 +176,7 @@ impl AckBuffer {
         {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
-                 (event=final_ack_failed {control} count={unacked})"
+                 (event=final_commit_failed {control} count={unacked})"
             );
         }
     }

@@ -311,7 +311,7 @@ impl GroupReader {
         let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
         if all.entries > 0 {
             log::info!(
-                "claimed pending messages of previous owners (event=pending_claimed {control} \
+                "claimed pending messages of previous owners ({control} \
                  count={})",
                 all.entries
             );

@@ -192,7 +192,7 @@ impl Tracker for AckTracker {
             }
             RejectResult::NotOwner if maybe_applied => log::info!(
                 "reply lost: the failed message was either stored as a retry or dead letter, or \
-                 claimed by another member (event=reject_unconfirmed {control})"
+                 claimed by another member ({control})"
             ),
             RejectResult::NotOwner => self.acks.report_late(control, 1, Some(message.record.id)),
             RejectResult::GroupMissing => {}

@@ -15,7 +15,7 @@ pub(super) fn retry_delay(control: &Control, nth: u32) -> Duration {
     unwind::catch(|| backoff(nth)).unwrap_or_else(|cause| {
         log::error!(
             "backoff function panicked, using the built-in backoff: {cause} \
-             (event=backoff_panicked {control})"
+             (event=panicked {control})"
         );
         built_in()
     })

@@ -307,9 +307,7 @@ impl Control {
         let spec = &self.spec;
         // A lost retry is not a lost message, because its acknowledgement was lost with it.
         let (Some(position), Some(partition)) = (lost, spec.id.partition()) else {
-            log::info!(
-                "the server changed, messages may be redelivered (event=history_changed {self})"
-            );
+            log::info!("the server changed, messages may be redelivered ({self})");
             return;
         };
         let gap = Gap {
@@ -366,7 +364,7 @@ impl Control {
         if let Some(outage) = ended {
             log::log!(
                 outage.recovery_level(),
-                "reading resumed after {outage} (event=read_recovered {self})"
+                "reading resumed after {outage} ({self})"
             );
         }
     }
@@ -437,7 +435,7 @@ impl Control {
         if let Some(hook) = &self.resources.hooks.on_gap
             && let Err(reason) = unwind::catch(|| hook(gap))
         {
-            log::error!("on_gap hook panicked: {reason} (event=on_gap_panicked {self})");
+            log::error!("on_gap hook panicked: {reason} (event=panicked {self})");
         }
     }
 

@@ -795,7 +795,7 @@ fn classify(control: &Control, failure: &Failure) -> Option<Action> {
     unwind::catch(|| classify(failure)).unwrap_or_else(|cause| {
         log::error!(
             "classify hook panicked, applying the error policy: {cause} \
-             (event=classify_panicked {control})"
+             (event=panicked {control})"
         );
         None
     })

@@ -48,8 +48,8 @@ impl FailureLog {
                 "event=message_deferred",
             ),
             NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
-            NextAction::ScheduleRetry(..) => ("retrying later", "event=retry_scheduled"),
-            NextAction::DeadLetter(_) => ("dead-lettering", "event=message_rejected"),
+            NextAction::ScheduleRetry(..) => ("retrying later", "event=message_retrying"),
+            NextAction::DeadLetter(_) => ("dead-lettering", ""),
             NextAction::Block => (
                 "blocking the partition until a retry succeeds",
                 "event=partition_blocked",
@@ -134,7 +134,7 @@ impl FailureLog {
         self.failure.reset();
         log::info!(
             "partition recovered after {attempts} attempts and {:.1} s \
-                 (event=partition_unblocked {control})",
+                 ({control})",
             since.elapsed().as_secs_f64()
         );
     }

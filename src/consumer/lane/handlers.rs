@@ -88,14 +88,14 @@ impl Handlers {
                 if let Err(cause) = unwind::catch(|| drop(old)) {
                     log::warn!(
                         "handler panicked again while being dropped: {cause} \
-                         (event=handler_drop_panicked {lane})"
+                         (event=panicked {lane})"
                     );
                 }
             }
             Err(cause) => {
                 log::error!(
                     "handler factory panicked, keeping the old handler: {cause} \
-                 (event=handler_factory_panicked {lane})"
+                 (event=panicked {lane})"
                 );
             }
         }

@@ -67,9 +67,7 @@ impl RebalanceNotifier {
         {
             spec.stats.start_call(clock::coarse_ms());
             if let Err(reason) = unwind::catch(|| hook(partition, cause)) {
-                log::error!(
-                    "on_revoked hook panicked: {reason} (event=on_revoked_panicked {spec})"
-                );
+                log::error!("on_revoked hook panicked: {reason} (event=panicked {spec})");
             }
         }
         spec.stats.end_call(); // Also after a panic in `assign`.

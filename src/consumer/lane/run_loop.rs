@@ -68,7 +68,7 @@ impl<R: Reader> Lane<R> {
             spec.stats.set_state(LaneState::Refused, &description);
             log::error_throttled!(
                 log_throttle,
-                "{description} (event=lane_panicked {spec}){suppressed}; the lane restarts"
+                "{description} (event=panicked {spec}){suppressed}; the lane restarts"
             );
             if spec.interrupt.sleep(RETRY_DELAY, STOP) {
                 return LaneExit::Stopped;

@@ -47,7 +47,7 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
         let stats = spec.stats.for_worker(index);
         log::error_throttled!(
             log_throttle,
-            "{description} (event=lane_panicked {spec}){suppressed}; the worker restarts"
+            "{description} (event=panicked {spec}){suppressed}; the worker restarts"
         );
         let _ = unwind::catch(|| drop(lanes.remove(&spec.id)));
         drop(checkout);

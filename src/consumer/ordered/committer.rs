@@ -306,15 +306,12 @@ impl Committer {
         if self.force_commit(io, control, Some(marker), position.id)? {
             self.writer.mark_committed(position.version);
             log::info!(
-                "reset committed and marker cleared (event=reset_committed {control} \
+                "reset committed and marker cleared ({control} \
                  position={})",
                 position.id
             );
         } else {
-            log::info!(
-                "a newer reset is pending and will be applied next (event=reset_superseded \
-             {control})"
-            );
+            log::info!("a newer reset is pending and will be applied next ({control})");
         }
         self.pending_reset = None;
         self.resets.mark_committed();

@@ -286,7 +286,7 @@ impl Flusher {
             Err(e) if e.kind() == ErrorKind::Server => {
                 log::warn_throttled!(
                     self.poll_throttle,
-                    "reset poll failed, retrying: {e} (event=reset_poll_failed {self}){suppressed}"
+                    "reset poll failed, retrying: {e} (event=background_task_failed {self}){suppressed}"
                 );
             }
             Err(e) => log::debug!("reset poll failed: {e} ({self})"),
@@ -326,7 +326,7 @@ impl Flusher {
         if let Some(outage) = self.outage.end() {
             log::log!(
                 outage.recovery_level(),
-                "position commits resumed after {outage} (event=commit_recovered {self})"
+                "position commits resumed after {outage} ({self})"
             );
         }
     }

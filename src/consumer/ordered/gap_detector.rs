@@ -263,7 +263,7 @@ impl GapDetector {
                 } else if starts_late {
                     log::info!(
                         "starting at the oldest remaining message; {} messages before it \
-                         were trimmed or deleted (event=started_after_trim {control})",
+                         were trimmed or deleted ({control})",
                         now.removed
                     );
                 }

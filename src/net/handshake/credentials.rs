@@ -223,7 +223,7 @@ impl Login {
     pub(in crate::net) fn log_rejection(&self, e: &Error) {
         log::warn_throttled!(
             self.cache.refresher.state.lock().rejection_log,
-            "the server rejected renewed credentials with {} (event=reauthentication_failed \
+            "the server rejected renewed credentials with {} (event=credentials_provider_failed \
              server={}); fix the credentials provider before the previous ones expire{suppressed}",
             e.server_code().unwrap_or_default(),
             e.endpoint().unwrap_or_default(),

@@ -33,7 +33,7 @@ impl Worker {
         let thread = spawn(THREAD_NAME, move || supervise(&signals, work)).inspect_err(|e| {
             log::warn!(
                 "failed to start a background thread, a failover may be missed: {e} \
-                 (event=worker_spawn_failed thread={THREAD_NAME})"
+                 (event=thread_spawn_failed thread={THREAD_NAME})"
             );
         });
         Self {

@@ -164,7 +164,7 @@ impl BatchSender {
         if ran.is_err() {
             let reason = "sender thread panicked with messages in flight";
             log::error!(
-                "{reason} (event=buffered_sender_panicked topic={})",
+                "{reason} (event=panicked topic={})",
                 self.shared.context.topic.name
             );
             let lost =

@@ -116,7 +116,7 @@ fn reset_to_date_previews_and_replays_entries() {
 
     assert_eq!(reset.apply().unwrap(), [(0, id(30).before())]);
     assert_eq!(
-        warned("event=reset_requested topic=dated consumer=c ").len(),
+        warned("consumer reset requested (event=admin_change topic=dated consumer=c ").len(),
         1
     );
     assert_eq!(

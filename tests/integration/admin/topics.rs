@@ -411,7 +411,10 @@ fn delete_removes_only_keys_of_topic() {
     assert_eq!(keys(&server), stays);
     assert!(admin.describe("gone").unwrap().is_none());
     assert_eq!(registered_topics(&server), ["gone2"]);
-    assert_eq!(warned("event=topic_deleted topic=gone ").len(), 1);
+    assert_eq!(
+        warned("topic deleted on request (event=admin_change topic=gone ").len(),
+        1
+    );
 
     assert_eq!(delete.apply().unwrap(), 0, "deletion is idempotent");
     assert!(admin.delete("gone").dead_letters().force().apply().unwrap() >= 2);

@@ -71,7 +71,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
     );
     assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 0);
     assert_eq!(
-        warned("event=topic_trimmed topic=cutlen count=97 ").len(),
+        warned("topic trimmed on request (event=admin_change topic=cutlen count=97 ").len(),
         1
     );
 }

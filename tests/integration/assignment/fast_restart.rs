@@ -72,7 +72,7 @@ fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }
     roll_back();
     publish_to(&open(&server.url(), topic, 2), topic, 1, &["next"]);
     wait_until("the second takeover", || {
-        let releases = logged(&[&format!("event=dead_process_released topic={topic} ")]);
+        let releases = logged(&[&format!("process that has exited (topic={topic} ")]);
         releases.len() == 2 && seen.all().contains(&"next".to_owned())
     });
     consumer.stop();
@@ -96,7 +96,7 @@ fn frozen_process_keeps_its_leases_until_it_is_a_zombie() {
     child.0.kill().unwrap();
     assert_eq!(seen.wait_for(1), ["in flight"]);
     assert_eq!(
-        wait_for_log(&["event=dead_process_released topic=zombie"]).len(),
+        wait_for_log(&["process that has exited (topic=zombie"]).len(),
         1
     );
 }

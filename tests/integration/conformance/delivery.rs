@@ -372,7 +372,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
     );
     assert_eq!(bodies(&case.calls.all()), ["a", "e", "f"]);
     case.only_line(&["event=gap_detected"]);
-    case.only_line(&["ERROR", "event=on_gap_panicked"]);
+    case.only_line(&["ERROR", "event=panicked"]);
 }
 
 pub fn message_that_is_trimmed_during_its_call_is_still_retried(mode: Mode) {

@@ -259,7 +259,7 @@ pub fn custom_backoff_receives_the_retry_number(mode: Mode) {
         );
         assert_eq!(numbers.all(), [1, 2, 3]);
         case.assert_retry_delays("fail 3", &[LATER, Duration::ZERO, LATER * 3]);
-        case.only_line(&["event=backoff_panicked"]);
+        case.only_line(&["event=panicked"]);
     }
 }
 

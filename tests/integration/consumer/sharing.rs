@@ -113,8 +113,18 @@ fn error_replies_leave_shared_connections_open() {
     use Delivery::*;
     let cases = [
         (Ordered, "-@scripting", "leases", "lease_renewal_failed"),
-        (Ordered, "-hmget", "positions", "reset_poll_failed"),
-        (WorkQueue, "-@scripting", "claims", "reclaim_failed"),
+        (
+            Ordered,
+            "-hmget",
+            "positions",
+            "event=background_task_failed",
+        ),
+        (
+            WorkQueue,
+            "-@scripting",
+            "claims",
+            "event=background_task_failed",
+        ),
     ];
     let mut closed = Vec::new();
     for (n, (delivery, denied, task, event)) in cases.into_iter().enumerate() {

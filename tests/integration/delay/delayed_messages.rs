@@ -607,7 +607,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
         2,
         "the item without a payload is removed"
     );
-    let log_lines = wait_for_log(&["ERROR", "event=delayed_message_failed", "topic=bad-delays"]);
+    let log_lines = wait_for_log(&["ERROR", "event=delayed_publish_failed", "topic=bad-delays"]);
     assert_eq!(log_lines.len(), 1, "errors are throttled: {log_lines:?}");
     assert!(log_lines[0].contains("id=broken"), "{log_lines:?}");
     // Fix the stream and skip the one-minute retry delay.

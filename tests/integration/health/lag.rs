@@ -203,7 +203,7 @@ fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
     }
     let about = logged(&[
         "WARN",
-        "event=lag_sample_rejected topic=no-stream partition=0 consumer=c",
+        "event=lag_sample_failed topic=no-stream partition=0 consumer=c",
     ]);
     assert_eq!(about.len(), 1, "{about:?}");
     server.command(&["DEL", &key]).unwrap();
@@ -232,7 +232,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
     wait_until("the warning", || {
         !logged(&[
             "WARN",
-            "event=lag_sample_rejected topic=no-rights partition=0 consumer=c",
+            "event=lag_sample_failed topic=no-rights partition=0 consumer=c",
             "NOPERM",
         ])
         .is_empty()
@@ -240,7 +240,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
     thread::sleep(2 * SAMPLE_INTERVAL);
     let lines = logged(&[
         "WARN",
-        "event=lag_sample_rejected topic=no-rights partition=0 consumer=c",
+        "event=lag_sample_failed topic=no-rights partition=0 consumer=c",
     ]);
     assert_eq!(lines.len(), 1, "{lines:?}");
     let s = partition_status(&streams, "no-rights", 0).unwrap();

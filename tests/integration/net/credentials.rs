@@ -122,7 +122,7 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
     version.store(2, SeqCst);
     let path = server.socket_path().display().to_string();
     wait_until("a rejected token", || {
-        !logged(&["event=reauthentication_failed", &path]).is_empty()
+        !logged(&["event=credentials_provider_failed", &path]).is_empty()
     });
 }
 in_modes!(live_connections_authenticate_again_before_the_token_expires: ordered, work_queue, leased_queue);

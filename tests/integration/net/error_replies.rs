@@ -335,8 +335,8 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
     ];
     assert_few_warnings(topic, 4, &losses);
     for p in 0..4 {
-        let lane = format!("event=read_recovered topic={topic} partition={p} consumer=c");
-        let log_lines = logged(&["INFO", &lane]);
+        let lane = format!("topic={topic} partition={p} consumer=c");
+        let log_lines = logged(&["INFO reading resumed", &lane]);
         assert_eq!(log_lines.len(), 1, "{log_lines:?}");
     }
 }

@@ -414,7 +414,7 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
     }
     let _publishers = publish_all();
     wait_for_length(18);
-    wait_for_log(&["event=consumer_scan_denied", "+scan"]);
+    wait_for_log(&["event=consumer_scan_failed", "+scan"]);
 }
 
 #[test]

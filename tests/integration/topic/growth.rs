@@ -345,7 +345,7 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
     let error_count = |topic: &str| {
         logged(&[
             "ERROR",
-            &format!("event=topic_metadata_recreated topic={topic} "),
+            &format!("from the existing partitions (event=topic_metadata_restored topic={topic} "),
         ])
         .len()
     };
@@ -430,7 +430,7 @@ fn failing_metadata_refresh_warns_once_and_recovers() {
     let meta = "re:m:{no-meta}";
     server.command(&["RENAME", meta, "aside"]).unwrap();
     server.command(&["SET", meta, "no hash"]).unwrap();
-    let log_count = || logged(&["WARN", "event=topic_refresh_failed", meta]).len();
+    let log_count = || logged(&["WARN", "event=background_task_failed", meta]).len();
     wait_until("a warning", || log_count() > 0);
     for n in 1..50 {
         publisher.publish("k", "T", n.to_string()).unwrap();

@@ -144,7 +144,7 @@ fn ack_delete_and_listings_work_without_scan() {
     let builder = worker(&streams, topic).ack_delete(AckDelete::AllGroups);
     let _consumer = recording(builder, &seen).start().unwrap();
     wait_until("deletion", || stream_len(&server, topic, 0) == 0);
-    expect_warning("event=consumer_scan_denied");
+    expect_warning("event=consumer_scan_failed");
     assert_eq!(streams.admin().consumers(topic).unwrap().len(), 1);
     expect_warning("event=consumer_scan_failed topic=peer-no-scan");
 }

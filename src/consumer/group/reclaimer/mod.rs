@@ -135,7 +135,7 @@ impl Task for Reclaimer {
             if !self.client.interrupt().is_aborted() {
                 log::warn_throttled!(
                     self.log_throttle,
-                    "cannot manage pending entries, retrying: {e} (event=reclaim_failed \
+                    "cannot manage pending entries, retrying: {e} (event=background_task_failed \
                      {}){suppressed}",
                     self.client
                 );

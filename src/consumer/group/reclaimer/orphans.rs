@@ -195,7 +195,7 @@ impl OrphanClaimer {
                 log::throttled!(
                     log::Level::Info,
                     self.claimed_throttle,
-                    "claimed pending messages of a dead member (event=pending_claimed {} \
+                    "claimed pending messages of a dead member ({} \
                      partition={} count={} member={name:?}){}{suppressed}",
                     client,
                     lane,
@@ -306,7 +306,7 @@ impl OrphanClaimer {
             reply.get(1).filter(|c| **c != Value::Array(Vec::new()))
         {
             log::info!(
-                "claimed idle messages (event=idle_claimed {} partition={} count={} \
+                "claimed idle messages ({} partition={} count={} \
                  min_idle={:?})",
                 client,
                 lane,

@@ -219,7 +219,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
         .command(&["EVAL", both, "1", &stream_key("lane-restart", 0)])
         .unwrap();
     wait_until("the lane to panic", || {
-        !warned("dropped (event=lane_panicked topic=lane-restart partition=0 consumer=c").is_empty()
+        !warned("dropped (event=panicked topic=lane-restart partition=0 consumer=c").is_empty()
     });
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["first", "0", "1"]);

@@ -569,7 +569,7 @@ fn gap_without_ordinal_is_not_a_warning() {
         logged(&[
             "INFO",
             "topic=peer partition=0 consumer=c",
-            "event=possible_gap"
+            "may or may not"
         ])
         .len(),
         1

@@ -293,7 +293,7 @@ fn async_commit_failure_does_not_stop_processing() {
         !logged(&[
             "INFO",
             "topic=wrong-type consumer=c",
-            "event=commit_recovered",
+            "position commits resumed",
         ])
         .is_empty()
     });
@@ -303,7 +303,10 @@ fn async_commit_failure_does_not_stop_processing() {
         .partition(|line| line.contains("event=commit_failed"));
     assert_eq!(stores.len(), 1, "retries are not logged again: {stores:?}");
     assert!(
-        others.len() <= 1 && others.iter().all(|l| l.contains("event=reset_poll_failed")),
+        others.len() <= 1
+            && others
+                .iter()
+                .all(|l| l.contains("event=background_task_failed")),
         "{others:?}"
     );
     assert!(consumer.stop().uncommitted.is_empty());

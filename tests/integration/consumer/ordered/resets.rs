@@ -100,7 +100,7 @@ fn running_consumer_applies_reset_marker() {
             ids[19], ids[9]
         );
         assert_eq!(warned(&moved).len(), 1);
-        let lane = format!("event=reset_committed topic={topic} partition=0 consumer=c");
+        let lane = format!("committed and marker cleared (topic={topic} partition=0 consumer=c");
         assert_eq!(logged(&["INFO", &lane]).len(), 1);
     }
 }
