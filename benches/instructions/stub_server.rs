@@ -1,5 +1,5 @@
 //! A stub server. `XREAD` always returns a full batch of identical messages after the requested ID,
-//! and `XADD` returns increasing IDs. Other commands are forwarded to Redis.
+//! and `XADD` returns increasing IDs, also in a transaction. Other commands are forwarded to Redis.
 
 use std::{
     io::{Read, Write},
@@ -27,7 +27,8 @@ pub(crate) fn serve(socket: &str, upstream: &str) -> BenchResult<()> {
 fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<()> {
     let mut upstream = Client::connect_unix(upstream)?;
     let (mut input, mut filled, mut out) = (vec![0; 1 << 20], 0, Vec::new());
-    let mut appended = 0;
+    // The number of commands in the open transaction.
+    let (mut appended, mut queued) = (0, None);
     loop {
         match connection.read(&mut input[filled..])? {
             0 => return Ok(()),
@@ -37,9 +38,22 @@ fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<(
         while let Some((args, end)) = command(&input[..filled], at) {
             match args[0] {
                 b"XREAD" => batch(&args, &mut out)?,
-                b"XADD" => {
-                    appended += 1;
-                    write!(out, "$20\r\n1700000000000-{appended:06}\r\n")?;
+                b"MULTI" => {
+                    queued = Some(0);
+                    out.extend(b"+OK\r\n");
+                }
+                b"XADD" if queued.is_some() => {
+                    queued = queued.map(|n| n + 1);
+                    out.extend(b"+QUEUED\r\n");
+                }
+                b"XADD" | b"EXEC" => {
+                    if let Some(n) = queued {
+                        write!(out, "*{n}\r\n")?;
+                    }
+                    for _ in 0..queued.take().unwrap_or(1) {
+                        appended += 1;
+                        write!(out, "$20\r\n1700000000000-{appended:06}\r\n")?;
+                    }
                 }
                 _ => match upstream.command(&args) {
                     Ok(reply) => out.extend(reply.to_bytes()),

@@ -40,7 +40,10 @@ pub(crate) use self::{
     packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
-    server::{client_list, config_get, discard, info, ping, server_memory, time, unwatch},
+    server::{
+        client_kill, client_list, client_list_id, config_get, discard, info, ping, server_memory,
+        time, unwatch,
+    },
     sorted_set::{
         zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrem, zscore,
     },

@@ -39,6 +39,14 @@ pub(crate) fn client_list() -> Request<String> {
     request("CLIENT", ("LIST", "TYPE", "normal"))
 }
 
+pub(crate) fn client_list_id(id: u64) -> Request<String> {
+    request("CLIENT", ("LIST", "ID", id))
+}
+
+pub(crate) fn client_kill(id: u64) -> Request<()> {
+    request("CLIENT", ("KILL", "ID", id))
+}
+
 pub(crate) fn unwatch() -> Request<()> {
     request("UNWATCH", NO_ARGS)
 }

@@ -30,9 +30,11 @@ macro_rules! roles {
 
 roles! {
     Publisher, "Publisher":
-        "client|setname eval evalsha exists hget hgetall hmget hset hsetnx info memory|usage ping \
-         scan xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
+        "client|setname eval evalsha exec exists hget hgetall hmget hset hsetnx info memory|usage multi ping \
+         scan time xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
          xrevrange xtrim zadd";
+    KillConnections, "Optional for publishers, to kill their own failed connections before a resend. Also allows \
+        killing any other connection": "client|kill client|list";
     OrderedConsumer, "Ordered consumer":
         "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget hrandfield \
          hset hsetnx info memory|usage ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
@@ -79,7 +81,8 @@ roles! {
 }
 
 /// Commands that clients can work without.
-const OPTIONAL: [&str; 7] = [
+const OPTIONAL: [&str; 8] = [
+    "client|kill",
     "client|list",
     "client|setname",
     "config|get",
@@ -95,9 +98,10 @@ impl AclRole {
         ROLES[self as usize].1.split(' ')
     }
 
-    /// Returns `true` if clients still run when `command` is denied, without the checks or features that use it.
-    pub fn is_optional(command: &str) -> bool {
+    /// Returns `true` if clients of this role still run when `command` is denied, without the checks or features that use it.
+    pub fn is_optional(self, command: &str) -> bool {
         OPTIONAL.contains(&command)
+            || self == Self::Publisher && matches!(command, "exec" | "multi" | "time")
     }
 }
 

@@ -20,9 +20,8 @@ section! {
         /// The action when the buffer is full. If true, the oldest queued message is dropped. If
         /// false, the caller blocks for up to `publish_timeout`.
         drop_oldest: bool = false, FLAG;
-        /// How long, from enqueueing, to retry a message that was definitely not stored, and to wait for a reply.
-        /// Every message is attempted at least once. Unset: a message is retried until the publisher is closed, and a
-        /// reply may take 2 minutes.
+        /// How long, from enqueueing, to retry a message. Every message is attempted at least once. Unset: until the
+        /// publisher is closed.
         delivery_timeout: Option<Duration> = None, Opt(duration(Duration::ZERO, DAY)),
             set(time: Duration) Some(time);
     }

@@ -44,6 +44,11 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         Topic(|t| Some(t.published.unknown)),
     ),
     Metric::new(
+        Counter.named("streams.publish.possible_duplicates", MESSAGES),
+        "Buffered messages that were resent although they may already have been stored.",
+        Topic(|t| Some(t.published.possible_duplicates)),
+    ),
+    Metric::new(
         Counter.named("streams.publish.repeated", MESSAGES),
         "Duplicate publishes suppressed by a dedupe ID.",
         Topic(|t| Some(t.published.repeated)),

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::{
     error::{Error, ErrorKind, Outcome},
-    runtime::clock,
+    runtime::{LogThrottle, clock},
     wire::RoundRobin,
 };
 
@@ -27,6 +27,8 @@ pub(crate) struct PublishCounts {
     last_failure: Mutex<Option<LastFailure>>,
     /// The number of successful waits for durability, if the topic waits.
     confirmed: Mutex<Option<u64>>,
+    /// Limits the warnings about resends that are not safe.
+    pub(crate) resend_log: Mutex<LogThrottle>,
 }
 
 /// How long a failure is reported if no publish succeeds after it.
@@ -67,13 +69,14 @@ impl LastFailure {
     }
 }
 
-const COUNTER_COUNT: usize = 9;
+const COUNTER_COUNT: usize = 10;
 
 /// A topic-wide counter. See [`PublishStats`] for the meaning of each.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PublishCounter {
     Refused,
     Unknown,
+    PossibleDuplicates,
     Repeated,
     Dropped,
     Returned,
@@ -167,6 +170,7 @@ impl PublishCounts {
             stored: stored.iter().map(|n| n.load(Ordering::Relaxed)).collect(),
             refused: self.get(PublishCounter::Refused),
             unknown: self.get(PublishCounter::Unknown),
+            possible_duplicates: self.get(PublishCounter::PossibleDuplicates),
             repeated: self.get(PublishCounter::Repeated),
             dropped: self.get(PublishCounter::Dropped),
             returned: self.get(PublishCounter::Returned),
@@ -188,9 +192,11 @@ pub struct PublishStats {
     pub stored: Vec<u64>,
     /// Number of messages definitely not stored: rejected by Redis or the client, or never sent.
     pub refused: u64,
-    /// Number of messages that may have been stored, but whose reply was lost. Messages that failed
+    /// Number of messages that failed, but may have been stored. Messages that failed
     /// as [`NotDurable`](ErrorKind::NotDurable) count both here and as stored.
     pub unknown: u64,
+    /// Number of messages that a buffered publisher resent without knowing whether they were already stored.
+    pub possible_duplicates: u64,
     /// Number of duplicates suppressed by a dedupe ID.
     pub repeated: u64,
     /// Number of messages dropped from a full queue.

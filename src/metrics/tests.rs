@@ -67,6 +67,7 @@ fn published(topic: &str) -> PublishStats {
         stored: vec![11, 12],
         refused: 1,
         unknown: 1,
+        possible_duplicates: 0,
         repeated: 1,
         dropped: 1,
         returned: 1,

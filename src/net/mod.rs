@@ -23,6 +23,7 @@ pub(crate) use self::{
     connection::{
         Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket, add_encoded_context,
     },
+    handshake::ClientId,
     pool::{IdleConnection, Pool, PooledConnection, SURPLUS_TIMEOUT},
     routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
     transport::{Interrupt, STOP},

@@ -17,11 +17,14 @@ use crate::{
     metrics::PublishCounts,
     net::{Connection, Interrupt, Target},
     retention::renew_small,
-    runtime::Deadline,
+    runtime::{Deadline, random},
     topic::{ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, read_metadata},
     trace::Tracing,
     wire::{Entry, Traceparent, client_name, topic::read_only_error},
 };
+
+/// Writing a larger message would delay other callers too long.
+const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 
 /// The topic, limits and shared services of a publisher.
 #[derive(Clone, Debug)]
@@ -34,6 +37,8 @@ pub(crate) struct PublishContext {
     pub(crate) connect_timeout: Duration,
     pub(crate) timeout: Duration,
     pub(crate) max_message_bytes: usize,
+    /// Messages of at least this size need more than one small command, so they are not multiplexed.
+    pub(super) min_writer_bytes: usize,
     /// Shared by all publishers of the topic.
     pub(crate) counts: Arc<PublishCounts>,
     /// All topics of the client, because their publishers share connections.
@@ -81,6 +86,12 @@ impl PublishContext {
             topic,
             &topic_settings,
         );
+        // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
+        let min_writer_bytes = if topic_settings.is_durable() {
+            0
+        } else {
+            MAX_MULTIPLEXED_BYTES.min(topic_settings.max_inline()) + 1
+        };
         Ok(Self {
             target: context.topic_target(topic).with_acl(rules),
             topic: context.watch_topic(topic, &topic_settings),
@@ -88,6 +99,7 @@ impl PublishContext {
             connect_timeout: settings.effective_connect_timeout(),
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
+            min_writer_bytes,
             counts,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
@@ -187,7 +199,8 @@ impl PublishContext {
         e
     }
 
-    /// Connects to `target`. See [`dial`].
+    /// Connects to `target`. See [`dial`]. The client name gets a unique suffix, which identifies the connection
+    /// before it is killed.
     pub(crate) fn dial(
         &self,
         target: &Target,
@@ -195,8 +208,9 @@ impl PublishContext {
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
     ) -> Result<Connection> {
+        let name = format!("{name}:{}", hex::encode(random::bytes::<6>()));
         let c = dial(self.connect_timeout, deadline, |wait| {
-            target.connect(name, interrupt, wait)
+            target.connect(&name, interrupt, wait)
         });
         for topic in self.topics.all() {
             topic.tails.on_connect();

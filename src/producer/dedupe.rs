@@ -2,7 +2,7 @@
 
 use super::{
     delayed::ScheduledMessage,
-    encoder::Encoder,
+    encoder::{Encoder, ScriptCall},
     marker::{Dedupe, invalid_marker},
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     resp,
     resp::Head,
     runtime::clock,
-    scripts::{EvalMode, PUBLISH_DEDUPED},
+    scripts::PUBLISH_DEDUPED,
     wire::{Entry, StreamId},
 };
 
@@ -44,18 +44,16 @@ impl From<PublishAck> for StreamId {
 /// Marks a script reply as the ID of an earlier message.
 const DUPLICATE_PREFIX: &[u8] = b"=";
 
-/// Encodes the script call that appends `entry` unless it is a duplicate.
+/// Encodes the keys and arguments of the script that appends `entry` unless it is a duplicate.
 pub(super) fn encode(
     encoder: &Encoder,
     out: &mut Vec<u8>,
     entry: &Entry<'_>,
     dedupe: Dedupe<'_>,
     partition: u32,
-    mode: EvalMode,
-) {
+) -> ScriptCall {
     let payload = encoder.claim_check().payload(entry.body, partition);
     let (keys, args) = if payload.is_some() { (3, 3) } else { (2, 1) };
-    PUBLISH_DEDUPED.begin(out, mode, keys, args + encoder.script_arg_count(entry));
     resp::arg(out, encoder.stream(partition));
     encoder.encode_marker_key(out, dedupe.id, partition);
     if let Some(payload) = &payload {
@@ -67,6 +65,11 @@ pub(super) fn encode(
         resp::arg(out, entry.body);
     }
     encoder.script_args(out, entry, payload.as_ref());
+    ScriptCall {
+        script: &PUBLISH_DEDUPED,
+        keys,
+        args: args + encoder.script_arg_count(entry) as u8,
+    }
 }
 
 /// Parses the reply to [`encode`] and counts the message.

@@ -16,7 +16,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
     resp,
-    resp::Head,
+    resp::{Head, Reply},
     runtime::clock,
     scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
     wire::{Entry, StreamId, decimal},
@@ -90,7 +90,7 @@ impl ScheduledMessage {
     /// Returns `true` if the dedupe ID was already used, so nothing was scheduled.
     ///
     /// The handle then refers to the original message, which may since have been published or
-    /// cancelled. Always `false` without a dedupe ID.
+    /// cancelled. If a reply was lost, the same call may have scheduled it. Always `false` without a dedupe ID.
     pub fn repeated(&self) -> bool {
         self.repeated
     }
@@ -176,7 +176,8 @@ impl FromStr for ScheduledMessage {
 #[derive(Clone, Copy)]
 pub(super) struct ScheduleRequest<'a> {
     pub(super) entry: &'a Entry<'a>,
-    pub(super) dedupe: Option<Dedupe<'a>>,
+    /// The record's dedupe ID, or one for the attempts of this call.
+    pub(super) marker: Dedupe<'a>,
     pub(super) partition: u32,
     /// The result of [`DeliveryTime::encode`].
     pub(super) when: (&'static [u8], u64),
@@ -196,7 +197,7 @@ pub(super) fn encode_schedule(
 ) {
     let ScheduleRequest {
         entry,
-        dedupe,
+        marker,
         partition,
         when: (time_base, ms),
     } = request;
@@ -214,35 +215,28 @@ pub(super) fn encode_schedule(
         item::write_string(scratch, name);
         item::write_string(scratch, value);
     });
-    let markers = usize::from(dedupe.is_some());
     let keys = delay_queue_keys(encoder, partition);
-    SCHEDULE.begin(out, mode, 3 + markers, 5 + markers);
+    SCHEDULE.begin(out, mode, 4, 6);
     resp::arg(out, keys.queue.as_bytes());
     resp::arg(out, keys.items.as_bytes());
     resp::arg(out, keys.lock.as_bytes());
-    if let Some(dedupe) = dedupe {
-        encoder.encode_marker_key(out, dedupe.id, partition);
-    }
+    encoder.encode_marker_key(out, marker.id, partition);
     resp::arg(out, time_base);
     resp::arg_number(out, ms);
     resp::arg(out, scratch);
     resp::arg(out, encoder.context().scheduler_token.as_bytes());
     resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
-    if let Some(dedupe) = dedupe {
-        resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
-    }
+    resp::arg_number(out, clock::ceil_ms(marker.ttl));
 }
 
-/// Parses the reply to [`encode_schedule`], counts the message, and wakes the
-/// scheduler if it took the lease.
+/// Parses the reply to [`encode_schedule`], and wakes the scheduler if it took the lease.
 pub(super) fn parse_schedule_reply(
     encoder: &Encoder,
-    head: Head,
-    text: &[u8],
+    reply: Reply<'_>,
     partition: u32,
 ) -> Result<ScheduledMessage> {
-    let context = encoder.context();
-    if let Head::Error(_) = head {
+    let (context, text) = (encoder.context(), reply.contents());
+    if let Head::Error(_) = reply.head() {
         let e = Error::server("publish", text);
         return Err(encoder.context().target.advise_with(e, AclRole::Delay));
     }
@@ -259,7 +253,6 @@ pub(super) fn parse_schedule_reply(
         };
         let marker = ScheduledMessage::parse_marker(marker, partition)
             .or_else(|| StreamId::parse(marker).map(from_published));
-        encoder.count_repeated();
         return marker.ok_or_else(invalid_marker);
     }
     let (text, took_lease) = match text.strip_suffix(b" !") {
@@ -268,11 +261,26 @@ pub(super) fn parse_schedule_reply(
     };
     let delayed = ScheduledMessage::parse(text, partition)
         .ok_or_else(|| protocol_error("publish", "unexpected reply from the schedule script"))?;
-    context.counts.add(PublishCounter::Scheduled, 1);
     if took_lease {
         context.scheduler.wake();
     }
     Ok(delayed)
+}
+
+/// Counts a message and returns its handle. Without a dedupe ID, only an attempt of the same call can be repeated.
+pub(super) fn count_scheduled(
+    encoder: &Encoder,
+    mut message: ScheduledMessage,
+    has_dedupe_id: bool,
+) -> ScheduledMessage {
+    message.repeated &= has_dedupe_id;
+    let counter = if message.repeated {
+        PublishCounter::Repeated
+    } else {
+        PublishCounter::Scheduled
+    };
+    encoder.context().counts.add(counter, 1);
+    message
 }
 
 pub(super) fn encode_cancel(

@@ -11,7 +11,9 @@ use std::{
 use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     context::PublishContext,
+    dedupe::PublishAck,
     record::Record,
+    recovery::SendResult,
     routing::route,
 };
 use crate::{
@@ -22,17 +24,27 @@ use crate::{
     resp,
     resp::Head,
     runtime::Deadline,
-    scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED},
-    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys},
-    wire::{Entry, Keys, StreamId, packed},
+    scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED, Script},
+    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, Stamp, StreamKeys},
+    wire::{Entry, Keys, StreamId, TOKEN, packed},
 };
 
-/// Far below the number of entries that one approximate trim can delete, by default 10,000.
-const MAX_UNTRIMMED: u64 = 64;
+/// A script that appends an entry, and the number of its keys and other arguments.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScriptCall {
+    pub(super) script: &'static Script,
+    pub(super) keys: u8,
+    pub(super) args: u8,
+}
 
-/// A pipeline may exceed `max_len` by this fraction. Other processes suspend trimming at a quarter,
-/// which leaves room for about a hundred concurrent pipelines per partition.
-const UNTRIMMED_DIVISOR: u64 = 512;
+impl ScriptCall {
+    /// See [`Encoder::packed_args`].
+    pub(super) const PACKED: Self = Self {
+        script: &PUBLISH_PACKED,
+        keys: 1,
+        args: 4,
+    };
+}
 
 /// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
 #[derive(Debug)]
@@ -250,37 +262,42 @@ impl Encoder {
     }
 
     /// Encodes the command for a message whose body is not stored externally.
-    #[inline]
-    pub(super) fn append_inline(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+    #[inline(always)]
+    pub(super) fn append_inline(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        partition: u32,
+        token: Option<u64>,
+    ) {
+        let tokens = usize::from(token.is_some());
         if self.format.is_packed() {
-            return self.append_packed(out, entry, partition);
+            self.append_packed(out, entry, partition, tokens);
+        } else {
+            self.head(out, entry.pair_count() + tokens, partition);
+            encode_fields(out, entry);
         }
-        self.head(out, entry.pair_count(), partition);
-        encode_fields(out, entry);
+        if let Some(token) = token {
+            resp::number_pair(out, *TOKEN, token);
+        }
     }
 
     /// Encodes a packed entry of one message. Always uses `EVAL`, because a shared connection cannot retry.
     #[inline(never)]
-    fn append_packed(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+    fn append_packed(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32, tokens: usize) {
         let start = out.len();
         resp::command(out, 2 * entry.pair_count());
         encode_fields(out, entry);
         resp::wrap_arg(out, start, |out| {
-            self.packed_head(out, EvalMode::Eval, partition, 1, packed::MESSAGES);
+            PUBLISH_PACKED.begin(out, EvalMode::Eval, 1, 4 + 2 * tokens);
+            self.packed_args(out, partition, 1, packed::MESSAGES);
         });
     }
 
-    /// Encodes the command for a packed entry of `count` messages, up to and including the `name` of its block.
-    pub(super) fn packed_head(
-        &self,
-        out: &mut Vec<u8>,
-        mode: EvalMode,
-        partition: u32,
-        count: u32,
-        name: &[u8],
-    ) {
+    /// Encodes the script arguments for a packed entry of `count` messages, up to and including the `name` of its
+    /// block.
+    pub(super) fn packed_args(&self, out: &mut Vec<u8>, partition: u32, count: u32, name: &[u8]) {
         let trims = self.limits.append_trim() != Trim::None;
-        PUBLISH_PACKED.begin(out, mode, 1, 4);
         resp::arg(out, self.stream(partition));
         resp::arg_number(out, if trims { self.limits.max_len } else { 0 });
         resp::arg_number(out, count.into());
@@ -301,31 +318,30 @@ impl Encoder {
         out.extend_from_slice(&self.untrimmed_heads[partition as usize]);
     }
 
-    /// Returns how many consecutive commands for a partition may omit `MAXLEN`.
-    pub(super) fn max_untrimmed(&self) -> u32 {
-        match self.limits.append_trim() {
-            Trim::Approx => (self.limits.max_len / UNTRIMMED_DIVISOR).min(MAX_UNTRIMMED) as u32,
-            Trim::Exact | Trim::None => 0,
-        }
-    }
-
-    /// Encodes the command for a message, which is the claim check script if the body is large.
+    /// Encodes the command for a message without a token, which is the claim check script if the body is large.
     #[inline(never)]
     pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
-        if self.claim_check.is_external(entry.body.len()) {
-            self.append_external(out, entry, partition);
-        } else {
-            self.append_inline(out, entry, partition);
+        if !self.claim_check.is_external(entry.body.len()) {
+            return self.append_inline(out, entry, partition, None);
+        }
+        let ScriptCall { script, keys, args } = self.external_call(entry);
+        script.begin(out, EvalMode::Eval, keys.into(), args.into());
+        self.external_args(out, entry, partition);
+    }
+
+    /// Returns the call that stores a body externally and appends its entry.
+    pub(super) fn external_call(&self, entry: &Entry<'_>) -> ScriptCall {
+        ScriptCall {
+            script: &PUBLISH_EXTERNAL,
+            keys: 2,
+            args: 2 + self.script_arg_count(entry) as u8,
         }
     }
 
-    /// Always uses `EVAL`: the script is small compared with the body, and a `NOSCRIPT` retry would
-    /// reorder a pipeline.
+    /// Encodes the keys and arguments of [`Self::external_call`].
     #[cold]
-    #[inline(never)]
-    fn append_external(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+    pub(super) fn external_args(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         let payload = self.claim_check.new_payload(entry.body, partition);
-        PUBLISH_EXTERNAL.begin(out, EvalMode::Eval, 2, 2 + self.script_arg_count(entry));
         resp::arg(out, self.stream(partition));
         payload.encode_key(out);
         resp::arg_number(out, self.claim_check.ttl_ms());
@@ -367,6 +383,24 @@ impl Encoder {
         let id = parse_xadd_reply(head, text).map_err(|e| self.add_context(e, partition))?;
         self.count_entry(partition, id, messages);
         Ok(id)
+    }
+
+    /// Returns the result of a write of one message, and counts the message if it was stored.
+    #[inline(always)]
+    pub(super) fn finish_write(&self, stamp: Stamp, id: Result<StreamId>) -> SendResult {
+        match id {
+            Ok(id) => {
+                self.count_stored(stamp.partition, id);
+                self.context.trace.record_stored(stamp.partition, id);
+                SendResult::Stored(PublishAck::new(id))
+            }
+            Err(e) => SendResult::of_error(stamp, self.add_context(e, stamp.partition)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn tail(&self, partition: u32) -> &PartitionTail {
+        &self.stored[partition as usize].1
     }
 
     #[inline]

@@ -15,13 +15,12 @@
 
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
-// sender run a `pipeline` on a `topic_connection`.
+// sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
 // Input: `record` and `typed`, validated by `context` and `marker`. `routing` selects the
 // partition.
-// Commands and replies: `encoder` (`XADD`), `batch_trim`, `claim_check`, `dedupe`, `delayed`,
+// Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
 // `packer` and `durability`.
 
-mod batch_trim;
 mod buffered;
 mod claim_check;
 mod connections;
@@ -37,6 +36,7 @@ mod packer;
 mod pipeline;
 pub(crate) mod publisher;
 pub(crate) mod record;
+mod recovery;
 pub(crate) mod routing;
 mod topic_connection;
 mod topic_writer;

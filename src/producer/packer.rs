@@ -1,13 +1,12 @@
 //! Groups the messages of a chunk into [packed entries](crate::wire::packed).
 
-use std::{fmt, mem};
+use std::{fmt, mem, ops::Range};
 
 use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_output_size};
 
 use super::encoder::{Encoder, encode_fields};
 use crate::{
     resp,
-    scripts::EvalMode,
     wire::{
         Entry,
         packed::{LZ4, MAX_BLOCK_BYTES, MESSAGES},
@@ -20,7 +19,7 @@ const MAX_HEADER_BYTES: usize = 5;
 /// The place of a message in a chunk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
-    /// The index of the entry. Entries are sent in the order of their first messages.
+    /// The index of the entry. Entries are in the order of their first messages.
     pub(super) entry: usize,
     /// The index of the message in its entry.
     pub(super) nth: u32,
@@ -64,16 +63,6 @@ impl Packer {
         self.bytes
     }
 
-    /// Returns the number of entries.
-    pub(super) fn len(&self) -> usize {
-        self.len
-    }
-
-    /// Returns the number of messages in an entry.
-    pub(super) fn count(&self, entry: usize) -> u32 {
-        self.entries[entry].count
-    }
-
     pub(super) fn push(&mut self, partition: u32, entry: &Entry<'_>) -> Slot {
         let mut fields = mem::take(&mut self.scratch);
         fields.clear();
@@ -104,12 +93,12 @@ impl Packer {
         }
     }
 
-    /// Encodes one command for each entry. `mode` selects how the next one runs the script.
+    /// Encodes the script arguments of each entry, and passes its partition, message count and arguments to `each`.
     pub(super) fn finish(
         &mut self,
         encoder: &Encoder,
         out: &mut Vec<u8>,
-        mut mode: impl FnMut() -> EvalMode,
+        mut each: impl FnMut(u32, u32, Range<usize>),
     ) {
         for entry in &mut self.entries[..self.len] {
             let mut field = (MESSAGES, &entry.block[..]);
@@ -122,8 +111,10 @@ impl Packer {
                     field = (LZ4, &self.scratch[..len]);
                 }
             }
-            encoder.packed_head(out, mode(), entry.partition, entry.count, field.0);
+            let start = out.len();
+            encoder.packed_args(out, entry.partition, entry.count, field.0);
             resp::arg(out, field.1);
+            each(entry.partition, entry.count, start..out.len());
             // Release the memory of a large message.
             for buffer in [&mut entry.block, &mut self.scratch] {
                 if buffer.capacity() > 2 * MAX_BLOCK_BYTES {

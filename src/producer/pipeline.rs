@@ -1,32 +1,30 @@
-//! Sends publish commands and determines the outcome of each. The rules are:
+//! Makes one attempt to send a chunk of messages, and determines the result of each. The rules are:
 //!
-//! - Redis never executes a partially written command. After a failed write, the last command is
-//!   therefore `NotApplied`. The others are `Unknown`, unless no byte was written.
-//! - A command without a reply is `Unknown`. A failed cluster node affects only its own commands.
+//! - A chunk is one transaction per cluster slot, so the messages of a partition are stored together or not at all.
+//! - Only the last of a partition's consecutive `XADD` commands trims the stream and has a token.
+//! - A command without a reply is [in doubt](Doubt). A failed cluster node affects only its own commands.
 //! - A stored message counts as durable only after a wait on the socket that wrote it.
 //!
-//! The messages of a packed entry have the outcome of its command.
-//!
-//! Nothing here resends a command that may have been executed.
+//! Nothing here resends a command that may have been executed; see [`recovery`](super::recovery).
 
-use std::{mem, time::Duration};
+use std::{mem, ops::Range, ptr, time::Duration};
 
 use super::{
-    batch_trim::BatchTrim,
     dedupe::{self, PublishAck},
-    durability::not_durable,
-    encoder::{Encoder, encode_fields},
+    encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
+    recovery::{Doubt, SendResult, Timeouts},
     topic_connection::{TopicConnection, release_if_large, requires_reconnect},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::WriteSocket,
-    resp::Reply,
-    runtime::Deadline,
-    scripts::EvalMode,
-    wire::{Entry, StreamId},
+    resp::{self, Cursor, Head, Reply},
+    runtime::{Deadline, log},
+    scripts::{EvalMode, PUBLISH_DEDUPED, Script},
+    topic::Stamp,
+    wire::{Entry, StreamId, TOKEN},
 };
 
 /// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
@@ -36,87 +34,96 @@ const CHUNK_MESSAGES: usize = 512;
 /// After one cluster node has used up the timeout, the time for reading a reply of another node.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// One chunk of messages.
-///
-/// Call [`begin`](Self::begin), [admit](Self::admit) and push the messages, and call [`run`](Self::run), or its halves
-/// [`send`](Self::send) and [`receive`](Self::receive). After the last chunk, call
-/// [`confirm`](Self::confirm) with the same `results`.
+/// One chunk of messages. Call [`begin`](Self::begin), [admit](Self::admit) and push the messages, and call
+/// [`run`](Self::run).
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
-    out: Vec<u8>,
-    messages: Vec<PipelinedMessage>,
-    trim: BatchTrim,
+    /// The partition of each message, and its command or the reason why it has none.
+    messages: Vec<(u32, Result<Slot>)>,
+    commands: Vec<Command>,
+    /// The arguments of the commands.
+    args: Vec<u8>,
     packer: Packer,
-    /// The outcome of each packed entry whose reply was read. The ID is that of its last message.
-    packed: Vec<Result<Write>>,
+    /// The transaction and index of each command, in the order of sending.
+    order: Vec<(usize, usize)>,
+    stamps: Vec<Stamp>,
+    /// By partition, the place of the next command. Only used while assigning stamps.
+    later_places: Vec<Option<Place>>,
+    out: Vec<u8>,
     /// By partition, whether it had room at the first message of the batch.
     admissions: Vec<Option<Result<()>>>,
-    /// Whether an earlier command of the chunk loads the script for dedupe IDs or packed entries. No chunk has both.
-    has_script: bool,
-    /// The stored messages of a durable topic since the last wait. They can span several chunks.
-    unconfirmed: Vec<UnconfirmedWrite>,
-    /// A reply requires a new connection. The socket stays open for the wait for durability.
-    must_reconnect: bool,
+    /// Whether the server runs transactions. Until that is known, every entry has a token.
+    has_transactions: Option<bool>,
 }
 
 #[derive(Debug)]
-struct PipelinedMessage {
+struct Command {
     partition: u32,
-    kind: MessageKind,
+    kind: CommandKind,
+    args: Range<usize>,
+    /// The number of messages, which is 1 unless the topic is packed.
+    messages: u32,
+    place: Place,
+    /// The reply. If there is an error too, the wait for durability has failed.
+    ack: Option<PublishAck>,
+    error: Option<Error>,
+    /// The socket on which the wait for durability can continue.
+    socket: Option<WriteSocket>,
 }
 
-#[derive(Debug)]
-enum MessageKind {
-    /// The reply is a stream ID.
-    Plain,
-    /// The reply is that of the dedupe script.
-    Deduplicated,
-    /// The first message of an entry reads its reply.
-    Packed(Slot),
-    /// The message is invalid or was not admitted, and has no command.
-    Rejected(Error),
-    /// The reply was read earlier, and the message only waits for durability.
-    Stored(PublishAck),
-}
-
-impl MessageKind {
-    #[inline]
-    fn reply(&self, packer: &Packer) -> ReplyKind {
-        match self {
-            Self::Deduplicated => ReplyKind::Deduplicated,
-            Self::Packed(slot) => ReplyKind::Entry(packer.count(slot.entry)),
-            _ => ReplyKind::Entry(1),
-        }
-    }
-}
-
-/// The reply to a command.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ReplyKind {
-    /// The ID of an entry with this many messages.
-    Entry(u32),
-    Deduplicated,
+enum CommandKind {
+    /// The arguments are this many fields.
+    Xadd(usize),
+    /// The arguments end with the fields.
+    Script(ScriptCall),
 }
 
-/// A stored message or entry, and the socket that must wait for its durability.
-type Write = (PublishAck, Option<WriteSocket>);
+/// The place of an entry relative to the next one that has a token.
+#[derive(Clone, Copy, Debug, Default)]
+struct Place {
+    stamp: u32,
+    /// Zero for the entry with the token.
+    distance: u32,
+}
 
-#[derive(Debug)]
-struct UnconfirmedWrite {
-    /// The index of the message's result.
-    index: usize,
-    ack: PublishAck,
-    partition: u32,
-    socket: WriteSocket,
-    /// Whether the message was stored by an earlier call, and no barrier is written yet.
-    needs_barrier: bool,
+/// What the replies to a chunk have shown about the server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct SendMode {
+    is_atomic: bool,
+    has_scripts: bool,
+}
+
+impl Command {
+    fn is_deduplicated(&self) -> bool {
+        matches!(self.kind, CommandKind::Script(call) if ptr::eq(call.script, &raw const PUBLISH_DEDUPED))
+    }
+
+    /// Parses the reply and counts the messages.
+    #[inline(always)]
+    fn set_reply(&mut self, encoder: &Encoder, head: Head, text: &[u8]) -> Result<()> {
+        let ack = if self.is_deduplicated() {
+            dedupe::parse_reply(encoder, head, text, self.partition)?
+        } else {
+            PublishAck::new(encoder.parse_id(head, text, self.partition, self.messages)?)
+        };
+        (encoder.context().trace).record_stored(self.partition, ack.id);
+        self.ack = Some(ack);
+        Ok(())
+    }
 }
 
 impl Pipeline {
     /// Starts a batch of one or more chunks.
     pub(super) fn begin_batch(&mut self) {
-        self.unconfirmed.clear(); // An earlier call may have panicked.
         self.admissions.clear();
+    }
+
+    /// Checks the partitions that were not admitted again.
+    pub(super) fn begin_retry(&mut self) {
+        for admission in &mut self.admissions {
+            admission.take_if(|admitted| admitted.is_err());
+        }
     }
 
     /// Fails unless the partition has room. All messages of a batch for one partition get the same result, which
@@ -140,35 +147,30 @@ impl Pipeline {
 
     /// Starts a chunk.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
-        self.out.clear();
         self.messages.clear();
-        self.trim.begin(encoder);
+        self.commands.clear();
+        self.args.clear();
         self.packer.begin(encoder);
-        self.has_script = false;
     }
 
     /// Returns whether a message of `size` bytes must start a new chunk. Large messages are sent
     /// alone, so that a disconnect caused by their size affects no others.
     #[inline]
     pub(super) fn is_full(&self, size: usize) -> bool {
-        let bytes = self.out.len() + self.packer.bytes();
+        let bytes = self.bytes();
         self.messages.len() == CHUNK_MESSAGES
             || bytes >= CHUNK_BYTES
             || size >= CHUNK_BYTES && bytes > 0
     }
 
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.args.len() + self.packer.bytes()
+    }
+
     /// Returns the number of messages, including rejected ones.
     pub(super) fn len(&self) -> usize {
         self.messages.len()
-    }
-
-    pub(super) fn has_commands(&self) -> bool {
-        !self.out.is_empty()
-    }
-
-    /// Returns the partition of each message, or 0 if it has none.
-    pub(super) fn partitions(&self) -> impl DoubleEndedIterator<Item = u32> + ExactSizeIterator {
-        self.messages.iter().map(|message| message.partition)
     }
 
     /// Adds a message.
@@ -181,22 +183,21 @@ impl Pipeline {
         dedupe: Option<Dedupe<'_>>,
     ) {
         if encoder.format().is_packed() {
+            encoder.debit(partition, entry.size());
             let slot = self.packer.push(partition, entry);
-            return self.push_packed(encoder, partition, slot, entry.size());
+            return self.messages.push((partition, Ok(slot)));
         }
-        let (mut kind, start) = (MessageKind::Plain, self.out.len());
-        if let Some(dedupe) = dedupe {
-            let mode = next_eval_mode(&mut self.has_script, encoder);
-            dedupe::encode(encoder, &mut self.out, entry, dedupe, partition, mode);
-            kind = MessageKind::Deduplicated;
+        let (start, args) = (self.args.len(), &mut self.args);
+        let kind = if let Some(dedupe) = dedupe {
+            CommandKind::Script(dedupe::encode(encoder, args, entry, dedupe, partition))
         } else if encoder.claim_check().is_external(entry.body.len()) {
-            encoder.append(&mut self.out, entry, partition);
+            encoder.external_args(args, entry, partition);
+            CommandKind::Script(encoder.external_call(entry))
         } else {
-            (self.trim).head(encoder, &mut self.out, entry.pair_count(), partition);
-            encode_fields(&mut self.out, entry);
-        }
-        encoder.debit(partition, self.out.len() - start);
-        self.messages.push(PipelinedMessage { partition, kind });
+            encode_fields(args, entry);
+            CommandKind::Xadd(entry.pair_count())
+        };
+        self.push_message(encoder, partition, kind, start);
     }
 
     /// Adds a message whose `pairs` fields are already encoded.
@@ -209,251 +210,252 @@ impl Pipeline {
         fields: &[u8],
     ) {
         if encoder.format().is_packed() {
+            encoder.debit(partition, fields.len());
             let slot = self.packer.push_encoded(partition, pairs, fields);
-            return self.push_packed(encoder, partition, slot, fields.len());
+            return self.messages.push((partition, Ok(slot)));
         }
-        self.trim.head(encoder, &mut self.out, pairs, partition);
-        self.out.extend_from_slice(fields);
-        encoder.debit(partition, fields.len());
-        let kind = MessageKind::Plain;
-        self.messages.push(PipelinedMessage { partition, kind });
+        let start = self.args.len();
+        self.args.extend_from_slice(fields);
+        self.push_message(encoder, partition, CommandKind::Xadd(pairs), start);
     }
 
-    fn push_packed(&mut self, encoder: &Encoder, partition: u32, slot: Slot, bytes: usize) {
-        encoder.debit(partition, bytes);
-        let kind = MessageKind::Packed(slot);
-        self.messages.push(PipelinedMessage { partition, kind });
+    /// Adds a message that has its own command, whose arguments begin at `start`.
+    #[inline(always)]
+    fn push_message(&mut self, encoder: &Encoder, partition: u32, kind: CommandKind, start: usize) {
+        let (args, entry) = (start..self.args.len(), self.commands.len());
+        encoder.debit(partition, args.len());
+        self.messages.push((partition, Ok(Slot { entry, nth: 0 })));
+        self.commands.push(command(partition, kind, args, 1));
     }
 
     /// Adds a message that is not sent. Its result is `e`.
     #[cold]
     pub(super) fn push_rejected(&mut self, partition: u32, e: Error) {
-        let kind = MessageKind::Rejected(e);
-        self.messages.push(PipelinedMessage { partition, kind });
+        self.messages.push((partition, Err(e)));
     }
 
-    /// Sends the chunk and appends one result per message. An error means that the connection
-    /// failed, and later messages must not be sent.
-    pub(super) fn run<R: From<PublishAck>>(
+    /// Sends the chunk, and appends the partition and result of each message.
+    pub(super) fn run(
         &mut self,
         c: &mut TopicConnection,
         encoder: &Encoder,
-        deadline: &mut Deadline,
-        results: &mut Vec<Result<R>>,
-    ) -> Result<()> {
-        match self.send(c, encoder, *deadline, results) {
-            Ok(()) => self.receive(c, encoder, deadline, results),
-            // A message sent alone may exceed the server's size limit. Continue with the rest.
-            Err(e) if self.len() == 1 && e.kind() == ErrorKind::Io => Ok(()),
-            Err(e) => Err(e),
-        }
-    }
-
-    /// Writes the chunk. On failure, closes the connection and appends one result per message.
-    pub(super) fn send<R>(
-        &mut self,
-        c: &mut TopicConnection,
-        encoder: &Encoder,
-        deadline: Deadline,
-        results: &mut Vec<Result<R>>,
-    ) -> Result<()> {
-        self.trim.finish(encoder, &mut self.out);
-        let mode = || next_eval_mode(&mut self.has_script, encoder);
-        self.packer.finish(encoder, &mut self.out, mode);
-        if !self.has_commands() {
-            return Ok(());
-        }
-        c.send(&self.out, deadline).inspect_err(|e| {
-            c.disconnect();
-            let is_sent = |m: &PipelinedMessage| !matches!(m.kind, MessageKind::Rejected(_));
-            let last = self.messages.iter().rposition(is_sent);
-            results.extend(self.messages.iter().enumerate().map(|(i, message)| {
-                let is_last = match &message.kind {
-                    MessageKind::Rejected(rejection) => return Err(rejection.clone()),
-                    MessageKind::Packed(slot) => slot.entry + 1 == self.packer.len(),
-                    _ => Some(i) == last,
-                };
-                let e = if is_last {
-                    cut_off(e.clone())
-                } else {
-                    e.clone()
-                };
-                Err(encoder.add_context(e, message.partition))
-            }));
-        })
-    }
-
-    /// Reads the replies and appends one result per message. Fails, and closes the connection, if
-    /// it cannot read them all. Extends `deadline` after a cluster node has used it up.
-    pub(super) fn receive<R: From<PublishAck>>(
-        &mut self,
-        c: &mut TopicConnection,
-        encoder: &Encoder,
-        deadline: &mut Deadline,
-        results: &mut Vec<Result<R>>,
-    ) -> Result<()> {
-        let mut replies = Replies {
-            c,
-            encoder,
-            deadline,
-            failure: None,
-            rejection: None,
-            must_reconnect: false,
+        mut timeouts: Timeouts,
+        results: &mut Vec<(u32, SendResult)>,
+    ) {
+        (self.packer).finish(encoder, &mut self.args, |partition, messages, args| {
+            let kind = CommandKind::Script(ScriptCall::PACKED);
+            self.commands.push(command(partition, kind, args, messages));
+        });
+        let mut mode = SendMode {
+            is_atomic: self.has_transactions != Some(false),
+            has_scripts: true,
         };
-        self.packed.clear();
-        for &PipelinedMessage {
-            partition,
-            ref kind,
-        } in &self.messages
-        {
-            let mut write = match *kind {
-                MessageKind::Rejected(ref e) => Err(e.clone()),
-                MessageKind::Stored(ack) => Ok((ack, None)),
-                MessageKind::Packed(Slot { entry, nth: 1.. }) => self.packed[entry].clone(),
-                _ => replies.read(partition, kind.reply(&self.packer)),
+        let mut must_reconnect = false;
+        self.stamps.clear();
+        // A rejection that changes the mode leaves its commands without a result. Each change happens once.
+        while self.plan(encoder, mode) {
+            self.encode(encoder, mode);
+            let mut replies = Replies {
+                failure: self.send(c, encoder, timeouts.reply),
+                c,
+                encoder,
+                deadline: &mut timeouts.reply,
+                mode,
+                next_mode: mode,
+                must_reconnect: &mut must_reconnect,
+                has_transactions: &mut self.has_transactions,
             };
-            if let MessageKind::Packed(Slot { entry, nth }) = *kind {
-                if nth == 0 {
-                    self.packed.push(write.clone());
-                }
-                if let Ok((PublishAck { id, .. }, _)) = &mut write {
-                    let later = self.packer.count(entry) - 1 - nth;
-                    *id = StreamId::new(id.ms(), id.seq().saturating_sub(later.into()));
-                }
+            for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
+                replies.read_transaction(transaction, &mut self.commands);
             }
-            if let Ok((ack, Some(socket))) = write {
-                self.unconfirmed.push(UnconfirmedWrite {
-                    index: results.len(),
-                    ack,
-                    partition,
-                    socket,
-                    needs_barrier: ack.repeated,
-                });
+            if mem::replace(&mut mode, replies.next_mode) == mode {
+                break;
             }
-            results.push(write.map(|(ack, _)| ack.into()));
         }
-        self.must_reconnect |= replies.must_reconnect;
-        replies.failure.map_or(Ok(()), Err)
-    }
-
-    /// Returns whether [`confirm`](Self::confirm) must be called before the next chunk.
-    pub(super) fn must_reconnect(&self) -> bool {
-        self.must_reconnect
-    }
-
-    /// Waits until the stored messages are durable, and otherwise replaces their results with errors.
-    /// Then closes the connection if a reply required that.
-    #[inline]
-    pub(super) fn confirm<R>(
-        &mut self,
-        c: &mut TopicConnection,
-        deadline: Deadline,
-        results: &mut [Result<R>],
-    ) {
-        if let Err(e) = self.try_confirm(c, deadline, deadline, results) {
-            self.settle(results, |_| Err(e.clone()));
+        if encoder.context().topic.settings.is_durable() {
+            self.confirm(c, timeouts);
         }
-        if mem::take(&mut self.must_reconnect) {
+        if must_reconnect {
             c.disconnect();
         }
+        self.collect(results);
+        release_if_large(&mut self.args);
+        release_if_large(&mut self.out);
     }
 
-    /// Like [`Self::confirm`], but fails with `NotDurable` if messages are still waiting at `until`.
-    /// Their results are unchanged, and the wait can be repeated.
-    #[inline]
-    pub(super) fn try_confirm<R>(
-        &mut self,
-        c: &mut TopicConnection,
-        until: Deadline,
-        deadline: Deadline,
-        results: &mut [Result<R>],
-    ) -> Result<()> {
-        if self.unconfirmed.is_empty() {
-            return Ok(());
-        }
-        self.write_barriers(c, deadline, results);
-        let waited = c.wait_until_durable(until, deadline);
-        // Each cluster node confirms its own messages.
-        self.settle(results, |write| {
-            let is_confirmed = c.connection()?.is_confirmed(write.socket, waited.is_ok());
-            match (
-                is_confirmed.map_err(|e| c.context().add_context(e))?,
-                &waited,
-            ) {
-                (false, Err(e)) if e.kind() != ErrorKind::NotDurable => Err(e.clone()),
-                (is_confirmed, _) => Ok(is_confirmed),
+    /// Groups the commands that have no result into transactions, and assigns their stamps. Returns `false` if there
+    /// are none.
+    fn plan(&mut self, encoder: &Encoder, mode: SendMode) -> bool {
+        self.order.clear();
+        self.stamps.reserve(self.commands.len()); // Their number varies with the keys.
+        (self.later_places).resize(encoder.partitions() as usize, None);
+        let first_stamp = self.stamps.len();
+        let is_contiguous = mode.is_atomic && self.has_transactions == Some(true);
+        for (index, command) in self.commands.iter_mut().enumerate().rev() {
+            if command.ack.is_some() || command.error.is_some() {
+                continue;
             }
-        });
-        let waited = waited.inspect_err(|e| c.on_wait_error(e));
-        if self.unconfirmed.is_empty() {
-            Ok(())
-        } else {
-            waited
-        }
-    }
-
-    /// Makes the wait cover the messages that an earlier call has stored.
-    #[cold]
-    fn write_barriers<R>(
-        &mut self,
-        c: &mut TopicConnection,
-        deadline: Deadline,
-        results: &mut [Result<R>],
-    ) {
-        // Outside a cluster, one barrier covers the whole server.
-        let is_in_cluster = c.context().target.is_in_cluster();
-        while let Some(&UnconfirmedWrite { partition, .. }) =
-            self.unconfirmed.iter().find(|w| w.needs_barrier)
-        {
-            let socket = c.write_barrier(partition, deadline);
-            self.settle(results, |write| {
-                if write.needs_barrier && (write.partition == partition || !is_in_cluster) {
-                    (write.socket, write.needs_barrier) = (socket.clone()?, false);
+            let later = &mut self.later_places[command.partition as usize];
+            let can_share = is_contiguous && matches!(command.kind, CommandKind::Xadd(_));
+            command.place = match *later {
+                Some(Place { stamp, distance }) if can_share => Place {
+                    stamp,
+                    distance: distance + 1,
+                },
+                _ => {
+                    self.stamps.push(encoder.tail(command.partition).stamp());
+                    Place {
+                        stamp: self.stamps.len() as u32 - 1,
+                        distance: 0,
+                    }
                 }
-                Ok(false)
+            };
+            *later = can_share.then_some(command.place);
+            let transaction = match (mode.is_atomic, encoder.is_spread()) {
+                (false, _) => index,
+                (true, true) => command.partition as usize,
+                (true, false) => 0,
+            };
+            self.order.push((transaction, index));
+        }
+        for stamp in &self.stamps[first_stamp..] {
+            self.later_places[stamp.partition as usize] = None;
+        }
+        self.order.sort_unstable();
+        !self.order.is_empty()
+    }
+
+    fn encode(&mut self, encoder: &Encoder, mode: SendMode) {
+        let out = &mut self.out;
+        out.clear();
+        for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
+            let is_single = transaction.len() == 1;
+            if !is_single {
+                resp::encode_command(out, &[b"MULTI"]);
+            }
+            // A retry after `NOSCRIPT` would reorder a command that is not the only one of its partition.
+            let may_fail = is_single && mode.is_atomic;
+            let mut loaded: Option<&Script> = None;
+            for command in transaction.iter().map(|(_, i)| &self.commands[*i]) {
+                let has_token = command.place.distance == 0;
+                match command.kind {
+                    CommandKind::Xadd(pairs) if has_token => {
+                        encoder.head(out, pairs + 1, command.partition);
+                    }
+                    CommandKind::Xadd(pairs) => {
+                        encoder.untrimmed_head(out, pairs, command.partition);
+                    }
+                    CommandKind::Script(ScriptCall { script, keys, args }) => {
+                        let is_loaded = loaded.replace(script).is_some_and(|s| ptr::eq(s, script));
+                        let eval = if mode.has_scripts && (may_fail || is_loaded) {
+                            EvalMode::EvalSha
+                        } else {
+                            EvalMode::Eval
+                        };
+                        script.begin(out, eval, keys.into(), usize::from(args) + 2);
+                    }
+                }
+                out.extend_from_slice(&self.args[command.args.clone()]);
+                if has_token {
+                    let token = self.stamps[command.place.stamp as usize].token;
+                    resp::number_pair(out, *TOKEN, token);
+                }
+            }
+            if !is_single {
+                resp::encode_command(out, &[b"EXEC"]);
+            }
+        }
+    }
+
+    /// Writes the encoded commands. On failure, closes the connection and returns the error.
+    fn send(&self, c: &mut TopicConnection, encoder: &Encoder, by: Deadline) -> Option<Error> {
+        let e = c.send(&self.out, by).err()?;
+        c.disconnect();
+        // Redis never executes a partially written command or transaction.
+        let is_one = self.order.iter().all(|(n, _)| *n == self.order[0].0);
+        let is_cut_off = is_one && !encoder.is_spread();
+        Some(if is_cut_off { cut_off(e) } else { e })
+    }
+
+    /// Waits until the stored messages are durable, and otherwise sets their errors.
+    #[cold]
+    fn confirm(&mut self, c: &mut TopicConnection, timeouts: Timeouts) {
+        if self.commands.iter().all(|command| command.ack.is_none()) {
+            return;
+        }
+        // The wait must also cover the messages that an earlier call has stored.
+        let mut barrier: Option<(u32, Result<WriteSocket>)> = None;
+        let is_in_cluster = c.context().target.is_in_cluster();
+        for command in &mut self.commands {
+            if command.ack.is_some_and(|ack| ack.repeated) {
+                let p = command.partition;
+                barrier.take_if(|(partition, _)| is_in_cluster && *partition != p);
+                match &barrier
+                    .get_or_insert_with(|| (p, c.write_barrier(p, timeouts.call)))
+                    .1
+                {
+                    Ok(socket) => command.socket = Some(*socket),
+                    Err(e) => (command.socket, command.error) = (None, Some(e.clone())),
+                }
+            }
+        }
+        let waited = c.wait_until_durable(timeouts);
+        for command in &mut self.commands {
+            let Some(socket) = command.ack.and(command.socket) else {
+                continue;
+            };
+            // Each cluster node confirms its own messages.
+            let is_confirmed = c
+                .connection()
+                .and_then(|c| c.is_confirmed(socket, waited.is_ok()));
+            command.error = match is_confirmed {
+                Ok(true) => None,
+                Ok(false) => waited.clone().err(),
+                Err(e) => Some(c.context().add_context(e)),
+            };
+        }
+        if let Err(e) = waited {
+            c.on_wait_error(&e);
+        }
+    }
+
+    fn collect(&mut self, results: &mut Vec<(u32, SendResult)>) {
+        results.extend(self.messages.iter().map(|(partition, slot)| {
+            let slot = match slot {
+                Ok(slot) => slot,
+                Err(e) => return (*partition, SendResult::Unsent(e.clone())),
+            };
+            let command = &self.commands[slot.entry];
+            // The ID of a packed entry is that of its last message.
+            let later = command.messages - 1 - slot.nth;
+            let ack = command.ack.map(|PublishAck { id, repeated }| PublishAck {
+                id: StreamId::new(id.ms(), id.seq().saturating_sub(later.into())),
+                repeated,
             });
-        }
+            let result = match (ack, &command.error) {
+                (Some(ack), None) => SendResult::Stored(ack),
+                (None, Some(e)) if e.outcome() == Outcome::NotApplied => {
+                    SendResult::Unsent(e.clone())
+                }
+                (ack, Some(e)) => SendResult::InDoubt(Box::new(Doubt {
+                    distance: command.place.distance + later,
+                    is_deduplicated: command.is_deduplicated(),
+                    ack,
+                    socket: command.socket,
+                    ..Doubt::new(self.stamps[command.place.stamp as usize], e.clone())
+                })),
+                (None, None) => unreachable!("`run` gives each command a result"),
+            };
+            (*partition, result)
+        }));
     }
 
-    /// Removes the writes for which `is_confirmed` returns `true` or fails. An error becomes their result.
-    #[cold]
-    fn settle<R>(
-        &mut self,
-        results: &mut [Result<R>],
-        mut is_confirmed: impl FnMut(&mut UnconfirmedWrite) -> Result<bool>,
-    ) {
-        self.unconfirmed.retain_mut(|write| {
-            let (index, id) = (write.index, write.ack.id);
-            let fail = |e: &Error| results[index] = Err(not_durable(e, &[id], None));
-            matches!(is_confirmed(write).inspect_err(fail), Ok(false))
-        });
-    }
-
-    /// Moves the messages that still wait for durability to a new pipeline, for [`Self::receive`] and
-    /// [`Self::confirm`]. Also returns the indexes of their results.
-    #[cold]
-    pub(super) fn split_unconfirmed(&mut self) -> (Self, Vec<usize>) {
-        let mut rest = Self {
-            unconfirmed: mem::take(&mut self.unconfirmed),
-            must_reconnect: mem::take(&mut self.must_reconnect),
-            ..Self::default()
-        };
-        let mut indexes = Vec::new();
-        for (i, write) in rest.unconfirmed.iter_mut().enumerate() {
-            indexes.push(mem::replace(&mut write.index, i));
-            let (partition, kind) = (write.partition, MessageKind::Stored(write.ack));
-            rest.messages.push(PipelinedMessage { partition, kind });
-        }
-        (rest, indexes)
-    }
-
-    /// Runs a pipeline of one command, without the bookkeeping of a chunk. Does not wait for durability.
+    /// Runs one command, without the bookkeeping of a chunk. Does not wait for durability.
     #[inline(always)]
     pub(super) fn run_one<T>(
         &mut self,
         c: &mut TopicConnection,
         deadline: Deadline,
-        add_context: impl FnOnce(Error) -> Error,
         encode: impl FnOnce(&mut Vec<u8>),
         parse: impl FnOnce(Reply<'_>) -> Result<T>,
     ) -> Result<T> {
@@ -463,14 +465,22 @@ impl Pipeline {
             Ok(()) => c.read_reply(deadline).map_err(unanswered),
             Err(e) => Err(cut_off(e)),
         };
-        let result = reply.map_err(add_context).and_then(parse);
-        result.inspect_err(|e| c.on_error(e))
-    }
-
-    /// Frees an oversized send buffer. Call this when the chunk is complete.
-    #[inline]
-    pub(super) fn shrink(&mut self) {
         release_if_large(&mut self.out);
+        reply.and_then(parse).inspect_err(|e| c.on_error(e))
+    }
+}
+
+#[inline(always)]
+fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32) -> Command {
+    Command {
+        partition,
+        kind,
+        args,
+        messages,
+        place: Place::default(),
+        ack: None,
+        error: None,
+        socket: None,
     }
 }
 
@@ -478,80 +488,161 @@ impl Pipeline {
 struct Replies<'a> {
     c: &'a mut TopicConnection,
     encoder: &'a Encoder,
+    /// Extended after a cluster node has used it up.
     deadline: &'a mut Deadline,
+    mode: SendMode,
+    /// The mode for the commands that are left without a result.
+    next_mode: SendMode,
     /// The error that closed the connection.
     failure: Option<Error>,
-    /// The latest error that affected only one command.
-    rejection: Option<Error>,
-    must_reconnect: bool,
+    /// The socket stays open for the wait for durability.
+    must_reconnect: &'a mut bool,
+    has_transactions: &'a mut Option<bool>,
 }
 
 impl Replies<'_> {
-    #[inline(always)]
-    fn read(&mut self, partition: u32, kind: ReplyKind) -> Result<Write> {
-        let (encoder, context) = (self.encoder, self.encoder.context());
-        if let Some(e) = &self.failure {
-            return Err(encoder.add_context(unanswered(e.clone()), partition));
+    fn read_transaction(&mut self, transaction: &[(usize, usize)], commands: &mut [Command]) {
+        if let [(_, index)] = transaction {
+            return self.read_command(&mut commands[*index]);
         }
-        let ack = match self.c.read_reply(*self.deadline) {
-            Ok(reply) => parse_ack(encoder, reply, partition, kind),
-            Err(e) => Err(encoder.add_context(unanswered(e), partition)),
-        };
-        let ack = ack.map_err(|e| self.on_error(e, partition))?;
-        context.trace.record_stored(partition, ack.id);
-        let is_durable = context.topic.settings.is_durable();
-        let socket = || Some(self.c.connection().ok()?.write_socket());
-        Ok((ack, is_durable.then(socket).flatten()))
+        if let Err(e) = self.read(|reply| reply.check())
+            && e.kind() == ErrorKind::Server
+        {
+            // `MULTI` was refused, so the commands have run alone.
+            for (_, index) in transaction {
+                self.read_command(&mut commands[*index]);
+            }
+            let _ = self.read(|_| Ok(()));
+            return self.note_refusal(&e);
+        }
+        let mut refusal = None;
+        for _ in transaction {
+            if let Err(e) = self.read(|reply| reply.check()) {
+                refusal = refusal.or((e.kind() == ErrorKind::Server).then_some(e));
+            }
+        }
+        let encoder = self.encoder;
+        match self.read(|reply| parse_exec_reply(encoder, reply, transaction, commands)) {
+            Ok(()) => {
+                *self.has_transactions = Some(true);
+                if encoder.context().topic.settings.is_durable() {
+                    let socket = self.write_socket();
+                    (transaction.iter()).for_each(|(_, index)| commands[*index].socket = socket);
+                }
+            }
+            Err(e) => self.fail_transaction(refusal, e, transaction, commands),
+        }
     }
 
-    /// Returns the error to report for the command.
+    /// `refusal` is the first error for a queued command, and `exec_error` the one for `EXEC`.
     #[cold]
-    fn on_error(&mut self, e: Error, partition: u32) -> Error {
-        if !is_message_error(&e) {
-            self.c.disconnect();
-            return unanswered(self.failure.insert(e).clone());
+    fn fail_transaction(
+        &mut self,
+        refusal: Option<Error>,
+        exec_error: Error,
+        transaction: &[(usize, usize)],
+        commands: &mut [Command],
+    ) {
+        if refusal.is_none() && exec_error.is_denied() {
+            self.note_refusal(&exec_error);
+            return self.next_mode.is_atomic = false;
         }
-        // Redis does not cache the script of a rejected `EVAL`, so that rejection also causes `NOSCRIPT`.
-        let e = match &self.rejection {
-            Some(cause) if e.server_code() == Some("NOSCRIPT") => {
-                self.encoder.add_context(cause.clone(), partition)
+        let e = refusal.unwrap_or(exec_error);
+        // Only single commands follow a migrating key. A script with several keys could be refused alone.
+        let has_one_key = |(_, i): &(usize, usize)| !matches!(commands[*i].kind, CommandKind::Script(call) if call.keys > 1);
+        if e.server_code() == Some("ASK") && transaction.iter().all(has_one_key) {
+            return self.next_mode.is_atomic = false;
+        }
+        for (_, index) in transaction {
+            let command = &mut commands[*index];
+            command.ack = None;
+            command.error = Some(self.encoder.add_context(e.clone(), command.partition));
+        }
+    }
+
+    /// Stops using transactions if the server does not allow them.
+    #[cold]
+    fn note_refusal(&mut self, e: &Error) {
+        if e.is_permanent_rejection() && self.has_transactions.replace(false) != Some(false) {
+            let context = self.encoder.context();
+            log::warn_throttled!(
+                context.counts.resend_log.lock(),
+                "publishing without transactions, so a resend can reorder messages: {}; grant +multi +exec \
+                 (event=transactions_denied topic={}){suppressed}",
+                e.reason(),
+                context.topic.name
+            );
+        }
+    }
+
+    fn read_command(&mut self, command: &mut Command) {
+        let encoder = self.encoder;
+        match self.read(|reply| command.set_reply(encoder, reply.head(), reply.contents())) {
+            Ok(()) => command.socket = self.write_socket(),
+            Err(e) if self.mode.has_scripts && e.server_code() == Some("NOSCRIPT") => {
+                self.next_mode.has_scripts = false;
             }
-            _ => self.rejection.insert(e).clone(),
-        };
-        self.must_reconnect |= requires_reconnect(&e);
+            Err(e) => command.error = Some(encoder.add_context(e, command.partition)),
+        }
+    }
+
+    fn write_socket(&self) -> Option<WriteSocket> {
+        Some(self.c.connection().ok()?.write_socket())
+    }
+
+    #[inline(always)]
+    fn read(&mut self, parse: impl FnOnce(Reply<'_>) -> Result<()>) -> Result<()> {
+        if let Some(e) = &self.failure {
+            return Err(e.clone());
+        }
+        let reply = self.c.read_reply(*self.deadline).map_err(unanswered);
+        reply.and_then(parse).inspect_err(|e| self.on_error(e))
+    }
+
+    #[cold]
+    fn on_error(&mut self, e: &Error) {
+        use ErrorKind::{Argument, Config, Server};
+        if !matches!(e.kind(), Server | Config | Argument) && !e.is_node_failure() {
+            self.c.disconnect();
+            return self.failure = Some(e.clone());
+        }
+        *self.must_reconnect |= requires_reconnect(e);
         if e.is_node_failure() && self.deadline.remaining() < OTHER_NODES_TIMEOUT {
             *self.deadline = Deadline::after(OTHER_NODES_TIMEOUT);
         }
-        e
     }
 }
 
-/// Parses the reply to a message and counts it.
-#[inline(always)]
-pub(super) fn parse_ack(
+/// Sets the result of each command of a transaction. Fails if the transaction was not executed.
+fn parse_exec_reply(
     encoder: &Encoder,
     reply: Reply<'_>,
-    partition: u32,
-    kind: ReplyKind,
-) -> Result<PublishAck> {
-    let (head, text) = (reply.head(), reply.contents());
-    match kind {
-        ReplyKind::Entry(n) => (encoder.parse_id(head, text, partition, n)).map(PublishAck::new),
-        ReplyKind::Deduplicated => dedupe::parse_reply(encoder, head, text, partition),
+    transaction: &[(usize, usize)],
+    commands: &mut [Command],
+) -> Result<()> {
+    if let Head::Error(_) = reply.head() {
+        let text = reply.contents();
+        let cause = text.strip_prefix(b"EXECABORT Transaction discarded because of: ");
+        return Err(Error::server("publish", cause.unwrap_or(text)));
     }
+    let invalid = || protocol_error("publish", "unexpected reply to EXEC");
+    let mut cursor = Cursor::new(reply.bytes(), 0);
+    if cursor.aggregate() != Ok(Head::Array(transaction.len())) {
+        return Err(invalid());
+    }
+    for (_, index) in transaction {
+        let Ok(head @ (Head::Text(text) | Head::Error(text))) = cursor.head() else {
+            return Err(invalid());
+        };
+        let command = &mut commands[*index];
+        if let Err(e) = command.set_reply(encoder, head, text.of(reply.bytes())) {
+            command.error = Some(encoder.add_context(e, command.partition));
+        }
+    }
+    Ok(())
 }
 
-/// Returns `EVAL` for the first script call of a chunk, because a retry after `NOSCRIPT` would reorder messages. In a
-/// cluster, any call can be the first on its node.
-fn next_eval_mode(has_script: &mut bool, encoder: &Encoder) -> EvalMode {
-    if mem::replace(has_script, true) && !encoder.context().target.is_in_cluster() {
-        EvalMode::EvalSha
-    } else {
-        EvalMode::Eval
-    }
-}
-
-/// Sets the outcome of the last command of a failed write.
+/// Sets the outcome of a command that was not written completely.
 #[cold]
 fn cut_off(e: Error) -> Error {
     e.with_outcome(Outcome::NotApplied)
@@ -565,10 +656,4 @@ fn unanswered(e: Error) -> Error {
     } else {
         e.with_outcome(Outcome::Unknown)
     }
-}
-
-/// Returns whether the error affects only one message, so the remaining replies can still be read.
-fn is_message_error(e: &Error) -> bool {
-    use ErrorKind::{Argument, Config, Server};
-    matches!(e.kind(), Server | Config | Argument) || e.is_node_failure()
 }

@@ -23,13 +23,14 @@ use super::{
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
+    recovery::{SendResult, is_outage},
     topic_connection::TopicConnection,
     topic_writer::{TopicWriter, error_of},
     typed::{MessageType, with_json_record},
 };
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result},
-    net::{Pool, is_redirect},
+    error::{ErrorKind, Result},
+    net::Pool,
     runtime::Deadline,
     wire::StreamId,
 };
@@ -61,17 +62,17 @@ pub struct Publisher {
 
 struct PublisherShared {
     context: Arc<PublishContext>,
-    /// Messages of at least this size are not multiplexed.
-    min_writer_bytes: usize,
     connections: Arc<PublisherConnections>,
     /// `None` until the topic is known to exist.
     routes: Mutex<Option<Arc<TopicRoutes>>>,
-    /// Creates the topic and measures its backlog, without waiting for a batch.
+    /// Creates the topic, measures its backlog and resends multiplexed messages, without waiting for a batch.
     setup: Mutex<TopicWriter>,
     /// For requests that are not multiplexed.
     writers: Box<[OnceLock<Mutex<TopicWriter>>]>,
     /// Selects the writer to wait for when all are in use.
     next_writer: AtomicUsize,
+    /// The number of multiplexed calls that have failed and wait for a writer.
+    recovering: AtomicUsize,
 }
 
 /// A writer that returns its socket to the pool on drop.
@@ -100,9 +101,6 @@ impl Drop for PooledWriter<'_> {
     }
 }
 
-/// Writing a larger message would delay other callers too long.
-const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
-
 /// The limit for a topic whose calls can block on `WAIT` or on one cluster slot. Other topics use one.
 const MAX_WRITERS: usize = 64;
 
@@ -115,17 +113,11 @@ impl Publisher {
         } else {
             1
         };
-        // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
-        let min_writer_bytes = if is_durable {
-            0
-        } else {
-            MAX_MULTIPLEXED_BYTES.min(context.topic.settings.max_inline()) + 1
-        };
         Self {
             shared: Arc::new(PublisherShared {
                 writers: (0..max_writers).map(|_| OnceLock::new()).collect(),
                 next_writer: AtomicUsize::new(0),
-                min_writer_bytes,
+                recovering: AtomicUsize::new(0),
                 routes: Mutex::default(),
                 setup: Mutex::new(TopicWriter::new(TopicConnection::pooled(
                     Arc::clone(&context),
@@ -153,18 +145,18 @@ impl Publisher {
     /// other RedisEvents clients, although a [buffered](crate::producer::BufferedPublisher) publisher rejects
     /// that.
     ///
-    /// Blocks for one round trip. The first call also connects and creates the topic. If Redis is
-    /// unreachable, waits for up to `publish_timeout` (default 5 s). A message that may have been
-    /// stored is never resent.
+    /// Blocks for one round trip. The first call also connects and creates the topic. During a restart, failover or
+    /// network outage, blocks for up to `publish_timeout` (default 5 s), and resends the message only if Redis has
+    /// not stored it; see [reliable publishing](crate::guide::publishing#reliable-publishing).
     ///
     /// # Errors
     ///
-    /// Check [`Error::outcome`] before retrying:
+    /// Check [`Error::outcome`](crate::Error::outcome) before retrying:
     ///
     /// - [`NotApplied`](crate::Outcome::NotApplied): the message was rejected, too large or not
     ///   sent. [`ErrorKind::TopicFull`] means that a consumer is too far behind.
-    /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost. The message may already be
-    ///   stored, or may still be stored after a later one. A retry can duplicate it unless it has a
+    /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost, and the publisher could not find out in time
+    ///   whether the message is stored. A retry can duplicate it unless it has a
     ///   [dedupe ID](Record::dedupe). The same applies to [`ErrorKind::NotDurable`].
     pub fn publish(
         &self,
@@ -219,28 +211,30 @@ impl Publisher {
     pub fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
         let deadline = Deadline::after(shared.context.timeout);
-        if record.size() >= shared.min_writer_bytes || record.dedupe_marker().is_some() {
+        if record.size() >= shared.context.min_writer_bytes || record.dedupe_marker().is_some() {
             let writer = shared.writer(deadline);
             let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
             return writer.publish(record, deadline);
         }
-        let publish = || {
-            let id = CallState::with_local(|state| shared.publish(record, state, deadline));
-            id.or_else(|e| shared.retry_if_redirected(e, record, deadline))
-        };
-        let id = if shared.context.trace.has_spans() {
+        let publish =
+            || match CallState::with_local(|state| shared.try_publish(record, state, deadline)) {
+                Ok((_, SendResult::Stored(ack))) => Ok(ack),
+                Ok(failed) => shared.recover(failed, record, deadline),
+                Err(e) => shared.recover((0, SendResult::Unsent(e)), record, deadline),
+            };
+        let ack = if shared.context.trace.has_spans() {
             let records = slice::from_ref(record);
             shared.context.with_span(records, publish, error_of)
         } else {
             publish()
         };
-        id.map(PublishAck::new)
-            .inspect_err(|e| shared.context.counts.count_failure(e))
+        ack.inspect_err(|e| shared.context.counts.count_failure(e))
     }
 
-    /// Publishes messages in order in one pipeline and returns a result for each.
+    /// Publishes messages in order and returns a result for each.
     ///
-    /// The batch is not atomic: each message succeeds or fails separately. Keyless messages are
+    /// The batch is not atomic. After a message fails with a [retryable](crate::Error::is_retryable) error, the later
+    /// ones for its partition fail too, so that a retry keeps their order. Keyless messages are
     /// distributed round-robin. Buffer sizes are bounded regardless of the batch size. A partition
     /// that has any room in its backlog accepts all its messages.
     ///
@@ -335,14 +329,14 @@ impl Publisher {
 }
 
 impl PublisherShared {
-    fn publish(
+    /// Makes the first attempt, on the multiplexed connection. An error means that nothing was sent.
+    fn try_publish(
         &self,
         m: &Record<'_>,
         state: &mut CallState,
         deadline: Deadline,
-    ) -> Result<StreamId> {
+    ) -> Result<(u32, SendResult)> {
         let entry = self.context.entry(m, &mut state.encode_buffers)?;
-        let mut may_retry = true;
         loop {
             let known = self.routes.lock().clone();
             let routes = match known {
@@ -362,27 +356,25 @@ impl PublisherShared {
                         .connect(node, &self.context, &encoder.target(p), deadline)?
                 }
             };
+            let stamp = encoder.tail(p).stamp();
             state.command.clear();
-            encoder.append_inline(&mut state.command, &entry, p);
+            encoder.append_inline(&mut state.command, &entry, p, Some(stamp.token));
             encoder.debit(p, state.command.len());
-            let id = multiplexer.call(&state.waiter, &state.command, deadline);
+            let attempt = deadline.for_attempt();
+            let mut id = multiplexer.call(&state.waiter, &state.command, attempt);
+            if let Some(Err(e)) = &mut id
+                && e.kind() == ErrorKind::Timeout
+                && !deadline.remaining().is_zero()
+            {
+                // The search for this message requires that the connection sends nothing more.
+                *e = multiplexer.abort(attempt).with_outcome(e.outcome());
+            }
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
                 node.discard(&multiplexer);
             }
-            match id {
-                // The connection was closed before anything was sent, so retry on a new one.
-                None => {}
-                Some(Err(e))
-                    if may_retry && was_not_sent(&e) && !deadline.remaining().is_zero() =>
-                {
-                    may_retry = false;
-                }
-                Some(Err(e)) => return Err(encoder.add_context(e, p)),
-                Some(Ok(id)) => {
-                    encoder.count_stored(p, id);
-                    self.context.trace.record_stored(p, id);
-                    return Ok(id);
-                }
+            // Without a result, the connection was closed before anything was sent.
+            if let Some(id) = id {
+                return Ok((p, encoder.finish_write(stamp, id)));
             }
         }
     }
@@ -390,14 +382,18 @@ impl PublisherShared {
     /// Measures the backlog of a partition, on a connection that is not multiplexed.
     #[cold]
     fn admit(&self, encoder: &Encoder, partition: u32, deadline: Deadline) -> Result<()> {
-        let mut writer = if self.writers.len() == 1 {
-            self.check_out(self.lock(&self.setup, deadline)?)
-        } else {
-            self.writer(deadline)?
-        };
+        let mut writer = self.side_writer(deadline)?;
         let admitted = writer.connection.admit(encoder, partition, deadline);
         writer.connection.mark_idle();
         admitted
+    }
+
+    /// Returns a writer for a multiplexed call, without waiting for a batch.
+    fn side_writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
+        if self.writers.len() == 1 {
+            return Ok(self.check_out(self.lock(&self.setup, deadline)?));
+        }
+        self.writer(deadline)
     }
 
     /// Rebuilds missing or stale routes, after any pending topic creation.
@@ -424,22 +420,43 @@ impl PublisherShared {
         Ok(routes)
     }
 
-    /// Retries a redirected message with a writer.
+    /// Continues a multiplexed call whose first attempt has `failed`.
     #[cold]
-    fn retry_if_redirected(
+    fn recover(
         &self,
-        e: Error,
+        failed: (u32, SendResult),
         m: &Record<'_>,
         deadline: Deadline,
-    ) -> Result<StreamId> {
-        // Check before locking, so that a lock timeout cannot replace an unknown outcome.
-        if !self.context.target.can_redirect() || !is_redirect(&e) {
-            return Err(e);
+    ) -> Result<PublishAck> {
+        let is_in_doubt = matches!(failed.1, SendResult::InDoubt(_));
+        let Some(e) = failed.1.error().filter(|e| is_in_doubt || is_outage(e)) else {
+            return failed.1.into_result();
+        };
+        let is_connection_lost = e.kind() != ErrorKind::Server;
+        self.recovering.fetch_add(1, Ordering::Relaxed);
+        let writer = self.side_writer(deadline);
+        self.recovering.fetch_sub(1, Ordering::Relaxed);
+        let Ok(mut writer) = writer else {
+            return failed.1.into_result();
+        };
+        // The callers of a failed connection share a new one, because an older one has probably failed too.
+        if is_connection_lost {
+            writer
+                .connection
+                .disconnect_if_idle_since(deadline.started_ms());
         }
-        match self.writer(deadline) {
-            Ok(mut writer) => writer.retry_if_redirected(e, m, deadline),
-            Err(_) => Err(e),
+        let ack = writer.recover_one(failed, m, deadline);
+        if is_connection_lost && self.recovering.load(Ordering::Relaxed) == 0 {
+            // It replaces the failed connection, instead of sitting in the pool.
+            if ack.is_ok()
+                && !writer.connection.is_spread()
+                && let Ok(connection) = writer.connection.take_connection(deadline)
+            {
+                self.connections.multiplex(connection);
+            }
+            writer.connection.disconnect();
         }
+        ack
     }
 
     fn check_out<'a>(&'a self, mut writer: MutexGuard<'a, TopicWriter>) -> PooledWriter<'a> {
@@ -469,11 +486,6 @@ impl PublisherShared {
         lock_until(mutex, deadline, "other callers of this publisher")
             .map_err(|e| self.context.add_context(e))
     }
-}
-
-/// Returns whether the message never reached the server and is safe to resend.
-fn was_not_sent(e: &Error) -> bool {
-    e.outcome() == Outcome::NotApplied && e.kind() != ErrorKind::Server
 }
 
 thread_local! {

@@ -182,7 +182,7 @@ impl<'a> Record<'a> {
 
     /// Stores the message at most once per `id` within `ttl`.
     ///
-    /// Use this to retry safely after an [unknown outcome](crate::Outcome::Unknown), or to publish
+    /// Use this to retry safely in another process or after an [unknown outcome](crate::Outcome::Unknown), or to publish
     /// from a handler that may see redeliveries. A script atomically stores the message and a
     /// marker holding its stream ID. Until the marker expires, later calls return that ID without
     /// appending.

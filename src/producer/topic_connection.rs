@@ -1,10 +1,13 @@
 //! A connection to one topic: connecting, creating the topic, and waiting for durability.
 
-use std::{mem, sync::Arc, thread, time::Duration};
+use std::{sync::Arc, thread, time::Duration};
 
-use super::{context::PublishContext, durability::DurableWait, encoder::Encoder, record::Record};
+use super::{
+    context::PublishContext, durability::DurableWait, encoder::Encoder, record::Record,
+    recovery::Timeouts,
+};
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Result},
     net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
     resp::Reply,
     retention,
@@ -13,8 +16,6 @@ use crate::{
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
-
-type Setup = fn(&mut Connection, &Arc<PublishContext>, &Arc<Interrupt>);
 
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]
@@ -27,7 +28,6 @@ pub(crate) struct TopicConnection {
     used_ms: u64,
     /// How long to busy-poll for a reply.
     spin: Duration,
-    setup: Setup,
     interrupt: Option<Arc<Interrupt>>,
 }
 
@@ -40,20 +40,13 @@ impl TopicConnection {
             connection: None,
             used_ms: 0,
             spin: Duration::ZERO,
-            setup: |_, _, _| {},
             interrupt: None,
         }
     }
 
-    /// Creates a connection for a background thread. `interrupt` aborts blocking calls, and `setup`
-    /// runs after every connect.
-    pub(super) fn background(
-        context: Arc<PublishContext>,
-        interrupt: Arc<Interrupt>,
-        setup: Setup,
-    ) -> Self {
+    /// Creates a connection for a background thread. `interrupt` aborts blocking calls.
+    pub(super) fn background(context: Arc<PublishContext>, interrupt: Arc<Interrupt>) -> Self {
         Self {
-            setup,
             interrupt: Some(interrupt),
             ..Self::new(context)
         }
@@ -106,7 +99,7 @@ impl TopicConnection {
         }
     }
 
-    fn is_spread(&self) -> bool {
+    pub(super) fn is_spread(&self) -> bool {
         self.encoder
             .as_ref()
             .is_some_and(|encoder| encoder.is_spread())
@@ -129,6 +122,11 @@ impl TopicConnection {
         connection.ok_or_else(|| self.context.add_context(not_connected()))
     }
 
+    #[inline]
+    pub(super) fn connection_mut(&mut self) -> Result<&mut Connection> {
+        self.connection.as_mut().ok_or_else(not_connected)
+    }
+
     /// Closes the connection unless it is reusable after `e`.
     pub(super) fn on_error(&mut self, e: &Error) {
         self.connection.take_if(|_| requires_reconnect(e));
@@ -142,9 +140,14 @@ impl TopicConnection {
         if !self.context.topic.settings.is_durable() {
             return Ok(());
         }
+        let timeouts = Timeouts {
+            reply: deadline,
+            call: deadline,
+            max_wait: Duration::MAX,
+        };
         let result = repeated_in
             .map_or(Ok(()), |p| self.write_barrier(p, deadline).map(drop))
-            .and_then(|()| self.wait_until_durable(deadline, deadline));
+            .and_then(|()| self.wait_until_durable(timeouts));
         result.inspect_err(|e| self.on_wait_error(e))
     }
 
@@ -163,8 +166,9 @@ impl TopicConnection {
 
     /// See [`DurableWait::run_until`]. Pass an error to [`Self::on_wait_error`].
     #[cold]
-    pub(super) fn wait_until_durable(&mut self, until: Deadline, deadline: Deadline) -> Result<()> {
-        let result = self.with_wait(|wait, _| wait.run_until(until, deadline));
+    pub(super) fn wait_until_durable(&mut self, timeouts: Timeouts) -> Result<()> {
+        let until = Deadline::after(timeouts.max_wait.min(timeouts.call.remaining()));
+        let result = self.with_wait(|wait, _| wait.run_until(until, timeouts.call));
         self.context.counts.count_wait(result.is_ok());
         result
     }
@@ -198,18 +202,13 @@ impl TopicConnection {
         self.used_ms = clock::coarse_ms();
     }
 
-    /// Replaces the connection, which may have replies outstanding.
-    pub(super) fn replace_connection(&mut self, c: Option<Connection>) -> Option<Connection> {
-        mem::replace(&mut self.connection, c)
-    }
-
-    /// See [`Connection::buffer_replies`].
-    pub(super) fn buffer_replies(&mut self, timeout: Duration) -> Option<Vec<u16>> {
-        self.connection.as_mut()?.buffer_replies(timeout)
-    }
-
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
+    }
+
+    /// Closes the connection unless a call has used it after the coarse time `ms`.
+    pub(super) fn disconnect_if_idle_since(&mut self, ms: u64) {
+        self.connection.take_if(|_| self.used_ms <= ms);
     }
 
     /// Connects and creates the topic, each only if necessary.
@@ -251,9 +250,6 @@ impl TopicConnection {
                 };
                 wait.check_supported(deadline)
                     .map_err(|e| self.context.add_context(e))?;
-            }
-            if let Some(interrupt) = &self.interrupt {
-                (self.setup)(&mut c, &self.context, interrupt);
             }
             c.set_spin(self.spin);
             self.connection.insert(c)
@@ -317,7 +313,7 @@ impl TopicConnection {
     fn measure(&mut self, partition: u32, deadline: Deadline) -> Result<()> {
         self.ensure_ready(deadline)?;
         let c = self.connection.as_mut().ok_or_else(not_connected)?;
-        retention::admit(c, &self.context.topic, partition, deadline)
+        retention::admit(c, &self.context.topic, partition, deadline.for_attempt())
             .inspect_err(|e| self.on_error(e))
     }
 
@@ -360,30 +356,14 @@ impl TopicConnection {
         self.used_ms = clock::coarse_ms();
     }
 
-    /// Sends `commands`. Reconnects and retries once if the connection failed before any byte was
-    /// written.
     #[inline]
     pub(super) fn send(&mut self, commands: &[u8], deadline: Deadline) -> Result<()> {
-        match self.try_send(commands, deadline) {
-            Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
-                self.connection = None;
-                self.ensure_ready(deadline)?;
-                self.try_send(commands, deadline)
-            }
-            sent => sent,
-        }
-    }
-
-    #[inline]
-    fn try_send(&mut self, commands: &[u8], deadline: Deadline) -> Result<()> {
-        let c = self.connection.as_mut().ok_or_else(not_connected)?;
-        c.send(commands, deadline.io_timeout())
+        self.connection_mut()?.send(commands, deadline.io_timeout())
     }
 
     #[inline(always)]
     pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
-        let c = self.connection.as_mut().ok_or_else(not_connected)?;
-        c.read_reply(deadline)
+        self.connection_mut()?.read_reply(deadline)
     }
 }
 

@@ -1,21 +1,28 @@
-//! The blocking calls of a publisher that are not multiplexed: routing, chunking and redirects.
+//! The blocking calls of a publisher that are not multiplexed: routing, chunking, and resending until the deadline.
 
-use std::{convert::identity, slice, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem, slice,
+    sync::Arc,
+    time::Duration,
+};
 
 use super::{
     context::{EncodeBuffers, PublishContext},
-    dedupe::{self, PublishAck},
+    dedupe::PublishAck,
     delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
     durability::not_durable,
-    encoder::Encoder,
-    pipeline::{Pipeline, ReplyKind, parse_ack},
+    encoder::{Encoder, parse_xadd_reply},
+    marker::Dedupe,
+    pipeline::{CHUNK_BYTES, Pipeline},
     record::Record,
+    recovery::{SendResult, Timeouts, is_outage, resolve},
     topic_connection::{TopicConnection, release_if_large},
 };
 use crate::{
-    error::{Error, Outcome, Result},
-    net::{RedirectState, follow_redirects, is_redirect},
-    runtime::Deadline,
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{RedirectState, is_redirect},
+    runtime::{Deadline, random},
     scripts::with_eval_fallback,
 };
 
@@ -24,6 +31,10 @@ use crate::{
 pub(super) struct TopicWriter {
     pub(super) connection: TopicConnection,
     pipeline: Pipeline,
+    /// The partition and result of each message of the current chunk.
+    results: Vec<(u32, SendResult)>,
+    /// The partitions in which a message of the current batch has failed, and the error for the later ones.
+    blocked: BTreeMap<u32, Error>,
     encode_buffers: EncodeBuffers,
     /// Scratch buffer for delay queue items.
     item: Vec<u8>,
@@ -34,6 +45,8 @@ impl TopicWriter {
         Self {
             connection,
             pipeline: Pipeline::default(),
+            results: Vec::new(),
+            blocked: BTreeMap::new(),
             encode_buffers: EncodeBuffers::default(),
             item: Vec::new(),
         }
@@ -59,43 +72,53 @@ impl TopicWriter {
     #[inline]
     fn publish_one(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
         let published = match self.try_publish(m, deadline) {
-            Err(e) => self.retry_if_redirected(e, m, deadline),
-            published => published,
+            Ok((_, SendResult::Stored(ack))) => Ok(ack),
+            Ok(failed) => self.recover_one(failed, m, deadline),
+            Err(e) => self.recover_one((0, SendResult::Unsent(e)), m, deadline),
         };
-        self.end_call();
+        self.connection.mark_idle();
         published.inspect_err(|e| self.context().counts.count_failure(e))
     }
 
-    fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+    /// Makes the first attempt. An error means that nothing was sent.
+    #[inline]
+    fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<(u32, SendResult)> {
         let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
         let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         let partition = encoder.route(m, || encoder.next_partition())?;
         c.admit(&encoder, partition, deadline)?;
+        if dedupe.is_some() || m.size() >= encoder.context().min_writer_bytes {
+            pipeline.begin(&encoder);
+            pipeline.push(&encoder, partition, &entry, dedupe);
+            self.results.clear();
+            self.run_pipeline(&encoder, deadline);
+            return Ok(self.results.swap_remove(0));
+        }
         encoder.debit(partition, m.size());
-        let add_context = |e| encoder.add_context(e, partition);
-        let ack = match dedupe {
-            None => pipeline.run_one(
-                c,
-                deadline,
-                add_context,
-                |out| encoder.append(out, &entry, partition),
-                |reply| parse_ack(&encoder, reply, partition, ReplyKind::Entry(1)),
-            ),
-            Some(dedupe) => with_eval_fallback(|mode| {
-                pipeline.run_one(
-                    c,
-                    deadline,
-                    add_context,
-                    |out| dedupe::encode(&encoder, out, &entry, dedupe, partition, mode),
-                    |reply| parse_ack(&encoder, reply, partition, ReplyKind::Deduplicated),
-                )
-            }),
-        }?;
-        c.context().trace.record_stored(partition, ack.id);
-        c.confirm(ack.repeated.then_some(partition), deadline)
-            .map_err(|e| not_durable(&e, &[ack.id], None))?;
-        Ok(ack)
+        let stamp = encoder.tail(partition).stamp();
+        let id = pipeline.run_one(
+            c,
+            deadline.for_attempt(),
+            |out| encoder.append_inline(out, &entry, partition, Some(stamp.token)),
+            |reply| parse_xadd_reply(reply.head(), reply.contents()),
+        );
+        Ok((partition, encoder.finish_write(stamp, id)))
+    }
+
+    /// Continues a call whose first attempt has `failed`.
+    #[cold]
+    pub(super) fn recover_one(
+        &mut self,
+        failed: (u32, SendResult),
+        m: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
+        self.begin_batch();
+        self.results.push(failed);
+        self.recover(slice::from_ref(m), deadline);
+        self.connection.mark_idle();
+        self.results.swap_remove(0).1.into_result()
     }
 
     /// Adds a message to its delay queue.
@@ -106,10 +129,19 @@ impl TopicWriter {
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
         let context = Arc::clone(self.context());
-        let attempt = || self.try_schedule(m, when, deadline);
-        let schedule = || follow_redirects(&context.target, deadline, attempt);
+        // The item may be published before a resend arrives, so a marker has to outlast the call.
+        let mut id = [0; 32];
+        let _ = hex::encode_to_slice(random::bytes::<16>(), &mut id);
+        let marker = Dedupe {
+            id: &id,
+            ttl: 2 * context.timeout.max(Duration::from_secs(1)),
+        };
+        // A resend must go to the same partition.
+        let mut partition = None;
+        let attempt = |w: &mut Self| w.try_schedule(m, when, marker, &mut partition, deadline);
+        let schedule = || self.repeat(deadline, attempt);
         let scheduled = context.with_span(slice::from_ref(m), schedule, error_of);
-        self.end_call();
+        self.connection.mark_idle();
         scheduled.inspect_err(|e| context.counts.count_failure(e))
     }
 
@@ -117,6 +149,8 @@ impl TopicWriter {
         &mut self,
         m: &Record<'_>,
         when: DeliveryTime,
+        marker: Dedupe<'_>,
+        partition: &mut Option<u32>,
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
         let (c, pipeline, item) = (&mut self.connection, &mut self.pipeline, &mut self.item);
@@ -124,34 +158,28 @@ impl TopicWriter {
         let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         encoder.require_plain("delayed messages")?;
-        let partition = encoder.route(m, || encoder.next_partition())?;
+        let routed = encoder.route(m, || encoder.next_partition())?;
+        let partition = *partition.get_or_insert(routed);
         c.admit_delayed(partition, m.size(), deadline)
             .map_err(|e| encoder.add_context(e, partition))?;
         let request = ScheduleRequest {
             entry: &entry,
-            dedupe,
+            marker: dedupe.unwrap_or(marker),
             partition,
             when,
         };
         let scheduled = with_eval_fallback(|mode| {
             pipeline.run_one(
                 c,
-                deadline,
-                identity,
+                reply_deadline(m.size(), deadline),
                 |out| delayed::encode_schedule(&encoder, out, item, request, mode),
-                |reply| {
-                    delayed::parse_schedule_reply(
-                        &encoder,
-                        reply.head(),
-                        reply.contents(),
-                        partition,
-                    )
-                },
+                |reply| delayed::parse_schedule_reply(&encoder, reply, partition),
             )
         });
         release_if_large(item);
-        let scheduled = scheduled.map_err(|e| encoder.add_context(e, partition))?;
-        c.confirm(scheduled.repeated().then_some(partition), deadline)
+        let found = scheduled.map_err(|e| encoder.add_context(e, partition))?;
+        let scheduled = delayed::count_scheduled(&encoder, found, dedupe.is_some());
+        c.confirm(found.repeated().then_some(partition), deadline)
             .map_err(|e| not_durable(&e, &[], Some(scheduled)))?;
         Ok(scheduled)
     }
@@ -162,11 +190,13 @@ impl TopicWriter {
         message: &ScheduledMessage,
         deadline: Deadline,
     ) -> Result<bool> {
-        let context = Arc::clone(self.context());
-        let attempt = || self.try_cancel(message, deadline);
-        let cancelled = follow_redirects(&context.target, deadline, attempt);
-        self.end_call();
-        cancelled.map_err(|e| e.with_operation("cancel"))
+        // After an unknown outcome, a repeated attempt could not report whether the message was published.
+        let cancelled = self.repeat(deadline, |w| match w.try_cancel(message, deadline) {
+            Err(e) if e.outcome() == Outcome::NotApplied => Err(e),
+            done => Ok(done),
+        });
+        self.connection.mark_idle();
+        cancelled.flatten().map_err(|e| e.with_operation("cancel"))
     }
 
     fn try_cancel(&mut self, message: &ScheduledMessage, deadline: Deadline) -> Result<bool> {
@@ -177,7 +207,6 @@ impl TopicWriter {
             pipeline.run_one(
                 c,
                 deadline,
-                identity,
                 |out| delayed::encode_cancel(&encoder, out, message, mode),
                 |reply| delayed::parse_cancel_reply(&encoder, reply.head(), reply.contents()),
             )
@@ -188,21 +217,43 @@ impl TopicWriter {
         Ok(cancelled)
     }
 
-    /// Publishes messages in one pipeline and appends one result for each to `results`.
-    pub(super) fn publish_batch<R: From<PublishAck>>(
+    /// Repeats an idempotent operation during an outage, until the deadline.
+    #[inline]
+    fn repeat<T>(
+        &mut self,
+        deadline: Deadline,
+        mut attempt: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let (mut retries, mut earlier) = (RedirectState::default(), None);
+        loop {
+            let e = match attempt(self) {
+                Err(e) => e,
+                done => return done,
+            };
+            let is_over = !is_outage(&e) || !retries.back_off(&e, deadline);
+            let e = match earlier {
+                Some(earlier) => merge_errors(earlier, e, deadline),
+                None => e,
+            };
+            if is_over {
+                return Err(e);
+            }
+            earlier = Some(e);
+        }
+    }
+
+    /// Publishes messages in order and appends one result for each to `results`.
+    pub(super) fn publish_batch(
         &mut self,
         messages: &[Record<'_>],
         deadline: Deadline,
-        results: &mut Vec<Result<R>>,
+        results: &mut Vec<Result<PublishAck>>,
     ) {
         if self.context().trace.has_spans() {
             let (context, first) = (Arc::clone(self.context()), results.len());
             let publish = || {
                 self.publish_all(messages, deadline, results);
-                results[first..]
-                    .iter()
-                    .find_map(|r| r.as_ref().err())
-                    .cloned()
+                results[first..].iter().find_map(error_of)
             };
             context.with_span(messages, publish, Option::clone);
         } else {
@@ -210,195 +261,203 @@ impl TopicWriter {
         }
     }
 
-    fn publish_all<R: From<PublishAck>>(
+    fn publish_all(
         &mut self,
-        messages: &[Record<'_>],
-        deadline: Deadline,
-        results: &mut Vec<Result<R>>,
+        mut rest: &[Record<'_>],
+        mut deadline: Deadline,
+        results: &mut Vec<Result<PublishAck>>,
     ) {
         let first = results.len();
-        self.publish_chunks(messages, deadline, results);
-        self.retry_redirected(messages, deadline, &mut results[first..]);
-        self.end_call();
+        self.begin_batch();
+        while !rest.is_empty() {
+            let encoder = match self.repeat(deadline, |w| w.connection.ensure_ready(deadline)) {
+                Ok(encoder) => encoder,
+                Err(e) => {
+                    results.extend(rest.iter().map(|_| Err(e.clone())));
+                    break;
+                }
+            };
+            self.pipeline.begin(&encoder);
+            for m in rest {
+                if self.pipeline.is_full(m.size()) {
+                    break;
+                }
+                self.push(&encoder, m, deadline);
+            }
+            let chunk;
+            (chunk, rest) = rest.split_at(self.pipeline.len());
+            self.run_pipeline(&encoder, deadline);
+            let mut outage = None;
+            if self.results.iter().any(|(_, r)| r.error().is_some()) {
+                self.recover(chunk, deadline);
+                outage = self.block_failed_partitions(&encoder);
+            }
+            results.extend(self.results.drain(..).map(|(_, r)| r.into_result()));
+            if let Some(e) = outage {
+                results.extend(rest.iter().map(|_| Err(e.clone())));
+                break;
+            }
+            deadline = Deadline::after(self.context().timeout);
+        }
+        self.connection.mark_idle();
         for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
             self.context().counts.count_failure(e);
         }
     }
 
-    /// Republishes a message if `e` is a cluster redirect.
-    #[cold]
-    pub(super) fn retry_if_redirected<R: From<PublishAck>>(
-        &mut self,
-        e: Error,
-        m: &Record<'_>,
-        deadline: Deadline,
-    ) -> Result<R> {
-        let mut result = [Err(e)];
-        self.retry_redirected(slice::from_ref(m), deadline, &mut result);
-        let [result] = result;
-        result
+    fn begin_batch(&mut self) {
+        self.pipeline.begin_batch();
+        self.results.clear(); // An earlier call may have panicked.
+        self.blocked.clear();
     }
 
-    /// Republishes redirected messages in order.
-    fn retry_redirected<R: From<PublishAck>>(
-        &mut self,
-        messages: &[Record<'_>],
-        deadline: Deadline,
-        results: &mut [Result<R>],
-    ) {
-        let mut redirects = RedirectState::default();
-        loop {
-            let retries = retryable_redirects(results);
-            let Some(first) = retries.first() else {
-                return;
-            };
-            let rejection = error_of(&results[*first]);
-            if let Some(e) =
-                rejection.and_then(|e| redirects.on_error(e, &self.context().target, deadline))
-            {
-                results[*first] = Err(e);
-                return;
+    /// Adds a message to the chunk.
+    #[inline(always)]
+    fn push(&mut self, encoder: &Encoder, m: &Record<'_>, deadline: Deadline) {
+        let p = match encoder.route(m, || encoder.next_partition()) {
+            Ok(p) => p,
+            Err(e) => return self.pipeline.push_rejected(0, e),
+        };
+        let entry = (encoder.context()).entry_with_dedupe(m, &mut self.encode_buffers);
+        let pushed = entry.and_then(|(entry, dedupe)| {
+            if let Some(e) = self.blocked.get(&p) {
+                return Err(e.clone());
             }
-            let messages: Vec<_> = retries.iter().map(|i| messages[*i].clone()).collect();
-            let mut done = Vec::with_capacity(retries.len());
-            self.publish_chunks(&messages, deadline, &mut done);
-            // Keep the redirect error, which is more informative than a timeout.
-            let is_late = |e: &Error| {
-                e.outcome() == Outcome::NotApplied
-                    && !is_redirect(e)
-                    && deadline.remaining().is_zero()
+            (self.pipeline).admit(&mut self.connection, encoder, p, deadline)?;
+            self.pipeline.push(encoder, p, &entry, dedupe);
+            Ok(())
+        });
+        if let Err(e) = pushed {
+            self.pipeline.push_rejected(p, e);
+        }
+    }
+
+    /// Sends the chunk and appends to `self.results`.
+    fn run_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
+        let timeouts = timeouts(self.pipeline.bytes(), deadline);
+        (self.pipeline).run(&mut self.connection, encoder, timeouts, &mut self.results);
+    }
+
+    /// Resolves and resends the messages of a chunk that an outage has affected, until the deadline.
+    #[cold]
+    fn recover(&mut self, chunk: &[Record<'_>], deadline: Deadline) {
+        let mut results = mem::take(&mut self.results);
+        let (mut retries, mut failed_sends) = (RedirectState::default(), vec![0; chunk.len()]);
+        let mut is_first = !deadline.remaining().is_zero();
+        while let Some(cause) = results.iter().find_map(|result| self.retry_cause(result))
+            && (mem::take(&mut is_first) && cause.kind() == ErrorKind::Io
+                || retries.back_off(cause, deadline))
+        {
+            let encoder = match self.connection.ensure_ready(deadline) {
+                Ok(encoder) => encoder,
+                Err(e) => {
+                    let waiting = results.iter_mut().filter(|r| self.retry_cause(r).is_some());
+                    waiting.for_each(|(_, result)| result.set_error(&e));
+                    continue;
+                }
             };
-            for (i, result) in retries.into_iter().zip(done) {
-                if !result.as_ref().is_err_and(is_late) {
-                    results[i] = result;
+            let timeouts = || timeouts(0, deadline);
+            resolve(&mut self.connection, &encoder, &mut results, &timeouts);
+            self.pipeline.begin_retry();
+            self.pipeline.begin(&encoder);
+            let doubts = results
+                .iter()
+                .filter(|(_, r)| matches!(r, SendResult::InDoubt(_)));
+            let in_doubt: BTreeSet<_> = doubts.map(|(partition, _)| *partition).collect();
+            let mut resent = Vec::new();
+            for (i, (result, m)) in results.iter_mut().zip(chunk).enumerate() {
+                // A keyless message is routed again, and must not join a partition that is in doubt either.
+                let is_keyless = m.key.is_empty() && m.partition.is_none();
+                if in_doubt.contains(&result.0) || is_keyless && !in_doubt.is_empty() {
+                    continue;
+                }
+                result.1.limit_sends(m.size(), &mut failed_sends[i]);
+                if self.retry_cause(result).is_some() {
+                    self.push(&encoder, m, deadline);
+                    resent.push(i);
                 }
             }
-        }
-    }
-
-    /// Appends one result per message. After a connection error, the remaining messages fail unsent.
-    fn publish_chunks<R: From<PublishAck>>(
-        &mut self,
-        mut rest: &[Record<'_>],
-        mut deadline: Deadline,
-        results: &mut Vec<Result<R>>,
-    ) {
-        self.pipeline.begin_batch();
-        while !rest.is_empty() {
-            let sent = self.connection.ensure_ready(deadline).and_then(|encoder| {
-                rest = &rest[self.fill_pipeline(&encoder, rest, deadline)..];
-                (self.pipeline).run(&mut self.connection, &encoder, &mut deadline, results)
-            });
-            let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
-            if let Err(e) = sent {
-                c.disconnect();
-                pipeline.confirm(c, deadline, results);
-                let e = c.context().add_context(e).with_outcome(Outcome::NotApplied);
-                return results.extend(rest.iter().map(|_| Err(e.clone())));
-            }
-            if rest.is_empty() || pipeline.must_reconnect() {
-                pipeline.confirm(c, deadline, results);
-            }
-            deadline = Deadline::after(c.context().timeout);
-        }
-    }
-
-    /// Encodes as many messages as fit into one chunk, and returns their number.
-    fn fill_pipeline(
-        &mut self,
-        encoder: &Encoder,
-        messages: &[Record<'_>],
-        deadline: Deadline,
-    ) -> usize {
-        let (context, pipeline) = (encoder.context(), &mut self.pipeline);
-        pipeline.begin(encoder);
-        for m in messages {
-            if pipeline.is_full(m.size()) {
-                break;
-            }
-            let pushed = encoder.route(m, || encoder.next_partition()).and_then(|p| {
-                let (entry, dedupe) = context.entry_with_dedupe(m, &mut self.encode_buffers)?;
-                pipeline.admit(&mut self.connection, encoder, p, deadline)?;
-                pipeline.push(encoder, p, &entry, dedupe);
-                Ok(())
-            });
-            if let Err(e) = pushed {
-                pipeline.push_rejected(0, e);
+            self.run_pipeline(&encoder, deadline);
+            for (i, (partition, mut result)) in resent.into_iter().zip(self.results.drain(..)) {
+                if let (SendResult::Unsent(e), Some(earlier)) = (&result, results[i].1.error()) {
+                    result = SendResult::Unsent(merge_errors(earlier.clone(), e.clone(), deadline));
+                }
+                results[i] = (partition, result);
             }
         }
-        pipeline.len()
+        self.results = results;
     }
 
-    #[inline]
-    fn end_call(&mut self) {
-        self.connection.mark_idle();
-        self.pipeline.shrink();
+    /// Returns the error of a message if another attempt can end it.
+    fn retry_cause<'a>(&self, (partition, result): &'a (u32, SendResult)) -> Option<&'a Error> {
+        result.error().filter(|e| match result {
+            SendResult::Unsent(_) => is_outage(e) && !self.blocked.contains_key(partition),
+            SendResult::InDoubt(_) => e.is_retryable(),
+            SendResult::Stored(_) | SendResult::Undecided(_) => false,
+        })
+    }
+
+    /// Keeps the later messages of the batch from overtaking those that the caller may retry. Returns their error
+    /// if the outage affects all partitions.
+    #[cold]
+    fn block_failed_partitions(&mut self, encoder: &Encoder) -> Option<Error> {
+        let mut outage = None;
+        for (partition, result) in &self.results {
+            let Some(cause) = result.error().filter(|e| e.is_retryable()) else {
+                continue;
+            };
+            let e = self
+                .blocked
+                .entry(*partition)
+                .or_insert_with(|| match result {
+                    SendResult::Unsent(e) if e.outcome() == Outcome::NotApplied => e.clone(),
+                    _ => {
+                        let reason = "not sent, because an earlier message may not be stored";
+                        let e =
+                            Error::new(ErrorKind::Io, "publish", reason).with_source(cause.clone());
+                        encoder.add_context(e, *partition)
+                    }
+                });
+            if !encoder.is_spread() && is_outage(cause) {
+                outage.get_or_insert_with(|| e.clone());
+            }
+        }
+        outage
     }
 }
 
-/// Returns the indexes of redirected messages that can be retried without reordering.
-fn retryable_redirects<R>(results: &[Result<R>]) -> Vec<usize> {
-    // A single message waits for its cluster node. A batch does not, because it serves other nodes too.
-    let waits_for_node = |e: &Error| {
-        results.len() == 1
-            && e.is_node_failure()
-            && e.is_retryable()
-            && e.outcome() == Outcome::NotApplied
-    };
-    let refused = |i: &usize| {
-        results[*i]
-            .as_ref()
-            .is_err_and(|e| is_redirect(e) || waits_for_node(e))
-    };
-    let Some(first) = (0..results.len()).find(refused) else {
-        return Vec::new();
-    };
-    let may_be_stored = |r: &Result<R>| match r {
-        Ok(_) => true,
-        Err(e) => e.outcome() != Outcome::NotApplied,
-    };
-    let last = results.iter().rposition(may_be_stored);
-    // After a partition moves, its old node rejects all later messages too. Other errors are safe
-    // to retry only if no later message may have been stored.
-    let keeps_order = |i: &usize| match &results[*i] {
-        Err(e) if last > Some(*i) => matches!(e.server_code(), Some("MOVED" | "ASK" | "READONLY")),
-        _ => true,
-    };
-    let refused = (first..results.len()).filter(refused);
-    refused.filter(keeps_order).collect()
+/// Returns the deadline for the reply to `bytes` of messages. Large ones may need all the time for one attempt.
+#[inline]
+fn reply_deadline(bytes: usize, deadline: Deadline) -> Deadline {
+    if bytes > 2 * CHUNK_BYTES {
+        deadline
+    } else {
+        deadline.for_attempt()
+    }
+}
+
+fn timeouts(bytes: usize, deadline: Deadline) -> Timeouts {
+    Timeouts {
+        reply: reply_deadline(bytes, deadline),
+        call: deadline,
+        max_wait: Duration::MAX,
+    }
+}
+
+/// Returns the error of a call in which two attempts have failed.
+#[cold]
+fn merge_errors(earlier: Error, later: Error, deadline: Deadline) -> Error {
+    match (earlier.outcome(), later.outcome()) {
+        // A redirect is more informative than the timeout of the last attempt.
+        (_, Outcome::NotApplied) if is_redirect(&earlier) && deadline.remaining().is_zero() => {
+            earlier
+        }
+        (_, Outcome::NotApplied) if earlier.kind() == ErrorKind::NotDurable => earlier,
+        (Outcome::Unknown, _) => later.with_outcome(Outcome::Unknown),
+        _ => later,
+    }
 }
 
 pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {
     result.as_ref().err().cloned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::error::ErrorKind;
-
-    #[test]
-    fn redirect_retries_preserve_order() {
-        let of = |text: &str| match text {
-            "" => Ok(()),
-            "lost" => {
-                Err(Error::new(ErrorKind::Io, "publish", "lost").with_outcome(Outcome::Unknown))
-            }
-            rejection => Err(Error::server("publish", rejection.as_bytes())),
-        };
-        for (results, retries) in [
-            (&["", "", ""][..], &[][..]),
-            (&["TRYAGAIN"], &[0]),
-            (&["OOM"], &[]),
-            // Only one of the partitions has moved.
-            (&["MOVED 7 a:1", "", "MOVED 7 a:1", ""], &[0, 2]),
-            (&["", "ASK 7 a:1", "ASK 7 a:1"], &[1, 2]),
-            // A retry could land after a later message.
-            (&["TRYAGAIN", "", "TRYAGAIN", "OOM", "CLUSTERDOWN"], &[2, 4]),
-            (&["CLUSTERDOWN", "TRYAGAIN", "lost"], &[]),
-        ] {
-            let given: Vec<_> = results.iter().map(|text| of(text)).collect();
-            assert_eq!(retryable_redirects(&given), retries, "{results:?}");
-        }
-    }
 }

@@ -30,6 +30,12 @@ pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
     arg(out, value);
 }
 
+/// Like [`pair`], for a decimal value.
+#[inline]
+pub(crate) fn number_pair(out: &mut Vec<u8>, name: [u8; 1], n: u64) {
+    pair(out, name, decimal(&mut [0; 20], n));
+}
+
 /// Adds the concatenation of two slices as one argument.
 pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
     write_header(out, b'$', first.len() + then.len());

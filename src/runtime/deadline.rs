@@ -14,6 +14,7 @@ pub(crate) struct Deadline {
 
 /// Upper bound on the coarse clock's resolution.
 const TICK_MS: u64 = 10;
+const MIN_ATTEMPT_MS: u64 = 1000;
 
 impl Deadline {
     pub(crate) fn after(timeout: Duration) -> Self {
@@ -53,6 +54,21 @@ impl Deadline {
     /// rejection into an unknown outcome.
     pub(crate) fn reply_reserve(self) -> Duration {
         (self.timeout / 4).min(Duration::from_secs(1))
+    }
+
+    /// Returns the deadline for an attempt that is repeated if it gets no reply. The first one gets half of the time,
+    /// unless that is so short that reconnecting would be slower than waiting.
+    #[inline]
+    pub(crate) fn for_attempt(self) -> Self {
+        let (now_ms, half_ms) = (clock::coarse_ms(), self.timeout_ms / 2);
+        if half_ms < MIN_ATTEMPT_MS || now_ms > self.started_ms() + half_ms / 2 {
+            return self;
+        }
+        Self {
+            at_ms: now_ms + half_ms,
+            timeout_ms: half_ms,
+            timeout: Duration::from_millis(half_ms),
+        }
     }
 
     fn remaining_ms(self) -> u64 {

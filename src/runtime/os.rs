@@ -6,8 +6,7 @@ compile_error!("streamlane supports only Linux and macOS; on Windows, build it u
 #[cfg(not(loom))]
 pub(super) use self::imp::{BOOT_CLOCK, COARSE_CLOCK};
 pub(crate) use self::imp::{
-    MAX_SOCKET_PATH, SEND_FLAGS, configure_socket, enable_user_timeout, has_exited, pid_scope,
-    start_time,
+    MAX_SOCKET_PATH, SEND_FLAGS, configure_socket, has_exited, pid_scope, start_time,
 };
 
 #[cfg(target_os = "linux")]
@@ -39,11 +38,6 @@ mod imp {
             return Ok(());
         }
         socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
-    }
-
-    /// Turns the timeout set by [`configure_socket`] on or off. Has no effect on Unix sockets.
-    pub(crate) fn enable_user_timeout(socket: &Socket, enable: bool) {
-        let _ = socket.set_tcp_user_timeout(enable.then_some(USER_TIMEOUT));
     }
 
     /// Identifies the boot, host name and namespaces in which this process sees PIDs and start times.
@@ -109,8 +103,6 @@ mod imp {
     pub(crate) fn configure_socket(socket: &Socket, _domain: Domain) -> io::Result<()> {
         socket.set_write_timeout(Some(Duration::from_millis(1)))
     }
-
-    pub(crate) fn enable_user_timeout(_socket: &Socket, _enable: bool) {}
 
     /// macOS reports boots and start times only through `sysctl`, which requires unsafe code.
     pub(crate) fn pid_scope() -> Option<String> {

@@ -44,6 +44,7 @@ scripts! {
     PUBLISH_EXTERNAL = "publish_external", [];
     PUBLISH_DEDUPED = "publish_deduped", ["clock", "map", "packed", "packed_id", "entry_id"];
     PUBLISH_PACKED = "publish_packed", ["clock", "map", "stream_id", "packed", "packed_id", "packed_trim"];
+    FIND_TOKENS = "find_tokens", "allow-oom", ["map", "stream_id", "packed_trim"];
     FORWARD = "forward", ["stream_id"];
 
     // Locks and idempotency

@@ -180,6 +180,7 @@ fn published(p: &PublishStats) -> Value {
         "stored": p.stored,
         "refused": p.refused,
         "unknown": p.unknown,
+        "possible_duplicates": p.possible_duplicates,
         "repeated": p.repeated,
         "dropped": p.dropped,
         "returned": p.returned,

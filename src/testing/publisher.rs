@@ -147,7 +147,7 @@ impl MemoryPublisher {
     }
 
     /// Makes the next successful publish or cancellation take effect, but return a timeout with
-    /// [`Outcome::Unknown`]. Each call loses one reply.
+    /// [`Outcome::Unknown`], as in an outage that outlasts `publish_timeout`. Each call loses one reply.
     pub fn lose_next_reply(&self) {
         self.0.lock().lost_replies += 1;
     }

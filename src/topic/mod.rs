@@ -42,5 +42,5 @@ pub(crate) use self::{
     pauses::Pauses,
     state::{Topic, read_partition_count},
     stream_users::{leave_streams, register_consumer, stream_users},
-    tail::{PartitionTail, TopicTails},
+    tail::{PartitionTail, Stamp, TopicTails},
 };

@@ -1,6 +1,7 @@
 //! Detects and records that a failover lost messages that this process had published or read.
 //!
-//! The *tail* of a partition is its newest entries, which replication may not have copied yet.
+//! The *tail* of a partition is its newest entries, which replication may not have copied yet. The last
+//! published ID also bounds the search for a message whose reply was lost.
 
 use std::{
     collections::VecDeque,
@@ -16,8 +17,8 @@ use crate::{
     commands::{Presence, find_entry, history_id},
     error::Result,
     metrics::{Loss, report_loss},
-    net::{Connection, HistoryId, Target},
-    runtime::clock,
+    net::{ClientId, Connection, HistoryId, Target},
+    runtime::{clock, random},
     wire::StreamId,
 };
 
@@ -30,6 +31,9 @@ const LOSS_REPORT_MS: u64 = 600_000;
 
 /// Limits the samples that a burst of connects can displace before the next check.
 const MAX_CONNECT_SAMPLES: u64 = 16;
+
+/// Covers the error of estimating the server's clock.
+const CLOCK_MARGIN_MS: u64 = 1000;
 
 /// The published IDs and the latest loss of one topic.
 #[derive(Debug, Default)]
@@ -53,6 +57,44 @@ pub(crate) struct PartitionTail {
     ids: Mutex<RecentIds>,
     /// The server at the last check.
     server: Mutex<Option<HistoryId>>,
+    /// The latest connection that failed, and the last ID that it can have written.
+    failed_client: Mutex<Option<(ClientId, StreamId)>>,
+}
+
+/// Identifies a write, so that its entry can be found if the reply is lost.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stamp {
+    pub(crate) partition: u32,
+    /// A 63-bit integer, which Redis stores compactly.
+    pub(crate) token: u64,
+    /// An ID that was returned before the write, or 0-0.
+    previous: StreamId,
+    /// The coarse time before the write.
+    sent_ms: u64,
+    /// How far the clock of the server that returned `previous` is ahead of the coarse clock.
+    clock_offset_ms: Option<u64>,
+}
+
+impl Stamp {
+    /// Returns an ID that precedes the entry, if it was stored. `now_ms` is the time that the server has just reported.
+    ///
+    /// For a quiet publisher, `previous` is far back or trimmed, so the time of the write is a better bound. After a
+    /// failover, either server can have stored the entry, so the slower clock counts.
+    pub(crate) fn bound(&self, now_ms: Option<u64>) -> StreamId {
+        let Some(now_ms) = now_ms else {
+            return self.previous;
+        };
+        let here = now_ms.saturating_sub(clock::coarse_ms().saturating_sub(self.sent_ms));
+        let there = self
+            .clock_offset_ms
+            .map_or(here, |offset| self.sent_ms.wrapping_add(offset));
+        let by_time = StreamId::new(here.min(there).saturating_sub(CLOCK_MARGIN_MS), 0);
+        if self.previous.ms() > here + CLOCK_MARGIN_MS {
+            // This server may have lost `previous`, and then generates lower IDs.
+            return by_time;
+        }
+        by_time.max(self.previous)
+    }
 }
 
 #[derive(Debug)]
@@ -63,6 +105,9 @@ struct RecentIds {
     samples: VecDeque<StreamId>,
     /// The samples taken for new connections since the last check.
     connect_samples: u64,
+    next_token: u64,
+    /// See [`Stamp`].
+    clock_offset_ms: Option<u64>,
 }
 
 impl RecentIds {
@@ -133,8 +178,11 @@ impl TopicTails {
                 last: id,
                 samples: VecDeque::with_capacity(MAX_SAMPLES),
                 connect_samples: 0,
+                next_token: u64::from_ne_bytes(random::bytes()) >> 2,
+                clock_offset_ms: None,
             }),
             server: Mutex::new(server),
+            failed_client: Mutex::default(),
         });
         self.watched.lock().push(Arc::downgrade(&tail));
         tail
@@ -203,8 +251,36 @@ impl PartitionTail {
         let mut ids = self.ids.lock();
         if ids.last.ms() / PERIOD_MS != id.ms() / PERIOD_MS {
             ids.sample_last();
+            ids.clock_offset_ms = Some(id.ms().wrapping_sub(clock::coarse_ms()));
         }
         ids.last = id;
+    }
+
+    /// Returns the stamp for a write that follows.
+    #[inline]
+    pub(crate) fn stamp(&self) -> Stamp {
+        let mut ids = self.ids.lock();
+        ids.next_token += 1;
+        Stamp {
+            partition: self.partition,
+            token: ids.next_token,
+            previous: ids.last,
+            sent_ms: clock::coarse_ms(),
+            clock_offset_ms: ids.clock_offset_ms,
+        }
+    }
+
+    /// Returns the last ID that a failed connection can have written, if that is known.
+    pub(crate) fn last_id_of(&self, client: &ClientId) -> Option<StreamId> {
+        let failed = self.failed_client.lock();
+        failed
+            .as_ref()
+            .filter(|(known, _)| known == client)
+            .map(|(_, id)| *id)
+    }
+
+    pub(crate) fn set_last_id_of(&self, client: ClientId, id: StreamId) {
+        *self.failed_client.lock() = Some((client, id));
     }
 
     fn clear(&self) {

@@ -14,6 +14,8 @@ const TRACEPARENT: &[u8; 1] = b"p";
 const HEADERS: &[u8; 1] = b"h";
 /// The field that references an externally stored body.
 pub(crate) const REFERENCE: &[u8; 1] = b"x";
+/// The last field of an entry that its publisher can search for after a lost reply. Readers ignore it.
+pub(crate) const TOKEN: &[u8; 1] = b"u";
 
 /// The meaning of an entry's field name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

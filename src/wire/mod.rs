@@ -32,7 +32,7 @@ pub use self::{
 };
 pub(crate) use self::{
     dead_letter::{DeadLetterMetadata, FIRST_ID, MAX_FIELDS, PAYLOAD_MISSING, ParsedDeadLetter},
-    entry::{Entry, Field, REFERENCE},
+    entry::{Entry, Field, REFERENCE, TOKEN},
     existing::{ExistingStreams, FieldMap},
     headers::{MAX_ATTEMPTS_LEN, max_attempts, pack, pack_one},
     id::MAX_ID_BYTES,

@@ -2,6 +2,7 @@
 //!
 //! An entry has two fields. `packed` is the number of messages. The other is the *block*: `messages`, or `lz4` if it
 //! is compressed in the LZ4 block format. In a block, each message is a RESP array of its field names and values.
+//! A [token](super::TOKEN) can follow.
 //!
 //! The messages of a partition are numbered from 1. This *offset* is the sequence part of a message's ID, and an entry
 //! has the ID of its last message. All messages of an entry have the same millisecond part.
@@ -46,7 +47,7 @@ pub(crate) fn unpack((id, fields): (StreamId, Vec<Pair>)) -> Vec<(StreamId, Vec<
 }
 
 fn try_unpack(id: StreamId, fields: &[Pair]) -> Option<Vec<(StreamId, Vec<Pair>)>> {
-    let [(name, count), (kind, block)] = fields else {
+    let [(name, count), (kind, block), ..] = fields else {
         return None;
     };
     let first = first_id(id, name, count)?;

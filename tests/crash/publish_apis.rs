@@ -83,6 +83,11 @@ impl PublishApi {
         matches!(self, Dedupe | DedupeBatch | Outbox | StateStore | Forwarder)
     }
 
+    /// Returns whether the API finds out by itself whether a message was stored.
+    pub fn resends(self) -> bool {
+        !matches!(self, Self::Outbox | Self::StateStore | Self::Forwarder)
+    }
+
     pub fn batch_size(self) -> u64 {
         use PublishApi::{Batch, Buffered, DedupeBatch, JsonBatch};
         match self {

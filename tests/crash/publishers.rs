@@ -115,14 +115,13 @@ fn killed_server_keeps_acknowledged_messages_without_duplicates() {
             await_growth(&server, &lengths(&server), 1);
         }
     });
-    assert!(
-        all_counts.iter().any(|(_, t)| t.unknown > 0),
-        "{all_counts:?}"
-    );
+    for (api, counts) in all_counts {
+        assert!(!api.resends() || counts.unknown == 0, "{api:?}: {counts}");
+    }
 }
 
 #[test]
-fn lost_replies_report_unknown_without_duplicates() {
+fn lost_replies_are_resolved_or_report_unknown_without_duplicates() {
     let _serial = serial_guard();
     let outages = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(40);
     let mut rng = Rng::new("lost replies");
@@ -147,7 +146,7 @@ fn lost_replies_report_unknown_without_duplicates() {
         }
     });
     for (api, counts) in all_counts {
-        assert!(counts.unknown > 0, "{api:?}: {counts}");
+        assert_eq!(counts.unknown == 0, api.resends(), "{api:?}: {counts}");
     }
 }
 
@@ -216,7 +215,7 @@ fn publish_while(
 
 /// Connects with one topic per API.
 fn open(url: &str) -> Streams {
-    let settings = Settings::default().url(url);
+    let settings = Settings::default().url(url).publish_timeout(WAIT_TIMEOUT);
     let topic = |s: Settings, api: &PublishApi| s.with_topic(api.topic(), untrimmed());
     Streams::open(PublishApi::ALL.iter().fold(settings, topic)).unwrap()
 }

@@ -45,10 +45,16 @@ pub fn stream_len(server: &PrivateServer, topic: &str, partition: u32) -> i64 {
     len.unwrap().int().unwrap()
 }
 
-/// Every entry of a partition: its id and its fields.
+/// Every entry of a partition: its id and its fields, without the publisher's token.
 pub fn entries(server: &PrivateServer, topic: &str, partition: u32) -> Vec<(String, Vec<String>)> {
     let range = server.command(&["XRANGE", &stream_key(topic, partition), "-", "+"]);
-    let text = |fields: &Reply| fields.items().iter().map(Reply::text).collect();
+    let text = |fields: &Reply| {
+        let pairs = fields
+            .items()
+            .chunks(2)
+            .filter(|pair| pair[0].text() != "u");
+        pairs.flatten().map(Reply::text).collect()
+    };
     let range = range.unwrap();
     let pair = |e: &Reply| (e.items()[0].text(), text(&e.items()[1]));
     range.items().iter().map(pair).collect()

@@ -7,6 +7,7 @@ use std::{
 };
 
 use streamlane::{
+    admin::entries::StoredEntry,
     config::TopicSettings,
     idempotency::{ForwardResult, SourcePosition},
     metrics::PublishStats,
@@ -61,6 +62,20 @@ pub fn assert_publish_fails<T: std::fmt::Debug>(
     let e = result.unwrap_err();
     assert_eq!((e.kind(), e.outcome()), (kind, outcome), "{e}");
     e
+}
+
+/// Returns all messages of a partition.
+pub fn stored_messages(streams: &Streams, topic: &str, partition: u32) -> Result<Vec<StoredEntry>> {
+    let (entries, mut all, mut from) =
+        (streams.admin().entries(topic, partition), Vec::new(), None);
+    loop {
+        let page = entries.page(from, 10_000)?;
+        all.extend(page.items);
+        from = page.next;
+        if from.is_none() {
+            return Ok(all);
+        }
+    }
 }
 
 pub fn publish_stats(streams: &Streams) -> PublishStats {

@@ -15,7 +15,7 @@ use crate::{
     topic::require_time_ids,
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
-        hash_tag, pack_one, packed, slot_of,
+        TOKEN, hash_tag, pack_one, packed, slot_of,
     },
 };
 
@@ -358,6 +358,7 @@ fn copy_fields<'a>(
         // Other applications read the stream, so the entry must be an exact copy.
         return (letter.omitted == 0).then_some(fields);
     }
+    fields.retain(|(name, _)| name != TOKEN);
     letter.message_type()?;
     let lost = letter.lost_body();
     if lost.is_none() && (letter.body().is_none() || letter.reference().is_some()) {

@@ -86,8 +86,8 @@ impl Unpacker<'_> {
             return self.push_whole(entry, 1);
         };
         let block = match (entry.pairs, text().of(bytes), text()) {
-            (2, MESSAGES, block) => Some(block),
-            (2, LZ4, block) => arena.append_with(MAX_BLOCK_BYTES, |bytes, out| {
+            (2.., MESSAGES, block) => Some(block),
+            (2.., LZ4, block) => arena.append_with(MAX_BLOCK_BYTES, |bytes, out| {
                 lz4_flex::block::decompress_into(block.of(bytes), out).ok()
             }),
             _ => None,

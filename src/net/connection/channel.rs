@@ -33,8 +33,8 @@ pub(in crate::net) trait CommandRouter: Send + Sync {
     /// Excludes the nodes of earlier writes from the next `WAIT`.
     fn forget_writes(&mut self);
 
-    /// Returns the link of the last successful write.
-    fn last_written_link(&self) -> usize;
+    /// Returns the link of the last successful write, and how often its socket was replaced.
+    fn last_written_link(&self) -> (usize, u32);
 
     /// Returns whether `link` has writes that no `WAIT` has confirmed. Fails if none can confirm them.
     fn needs_wait(&self, link: usize) -> Result<bool>;
@@ -47,9 +47,6 @@ pub(in crate::net) trait CommandRouter: Send + Sync {
 
     /// Sends complete commands.
     fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()>;
-
-    /// See [`Connection::buffer_replies`](super::Connection::buffer_replies).
-    fn buffer_replies(&mut self, home: &mut NodeConnection, timeout: Duration) -> Option<Vec<u16>>;
 
     /// Reads the next bytes of the replies.
     fn recv(

@@ -94,7 +94,6 @@ impl Connector<'_> {
                 process: Process::default(),
                 broken: AtomicBool::new(false),
                 demotions,
-                stall_hook: None,
                 login: login.map(Box::new),
             };
             Ok(Connection::new(node, replies))

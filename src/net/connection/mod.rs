@@ -1,7 +1,7 @@
 //! A single-threaded connection. It is closed permanently as soon as requests and replies may be out
 //! of sync.
 //!
-//! - `channel` holds its sockets, `node` is the socket to one server, and `stall` waits if that server is paused.
+//! - `channel` holds its sockets, and `node` is the socket to one server.
 //! - `error_context` adds the command and key to errors.
 //! - `connector` opens connections, `set` closes them after a failover, and `duplex` shares one between
 //!   a reader and a writer.
@@ -14,7 +14,6 @@ mod error_context;
 mod history_id;
 mod node;
 mod set;
-mod stall;
 
 use std::{
     fmt, mem,
@@ -56,10 +55,10 @@ const SEND_BUFFER_BYTES: usize = 4096;
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// Identifies the socket that made a write. Only a `WAIT` on that socket can confirm the write.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WriteSocket {
     connection: u64,
-    link: usize,
+    link: (usize, u32),
 }
 
 /// An authenticated connection with its database selected.
@@ -141,7 +140,7 @@ impl Connection {
         let router = self.channel.router.as_ref();
         WriteSocket {
             connection: self.id,
-            link: router.map_or(0, |router| router.last_written_link()),
+            link: router.map_or((0, 0), |router| router.last_written_link()),
         }
     }
 
@@ -154,7 +153,7 @@ impl Connection {
                 "call",
                 "the connection was closed",
             )),
-            Some(router) if !succeeded => router.needs_wait(socket.link).map(|needs| !needs),
+            Some(router) if !succeeded => router.needs_wait(socket.link.0).map(|needs| !needs),
             _ => Ok(succeeded),
         }
     }
@@ -177,12 +176,6 @@ impl Connection {
     /// Busy-polls for up to `spin` before blocking for a reply, trading CPU time for latency.
     pub(crate) fn set_spin(&mut self, spin: Duration) {
         self.spin = spin;
-    }
-
-    /// Calls `callback` at least once per `interval` while `send` or `recv` is
-    /// blocked. The wait ends with a timeout if it returns false.
-    pub(crate) fn on_stall(&mut self, interval: Duration, callback: stall::Callback) {
-        self.channel.node.on_stall(interval, callback);
     }
 
     /// Updates routing state from the text of an error reply. Only a caller that parses the bytes of
@@ -268,14 +261,6 @@ impl Connection {
     ) -> Result<usize> {
         self.channel
             .recv(buf, spin, timeout, Deadline::after(timeout))
-    }
-
-    /// In a cluster, receives the outstanding replies without returning them. Closes no socket.
-    ///
-    /// If a node has not replied within `timeout`, returns the slots whose commands may not have succeeded.
-    pub(crate) fn buffer_replies(&mut self, timeout: Duration) -> Option<Vec<u16>> {
-        let Channel { node, router } = &mut self.channel;
-        router.as_mut()?.buffer_replies(node, timeout)
     }
 
     /// Returns whether bytes were received after the last reply that was read.

@@ -9,19 +9,18 @@ use std::{
     time::Duration,
 };
 
-use super::stall::{self, StallHook};
 use crate::{
     config::Address,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
-        handshake::{HelloReply, Login, server_bugs},
+        handshake::{HelloReply, Login},
         transport::{CircuitBreaker, Interrupt, SendError, Socket},
     },
     resp::{self, Head, ReplyReader},
     runtime::{Deadline, clock, fork::Process},
 };
 
-/// The maximum wait for the reply to a repeated `AUTH`, during which no stall hook runs.
+/// The maximum wait for the reply to a repeated `AUTH`.
 const MAX_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the error replies of a connection, so that routing can learn from redirects.
@@ -40,7 +39,6 @@ pub(in crate::net) struct NodeConnection {
     pub(super) broken: AtomicBool,
     /// The endpoint's demotion count when this connection was opened.
     pub(super) demotions: u64,
-    pub(super) stall_hook: Option<StallHook>,
     /// `None` without a credentials provider.
     pub(super) login: Option<Box<Login>>,
 }
@@ -49,16 +47,6 @@ impl NodeConnection {
     /// Lets `interrupt` abort this connection.
     pub(in crate::net) fn attach(&self, interrupt: &Arc<Interrupt>) {
         interrupt.attach(&self.socket);
-    }
-
-    pub(super) fn on_stall(&mut self, interval: Duration, callback: stall::Callback) {
-        self.stall_hook = Some(StallHook::new(
-            interval,
-            callback,
-            self.address.clone(),
-            Arc::clone(&self.breaker),
-            self.server.version.as_deref(),
-        ));
     }
 
     /// `READONLY` invalidates all connections to the server, because read-only users would
@@ -87,10 +75,7 @@ impl NodeConnection {
         if self.login.is_some() {
             self.reauthenticate(timeout)?;
         }
-        let sent = match &self.stall_hook {
-            None => self.socket.send_all(bytes, timeout),
-            Some(hook) => hook.send(&self.socket, bytes, timeout),
-        };
+        let sent = self.socket.send_all(bytes, timeout);
         sent.map_err(|e| self.fail_send(e, timeout))
     }
 
@@ -133,47 +118,9 @@ impl NodeConnection {
         by: Deadline,
     ) -> Result<usize> {
         self.check_open()?;
-        let got = match &self.stall_hook {
-            None => self.socket.recv_by(buf, spin, timeout, by),
-            Some(hook) => hook.recv(&self.socket, buf, by),
-        };
+        let got = self.socket.recv_by(buf, spin, timeout, by);
         got.inspect(|_| self.breaker.on_reply())
             .map_err(|e| self.fail(e, by.timeout()).with_outcome(Outcome::Unknown))
-    }
-
-    /// Like [`Self::recv`], but returns `Ok(None)` after a timeout. A failure is left for the next read.
-    pub(in crate::net) fn recv_or_stall(
-        &self,
-        buf: &mut [u8],
-        timeout: Duration,
-        was_stalled: bool,
-    ) -> io::Result<Option<usize>> {
-        match self
-            .socket
-            .recv_by(buf, Duration::ZERO, timeout, Deadline::after(timeout))
-        {
-            Err(e) if e.kind() == io::ErrorKind::TimedOut && e.raw_os_error().is_none() => {
-                if !was_stalled {
-                    self.breaker
-                        .on_stall(format!("{} has stopped replying", self.address));
-                }
-                if self
-                    .server
-                    .version
-                    .as_deref()
-                    .is_some_and(server_bugs::stalls_after_pause)
-                {
-                    self.socket.try_send_newline();
-                }
-                Ok(None)
-            }
-            received => {
-                if was_stalled && received.is_ok() {
-                    self.breaker.on_late_reply();
-                }
-                received.map(Some)
-            }
-        }
     }
 
     /// Checks without blocking that the socket is open and has no unread data.
@@ -220,7 +167,8 @@ impl NodeConnection {
         self.socket.abort();
     }
 
-    /// Closes the connection, so that a late reply cannot be matched to the next request.
+    /// Closes the connection, so that a late reply cannot be matched to the next request. The error has the
+    /// connection's [`ClientId`](crate::net::ClientId) as its details.
     #[cold]
     pub(super) fn fail(&self, source: io::Error, timeout: Duration) -> Error {
         self.broken.store(true, Ordering::Relaxed);
@@ -257,7 +205,10 @@ impl NodeConnection {
             ErrorKind::Timeout => self.breaker.on_timeout(e.to_string()),
             _ => self.breaker.on_connection_lost(),
         }
-        e
+        match &self.server.client {
+            Some(client) => e.with_details(client.clone()),
+            None => e,
+        }
     }
 
     #[cold]

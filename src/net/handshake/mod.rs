@@ -28,6 +28,17 @@ pub(super) struct HelloReply {
     pub(super) version: Option<Box<str>>,
     role: Option<Box<str>>,
     mode: Option<Box<str>>,
+    /// `None` unless the server has reported the ID and accepted the name.
+    pub(super) client: Option<ClientId>,
+}
+
+/// How a server lists a connection in `CLIENT LIST`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ClientId {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    /// Distinguishes connections that have the same ID and name, because the server restarted between them.
+    opened: Instant,
 }
 
 impl HelloReply {
@@ -77,7 +88,7 @@ impl Handshake<'_> {
             hello.extend([b"AUTH", user.as_bytes(), password]);
         }
         self.send(&hello, &common);
-        let server = match self.read_hello()? {
+        let mut server = match self.read_hello(&name)? {
             Some(server) => server,
             None => self.without_hello(&common)?,
         };
@@ -101,7 +112,9 @@ impl Handshake<'_> {
                     .with_message("the server is a replica and does not accept writes"),
             );
         }
-        self.check_setname()?;
+        if !self.check_setname()? {
+            server.client = None;
+        }
         self.check_ping()?;
         Ok(server)
     }
@@ -144,7 +157,7 @@ impl Handshake<'_> {
     }
 
     /// Returns `None` if the `AUTH` fallback is needed.
-    fn read_hello(&mut self) -> Result<Option<HelloReply>> {
+    fn read_hello(&mut self, name: &str) -> Result<Option<HelloReply>> {
         let reply = self.read_reply("HELLO")?;
         if let Some(text) = error_text(&reply) {
             let needs_fallback = match ServerErrorKind::classify(text) {
@@ -161,7 +174,7 @@ impl Handshake<'_> {
             }
             return Err(self.rejection_error("HELLO", text));
         }
-        let server = parse_hello(&reply).ok_or_else(|| self.not_redis_error(&reply))?;
+        let server = parse_hello(&reply, name).ok_or_else(|| self.not_redis_error(&reply))?;
         Ok(Some(server))
     }
 
@@ -186,8 +199,8 @@ impl Handshake<'_> {
         Err(e.with_kind(ErrorKind::Config).with_message(reason))
     }
 
-    /// The client name is only a diagnostic, so a rejection is not an error.
-    fn check_setname(&mut self) -> Result<()> {
+    /// Returns whether the server has accepted the client name, which is optional.
+    fn check_setname(&mut self) -> Result<bool> {
         let reply = self.read_reply("CLIENT SETNAME")?;
         if let Some(text) = error_text(&reply) {
             log::debug!(
@@ -196,7 +209,7 @@ impl Handshake<'_> {
                 String::from_utf8_lossy(text)
             );
         }
-        Ok(())
+        Ok(error_text(&reply).is_none())
     }
 
     fn check_ping(&mut self) -> Result<()> {
@@ -313,7 +326,7 @@ fn is_tls(received: &[u8]) -> bool {
 }
 
 /// Parses a `HELLO` reply in array or map form.
-fn parse_hello(reply: &[u8]) -> Option<HelloReply> {
+fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
     let mut cursor = Cursor::new(reply, 0);
     let pairs = match cursor.head().ok()? {
         Head::Array(n) => n / 2,
@@ -327,6 +340,19 @@ fn parse_hello(reply: &[u8]) -> Option<HelloReply> {
             b"version" => &mut server.version,
             b"role" => &mut server.role,
             b"mode" => &mut server.mode,
+            b"id" => {
+                let (Head::Scalar(id) | Head::Text(id)) = cursor.head().ok()? else {
+                    return None;
+                };
+                let id = str::from_utf8(id.of(reply)).ok()?.parse().ok();
+                let name = client_name.to_owned();
+                server.client = id.map(|id| ClientId {
+                    id,
+                    name,
+                    opened: clock::now(),
+                });
+                continue;
+            }
             _ => {
                 cursor.skip().ok()?;
                 continue;

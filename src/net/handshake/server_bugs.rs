@@ -68,12 +68,6 @@ pub(super) fn is_unsupported(version: &str) -> bool {
     parse(version).is_some_and(|[major, ..]| major < 7)
 }
 
-/// Returns `true` for Valkey 9, which after `CLIENT PAUSE` runs only the first 16 KiB of a pipeline
-/// until more input arrives.
-pub(in crate::net) fn stalls_after_pause(version: &str) -> bool {
-    parse(version).is_some_and(|[major, ..]| major >= 9)
-}
-
 /// Parses a version such as `7.0.15`, ignoring any suffix.
 fn parse(text: &str) -> Option<[u32; 3]> {
     let mut parts = text.split(['.', '-', '+']).map(|part| part.parse().ok());

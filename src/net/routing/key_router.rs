@@ -80,7 +80,8 @@ pub(super) struct KeyRouter {
     last: (usize, Follow),
     /// The link of the last successful write.
     written: usize,
-    in_transaction: bool,
+    /// The link of the open transaction.
+    transaction: Option<usize>,
     /// `WAIT` can be repeated, so its links are kept until the next write.
     has_waited: bool,
     /// The caller must retry a command. Following the redirects of later ones could reorder them.
@@ -111,24 +112,34 @@ impl KeyRouter {
             returned: 0,
             last: (HOME, Follow::Ask),
             written: HOME,
-            in_transaction: false,
+            transaction: None,
             has_waited: false,
             has_returned_redirect: false,
             has_failed: false,
         }
     }
 
-    /// Chooses the link of a command and opens it.
+    /// Chooses the link of a command and opens it. `next` is the following commands.
     fn route(
         &mut self,
         home: &mut NodeConnection,
         args: &[&[u8]],
+        next: &[u8],
         by: Deadline,
     ) -> (Option<usize>, Follow) {
         let name = str::from_utf8(args[0]).unwrap_or_default();
-        if self.in_transaction || matches!(name, "WATCH" | "MULTI") {
-            self.in_transaction = !matches!(name, "EXEC" | "DISCARD" | "UNWATCH");
-            return (Some(HOME), Follow::Nothing);
+        if self.transaction.is_none() && matches!(name, "WATCH" | "MULTI") {
+            // Without a home slot, a transaction goes to the node of its first command.
+            let mut first = SmallVec::new();
+            let is_unpinned =
+                self.routing == Routing::Unpinned && parse_command(next, &mut first).is_some();
+            let link = is_unpinned.then(|| self.route(home, &first, b"", by).0);
+            self.transaction = link.flatten().or(Some(HOME));
+        }
+        if let Some(link) = self.transaction {
+            self.transaction
+                .take_if(|_| matches!(name, "EXEC" | "DISCARD" | "UNWATCH"));
+            return (Some(link), Follow::Nothing);
         }
         let slot = match (self.routing, key_of(name, args).map(slot_of)) {
             (Routing::Home, _) => return (Some(HOME), Follow::Ask),
@@ -213,7 +224,7 @@ impl KeyRouter {
     #[cold]
     fn fail(&mut self, e: Error, (link, follow): (usize, Follow)) -> Error {
         self.has_failed = true;
-        if follow == Follow::All && !self.is_pinned(link) {
+        if follow != Follow::Ask && !self.is_pinned(link) {
             e.into_node_failure()
         } else {
             e
@@ -382,8 +393,8 @@ impl CommandRouter for KeyRouter {
         self.links.iter_mut().for_each(Link::clear_writes);
     }
 
-    fn last_written_link(&self) -> usize {
-        self.written
+    fn last_written_link(&self) -> (usize, u32) {
+        (self.written, self.links[self.written].connects())
     }
 
     fn needs_wait(&self, link: usize) -> Result<bool> {
@@ -424,7 +435,7 @@ impl CommandRouter for KeyRouter {
             if is_write && mem::take(&mut self.has_waited) {
                 self.forget_writes();
             }
-            let (link, follow) = self.route(home, &args, by);
+            let (link, follow) = self.route(home, &args, &rest[len..], by);
             if let Some(link) = link {
                 self.links[link].push(&rest[..len]);
             }
@@ -446,30 +457,6 @@ impl CommandRouter for KeyRouter {
             }
         }
         Ok(())
-    }
-
-    fn buffer_replies(&mut self, home: &mut NodeConnection, timeout: Duration) -> Option<Vec<u16>> {
-        let (by, mut unsettled, mut is_waiting) = (Deadline::after(timeout), Vec::new(), false);
-        for (index, link) in self.links.iter_mut().enumerate() {
-            if link.buffer_replies(home, by) {
-                continue;
-            }
-            let routes = self.routes.iter().filter(|(_, link)| **link == index);
-            let mut slots = routes.map(|(slot, _)| *slot);
-            unsettled.extend(slots.clone());
-            if link.is_stalled() {
-                // A failed attempt records the outage. The wait ends if the node was replaced.
-                let (router, name) = (&self.router, &self.client_name);
-                link.probe(|node| router.connect_node(node, name, &self.interrupt, PROBE_TIMEOUT));
-                is_waiting |= slots.any(|slot| {
-                    router
-                        .cluster()
-                        .owner(slot)
-                        .is_none_or(|node| node == *link.address())
-                });
-            }
-        }
-        is_waiting.then_some(unsettled)
     }
 
     fn recv(

@@ -9,7 +9,7 @@ use crate::{
         connection::{Connection, IDLE_CHECK_MS, NodeConnection},
         transport::Interrupt,
     },
-    resp::{Cursor, ParseError, ReadError, ReplyReader, invalid_reply},
+    resp::{ReadError, ReplyReader, invalid_reply},
     runtime::{Deadline, clock},
 };
 
@@ -39,8 +39,7 @@ pub(super) struct Link {
     used_ms: u64,
     /// The earliest coarse time for the next connection attempt.
     retry_ms: u64,
-    /// The last attempt to buffer the replies timed out.
-    is_stalled: bool,
+    connects: u32,
     /// Whether a write has succeeded that `WAIT` must cover.
     has_writes: bool,
     /// Set if the socket of such a write was closed. `WAIT` on a new socket would not cover it.
@@ -57,7 +56,7 @@ impl Link {
             outstanding: 0,
             used_ms: 0,
             retry_ms: 0,
-            is_stalled: false,
+            connects: 0,
             has_writes: false,
             wait_error: None,
         }
@@ -72,6 +71,11 @@ impl Link {
 
     pub(super) fn address(&self) -> &Address {
         &self.address
+    }
+
+    /// Returns how often the socket was replaced.
+    pub(super) fn connects(&self) -> u32 {
+        self.connects
     }
 
     pub(super) fn attach(&self, interrupt: &Arc<Interrupt>) {
@@ -106,6 +110,7 @@ impl Link {
     /// Replaces the socket. After a failure, commands fail as `NotApplied`.
     pub(super) fn reconnect(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
         let started_ms = clock::coarse_ms();
+        self.connects = self.connects.wrapping_add(1);
         (self.state, self.retry_ms) = match connect(&self.address) {
             Ok(connection) => (LinkState::Open(Box::new(connection.into_node())), 0),
             Err(e) => {
@@ -164,47 +169,6 @@ impl Link {
         });
         read.inspect_err(|e| self.close(e))?;
         Ok(self.received.reply().bytes())
-    }
-
-    /// Receives the outstanding replies without consuming them. Returns whether all are successful.
-    pub(super) fn buffer_replies(&mut self, home: &mut NodeConnection, by: Deadline) -> bool {
-        let (mut left, mut at, mut is_ok) = (self.outstanding, 0, true);
-        while left > 0 {
-            let buffer = &mut self.received;
-            let mut cursor = Cursor::new(buffer.unread(), at);
-            match cursor.skip() {
-                Ok(()) => {
-                    is_ok &= buffer.unread()[at] != b'-';
-                    (left, at) = (left - 1, cursor.at());
-                    continue;
-                }
-                Err(ParseError::Incomplete(_)) => {}
-                Err(ParseError::Invalid(_)) => return false,
-            }
-            let Ok(connection) = self.state.connection(home) else {
-                return false;
-            };
-            let timeout = by.io_timeout().max(Duration::from_millis(1));
-            let received = connection.recv_or_stall(buffer.spare(), timeout, self.is_stalled);
-            self.is_stalled = matches!(received, Ok(None));
-            let Ok(Some(n @ 1..)) = received else {
-                return false;
-            };
-            buffer.advance(n);
-        }
-        is_ok
-    }
-
-    pub(super) fn is_stalled(&self) -> bool {
-        self.is_stalled
-    }
-
-    /// Calls `connect` unless it was called recently.
-    pub(super) fn probe(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
-        if !self.is_backing_off() {
-            drop(connect(&self.address));
-            self.retry_ms = clock::coarse_ms() + MAX_BACKOFF_MS;
-        }
     }
 
     /// Reads the first bytes of the last outstanding reply into `buf`. Read the rest with
@@ -271,7 +235,6 @@ impl Link {
         }
         self.state = LinkState::Closed(e.clone());
         self.received.clear();
-        self.is_stalled = false;
     }
 }
 

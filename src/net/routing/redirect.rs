@@ -70,18 +70,26 @@ impl RedirectState {
         if !is_redirect(&e) && !e.is_node_failure() {
             return Some(e);
         }
-        if let Some(delay) = self.next_delay(&e) {
-            let remaining = deadline
-                .remaining()
-                .saturating_sub(deadline.reply_reserve());
-            Interrupt::default().pause(delay.min(remaining));
-            if delay >= remaining {
-                // A command sent now could time out with an unknown outcome.
-                return Some(e);
-            }
+        if !self.back_off(&e, deadline) {
+            return Some(e);
         }
         self.last_redirect = Some(e);
         None
+    }
+
+    /// Sleeps before the attempt that follows `e`. Returns `false` if there is no time for it.
+    #[cold]
+    pub(crate) fn back_off(&mut self, e: &Error, deadline: Deadline) -> bool {
+        let mut remaining = deadline.remaining();
+        let Some(delay) = self.next_delay(e) else {
+            return !remaining.is_zero();
+        };
+        if e.outcome() == Outcome::NotApplied {
+            // A command sent later could time out with an unknown outcome.
+            remaining = remaining.saturating_sub(deadline.reply_reserve());
+        }
+        Interrupt::default().pause(delay.min(remaining));
+        delay < remaining
     }
 
     /// Returns the backoff before the next attempt, or `None` to retry immediately.

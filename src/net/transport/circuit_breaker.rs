@@ -243,17 +243,10 @@ impl CircuitBreaker {
     /// Like [`Self::on_connection_lost`], but also marks the server as down until any connection
     /// gets a reply. Publishers have no other way to detect a hung server.
     pub(in crate::net) fn on_timeout(&self, reason: String) {
-        self.on_stall(reason);
-        self.awaits_reply.store(true, Ordering::Relaxed);
-    }
-
-    /// Like [`Self::on_timeout`], for a request that keeps waiting. Other replies do not end the
-    /// outage, because a server that has paused writes still replies to reads.
-    pub(in crate::net) fn on_stall(&self, reason: String) {
         let mut state = self.state.lock();
         state.limiter.on_connection_lost();
         state.last_timeout = Some((clock::now(), reason));
-        self.awaits_reply.store(false, Ordering::Relaxed);
+        self.awaits_reply.store(true, Ordering::Relaxed);
     }
 
     /// Records that a connection has received data.
@@ -282,13 +275,6 @@ impl CircuitBreaker {
             state.limiter.down = None;
         }
         (self.may_be_down).store(state.limiter.down.is_some(), Ordering::Relaxed);
-    }
-
-    /// Records that a request reported to [`Self::on_stall`] got its reply. That also ends an outage
-    /// that connection attempts found in the meantime.
-    pub(in crate::net) fn on_late_reply(&self) {
-        let mut state = self.state.lock();
-        (state.last_timeout, state.limiter.down) = (None, None);
     }
 
     /// Whether the last dial succeeded and no connection was lost since.

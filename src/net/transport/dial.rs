@@ -23,8 +23,6 @@ use crate::{
 
 /// How often a pending connect checks for interruption.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout for checking that the host of a stalled connection is alive.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_COUNT: u32 = 3;
@@ -77,12 +75,6 @@ pub(in crate::net) fn start_tls(
         .map_err(|reason| Error::new(ErrorKind::Connect, "connect", reason))?;
     let started = socket.start_tls(session, deadline);
     started.map_err(|e| handshake_error(&e, timeout))
-}
-
-/// Returns whether the peer's host still accepts connections.
-pub(in crate::net) fn is_peer_alive(socket: &Socket) -> bool {
-    let probe = |peer| connect_one(&peer, clock::after(PROBE_TIMEOUT), &Interrupt::default());
-    socket.peer_addr().and_then(probe).is_ok()
 }
 
 /// Connects to the first address that accepts. The remaining time is split evenly, so that an

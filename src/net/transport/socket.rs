@@ -15,7 +15,6 @@ use rustix::{
     io::Errno,
     net::RecvFlags,
 };
-use socket2::SockAddr;
 
 #[cfg(feature = "tls")]
 use super::tls::TlsSession;
@@ -210,15 +209,6 @@ impl Socket {
         Ok(())
     }
 
-    /// Sends an empty line, which Redis ignores, if that is possible without blocking.
-    pub(in crate::net) fn try_send_newline(&self) {
-        let _ = self.send_some(b"\n");
-        #[cfg(feature = "tls")]
-        if let Some(tls) = self.tls.get() {
-            tls.detach();
-        }
-    }
-
     #[inline]
     fn send_some(&self, bytes: &[u8]) -> io::Result<usize> {
         let send = |bytes: &[u8]| Ok(rustix::net::send(&self.inner, bytes, os::SEND_FLAGS)?);
@@ -271,15 +261,6 @@ impl Socket {
             self.read_timeout.store(micros, Ordering::Relaxed);
         }
         Ok(())
-    }
-
-    pub(super) fn peer_addr(&self) -> io::Result<SockAddr> {
-        self.inner.peer_addr()
-    }
-
-    /// Turns the TCP user timeout on or off.
-    pub(in crate::net) fn enable_user_timeout(&self, enable: bool) {
-        os::enable_user_timeout(&self.inner, enable);
     }
 
     fn poll_until(&self, flags: PollFlags, deadline: Instant) -> io::Result<()> {

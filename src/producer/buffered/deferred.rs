@@ -1,12 +1,15 @@
 //! Holds the messages for full partitions and unreachable cluster nodes, so that the sender can continue with the
 //! other partitions.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::queued_message::{BoxedMessage, QueuedMessage};
 use crate::{error::Result, producer::encoder::Encoder, runtime::clock};
 
-const RETRY_INTERVAL_MS: u64 = 250;
+/// A retry waits for this multiple of the failed attempt's duration, which leaves most of the time for the other nodes.
+const BACKOFF_FACTOR: u64 = 4;
+const MIN_BACKOFF_MS: u64 = 250;
+const MAX_BACKOFF_MS: u64 = 2000;
 
 #[derive(Default)]
 pub(super) struct DeferredMessages {
@@ -30,9 +33,11 @@ impl DeferredMessages {
         self.is_active() && clock::coarse_ms() >= self.retry_ms
     }
 
-    pub(super) fn add_partition(&mut self, partition: u32) {
+    /// Defers a partition after an attempt that `took` this long.
+    pub(super) fn add_partition(&mut self, partition: u32, took: Duration) {
         self.partitions.insert(partition);
-        self.retry_ms = clock::coarse_ms() + RETRY_INTERVAL_MS;
+        let backoff = (BACKOFF_FACTOR * clock::ceil_ms(took)).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
+        self.retry_ms = self.retry_ms.max(clock::coarse_ms() + backoff);
     }
 
     /// Selects the partition of a message. A keyless message gets one that is not deferred if there is any.

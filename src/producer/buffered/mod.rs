@@ -10,7 +10,6 @@ mod queue;
 mod queued_message;
 mod receipt;
 mod sender;
-mod stall_check;
 
 use std::{
     fmt,
@@ -67,16 +66,14 @@ use crate::{
 /// Queued messages are lost if the process crashes. Messages with the same key go to the same
 /// partition, and are stored there in the order they were enqueued.
 ///
-/// If the server is paused or slow, the publisher keeps the connection open and waits for replies for 2 minutes, or
-/// `delivery_timeout`. It logs `event=publish_stalled` and reports the stall in [`health`](crate::Streams::health).
+/// While the process runs, each message is stored once, also across restarts and failovers of Redis; see
+/// [reliable publishing](crate::guide::publishing#reliable-publishing).
 ///
-/// - A message that was definitely not stored is retried ahead of later messages for its partition, until the
-///   publisher is closed or the message is `delivery_timeout` old. This covers outages, full topics and missing permissions.
-/// - Redis can reject a message and accept the next, as at the edge of `maxmemory`. The first is then stored out of
-///   order and `event=buffered_reordered` is logged. If `delivery_timeout` is set, it fails instead.
+/// - A message is retried ahead of later messages for its partition, until the publisher is closed or the message is
+///   `delivery_timeout` old. This covers outages, full topics and missing permissions.
+/// - After a lost reply, the message is resent only if Redis does not have it. If the publisher cannot find out, it
+///   resends the message and counts a [possible duplicate](crate::metrics::PublishStats::possible_duplicates).
 /// - An invalid message fails without affecting the others.
-/// - A message whose reply was lost is counted as unknown and never resent. It may still be stored,
-///   possibly after later messages.
 ///
 /// Every message has exactly one outcome. [`flush`](Self::flush) and [`close`](Self::close) report
 /// the counts.
@@ -107,7 +104,7 @@ pub struct FlushReport {
     pub stored: u64,
     /// Number of messages that failed and were definitely not stored.
     pub refused: u64,
-    /// Number of messages that may have been stored, but whose reply was lost.
+    /// Number of messages that may have been stored when `delivery_timeout` expired or the publisher was closed.
     pub unknown: u64,
     /// Number of messages dropped from a full queue because of `drop_oldest`.
     pub dropped: u64,
@@ -165,10 +162,13 @@ impl FlushReport {
 #[must_use = "messages may have been lost or returned unsent"]
 #[non_exhaustive]
 pub struct CloseReport {
-    /// Message outcomes. Its `returned` count includes the `undelivered` messages.
+    /// Message outcomes. Its `returned` count includes the `undelivered` messages, and `unknown` the others.
     pub report: FlushReport,
     /// Messages that were definitely not stored before the timeout, oldest first.
     pub undelivered: Vec<Record<'static>>,
+    /// Messages that may have been stored, oldest first. They precede the `undelivered` messages of their partition.
+    /// Publishing them again can duplicate them.
+    pub unknown: Vec<Record<'static>>,
 }
 
 /// Owns the sender thread and closes the publisher on drop.
@@ -317,11 +317,10 @@ impl BufferedPublisher {
         to_records(self.shared().drain())
     }
 
-    /// Closes the publisher for all handles and returns the messages that could not be sent.
+    /// Closes the publisher for all handles and returns every message that is not known to be stored.
     ///
     /// Rejects new messages and blocked `enqueue` calls, then waits for up to `timeout` for the
-    /// queue to drain. After `timeout` it closes the connection, counts in-flight messages as
-    /// unknown, and returns within 0.5 s.
+    /// queue to drain. After `timeout` it closes the connection, and returns within 0.5 s.
     ///
     /// A second call reports only what the first did not.
     pub fn close(&self, timeout: Duration) -> CloseReport {
@@ -329,12 +328,15 @@ impl BufferedPublisher {
             return CloseReport {
                 report,
                 undelivered: Vec::new(),
+                unknown: Vec::new(),
             };
         }
-        let (result, undelivered) = self.handle.close(timeout);
+        let (result, returned) = self.handle.close(timeout);
+        let (unknown, undelivered) = returned.into_iter().partition(|m| m.may_be_stored);
         CloseReport {
             report: self.report(result),
             undelivered: to_records(undelivered),
+            unknown: to_records(unknown),
         }
     }
 
@@ -472,6 +474,7 @@ mod tests {
             connect_timeout: LONG,
             timeout: LONG,
             max_message_bytes: 1000,
+            min_writer_bytes: 1000,
             counts: Arc::<PublishCounts>::default(),
             topic: topics.open("orders", &TopicSettings::default()),
             topics,
@@ -518,7 +521,8 @@ mod tests {
         let e = publisher.enqueue(&m).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(publisher.flush(LONG).error.is_some());
-        assert_eq!(publisher.close(LONG).undelivered.len(), 3);
+        let closed = publisher.close(LONG);
+        assert_eq!((closed.unknown.len(), closed.undelivered.len()), (2, 3));
         let status = shared.context.counts.status("orders");
         assert_eq!((status.queued, status.unknown), (0, 2));
     }

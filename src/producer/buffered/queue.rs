@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     config::PublisherSettings,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     net::{Interrupt, STOP},
     producer::{context::PublishContext, record::Record},
@@ -218,16 +218,30 @@ impl SharedQueue {
         messages
     }
 
-    fn mark_returned(&self, messages: &mut [BoxedMessage]) {
-        let n = messages.len() as u64;
-        self.context.counts.sub(PublishCounter::Queued, n);
-        self.context.counts.add(PublishCounter::Returned, n);
+    /// Counts messages that the application gets back, and fails their receipts.
+    fn mark_returned(&self, messages: &mut [BoxedMessage]) -> Totals {
+        let mut totals = Totals::default();
         for m in messages {
-            m.complete(|| {
-                let description = "message was returned unsent";
-                Err(self.error(ErrorKind::Stopped, description))
-            });
+            let (count, outcome) = if m.may_be_stored {
+                (&mut totals.unknown, Outcome::Unknown)
+            } else {
+                (&mut totals.returned, Outcome::NotApplied)
+            };
+            *count += 1;
+            m.complete(|| Err(self.returned_error().with_outcome(outcome)));
         }
+        let counts = &self.context.counts;
+        counts.sub(PublishCounter::Queued, totals.sum());
+        counts.add(PublishCounter::Returned, totals.returned);
+        counts.add(PublishCounter::Unknown, totals.unknown);
+        totals
+    }
+
+    fn returned_error(&self) -> Error {
+        self.error(
+            ErrorKind::Stopped,
+            "the message was returned before it was known to be stored",
+        )
     }
 
     /// Drains the queue for the last time and stores the messages for `close` to return.
@@ -243,13 +257,11 @@ impl SharedQueue {
     pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = BoxedMessage>) {
         let mut unsent: Vec<_> = unsent.collect();
         self.closing.store(true, Ordering::Relaxed);
-        self.mark_returned(&mut unsent);
-        let returned = Totals {
-            returned: unsent.len() as u64,
-            ..Totals::default()
-        };
+        let totals = self.mark_returned(&mut unsent);
+        let error =
+            (totals.unknown > 0).then(|| self.returned_error().with_outcome(Outcome::Unknown));
         let mut accounting = self.accounting.lock();
-        accounting.complete(returned, None, None);
+        accounting.complete(totals, error, None);
         accounting.store_unsent(unsent);
         accounting.sender_exited = true;
         self.seal(&mut accounting);

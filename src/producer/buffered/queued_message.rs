@@ -11,6 +11,7 @@ use crate::{
         encoder::{Encoder, encode_fields},
         pipeline::Pipeline,
         record::Record,
+        recovery::Doubt,
     },
     resp::Cursor,
     runtime::clock,
@@ -48,6 +49,10 @@ pub(super) struct QueuedMessage {
     queued_by: Option<ThreadId>,
     /// Number of connection failures while this message was being sent.
     pub(super) failed_sends: u32,
+    /// Set while the outcome of the last attempt is being looked up.
+    pub(super) doubt: Option<Box<Doubt>>,
+    /// Whether an attempt may have stored the message.
+    pub(super) may_be_stored: bool,
     encode_buffers: EncodeBuffers,
     receipt: Option<Sender<Result<StreamId>>>,
 }
@@ -82,12 +87,15 @@ impl QueuedMessage {
         };
         self.queued_ms = clock::coarse_ms();
         self.queued_by = Some(THREAD_ID.with(|id| *id));
-        self.failed_sends = 0;
+        (self.failed_sends, self.doubt, self.may_be_stored) = (0, None, false);
         self.receipt = receipt;
         Ok(())
     }
 
     pub(super) fn partition(&self, encoder: &Encoder) -> Result<u32> {
+        if let Some(doubt) = &self.doubt {
+            return Ok(doubt.stamp.partition);
+        }
         match self.route {
             Route::Partition(p) => encoder.check_partition(p),
             Route::Key(hash) => Ok(partition_of_hash(hash, encoder.partitions())),
@@ -103,13 +111,18 @@ impl QueuedMessage {
     }
 
     pub(super) fn is_keyless(&self) -> bool {
-        matches!(self.route, Route::RoundRobin)
+        matches!(self.route, Route::RoundRobin) && self.doubt.is_none()
+    }
+
+    #[inline]
+    pub(super) fn is_external(&self, encoder: &Encoder) -> bool {
+        encoder.claim_check().is_external(self.body_len)
     }
 
     /// Adds the command that appends this message to `partition`.
     #[inline]
     pub(super) fn push_to(&self, pipeline: &mut Pipeline, encoder: &Encoder, partition: u32) {
-        if encoder.claim_check().is_external(self.body_len) {
+        if self.is_external(encoder) {
             return self.push_external_to(pipeline, encoder, partition);
         }
         pipeline.push_encoded(encoder, partition, self.pairs, &self.fields);

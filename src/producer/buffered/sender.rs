@@ -1,44 +1,36 @@
 //! The sender thread. It completes each batch before taking the next, unless a partition is
 //! full or its cluster node is down.
 //!
-//! The [`Pipeline`] determines the outcome of each message. This module decides whether and when to retry.
+//! The [`Pipeline`] and [`resolve`] determine the result of each message. This module decides whether and when to retry.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    sync::Arc,
-    time::{Duration, Instant},
-};
-
-use parking_lot::Mutex;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    accounting::Totals, deferred::DeferredMessages, queue::SharedQueue,
-    queued_message::BoxedMessage, stall_check::StallCheck,
+    accounting::Totals,
+    deferred::DeferredMessages,
+    queue::SharedQueue,
+    queued_message::{BoxedMessage, QueuedMessage},
 };
 use crate::{
-    config::Address,
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind},
     metrics::PublishCounter,
-    net::{Connection, Interrupt, STOP, Target},
+    net::STOP,
     producer::{
-        context::PublishContext,
         encoder::Encoder,
-        pipeline::{CHUNK_BYTES, Pipeline},
+        pipeline::Pipeline,
+        recovery::{SendResult, Timeouts, resolve},
         topic_connection::TopicConnection,
     },
     runtime::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
-    wire::StreamId,
 };
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// How long a reply may take if `delivery_timeout` is not set.
-const DEFAULT_REPLY_TIMEOUT: Duration = Duration::from_mins(2);
+/// Each timeout doubles the time for the next attempt, at most this often, in case the link is only slow.
+const MAX_DOUBLINGS: u32 = 4;
 
-/// The time for the remaining replies and redirects of a stalled chunk.
-const STALLED_READ_TIMEOUT: Duration = Duration::from_secs(1);
-
+/// How long a lookup in a spread topic waits for a node before the sender continues with the others.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a chunk of a spread topic waits for replicas before the sender continues with the other nodes.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// The same for `wait_for_fsync`, which normally takes up to a second.
@@ -47,83 +39,19 @@ const FSYNC_WAIT: Duration = Duration::from_secs(2);
 /// How often an idle sender checks the queue while a cluster node is unreachable.
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// After this many connection failures, a large message is assumed to exceed the server's size
-/// limit.
-const MAX_FAILED_SENDS: u32 = 3;
-
-/// The result of one attempt to send a message.
-#[derive(Debug)]
-enum SendResult {
-    Stored(StreamId),
-    /// Definitely not stored; may be retried.
-    Retry(Error),
-    /// Failed permanently.
-    Failed(Error),
-}
-
-impl SendResult {
-    fn from_error(e: Error) -> Self {
-        use ServerErrorKind::{Auth, NoPermission, UnknownCommand, WrongType};
-        // These errors are not specific to a message and can be fixed while it waits. Interrupted
-        // messages are kept so that `close` can return them.
-        let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
-            || matches!(
-                e.server_error_kind(),
-                Some(Auth | NoPermission | UnknownCommand | WrongType)
-            );
-        if e.outcome() == Outcome::NotApplied && (e.is_retryable() || is_external) {
-            Self::Retry(e)
-        } else {
-            Self::Failed(e)
-        }
-    }
-}
-
-/// A sent chunk that waits for a cluster node or its replicas, while the sender continues on another
-/// connection.
-struct StalledChunk {
-    connection: Connection,
-    encoder: Arc<Encoder>,
-    messages: Vec<BoxedMessage>,
-    pipeline: Pipeline,
-    /// The partitions whose later messages must wait, to stay in order.
-    blocked: Vec<u32>,
-    /// One blocked partition of each node.
-    probed: Vec<u32>,
-    deadline: Deadline,
-    sent: Instant,
-    check: StallCheck,
-}
-
-impl StalledChunk {
-    /// Returns whether replies are missing that can still arrive.
-    fn awaits_replies(&mut self, shared: &SharedQueue) -> bool {
-        let keys = self.probed.iter().map(|p| self.encoder.stream(*p));
-        self.connection.buffer_replies(Duration::ZERO).is_some()
-            && !self
-                .check
-                .is_dead(&shared.context, &shared.interrupt, self.sent, keys)
-    }
-}
-
 pub(super) struct BatchSender {
     shared: Arc<SharedQueue>,
     connection: TopicConnection,
-    /// The incomplete messages of the current batch, in queue order.
+    /// The incomplete messages of the current batch, in queue order within each partition.
     batch: Vec<BoxedMessage>,
     deferred: DeferredMessages,
-    stalled: Vec<StalledChunk>,
-    /// The prefix of the batch that is being sent.
     pipeline: Pipeline,
-    /// The outcome of each message in `pipeline`, until [`Self::classify`] moves it to `results`.
-    replies: Vec<Result<StreamId>>,
-    results: Vec<SendResult>,
-    /// Scratch buffers, reused between attempts.
+    /// The partition and result of each message that was attempted. They are the first of the batch.
+    results: Vec<(u32, SendResult)>,
+    /// Scratch buffer, reused between attempts.
     retries: Vec<BoxedMessage>,
-    has_later_write: Vec<bool>,
-    /// The server is unavailable, so the next chunk has one message. If the server recovered within
-    /// a chunk, the rejected messages could not be retried in order.
-    is_probing: bool,
+    /// The number of chunks in a row that have timed out.
+    timeouts: u32,
     backoff: IdleBackoff,
     retry_log: LogThrottle,
     failure_log: LogThrottle,
@@ -133,16 +61,13 @@ impl BatchSender {
     pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
         let (context, interrupt) = (Arc::clone(&shared.context), Arc::clone(&shared.interrupt));
         Self {
-            connection: TopicConnection::background(context, interrupt, report_stalls),
+            connection: TopicConnection::background(context, interrupt),
             batch: Vec::with_capacity(shared.settings.batch_size as usize),
             deferred: DeferredMessages::default(),
-            stalled: Vec::new(),
             pipeline: Pipeline::default(),
-            replies: Vec::new(),
             results: Vec::new(),
             retries: Vec::new(),
-            has_later_write: Vec::new(),
-            is_probing: false,
+            timeouts: 0,
             backoff: IdleBackoff::new(MAX_BACKOFF),
             retry_log: LogThrottle::default(),
             failure_log: LogThrottle::default(),
@@ -156,29 +81,17 @@ impl BatchSender {
 
     /// Runs `work`, then releases all waiters, even after a panic.
     fn run_guarded(mut self, work: impl FnOnce(&mut Self)) {
-        let ran = unwind::catch(|| {
-            work(&mut self);
-            self.deferred.return_to(&mut self.batch);
-            self.poll_stalled();
-        });
-        if ran.is_err() {
-            let reason = "sender thread panicked with messages in flight";
+        if unwind::catch(|| work(&mut self)).is_err() {
             log::error!(
-                "{reason} (event=panicked topic={})",
+                "sender thread panicked with messages in flight (event=panicked topic={})",
                 self.shared.context.topic.name
             );
-            let lost =
-                self.shared
-                    .context
-                    .add_context(Error::new(ErrorKind::Stopped, "publish", reason));
-            let lost = lost.with_outcome(Outcome::Unknown);
-            self.batch
-                .extend(self.stalled.drain(..).flat_map(|chunk| chunk.messages));
-            let fail = |_| SendResult::Failed(lost.clone());
-            self.results = self.batch.iter().map(fail).collect();
-            self.complete();
+            self.batch.iter_mut().for_each(|m| m.may_be_stored = true);
         }
         self.deferred.return_to(&mut self.batch);
+        for message in &mut self.batch {
+            message.may_be_stored |= message.doubt.is_some();
+        }
         self.shared.on_sender_exit(self.batch.drain(..));
     }
 
@@ -205,7 +118,6 @@ impl BatchSender {
         while !self.is_stopped() {
             if self.deferred.is_retry_due() {
                 self.deferred.return_to(&mut self.batch);
-                self.poll_stalled();
                 return true;
             }
             let closing = shared.is_closing();
@@ -241,11 +153,11 @@ impl BatchSender {
         false
     }
 
-    /// Makes one attempt to send the next chunk of the batch.
+    /// Makes one attempt for the next messages of the batch. Those in doubt come first, because they precede the
+    /// others of their partition.
     fn send_chunk(&mut self) {
         let deadline = Deadline::after(self.shared.context.timeout);
-        self.results.clear();
-        match self.connection.ensure_ready(deadline) {
+        let is_connected = match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
                 if self.deferred.is_active() {
                     self.deferred.take_from(&mut self.batch, &encoder);
@@ -253,39 +165,61 @@ impl BatchSender {
                         return;
                     }
                 }
-                self.fill_pipeline(&encoder, deadline);
-                let deadline = self.reply_deadline();
-                if self.shared.context.trace.has_spans() {
-                    self.with_span(|sender| sender.exchange(&encoder, deadline));
+                if self.batch.iter().any(|message| message.doubt.is_some()) {
+                    self.resolve_doubts(&encoder);
                 } else {
-                    self.exchange(&encoder, deadline);
+                    self.fill_pipeline(&encoder, deadline);
+                    if self.shared.context.trace.has_spans() {
+                        self.with_span(|sender| sender.exchange(&encoder));
+                    } else {
+                        self.exchange(&encoder);
+                    }
                 }
+                self.defer_failed_partitions(&encoder, deadline.started_ms());
+                true
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
-            // Nothing was sent. Problems such as missing permissions can be fixed at run time.
             Err(e) => {
-                (self.results).extend(self.batch.iter().map(|_| SendResult::Retry(e.clone())));
+                self.results.extend(self.batch.iter_mut().map(|message| {
+                    let unsent = || SendResult::Unsent(e.clone());
+                    let mut result = message
+                        .doubt
+                        .take()
+                        .map_or_else(unsent, SendResult::InDoubt);
+                    result.set_error(&e);
+                    (0, result)
+                }));
+                false
             }
-        }
+        };
         self.connection.mark_idle();
-        self.pipeline.shrink();
-        if let Some(e) = self.complete()
+        if let Some(e) = self.complete(is_connected)
             && !self.is_stopped()
         {
             self.shared.context.counts.record_error(&e);
-            self.is_probing |= matches!(e.server_code(), Some("CLUSTERDOWN" | "LOADING"));
             self.back_off(&e);
         }
     }
 
-    /// Returns the deadline for the encoded messages: when the newest is `delivery_timeout` old, but at least
-    /// `publish_timeout` from now. Disconnecting earlier would lose commands that a paused server has yet to run.
-    fn reply_deadline(&self) -> Deadline {
-        let newest = self.batch[..self.pipeline.len()].last();
-        let age = Duration::from_millis(newest.map_or(0, |message| message.age_ms()));
-        let retry_for = self.shared.settings.delivery_timeout;
-        let left = retry_for.map_or(DEFAULT_REPLY_TIMEOUT, |time| time.saturating_sub(age));
-        Deadline::after(left.max(self.shared.context.timeout))
+    /// Moves the messages in doubt to the front of the batch, and looks them up.
+    #[cold]
+    fn resolve_doubts(&mut self, encoder: &Encoder) {
+        self.batch.sort_by_key(|message| message.doubt.is_none());
+        let doubts = self
+            .batch
+            .iter_mut()
+            .map_while(|message| message.doubt.take());
+        (self.results).extend(doubts.map(|d| (d.stamp.partition, SendResult::InDoubt(d))));
+        // A node that cannot be connected to already has its own, shorter limit.
+        let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
+        let timeout = if encoder.is_spread() && errors.all(|e| e.kind() != ErrorKind::Connect) {
+            NODE_TIMEOUT
+        } else {
+            self.shared.context.timeout.max(NODE_TIMEOUT)
+        };
+        let shared = &self.shared;
+        let timeouts = || timeouts(shared, encoder, timeout);
+        resolve(&mut self.connection, encoder, &mut self.results, &timeouts);
     }
 
     /// Encodes the commands of one chunk.
@@ -293,12 +227,7 @@ impl BatchSender {
         let exempt_until_ms = self.shared.exempt_until_ms();
         self.pipeline.begin_batch();
         self.pipeline.begin(encoder);
-        let max = if mem::take(&mut self.is_probing) {
-            1
-        } else {
-            self.batch.len()
-        };
-        for message in &self.batch[..max] {
+        for message in &self.batch {
             if self.pipeline.is_full(message.len()) {
                 break;
             }
@@ -318,6 +247,9 @@ impl BatchSender {
                 Ok(partition) => message.push_to(&mut self.pipeline, encoder, partition),
                 Err((partition, e)) => self.pipeline.push_rejected(partition, e),
             }
+            if message.is_external(encoder) {
+                break; // Its script can fail alone, and must not be overtaken.
+            }
         }
     }
 
@@ -332,268 +264,52 @@ impl BatchSender {
         let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
         let span = trace.start_send(topic, message_type, &parents);
         exchange(self);
-        let failed = self.results.iter().find_map(|result| match result {
-            SendResult::Stored(_) => None,
-            SendResult::Retry(e) | SendResult::Failed(e) => Some(e),
-        });
+        let failed = self.results.iter().find_map(|(_, result)| result.error());
         if let Some(span) = span {
             span.end(failed.map(|e| e as _));
         }
     }
 
     /// Sends the chunk and reads its replies.
-    fn exchange(&mut self, encoder: &Arc<Encoder>, deadline: Deadline) {
-        // Waiting longer for a paused cluster node would stall the partitions on the other nodes.
-        let by = if encoder.is_spread() {
-            Deadline::after(self.shared.context.timeout)
+    fn exchange(&mut self, encoder: &Encoder) {
+        let timeout = self.shared.context.timeout * (1 << self.timeouts);
+        let timeouts = timeouts(&self.shared, encoder, timeout);
+        (self.pipeline).run(&mut self.connection, encoder, timeouts, &mut self.results);
+        let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
+        self.timeouts = if errors.any(|e| e.kind() == ErrorKind::Timeout) {
+            MAX_DOUBLINGS.min(self.timeouts + 1)
         } else {
-            deadline
+            0
         };
-        let (c, replies) = (&mut self.connection, &mut self.replies);
-        if self.pipeline.send(c, encoder, by, replies).is_err() {
-            self.classify();
-            return self.give_up_if_oversized();
-        }
-        if !encoder.is_spread() || !self.pipeline.has_commands() {
-            return self.receive(encoder, by, deadline);
-        }
-        let sent = clock::now();
-        if let Some(slots) = self.connection.buffer_replies(by.io_timeout()) {
-            let target = &self.shared.context.target;
-            let nodes: Vec<_> = slots.iter().map(|slot| target.for_slot(*slot)).collect();
-            let messages = self.batch.drain(..self.pipeline.len()).collect();
-            let pipeline = mem::take(&mut self.pipeline);
-            return self.defer_chunk(encoder, pipeline, messages, &nodes, sent, deadline);
-        }
-        let by = Deadline::after(by.remaining().max(STALLED_READ_TIMEOUT));
-        let fsync = self.shared.context.topic.settings.wait_for_fsync;
-        let wait = if fsync { FSYNC_WAIT } else { REPLICA_WAIT };
-        self.receive_or_defer(encoder, by, wait, sent, deadline);
     }
 
-    /// Moves a sent chunk and its connection to `stalled`, and defers the partitions on `nodes`.
-    #[cold]
-    fn defer_chunk(
-        &mut self,
-        encoder: &Arc<Encoder>,
-        pipeline: Pipeline,
-        messages: Vec<BoxedMessage>,
-        nodes: &[Arc<Target>],
-        sent: Instant,
-        deadline: Deadline,
-    ) {
-        let connection = self.connection.replace_connection(None);
-        let node_of = |p| {
-            let target = encoder.target(p);
-            nodes.iter().position(|node| node.same_node(&target))
-        };
-        let (mut blocked, mut probed) = (Vec::new(), BTreeMap::new());
-        for (p, node) in (0..encoder.partitions()).filter_map(|p| Some((p, node_of(p)?))) {
-            blocked.push(p);
-            probed.insert(node, p);
-        }
-        self.stalled.push(StalledChunk {
-            connection: connection.expect("the chunk was just sent"),
-            encoder: Arc::clone(encoder),
-            messages,
-            pipeline,
-            blocked,
-            probed: probed.into_values().collect(),
-            deadline,
-            sent,
-            check: StallCheck::default(),
-        });
-        self.defer_blocked_partitions();
-    }
-
-    /// Defers the partitions that wait for a stalled chunk, and reports the outage.
-    fn defer_blocked_partitions(&mut self) {
-        let context = &self.shared.context;
-        for StalledChunk {
-            blocked, pipeline, ..
-        } in &self.stalled
-        {
-            for partition in blocked {
-                self.deferred.add_partition(*partition);
-            }
-            if !pipeline.has_commands() {
-                continue; // Each wait for durability reports its own error.
-            }
-            context
-                .counts
-                .record_failure(format_args!("no reply for the partitions {blocked:?}"));
-            log::warn_throttled!(
-                self.retry_log,
-                "buffered publish has no reply yet, still waiting (event=publish_stalled \
-                 topic={} partitions={blocked:?}); check whether a cluster node is paused or \
-                 overloaded{suppressed}",
-                context.topic.name
-            );
-        }
-    }
-
-    /// Completes the stalled chunks that have replies or can wait no longer. The deferred messages
-    /// must be in the batch, so that retries precede them.
-    #[cold]
-    fn poll_stalled(&mut self) {
-        for i in (0..self.stalled.len()).rev() {
-            let may_wait = !self.is_stopped() && !self.stalled[i].deadline.remaining().is_zero();
-            if may_wait && self.stalled[i].awaits_replies(&self.shared) {
+    /// Defers the partitions that accept no messages while others do. The attempt began at `started_ms`.
+    fn defer_failed_partitions(&mut self, encoder: &Encoder, started_ms: u64) {
+        let mut failed = BTreeSet::new();
+        for (partition, result) in &self.results {
+            let Some(e) = result.error().filter(|_| !failed.contains(partition)) else {
                 continue;
-            }
-            let chunk = self.stalled.remove(i);
-            self.batch.splice(0..0, chunk.messages);
-            self.pipeline = chunk.pipeline;
-            let current = self.connection.replace_connection(Some(chunk.connection));
-            let by = Deadline::after(STALLED_READ_TIMEOUT);
-            self.receive_or_defer(
-                &chunk.encoder,
-                by,
-                Duration::ZERO,
-                chunk.sent,
-                chunk.deadline,
-            );
-            self.connection.replace_connection(current);
-            self.complete();
-        }
-        self.defer_blocked_partitions();
-    }
-
-    /// Reads the replies to the sent chunk until `by`, and waits for durability until `deadline`.
-    fn receive(&mut self, encoder: &Encoder, mut by: Deadline, deadline: Deadline) {
-        // The replies contain the error.
-        let _ = (self.pipeline).receive(&mut self.connection, encoder, &mut by, &mut self.replies);
-        while let Err(e) = self.try_confirm(self.shared.context.timeout, deadline) {
-            self.report_unconfirmed(&e);
-        }
-        self.classify();
-    }
-
-    /// Like [`Self::receive`], but defers the messages that are not durable after `wait`.
-    fn receive_or_defer(
-        &mut self,
-        encoder: &Arc<Encoder>,
-        mut by: Deadline,
-        wait: Duration,
-        sent: Instant,
-        deadline: Deadline,
-    ) {
-        let _ = (self.pipeline).receive(&mut self.connection, encoder, &mut by, &mut self.replies);
-        let confirmed = self.try_confirm(wait, deadline);
-        self.classify();
-        let Err(e) = confirmed else { return };
-        if sent.elapsed() >= self.shared.context.timeout {
-            self.report_unconfirmed(&e);
-        }
-        let (pipeline, indexes) = self.pipeline.split_unconfirmed();
-        let mut messages = Vec::new();
-        for i in indexes.into_iter().rev() {
-            self.results.remove(i);
-            messages.push(self.batch.remove(i));
-        }
-        messages.reverse();
-        let partitions: BTreeSet<_> = pipeline.partitions().collect();
-        let nodes: Vec<_> = partitions.iter().map(|p| encoder.target(*p)).collect();
-        self.defer_chunk(encoder, pipeline, messages, &nodes, sent, deadline);
-    }
-
-    /// Waits for durability for up to `wait`. Fails if messages can continue to wait after that.
-    fn try_confirm(&mut self, wait: Duration, deadline: Deadline) -> Result<()> {
-        let timeout = self.shared.context.timeout.max(wait);
-        let is_last = deadline.remaining() <= wait || self.is_stopped();
-        let (c, replies) = (&mut self.connection, &mut self.replies);
-        if !is_last && self.shared.context.topic.settings.is_durable() {
-            let [until, by] = [wait, timeout].map(Deadline::after);
-            self.pipeline.try_confirm(c, until, by, replies)?;
-        }
-        self.pipeline.confirm(c, deadline, replies);
-        Ok(())
-    }
-
-    #[cold]
-    fn report_unconfirmed(&mut self, e: &Error) {
-        self.shared.context.counts.record_error(e);
-        log::warn_throttled!(
-            self.retry_log,
-            "buffered messages are not durable yet, still waiting: {e} \
-             (event=publish_stalled topic={}){suppressed}",
-            self.shared.context.topic.name
-        );
-    }
-
-    /// Decides which messages of the chunk may be retried, and defers the partitions that accept none.
-    fn classify(&mut self) {
-        let replies = self.replies.drain(..).zip(self.pipeline.partitions());
-        self.results
-            .extend(replies.map(|(reply, partition)| match reply {
-                Ok(id) => SendResult::Stored(id),
-                Err(e) => {
-                    // A failed wait does not show which partitions are on the node.
-                    if affects_one_partition(&e) && e.kind() != ErrorKind::NotDurable {
-                        self.deferred.add_partition(partition);
-                    }
-                    SendResult::from_error(e)
-                }
-            }));
-        let overtaken = find_overtaken(
-            &self.results,
-            self.pipeline.partitions(),
-            &mut self.has_later_write,
-        );
-        if !overtaken.is_empty() {
-            self.handle_overtaken(&overtaken);
-        }
-    }
-
-    /// Retries these messages out of order, or fails them if `delivery_timeout` is set.
-    #[cold]
-    fn handle_overtaken(&mut self, indexes: &[usize]) {
-        if self.shared.settings.delivery_timeout.is_none() {
-            log::error_throttled!(
-                self.failure_log,
-                "Redis rejected buffered messages but accepted later ones, so they will be stored out of order \
-                 (event=buffered_reordered topic={} count={}){suppressed}",
-                self.shared.context.topic.name,
-                indexes.len()
-            );
-            return;
-        }
-        for i in indexes {
-            if let SendResult::Retry(e) = &self.results[*i] {
-                let description = format!(
-                    "{}; not retried because a later message for the partition may already be stored",
-                    e.message()
+            };
+            if e.kind() == ErrorKind::TopicFull || e.is_wrong_type() {
+                failed.insert(*partition);
+            } else if e.is_node_failure()
+                || encoder.is_spread() && e.kind() == ErrorKind::NotDurable
+            {
+                let node = encoder.target(*partition);
+                failed.extend(
+                    (0..encoder.partitions()).filter(|p| encoder.target(*p).same_node(&node)),
                 );
-                self.results[*i] = SendResult::Failed(e.clone().with_message(description));
             }
         }
-    }
-
-    /// Call after a failed write. Stops retrying a large message that keeps breaking the connection.
-    #[cold]
-    fn give_up_if_oversized(&mut self) {
-        // A large message is the only command of its chunk, and the last message.
-        let Some((result, message)) = self.results.iter_mut().zip(&mut self.batch).next_back()
-        else {
-            return;
-        };
-        message.failed_sends += 1;
-        if message.len() >= CHUNK_BYTES
-            && message.failed_sends >= MAX_FAILED_SENDS
-            && let SendResult::Retry(e) = result
-        {
-            let description = format!(
-                "{}; the connection failed {MAX_FAILED_SENDS} times while sending this \
-                 message, which may exceed the server's proto-max-bulk-len",
-                e.message()
-            );
-            *result = SendResult::Failed(e.clone().with_message(description));
+        for partition in failed {
+            let took = Duration::from_millis(clock::coarse_ms().saturating_sub(started_ms));
+            self.deferred.add_partition(partition, took);
         }
     }
 
     /// Completes the attempted messages, keeping retryable ones in order. Returns the first
-    /// retryable error.
-    fn complete(&mut self) -> Option<Error> {
+    /// retryable error. Unless `is_connected`, all are retryable, because no error is specific to a message.
+    fn complete(&mut self, is_connected: bool) -> Option<Error> {
         let shared = Arc::clone(&self.shared);
         let retry_ms = shared
             .settings
@@ -601,21 +317,30 @@ impl BatchSender {
             .map_or(u64::MAX, clock::ceil_ms);
         let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
         let tried = self.batch.drain(..self.results.len());
-        for (mut message, result) in tried.zip(self.results.drain(..)) {
-            let e = match result {
-                SendResult::Stored(id) => {
-                    totals.stored += 1;
-                    message.complete(|| Ok(id));
-                    shared.pool.put(message);
-                    continue;
-                }
-                SendResult::Retry(e) if message.age_ms() < retry_ms => {
-                    retry_error.get_or_insert(e);
-                    self.retries.push(message);
-                    continue;
-                }
-                SendResult::Retry(e) | SendResult::Failed(e) => e,
+        for (mut message, (_, mut result)) in tried.zip(self.results.drain(..)) {
+            if let SendResult::Stored(ack) = result {
+                totals.stored += 1;
+                message.complete(|| Ok(ack.id));
+                shared.pool.put(message);
+                continue;
+            }
+            if is_connected {
+                result.limit_sends(message.len(), &mut message.failed_sends);
+            }
+            let is_refused =
+                matches!(&result, SendResult::Unsent(e) if is_connected && is_permanent(e));
+            if !is_refused && message.age_ms() < retry_ms {
+                retry_error = retry_error.or_else(|| result.error().cloned());
+                keep_for_retry(&shared, &mut message, result);
+                self.retries.push(message);
+                continue;
+            }
+            let Err(mut e) = result.into_result() else {
+                unreachable!("the message is not stored")
             };
+            if message.may_be_stored {
+                e = e.with_outcome(Outcome::Unknown);
+            }
             totals.count_failure(e.outcome());
             shared.context.counts.count_failure(&e);
             message.complete(|| Err(e.clone()));
@@ -660,77 +385,69 @@ impl BatchSender {
              (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
             self.shared.context.topic.name
         );
-        if affects_one_partition(e) {
-            return; // Only the deferred partitions wait.
+        if e.is_node_failure()
+            || e.is_wrong_type()
+            || matches!(e.kind(), ErrorKind::TopicFull | ErrorKind::NotDurable)
+        {
+            return; // Only the deferred partitions wait, or the attempt has already waited.
         }
         let delay = jittered(self.backoff.next_delay());
         self.shared.interrupt.sleep(delay, STOP);
     }
 }
 
-/// Returns whether the other partitions may still accept messages.
-fn affects_one_partition(e: &Error) -> bool {
-    e.is_node_failure() || e.kind() == ErrorKind::TopicFull || e.is_wrong_type()
-}
-
-/// Returns the indexes of the retryable messages after which a message for the same partition may have been stored.
-fn find_overtaken(
-    results: &[SendResult],
-    partitions: impl DoubleEndedIterator<Item = u32> + ExactSizeIterator,
-    has_later_write: &mut Vec<bool>,
-) -> Vec<usize> {
-    let mut overtaken = Vec::new();
-    if !results.iter().any(|r| matches!(r, SendResult::Retry(_))) {
-        return overtaken;
-    }
-    has_later_write.clear();
-    for (i, (result, partition)) in results.iter().zip(partitions).enumerate().rev() {
-        let partition = partition as usize;
-        if has_later_write.len() <= partition {
-            has_later_write.resize(partition + 1, false);
-        }
-        match result {
-            SendResult::Stored(_) => has_later_write[partition] = true,
-            SendResult::Failed(e) => {
-                has_later_write[partition] |= e.outcome() != Outcome::NotApplied;
-            }
-            SendResult::Retry(_) => overtaken.extend(has_later_write[partition].then_some(i)),
-        }
-    }
-    overtaken
-}
-
-/// Logs and records overdue replies. Stops waiting for them after a failover, or if the connection is dead.
-fn report_stalls(
-    connection: &mut Connection,
-    context: &Arc<PublishContext>,
-    interrupt: &Arc<Interrupt>,
-) {
-    let (interval, context, interrupt) =
-        (context.timeout, Arc::clone(context), Arc::clone(interrupt));
-    let (throttle, check) = (
-        Mutex::new(LogThrottle::default()),
-        Mutex::new(StallCheck::default()),
-    );
-    let report = move |endpoint: &Address, since| {
-        let keys = [context.topic.keys.topic_meta(&context.topic.name)].into_iter();
-        if !context.target.is_served_by(endpoint)
-            || check.lock().is_dead(&context, &interrupt, since, keys)
-        {
-            return false;
-        }
-        context
-            .counts
-            .record_failure(format_args!("no reply from {endpoint}"));
-        log::warn_throttled!(
-            throttle.lock(),
-            "buffered publish has no reply yet, still waiting (event=publish_stalled topic={} \
-             endpoint={endpoint}); check whether Redis is paused or overloaded{suppressed}",
-            context.topic.name
-        );
-        true
+fn timeouts(shared: &SharedQueue, encoder: &Encoder, timeout: Duration) -> Timeouts {
+    let max_wait = match (
+        encoder.is_spread(),
+        shared.context.topic.settings.wait_for_fsync,
+    ) {
+        (false, _) => timeout,
+        (true, false) => REPLICA_WAIT,
+        (true, true) => FSYNC_WAIT,
     };
-    connection.on_stall(interval, Box::new(report));
+    let reply = Deadline::after(timeout);
+    Timeouts {
+        reply,
+        call: if max_wait > timeout {
+            Deadline::after(max_wait)
+        } else {
+            reply
+        },
+        max_wait,
+    }
+}
+
+/// Returns whether the server would refuse a message again, whatever an operator does.
+fn is_permanent(e: &Error) -> bool {
+    use ServerErrorKind::{Auth, NoPermission, UnknownCommand, WrongType};
+    // These errors are not specific to a message and can be fixed while it waits. Interrupted
+    // messages are kept so that `close` can return them.
+    let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
+        || matches!(
+            e.server_error_kind(),
+            Some(Auth | NoPermission | UnknownCommand | WrongType)
+        );
+    !e.is_retryable() && !is_external
+}
+
+/// Records in a message what its next attempt must know.
+#[cold]
+fn keep_for_retry(shared: &SharedQueue, message: &mut QueuedMessage, result: SendResult) {
+    match result {
+        SendResult::InDoubt(doubt) => message.doubt = Some(doubt),
+        SendResult::Undecided(e) => {
+            message.may_be_stored = true;
+            let (counts, topic) = (&shared.context.counts, &shared.context.topic.name);
+            counts.add(PublishCounter::PossibleDuplicates, 1);
+            log::warn_throttled!(
+                counts.resend_log.lock(),
+                "resending a buffered message, which can duplicate it: {e} \
+                 (event=possible_duplicate topic={topic}){suppressed}"
+            );
+        }
+        SendResult::Unsent(e) => message.may_be_stored |= e.outcome() != Outcome::NotApplied,
+        SendResult::Stored(_) => {}
+    }
 }
 
 #[cfg(all(test, not(loom)))]
@@ -748,35 +465,6 @@ mod tests {
                     .take_into(&mut sender.batch, n);
                 panic!("injected panic");
             });
-        }
-    }
-
-    #[test]
-    fn overtaken_messages_are_found() {
-        let refused = || Error::server("publish", b"OOM no memory");
-        let lost = |outcome| Error::new(ErrorKind::Io, "publish", "gone").with_outcome(outcome);
-        let result = |c: char| match c {
-            's' => SendResult::Stored(StreamId::MIN),
-            'a' => SendResult::Retry(refused()),
-            'r' => SendResult::Failed(lost(Outcome::NotApplied)),
-            'u' => SendResult::Failed(lost(Outcome::Unknown)),
-            _ => unreachable!(),
-        };
-        for (results, partitions, kept) in [
-            ("ass", [0, 0, 0], "rss"),
-            ("saa", [0, 0, 0], "saa"),
-            ("asa", [0, 0, 0], "rsa"),
-            ("asa", [0, 1, 0], "asa"),
-            ("aas", [0, 1, 1], "ars"),
-            ("aar", [0, 0, 0], "aar"),
-            ("aau", [0, 9, 0], "rau"),
-            ("", [0, 0, 0], ""),
-        ] {
-            let all: Vec<_> = results.chars().map(result).collect();
-            let overtaken = find_overtaken(&all, partitions.into_iter(), &mut vec![true; 2]);
-            let mark = |(i, c)| if overtaken.contains(&i) { 'r' } else { c };
-            let now: String = results.chars().enumerate().map(mark).collect();
-            assert_eq!(now, kept, "{results} on {partitions:?}");
         }
     }
 }

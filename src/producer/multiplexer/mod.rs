@@ -114,6 +114,15 @@ impl<T: Transport> Multiplexer<T> {
         !matches!(self.state.lock().status, ConnectionStatus::Open)
     }
 
+    /// Closes the connection after a call has timed out at `deadline`, and fails the other calls. Returns the error.
+    #[cold]
+    pub(super) fn abort(&self, deadline: Deadline) -> Error {
+        let mut s = self.state.lock();
+        let e = self.transport.close_on_timeout(deadline.timeout());
+        self.fail(&mut s, e.clone());
+        e
+    }
+
     /// Sends a command and waits for its reply. Returns `None` if new calls are rejected.
     ///
     /// # Errors

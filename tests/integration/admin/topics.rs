@@ -385,7 +385,7 @@ fn delete_removes_only_keys_of_topic() {
         ("c:{T}", 1),
         ("p:{T}:C", 1),
         ("x:{T*}:ID", 1),
-        ("once:{T*}:ID", 1),
+        ("once:{T*}:ID", 2), // One is the marker of the delayed message.
         ("dl:{T*}", 1),
         ("di:{T*}", 1),
         ("d:{T}:C", 2),
@@ -501,13 +501,13 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     assert_eq!((d.delayed, d.co_located, d.entries()), (3, false, 3));
     let preview = admin.delete("a:part").preview().unwrap();
     // Per partition: a stream, a payload and two delay keys. Plus the metadata.
-    assert_eq!(preview.keys(), 4 * 3 + 1, "{preview}");
+    assert_eq!(preview.keys(), 5 * 3 + 1, "{preview}");
     drop(streams);
     assert_eq!(
         admin.delete("a:part").apply().unwrap_err().kind(),
         ErrorKind::Argument
     );
-    assert_eq!(admin.delete("a:part").force().apply().unwrap(), 13);
+    assert_eq!(admin.delete("a:part").force().apply().unwrap(), 16);
     let left = [
         "re:m:{art}",
         "re:s:{art}:0",

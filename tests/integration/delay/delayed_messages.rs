@@ -156,7 +156,12 @@ fn delayed_entry_matches_directly_published_entry() {
     let range = range.unwrap();
     let fields: Vec<_> = range.items().iter().map(|e| &e.items()[1]).collect();
     for (n, same) in fields.chunks(3).enumerate() {
-        assert!(same[0] == same[1] && same[1] == same[2], "message {n}");
+        let (direct, token) = same[0].items().split_last_chunk::<2>().unwrap();
+        assert_eq!(token[0].text(), "u");
+        assert!(
+            direct == same[1].items() && same[1] == same[2],
+            "message {n}"
+        );
     }
 }
 

@@ -123,6 +123,13 @@ fn buffered(peaks: &mut Peaks) {
     let message = Record::new("T", "x").key("k");
     publisher.enqueue(&message).unwrap();
     assert!(publisher.flush(WAIT_TIMEOUT).is_clean());
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    publisher.enqueue(&message).unwrap();
+    wait_until("the write", || stream_len(&server, topic, 0) == 2);
+    run_command(&server, &["XTRIM", &stream_key(topic, 0), "MAXLEN", "0"]);
+    relay.reset();
+    assert!(publisher.flush(WAIT_TIMEOUT).is_clean());
+    peaks.wait_for_nonzero(&streams, &["streams.publish.possible_duplicates"]);
     relay.refuse_new(true).unwrap();
     relay.reset();
     for _ in 0..1000 {

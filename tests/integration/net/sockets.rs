@@ -249,7 +249,7 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), topic, 1)
         .connect_timeout(2 * SECOND)
-        .publish_timeout(2 * SECOND);
+        .publish_timeout(4 * SECOND);
     let streams = Streams::open(settings).unwrap();
     let (block, slack) = (3 * SECOND, SECOND);
     let publisher = streams.publisher(topic).unwrap();
@@ -278,13 +278,9 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
     server
         .command(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "direct"])
         .unwrap();
-    let e = publisher.publish("k", "T", "swallowed").unwrap_err();
-    assert!(cut.elapsed() < 2 * SECOND + SECOND, "{:?}", cut.elapsed());
-    assert_eq!(
-        (e.kind(), e.outcome()),
-        (ErrorKind::Timeout, Outcome::Unknown)
-    );
-    assert_eq!(seen.wait_for(2), ["before", "direct"]);
+    publisher.publish("k", "T", "resent").unwrap();
+    assert!(cut.elapsed() < 4 * SECOND, "{:?}", cut.elapsed());
+    assert_eq!(seen.wait_for(3), ["before", "direct", "resent"]);
     let took = cut.elapsed();
     assert!(took <= block + slack + 2 * SECOND, "{took:?}");
     let lines = warned(&format!("topic={topic} partition=0 "));
@@ -298,7 +294,7 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
         assert!(lines[0].contains(word), "{word}: {}", lines[0]);
     }
     let id = publisher.publish("k", "T", "after").unwrap();
-    assert_eq!(seen.wait_for(3)[2], "after");
+    assert_eq!(seen.wait_for(4)[3], "after");
     wait_until("a commit over another connection", || {
         is_committed(&server, delivery, topic, 0, id)
     });
@@ -412,7 +408,7 @@ fn handshake_timeout_names_server() {
     server.resume().unwrap();
 }
 
-fn killed_connection_is_replaced_with_accurate_outcomes(Mode { delivery, .. }: Mode) {
+fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
     let streams = open(&server.url(), topic, 1);
@@ -481,14 +477,13 @@ fn killed_connection_is_replaced_with_accurate_outcomes(Mode { delivery, .. }: M
             "{body} was stored and never handled"
         );
     }
-    assert!(!errors.is_empty(), "some kills should interrupt a call");
-    for (body, e) in &errors {
-        // Unsent requests are retried on the new connection, so only unknown outcomes remain.
-        assert_eq!(e.outcome(), Outcome::Unknown, "{body}: {e}");
-        assert!(e.is_retryable());
-    }
+    assert!(errors.is_empty(), "{errors:?}");
+    assert_eq!(
+        usize::try_from(stream_len(&server, topic, 0)),
+        Ok(4 + ids.len())
+    );
 }
-in_modes!(killed_connection_is_replaced_with_accurate_outcomes: ordered, work_queue, leased_queue);
+in_modes!(killed_connection_is_replaced_without_errors: ordered, work_queue, leased_queue);
 
 fn has_blocked_client(server: &PrivateServer, command: &str) -> bool {
     let command = format!(" cmd={command} ");

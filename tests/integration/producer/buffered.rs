@@ -14,11 +14,11 @@ use std::{
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
     producer::{FlushReport, Receipt},
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
-use crate::support::{harness::StubResponse, process::run_isolated, *};
+use crate::support::{process::run_isolated, *};
 
 /// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
@@ -516,49 +516,15 @@ fn close_aborts_unresponsive_connection() {
         stream_len(&server, "orders", 0).cast_unsigned()
     );
     assert_eq!(returned, closed.undelivered.len() as u64);
+    assert_eq!(
+        (closed.unknown.len() as u64, closed.unknown[0].body()),
+        (unknown, &b"1"[..])
+    );
     let first = closed.undelivered[0].body().to_vec();
     assert_eq!(
         first,
         (unknown + 1).to_string().as_bytes(),
         "unsent messages are returned"
-    );
-}
-
-#[test]
-fn lost_replies_report_unknown_and_are_not_resent() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let orders = open_with_producer(
-        &relay.url(),
-        "orders",
-        1,
-        lingering("orders").batch_size(20),
-    )
-    .buffered("orders")
-    .unwrap();
-    orders.enqueue(&message("0")).unwrap();
-    assert!(orders.flush(WAIT_TIMEOUT).is_clean());
-    relay.fault_existing(Direction::Replies, Fault::Swallow);
-    let mut receipts: Vec<_> = (1..=20)
-        .map(|n: u32| orders.enqueue_tracked(&message(&n.to_string())).unwrap())
-        .collect();
-    wait_until("the batch to be stored", || {
-        stream_len(&server, "orders", 0) > 1
-    });
-    relay.close();
-    orders.enqueue(&message("21")).unwrap();
-    let flushed = orders.flush(WAIT_TIMEOUT);
-    assert_eq!(flushed.stored + flushed.unknown, 21, "{flushed:?}");
-    assert!(flushed.unknown > 0 && flushed.stored > 0);
-    assert_eq!(flushed.error.unwrap().outcome(), Outcome::Unknown);
-    let unknown = receipts
-        .iter_mut()
-        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err());
-    assert!(unknown.count() as u64 == flushed.unknown);
-    let numbers = numbers(&server, "orders", 0);
-    assert!(
-        is_increasing(&numbers) && numbers.last() == Some(&21),
-        "{numbers:?}"
     );
 }
 
@@ -605,69 +571,6 @@ fn transient_rejections_are_retried_in_order() {
     );
 }
 
-/// Returns a server that rejects most attempts for every third message.
-fn flapping_server() -> crate::support::harness::Stub {
-    let mut n = 0u64;
-    xadd_stub(move |args| {
-        let body = args
-            .iter()
-            .position(|a| a == b"b")
-            .map(|i| args[i + 1].clone())
-            .unwrap();
-        let body: u64 = String::from_utf8(body).unwrap().parse().unwrap();
-        n += 1;
-        if body % 3 == 2 && !n.is_multiple_of(5) {
-            return StubResponse::Reply(Reply::Error("OOM command not allowed".into()));
-        }
-        StubResponse::Reply(Reply::bulk(format!("{n}-{body}")))
-    })
-}
-
-#[test]
-fn overtaken_messages_are_kept_by_default() {
-    let stub = flapping_server();
-    let streams = open_with_producer(
-        &stub.url(),
-        "overtaken",
-        1,
-        lingering("overtaken").batch_size(7),
-    );
-    let orders = streams.buffered("overtaken").unwrap();
-    (0..60).for_each(|n: u32| orders.enqueue(&message(&n.to_string())).unwrap());
-    assert_eq!(orders.flush(WAIT_TIMEOUT).stored, 60);
-    assert_eq!(warned("event=buffered_reordered topic=overtaken ").len(), 1);
-}
-
-#[test]
-fn limited_retries_never_reorder_messages() {
-    let stub = flapping_server();
-    let limited = lingering("orders").batch_size(7).delivery_timeout(HOUR);
-    let orders = open_with_producer(&stub.url(), "orders", 1, limited)
-        .buffered("orders")
-        .unwrap();
-    let mut receipts: Vec<_> = (0..60)
-        .map(|n: u32| orders.enqueue_tracked(&message(&n.to_string())).unwrap())
-        .collect();
-    let flushed = orders.flush(WAIT_TIMEOUT);
-    assert_eq!(flushed.stored + flushed.refused, 60, "{flushed:?}");
-    assert!(flushed.refused > 0 && flushed.stored >= 40);
-    let ids: Vec<_> = receipts
-        .iter_mut()
-        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").ok())
-        .collect();
-    assert_eq!(ids.len() as u64, flushed.stored);
-    assert!(
-        ids.windows(2).all(|w| w[0] < w[1]),
-        "IDs should follow enqueue order: {ids:?}"
-    );
-    let mut refused = receipts
-        .iter_mut()
-        .filter_map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve").err());
-    assert!(refused.all(|e| {
-        e.outcome() == Outcome::NotApplied && e.to_string().contains("a later message")
-    }));
-}
-
 #[test]
 fn retries_stop_after_retry_for() {
     let server = server();
@@ -684,110 +587,6 @@ fn retries_stop_after_retry_for() {
     let flushed = orders.flush(WAIT_TIMEOUT);
     assert_eq!(report_counts(&flushed), [0, 10, 0, 0, 0, 0], "{flushed:?}");
     assert_eq!(flushed.error.unwrap().server_code(), Some("OOM"));
-}
-
-#[test]
-fn oversized_message_does_not_fail_its_batch() {
-    let server = server();
-    let set = ["CONFIG", "SET", "proto-max-bulk-len", "1mb"];
-    server.command(&set).unwrap();
-    let streams = open_with_producer(&server.url(), "orders", 1, lingering("orders"));
-    let orders = streams.buffered("orders").unwrap();
-    let large = "x".repeat(3 << 20);
-    let mut all = Vec::new();
-    for n in 0..30 {
-        let body = n.to_string();
-        let m = message(if n == 15 { &large } else { &body });
-        all.push(orders.enqueue_tracked(&m).unwrap());
-    }
-    let flushed = orders.flush(WAIT_TIMEOUT);
-    assert_eq!(report_counts(&flushed), [29, 1, 0, 0, 0, 0], "{flushed:?}");
-    let e = all[15]
-        .wait(WAIT_TIMEOUT)
-        .expect("receipt should resolve")
-        .unwrap_err();
-    assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
-    let numbers = numbers(&server, "orders", 0);
-    assert!(numbers.len() == 29 && is_increasing(&numbers));
-    let too_large = "x".repeat((64 << 20) + 1);
-    let e = orders.enqueue(&message(&too_large)).unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::TooLarge);
-    let e = orders.enqueue(&Record::new("", "B")).unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Argument);
-}
-
-#[test]
-fn receipts_stay_accurate_across_server_kills() {
-    capture_logs();
-    // With `appendfsync always`, acknowledged writes survive a kill.
-    let builder = PrivateServer::builder().tcp().aof(Aof::Always);
-    let server = builder.start().unwrap();
-    let settings = producer("ticks").batch_size(100).buffer_size(2000);
-    let streams = open_with_producer(&server.tcp_url(), "ticks", 2, settings);
-    let ticks = streams.buffered("ticks").unwrap();
-    let (enqueued, stop_flag) = (AtomicU64::new(0), AtomicBool::new(false));
-    let mut receipts = thread::scope(|s| {
-        let writer = s.spawn(|| {
-            let mut receipts = Vec::new();
-            while !stop_flag.load(Relaxed) {
-                let n = enqueued.load(Relaxed);
-                let body = n.to_string();
-                let m = Record::new("Tick", &body).partition((n % 2) as u32);
-                receipts.push(ticks.enqueue_tracked(&m).unwrap());
-                enqueued.fetch_add(1, Relaxed);
-            }
-            receipts
-        });
-        let more = || {
-            let start = enqueued.load(Relaxed);
-            wait_until("more messages", || enqueued.load(Relaxed) > start + 3000);
-        };
-        let stop_guard = StopOnDrop(&stop_flag);
-        for _ in 0..3 {
-            more();
-            server.kill();
-            server.restart().unwrap();
-        }
-        more();
-        drop(stop_guard);
-        writer.join().unwrap()
-    });
-    let flushed = ticks.flush(WAIT_TIMEOUT);
-    let [stored, refused, unknown, dropped, returned, queued] = report_counts(&flushed);
-    assert_eq!(
-        (refused, dropped, returned, queued),
-        (0, 0, 0, 0),
-        "{flushed:?}"
-    );
-    assert_eq!(stored + unknown, enqueued.load(Relaxed), "{flushed:?}");
-    assert!(
-        unknown <= 3 * 100,
-        "at most one unknown batch per kill: {flushed:?}"
-    );
-
-    let results: Vec<_> = receipts
-        .iter_mut()
-        .map(|r| r.wait(WAIT_TIMEOUT).expect("receipt should resolve"))
-        .collect();
-    assert_eq!(results.iter().filter(|r| r.is_ok()).count() as u64, stored);
-    let mut kept = BTreeMap::new();
-    for p in 0..2 {
-        let all = entries(&server, "ticks", p);
-        let entry = |(id, f): (String, Vec<String>)| (f[1].parse::<u64>().unwrap(), id);
-        let all: Vec<_> = all.into_iter().map(entry).collect();
-        assert!(
-            all.windows(2).all(|w| w[0].0 < w[1].0),
-            "partition {p}: once, in order"
-        );
-        kept.extend(all);
-    }
-    for (n, result) in results.iter().enumerate() {
-        match (result, kept.get(&(n as u64))) {
-            (Ok(id), Some(there)) => assert_eq!(&id.to_string(), there),
-            (Ok(id), None) => panic!("{n} was acknowledged as {id} but is missing"),
-            (Err(e), _) => assert_eq!(e.outcome(), Outcome::Unknown),
-        }
-    }
 }
 
 #[test]

@@ -179,7 +179,7 @@ fn binary_payload_is_readable_by_every_consumer() {
     let names: Vec<_> = seen.all()[0].iter().map(|(n, _)| n.clone()).collect();
     assert_eq!(
         names,
-        ["b", "t", "k", "x"],
+        ["b", "t", "k", "x", "u"],
         "raw fields are returned as stored"
     );
     let (body, reference) = (&seen.all()[0][0].1, &seen.all()[0][3].1);
@@ -644,7 +644,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         assert!(letter.body() == Some(body.as_bytes()), "{letter}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
         let names: Vec<_> = letter.fields.iter().map(|(n, _)| &n[..]).collect();
-        assert_eq!(names, [&b"b"[..], b"t", b"k", b"h"]);
+        assert_eq!(names, [&b"b"[..], b"t", b"k", b"h", b"u"]);
     }
     for round in 1..=2 {
         let done = all
@@ -853,7 +853,7 @@ fn payload_acl_errors_list_required_permissions() {
         .unwrap();
     for rules in [
         "ACL SETUSER r on >p ~* &* +@all -getrange",
-        "ACL SETUSER w on >p ~* &* +@all -eval",
+        "ACL SETUSER w on >p ~* &* +@all -eval -evalsha",
     ] {
         let rules: Vec<_> = rules.split(' ').collect();
         server.command(&rules).unwrap();

@@ -11,7 +11,7 @@ use streamlane::{
     config::TopicSettings,
     producer::DeliveryTime,
     producer::PublishAck,
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
+    testing::{Aof, PrivateServer, Reply},
     *,
 };
 
@@ -179,58 +179,6 @@ fn keyless_message_is_routed_by_dedupe_id() {
             }
         }
     }
-}
-
-#[test]
-fn resend_after_lost_reply_appends_once() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
-    // Open the batch connection, which dedupe publishes also use.
-    publisher
-        .send_batch(&[Record::new("T", "first").key("k")])
-        .remove(0)
-        .unwrap();
-    relay.fault_existing(Direction::Replies, Fault::Swallow);
-    let once = |p: &Publisher| p.send(&Record::new("T", "lost").key("k").dedupe("id", HOUR));
-    let other = publisher.clone();
-    let lost = thread::spawn(move || once(&other));
-    // The first EVALSHA fails with NOSCRIPT, and that reply is lost.
-    wait_until("the script to be tried", || {
-        calls(&server, "evalsha").0 == 1
-    });
-    relay.close();
-    let e = lost.join().unwrap().unwrap_err();
-    assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
-    assert!(
-        !once(&publisher).unwrap().repeated,
-        "the NOSCRIPT attempt stored nothing"
-    );
-
-    relay.fault_existing(Direction::Replies, Fault::Swallow);
-    let other = publisher.clone();
-    let again = |p: &Publisher| p.send(&Record::new("T", "again").key("k").dedupe("id-2", HOUR));
-    let lost = thread::spawn(move || again(&other));
-    wait_until("the message to be stored", || {
-        stream_len(&server, "orders", 0) == 3
-    });
-    relay.close();
-    let e = lost.join().unwrap().unwrap_err();
-    assert_eq!(
-        (e.kind(), e.outcome()),
-        (ErrorKind::Io, Outcome::Unknown),
-        "{e}"
-    );
-    let resent = again(&publisher).unwrap();
-    let stored = entries(&server, "orders", 0);
-    assert_eq!(
-        (resent.id.to_string(), resent.repeated),
-        (stored[2].0.clone(), true)
-    );
-    assert_eq!(
-        stored_bodies(&server, "orders", 0),
-        ["first", "lost", "again"]
-    );
 }
 
 #[test]

@@ -141,17 +141,17 @@ fn retry_that_writes_nothing_waits_for_the_original() {
 }
 
 #[test]
-fn batch_waits_once() {
+fn batch_waits_once_per_chunk() {
     let pair = Replicated::start();
-    let streams = open_durable(&pair.primary, one_replica(), WAIT_TIMEOUT);
+    let streams = open_durable(&pair.primary, one_replica(), 5 * SECOND);
     let publisher = streams.publisher("t").unwrap();
     publisher.publish("", "T", "").unwrap();
     let batch = vec![Record::new("T", ""); 1200];
     // A wait of more than 500 ms takes several commands.
-    wait_until("a batch with one WAIT", || {
+    wait_until("a batch with three WAITs", || {
         let before = call_count(&pair.primary, "wait");
         assert!(publisher.send_batch(&batch).iter().all(Result::is_ok));
-        call_count(&pair.primary, "wait") == before + 1
+        call_count(&pair.primary, "wait") == before + 3
     });
 
     pair.stall();
@@ -160,9 +160,15 @@ fn batch_waits_once() {
         let results = s.spawn(|| publisher.send_batch(&batch));
         wait_until("WAIT", || call_count(&pair.primary, "wait") > before);
         pair.primary.kill();
-        let results = results.join().unwrap().into_iter();
+        let mut results = results.join().unwrap();
+        let unsent = results.split_off(512).into_iter().map(Result::unwrap_err);
         assert!(
-            results
+            unsent
+                .map(|e| e.outcome())
+                .all(|o| o == Outcome::NotApplied)
+        );
+        assert!(
+            (results.into_iter())
                 .map(|r| unconfirmed(r).ids[0])
                 .is_sorted_by(|a, b| a < b)
         );

@@ -75,7 +75,9 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
         stream_len(&server, topic, 0).cast_unsigned(),
         count as u64 + u64::from(connected)
     );
-    assert!(!connected || !warned(&format!("event=publish_stalled topic={topic} ")).is_empty());
+    assert!(
+        !connected || !warned(&format!("event=buffered_publish_retry topic={topic} ")).is_empty()
+    );
     wait_until("recovery", || streams.health().status == Status::Healthy);
 }
 
@@ -100,11 +102,8 @@ fn buffered_messages_outlast_a_stall() {
 }
 
 #[test]
-fn buffered_publisher_waits_for_a_stalled_server_but_not_for_a_dead_connection() {
+fn buffered_publisher_replaces_a_dead_connection() {
     thread::scope(|s| {
-        // Both outlast the TCP user timeout.
-        s.spawn(|| outlast("zero-window", true, true, [2, 500_000], 35 * SECOND));
-        s.spawn(|| outlast("long-pause", true, false, [2, 500_000], 25 * SECOND));
         s.spawn(|| leave_dead_connection(&server(), false));
         s.spawn(|| leave_dead_connection(&cluster::single_node_cluster(), true));
     });
@@ -127,8 +126,8 @@ fn leave_dead_connection(server: &PrivateServer, is_spread: bool) {
     };
     send().unwrap();
     relay.fault_existing(Direction::Requests, Fault::Swallow);
-    assert_eq!(send().unwrap_err().outcome(), Outcome::Unknown);
     send().unwrap();
+    assert_eq!(publish_stats(&streams).stored.iter().sum::<u64>(), 2);
 }
 
 #[test]
@@ -136,7 +135,7 @@ fn a_dead_connection_is_no_outage_while_others_get_replies() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), "t", 1).topic_refresh(HOUR);
-    let streams = Streams::open(settings.publish_timeout(2 * SECOND)).unwrap();
+    let streams = Streams::open(settings.publish_timeout(ms(1900))).unwrap();
     let publisher = streams.publisher("t").unwrap();
     let [mut dead, mut working] = [(); 2].map(|()| publisher.dedicated());
     dead.publish("k", "T", "x").unwrap();

@@ -232,17 +232,15 @@ fn migration_keeps_the_multiplexed_connection_of_other_topics() {
 }
 
 #[test]
-fn batches_trim_with_few_commands_including_the_first_and_last() {
+fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
     let server = server();
-    for (topic, trim, max_len, expected) in [
-        ("batch", Trim::Approx, 10_000, vec![0, 20, 29]),
-        ("buffered", Trim::Approx, 10_000, vec![0, 20, 29]),
-        ("large", Trim::Approx, 1_000_000, vec![0, 29]),
-        ("small", Trim::Approx, 500, (0..30).collect()),
-        ("exact", Trim::Exact, 10_000, (0..30).collect()),
+    for (topic, trim, max_len) in [
+        ("batch", Trim::Approx, 10_000),
+        ("buffered", Trim::Approx, 10_000),
+        ("exact", Trim::Exact, 10_000),
     ] {
         let limits = crate::support::retention::dropping()
-            .partitions(3)
+            .partitions(4)
             .trim(trim)
             .max_len(max_len);
         let mut settings = Settings::default()
@@ -260,27 +258,34 @@ fn batches_trim_with_few_commands_including_the_first_and_last() {
             batch.push(record.clone().partition(2).correlation_id("c"));
             batch.extend([0, 1].map(|p| record.clone().partition(p)));
         }
-        let monitor = Monitor::of(&server);
-        if topic == "buffered" {
-            let buffered = streams.buffered(topic).unwrap();
-            for record in &batch {
-                buffered.enqueue(record).unwrap();
+        let (buffered, publisher) = (
+            streams.buffered(topic).unwrap(),
+            streams.publisher(topic).unwrap(),
+        );
+        let send = |batch: &[Record<'_>]| {
+            if topic == "buffered" {
+                batch
+                    .iter()
+                    .for_each(|record| buffered.enqueue(record).unwrap());
+                assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+            } else {
+                let invalid = Record::new("T", "invalid").partition(0).dedupe("", SECOND);
+                let results = publisher.send_batch(&[batch, &[invalid]].concat());
+                assert_eq!(results.iter().position(Result::is_err), Some(batch.len()));
             }
-        } else {
-            batch.push(Record::new("T", "invalid").partition(0).dedupe("", SECOND));
-            let results = streams.publisher(topic).unwrap().send_batch(&batch);
-            assert_eq!(results.iter().position(Result::is_err), Some(90));
-        }
+        };
+        // Every entry has a token until the server has run a transaction.
+        send(&vec![Record::new("T", "").partition(3); 2]);
+        let monitor = Monitor::of(&server);
+        send(&batch);
         let commands = monitor.commands(&server, &["XADD"]);
         for p in 0..3 {
             assert_eq!(stored_bodies(&server, topic, p), bodies);
             let own = commands.iter().filter(|c| c[1] == stream_key(topic, p));
-            let trimming = own.enumerate().filter(|(_, c)| c[2] == "MAXLEN");
-            assert_eq!(
-                trimming.map(|(i, _)| i).collect::<Vec<_>>(),
-                expected,
-                "{topic}"
-            );
+            for (i, command) in own.enumerate() {
+                let has_token = command[command.len() - 2] == "u";
+                assert_eq!([command[2] == "MAXLEN", has_token], [i == 29; 2], "{topic}");
+            }
         }
     }
 }

@@ -15,4 +15,5 @@ mod outcomes;
 mod partitioning;
 mod publisher_contract;
 mod publishing;
+mod resending;
 mod shared;

@@ -26,41 +26,18 @@ fn xadd_clients(server: &PrivateServer) -> Vec<String> {
 
 #[test]
 fn batch_reconnects_after_readonly() {
-    let stub = xadd_stub(|_| StubResponse::Reply(Reply::Error("READONLY You can't write".into())));
-    let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
-    for round in 1..=2 {
-        for result in publisher.send_batch(&vec![Record::new("T", "B"); 3]) {
-            let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
-            assert_eq!(e.server_error_kind(), Some(ServerErrorKind::ReadOnly));
-        }
-        assert_eq!(
-            xadd_connections(&stub).len(),
-            round,
-            "each batch reconnects"
-        );
-    }
-}
-
-#[test]
-fn lost_reply_reports_unknown_and_is_not_resent() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
-    publisher.publish("k", "T", "first").unwrap();
-    relay.fault_existing(Direction::Replies, Fault::Swallow);
-    let other = publisher.clone();
-    let lost = thread::spawn(move || other.publish("k", "T", "lost"));
-    wait_until("the message to be stored", || {
-        stream_len(&server, "orders", 0) == 2
+    let mut n = 0;
+    let stub = xadd_stub(move |_| {
+        n += 1;
+        StubResponse::Reply(match n {
+            ..=3 => Reply::Error("READONLY You can't write".into()),
+            _ => Reply::bulk(format!("{n}-0")),
+        })
     });
-    relay.close();
-    let e = assert_publish_fails(lost.join().unwrap(), ErrorKind::Io, Outcome::Unknown);
-    assert!(e.to_string().contains(&relay.addr().to_string()), "{e}");
-    let id = publisher.publish("k", "T", "next").unwrap();
-    let stored = entries(&server, "orders", 0);
-    let bodies: Vec<_> = stored.iter().map(|(_, f)| &*f[1]).collect();
-    assert_eq!(bodies, ["first", "lost", "next"]);
-    assert_eq!(stored[2].0, id.to_string());
+    let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
+    let results = publisher.send_batch(&vec![Record::new("T", "B"); 3]);
+    let ids: Vec<_> = results.into_iter().map(|r| r.unwrap().id.ms()).collect();
+    assert_eq!((ids, xadd_connections(&stub).len()), (vec![4, 5, 6], 2));
 }
 
 #[test]
@@ -102,23 +79,6 @@ fn idle() {
     wait_until("the idle threshold", || {
         start.elapsed() > Duration::from_millis(30)
     });
-}
-
-#[test]
-fn partial_write_reports_not_applied() {
-    let server = server();
-    let relay = Relay::to(&server).unwrap();
-    let publisher = open(&relay.url(), "orders", 1).publisher("orders").unwrap();
-    let body = vec![b'x'; 40 << 20];
-    publisher.publish("k", "T", &body[..100_000]).unwrap();
-    relay.fault_existing(Direction::Requests, Fault::CutAfter(100_000));
-    assert_publish_fails(
-        publisher.publish("k", "T", &body),
-        ErrorKind::Io,
-        Outcome::NotApplied,
-    );
-    assert_eq!(stream_len(&server, "orders", 0), 1);
-    publisher.publish("k", "T", "second").unwrap();
 }
 
 #[test]
@@ -307,7 +267,7 @@ fn closed_idle_connection_is_detected_before_write() {
 }
 
 #[test]
-fn publish_with_unknown_outcome_is_not_resent() {
+fn outcome_is_unknown_if_the_time_runs_out() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "no-resend", 2 * SECOND);

@@ -147,36 +147,6 @@ fn debug_output_omits_body_and_key() {
 }
 
 #[test]
-fn oversized_message_does_not_fail_its_batch() {
-    let server = server();
-    let set = ["CONFIG", "SET", "proto-max-bulk-len", "1mb"];
-    server.command(&set).unwrap();
-    let streams = open(&server.url(), "orders", 1);
-    let publisher = streams.publisher("orders").unwrap();
-    let large = "x".repeat(30 << 20);
-    let bodies: Vec<String> = (0..30).map(|n| n.to_string()).collect();
-    let body = |n: usize| if n % 10 == 5 { &large } else { &bodies[n] };
-    let messages: Vec<_> = (0..30)
-        .map(|n| Record::new("T", body(n)).key("k"))
-        .collect();
-    for (n, result) in publisher.send_batch(&messages).iter().enumerate() {
-        match result {
-            Ok(_) => assert_ne!(n % 10, 5),
-            Err(e) => assert_eq!((n % 10, e.outcome()), (5, Outcome::NotApplied), "{n}: {e}"),
-        }
-    }
-    let there: Vec<_> = entries(&server, "orders", 0);
-    let there: Vec<_> = there.iter().map(|(_, f)| &*f[1]).collect();
-    let small = bodies.iter().enumerate().filter(|(n, _)| n % 10 != 5);
-    assert_eq!(
-        there,
-        small.map(|(_, b)| &**b).collect::<Vec<_>>(),
-        "in order"
-    );
-    assert_eq!(counted(&streams), [27, 3, 0]);
-}
-
-#[test]
 fn panicking_trace_hook_leaves_no_placeholder_results() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);

@@ -13,7 +13,7 @@ use crate::support::{
     *,
 };
 
-/// Returns the received commands, except the handshake and configuration checks.
+/// Returns the received commands, except the handshake and configuration checks. Removes their tokens.
 fn commands(stub: &Stub) -> Vec<String> {
     let seen = stub.received();
     let own = |s: &&crate::support::harness::ReceivedCommand| {
@@ -21,7 +21,7 @@ fn commands(stub: &Stub) -> Vec<String> {
     };
     seen.iter()
         .filter(own)
-        .map(crate::support::harness::ReceivedCommand::text)
+        .map(|command| command.text().split(" u ").next().unwrap().to_owned())
         .collect()
 }
 
@@ -333,9 +333,12 @@ fn each_message_of_a_batch_has_its_own_result() {
 
 #[test]
 fn large_batch_has_one_chunk_in_flight() {
-    let stub = xadd_stub(|_| StubResponse::Nothing);
-    let streams = open_with_timeout(&stub.url(), "orders", Duration::from_secs(1));
-    let publisher = streams.publisher("orders").unwrap();
+    let server = server();
+    let relay = testing::Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "orders", 2 * SECOND);
+    let mut publisher = streams.publisher("orders").unwrap().dedicated();
+    publisher.publish("", "T", "B").unwrap();
+    relay.fault(testing::Direction::Replies, testing::Fault::Swallow);
     let many = vec![Record::new("T", "B"); 2000];
     let results = publisher.send_batch(&many);
     assert_eq!(results.len(), 2000);
@@ -348,9 +351,10 @@ fn large_batch_has_one_chunk_in_flight() {
     for result in &results[sent..] {
         assert_eq!(result.as_ref().unwrap_err().outcome(), Outcome::NotApplied);
     }
-    wait_until("the stub to read what was sent", || {
-        stub.count("XADD") == sent
-    });
+    assert_eq!(
+        usize::try_from(stream_len(&server, "orders", 0)),
+        Ok(1 + sent)
+    );
 }
 
 #[test]

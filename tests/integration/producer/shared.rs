@@ -197,9 +197,9 @@ fn trickled_replies_reach_correct_callers() {
 }
 
 #[test]
-fn outcomes_stay_accurate_across_connection_resets() {
+fn connection_resets_fail_no_caller() {
     let server = server();
-    run_with_fault(&server, |relay| {
+    let failures = run_with_timeout(&server, WAIT_TIMEOUT, |relay, _, _| {
         for n in 0..10 {
             hold_fault(Duration::from_millis(10));
             match n % 3 {
@@ -209,6 +209,7 @@ fn outcomes_stay_accurate_across_connection_resets() {
             }
         }
     });
+    assert_eq!(failures, 0);
 }
 
 #[test]

@@ -1,29 +1,19 @@
 //! Packed topics. The conformance suite covers the promises that they share with plain topics.
 
-use std::{
-    io::{self, Read, Write},
-    net::Shutdown,
-    ops::Range,
-    os::unix::net::{UnixListener, UnixStream},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    thread,
-};
+use std::{ops::Range, thread};
 
 use streamlane::{
     admin::{entries::StoredEntry, reset::ResetTo, trim::TrimTo},
     config::{
         Commit, Delivery,
         EntryFormat::{self, Packed, Plain},
-        PublisherSettings, TopicSettings, WhenFull,
+        TopicSettings, WhenFull,
     },
     consumer::{ConsumerBuilder, GapCause},
     health::Rule,
     idempotency::SourcePosition,
     producer::{DeliveryTime, Publish},
-    testing::{Direction, Fault, MemoryPublisher, PrivateServer, Relay},
+    testing::{MemoryPublisher, PrivateServer},
     *,
 };
 
@@ -229,104 +219,6 @@ fn read_that_decompresses_beyond_the_limit_skips_no_message() {
     let acks = f.streams.publisher(&f.topic).unwrap().send_batch(&records);
     assert!(acks.iter().all(Result::is_ok));
     assert!(drain(f.consumer()) == [numbers(0..200), bodies].concat());
-}
-
-#[test]
-fn lost_reply_affects_only_the_messages_of_its_entry() {
-    let f = Fixture::new(of_format(Packed).partitions(2));
-    let relay = Relay::to(&f.server).unwrap();
-    let streams = Streams::connect(relay.url()).unwrap();
-    let mut publisher = streams.publisher(&f.topic).unwrap().dedicated();
-    let records = [0, 1, 0, 1].map(|p| Record::new("T", "body").partition(p));
-    assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
-
-    // The reply for one entry has 22 bytes.
-    relay.fault_existing(Direction::Replies, Fault::CutAfter(25));
-    let results = publisher.send_batch(&records).into_iter();
-    let offsets = results.map(|r| r.map(|ack| ack.id.seq()).map_err(|e| e.outcome()));
-    let unknown = Err(Outcome::Unknown);
-    assert_eq!(
-        offsets.collect::<Vec<_>>(),
-        [Ok(3), unknown, Ok(4), unknown]
-    );
-}
-
-/// Returns the URL of a proxy that closes the first connection to send the byte 0x7f, and forwards only the bytes before it.
-///
-/// Unlike a `Relay`, it uses a Unix socket, whose send buffer does not grow.
-fn cut_at_first_delete_byte(server: &PrivateServer) -> String {
-    let (path, upstream) = (server.dir().join("proxy"), server.socket_path());
-    let (listener, was_cut) = (UnixListener::bind(&path).unwrap(), AtomicBool::new(false));
-    let forward = Arc::new(move |mut client: UnixStream| -> io::Result<()> {
-        let mut server = UnixStream::connect(&upstream)?;
-        let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
-        thread::spawn(move || io::copy(&mut from, &mut to));
-        let mut buffer = [0; 4096];
-        while let Ok(len @ 1..) = client.read(&mut buffer) {
-            let found = buffer[..len].iter().position(|byte| *byte == 0x7f);
-            let cut = found.filter(|_| !was_cut.swap(true, Relaxed));
-            server.write_all(&buffer[..cut.unwrap_or(len)])?;
-            if cut.is_some() {
-                break;
-            }
-        }
-        server.shutdown(Shutdown::Write)?;
-        client.shutdown(Shutdown::Read)
-    });
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let forward = Arc::clone(&forward);
-            thread::spawn(move || forward(client));
-        }
-    });
-    format!("unix://{}", path.display())
-}
-
-#[test]
-fn failed_write_is_not_applied_only_for_the_messages_of_the_last_entry() {
-    const LAST: u32 = 31;
-    // Long keys make one chunk larger than the send buffer, so that its write cannot complete.
-    let socket = socket2::Socket::from(UnixStream::pair().unwrap().0);
-    let prefix = "k".repeat((socket.send_buffer_size().unwrap() + 128 * 1024) / LAST as usize);
-    // The last message is in the first entry, and the connection closes in the second.
-    let partitions = || (0..=LAST).chain((0..=LAST).rev());
-    let record = |p| Record::new("T", if p == 1 { "\x7f" } else { "body" }).partition(p);
-    let records: Vec<_> = partitions().map(record).collect();
-    for is_buffered in [false, true] {
-        let server = server();
-        let settings = Settings::default().url(cut_at_first_delete_byte(&server));
-        let settings = (settings.key_prefix(&prefix).publish_timeout(WAIT_TIMEOUT))
-            .with_topic("t", of_format(Packed).partitions(LAST + 1))
-            .with_publisher(PublisherSettings::new("t").linger(HOUR));
-        let streams = Streams::open(settings).unwrap();
-        let results: Vec<_> = if is_buffered {
-            let buffered = streams.buffered("t").unwrap();
-            let enqueue = |record| buffered.enqueue_tracked(record).unwrap();
-            let receipts: Vec<_> = records.iter().map(enqueue).collect();
-            assert_eq!(buffered.flush(WAIT_TIMEOUT).queued, 0);
-            let results = receipts.into_iter();
-            results.map(|mut r| r.wait(WAIT_TIMEOUT).unwrap()).collect()
-        } else {
-            let acks = streams.publisher("t").unwrap().send_batch(&records);
-            acks.into_iter().map(|ack| Ok(ack?.id)).collect()
-        };
-        let outcomes = (results.into_iter()).map(|r| r.map(StreamId::seq).map_err(|e| e.outcome()));
-        let mut expected = vec![Err(Outcome::Unknown); records.len()];
-        let mut lengths = [0; LAST as usize + 1];
-        lengths[0] = 2;
-        let last_entry = &mut expected[LAST as usize..][..2];
-        if is_buffered {
-            last_entry.copy_from_slice(&[Ok(1), Ok(2)]); // The sender has retried them.
-            lengths[LAST as usize] = 2;
-        } else {
-            last_entry.fill(Err(Outcome::NotApplied));
-        }
-        assert_eq!(outcomes.collect::<Vec<_>>(), expected);
-        wait_until("the complete entries to be stored", || {
-            let described = streams.admin().describe("t").unwrap().unwrap();
-            described.partitions.iter().map(|p| p.length).eq(lengths)
-        });
-    }
 }
 
 #[test]

@@ -128,7 +128,7 @@ fn all_connections_follow_a_promotion_while_the_old_primary_accepts_writes() {
 }
 
 #[test]
-fn switch_ends_the_calls_that_wait_for_a_paused_primary() {
+fn switch_moves_the_calls_that_wait_for_a_paused_primary() {
     let servers = replicated_pair(PrivateServer::builder());
     let [old, new] = &servers;
     let settings = settings(&host_list(&servers), "t", 1);
@@ -147,14 +147,20 @@ fn switch_ends_the_calls_that_wait_for_a_paused_primary() {
         wait_until("the outage", || application.reports(Rule::ConnectionDown));
         promote(new);
         assert_prompt("the switch", || {
-            assert_publish_fails(sent.join().unwrap(), ErrorKind::Io, Outcome::Unknown);
+            sent.join().unwrap().unwrap();
             connecting.join().unwrap().unwrap();
         });
     });
     old.resume().unwrap();
     application.assert_reports_conflict();
     application.assert_leaves(old);
-    assert!(!stored_bodies(new, "t", 0).contains(&"sent".to_owned()));
+    assert_eq!(
+        stored_bodies(new, "t", 0)
+            .iter()
+            .filter(|body| *body == "sent")
+            .count(),
+        1
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use streamlane::{
     ErrorKind, Message, Outcome, Record, Settings, Streams,
     admin::reset::ResetTo,
-    config::{Commit, Delivery, OnError, PublisherSettings, TopicSettings, WhenFull},
+    config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
     health::Status,
     producer::DeliveryTime,
     testing::{PrivateServer, eventually},
@@ -651,33 +651,4 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
     run_command(node, &["CLIENT", "UNPAUSE"]);
     buffered.flush(LONG).into_result().unwrap();
     assert_eq!(stored(down[0]), numbers(0..600));
-}
-
-/// A recovery in the middle of a pipeline would fail the rejected messages before it.
-#[test]
-fn buffered_publisher_retries_one_message_while_the_cluster_is_down() {
-    let node = single_node_cluster();
-    let one_batch = PublisherSettings::new("probed").linger(HOUR);
-    let settings = Settings::default()
-        .url(node.tcp_url())
-        .with_publisher(one_batch);
-    let streams = Streams::open(settings.with_topic("probed", spread())).unwrap();
-    let (buffered, message) = (streams.buffered("probed").unwrap(), Record::new("T", "x"));
-    buffered.enqueue(&message).unwrap();
-    buffered.flush(LONG).into_result().unwrap();
-    run_command(&node, &["CLUSTER", "DELSLOTS", "0"]);
-    wait_until("the outage", || {
-        command_text(&node, &["CLUSTER", "INFO"]).contains("state:fail")
-    });
-    for _ in 0..100 {
-        buffered.enqueue(&message).unwrap();
-    }
-    assert_eq!(buffered.flush(SECOND).queued, 100);
-    run_command(&node, &["CLUSTER", "ADDSLOTS", "0"]);
-    buffered.flush(LONG).into_result().unwrap();
-    let stats = command_text(&node, &["INFO", "errorstats"]);
-    let rejected = stats
-        .lines()
-        .find_map(|l| l.strip_prefix("errorstat_CLUSTERDOWN:count="));
-    assert!(rejected.unwrap().parse::<u32>().unwrap() < 200, "{stats}");
 }

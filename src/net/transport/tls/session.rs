@@ -137,11 +137,6 @@ impl TlsSession {
         Ok(std::mem::take(&mut out.plaintext))
     }
 
-    /// Lets the next write have different bytes. An incomplete record is still sent first.
-    pub(in crate::net::transport) fn detach(&self) {
-        self.outgoing.lock().plaintext = 0;
-    }
-
     fn encrypt(&self, out: &mut OutgoingRecords, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
         // Key updates can precede or follow the data record, whose end decides the outcome of a

@@ -1,7 +1,7 @@
 //! Publishes numbered messages, consumes them in every mode and checks the results.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -53,6 +53,10 @@ enum Api {
 type SendRound = Box<dyn FnMut(&[Record<'_>]) -> Vec<Result<()>>>;
 
 impl Api {
+    fn resends(self) -> bool {
+        !matches!(self, Self::Outbox | Self::StateStore | Self::Forwarder)
+    }
+
     fn open(self, streams: &Streams, topic: &str) -> Result<SendRound> {
         fn each<T>(mut send: impl FnMut(&Record<'_>) -> Result<T> + 'static) -> SendRound {
             Box::new(move |round| round.iter().map(|m| send(m).map(drop)).collect())
@@ -103,6 +107,8 @@ struct Attempt {
     partition: u32,
     /// `None` while the call is running.
     result: Option<Result<()>>,
+    /// How long the round of this message took.
+    took: Duration,
     deliveries: Vec<(Delivery, StreamId, u64)>,
 }
 
@@ -142,6 +148,7 @@ impl TopicRecord {
             api,
             partition,
             result: None,
+            took: Duration::ZERO,
             deliveries: Vec::new(),
         }));
         let bodies: Vec<_> = (first..attempts.len()).map(|n| n.to_string()).collect();
@@ -155,12 +162,13 @@ impl TopicRecord {
                 record
             }
         });
+        let start = Instant::now();
         let results = send(&round.collect::<Vec<_>>());
         for (attempt, result) in self.attempts.lock().unwrap()[first..]
             .iter_mut()
             .zip(results)
         {
-            attempt.result = Some(result);
+            (attempt.result, attempt.took) = (Some(result), start.elapsed());
         }
     }
 
@@ -254,8 +262,37 @@ impl TopicRecord {
         })
     }
 
+    /// Returns the IDs under which the servers now hold each message.
+    fn stored_ids(&self, streams: &Streams) -> Vec<Vec<StreamId>> {
+        let mut ids = vec![Vec::new(); self.len()];
+        for partition in 0..self.partitions {
+            for entry in retry(|| stored_messages(streams, &self.topic, partition)) {
+                let n: usize = str::from_utf8(entry.body()).unwrap().parse().unwrap();
+                ids[n].push(entry.id());
+            }
+        }
+        ids
+    }
+
+    /// Describes a message that is stored twice, or whose publisher gave up before its `timeout`.
+    fn find_bad_resend(&self, stored: &[Vec<StreamId>], timeout: Duration) -> Option<String> {
+        let attempts = self.attempts.lock().unwrap();
+        let gave_up = |a: &Attempt| match (a.api, a.result.as_ref().unwrap()) {
+            (_, Ok(())) => false,
+            (Api::Buffered, Err(_)) => true,
+            (api, Err(e)) => {
+                api.resends() && e.server_code() != Some("OOM") && a.took < timeout / 2
+            }
+        };
+        let n = (0..attempts.len()).find(|n| stored[*n].len() > 1 || gave_up(&attempts[*n]))?;
+        Some(format!(
+            "{} {n} is stored as {:?}: {:?}",
+            self.topic, stored[n], attempts[n]
+        ))
+    }
+
     /// Checks one consumer. A delivery after `NotApplied` is reported as an unexpected message.
-    fn check(&self, mode: Delivery) -> Report {
+    fn check(&self, mode: Delivery, stored: &[Vec<StreamId>]) -> Report {
         let mut checker = Checker::new(Rules {
             ordered: mode == Delivery::Ordered,
             // A failover can lose leases and commits.
@@ -277,14 +314,12 @@ impl TopicRecord {
             if let Some(kind) = kind {
                 checker.add(&event(kind));
             }
-            // A message that was stored twice appears under a second, unexpected ID.
-            let mut copies = HashMap::new();
-            for &(_, id, time_ns) in attempt.deliveries.iter().filter(|d| d.0 == mode) {
-                let next = copies.len() as u64;
-                let id = (n, *copies.entry(id).or_insert(next));
+            // A consumer can receive a copy that a failover then loses, before the publisher finds out.
+            let is_copy_lost = |id| !stored[n as usize].contains(id) && attempt.api.resends();
+            let deliveries = attempt.deliveries.iter();
+            for &(_, _, time_ns) in deliveries.filter(|d| d.0 == mode && !is_copy_lost(&d.1)) {
                 checker.add(&Event {
                     time_ns,
-                    id,
                     ..event(Kind::Handled)
                 });
             }
@@ -559,8 +594,12 @@ impl Workload {
             totals
                 .violations
                 .extend(wait_for_none(|| topic_record.find_unhandled(topic_record.len())).err());
+            let (streams, violations) = (&self.instances[0], &mut totals.violations);
+            let stored = topic_record.stored_ids(streams);
+            violations
+                .extend(topic_record.find_bad_resend(&stored, streams.settings().publish_timeout));
             for &mode in topic_record.modes {
-                let report = topic_record.check(mode);
+                let report = topic_record.check(mode, &stored);
                 if mode == Delivery::Ordered {
                     totals.messages += report.counts.published;
                 }

@@ -8,8 +8,9 @@ use super::scope::{DoctorScope, try_call};
 use crate::exit::Result;
 
 /// The roles to check, with their names.
-pub(super) const ROLES: [(AclRole, &str); 5] = [
+pub(super) const ROLES: [(AclRole, &str); 6] = [
     (AclRole::Publisher, "publishing"),
+    (AclRole::KillConnections, "killing failed connections"),
     (AclRole::OrderedConsumer, "ordered consumers"),
     (AclRole::QueueConsumer, "work queues"),
     (AclRole::Admin, "the command-line tool"),
@@ -36,7 +37,8 @@ pub(crate) enum Access {
 /// `S` and `H` stand for nonexistent stream and position keys.
 fn probe_arguments(command: &str) -> &'static str {
     match command {
-        "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" => "",
+        "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" | "multi" | "exec" => "",
+        "client|kill" => "ID 0",
         "info" | "scan" | "client|list" | "client|setname" => "streamlane-doctor",
         "eval" | "evalsha" => "return 1 H",
         "exists" | "pttl" | "xlen" | "xinfo|groups" | "memory|usage" => "S",

@@ -265,11 +265,11 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
     let is_denied = |p: &&Permission| matches!(p.access, Access::Denied(_));
     let required = permissions
         .iter()
-        .filter(|p| !AclRole::is_optional(p.command));
+        .filter(|p| !p.role.is_optional(p.command));
     // A user that was created for one role is expected to lack the others.
     let has_a_role = ROLES
         .iter()
-        .filter(|(role, _)| *role != AclRole::Packed) // It only extends a publisher.
+        .filter(|(role, _)| !matches!(role, AclRole::Packed | AclRole::KillConnections)) // They only extend a publisher.
         .any(|(role, _)| required.clone().filter(is_denied).all(|p| p.role != *role));
     for (role, name) in ROLES {
         let of_role = || permissions.iter().filter(move |r| r.role == role);
@@ -285,7 +285,17 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 .chain(unchecked)
                 .map(|p| format!("+{}", p.command))
                 .collect();
-            let message = format!("{user} lacks permissions for {name}: {reason}");
+            let lacks = |command| missing().any(|p| p.command == command);
+            let effect = match role {
+                AclRole::KillConnections => {
+                    ", so a request that a network delays can duplicate a resent message"
+                }
+                AclRole::Publisher if lacks("multi") || lacks("exec") => {
+                    ", so batches are slower and a resend can reorder them"
+                }
+                _ => "",
+            };
+            let message = format!("{user} lacks permissions for {name}{effect}: {reason}");
             let status = if has_a_role {
                 CheckStatus::Warn
             } else {

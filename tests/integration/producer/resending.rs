@@ -1,0 +1,610 @@
+//! Publishers resend by themselves, without losing, duplicating or reordering messages.
+
+use std::{
+    collections::BTreeMap,
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::{EntryFormat, PublisherSettings, TopicSettings},
+    producer::DeliveryTime,
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
+    *,
+};
+
+use crate::support::{cluster::single_node_cluster_with, replication::Replicated, rng::Rng, *};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Api {
+    Shared,
+    Dedicated,
+    Batch,
+    /// A batch in which every other message has a dedupe ID.
+    Deduplicated,
+    Buffered,
+}
+
+const APIS: [Api; 5] = [
+    Api::Shared,
+    Api::Dedicated,
+    Api::Batch,
+    Api::Deduplicated,
+    Api::Buffered,
+];
+
+type SendFn = Box<dyn FnMut(&[Record<'_>]) -> Vec<Result<StreamId>> + Send>;
+
+impl Api {
+    fn open(self, streams: &Streams, topic: &str) -> SendFn {
+        let publisher = streams.publisher(topic).unwrap();
+        let id = |ack: Result<producer::PublishAck>| {
+            ack.inspect(|ack| assert!(!ack.repeated)).map(|ack| ack.id)
+        };
+        match self {
+            Self::Shared => {
+                Box::new(move |all| all.iter().map(|m| id(publisher.send(m))).collect())
+            }
+            Self::Dedicated => {
+                let mut dedicated = publisher.dedicated();
+                Box::new(move |all| all.iter().map(|m| id(dedicated.send(m))).collect())
+            }
+            Self::Batch => {
+                Box::new(move |all| publisher.send_batch(all).into_iter().map(id).collect())
+            }
+            Self::Deduplicated => {
+                let mut dedicated = publisher.dedicated();
+                Box::new(move |all| {
+                    let mut all = all.to_vec();
+                    for m in all.iter_mut().step_by(2) {
+                        *m = m.clone().dedupe(fastrand::u64(..).to_string(), HOUR);
+                    }
+                    dedicated.send_batch(&all).into_iter().map(id).collect()
+                })
+            }
+            Self::Buffered => {
+                let buffered = streams.buffered(topic).unwrap();
+                Box::new(move |all| {
+                    let receipts: Vec<_> =
+                        all.iter().map(|m| buffered.enqueue_tracked(m)).collect();
+                    let wait = |r: Result<producer::Receipt>| r?.wait(2 * WAIT_TIMEOUT).unwrap();
+                    receipts.into_iter().map(wait).collect()
+                })
+            }
+        }
+    }
+}
+
+/// Returns the body of each message of a topic, by partition and ID.
+fn stored(streams: &Streams, topic: &str, partitions: u32) -> BTreeMap<(u32, StreamId), Vec<u8>> {
+    let all = (0..partitions).flat_map(|p| stored_messages(streams, topic, p).unwrap());
+    all.map(|e| ((e.partition(), e.id()), e.body().to_vec()))
+        .collect()
+}
+
+fn records(bodies: &[&'static str]) -> Vec<Record<'static>> {
+    bodies.iter().map(|body| Record::new("T", *body)).collect()
+}
+
+/// Runs every publisher on each topic during random outages, and compares the returned IDs with the stored messages.
+fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSettings)]) {
+    const PARTITIONS: u32 = 3;
+    let announce = || {
+        let port = relay.addr().port().to_string();
+        run_command(server, &["CONFIG", "SET", "cluster-announce-port", &port]);
+        run_command(
+            server,
+            &["CONFIG", "SET", "cluster-announce-ip", "127.0.0.1"],
+        );
+    };
+    announce();
+    let mut settings = Settings::default()
+        .url(relay.url())
+        .publish_timeout(WAIT_TIMEOUT);
+    for (name, topic) in topics {
+        settings = settings.with_topic(
+            *name,
+            topic.clone().partitions(PARTITIONS).max_len(10_000_000),
+        );
+    }
+    let (streams, stop) = (Streams::open(settings).unwrap(), Switch::default());
+    let mut publishers = Vec::new();
+    for (topic, settings) in topics {
+        let is_supported = |api: &Api| *api != Api::Deduplicated || settings.format.is_none();
+        for api in [Api::Shared; 2]
+            .into_iter()
+            .chain(APIS)
+            .filter(is_supported)
+        {
+            let (mut send, stop, rounds) =
+                (api.open(&streams, topic), stop.clone(), Seen::default());
+            let progress = rounds.clone();
+            let thread = thread::spawn(move || {
+                let mut sent = Vec::new();
+                while !stop.is_on() {
+                    // All publishers send the same bodies. The last one is above the claim check threshold.
+                    let bodies = (0..8).map(|n| (n % 2, format!("{n}")));
+                    let bodies: Vec<_> = bodies.chain([(2, "x".repeat(2000))]).collect();
+                    let round = bodies
+                        .iter()
+                        .map(|(p, body)| Record::new("T", body).partition(*p));
+                    let ids = send(&round.collect::<Vec<_>>());
+                    sent.extend(bodies.into_iter().zip(ids));
+                    rounds.push(());
+                    thread::sleep(ms(20));
+                }
+                sent
+            });
+            publishers.push((*topic, api, progress, thread));
+        }
+    }
+    let wait_for_all = || {
+        let marks: Vec<_> = publishers
+            .iter()
+            .map(|(.., rounds, _)| rounds.len())
+            .collect();
+        for ((topic, api, rounds, _), mark) in publishers.iter().zip(marks) {
+            wait_up_to(2 * WAIT_TIMEOUT, &format!("{topic} {api:?}"), || {
+                rounds.len() > mark + 1
+            });
+        }
+    };
+    let (mut rng, mut remaining) = (Rng::new("resending"), Vec::new());
+    for _ in 0..number_from_env("STREAMLANE_FAULTS").unwrap_or(8) {
+        wait_for_all();
+        if remaining.is_empty() {
+            remaining.extend(0..8);
+        }
+        let fault = remaining.swap_remove(rng.below(remaining.len() as u64) as usize);
+        eprintln!("fault {fault}");
+        let kill_clients = || run_command(server, &["CLIENT", "KILL", "TYPE", "normal"]);
+        match fault {
+            0 => server.stop().and_then(|()| server.restart()).unwrap(),
+            1 => {
+                relay.fault_existing(Direction::Replies, Fault::Swallow);
+                rng.wait_ms(20..60);
+                server.kill();
+                server.restart().unwrap();
+            }
+            2 => drop(kill_clients()),
+            3 => {
+                server.pause().unwrap();
+                rng.wait_ms(50..300);
+                relay.reset(); // The requests are still in the server's socket buffers.
+                rng.wait_ms(50..300);
+                server.resume().unwrap();
+            }
+            4 => {
+                run_command(server, &["CLIENT", "PAUSE", "600", "WRITE"]);
+                rng.wait_ms(50..300);
+                kill_clients();
+            }
+            5 => relay.fault_existing(Direction::Requests, Fault::CutAfter(rng.below(600))),
+            6 => relay.fault_existing(Direction::Replies, Fault::CutAfter(rng.below(100))),
+            _ => {
+                relay.fault_existing(Direction::Replies, Fault::Swallow);
+                rng.wait_ms(50..300);
+                relay.reset();
+            }
+        }
+        announce();
+    }
+    wait_for_all();
+    stop.turn_on();
+    let mut expected = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (topic, api, _, thread) in publishers {
+        let mut last = [StreamId::MIN; PARTITIONS as usize];
+        for ((partition, body), id) in thread.join().unwrap() {
+            let id = id.unwrap_or_else(|e| panic!("{topic} {api:?}: {e:?}"));
+            assert!(
+                id > last[partition as usize],
+                "{topic} {api:?}: {id} is out of order"
+            );
+            last[partition as usize] = id;
+            let other = expected
+                .entry(topic)
+                .or_default()
+                .insert((partition, id), body.into_bytes());
+            assert!(other.is_none(), "{topic} {api:?}: {id} was returned twice");
+        }
+    }
+    relay.reset();
+    for (topic, expected) in expected {
+        let stored = stored(&streams, topic, PARTITIONS);
+        let lost = expected
+            .iter()
+            .find(|(id, body)| stored.get(id) != Some(body));
+        let duplicate = stored.keys().find(|id| !expected.contains_key(id));
+        assert_eq!((lost.map(|(id, _)| id), duplicate), (None, None), "{topic}");
+    }
+    for stats in streams.publish_stats() {
+        assert_eq!(
+            (stats.unknown, stats.refused, stats.possible_duplicates),
+            (0, 0, 0),
+            "{stats:?}"
+        );
+    }
+}
+
+fn topics() -> [(&'static str, TopicSettings); 2] {
+    [
+        ("plain", TopicSettings::default().claim_check_above(1024)),
+        (
+            "packed",
+            TopicSettings::default().format(EntryFormat::Packed),
+        ),
+    ]
+}
+
+#[test]
+fn each_message_is_stored_once_and_in_order_through_outages() {
+    capture_logs();
+    let server = PrivateServer::builder()
+        .tcp()
+        .aof(Aof::Always)
+        .start()
+        .unwrap();
+    check_outages(&server, &Relay::to(&server).unwrap(), &topics());
+}
+
+#[test]
+fn each_message_of_a_spread_topic_is_stored_once_and_in_order_through_outages() {
+    let server = single_node_cluster_with(&["appendonly yes", "appendfsync always"]);
+    let relay = Relay::to(&server).unwrap();
+    let topics = topics().map(|(name, topic)| (name, topic.co_locate_partitions(false)));
+    check_outages(&server, &relay, &topics);
+}
+
+/// A server behind a relay, and one publisher that has a connection to it.
+struct Connected {
+    server: PrivateServer,
+    relay: Relay,
+    streams: Streams,
+    send: SendFn,
+}
+
+impl Connected {
+    /// `rules` restrict the user.
+    fn new(api: Api, rules: &str, timeout: Duration) -> Self {
+        capture_logs();
+        let user = format!("user app on >pw ~* +@all {rules}");
+        let server = PrivateServer::builder().config(user).start().unwrap();
+        let relay = Relay::to(&server).unwrap();
+        let settings = settings(&relay.url(), "t", 1)
+            .username("app")
+            .password("pw");
+        let buffer = PublisherSettings::new("t").linger(HOUR).batch_size(2);
+        let streams =
+            Streams::open(settings.with_publisher(buffer).publish_timeout(timeout)).unwrap();
+        let mut send = api.open(&streams, "t");
+        assert!(send(&records(&["a", "b"])).iter().all(Result::is_ok));
+        Self {
+            server,
+            relay,
+            streams,
+            send,
+        }
+    }
+
+    /// Sends two messages. Calls `then` once the first is stored, and closes the connection before its reply arrives.
+    fn lose_reply(&mut self, then: impl FnOnce(&PrivateServer)) -> Vec<Result<StreamId>> {
+        self.relay
+            .fault_existing(Direction::Replies, Fault::Swallow);
+        thread::scope(|s| {
+            let results = s.spawn(|| (self.send)(&records(&["c", "d"])));
+            wait_until("the write", || stream_len(&self.server, "t", 0) > 2);
+            then(&self.server);
+            self.relay.reset();
+            results.join().unwrap()
+        })
+    }
+
+    #[track_caller]
+    fn assert_stored_once(&self, results: Vec<Result<StreamId>>, context: &str) {
+        assert_eq!(
+            stored_bodies(&self.server, "t", 0),
+            ["a", "b", "c", "d"],
+            "{context}"
+        );
+        let ids = entries(&self.server, "t", 0)
+            .into_iter()
+            .skip(2)
+            .map(|entry| entry.0);
+        let returned = results.into_iter().map(|id| id.expect(context).to_string());
+        assert_eq!(
+            returned.collect::<Vec<_>>(),
+            ids.collect::<Vec<_>>(),
+            "{context}"
+        );
+    }
+}
+
+fn for_each_api(test: impl Fn(Api) + Sync) {
+    thread::scope(|s| {
+        for api in APIS {
+            let test = &test;
+            s.spawn(move || test(api));
+        }
+    });
+}
+
+#[test]
+fn request_that_arrives_after_its_resend_is_not_executed() {
+    for_each_api(|api| {
+        let mut c = Connected::new(api, "", 8 * SECOND);
+        c.relay
+            .fault_existing(Direction::Requests, Fault::BlackHole);
+        let results = (c.send)(&records(&["c", "d"]));
+        assert_eq!(call_count(&c.server, "client|kill"), 1, "{api:?}");
+        c.relay.heal();
+        thread::sleep(ms(300));
+        c.assert_stored_once(results, &format!("{api:?}"));
+    });
+}
+
+#[test]
+fn user_without_an_optional_permission_still_resends() {
+    for rules in ["-client", "-client|kill -time", "-multi -exec", "-exec"] {
+        for_each_api(|api| {
+            let mut c = Connected::new(api, rules, WAIT_TIMEOUT);
+            let results = c.lose_reply(|_| {});
+            c.assert_stored_once(results, &format!("{api:?} {rules}"));
+        });
+    }
+    assert!(!warned("event=transactions_denied topic=t)").is_empty());
+}
+
+#[test]
+fn first_batch_that_is_cut_without_transactions_is_stored_once() {
+    let mut c = Connected::new(Api::Shared, "-multi -exec", WAIT_TIMEOUT);
+    c.send = Api::Batch.open(&c.streams, "t");
+    (c.send)(&[Record::new("T", "x")]).remove(0).unwrap();
+    c.relay
+        .fault_existing(Direction::Requests, Fault::CutAfter(1000));
+    let bodies = numbers(0..50);
+    let batch: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
+    assert!((c.send)(&batch).iter().all(Result::is_ok));
+    assert_eq!(stored_bodies(&c.server, "t", 0)[3..], bodies);
+}
+
+#[test]
+fn buffered_message_whose_payload_is_refused_is_not_overtaken() {
+    let server = server();
+    let topic = TopicSettings::default()
+        .partitions(1)
+        .claim_check_above(1024);
+    let settings = Settings::default().url(server.url()).with_topic("t", topic);
+    let streams =
+        Streams::open(settings.with_publisher(PublisherSettings::new("t").linger(HOUR))).unwrap();
+    let buffered = streams.buffered("t").unwrap();
+    run_command(&server, &["ACL", "SETUSER", "default", "-set"]);
+    for body in ["x".repeat(2000), "small".into()] {
+        buffered.enqueue(&Record::new("T", body)).unwrap();
+    }
+    wait_until("the refusal", || {
+        buffered
+            .flush(SHORT)
+            .error
+            .is_some_and(|e| !e.is_retryable())
+    });
+    run_command(&server, &["ACL", "SETUSER", "default", "+set"]);
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_eq!(stored_bodies(&server, "t", 0), ["", "small"]);
+}
+
+#[test]
+fn client_with_the_same_id_after_a_restart_is_not_killed() {
+    let mut c = Connected::new(Api::Dedicated, "", WAIT_TIMEOUT);
+    let old_id = *connections(&c.server, "streams").last().unwrap();
+    c.relay.refuse_new(true).unwrap();
+    c.relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let (results, others) = thread::scope(|s| {
+        let results = s.spawn(|| (c.send)(&records(&["c"])));
+        wait_until("the write", || stream_len(&c.server, "t", 0) > 2);
+        c.server.kill();
+        c.server.restart().unwrap();
+        let others: Vec<_> = (0..=old_id).map(|_| c.server.client().unwrap()).collect();
+        c.relay.reset();
+        c.relay.refuse_new(false).unwrap();
+        (results.join().unwrap(), others)
+    });
+    assert!(results[0].is_ok(), "{results:?}");
+    assert_eq!(call_count(&c.server, "client|list"), 1);
+    for mut other in others {
+        other.command(&["PING"]).unwrap();
+    }
+}
+
+#[test]
+fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
+    let deletions: [fn(&PrivateServer); 2] = [
+        |server| {
+            drop(run_command(
+                server,
+                &["XTRIM", &stream_key("t", 0), "MAXLEN", "0"],
+            ))
+        },
+        |server| {
+            for (id, _) in entries(server, "t", 0).split_off(2) {
+                run_command(server, &["XDEL", &stream_key("t", 0), &id]);
+            }
+        },
+    ];
+    for delete in deletions {
+        for_each_api(|api| {
+            let mut c = Connected::new(api, "", WAIT_TIMEOUT);
+            if api == Api::Deduplicated {
+                c.send = Box::new({
+                    let publisher = c.streams.publisher("t").unwrap();
+                    let send =
+                        move |m: &Record<'_>| Ok(publisher.send(&m.clone().dedupe("id", HOUR))?.id);
+                    move |all| vec![send(&all[0])]
+                });
+            }
+            let first = c.lose_reply(delete).remove(0);
+            let copies = stored_bodies(&c.server, "t", 0)
+                .iter()
+                .filter(|body| *body == "c")
+                .count();
+            let counted = publish_stats(&c.streams).possible_duplicates;
+            match api {
+                Api::Buffered => assert_eq!((first.is_ok(), copies, counted), (true, 1, 2)),
+                Api::Deduplicated => assert_eq!((first.is_ok(), copies), (true, 0)),
+                _ => {
+                    let e = assert_publish_fails(first, ErrorKind::Io, Outcome::Unknown);
+                    assert!(
+                        e.to_string().contains("already deleted") && copies == 0,
+                        "{e}"
+                    );
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn quiet_publisher_decides_although_its_last_message_was_trimmed() {
+    let mut c = Connected::new(Api::Dedicated, "", WAIT_TIMEOUT);
+    let key = stream_key("t", 0);
+    run_command(
+        &c.server,
+        &["XADD", &key, "MAXLEN", "1", "*", "b", "other", "t", "T"],
+    );
+    thread::sleep(ms(1500));
+    c.relay
+        .fault_existing(Direction::Requests, Fault::CutAfter(0));
+    (c.send)(&records(&["c"])).remove(0).unwrap();
+    assert_eq!(stored_bodies(&c.server, "t", 0), ["other", "c"]);
+}
+
+#[test]
+fn search_passes_many_entries_of_other_publishers() {
+    let mut c = Connected::new(Api::Batch, "", WAIT_TIMEOUT);
+    let other = open(&c.server.url(), "t", 1).publisher("t").unwrap();
+    let noise = other.send_batch(&vec![Record::new("T", "c"); 5000]);
+    c.relay
+        .fault_existing(Direction::Replies, Fault::CutAfter(0));
+    let ids: Vec<_> = (c.send)(&records(&["c", "d"]))
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
+    assert!(noise[4999].as_ref().unwrap().id < ids[0] && ids[0] < ids[1]);
+    assert_eq!(stream_len(&c.server, "t", 0), 5004);
+}
+
+#[test]
+fn message_that_closes_the_connection_fails_alone() {
+    for_each_api(|api| {
+        let mut c = Connected::new(api, "", WAIT_TIMEOUT);
+        run_command(&c.server, &["CONFIG", "SET", "proto-max-bulk-len", "1mb"]);
+        let mut batch = records(&["c", "", "", "d"]);
+        // The smaller one fits into the socket buffers.
+        (batch[1], batch[2]) = (
+            Record::new("T", vec![0; MB + 1]),
+            Record::new("T", vec![0; 20 * MB]),
+        );
+        let (start, mut results) = (Instant::now(), (c.send)(&batch));
+        for e in results.drain(1..3).map(Result::unwrap_err) {
+            assert!(
+                e.outcome() == Outcome::NotApplied && !e.is_retryable(),
+                "{api:?}: {e:?}"
+            );
+        }
+        assert!(start.elapsed() < WAIT_TIMEOUT, "{api:?}");
+        c.assert_stored_once(results, &format!("{api:?}"));
+    });
+}
+
+#[test]
+fn delayed_message_is_scheduled_once() {
+    let c = Connected::new(Api::Batch, "", WAIT_TIMEOUT);
+    let publisher = c.streams.publisher("t").unwrap();
+    let schedule = |delay| {
+        publisher
+            .schedule(&Record::new("T", "c"), DeliveryTime::After(delay))
+            .unwrap()
+    };
+    assert!(publisher.cancel(&schedule(HOUR)).unwrap());
+    for direction in [Direction::Requests, Direction::Replies] {
+        c.relay.fault_existing(direction, Fault::CutAfter(0));
+        let scheduled = schedule(HOUR);
+        assert!(!scheduled.repeated() && publisher.cancel(&scheduled).unwrap());
+        let queues = run_command(
+            &c.server,
+            &["SCAN", "0", "MATCH", "*{t}*", "TYPE", "zset", "COUNT", "99"],
+        );
+        assert!(queues.items()[1].items().is_empty(), "{queues:?}");
+    }
+    // The message is published before the resend.
+    let _scheduler = open(&c.server.url(), "t", 1).publisher("t").unwrap();
+    c.relay.fault_existing(Direction::Replies, Fault::Swallow);
+    thread::scope(|s| {
+        s.spawn(|| schedule(Duration::ZERO));
+        wait_until("the delivery", || stream_len(&c.server, "t", 0) == 3);
+        c.relay.reset();
+    });
+    schedule(ms(100));
+    wait_until("the next delivery", || stream_len(&c.server, "t", 0) > 3);
+    assert!(!eventually(ms(300), || stream_len(&c.server, "t", 0) > 4));
+    assert_eq!(publish_stats(&c.streams).scheduled, 5);
+}
+
+#[test]
+fn unconfirmed_message_is_awaited_again_or_resent_after_a_failover() {
+    for fails_over in [false, true] {
+        for_each_api(|api| {
+            let pair = Replicated::start();
+            let relay = Relay::to(&pair.primary).unwrap();
+            let topic = TopicSettings::default().partitions(1).wait_for_replicas(1);
+            let settings = Settings::default().url(relay.url()).with_topic("t", topic);
+            let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+            let mut send = api.open(&streams, "t");
+            send(&records(&["a"])).remove(0).unwrap();
+            pair.stall();
+            let results = thread::scope(|s| {
+                let results = s.spawn(|| send(&records(&["b", "c"])));
+                wait_until("the write", || stream_len(&pair.primary, "t", 0) > 1);
+                if fails_over {
+                    pair.promote();
+                    relay.redirect_to(&pair.replica).unwrap();
+                }
+                relay.reset();
+                assert!(!eventually(SECOND, || results.is_finished()), "{api:?}");
+                if fails_over {
+                    pair.demote();
+                } else {
+                    pair.catch_up();
+                }
+                results.join().unwrap()
+            });
+            let stored = entries(&pair.replica, "t", 0);
+            let bodies: Vec<_> = stored.iter().map(|(_, fields)| &fields[1]).collect();
+            assert_eq!(bodies, ["a", "b", "c"], "{api:?}");
+            for (id, (stored, _)) in results.into_iter().zip(&stored[1..]) {
+                assert_eq!(&id.unwrap().to_string(), stored, "{api:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn waiting_for_a_replica_does_not_resend_a_message_that_was_deleted() {
+    let pair = Replicated::start();
+    let topic = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let settings = Settings::default()
+        .url(pair.primary.url())
+        .with_topic("t", topic);
+    let streams = Streams::open(settings.publish_timeout(SECOND)).unwrap();
+    let buffered = streams.buffered("t").unwrap();
+    pair.stall();
+    buffered.enqueue(&Record::new("T", "a")).unwrap();
+    wait_until("the write", || stream_len(&pair.primary, "t", 0) == 1);
+    run_command(
+        &pair.primary,
+        &["XTRIM", &stream_key("t", 0), "MAXLEN", "0"],
+    );
+    assert_eq!(buffered.flush(3 * SECOND).queued, 1);
+    pair.catch_up();
+    buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    assert_eq!(stream_len(&pair.primary, "t", 0), 0);
+}
