@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use redis::Value;
 
 use crate::{
-    commands::{self, StreamInfo},
+    commands::{self, GroupInfo, StreamInfo},
     error::Result,
     net::Connection,
     topic::{CommitMode, Registry, Topic, read_existing, stream_users},
@@ -90,16 +90,8 @@ pub(crate) fn readers(
     for (name, has_registered, _) in positions {
         let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
         let (exists, position) = (reply()?, reply()?);
-        let ordinal = match reply() {
-            Ok(Value::BulkString(value)) => Ordinal::parse(&value).map(|o| o.entries),
-            _ => None,
-        };
-        let position = match &position {
-            Value::BulkString(value) => PositionValue::parse(value),
-            _ => None,
-        };
-        match position {
-            Some(position) => add(name, ReaderProgress::At(position.id, ordinal)),
+        match parse_progress(&position, reply().ok().as_ref()) {
+            Some(progress) => add(name, progress),
             None if has_registered || matches!(exists, Value::Int(1..)) => {
                 add(name, ReaderProgress::Missing);
             }
@@ -108,15 +100,8 @@ pub(crate) fn readers(
         }
     }
     for group in &groups {
-        let mut at = group.delivered;
-        let summary = commands::xpending_summary(stream, &group.name);
-        if group.pending > 0
-            && let Some(first) = summary.run(connection, timeout)?.first
-        {
-            at = at.min(first.before());
-        }
-        let ordinal = group.read.map(|read| read.saturating_sub(group.pending));
-        add(&group.display_name(), ReaderProgress::At(at, ordinal));
+        let progress = group_progress(connection, stream, group, timeout)?;
+        add(&group.display_name(), progress);
     }
     let mut first = keys.first_stream(topic, partition, stream);
     if keys.is_existing(stream) {
@@ -160,6 +145,39 @@ pub(crate) fn readers(
         }
     }
     Ok(readers)
+}
+
+/// Returns the position before a group's oldest pending or undelivered entry.
+fn group_progress(
+    c: &mut Connection,
+    stream: &[u8],
+    group: &GroupInfo,
+    timeout: Duration,
+) -> Result<ReaderProgress> {
+    let mut at = group.delivered;
+    let summary = commands::xpending_summary(stream, &group.name);
+    if group.pending > 0
+        && let Some(first) = summary.run(c, timeout)?.first
+    {
+        at = at.min(first.before());
+    }
+    let ordinal = group.read.map(|read| read.saturating_sub(group.pending));
+    Ok(ReaderProgress::At(at, ordinal))
+}
+
+/// Parses a stored position and its ordinal. Returns `None` if the position is missing or invalid.
+fn parse_progress(position: &Value, ordinal: Option<&Value>) -> Option<ReaderProgress> {
+    let Value::BulkString(position) = position else {
+        return None;
+    };
+    let ordinal = match ordinal {
+        Some(Value::BulkString(value)) => Ordinal::parse(value).map(|o| o.entries),
+        _ => None,
+    };
+    Some(ReaderProgress::At(
+        PositionValue::parse(position)?.id,
+        ordinal,
+    ))
 }
 
 /// Like [`readers`], for a topic that this process uses.

@@ -67,13 +67,13 @@ impl Usage {
                     None => (commands::sampled_memory_usage(&key).run(c, by)?, None),
                 };
                 let server = topic.target.for_key(&key);
-                let memory = match servers.iter().find(|(known, _)| known.same_node(&server)) {
-                    Some((_, memory)) => *memory,
-                    None => {
-                        let memory = Memory::read(c, &key, topic.partitions_in_use(), by)?;
-                        servers.push((server, memory));
-                        memory
-                    }
+                let known = servers.iter().find(|(known, _)| known.same_node(&server));
+                let memory = if let Some((_, memory)) = known {
+                    *memory
+                } else {
+                    let memory = Memory::read(c, &key, topic.partitions_in_use(), by)?;
+                    servers.push((server, memory));
+                    memory
                 };
                 Ok(Self {
                     partition,

@@ -132,9 +132,12 @@ fn publish_reports_server_errors() {
     query(&server, "CONFIG SET maxmemory 1");
     let args = ["publish", "full", "--type", "T"];
     let error = run(&server, &[&args[..], &["x"]].concat()).stderr(2);
-    assert!(error.contains("OOM"), "{error}");
+    assert!(error.contains("maxmemory"), "{error}");
     let error = run_with(&server, &[&args[..], &["--lines"]].concat(), b"a\nb\n").stderr(2);
-    assert!(error.contains("line 1") && error.contains("OOM"), "{error}");
+    assert!(
+        error.contains("line 1") && error.contains("maxmemory"),
+        "{error}"
+    );
     assert_eq!(number(&server, "XLEN re:s:{full}:0"), 1);
 }
 

@@ -144,8 +144,8 @@ fn publish_all(streams: &Streams, [acknowledged, full, out_of_memory]: [&AtomicU
                 let result = results.next().unwrap();
                 let counter = match &result {
                     Ok(_) => acknowledged,
+                    Err(e) if e.to_string().contains("maxmemory") => out_of_memory,
                     Err(e) if e.kind() == ErrorKind::TopicFull => full,
-                    Err(e) if e.server_code() == Some("OOM") => out_of_memory,
                     Err(e) => panic!("{e}"),
                 };
                 counter.fetch_add(1, Relaxed);
