@@ -568,7 +568,7 @@ impl Reader for GroupReader {
         }
     }
 
-    fn rebuild(&mut self, _: &Control, common: Option<StreamId>) {
+    fn rebuild(&mut self, _: &FetchedBatch, _: &Control, common: Option<StreamId>) {
         self.session = Session::default();
         if let Some(common) = common {
             // The new server may have assigned the remembered IDs to other messages.

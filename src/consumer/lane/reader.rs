@@ -69,7 +69,7 @@ pub(crate) trait Reader {
     );
 
     /// Replaces the closed session. After a failover, the old and the new stream appear to agree up to `common`.
-    fn rebuild(&mut self, control: &Control, common: Option<StreamId>);
+    fn rebuild(&mut self, batch: &FetchedBatch, control: &Control, common: Option<StreamId>);
 
     /// Returns the state to report after a failed fetch, if it does not follow from the error.
     fn fetch_error_state(&self) -> Option<LaneState>;

@@ -137,7 +137,8 @@ impl<R: Reader> Lane<R> {
         let (control, history) = (&self.control, &self.control.spec().history);
         let divergence = history.divergence();
         self.fetcher = new_fetcher(control);
-        self.reader.rebuild(control, divergence.map(|d| d.common));
+        self.reader
+            .rebuild(&self.batch, control, divergence.map(|d| d.common));
         if let Some(divergence) = divergence {
             history.accept(divergence);
             control.report_history_change(divergence.lost, divergence.common);

@@ -141,7 +141,12 @@ impl Committer {
 
     /// Discards uncommitted progress. Moves the in-memory position back to `common` after a failover, and to the target
     /// of a pending reset.
-    pub(super) fn rebuild(&mut self, control: &Control, common: Option<StreamId>) {
+    pub(super) fn rebuild(
+        &mut self,
+        control: &Control,
+        common: Option<StreamId>,
+        in_flight: &[IndexEntry],
+    ) {
         self.discard_uncommitted();
         if let Some(common) = common {
             let is_unverified = std::mem::take(&mut self.has_unverified_commits);
@@ -154,7 +159,10 @@ impl Committer {
         }
         if let Some(marker) = self.resets.take() {
             let (from, to) = (self.position().id, marker.start().id);
-            self.writer.store_committed(to, None); // A paused lane reports it before it has loaded the marker.
+            // A reset that skips a blocked message keeps its ordinal, so that a gap behind it is counted.
+            let target = in_flight.iter().find(|record| record.id == to);
+            let ordinal = target.and_then(|record| self.ordinal(record.nth));
+            self.writer.store_committed(to, ordinal);
             log::warn!("position reset (event=position_reset {control} from={from} to={to})");
         }
     }
@@ -213,19 +221,20 @@ impl Committer {
         let loaded = self.store.load(connection, p..p + 1, slack)?;
         self.has_mark = loaded.has_mark;
         self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
-        let was_logged = self.resets.applied().is_some();
+        let was_applied = self.resets.applied().is_some();
         self.resets.init(self.pending_reset.as_ref());
         self.checkpoint = None; // Another owner may have overwritten it.
         match (&self.pending_reset, loaded.positions[0]) {
             (Some(marker), _) => {
                 let (reset, start) = (marker.reset, marker.start());
-                if !was_logged {
+                if !was_applied {
                     log::warn!(
                         "reset marker found at lane start: {reset} (event=reset_found_at_start \
                  {control})"
                     );
                 }
-                self.set(start.id, start.ordinal);
+                let known = Some(self.position()).filter(|p| was_applied && p.id == start.id);
+                self.set(start.id, start.ordinal.or(known.and_then(|p| p.ordinal)));
             }
             (None, LoadedPosition::At(stored)) => {
                 if self.max_loaded.is_none() && !self.shares_history(control) {

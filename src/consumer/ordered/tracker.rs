@@ -53,6 +53,8 @@ pub(crate) struct PositionTracker {
 struct Session {
     /// Whether [`PositionTracker::open`] has succeeded.
     is_open: bool,
+    /// Set between `start_batch` and `end_batch`.
+    is_delivering: bool,
     gaps: GapDetector,
     replays: ReplayScan,
     /// Set while reads are counted for `max_deliveries`.
@@ -358,6 +360,7 @@ impl Reader for PositionTracker {
         if let Some(first) = batch.records().first().filter(|r| r.nth == 1) {
             self.session.gaps.record_first_id(first.id);
         }
+        self.session.is_delivering = true;
         self.committer.start_batch(control, batch.index().read());
     }
 
@@ -380,6 +383,7 @@ impl Reader for PositionTracker {
 
     #[inline]
     fn end_batch(&mut self, batch: &FetchedBatch, _: &Control) {
+        self.session.is_delivering = false;
         self.committer.end_batch(batch.index().read());
     }
 
@@ -410,13 +414,14 @@ impl Reader for PositionTracker {
         }
     }
 
-    fn rebuild(&mut self, control: &Control, common: Option<StreamId>) {
+    fn rebuild(&mut self, batch: &FetchedBatch, control: &Control, common: Option<StreamId>) {
+        let in_flight = (self.session.is_delivering && common.is_none()).then(|| batch.records());
+        (self.committer).rebuild(control, common, in_flight.unwrap_or_default());
         self.session = Session {
             gaps: self.session.gaps.successor(common.is_some()),
             ..Session::default()
         };
         self.is_loaded.set(false);
-        self.committer.rebuild(control, common);
         self.marks().into_iter().for_each(MarkStore::release);
     }
 

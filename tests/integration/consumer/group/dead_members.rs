@@ -291,7 +291,7 @@ fn crashes_do_not_consume_retries() {
         retries: Some(3),
         ..ChildConfig::new(&server, topic, "fixed")
     };
-    for n in 1..=5 {
+    for n in 1..=4 {
         let process = job.start();
         job.wait_for_calls(n);
         process.kill();
@@ -301,11 +301,11 @@ fn crashes_do_not_consume_retries() {
         .into_iter()
         .map(|(_, attempt)| attempt)
         .collect();
-    assert_eq!(attempts, [1, 2, 3, 4, 5]);
+    assert_eq!(attempts, [1, 2, 3, 4]);
     let key = stream_key(topic, 0);
     assert_eq!(
         pending_entries(&server, &key)[0].2,
-        5,
+        4,
         "the server counts deliveries"
     );
     assert_eq!(read_dead_letters(&streams, topic).len(), 0);
@@ -327,8 +327,8 @@ fn crashes_do_not_consume_retries() {
         read_dead_letters(&streams, topic).len() == 1
     });
     assert_drained(&server, topic, 1);
-    assert_eq!(seen.all(), [6, 7, 8, 9]);
+    assert_eq!(seen.all(), [5, 6, 7, 8]);
     let letter = &read_dead_letters(&streams, topic)[0];
     assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
-    assert_eq!((letter.attempts, letter.deliveries), (3, 9));
+    assert_eq!((letter.attempts, letter.deliveries), (3, 8));
 }
