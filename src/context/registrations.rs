@@ -21,10 +21,16 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
                     .map(|value| CommitMode::parse(&value?))
             });
             for (env, entry) in envs.iter().zip(run_each(c, requests, timeout)?) {
-                if errors.check(entry)? != Some(None) {
+                let (names, mode) = ((&*env.topic, &*env.name), env.commit_mode());
+                // An instance that does not commit may have registered the name first.
+                let is_untracked =
+                    |stored| stored == Some(CommitMode::Untracked) && stored != Some(mode);
+                if !errors
+                    .check(entry)?
+                    .is_some_and(|stored| stored.is_none() || is_untracked(stored))
+                {
                     continue;
                 }
-                let (names, mode) = ((&*env.topic, &*env.name), env.commit_mode());
                 let streams = &env.topic_settings.stream_keys;
                 match register_consumer(c, &env.key_names, names, streams, mode, timeout) {
                     // A conflict with another consumer must not affect the remaining ones.

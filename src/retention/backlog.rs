@@ -14,10 +14,10 @@ use crate::{
     config::Trim,
     error::{Error, ErrorKind, Outcome, Result},
     metrics::{Backlog, TrimReason},
-    net::Connection,
+    net::{Connection, Interrupt},
     runtime::{Deadline, clock, log},
     scripts::TRIM_PROCESSED,
-    topic::{RetentionLimits, Size, Topic},
+    topic::{RetentionLimits, Size, Topic, TopicId},
     wire::StreamId,
 };
 
@@ -28,17 +28,22 @@ const CREDIT_DIVISOR: u64 = 32;
 const MAX_DELAYED_CREDIT: u64 = 8 << 20;
 
 /// Returns once a message, batch or transaction may be appended to a partition. Without credit, blocks for a
-/// measurement of the backlog.
+/// measurement of the backlog. A handler also waits for a partition to make room on a full server.
 ///
 /// # Errors
 ///
 /// Fails with [`ErrorKind::TopicFull`], or if the measurement fails.
 pub(crate) fn admit(c: &mut Connection, topic: &Topic, partition: u32, by: Deadline) -> Result<()> {
-    let Some(backlog) = check_room(c, topic, partition, by)? else {
-        return Ok(());
-    };
-    topic.credit(partition).note_rejection();
-    Err(backlog.to_error())
+    while let Some(backlog) = check_room(c, topic, partition, by)? {
+        // A handler whose output for one message exceeds the reserve would otherwise fail halfway on every attempt.
+        let waits = backlog.exceeds_reserve && TopicId::is_handler_thread();
+        if !waits || by.remaining() < 2 * FULL_POLL_INTERVAL {
+            topic.credit(partition).note_rejection();
+            return Err(backlog.to_error());
+        }
+        Interrupt::default().pause(FULL_POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 /// Like [`admit`], but returns the backlog if the partition is full.
@@ -105,7 +110,8 @@ pub(crate) fn admit_delayed(
     // Co-located partitions share one queue.
     let is_shared = topic.settings.co_locate_partitions;
     let credit = topic.credit(if is_shared { 0 } else { partition });
-    if !credit.delayed.is_available() && topic.limits.current().rejects() {
+    let is_limited = topic.limits.current().rejects() && !topic.id.is_handled_by_this_thread();
+    if !credit.delayed.is_available() && is_limited {
         let stream = topic.stream(partition);
         let key = topic
             .keys
@@ -173,7 +179,11 @@ fn grant_credit(topic: &Topic, usage: &Usage, backlog: Backlog, limits: &Retenti
         messages: room(backlog.messages, limits.max_backlog),
         bytes: room(backlog.bytes, limits.max_backlog_bytes).min(memory),
     };
-    (topic.credit(usage.partition)).renew(usage.debited, amount, backlog);
+    let credit = topic.credit(usage.partition);
+    credit.renew(usage.debited, amount, backlog);
+    if usage.scarce_memory().is_some() {
+        credit.delayed.renew(credit.delayed.debited(), 0); // It may date from when more memory was free.
+    }
 }
 
 /// A partition whose backlog and readers were just measured.

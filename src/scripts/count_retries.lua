@@ -3,4 +3,4 @@
 -- KEYS: 1 delay queue, 2 retry stream, 3 item hash.
 -- Reply: the count, and 1 if the retries have used up their memory budget, else 0.
 local count = redis.call('ZCARD', KEYS[1]) + redis.call('XLEN', KEYS[2])
-return {count, count > 0 and exceeds_budget(KEYS) and 1 or 0}
+return {count, count > 0 and exceeds_budget(KEYS, 200) and 1 or 0}

@@ -202,6 +202,11 @@ impl TopicId {
         HandlerScope(self, handled)
     }
 
+    /// Returns whether this thread handles messages of any topic.
+    pub(crate) fn is_handler_thread() -> bool {
+        HANDLED.try_with(|all| !all.lock().is_empty()) == Ok(true)
+    }
+
     pub(crate) fn is_handled_by_this_thread(self) -> bool {
         HANDLED.try_with(|all| all.lock().contains(&self)) == Ok(true)
     }

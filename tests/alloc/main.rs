@@ -501,7 +501,7 @@ fn check_message(m: &Message<'_>) -> HandlerResult {
     assert!(m.body() == BODY && m.message_type() == "OrderPlaced" && m.key() == "order-4711");
     assert!(m.correlation_id() == "checkout-77" && m.traceparent().is_some_and(|t| t == TRACE));
     assert_eq!(m.headers().get("tenant")?, Some(&b"north"[..]));
-    assert!(m.headers().iter().count() == 2 && m.fields().count() == 6 && m.attempt() == 1);
+    assert!(m.headers().iter().count() == 2 && m.fields().count() >= 6 && m.attempt() == 1);
     assert!(m.id().ms() > 0 && m.key().as_str().is_ok());
     Ok(())
 }

@@ -11,7 +11,9 @@ local function append_dead_letter(key, first, on_added)
   local now, old_len = now_ms(), redis.call('XLEN', key)
   local function ago(ms) return string.format('%.0f', now - ms) end
   local remedy = 'dead_letters_max_len'
-  if exceeds_budget({key}) and old_len < tonumber(max_len) then max_len, remedy = math.max(old_len, 1), 'maxmemory' end
+  if old_len < tonumber(max_len) and exceeds_budget({key}, 10000, evicts == '1') then
+    max_len, remedy = math.max(old_len, 1), 'maxmemory'
+  end
   if evicts == '0' and old_len >= tonumber(max_len) then
     if max_age ~= '0' then old_len = old_len - redis.call('XTRIM', key, 'MINID', ago(max_age)) end
     if old_len >= tonumber(max_len) then

@@ -7,14 +7,18 @@ local function server_memory()
   return math.max(field('used_memory') - field('mem_not_counted_for_evict'), 0), field('maxmemory')
 end
 
--- Returns whether the dead letters or retries in `keys` use a tenth of `maxmemory`, or more than is free.
--- The first 256 KiB always fit, so that a few failures cannot block the consumer that would free memory.
-local function exceeds_budget(keys)
-  local bytes = 0
-  for _, key in ipairs(keys) do
-    bytes = bytes + (tonumber(redis.pcall('MEMORY', 'USAGE', key, 'SAMPLES', 200)) or 0)
+-- Returns whether the dead letters or retries in `keys` use a tenth of `maxmemory`, or more than is free unless
+-- `ignores_free`. The first 256 KiB always fit, so that a few failures cannot block the consumer that would free memory.
+-- The estimate is made from up to `samples` elements, which in a stream are the oldest.
+local function exceeds_budget(keys, samples, ignores_free)
+  local function usage(n)
+    local bytes = 0
+    for _, key in ipairs(keys) do
+      bytes = bytes + (tonumber(redis.pcall('MEMORY', 'USAGE', key, 'SAMPLES', n)) or 0)
+    end
+    return bytes
   end
-  if bytes < 262144 then return false end
+  if usage(200) < 262144 then return false end
   local used, limit = server_memory()
-  return limit > 0 and bytes >= math.min(limit / 10, limit - used)
+  return limit > 0 and usage(samples) >= math.min(limit / 10, ignores_free and limit or limit - used)
 end

@@ -197,6 +197,50 @@ fn dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server(mode: Mo
 }
 
 #[test]
+fn large_dead_letters_after_small_ones_stay_within_their_budget() {
+    let (server, streams) = small_server();
+    let publisher = streams.publisher("t").unwrap();
+    for body in [vec![BODY.to_vec(); 250], vec![BODY.repeat(50); 15]].concat() {
+        publisher
+            .send(&Record::new("T", body).partition(0))
+            .unwrap();
+    }
+    let consumer = streams
+        .consumer("t")
+        .name("c")
+        .handler(|_| Err("failed").or_dead_letter());
+    wait_for_state(&consumer.start().unwrap(), 0, LaneState::Blocked);
+    let count = dead_letter_admin(&streams, "t").count().unwrap();
+    assert!((250..256).contains(&count), "{count}");
+    assert_no_oom(&server);
+}
+
+#[test]
+fn stage_whose_output_for_one_message_exceeds_the_reserve_drains() {
+    const FAN_OUT: usize = 200;
+    let ((server, streams), seen) = (small_server(), Seen::default());
+    let (source, out) = (
+        streams.publisher("in").unwrap(),
+        streams.publisher("out").unwrap(),
+    );
+    let _sink = recording(streams.consumer("out"), &seen).start().unwrap();
+    fill(|| source.publish("k", "T", BODY));
+    let finished = Switch::default();
+    let is_finished = finished.clone();
+    let stage = streams.consumer("in").handler(move |_| {
+        if !is_finished.is_on() {
+            (0..FAN_OUT).try_for_each(|_| out.publish("k", "T", BODY).map(drop))?;
+            is_finished.turn_on();
+        }
+        Ok(())
+    });
+    let _stage = stage.start().unwrap();
+    wait_up_to(3 * WAIT_TIMEOUT, "the whole output", || finished.is_on());
+    seen.wait_for(FAN_OUT);
+    assert_no_oom(&server);
+}
+
+#[test]
 fn retries_block_at_their_budget() {
     let (server, streams) = small_server();
     let publisher = streams.publisher("t").unwrap();
