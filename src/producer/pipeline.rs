@@ -505,7 +505,7 @@ impl Replies<'_> {
         if let [(_, index)] = transaction {
             return self.read_command(&mut commands[*index]);
         }
-        if let Err(e) = self.read(|reply| reply.check())
+        if let Err(e) = self.read(check)
             && e.kind() == ErrorKind::Server
         {
             // `MULTI` was refused, so the commands have run alone.
@@ -517,7 +517,7 @@ impl Replies<'_> {
         }
         let mut refusal = None;
         for _ in transaction {
-            if let Err(e) = self.read(|reply| reply.check()) {
+            if let Err(e) = self.read(check) {
                 refusal = refusal.or((e.kind() == ErrorKind::Server).then_some(e));
             }
         }
@@ -527,7 +527,9 @@ impl Replies<'_> {
                 *self.has_transactions = Some(true);
                 if encoder.context().topic.settings.is_durable() {
                     let socket = self.write_socket();
-                    (transaction.iter()).for_each(|(_, index)| commands[*index].socket = socket);
+                    for (_, index) in transaction {
+                        commands[*index].socket = socket;
+                    }
                 }
             }
             Err(e) => self.fail_transaction(refusal, e, transaction, commands),
@@ -611,6 +613,11 @@ impl Replies<'_> {
             *self.deadline = Deadline::after(OTHER_NODES_TIMEOUT);
         }
     }
+}
+
+/// `Reply::check`, for a reply of any lifetime.
+fn check(reply: Reply<'_>) -> Result<()> {
+    reply.check()
 }
 
 /// Sets the result of each command of a transaction. Fails if the transaction was not executed.

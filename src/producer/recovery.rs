@@ -239,7 +239,9 @@ pub(super) fn resolve(
         }
         // Waiting for the same server again would only delay the others.
         for (_, e) in failures.iter().filter(|(node, _)| node.same_node(&target)) {
-            results.iter_mut().for_each(|result| result.set_error(e));
+            for result in &mut results {
+                result.set_error(e);
+            }
         }
     }
 }
@@ -387,7 +389,7 @@ impl Recovery<'_> {
         let bound = doubts[0].stamp.bound(now_ms);
         let (stream, tokens) = (
             self.encoder.stream(partition),
-            Vec::from_iter(distances.keys()),
+            distances.keys().collect::<Vec<_>>(),
         );
         let (mut ids, mut from) = (BTreeMap::new(), bound);
         loop {

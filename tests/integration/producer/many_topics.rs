@@ -264,9 +264,9 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
         );
         let send = |batch: &[Record<'_>]| {
             if topic == "buffered" {
-                batch
-                    .iter()
-                    .for_each(|record| buffered.enqueue(record).unwrap());
+                for record in batch {
+                    buffered.enqueue(record).unwrap();
+                }
                 assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
             } else {
                 let invalid = Record::new("T", "invalid").partition(0).dedupe("", SECOND);

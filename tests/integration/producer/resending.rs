@@ -419,10 +419,7 @@ fn client_with_the_same_id_after_a_restart_is_not_killed() {
 fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
     let deletions: [fn(&PrivateServer); 2] = [
         |server| {
-            drop(run_command(
-                server,
-                &["XTRIM", &stream_key("t", 0), "MAXLEN", "0"],
-            ))
+            run_command(server, &["XTRIM", &stream_key("t", 0), "MAXLEN", "0"]);
         },
         |server| {
             for (id, _) in entries(server, "t", 0).split_off(2) {
