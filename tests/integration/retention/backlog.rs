@@ -401,7 +401,7 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
     let wait_for_length = |n| {
         wait_until("the trim", || {
             topics.iter().all(|t| stream_len(&server, t, 0) == n)
-        })
+        });
     };
     let (started, publishers) = (Instant::now(), publish_all());
     wait_for_length(22);

@@ -117,7 +117,7 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
             .backlogs("slow")
             .unwrap()
             .iter()
-            .any(|b| b.is_low_on_memory())
+            .any(metrics::Backlog::is_low_on_memory)
     );
 
     // Several reserves, and a message that is larger than one.
