@@ -19,7 +19,7 @@ impl InstanceSlot {
     }
 
     /// Returns the partitions assigned to this instance.
-    pub(crate) fn range(&self, partitions: u32) -> Range<u32> {
+    pub(crate) fn range(self, partitions: u32) -> Range<u32> {
         if self.index >= self.count {
             return partitions..partitions;
         }

@@ -52,8 +52,10 @@ impl Settings {
                         self.topics.insert(name.into(), topic);
                     }
                     "consumers" => {
-                        let mut consumer = ConsumerSettings::default();
-                        consumer.table_name = Some(name.into());
+                        let consumer = ConsumerSettings {
+                            table_name: Some(name.into()),
+                            ..ConsumerSettings::default()
+                        };
                         self.consumers
                             .push(load_entry(consumer, at, entry, problems));
                     }

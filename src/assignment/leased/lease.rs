@@ -55,8 +55,8 @@ impl Lease {
         }
     }
 
-    pub(super) fn slot(&self) -> Option<&InstanceSlot> {
-        self.slot.as_ref()
+    pub(super) fn slot(&self) -> Option<InstanceSlot> {
+        self.slot
     }
 
     pub(crate) fn fence(&self) -> &Arc<Fence> {
