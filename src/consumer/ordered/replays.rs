@@ -4,7 +4,6 @@
 //! between two batches and delivers those of its own partition, one at a time. They do not affect the position.
 
 use std::{
-    mem,
     ops::Range,
     sync::{
         Arc,
@@ -24,7 +23,7 @@ use crate::{
     consumer_env::ConsumerEnv,
     error::Result,
     handler::HandlerResult,
-    message::IndexEntry,
+    message::{Filter, Index, IndexEntry},
     net::Connection,
     runtime::log,
     scripts::UPDATE_REPLAY,
@@ -86,7 +85,7 @@ impl ReplayScan {
         signal.raised.load(Relaxed) != self.seen
     }
 
-    /// Reads the next page. Returns the oldest replay of the lane's partition, or else a filtered entry of any partition.
+    /// Reads the next page. Returns the oldest replay of the lane's partition if the page has one.
     pub(super) fn step(
         &mut self,
         signal: &ReplaySignal,
@@ -95,13 +94,22 @@ impl ReplayScan {
     ) -> Result<Option<Replay>> {
         let raised = signal.raised.load(Relaxed);
         let mut batch = Fetcher::read_replays(io, control, self.after, PAGE_LEN)?;
-        let own = batch.records().iter().copied().find_map(|mut record| {
+        // The instances that own other partitions may have other filters, so the partition is checked first.
+        let (mut page, key) = (Index::default(), control.env().keys.retries.as_bytes());
+        let _ = page.advance(batch.bytes(), key, self.after, &Filter::default()); // Cannot fail: it was already parsed.
+        let own = page.records().iter().copied().find_map(|mut record| {
             let origin = RetryMetadata::strip(batch.bytes(), &mut record)?;
-            let entry = mem::replace(&mut record.id, origin.first);
-            (origin.partition == control.partition()).then_some((entry, Some(record)))
+            (origin.partition == control.partition()).then_some((record, origin.first))
         });
-        let filtered = batch.index().skipped().first().map(|(id, _)| (*id, None));
-        if let Some((entry, record)) = own.or(filtered) {
+        if let Some((stripped, id)) = own {
+            let (entry, fields, pairs) = (stripped.id, stripped.fields, stripped.pairs);
+            let accepted = batch.records().iter().find(|r| r.id == entry);
+            let record = accepted.map(|r| IndexEntry {
+                id,
+                fields,
+                pairs,
+                ..*r
+            });
             batch.load_records(record.as_slice());
             return Ok(Some(Replay { entry, batch }));
         }

@@ -15,7 +15,7 @@ use crate::{
     config::Commit,
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Outcome, Result},
-    message::{Index, ParseProgress, UnpackOptions},
+    message::{ParseProgress, UnpackOptions},
     resp::{self, ByteRange},
     runtime::{clock, log},
     wire::{MAX_ID_BYTES, StreamId},
@@ -91,8 +91,7 @@ impl Fetcher {
         }
     }
 
-    /// Reads up to `count` entries of the retry stream of an ordered consumer, on a lane's connection. Does not block,
-    /// and lists the filtered entries.
+    /// Reads up to `count` entries of the retry stream of an ordered consumer, on a lane's connection. Does not block.
     pub(crate) fn read_replays(
         io: &mut LaneIo,
         control: &Control,
@@ -101,7 +100,6 @@ impl Fetcher {
     ) -> Result<FetchedBatch> {
         let (env, arenas) = (&control.resources().env, &control.resources().arenas);
         let mut batch = FetchedBatch::new(env, arenas);
-        batch.index = Index::with_capacity(count as usize).tracking_skipped();
         let mut fetcher = Self {
             cursor: after,
             max_count: count,

@@ -67,6 +67,31 @@ fn replay_runs_on_the_lane_that_owns_its_partition() {
 }
 
 #[test]
+fn filter_removes_only_the_replays_of_its_own_partitions() {
+    let (server, seen) = (server(), Seen::default());
+    let streams = open_with(&server, "a", partitions(2));
+    let first = consumer(&streams).handler(only_replays).start().unwrap();
+    send(&streams, 1, "other partition");
+    wait_for_dead_letters(&streams, "t", 1);
+    send(&streams, 0, "filtered");
+    first.drain(WAIT_TIMEOUT).unwrap();
+    replay_all(&streams, 2);
+
+    let filtering = consumer(&streams)
+        .filter(["U"])
+        .partition_filter(|p| p == 0);
+    let filtering = recording(filtering, &seen).start().unwrap();
+    filtering.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(
+        run_command(&server, &["XLEN", "re:rt:{t}:c"]).int(),
+        Some(1)
+    );
+    let last = recording(consumer(&streams), &seen).start().unwrap();
+    last.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(seen.all(), ["other partition"]);
+}
+
+#[test]
 fn large_body_is_replayed_under_each_layout_and_commit_mode() {
     let body = "x".repeat(100_000);
     for (is_co_located, persist) in [
