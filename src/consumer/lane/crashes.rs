@@ -72,7 +72,7 @@ pub(super) fn isolate(
 
 /// Counts or uncounts the delivery of the message at `index`. A failure does not hold up the handler.
 #[cold]
-pub(super) fn set_counted(
+pub(crate) fn set_counted(
     tracker: &mut impl Tracker,
     io: &mut LaneIo,
     batch: &FetchedBatch,

@@ -53,7 +53,7 @@ pub use self::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
     batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
-    crashes::suspicion_threshold,
+    crashes::{set_counted, suspicion_threshold},
     dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
     dispatcher::{Dispatcher, RetryState},
     fetcher::{FetchResult, Fetcher},

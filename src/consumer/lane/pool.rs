@@ -251,7 +251,7 @@ impl PoolSender {
         }
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.lane.checkouts.load(SeqCst) == 0
     }
 

@@ -20,12 +20,13 @@ use crate::{
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption, LOST, LaneIo,
         LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step, StoredDeadLetter,
-        Task, Tracker, WorkerPool, retry,
+        Task, Tracker, WorkerPool, retry, set_counted,
     },
     error::Result,
     message::IndexEntry,
     metrics::{LaneState, LaneStats},
     runtime::clock,
+    wire::StreamId,
 };
 
 /// The look-ahead, in full reads.
@@ -115,6 +116,7 @@ impl WindowSender {
             store: store.clone(),
             crashes: crashes.clone(),
             taken: None,
+            is_counted: false,
             is_processed: false,
         };
         Self {
@@ -127,10 +129,9 @@ impl WindowSender {
         self.shared.lock().window.oldest().is_none()
     }
 
-    /// Returns `true` if no call is running, and every unprocessed message waits for a retry or is behind one.
-    pub(super) fn only_waits(&self) -> bool {
-        let shared = self.shared.lock();
-        !shared.window.has_ready() && self.workers.is_idle()
+    /// See [`Window::only_waits`].
+    pub(super) fn only_waits(&self, last: StreamId) -> bool {
+        self.shared.lock().window.only_waits(last)
     }
 
     /// Returns `true` if the lane may read. Fails if it must reload its position.
@@ -214,6 +215,7 @@ struct KeyedTask {
     crashes: CrashCounts,
     /// The sequence number of the message that is being delivered.
     taken: Option<u64>,
+    is_counted: bool,
     is_processed: bool,
 }
 
@@ -231,6 +233,10 @@ impl Task for KeyedTask {
         };
         (self.taken, self.is_processed) = (Some(sequence), false);
         let result = dispatcher.resume(&mut retry, self, io, batch, control);
+        if self.is_counted {
+            set_counted(self, io, batch, control, 0, false); // The dispatcher does this only for a suspect.
+            self.is_counted = false;
+        }
         let has_expired = matches!(result, Err(Interruption::LeaseExpired));
         let mut retry_delay = None;
         match result {
@@ -320,6 +326,7 @@ impl Tracker for KeyedTask {
             io.connection("count a delivery")?,
             batch.records()[index].id,
         );
+        self.is_counted = is_counted;
         self.crashes.count_call(c, control, id, is_counted)
     }
 

@@ -5,6 +5,9 @@
 //!
 //! To keep writes out of the steady state, a lane counts its reads only during a [`Probation`] after it starts. A
 //! message that crashes the process later is near the position, so the next lane counts it.
+//!
+//! With `concurrency`, a message that waits for a retry holds the position, and crashes during that wait are unrelated.
+//! The lane then [clears](CrashCounts::clear_range) the count of the range, and counts each call in it instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,7 +70,7 @@ impl CrashRecord {
     /// Returns the unfinished deliveries of a suspect. The count of the range never exceeds the `threshold`.
     fn unfinished(&self, id: StreamId, threshold: u32) -> Option<u32> {
         let is_suspect = id <= self.through && self.count >= threshold.max(1);
-        (self.suspects.get(&id).copied()).or(is_suspect.then_some(threshold))
+        (self.suspects.get(&id).copied()).max(is_suspect.then_some(threshold))
     }
 }
 
@@ -84,11 +87,24 @@ pub(super) struct Probation {
     pub(super) follows_crash: bool,
     /// The position and the time at which it ends. Set by the first read.
     end: Option<(StreamId, Instant)>,
+    /// The last ID that was read.
+    read: Option<StreamId>,
+    /// The last ID that was read when the lane first had nothing more to read. An earlier crash was not after it.
+    backlog_end: Option<StreamId>,
 }
 
 impl Probation {
     pub(super) fn has_started(&self) -> bool {
         self.end.is_some()
+    }
+
+    /// Call when the lane has nothing more to read.
+    pub(super) fn end_backlog(&mut self) {
+        self.backlog_end = self.backlog_end.or(self.read);
+    }
+
+    pub(super) fn backlog_end(&self) -> Option<StreamId> {
+        self.backlog_end
     }
 
     pub(super) fn is_over(&self, position: StreamId) -> bool {
@@ -111,7 +127,9 @@ struct State {
     earlier: CrashRecord,
     /// The last counted ID that this lane has read.
     read: Option<StreamId>,
-    /// The suspects whose calls are running.
+    /// Whether each call in the range of `earlier` is counted, instead of the range.
+    counts_calls: bool,
+    /// The messages whose calls are running and counted.
     running: BTreeSet<StreamId>,
     /// The last record that this lane has stored, and the last that it has sent.
     written: [Option<CrashRecord>; 2],
@@ -126,9 +144,11 @@ impl CrashCounts {
         }
     }
 
-    /// Returns the unfinished deliveries of a message, if it is a suspect.
+    /// Returns the unfinished deliveries of a message, if each of its calls must be counted.
     pub(super) fn unfinished(&self, id: StreamId) -> Option<u32> {
-        self.state.lock().earlier.unfinished(id, self.threshold)
+        let state = self.state.lock();
+        let is_counted = state.counts_calls && id <= state.earlier.through;
+        (state.earlier.unfinished(id, self.threshold)).or(is_counted.then_some(0))
     }
 
     /// Loads the record for a lane that starts at `position`. An operator's reset clears it.
@@ -149,6 +169,7 @@ impl CrashCounts {
             state.earlier = stored.filter(|_| !is_reset).unwrap_or_default();
         }
         state.running.clear();
+        state.counts_calls = false;
         let earlier = &mut state.earlier;
         earlier.advance(position);
         earlier.after = position;
@@ -162,6 +183,8 @@ impl CrashCounts {
         Ok(Probation {
             follows_crash: earlier.count > 0 || !earlier.suspects.is_empty(),
             end: None,
+            read: None,
+            backlog_end: None,
         })
     }
 
@@ -175,14 +198,14 @@ impl CrashCounts {
     ) -> Result<()> {
         let state = &mut *self.state.lock();
         state.earlier.advance(position);
-        state.read = Some(last);
+        (state.read, probation.read) = (Some(last), Some(last));
         let intervals = PROBATION_INTERVALS * u32::from(probation.follows_crash);
         let time = clock::after(control.settings().commit_interval * intervals);
         (probation.end).get_or_insert((last.max(state.earlier.through), time));
         self.write(state, c, control, control.settings().read_timeout)
     }
 
-    /// Counts or uncounts the call of a suspect.
+    /// Counts or uncounts the call of one message.
     pub(super) fn count_call(
         &self,
         c: &mut Connection,
@@ -196,10 +219,17 @@ impl CrashCounts {
         self.write(state, c, control, control.settings().read_timeout)
     }
 
-    /// Clears the count of the range, because its unprocessed messages only wait for retries.
-    pub(super) fn clear_range(&self, c: &mut Connection, control: &Control) -> Result<()> {
+    /// Clears the count of the range, because its unprocessed messages up to `last` only wait for retries. From now on,
+    /// each of their calls is counted.
+    pub(super) fn clear_range(
+        &self,
+        c: &mut Connection,
+        control: &Control,
+        last: StreamId,
+    ) -> Result<()> {
         let state = &mut *self.state.lock();
-        (state.earlier.count, state.read) = (0, None);
+        (state.earlier.count, state.read, state.counts_calls) = (0, None, true);
+        state.earlier.through = state.earlier.through.max(last);
         self.write(state, c, control, control.settings().read_timeout)
     }
 
@@ -258,6 +288,8 @@ mod tests {
             ("2-0 6-0 99", 3, [Some(2), Some(2), None]),
             ("2-0 6-0 4 5-0 4", 2, [Some(4), Some(2), None]),
             ("2-0 6-0 0 5-0 4", 2, [Some(4), None, None]),
+            ("2-0 6-0 1 5-0 1", 2, [Some(1), None, None]),
+            ("2-0 6-0 2 5-0 1", 2, [Some(2), Some(2), None]),
             // The position was moved before the range.
             ("2-0 6-0 4 5-0 4", 1, [None, None, None]),
         ] {

@@ -192,14 +192,23 @@ impl PositionTracker {
         });
     }
 
-    /// Call when the lane has nothing to read. Ends the probation unless a first call is still to return.
+    /// Call when the lane has nothing more to read, or no room for it.
+    fn end_backlog(&mut self) {
+        (self.session.probation.iter_mut()).for_each(Probation::end_backlog);
+    }
+
+    /// Ends the probation if each message of the backlog is processed or waits for a retry.
     fn pass_probation(&mut self, io: &mut LaneIo, control: &Control) {
-        let window = &self.window;
-        let has_passed = |p: &mut Probation| {
-            p.has_started() && window.as_ref().is_none_or(WindowSender::only_waits)
+        let last = (self.session.probation.as_ref()).and_then(Probation::backlog_end);
+        let has_passed = |last: &StreamId| self.window.as_ref().is_none_or(|w| w.only_waits(*last));
+        let Some(last) = last.filter(has_passed) else {
+            return;
         };
-        if self.session.probation.take_if(has_passed).is_some() && self.has_unprocessed() {
-            self.write_count(io, control, |this, c| this.crashes.clear_range(c, control));
+        self.session.probation = None;
+        if self.has_unprocessed() {
+            self.write_count(io, control, |this, c| {
+                this.crashes.clear_range(c, control, last)
+            });
         }
     }
 
@@ -239,6 +248,7 @@ impl PositionTracker {
                 Some(window) if !window.has_room(control.settings())? => {}
                 _ => return Ok(()),
             }
+            self.end_backlog();
             self.pass_probation(io, control);
             interrupt.wait(wakes, clock::after(CHECK_INTERVAL));
             poll_signals(self, io, control)?;
@@ -294,6 +304,9 @@ impl Reader for PositionTracker {
         self.committer.commit_reset(&mut fetcher.io, control)?;
         if self.session.probation.is_some() {
             self.review_probation();
+            if self.has_unprocessed() {
+                self.pass_probation(&mut fetcher.io, control); // A busy partition has no empty reads.
+            }
         }
         if self.committer.needs_separate_commit(control) {
             self.committer.commit(&mut fetcher.io, control)?;
@@ -306,12 +319,17 @@ impl Reader for PositionTracker {
         fetcher.set_max_block(self.max_block());
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         let FetchResult::Entries { full } = fetched else {
+            self.end_backlog();
             self.pass_probation(&mut fetcher.io, control);
             return Ok(Fetched::Empty);
         };
         if self.session.probation.is_some() {
-            let last = fetcher.cursor();
+            // A truncated reply closes the connection.
+            let (last, is_at_end) = (fetcher.cursor(), !full && fetcher.io.is_connected());
             self.count_read(&mut fetcher.io, control, last);
+            if is_at_end {
+                self.end_backlog();
+            }
         }
         // The other requests need a connection with no outstanding read.
         let prefetch = full

@@ -45,6 +45,7 @@ struct Slot {
     key: Option<u64>,
     /// The next message with the same key.
     next: Option<u64>,
+    is_taken: bool,
     is_processed: bool,
     retry: RetryState,
     /// The position once this message and all before it are processed. It includes following filtered entries.
@@ -86,6 +87,7 @@ impl Window {
             len: bytes.len(),
             key,
             next: None,
+            is_taken: false,
             is_processed: false,
             retry: RetryState::default(),
             position: ReadPosition {
@@ -103,9 +105,11 @@ impl Window {
         }
     }
 
-    /// Returns `true` if a message can be taken for its first call.
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+    /// Returns `true` if every unprocessed message up to `last` waits for a retry or is behind one.
+    pub(super) fn only_waits(&self, last: StreamId) -> bool {
+        let len = self.slots.partition_point(|slot| slot.record.id <= last);
+        (self.ready.peek()).is_none_or(|oldest| oldest.0 >= self.first + len as u64)
+            && !self.slots.range(..len).any(|slot| slot.is_taken)
     }
 
     /// Returns `Some` if a message can be taken, with the time before which none can.
@@ -127,6 +131,7 @@ impl Window {
             self.ready.pop()?.0
         };
         let slot = &mut self.slots[(sequence - self.first) as usize];
+        slot.is_taken = true;
         Some(Taken {
             sequence,
             record: slot.record,
@@ -138,7 +143,7 @@ impl Window {
     /// Returns a message that can be taken again from the time `at`. It keeps holding its key.
     pub(super) fn put_back(&mut self, sequence: u64, retry: RetryState, at: Instant) {
         if let Some(slot) = self.slot(sequence) {
-            slot.retry = retry;
+            (slot.retry, slot.is_taken) = (retry, false);
             self.delayed.push(Reverse((at, sequence)));
         }
     }
@@ -148,7 +153,7 @@ impl Window {
         let Some(slot) = self.slot(sequence) else {
             return false;
         };
-        slot.is_processed = true;
+        (slot.is_taken, slot.is_processed) = (false, true);
         match (slot.next, slot.key) {
             (Some(next), _) => self.ready.push(Reverse(next)),
             (None, Some(key)) => _ = self.newest.remove(&key),

@@ -414,6 +414,61 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
     assert_eq!(case.logged(&["event=poison_suspected"]), [""; 0]);
 }
 
+/// Each child keeps a worker busy with a message that arrives after its start.
+#[test]
+fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
+    if let Some((streams, builder, _)) = child_builder() {
+        let (own, publishing) = (process::id().to_string(), streams.clone());
+        let consumer = builder.handler(move |m| {
+            if m.body() == b"later" {
+                return Err(LedgerDown).or_retry_after(HOUR);
+            } else if m.body() == b"a" {
+                thread::sleep(5 * SHORT);
+                let record = Record::new("T", own.as_str()).partition(0);
+                publishing.publisher(m.topic())?.send(&record)?;
+                thread::sleep(5 * SHORT);
+            } else if m.body() == own.as_bytes() {
+                thread::sleep(2 * SECOND);
+                process::exit(9);
+            }
+            Ok(())
+        });
+        let _consumer = consumer.start().unwrap();
+        return thread::sleep(WAIT_TIMEOUT);
+    }
+    let case = keyed();
+    publish_keys(&case, ["later", "a"]);
+    for _ in 0..2 {
+        assert_eq!(start_child(&case, "a").0.wait().unwrap().code(), Some(9));
+    }
+    let _instance = case.start(|b| b);
+    case.processed.wait_for(3);
+    assert_eq!(case.logged(&["event=poison_suspected"]), [""; 0]);
+}
+
+#[test]
+fn poison_message_behind_a_retried_message_of_its_key_fails() {
+    if let Some((_streams, builder, _)) = child_builder() {
+        let builder = builder.on_error(OnError::DeadLetter).retries(1);
+        let consumer = builder
+            .retry_backoff_with(|_| 5 * SHORT)
+            .handler(|m| match m.body() {
+                b"poison" => process::exit(9),
+                _ => Err(LedgerDown.into()),
+            });
+        // A commit between the two messages would hide the retried one from the next start.
+        let consumer = consumer.commit_interval(5 * SECOND).start().unwrap();
+        return drop(consumer.drain(WAIT_TIMEOUT).unwrap());
+    }
+    let case = keyed();
+    let send = |body| case.send(&Record::new("T", body).key("k").partition(0));
+    let ids = ["fail", "poison"].map(send);
+    let mut exits = (0..8).map(|_| start_child(&case, "a").0.wait().unwrap().code());
+    assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
+    let letters = case.dead_letters();
+    assert_eq!(letters.iter().map(|l| l.first_id).collect::<Vec<_>>(), ids);
+}
+
 /// Each body is the number of the message within its key.
 #[test]
 fn order_per_key_holds_through_rebalances_and_kills() {
