@@ -95,7 +95,15 @@ impl fmt::Display for Backlog {
             )
         };
         write!(f, " ({messages} messages, {bytes} bytes)")?;
-        if slowest.is_empty() {
+        if memory.is_some() && !slowest.is_empty() {
+            // The consumer may only be waiting for a later stage.
+            return write!(
+                f,
+                " and the slowest consumer is {}; find the largest backlog with `streamlane status` and let its \
+                 consumer catch up, or {raise}",
+                Escaped(slowest.join(", "))
+            );
+        } else if slowest.is_empty() {
             return write!(
                 f,
                 " and no consumer stores its progress; start one, or let the topic delete its oldest messages with \

@@ -143,6 +143,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
         "svc on >pw ~re:* +@all -xadd",
         "poor on >pw ~re:* +ping +hello +xread",
         "narrow on >pw ~other:* +@all",
+        "weak on >pw ~re:* +@all -client|kill -multi",
     ] {
         query(&server, &format!("ACL SETUSER {rule}"));
     }
@@ -162,6 +163,10 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             .count(),
         0
     );
+    let weak = run(&server, &["doctor", "--user", "weak"]).stdout(0);
+    for effect in ["can duplicate a resent message", "a resend can reorder"] {
+        assert!(weak.contains(effect), "{weak}");
+    }
     // This user can access only a different key prefix.
     let findings = run(&server, &["doctor", "--json", "--user", "narrow"]).objects(1);
     assert!(

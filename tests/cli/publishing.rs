@@ -225,7 +225,14 @@ fn publish_reads_what_tail_writes() {
     }
     let [original, copy] = ["a", "b"].map(|topic| {
         let entries = query(&server, &format!("XRANGE re:s:{{{topic}}}:0 - +"));
-        let fields = entries.items().iter().map(|entry| entry.items()[1].clone());
+        let fields = entries.items().iter().map(|entry| {
+            let pairs = entry.items()[1].items().chunks(2);
+            pairs
+                .filter(|pair| pair[0].text() != "u")
+                .flatten()
+                .cloned()
+                .collect::<Vec<_>>()
+        });
         fields.collect::<Vec<_>>()
     });
     assert_eq!((original.len(), &original), (3, &copy));

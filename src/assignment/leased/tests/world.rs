@@ -323,7 +323,13 @@ impl World {
             self.fence_earlier_processes(&LeaseHolder::read(me.as_bytes()));
         }
         let before = view.held.intersection(&self.owned_by(me)).count();
-        let expected = self.expect(i, state == "again", may_acquire, &valid, &adopted);
+        let expected = self.expect(
+            i,
+            (state == "again", replaces),
+            may_acquire,
+            &valid,
+            &adopted,
+        );
         assert_eq!(view.restored, expected.restored);
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
@@ -368,7 +374,7 @@ impl World {
     pub(super) fn expect(
         &mut self,
         i: usize,
-        again: bool,
+        (again, replaces): (bool, bool),
         may_acquire: bool,
         valid: &BTreeSet<u32>,
         adopted: &BTreeSet<u32>,
@@ -384,6 +390,7 @@ impl World {
         for p in &restored {
             self.extend(p.to_string(), &me);
         }
+        restored.retain(|_| !replaces); // A failover has restored an earlier process, so nothing was deleted.
         let may_acquire = may_acquire && !presence_gone && restored.is_empty();
         if profile.is_restricted() {
             let text = format!("{} {}", profile.max, numbers(&profile.excluded));

@@ -119,8 +119,8 @@ fn probe(
             });
         }
     }
-    // `HSETNX` writes with any arguments.
-    if scope.user.is_some() || name == "hsetnx" {
+    // `HSETNX` writes with any arguments, and a transaction would include the following commands.
+    if scope.user.is_some() || matches!(name, "hsetnx" | "multi" | "exec") {
         return Ok(Access::Unknown);
     }
     let command = words[1..]

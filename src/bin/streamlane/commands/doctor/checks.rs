@@ -296,7 +296,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 _ => "",
             };
             let message = format!("{user} lacks permissions for {name}{effect}: {reason}");
-            let status = if has_a_role {
+            let status = if has_a_role || role == AclRole::KillConnections {
                 CheckStatus::Warn
             } else {
                 CheckStatus::Error
@@ -305,6 +305,8 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 "ACL SETUSER {user_name} {} and allow the topic keys, if the user needs this role",
                 commands.join(" ")
             )));
+        } else if role == AclRole::KillConnections {
+            // It is optional, so only its absence is worth a line.
         } else if of_role().all(|r| r.access == Access::Unknown) {
             found.push(CheckStatus::Unknown.finding(
                 "acl",
