@@ -11,9 +11,7 @@ use std::{
 use super::{
     claim_check::{ClaimCheck, ExternalPayload},
     context::PublishContext,
-    dedupe::PublishAck,
     record::Record,
-    recovery::SendResult,
     routing::route,
 };
 use crate::{
@@ -25,7 +23,7 @@ use crate::{
     resp::Head,
     runtime::Deadline,
     scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED, Script},
-    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, Stamp, StreamKeys},
+    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys},
     wire::{Entry, Keys, StreamId, TOKEN, packed},
 };
 
@@ -383,19 +381,6 @@ impl Encoder {
         let id = parse_xadd_reply(head, text).map_err(|e| self.add_context(e, partition))?;
         self.count_entry(partition, id, messages);
         Ok(id)
-    }
-
-    /// Returns the result of a write of one message, and counts the message if it was stored.
-    #[inline(always)]
-    pub(super) fn finish_write(&self, stamp: Stamp, id: Result<StreamId>) -> SendResult {
-        match id {
-            Ok(id) => {
-                self.count_stored(stamp.partition, id);
-                self.context.trace.record_stored(stamp.partition, id);
-                SendResult::Stored(PublishAck::new(id))
-            }
-            Err(e) => SendResult::of_error(stamp, self.add_context(e, stamp.partition)),
-        }
     }
 
     #[inline]

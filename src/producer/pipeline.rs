@@ -14,8 +14,8 @@ use super::{
     encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
-    recovery::{Doubt, SendResult, Timeouts},
-    topic_connection::{TopicConnection, release_if_large, requires_reconnect},
+    recovery::{Doubt, SendResult},
+    topic_connection::{Timeouts, TopicConnection, release_if_large, requires_reconnect},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},

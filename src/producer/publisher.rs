@@ -374,7 +374,7 @@ impl PublisherShared {
             }
             // Without a result, the connection was closed before anything was sent.
             if let Some(id) = id {
-                return Ok((p, encoder.finish_write(stamp, id)));
+                return Ok((p, SendResult::of_write(encoder, stamp, id)));
             }
         }
     }

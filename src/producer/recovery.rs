@@ -12,8 +12,10 @@
 use std::{collections::BTreeMap, error::Error as _, sync::Arc, time::Duration};
 
 use super::{
-    dedupe::PublishAck, durability::not_durable, encoder::Encoder,
-    topic_connection::TopicConnection,
+    dedupe::PublishAck,
+    durability::not_durable,
+    encoder::Encoder,
+    topic_connection::{Timeouts, TopicConnection},
 };
 use crate::{
     commands::{self, if_available},
@@ -46,12 +48,17 @@ pub(super) enum SendResult {
 }
 
 impl SendResult {
-    /// Returns the result of a single command that failed with `e`.
-    #[cold]
-    pub(super) fn of_error(stamp: Stamp, e: Error) -> Self {
-        match e.outcome() {
-            Outcome::NotApplied => Self::Unsent(e),
-            _ => Self::InDoubt(Box::new(Doubt::new(stamp, e))),
+    /// Returns the result of a write of one message, and counts the message if it was stored.
+    #[inline(always)]
+    pub(super) fn of_write(encoder: &Encoder, stamp: Stamp, id: Result<StreamId>) -> Self {
+        match id.map_err(|e| encoder.add_context(e, stamp.partition)) {
+            Ok(id) => {
+                encoder.count_stored(stamp.partition, id);
+                encoder.context().trace.record_stored(stamp.partition, id);
+                Self::Stored(PublishAck::new(id))
+            }
+            Err(e) if e.outcome() == Outcome::NotApplied => Self::Unsent(e),
+            Err(e) => Self::InDoubt(Box::new(Doubt::new(stamp, e))),
         }
     }
 
@@ -173,17 +180,6 @@ impl Doubt {
             Some(reason) => SendResult::Undecided(self.explain(reason)),
         }
     }
-}
-
-/// The time limits of one attempt.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Timeouts {
-    /// For a request and its replies.
-    pub(super) reply: Deadline,
-    /// For the wait for durability, if the server does not reply.
-    pub(super) call: Deadline,
-    /// For the wait for durability, if the server replies.
-    pub(super) max_wait: Duration,
 }
 
 /// Returns whether an error ends by itself when a restart, failover or network outage is over.

@@ -2,10 +2,7 @@
 
 use std::{sync::Arc, thread, time::Duration};
 
-use super::{
-    context::PublishContext, durability::DurableWait, encoder::Encoder, record::Record,
-    recovery::Timeouts,
-};
+use super::{context::PublishContext, durability::DurableWait, encoder::Encoder, record::Record};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
@@ -16,6 +13,17 @@ use crate::{
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+/// The time limits of one attempt.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    /// For a request and its replies.
+    pub(super) reply: Deadline,
+    /// For the wait for durability, if the server does not reply.
+    pub(super) call: Deadline,
+    /// For the wait for durability, if the server replies.
+    pub(super) max_wait: Duration,
+}
 
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]

@@ -16,8 +16,8 @@ use super::{
     marker::Dedupe,
     pipeline::{CHUNK_BYTES, Pipeline},
     record::Record,
-    recovery::{SendResult, Timeouts, is_outage, resolve},
-    topic_connection::{TopicConnection, release_if_large},
+    recovery::{SendResult, is_outage, resolve},
+    topic_connection::{Timeouts, TopicConnection, release_if_large},
 };
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
@@ -103,7 +103,7 @@ impl TopicWriter {
             |out| encoder.append_inline(out, &entry, partition, Some(stamp.token)),
             |reply| parse_xadd_reply(reply.head(), reply.contents()),
         );
-        Ok((partition, encoder.finish_write(stamp, id)))
+        Ok((partition, SendResult::of_write(&encoder, stamp, id)))
     }
 
     /// Continues a call whose first attempt has `failed`.

@@ -123,7 +123,11 @@ pub fn recording_handler(
             partition: m.partition(),
             attempt: m.attempt(),
             body: String::from_utf8_lossy(m.body()).into_owned(),
-            fields: m.fields().map(own).collect(),
+            fields: m
+                .fields()
+                .filter(|(name, _)| *name != b"u")
+                .map(own)
+                .collect(),
         });
         if fails(m) {
             Err("no such account")?;

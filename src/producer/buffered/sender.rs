@@ -18,8 +18,8 @@ use crate::{
     producer::{
         encoder::Encoder,
         pipeline::Pipeline,
-        recovery::{SendResult, Timeouts, resolve},
-        topic_connection::TopicConnection,
+        recovery::{SendResult, resolve},
+        topic_connection::{Timeouts, TopicConnection},
     },
     runtime::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
 };

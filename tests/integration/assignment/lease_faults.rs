@@ -153,6 +153,11 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         .config("maxmemory-policy allkeys-lru")
         .start()
         .unwrap();
+    // A topic that rejects would keep the server below its limit.
+    let topic = crate::support::retention::dropping().partitions(8);
+    connect_admin(&server)
+        .create(TOPIC, topic.max_len(1_000_000))
+        .unwrap();
     let start = |pod| {
         let (streams, builder) = member_builder(&server.url(), pod, TOPIC);
         let seen = Seen::default();

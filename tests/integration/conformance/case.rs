@@ -64,6 +64,7 @@ impl Call {
             body: body_text(m),
             fields: m
                 .fields()
+                .filter(|(name, _)| *name != b"u") // A replay has no token.
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             is_malformed: m.malformed().is_some(),

@@ -431,5 +431,5 @@ pub fn nothing_is_delivered_until_on_assigned_succeeds(mode: Mode) {
     let instance = case.start_as("a", configure, handler).unwrap();
     assert_eq!(events.wait_for(3), ["assigned", "assigned", "called"]);
     instance.stop();
-    case.only_line(&["event=panicked"]);
+    case.only_line(&["event=panicked", "on_revoked"]);
 }

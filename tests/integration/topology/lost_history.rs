@@ -420,11 +420,20 @@ fn publisher_reports_the_loss_of_a_whole_topic() {
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("emptied").unwrap();
     publisher.publish("k", "T", "lost").unwrap();
-    wait_until("the end of a round", || {
+    let last_command = || {
         let clients = command_text(&old, &["CLIENT", "LIST"]);
-        clients
-            .lines()
-            .any(|l| l.contains("streams-topics") && l.contains("cmd=exists"))
+        let watcher = clients.lines().find(|l| l.contains("streams-topics"))?;
+        Some(
+            watcher
+                .split(' ')
+                .find(|f| f.starts_with("cmd="))?
+                .to_owned(),
+        )
+    };
+    wait_until("the end of a round", || {
+        let before = last_command();
+        thread::sleep(ms(200));
+        before.is_some() && before == last_command()
     });
     old.pause().unwrap();
     address.redirect_to(&empty).unwrap();

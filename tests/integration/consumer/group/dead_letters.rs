@@ -146,9 +146,9 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     let all = dead_letter_admin(&streams, "malformed-entry");
     all.replay(&[letter.id]).unwrap();
     wait_for_dead_letters(&streams, "malformed-entry", 2);
-    // A replay preserves all fields.
+    // A replay preserves all fields, except for the publisher's token.
     for call in seen.all() {
-        assert_eq!((&*call.body, &call.fields), ("0", &letter.fields));
+        assert_eq!((&*call.body, &call.fields[..]), ("0", &letter.fields[..3]));
     }
     assert_eq!(seen.len(), 6);
     for key in ["re:s:{malformed-entry}:0", "re:rt:{malformed-entry}:c"] {

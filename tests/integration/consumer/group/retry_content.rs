@@ -66,12 +66,13 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let topic = "same-bytes";
     let key = stream_key(topic, 1);
     let streams = open(&server.url(), topic, 2);
-    let publisher = streams.publisher(topic).unwrap();
     let all: Vec<u8> = (0..=255).collect();
     let draft = Record::new("T", &all).key(b"k\0\r\n\xff");
     let draft = draft.header("name", b"\0value\xff").header("empty", "");
     let draft = draft.correlation_id("corr").partition(1);
-    publisher.send(&draft).unwrap();
+    // The outbox adds no token, which a replay would remove.
+    let outbox = streams.outbox(topic).unwrap();
+    let _ = outbox.transaction().send(&draft).commit().unwrap();
     add(&server, &key, &[b"b", b"", b"t", b"T", b"k", b""]);
     add(&server, &key, &[b"b", b"", b"t", b"T"]);
     // A missing body is malformed, unlike an empty one.

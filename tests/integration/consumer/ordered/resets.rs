@@ -333,13 +333,13 @@ fn marker_overrides_start_from() {
 fn persist_none_ignores_markers() {
     let server = server();
     let (streams, _) = filled(&server, "unkept", 3);
-    set_marker(&server, "unkept", 0, "0-0");
     let seen = Seen::default();
     let builder = streams.consumer("unkept").commit(Commit::Never).name("c");
     let consumer = recording(builder.start_from(StartFrom::Now), &seen)
         .start()
         .unwrap();
     wait_until_running(&consumer);
+    set_marker(&server, "unkept", 0, "0-0");
     std::thread::sleep(SETTLE_TIME);
     consumer.stop();
     assert!(seen.all().is_empty());
