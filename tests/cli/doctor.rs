@@ -249,8 +249,8 @@ fn doctor_checks_the_permissions_for_packed_topics_only_if_one_is_checked() {
     assert_eq!(check("plain", 0), None);
     let found = check("ticks", 0).unwrap();
     let fix = found["fix"].as_str().unwrap();
-    assert!(fix.contains(" +time +xdel +xsetid "), "{found}");
-    query(&server, "ACL SETUSER svc +time +xdel +xsetid");
+    assert!(fix.contains(" +xdel +xsetid "), "{found}");
+    query(&server, "ACL SETUSER svc +xdel +xsetid");
     assert_eq!(check("ticks", 0).unwrap()["status"], "ok");
 
     // These permissions alone are not enough for any client.

@@ -432,7 +432,9 @@ fn headers_survive_retry_dead_letter_and_replay() {
     let all = dead_letter_admin(&streams, "control-chars");
     all.replay(&[letter.id]).unwrap();
     let calls = seen.wait_for(3);
-    assert_eq!(letter.fields, calls[0].fields);
+    let mut fields = letter.fields.clone();
+    fields.retain(|(name, _)| name != b"u"); // `Call` omits the token.
+    assert_eq!(fields, calls[0].fields);
     assert!(
         letter.error.contains("no such account"),
         "the handler should not have panicked: {letter}"
