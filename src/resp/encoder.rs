@@ -33,7 +33,7 @@ pub(crate) fn pair(out: &mut Vec<u8>, [name]: [u8; 1], value: &[u8]) {
 /// Like [`pair`], for a decimal value.
 #[inline]
 pub(crate) fn number_pair(out: &mut Vec<u8>, name: [u8; 1], n: u64) {
-    pair(out, name, decimal(&mut [0; 20], n));
+    pair(out, name, itoa::Buffer::new().format(n).as_bytes());
 }
 
 /// Adds the concatenation of two slices as one argument.
@@ -46,7 +46,7 @@ pub(crate) fn arg_joined(out: &mut Vec<u8>, first: &[u8], then: &[u8]) {
 
 #[inline]
 pub(crate) fn arg_number(out: &mut Vec<u8>, n: u64) {
-    arg(out, decimal(&mut [0; 20], n));
+    arg(out, itoa::Buffer::new().format(n).as_bytes());
 }
 
 pub(crate) fn encode_command(out: &mut Vec<u8>, args: &[&[u8]]) {
@@ -70,18 +70,6 @@ fn write_header(out: &mut Vec<u8>, tag: u8, n: usize) {
 #[inline(never)]
 fn write_long_header(out: &mut Vec<u8>, tag: u8, n: usize) {
     out.push(tag);
-    out.extend_from_slice(decimal(&mut [0; 20], n as u64));
+    out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes());
     out.extend_from_slice(b"\r\n");
-}
-
-fn decimal(buf: &mut [u8; 20], mut n: u64) -> &[u8] {
-    let mut at = buf.len();
-    loop {
-        at -= 1;
-        buf[at] = b'0' + (n % 10) as u8;
-        n /= 10;
-        if n == 0 {
-            return &buf[at..];
-        }
-    }
 }
