@@ -1,7 +1,7 @@
 //! Admits or rejects appends to a topic that rejects messages when it is full, renews the credit for them, and
 //! deletes processed messages by length and memory.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     discovery::scan_now,
@@ -17,7 +17,7 @@ use crate::{
     net::{Connection, Interrupt},
     runtime::{Deadline, clock, log},
     scripts::TRIM_PROCESSED,
-    topic::{RetentionLimits, Size, Topic, TopicId},
+    topic::{PartitionCredit, RetentionLimits, Size, Topic, TopicId},
     wire::StreamId,
 };
 
@@ -107,9 +107,8 @@ pub(crate) fn admit_delayed(
     bytes: usize,
     by: Deadline,
 ) -> Result<()> {
-    // Co-located partitions share one queue.
     let is_shared = topic.settings.co_locate_partitions;
-    let credit = topic.credit(if is_shared { 0 } else { partition });
+    let credit = delay_queue_credit(topic, partition);
     let is_limited = topic.limits.current().rejects() && !topic.id.is_handled_by_this_thread();
     if !credit.delayed.is_available() && is_limited {
         let stream = topic.stream(partition);
@@ -137,6 +136,12 @@ pub(crate) fn admit_delayed(
     }
     credit.delayed.debit(Size::of_message(bytes).bytes);
     Ok(())
+}
+
+/// Returns the credit that covers the partition's delay queue. Co-located partitions share one queue.
+fn delay_queue_credit(topic: &Topic, partition: u32) -> Arc<PartitionCredit> {
+    let is_shared = topic.settings.co_locate_partitions;
+    topic.credit(if is_shared { 0 } else { partition })
 }
 
 /// Renews the credit of the partitions that are [small](Usage::is_small) even with their processed messages, and
@@ -179,9 +184,9 @@ fn grant_credit(topic: &Topic, usage: &Usage, backlog: Backlog, limits: &Retenti
         messages: room(backlog.messages, limits.max_backlog),
         bytes: room(backlog.bytes, limits.max_backlog_bytes).min(memory),
     };
-    let credit = topic.credit(usage.partition);
-    credit.renew(usage.debited, amount, backlog);
+    (topic.credit(usage.partition)).renew(usage.debited, amount, backlog);
     if usage.scarce_memory().is_some() {
+        let credit = delay_queue_credit(topic, usage.partition);
         credit.delayed.renew(credit.delayed.debited(), 0); // It may date from when more memory was free.
     }
 }

@@ -157,6 +157,40 @@ fn delayed_messages_are_rejected_and_still_become_due() {
     assert_no_oom(&server);
 }
 
+#[test]
+fn handler_can_schedule_on_its_own_topic_beyond_the_reserve() {
+    let ((server, streams), seen) = (small_server(), Seen::default());
+    let publisher = streams.publisher("t").unwrap();
+    publisher.publish("k", "T", "first").unwrap();
+    let schedule = move || publisher.schedule(&Record::new("T", BODY), DeliveryTime::After(HOUR));
+    fill(&schedule);
+    let results = seen.clone();
+    let consumer = streams.consumer("t").handler(move |_| {
+        results.push(schedule().is_ok());
+        Ok(())
+    });
+    let _consumer = consumer.start().unwrap();
+    assert_eq!(seen.wait_for(1), [true]);
+    assert_no_oom(&server);
+}
+
+#[test]
+fn credit_for_delayed_messages_ends_when_memory_becomes_scarce() {
+    let (server, streams) = small_server();
+    let set_limit =
+        |bytes: usize| run_command(&server, &["CONFIG", "SET", "maxmemory", &bytes.to_string()]);
+    let publisher = streams.publisher("t").unwrap();
+    let schedule = || publisher.schedule(&Record::new("T", BODY), DeliveryTime::After(HOUR));
+    // This credit exceeds the memory that is free later.
+    set_limit(100 * MAX_MEMORY);
+    schedule().unwrap();
+    set_limit(MAX_MEMORY);
+    fill(|| publisher.publish("k", "T", BODY));
+    let e = (0..2000).find_map(|_| schedule().err()).unwrap();
+    assert_eq!(e.kind(), ErrorKind::TopicFull, "{e}");
+    assert_no_oom(&server);
+}
+
 in_modes!(dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server: ordered, work_queue);
 
 fn dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server(mode: Mode) {
