@@ -111,7 +111,12 @@ pub fn lost_registration_is_restored(mode: Mode) {
     let instance = case.start(|b| b);
     let commit_mode = registered();
     assert_ne!(commit_mode, "");
-    for fault in [&format!("DEL {key}"), "FLUSHALL"] {
+    let mut faults = vec![format!("DEL {key}"), "FLUSHALL".into()];
+    if commit_mode == "positions" {
+        // After a restart, an instance that does not commit has registered the name first.
+        faults.push(format!("HSET {key} c nothing"));
+    }
+    for fault in &faults {
         case.redis(fault);
         wait_until("the registration", || registered() == commit_mode);
     }

@@ -333,43 +333,52 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
 
 #[test]
 fn denied_command_blocks_and_the_documented_rules_suffice() {
-    let server = server();
-    Bank::open(&server.url()).order(&["a", "fail"]);
-    let mut rules = vec!["on".to_owned(), ">pw".into(), "~re:topics".into()];
-    for topic in ["orders", "payments"] {
-        rules.extend([format!("~re:*{{{topic}}}*"), format!("~re:s:{topic}:0")]);
-    }
-    rules.push("~re:kv:{balances}:*".into());
-    let roles = [
-        AclRole::OrderedConsumer,
-        AclRole::FieldExpiry,
-        AclRole::Publisher,
-        AclRole::TransactionalHandler,
-    ];
-    rules.extend(
-        roles
-            .iter()
-            .flat_map(|r| r.commands())
-            .map(|c| format!("+{c}")),
-    );
-    for rule in &rules {
-        let _ = server.command(&["ACL", "SETUSER", "app", rule]); // Older servers lack field expiry.
-    }
-    let url = server.tcp_url().replace("://", "://app:pw@");
-    let bank = Bank::open(&url);
-    let _consumer = bank.start(|m, tx| {
-        if m.body() == b"fail" {
-            return Err("no".into());
+    for prefix in ["re:", "{bank}:"] {
+        let server = server();
+        let open = |url: &str| Bank::with(Bank::settings(url).key_prefix(prefix));
+        open(&server.url()).order(&["a", "fail"]);
+        let mut rules = vec!["on".to_owned(), ">pw".into(), "~re:topics".into()];
+        for topic in ["orders", "payments"] {
+            rules.extend([format!("~re:*{{{topic}}}*"), format!("~re:s:{topic}:0")]);
         }
-        let balance = tx.get(BALANCES, "ann")?.unwrap_or(0);
-        tx.set(BALANCES, "ann", &balance)?;
-        book(m, tx)
-    });
-    assert!(bank.wait_for_state(LaneState::Blocked).contains("hincrby"));
-    run_command(&server, &["ACL", "SETUSER", "app", "+hincrby"]);
-    let admin = Bank::open(&server.url());
-    wait_for_dead_letters(&admin.streams, "orders", 1);
-    admin.assert_booked(&["a"]);
+        rules.push("~re:kv:{balances}:*".into());
+        let roles = [
+            AclRole::OrderedConsumer,
+            AclRole::FieldExpiry,
+            AclRole::Publisher,
+            AclRole::TransactionalHandler,
+        ];
+        rules.extend(
+            roles
+                .iter()
+                .flat_map(|r| r.commands())
+                .map(|c| format!("+{c}")),
+        );
+        for rule in &rules {
+            // Older servers lack field expiry.
+            let _ = server.command(&[
+                "ACL",
+                "SETUSER",
+                "app",
+                &rule.replace("~re:", &format!("~{prefix}")),
+            ]);
+        }
+        let url = server.tcp_url().replace("://", "://app:pw@");
+        let bank = open(&url);
+        let _consumer = bank.start(|m, tx| {
+            if m.body() == b"fail" {
+                return Err("no".into());
+            }
+            let balance = tx.get(BALANCES, "ann")?.unwrap_or(0);
+            tx.set(BALANCES, "ann", &balance)?;
+            book(m, tx)
+        });
+        assert!(bank.wait_for_state(LaneState::Blocked).contains("hincrby"));
+        run_command(&server, &["ACL", "SETUSER", "app", "+hincrby"]);
+        let admin = open(&server.url());
+        wait_for_dead_letters(&admin.streams, "orders", 1);
+        admin.assert_booked(&["a"]);
+    }
 }
 
 #[test]
