@@ -107,7 +107,10 @@ fn environment_overrides_the_file() {
         s.check().unwrap();
         assert_eq!(s.password, Some("1234".into()));
         let topic = s.topic("orders");
-        assert_eq!((topic.partitions, topic.max_len), (Some(8), Some(2_000_000)));
+        assert_eq!(
+            (topic.partitions, topic.max_len),
+            (Some(8), Some(2_000_000))
+        );
         assert_eq!(s.consumers[0].filter, ["Placed", "Paid"]);
         assert_eq!(s.consumers[0].commit_interval, Duration::from_millis(250));
         assert!(s.publishers[0].drop_oldest);
