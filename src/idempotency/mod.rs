@@ -88,7 +88,7 @@ impl Idempotency {
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument)
     /// if `id` is blank or longer than 1024 bytes, or if `ttl` is
     /// not between 1 ms and 100 years. Also fails if Redis is unreachable or rejects the command;
-    /// [`Error::outcome`] then indicates whether the ID may have been marked.
+    /// [`Error::outcome`](crate::Error::outcome) then indicates whether the ID may have been marked.
     pub fn try_begin(&self, id: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
         let before = self.mark(id.as_ref(), DONE, ttl)?;
         Ok(before.is_none())
