@@ -31,11 +31,10 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
         assert_eq!(letter.error, "the ledger is down");
         assert_eq!((letter.omitted, &letter.replayed), (0, &None));
+        let mut fields = letter.fields.clone();
+        fields.retain(|(name, _)| name != b"u"); // `Call` omits the token.
         for call in case.calls.all() {
-            assert_eq!(
-                (call.partition, call.id, &call.fields),
-                (1, id, &letter.fields)
-            );
+            assert_eq!((call.partition, call.id, &call.fields), (1, id, &fields));
         }
         let times = [
             id.timestamp() - SECOND,
