@@ -1,14 +1,17 @@
 //! The user guide.
 //!
-//! - **Basics:** [getting started](getting_started), [concepts], [error handling](error_handling),
-//!   [testing].
-//! - **Features:** [publishing], [work queues](work_queues), [concurrency and rate limits](concurrency),
-//!   [polling], [live readers](live_readers), [packed topics](packed_topics), [exactly once](exactly_once),
-//!   [outbox and idempotency](outbox), [recipes], [codecs], [event sourcing](event_sourcing), [tracing],
-//!   [existing streams](existing_streams), [RedisEvents interoperability](interoperability).
-//! - **Production:** [configuration], [retention], [deployment], [failover], [security],
-//!   [Redis Cluster](cluster), [operations], [performance], [sizing],
-//!   [guarantees and limits](guarantees).
+//! Start with [getting started](getting_started), which builds a complete service. Read the other pages when you need
+//! them. Each gives the main path first, and ends with its limits.
+//!
+//! - **Basics:** [concepts], [error handling](error_handling), [testing], [guarantees and limits](guarantees).
+//! - **Publishing:** [publishers](publishing), [exactly once](exactly_once), [outbox and idempotency](outbox),
+//!   [packed topics](packed_topics), [codecs], [event sourcing](event_sourcing).
+//! - **Consuming:** [work queues](work_queues), [concurrency and rate limits](concurrency), [polling],
+//!   [live readers](live_readers), [recipes].
+//! - **Production:** [configuration], [retention], [deployment], [sizing], [security], [failover],
+//!   [Redis Cluster](cluster), [operations], [tracing], [performance].
+//! - **Other clients:** [other languages](other_languages), [existing streams](existing_streams),
+//!   [RedisEvents](interoperability).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
 //!   [health rules](health), [Redis keys](keys), [command-line tool](tool), [architecture].
 
@@ -30,6 +33,7 @@ macro_rules! pages {
 [error handling]: crate::guide::error_handling
 [event sourcing]: crate::guide::event_sourcing
 [exactly once]: crate::guide::exactly_once
+[existing streams]: crate::guide::existing_streams
 [failover]: crate::guide::failover
 [getting started]: crate::guide::getting_started
 [guarantees]: crate::guide::guarantees
@@ -40,6 +44,7 @@ macro_rules! pages {
 [log events]: crate::guide::log_events
 [metrics]: crate::guide::metrics
 [operations]: crate::guide::operations
+[other languages]: crate::guide::other_languages
 [packed topics]: crate::guide::packed_topics
 [outbox]: crate::guide::outbox
 [performance]: crate::guide::performance
@@ -49,6 +54,7 @@ macro_rules! pages {
 [retention]: crate::guide::retention
 [security]: crate::guide::security
 [settings reference]: crate::Settings
+[sizing]: crate::guide::sizing
 [testing]: crate::guide::testing
 [tool]: crate::guide::tool
 [work queues]: crate::guide::work_queues
@@ -89,6 +95,7 @@ pages! {
     operations: "operations.md",
     performance: "performance.md",
     sizing: "sizing.md",
+    other_languages: "other-languages.md",
     interoperability: "interoperability.md",
     guarantees: "guarantees.md",
     architecture: "architecture.md",

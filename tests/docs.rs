@@ -1,13 +1,19 @@
-//! Checks that the documented log events match the library's source code, and that settings have one name.
+//! Checks the guide against the library: log events, the names of settings, and the page for other languages.
 #![allow(clippy::unwrap_used)]
 
 use std::{
     collections::BTreeSet,
-    fs,
+    env, fs,
     path::{Path, PathBuf},
+    process::Command,
+    sync::mpsc,
+    time::Duration,
 };
 
+use streamlane::{Record, Settings, Streams, config::TopicSettings, testing::PrivateServer};
+
 const LOG_EVENTS: &str = include_str!("../src/docs/log-events.md");
+const OTHER_LANGUAGES: &str = include_str!("../src/docs/other-languages.md");
 
 /// Calls whose message, including its event name, is formatted elsewhere.
 const PREFORMATTED: [&str; 1] = [r#"log::warn!("{warning}")"#];
@@ -147,4 +153,104 @@ fn only_the_importer_has_the_setting_names_of_redis_events() {
         }
     }
     assert!(found.is_empty(), "{found:#?}");
+}
+
+/// Copies `requests` to `replies`. It fails on one message and starts again, so it must repeat that message.
+const PYTHON_ECHO: &str = r#"
+import sys
+calls = 0
+def echo(*message):
+    global calls
+    calls += 1
+    if calls == 2:
+        raise KeyError
+    publish("replies", *message)
+    if calls > int(sys.argv[1]):
+        sys.exit()
+try:
+    consume("requests", "echo", echo)
+except KeyError:
+    consume("requests", "echo", echo)
+"#;
+
+/// Returns the key, hash and partition of each test vector in the guide.
+fn partition_vectors() -> Vec<(&'static str, u64, u32)> {
+    let row = |line: &'static str| {
+        let mut cells = line.split('|').map(|cell| cell.trim().trim_matches('`'));
+        let key = cells.nth(1)?;
+        let hash = u64::from_str_radix(cells.next()?, 16).ok()?;
+        Some((key, hash, cells.next()?.parse().ok()?))
+    };
+    OTHER_LANGUAGES.lines().filter_map(row).collect()
+}
+
+/// Returns an interpreter that has the packages. Debian installs them only for its own.
+fn python() -> Option<&'static str> {
+    let found = ["python3", "/usr/bin/python3"].into_iter().find(|python| {
+        let import = Command::new(python)
+            .args(["-c", "import redis, xxhash"])
+            .output();
+        import.is_ok_and(|output| output.status.success())
+    });
+    let is_ci = env::var("CI").as_deref() == Ok("true");
+    assert!(
+        found.is_some() || !is_ci,
+        "CI requires python3 with redis and xxhash"
+    );
+    found
+}
+
+#[test]
+fn vectors_and_python_client_of_the_guide_match_the_library() {
+    let server = PrivateServer::start().unwrap();
+    let topic = || TopicSettings::default().partitions(12);
+    let settings = Settings::default().url(server.url());
+    let settings = settings
+        .with_topic("requests", topic())
+        .with_topic("replies", topic());
+    let streams = Streams::open(settings).unwrap();
+    let start = |topic| {
+        let (sender, receiver) = mpsc::channel();
+        let builder = streams.consumer(topic).name("rust").handler(move |m| {
+            let m = m.to_owned();
+            Ok(sender.send((m.key, m.partition, m.message_type, m.body, m.headers))?)
+        });
+        (builder.start().unwrap(), receiver)
+    };
+    let ((_first, requests), (_second, replies)) = (start("requests"), start("replies"));
+    let timeout = Duration::from_mins(1);
+
+    let (vectors, mut sent) = (partition_vectors(), BTreeSet::new());
+    assert_eq!(vectors.len(), 5);
+    let publisher = streams.publisher("requests").unwrap();
+    for &(key, hash, partition) in &vectors {
+        assert_eq!(xxhash_rust::xxh3::xxh3_64(key.as_bytes()), hash, "{key}");
+        let record = Record::new("Echo", vec![0, 255]).key(key);
+        publisher
+            .send(&record.header("1:é", key).header("empty", ""))
+            .unwrap();
+        let message = requests.recv_timeout(timeout).unwrap();
+        assert_eq!(message.1, partition, "{key}");
+        sent.insert(message);
+    }
+
+    let Some(python) = python() else {
+        return eprintln!("SKIPPED: python3 with redis and xxhash is not installed");
+    };
+    let client = OTHER_LANGUAGES.split("```python").nth(1).unwrap();
+    let program = client.split("```").next().unwrap().to_owned() + PYTHON_ECHO;
+    // If a message is missing, the server stops at the end of the test, and the client then fails.
+    let mut echo = Command::new(python)
+        .args(["-c", &program, &sent.len().to_string()])
+        .env(
+            "REDIS_URL",
+            format!("unix://{}", server.socket_path().display()),
+        )
+        .spawn()
+        .unwrap();
+    let received = sent
+        .iter()
+        .map_while(|_| replies.recv_timeout(timeout).ok());
+    assert_eq!(received.collect::<BTreeSet<_>>(), sent);
+    assert!(echo.wait().unwrap().success());
 }

@@ -432,7 +432,7 @@ mod tests {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/keys.md");
         let (mut page, table) = (std::fs::read_to_string(path).unwrap(), keys_table());
         if std::env::var_os("STREAMLANE_WRITE").is_some() {
-            let rows = page.find('|').unwrap()..=page.rfind('|').unwrap();
+            let rows = page.find('|').unwrap()..=page.find("|\n\n").unwrap();
             page.replace_range(rows, table.trim_end());
             std::fs::write(path, &page).unwrap();
         }
