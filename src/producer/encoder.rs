@@ -254,8 +254,15 @@ impl Encoder {
     /// Counts a message of `bytes` towards the partition's backlog. Call this before sending it.
     #[inline]
     pub(crate) fn debit(&self, partition: u32, bytes: usize) {
+        self.debit_many(partition, 1, bytes);
+    }
+
+    /// Counts messages of `bytes` in total. Call this after sending them: a debit starts a measurement, which would
+    /// otherwise miss them and renew the credit.
+    #[inline]
+    pub(crate) fn debit_many(&self, partition: u32, messages: u32, bytes: usize) {
         if self.limits.rejects() {
-            self.credits[partition as usize].debit(Size::of_message(bytes));
+            self.credits[partition as usize].debit(Size::of_messages(messages, bytes));
         }
     }
 

@@ -183,7 +183,6 @@ impl Pipeline {
         dedupe: Option<Dedupe<'_>>,
     ) {
         if encoder.format().is_packed() {
-            encoder.debit(partition, entry.size());
             let slot = self.packer.push(partition, entry);
             return self.messages.push((partition, Ok(slot)));
         }
@@ -197,7 +196,7 @@ impl Pipeline {
             encode_fields(args, entry);
             CommandKind::Xadd(entry.pair_count())
         };
-        self.push_message(encoder, partition, kind, start);
+        self.push_message(partition, kind, start);
     }
 
     /// Adds a message whose `pairs` fields are already encoded.
@@ -210,20 +209,18 @@ impl Pipeline {
         fields: &[u8],
     ) {
         if encoder.format().is_packed() {
-            encoder.debit(partition, fields.len());
             let slot = self.packer.push_encoded(partition, pairs, fields);
             return self.messages.push((partition, Ok(slot)));
         }
         let start = self.args.len();
         self.args.extend_from_slice(fields);
-        self.push_message(encoder, partition, CommandKind::Xadd(pairs), start);
+        self.push_message(partition, CommandKind::Xadd(pairs), start);
     }
 
     /// Adds a message that has its own command, whose arguments begin at `start`.
     #[inline(always)]
-    fn push_message(&mut self, encoder: &Encoder, partition: u32, kind: CommandKind, start: usize) {
+    fn push_message(&mut self, partition: u32, kind: CommandKind, start: usize) {
         let (args, entry) = (start..self.args.len(), self.commands.len());
-        encoder.debit(partition, args.len());
         self.messages.push((partition, Ok(Slot { entry, nth: 0 })));
         self.commands.push(command(partition, kind, args, 1));
     }
@@ -271,6 +268,11 @@ impl Pipeline {
             if mem::replace(&mut mode, replies.next_mode) == mode {
                 break;
             }
+        }
+        for run in self.commands.chunk_by(|a, b| a.partition == b.partition) {
+            let messages = run.iter().map(|command| command.messages).sum();
+            let bytes = run.iter().map(|command| command.args.len()).sum();
+            encoder.debit_many(run[0].partition, messages, bytes);
         }
         if encoder.context().topic.settings.is_durable() {
             self.confirm(c, timeouts);

@@ -134,7 +134,7 @@ pub(crate) fn admit_delayed(
         }
         credit.delayed.renew(debited, amount);
     }
-    credit.delayed.debit(Size::of_message(bytes).bytes);
+    credit.delayed.debit(Size::of_messages(1, bytes).bytes);
     Ok(())
 }
 

@@ -33,9 +33,10 @@ pub(crate) struct Size {
 
 impl Size {
     #[inline]
-    pub(crate) fn of_message(bytes: usize) -> Self {
-        let bytes = bytes as u64 + ENTRY_OVERHEAD;
-        Self { messages: 1, bytes }
+    pub(crate) fn of_messages(messages: u32, bytes: usize) -> Self {
+        let messages = messages.into();
+        let bytes = bytes as u64 + messages * ENTRY_OVERHEAD;
+        Self { messages, bytes }
     }
 
     /// Returns the used share of the backlog limit that is closer to being reached.
