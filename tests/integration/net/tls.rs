@@ -144,11 +144,11 @@ fn each_handshake_failure_has_its_own_error() {
     assert!(e.to_string().contains("rediss://"), "{e}");
 }
 
-/// Returns a CA certificate like those of `openssl req -x509`, and a server that uses it as its own.
-fn self_signed(names: &[&str], expiry_year: i32) -> (String, ServerBuilder) {
+/// Returns a certificate like those of `openssl req -x509`, and a server that uses it as its own.
+fn self_signed(names: &[&str], expiry_year: i32, is_ca: IsCa) -> (String, ServerBuilder) {
     let names: Vec<_> = names.iter().map(ToString::to_string).collect();
     let mut params = CertificateParams::new(names).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.is_ca = is_ca;
     params.not_after = date_time_ymd(expiry_year, 1, 1);
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = params.self_signed(&key).unwrap().pem();
@@ -161,15 +161,25 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
     let (pki, local) = (Pki::new(), &["127.0.0.1"]);
     let (leaf, key) = pki.issue(local, 2999);
     let issued = PrivateServer::builder().tls(pki.ca(), leaf.clone(), key);
-    let other = (self_signed(local, 2999).0, self_signed(local, 2999).1);
-    for ((ca, server), expected) in [
-        (self_signed(local, 2999), None),
-        (self_signed(&[], 2999), None),
-        ((leaf, issued), None),
-        (self_signed(local, 2001), Some("has expired")),
-        (self_signed(&["db.test"], 2999), Some("different name")),
-        (other, Some("add this exact certificate to tls_ca")),
-    ] {
+    let mut cases = vec![((leaf, issued), None)];
+    let ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    for is_ca in [ca, IsCa::ExplicitNoCa, IsCa::NoCa] {
+        let signed = |names: &[&str], year| self_signed(names, year, is_ca);
+        let remedy = match is_ca {
+            IsCa::Ca(_) => "add this exact certificate to tls_ca",
+            _ => "set tls_ca",
+        };
+        let other = (signed(&[], 2999).0, signed(&[], 2999).1);
+        cases.extend([
+            (signed(local, 2999), None),
+            (signed(&[], 2999), None),
+            (signed(local, 2001), Some("has expired")),
+            (signed(&[], 2001), Some("has expired")),
+            (signed(&["db.test"], 2999), Some("different name")),
+            (other, Some(remedy)),
+        ]);
+    }
+    for ((ca, server), expected) in cases {
         let server = server.start().unwrap();
         let settings = settings(&server.tcp_url(), "t", 1).tls_ca(pki.ca() + &ca);
         match (Streams::open(settings), expected) {

@@ -46,9 +46,10 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::{NotValidForNameContext, Other, UnknownIssuer};
         match (self.standard).verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            // `Other` includes `CaUsedAsEndEntity`. The validity period is checked before both.
-            Err(Error::InvalidCertificate(UnknownIssuer | Other(_)))
-                if self.configured.contains(certificate) => {}
+            // `Other` includes `CaUsedAsEndEntity`. The validity period is checked before all of these.
+            Err(Error::InvalidCertificate(
+                UnknownIssuer | Other(_) | NotValidForNameContext { .. },
+            )) if self.configured.contains(certificate) => {}
             result => return result,
         }
         match verify_server_name(&ParsedCertificate::try_from(certificate)?, name) {
