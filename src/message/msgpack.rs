@@ -13,6 +13,9 @@ type CodecResult<T> = Result<T, Box<dyn StdError + Send + Sync>>;
 const LZ4_BLOCK_ARRAY: u8 = 98;
 /// The extension that holds a decompressed length and one LZ4 block.
 const LZ4_BLOCK: u8 = 99;
+/// The extension that msgpackr and notepack write for `undefined`: its type and data.
+const UNDEFINED: &[u8] = &[0, 0];
+const NIL: u8 = 0xc0;
 /// No valid LZ4 block expands by more than this factor.
 const MAX_LZ4_RATIO: usize = 255;
 const MAX_DEPTH: usize = 128;
@@ -27,8 +30,9 @@ thread_local! {
 /// of MessagePack-CSharp. Strings can be borrowed, also from a compressed body. A body must hold
 /// exactly one value, nested at most 128 levels deep.
 ///
-/// JavaScript libraries encode large integers as floats. A body that does not match the type is therefore
-/// decoded again with each float that has no fraction as an integer, so `Deserialize` can run twice.
+/// JavaScript libraries encode large integers as floats, and `undefined` as an extension. A body that does not match
+/// the type is therefore decoded again, with each float that has no fraction as an integer and `undefined` as nil.
+/// `Deserialize` can thus run twice.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct MessagePack {
@@ -87,19 +91,19 @@ impl MessagePack {
         let plain = if is_compressed { &scratch[..] } else { body };
         // rmp-serde ignores trailing bytes, and a recursive enum bypasses its depth limit.
         let mut tokens = PackReader(plain);
-        let integers = tokens.skip(1, MAX_DEPTH)?;
+        let convertible = tokens.skip(1, MAX_DEPTH)?;
         tokens.finish()?;
 
         // The first attempt borrows the buffer, so reserve room for the second now. An f32 grows by 4 bytes.
         let start = scratch.len();
-        if integers > 0 {
-            scratch.resize(start + plain.len() + 4 * integers, 0);
+        if convertible > 0 {
+            scratch.resize(start + plain.len() + 4 * convertible, 0);
         }
         let (decompressed, converted) = scratch.split_at_mut(start);
         let plain = if is_compressed { decompressed } else { body };
         let mut value = rmp_serde::from_slice(plain);
-        if value.is_err() && integers > 0 {
-            convert_floats(plain, converted)?;
+        if value.is_err() && convertible > 0 {
+            convert_javascript(plain, converted)?;
             value = rmp_serde::from_slice(converted);
         }
         value.map_err(|e| {
@@ -217,17 +221,17 @@ fn as_integer(float: f64) -> Option<(u8, [u8; 8])> {
     }
 }
 
-/// Copies `plain` to `out`, and converts the floats that are integers.
-fn convert_floats(plain: &[u8], mut out: &mut [u8]) -> CodecResult<()> {
+/// Copies `plain` to `out`, and converts `undefined` and the floats that are integers.
+fn convert_javascript(plain: &[u8], mut out: &mut [u8]) -> CodecResult<()> {
     let mut tokens = PackReader(plain);
     while let rest @ [_, ..] = tokens.0 {
-        if let PackToken::Float(float) = tokens.read()?
-            && let Some((marker, bytes)) = as_integer(float)
-        {
-            out.write_all(&[marker])?;
-            out.write_all(&bytes)?;
-        } else {
-            out.write_all(&rest[..rest.len() - tokens.0.len()])?;
+        match tokens.read()? {
+            PackToken::Float(float) if let Some((marker, bytes)) = as_integer(float) => {
+                out.write_all(&[marker])?;
+                out.write_all(&bytes)?;
+            }
+            PackToken::Extension(UNDEFINED) => out.write_all(&[NIL])?,
+            _ => out.write_all(&rest[..rest.len() - tokens.0.len()])?,
         }
     }
     Ok(())
@@ -281,25 +285,28 @@ impl<'a> PackReader<'a> {
     }
 
     /// Skips `values` values that contain at most `depth` levels of collections. Returns how many of
-    /// their floats are integers.
+    /// them [`convert_javascript`] would change.
     fn skip(&mut self, values: usize, depth: usize) -> Result<usize, &'static str> {
-        let mut integers = 0;
+        let mut convertible = 0;
         for _ in 0..values {
             let nested = match self.read()? {
                 PackToken::Array(items) => items,
                 PackToken::Map(pairs) => pairs.saturating_mul(2),
                 PackToken::Float(n) => {
-                    integers += usize::from(as_integer(n).is_some());
+                    convertible += usize::from(as_integer(n).is_some());
                     continue;
                 }
-                _ => continue,
+                token => {
+                    convertible += usize::from(matches!(token, PackToken::Extension(UNDEFINED)));
+                    continue;
+                }
             };
             let depth = depth
                 .checked_sub(1)
                 .ok_or("the value is nested too deeply")?;
-            integers += self.skip(nested, depth)?;
+            convertible += self.skip(nested, depth)?;
         }
-        Ok(integers)
+        Ok(convertible)
     }
 
     fn finish(self) -> Result<(), &'static str> {

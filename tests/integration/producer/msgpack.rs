@@ -214,3 +214,21 @@ fn floats_without_a_fraction_decode_as_integers() {
     let (_, zero): (u8, f64) = convert(&(1.0, -0.0)).unwrap();
     assert!(zero.is_sign_negative());
 }
+
+#[test]
+fn undefined_of_javascript_decodes_as_none() {
+    #[derive(Deserialize, PartialEq, Debug)]
+    struct Note {
+        id: String,
+        note: Option<String>,
+    }
+    let body = b"\xde\x00\x02\xa2id\xa1x\xa4note\xd4\x00\x00";
+    let (id, note) = ("x".into(), None);
+    assert_eq!(decode(CODEC, body), Ok(Note { id, note }));
+    assert_eq!(decode(CODEC, b"\xd4\x00\x00"), Ok(None::<u8>));
+    // In an array, beside an integer that was encoded as a float.
+    let body = b"\x92\xd4\x00\x00\xca\x40\x00\x00\x00";
+    assert_eq!(decode(CODEC, body), Ok(vec![None, Some(2_u8)]));
+    assert!(decode::<u8>(CODEC, b"\xd4\x00\x00").is_err());
+    assert!(decode::<Option<u8>>(CODEC, b"\xd4\x01\x00").is_err());
+}
