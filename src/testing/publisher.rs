@@ -50,11 +50,14 @@ struct MemoryTopic {
     /// Sorted by due time.
     scheduled: Vec<(ScheduledMessage, TestMessage)>,
     total_scheduled: u64,
-    markers: HashMap<Vec<u8>, MemoryMarker>,
+    markers: HashMap<MarkerKey, MemoryMarker>,
     failures: VecDeque<Error>,
     flush_failures: VecDeque<Error>,
     lost_replies: u32,
 }
+
+/// The partition, if the topic is spread, and the dedupe ID.
+type MarkerKey = (Option<u32>, Vec<u8>);
 
 /// The first use of a dedupe ID.
 #[derive(Clone, Copy, Debug)]
@@ -203,14 +206,13 @@ impl MemoryTopic {
         id
     }
 
-    fn marker(&self, m: &Record<'_>) -> Option<MemoryMarker> {
-        self.markers.get(m.dedupe_marker()?.id).copied()
+    fn marker_key(&self, record: &Record<'_>, partition: u32) -> Option<MarkerKey> {
+        let scope = (!self.settings.co_locate_partitions).then_some(partition);
+        Some((scope, record.dedupe_marker()?.id.into()))
     }
 
-    fn set_marker(&mut self, m: &Record<'_>, marker: MemoryMarker) {
-        if let Some(dedupe) = m.dedupe_marker() {
-            self.markers.insert(dedupe.id.into(), marker);
-        }
+    fn marker(&self, key: Option<&MarkerKey>) -> Option<MemoryMarker> {
+        self.markers.get(key?).copied()
     }
 }
 
@@ -218,14 +220,17 @@ impl Publish for MemoryPublisher {
     fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let mut topic = self.0.lock();
         let message = topic.prepare(record)?;
-        topic.request(|topic| match topic.marker(record) {
+        let key = topic.marker_key(record, message.message().partition());
+        topic.request(|topic| match topic.marker(key.as_ref()) {
             Some(MemoryMarker::Stored(id)) => Ok(PublishAck { id, repeated: true }),
             Some(MemoryMarker::Scheduled(_)) => {
                 reject("this dedupe id belongs to a delayed message")
             }
             None => {
                 let id = topic.store(message);
-                topic.set_marker(record, MemoryMarker::Stored(id));
+                topic
+                    .markers
+                    .extend(key.zip(Some(MemoryMarker::Stored(id))));
                 Ok(PublishAck {
                     id,
                     repeated: false,
@@ -240,7 +245,8 @@ impl Publish for MemoryPublisher {
         let message = topic.prepare(record)?;
         let partition = message.message().partition();
         let handle = ScheduledMessage::in_memory(partition, when, topic.total_scheduled + 1)?;
-        topic.request(|topic| match topic.marker(record) {
+        let key = topic.marker_key(record, partition);
+        topic.request(|topic| match topic.marker(key.as_ref()) {
             Some(MemoryMarker::Scheduled(first)) => Ok(first.into_repeated()),
             // The handle refers to a message that is already published.
             Some(MemoryMarker::Stored(id)) => {
@@ -251,7 +257,9 @@ impl Publish for MemoryPublisher {
                 topic.total_scheduled += 1;
                 topic.scheduled.push((handle, message));
                 topic.scheduled.sort_by_key(|(handle, _)| handle.due());
-                topic.set_marker(record, MemoryMarker::Scheduled(handle));
+                topic
+                    .markers
+                    .extend(key.zip(Some(MemoryMarker::Scheduled(handle))));
                 Ok(handle)
             }
         })

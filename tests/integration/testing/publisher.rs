@@ -115,6 +115,25 @@ fn memory_publisher_stores_the_same_entries_as_redis() {
     }
 }
 
+#[test]
+fn dedupe_ids_have_the_same_scope_as_in_redis() {
+    let server = server();
+    for (topic, is_co_located) in [("co-located", true), ("spread", false)] {
+        let layout = TopicSettings::default().co_locate_partitions(is_co_located);
+        let settings = Settings::default().url(server.url());
+        let settings = settings.with_topic(topic, layout.partitions(2));
+        let memory = MemoryPublisher::with_settings(&settings, topic).unwrap();
+        let real = Streams::open(settings).unwrap().publisher(topic).unwrap();
+        for publisher in [&real as &dyn Publish, &memory] {
+            let record = |id, partition| Record::new("T", "B").partition(partition).dedupe(id, DAY);
+            let sent = [0, 1, 1].map(|p| publisher.send(&record("a", p)).unwrap().repeated);
+            let schedule = |p| publisher.schedule(&record("b", p), DeliveryTime::After(HOUR));
+            let scheduled = [0, 1, 1].map(|p| schedule(p).unwrap().repeated());
+            assert_eq!([sent, scheduled], [[false, is_co_located, true]; 2]);
+        }
+    }
+}
+
 fn take_bodies(publisher: &MemoryPublisher) -> Vec<String> {
     let messages = publisher.take_messages();
     messages.iter().map(|m| body_text(&m.message())).collect()
