@@ -266,7 +266,8 @@ impl Handshake<'_> {
             std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset
                 if step == "HELLO" && self.options.tls.is_none() =>
             {
-                "the peer closed the connection after HELLO; it may require TLS (rediss://)"
+                "the connection was closed before the reply to HELLO; the server may be restarting, require TLS \
+                 (rediss://), or be a proxy without stream commands, such as twemproxy"
                     .to_owned()
             }
             _ => format!("the connection was lost before the reply to {step}"),
@@ -571,10 +572,9 @@ mod tests {
         }
         let e = run_handshake("redis://h", "", "").0.unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
-        assert!(
-            e.message().contains("closed the connection after HELLO"),
-            "{e}"
-        );
+        for cause in ["restarting", "rediss://", "twemproxy"] {
+            assert!(e.message().contains(cause), "{e}");
+        }
         let e = run_handshake("redis://h", &format!("{MASTER}+O"), "")
             .0
             .unwrap_err();
