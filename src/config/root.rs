@@ -9,7 +9,7 @@ use super::{
     },
     consumer::ConsumerSettings,
     credentials::{Credentials, CredentialsProvider},
-    problem::check_spelling,
+    problem::{are_lookalikes, check_spelling},
     publisher::PublisherSettings,
     secret::{Secret, SecretBytes},
     tls::{PemSource, TlsOptions},
@@ -207,8 +207,20 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Fails if there is no `name` and several entries read the topic, or if an entry's name is a misspelling of `name`.
+    /// Fails if there is no `name` and several entries read the topic, or if an entry misspells the topic or name.
     pub(crate) fn consumer_for(&self, topic: &str, name: Option<&str>) -> Result<ConsumerSettings> {
+        let has_name = |c: &&ConsumerSettings| name.is_none_or(|name| self.name_of(c) == name);
+        let named = || self.consumers.iter().filter(has_name);
+        if let Some(c) = named().find(|c| are_lookalikes(&c.topic, topic))
+            && named().all(|c| c.topic != topic)
+        {
+            return Err(Error::config(format!(
+                "the entry of consumer {:?} reads {:?} and does not apply to topic {topic:?}, which is spelled \
+                 differently; correct the spelling, or give {topic:?} an entry of its own",
+                self.name_of(c),
+                c.topic
+            )));
+        }
         let entries: Vec<_> = self.consumers.iter().filter(|c| c.topic == topic).collect();
         let names: Vec<_> = entries.iter().map(|c| self.name_of(c)).collect();
         let Some(name) = name else {
@@ -287,6 +299,27 @@ mod tests {
         ] {
             let e = s.consumer_for("b", name).unwrap_err().to_string();
             assert!(e.contains(text), "{e}");
+        }
+    }
+
+    #[test]
+    fn consumer_entry_for_a_misspelled_topic_is_refused() {
+        let s = Settings::default()
+            .with_consumer(ConsumerSettings::new("order_events").name("billing"))
+            .with_consumer(ConsumerSettings::new("Order.Events").name("audit"))
+            .with_consumer(ConsumerSettings::new("Order.Events").name("mail"))
+            .with_consumer(ConsumerSettings::new("order_events").name("mail"));
+        for (topic, name, is_refused) in [
+            ("order-events", None, true),
+            ("order-events", Some("billing"), true),
+            ("order_events", Some("audit"), true),
+            ("order_events", Some("mail"), false),
+            ("order-events", Some("other"), false),
+            ("orders", None, false),
+        ] {
+            let e = s.consumer_for(topic, name).err();
+            let found = e.is_some_and(|e| e.message().contains("spelled differently"));
+            assert_eq!(found, is_refused, "{topic} {name:?}");
         }
     }
 

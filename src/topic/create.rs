@@ -64,7 +64,7 @@ pub(crate) fn ensure_topic(
     if record.has_excess_partitions && role != ClientRole::Operator {
         return Err(excess_partitions_error(name));
     }
-    let existed = record.partitions.is_some();
+    check_layout(connection, topic, deadline)?;
     if record.partitions.is_none() || record.version.is_none() {
         let known = topic
             .known
@@ -132,9 +132,6 @@ pub(crate) fn ensure_topic(
     let decision = resolve_partitions(name, settings.partitions, &record)?;
     check_format(topic, &record)?;
     let streams = topic.streams(0..decision.partitions());
-    if existed {
-        check_layout(connection, topic, deadline)?;
-    }
     match create_streams(connection, &streams, deadline) {
         // The other partitions must stay usable. The first write creates a missing stream.
         Err(e) if e.is_node_failure() && role != ClientRole::Operator => {}
@@ -365,24 +362,28 @@ pub(crate) fn infer_partition_count(
     Ok(found)
 }
 
-/// Fails if the topic's streams exist only under the keys of the other `co_locate_partitions` value.
-/// Publishers and consumers would otherwise use different streams.
+/// Fails if the topic's streams exist only under the keys of the other `co_locate_partitions` value, or
+/// without hash tags. Publishers and consumers would otherwise use different streams.
 fn check_layout(
     connection: &mut Connection,
     topic: TopicRef<'_>,
     deadline: Deadline,
 ) -> Result<()> {
     let (name, configured) = (topic.name, topic.settings.co_locate_partitions);
-    let mut exists = |co_located| match commands::exists(topic.keys.stream(name, 0, co_located))
-        .run(connection, deadline)
-    {
+    let stream = |co_located| topic.keys.stream(name, 0, co_located);
+    let mut exists = |key| match commands::exists(key).run(connection, deadline) {
         Err(e) if e.is_node_failure() && !configured => Ok(false),
         // The ACL may cover only one layout.
         Err(e) if e.is_permanent_rejection() => Ok(false),
         exists => exists,
     };
-    if exists(configured)? || !exists(!configured)? {
+    if exists(stream(configured))? || !exists(stream(!configured))? {
         return Ok(());
+    } else if exists(topic.keys.untagged_topic_meta(name))? {
+        return Err(Error::config(format!(
+            "topic {name} was created by RedisEvents with STREAMS_HASH_TAG=false, but streamlane only supports keys \
+             with hash tags; use a topic that has them"
+        )));
     }
     Err(Error::config(format!(
         "topics.{name}.co_locate_partitions: the topic was created with {}; use that value in \

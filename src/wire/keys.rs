@@ -301,6 +301,11 @@ impl Keys {
     pub(crate) fn topic_meta(&self, topic: &str) -> String {
         format!("{}m:{{{topic}}}", self.prefix)
     }
+
+    /// Returns the metadata key of RedisEvents with `STREAMS_HASH_TAG=false`.
+    pub(crate) fn untagged_topic_meta(&self, topic: &str) -> String {
+        format!("{}m:{topic}", self.prefix)
+    }
 }
 
 fn prefix_tag(prefix: &str) -> Option<&str> {

@@ -27,6 +27,7 @@ impl Settings {
     ///
     /// - The variables are `Streams__*` in any case, `STREAMS_KEY_PREFIX`, `STREAMS_INSTANCE_COUNT` and
     ///   `STREAMS_INSTANCE_INDEX`. A topic name in a variable matches a topic of the file regardless of case.
+    ///   `STREAMS_HASH_TAG=false` is an error.
     /// - `Trim` may be `None` only if `ASPNETCORE_ENVIRONMENT`, or else `DOTNET_ENVIRONMENT`, is `Development`.
     /// - Keys without an effect, such as `ReaderThreads`, are warnings of [`check`](Self::check). `ResetOnStart` is
     ///   an error, and `Buffered` is ignored.
@@ -200,6 +201,11 @@ impl Import {
             .or(self.variable("DOTNET_ENVIRONMENT"));
         let is_development =
             environment.is_some_and(|name| name.eq_ignore_ascii_case("Development"));
+        let hash_tag = self.variable("STREAMS_HASH_TAG").unwrap_or_default();
+        if ["false", "0", "no", "off"].contains(&&*hash_tag.trim().to_ascii_lowercase()) {
+            let text = "is off, but streamlane only supports keys with hash tags; use a topic that has them";
+            self.problems.reject("STREAMS_HASH_TAG".into(), text);
+        }
         let mut s = Settings::default();
         s.has_redis_events_defaults = true;
         s.key_prefix = self.variable("STREAMS_KEY_PREFIX").unwrap_or(s.key_prefix);
@@ -285,7 +291,7 @@ impl Converter<'_> {
                 (Conversion::List, _) => Converted::Value(String::new()),
                 (_, None) => Converted::Nothing,
                 (Conversion::Same, Some(value)) => Converted::Value(value.into()),
-                (Conversion::Unit(unit), Some(value)) => Converted::Value(format!("{value}{unit}")),
+                (Conversion::Unit(unit), Some(value)) => names::with_unit(value, unit),
                 (Conversion::With(convert), Some(value)) => convert(entry, value),
                 (Conversion::Choice(choices), _) => {
                     let Some((_, value)) = choices.iter().find(|(old, _)| entry.is(name, old))

@@ -98,12 +98,13 @@ pub(super) const CONSUMERS: &[Row] = &[
     ("ReadMode", "poll_interval", With(read_mode)),
     ("MaxIdleDelayMs", "poll_interval", PART),
     ("BlockMs", "block_timeout", With(|e, ms| {
-        if e.is("ReadMode", "Poll") { Ignored("reads do not block") } else { Value(format!("{ms}ms")) }
+        if e.is("ReadMode", "Poll") { Ignored("reads do not block") } else { with_unit(ms, "ms") }
     })),
     ("OnError", "on_error", Choice(&[("BestEffort", "skip"), ("StopPartition", "stop_partition"), ("Fail", "fail")])),
     ("UnhealthyBlockSeconds", "unhealthy_blocked", Unit("s")),
     ("UnhealthyStoppedSeconds", "", NO_CONFLICTS),
     ("UnhealthyBehindSeconds", "unhealthy_behind", Unit("s")),
+    ("UnhealthyStalledSeconds", "degraded_stalled", Unit("s")),
     ("UnhealthyLagMs", "degraded_lag", Unit("ms")),
     ("DegradedSilenceSeconds", "degraded_silence", Unit("s")),
     ("ContestedGraceSeconds", "", NO_CONFLICTS),
@@ -136,6 +137,13 @@ pub(super) fn is_ignored_by_work_queue(entry: &Entry, setting: &str) -> bool {
         && ["commit", "read_ahead", "assignment", "unhealthy_behind"].contains(&setting)
 }
 
+pub(super) fn with_unit(number: &str, unit: &str) -> Converted {
+    match number.parse::<f64>() {
+        Ok(_) => Value(format!("{number}{unit}")),
+        Err(_) => Rejected("needs a duration that is a number without a unit, as in RedisEvents"),
+    }
+}
+
 fn unless_default(value: &str, default: &str) -> Converted {
     if value.eq_ignore_ascii_case(default) {
         Nothing
@@ -163,7 +171,7 @@ fn capacity(_: &Entry, batches: &str) -> Converted {
 
 fn read_mode(entry: &Entry, mode: &str) -> Converted {
     match &*mode.to_ascii_lowercase() {
-        "poll" => Value(format!("{}ms", entry.get("MaxIdleDelayMs").unwrap_or("50"))),
+        "poll" => with_unit(entry.get("MaxIdleDelayMs").unwrap_or("50"), "ms"),
         "block" => Nothing,
         _ => Rejected("must be Block or Poll"),
     }

@@ -41,7 +41,7 @@ fn file_is_converted() {
             "Persist": "SyncBatch", "PersistIntervalMs": 6, "Backpressure": { "Enabled": true, "capacity": 1 },
             "ReadMode": "POLL", "MaxIdleDelayMs": 10, "OnError": "Fail", "UnhealthyBlockSeconds": 12,
             "UnhealthyBehindSeconds": 16, "UnhealthyLagMs": 17,
-            "DegradedSilenceSeconds": 18, "ShutdownTimeoutSeconds": 14,
+            "DegradedSilenceSeconds": 18, "UnhealthyStalledSeconds": 19, "ShutdownTimeoutSeconds": 14,
             "ResetOnStart": false, "UseConsumerGroup": false,
             "Instances": { "Mode": "Static", "Count": 3, "Index": 1, "LeaseTtlSeconds": 6, "LeaseRenewSeconds": 1 } }],
         "Producers": [{ "Topic": "p", "Buffered": true, "MaxWaitMs": 1, "MaxBatch": 2, "MaxQueue": 3,
@@ -76,6 +76,7 @@ fn file_is_converted() {
         .unhealthy_behind(seconds(16))
         .degraded_lag(ms(17))
         .degraded_silence(seconds(18))
+        .degraded_stalled(seconds(19))
         .shutdown_timeout(seconds(14))
         .assignment(Assignment::Static { index: 1, count: 3 })
         .lease_ttl(seconds(6))
@@ -237,6 +238,39 @@ fn all_errors_are_reported_with_the_names_of_redis_events() {
     let two_spellings = r#"{"Producers": [{"Topic": "ab"}, {"Topic": "Ab"}]}"#;
     let e = import(two_spellings, &[("STREAMS__TOPICS__AB__MAXLEN", "1")]).unwrap_err();
     assert!(e.message().contains("could mean any of"), "{e}");
+}
+
+#[test]
+fn numbers_cannot_have_a_unit() {
+    for keys in [
+        r#""ShutdownTimeoutSeconds": "15m""#,
+        r#""PersistIntervalMs": "1s5""#,
+        r#""BlockMs": "1s5""#,
+        r#""ReadMode": "Poll", "MaxIdleDelayMs": "1s5""#,
+    ] {
+        let json = format!(r#"{{"Consumers": [{{"Topic": "t", {keys}}}]}}"#);
+        let e = import(&json, &[]).unwrap_err();
+        assert!(e.message().contains("without a unit"), "{keys}: {e}");
+    }
+}
+
+#[test]
+fn keys_without_hash_tags_are_refused() {
+    for (value, is_refused) in [
+        ("false", true),
+        (" OFF", true),
+        ("0", true),
+        ("no", true),
+        ("true", false),
+        ("", false),
+    ] {
+        let e = import("{}", &[("STREAMS_HASH_TAG", value)]).err();
+        assert_eq!(
+            e.is_some_and(|e| e.message().starts_with("STREAMS_HASH_TAG")),
+            is_refused,
+            "{value}"
+        );
+    }
 }
 
 #[test]

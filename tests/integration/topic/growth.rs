@@ -544,3 +544,34 @@ fn concurrent_creation_never_lowers_partition_count() {
     });
     assert_eq!(recorded(), Ok(9));
 }
+
+#[test]
+fn topic_under_other_keys_is_refused_instead_of_created_again() {
+    let server = server();
+    let streams = Streams::open(Settings::default().url(server.url())).unwrap();
+    // RedisEvents without hash tags, and a spread topic that has lost its metadata.
+    run_command(&server, &["HSET", "re:m:untagged", "partitions", "1"]);
+    for (topic, cause) in [
+        ("untagged", "STREAMS_HASH_TAG"),
+        ("spread", "co_locate_partitions"),
+    ] {
+        run_command(
+            &server,
+            &["XADD", &format!("re:s:{topic}:0"), "*", "b", "x"],
+        );
+        let start = |b: ConsumerBuilder| b.messages(|_| |_: &Message<'_>| Ok(())).start().map(drop);
+        let publish = || streams.publisher(topic)?.publish("k", "T", "B").map(drop);
+        for result in [
+            start(streams.consumer(topic)),
+            start(streams.reader(topic)),
+            publish(),
+        ] {
+            let e = result.unwrap_err();
+            assert!(e.to_string().contains(cause), "{e}");
+        }
+        assert_eq!(
+            command_int(&server, &["EXISTS", &format!("re:m:{{{topic}}}")]),
+            0
+        );
+    }
+}
