@@ -67,15 +67,6 @@ require_server() {
     fi
 }
 
-# Sets $peer_features to the features of benches/peers that can be built here.
-select_peer_features() {
-    peer_features=hiredis
-    [ -e /usr/include/hiredis/hiredis.h ] || apt_install libhiredis-dev || {
-        skip "cannot build the hiredis benchmark (requires libhiredis-dev)"
-        peer_features=
-    }
-}
-
 # with_server PRODUCT VERSION COMMAND...: runs the command against a server from conda-forge.
 with_server() {
     local product=$1 version=$2
