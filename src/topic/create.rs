@@ -381,8 +381,8 @@ fn check_layout(
         return Ok(());
     } else if exists(topic.keys.untagged_topic_meta(name))? {
         return Err(Error::config(format!(
-            "topic {name} was created by RedisEvents with STREAMS_HASH_TAG=false, but streamlane only supports keys \
-             with hash tags; use a topic that has them"
+            "topic {name} was created by RedisEvents with hash tags turned off, which streamlane does not \
+             support; use a topic that has them"
         )));
     }
     Err(Error::config(format!(

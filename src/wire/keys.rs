@@ -302,7 +302,7 @@ impl Keys {
         format!("{}m:{{{topic}}}", self.prefix)
     }
 
-    /// Returns the metadata key of RedisEvents with `STREAMS_HASH_TAG=false`.
+    /// Returns the metadata key of RedisEvents with hash tags turned off.
     pub(crate) fn untagged_topic_meta(&self, topic: &str) -> String {
         format!("{}m:{topic}", self.prefix)
     }

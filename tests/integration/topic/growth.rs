@@ -552,7 +552,7 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
     // RedisEvents without hash tags, and a spread topic that has lost its metadata.
     run_command(&server, &["HSET", "re:m:untagged", "partitions", "1"]);
     for (topic, cause) in [
-        ("untagged", "STREAMS_HASH_TAG"),
+        ("untagged", "hash tags turned off"),
         ("spread", "co_locate_partitions"),
     ] {
         run_command(
