@@ -64,7 +64,10 @@ pub(crate) fn ensure_topic(
     if record.has_excess_partitions && role != ClientRole::Operator {
         return Err(excess_partitions_error(name));
     }
-    check_layout(connection, topic, deadline)?;
+    // On a cluster, a new topic must not depend on the node of the other layout.
+    if record.partitions.is_some() || !connection.is_in_cluster() {
+        check_layout(connection, topic, deadline)?;
+    }
     if record.partitions.is_none() || record.version.is_none() {
         let known = topic
             .known

@@ -187,6 +187,8 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     assert!(group.starts_with("__streamlane-ensure-"), "{group}");
     let read = "HMGET re:m:{t1} partitions v partitioner".to_owned();
     let mut want = vec![read.clone()];
+    // Probe for streams under other keys.
+    want.extend(["EXISTS re:s:{t1}:0", "EXISTS re:s:t1:0"].map(String::from));
     // Probe for streams that outlived their metadata.
     want.extend((0..64).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend(
