@@ -66,7 +66,7 @@ pub(crate) fn ensure_topic(
     }
     // On a cluster, a new topic must not depend on the node of the other layout.
     if record.partitions.is_some() || !connection.is_in_cluster() {
-        check_layout(connection, topic, deadline)?;
+        check_layout(connection, topic, &record, deadline)?;
     }
     if record.partitions.is_none() || record.version.is_none() {
         let known = topic
@@ -172,7 +172,7 @@ pub(crate) fn inspect_topic(
         return Err(excess_partitions_error(name));
     }
     check_format(topic, &record)?;
-    check_layout(connection, topic, deadline)?;
+    check_layout(connection, topic, &record, deadline)?;
     // A reader follows the recorded count, even if the topic has outgrown its settings.
     let configured = settings.partitions.filter(|_| record.partitions.is_none());
     let recorded = resolve_partitions(name, configured, &record)?.partitions();
@@ -370,6 +370,7 @@ pub(crate) fn infer_partition_count(
 fn check_layout(
     connection: &mut Connection,
     topic: TopicRef<'_>,
+    record: &TopicRecord,
     deadline: Deadline,
 ) -> Result<()> {
     let (name, configured) = (topic.name, topic.settings.co_locate_partitions);
@@ -380,13 +381,18 @@ fn check_layout(
         Err(e) if e.is_permanent_rejection() => Ok(false),
         exists => exists,
     };
-    if exists(stream(configured))? || !exists(stream(!configured))? {
-        return Ok(());
-    } else if exists(topic.keys.untagged_topic_meta(name))? {
+    let is_found = exists(stream(configured))?;
+    let is_mismatch = !is_found && exists(stream(!configured))?;
+    // Without hash tags, RedisEvents uses the stream keys of a spread topic, but another metadata key.
+    let has_spread_keys = if configured { is_mismatch } else { is_found };
+    let may_be_untagged = has_spread_keys && record.partitions.is_none();
+    if may_be_untagged && exists(topic.keys.untagged_topic_meta(name))? {
         return Err(Error::config(format!(
             "topic {name} was created by RedisEvents with hash tags turned off, which streamlane does not \
              support; use a topic that has them"
         )));
+    } else if !is_mismatch {
+        return Ok(());
     }
     Err(Error::config(format!(
         "topics.{name}.co_locate_partitions: the topic was created with {}; use that value in \

@@ -11,7 +11,7 @@ use std::{
 };
 
 use streamlane::{
-    config::{Commit, StartFrom},
+    config::{Commit, StartFrom, TopicSettings},
     consumer::ConsumerBuilder,
     message::Text,
     testing::PrivateServer,
@@ -548,11 +548,15 @@ fn concurrent_creation_never_lowers_partition_count() {
 #[test]
 fn topic_under_other_keys_is_refused_instead_of_created_again() {
     let server = server();
-    let streams = Streams::open(Settings::default().url(server.url())).unwrap();
+    let spread = TopicSettings::default().co_locate_partitions(false);
+    let settings = Settings::default().with_topic("same-streams", spread);
+    let streams = Streams::open(settings.url(server.url())).unwrap();
     // RedisEvents without hash tags, and a spread topic that has lost its metadata.
     run_command(&server, &["HSET", "re:m:untagged", "partitions", "1"]);
+    run_command(&server, &["HSET", "re:m:same-streams", "partitions", "1"]);
     for (topic, cause) in [
         ("untagged", "hash tags turned off"),
+        ("same-streams", "hash tags turned off"),
         ("spread", "co_locate_partitions"),
     ] {
         run_command(
