@@ -251,7 +251,7 @@ impl Encoder {
         !self.limits.rejects() || self.credits[partition as usize].is_available()
     }
 
-    /// Counts a message of `bytes` towards the partition's backlog. Call this before sending it.
+    /// Counts a message of `bytes` towards the partition's backlog. For a batch, use `debit_many`.
     #[inline]
     pub(crate) fn debit(&self, partition: u32, bytes: usize) {
         self.debit_many(partition, 1, bytes);

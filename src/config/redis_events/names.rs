@@ -140,7 +140,7 @@ pub(super) fn is_ignored_by_work_queue(entry: &Entry, setting: &str) -> bool {
 pub(super) fn with_unit(number: &str, unit: &str) -> Converted {
     match number.parse::<f64>() {
         Ok(_) => Value(format!("{number}{unit}")),
-        Err(_) => Rejected("needs a duration that is a number without a unit, as in RedisEvents"),
+        Err(_) => Rejected("needs a number without a unit, as in RedisEvents"),
     }
 }
 
