@@ -100,8 +100,11 @@ pub use crate::{
     consumer::handle::Consumer,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     handler::failure::{Failure, HandlerResult, OrAction},
-    message::view::{Batch, Message},
-    producer::{publisher::Publisher, record::Record, typed::MessageType},
+    message::{
+        message_type::MessageType,
+        view::{Batch, Message},
+    },
+    producer::{publisher::Publisher, record::Record},
     streams::Streams,
     wire::StreamId,
 };

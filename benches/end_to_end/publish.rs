@@ -65,7 +65,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         // With its quotes, this JSON string is as long as the other bodies.
         let text = Placed("x".repeat(size - 2));
         cases.push(single(bench, "shared, JSON", move || {
-            publisher.publish_json(KEY, &text)
+            Ok(publisher.send(&Record::typed(&text)?.key(KEY))?.id)
         }));
 
         let (mut once, mut ids) = (publisher.dedicated(), 0_u64..);

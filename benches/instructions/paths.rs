@@ -117,8 +117,7 @@ pub(crate) fn run(name: &str, messages: &str, url: &str) -> BenchResult<()> {
     let buffered = PublisherSettings::new("plain").linger(TIMEOUT);
     let streams = Streams::open(Settings::default().url(url).with_publisher(buffered))?;
     (path.run)(&streams, messages.parse()?)?;
-    streams.stop();
-    Ok(())
+    Ok(streams.stop()?)
 }
 
 /// Consumes `n` messages. `handler` receives the countdown that ends the run.

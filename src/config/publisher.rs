@@ -26,7 +26,7 @@ section! {
             set(time: Duration) Some(time);
     }
     internal {
-        /// How long dropping the last handle waits for queued messages. `close` takes its own timeout.
+        /// How long `Streams::stop` and dropping the last handle wait for queued messages.
         shutdown_timeout: Duration = 5 * SECOND, duration(Duration::ZERO, DAY);
     }
     plus {

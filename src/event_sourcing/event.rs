@@ -10,7 +10,7 @@ use serde::{
     },
 };
 
-use crate::message::Scratch;
+use crate::message::{Scratch, encode::JsonEncoder};
 
 /// A set of events, each stored as a message type and a body.
 ///
@@ -42,7 +42,7 @@ const NOT_AN_ENUM: &str = "an event must be an enum without serde's tag or untag
 
 impl<E: Serialize + DeserializeOwned> Event for E {
     fn to_parts(&self) -> Result<(String, Vec<u8>), Box<dyn StdError + Send + Sync>> {
-        match Scratch::default().encode_json(self)? {
+        match Scratch::default().encode(&JsonEncoder, self)? {
             name @ [b'"', ..] => Ok((serde_json::from_slice(name)?, b"{}".into())),
             // `{"name":body}`
             [b'{', pair @ .., b'}'] => {

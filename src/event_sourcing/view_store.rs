@@ -9,7 +9,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::{StoreError, check_id};
 use crate::{
-    message::{Message, Scratch},
+    message::{Message, Scratch, encode::JsonEncoder},
     outbox::{Command, Condition, Outbox},
 };
 
@@ -127,7 +127,8 @@ impl<V> RedisViewStore<V> {
 
     fn set_command(&self, id: &str, view: &impl Serialize) -> Result<Command, StoreError> {
         let mut scratch = Scratch::default();
-        let json = scratch.encode_json(view).map_err(|e| self.invalid(id, e))?;
+        let json = scratch.encode(&JsonEncoder, view);
+        let json = json.map_err(|e| self.invalid(id, e))?;
         Ok(self.command("HSET").arg(check_id(id)?).arg(json))
     }
 

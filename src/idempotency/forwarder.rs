@@ -398,7 +398,7 @@ impl ForwardState {
             let count = encoder.script_arg_count(&entry);
             resp::arg_number(&mut appends, count as u64);
             encoder.script_args(&mut appends, &entry, payload.as_ref());
-            payloads.extend(payload.map(|payload| (payload, &m.body)));
+            payloads.extend(payload.map(|payload| (payload, m.body())));
             args += 1 + count;
         }
         let out = &mut self.out;

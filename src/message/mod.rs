@@ -16,6 +16,7 @@ mod decode_error;
 pub(crate) mod encode;
 mod finite;
 mod index;
+pub(crate) mod message_type;
 #[cfg(feature = "msgpack")]
 mod msgpack;
 mod scratch;
@@ -27,6 +28,7 @@ pub use self::msgpack::MessagePack;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
+    message_type::MessageType,
     scratch::{decode_owned, recycle_vec},
     view::{Batch, Message, MessageContext},
 };

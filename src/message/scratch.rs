@@ -130,7 +130,22 @@ impl fmt::Debug for Scratch {
     }
 }
 
+thread_local! {
+    static LOCAL_SCRATCH: Cell<Option<Box<Scratch>>> = const { Cell::new(None) };
+}
+
 impl Scratch {
+    /// Lends the thread's buffers to `call`. Nested calls and exiting threads get new ones.
+    pub(super) fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+        let scratch = LOCAL_SCRATCH.try_with(Cell::take);
+        let mut scratch = scratch.ok().flatten().unwrap_or_default();
+        let result = call(&mut scratch);
+        if scratch.text.capacity() <= MAX_RETAINED_CAPACITY {
+            let _ = LOCAL_SCRATCH.try_with(|cell| cell.set(Some(scratch)));
+        }
+        result
+    }
+
     /// Decodes a copy of `json`. Does not allocate once the buffers are large enough.
     pub(crate) fn decode<'s, T: Deserialize<'s>>(
         &'s mut self,
@@ -156,29 +171,9 @@ impl Scratch {
         })
     }
 
-    /// Serializes `value` as JSON, for use as the body of a message with options.
-    ///
-    /// ```no_run
-    /// # fn main() -> Result<(), streamlane::Error> {
-    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
-    /// # use streamlane::{Record, message::Scratch};
-    /// let mut scratch = Scratch::default();
-    /// let body = scratch.encode_json(&["gift", "fragile"])?;
-    /// publisher.send(&Record::new("OrderNoted", body).key("order-1").header("source", "web"))?;
-    /// # Ok(()) }
-    /// ```
+    /// Encodes `value` with a [codec](crate::guide::codecs), for use as the body of a message.
     ///
     /// Does not allocate once the buffer is large enough.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if serialization fails or the value
-    /// contains NaN or infinity.
-    pub fn encode_json<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<&[u8]> {
-        self.encode(&JsonEncoder, value)
-    }
-
-    /// Like [`encode_json`](Self::encode_json), with another [codec](crate::guide::codecs).
     ///
     /// # Errors
     ///

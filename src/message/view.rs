@@ -13,7 +13,7 @@ use std::{
 
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{index::IndexEntry, scratch::Scratch};
+use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{Interrupt, STOP},
@@ -369,6 +369,13 @@ impl<'a> Message<'a> {
         self.standard_field(Field::Traceparent).map(Text)
     }
 
+    /// Returns the value of the first header named `name`, if there is one.
+    ///
+    /// Also returns `None` if the headers are [malformed](Self::malformed) before that one.
+    pub fn header(&self, name: &str) -> Option<Text<'a>> {
+        self.headers().get(name).ok()?.map(Text)
+    }
+
     /// Returns the headers, which may be empty.
     ///
     /// Reading invalid headers fails. [`malformed`](Self::malformed) reports this in advance.
@@ -461,16 +468,43 @@ impl<'a> Message<'a> {
         self.context.is_cancelled()
     }
 
-    /// Decodes the body as JSON into an owned value.
+    /// Decodes the body as JSON if the message has the [`MessageType`] of `T`. Returns `None` for any other type.
     ///
-    /// Allocates temporary buffers. [`decode_json`](Self::decode_json) and
-    /// [`json_handler`](crate::consumer::ConsumerBuilder::json_handler) reuse theirs.
+    /// A handler for a topic with several types tries each type that it knows, and so ignores the others:
+    ///
+    /// ```
+    /// # use streamlane::{HandlerResult, Message, MessageType};
+    /// # #[derive(serde::Deserialize)] struct OrderPlaced { id: u64 }
+    /// # impl MessageType for OrderPlaced { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
+    /// # #[derive(serde::Deserialize)] struct OrderCancelled { id: u64 }
+    /// # impl MessageType for OrderCancelled { const MESSAGE_TYPE: &'static str = "OrderCancelled"; }
+    /// fn handle(message: &Message) -> HandlerResult {
+    ///     if let Some(order) = message.typed::<OrderPlaced>()? {
+    ///         println!("placed {}", order.id);
+    ///     } else if let Some(order) = message.typed::<OrderCancelled>()? {
+    ///         println!("cancelled {}", order.id);
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the type matches and the body is not valid JSON for `T`.
+    pub fn typed<T: MessageType + DeserializeOwned>(&self) -> Result<Option<T>> {
+        let is_match = self.message_type() == T::MESSAGE_TYPE;
+        is_match.then(|| self.json()).transpose()
+    }
+
+    /// Decodes the body as JSON into an owned value, whatever the message type is.
+    ///
+    /// In steady state, only the value itself allocates. To borrow its strings, use [`decode_json`](Self::decode_json).
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        self.decode_json(&mut Scratch::default())
+        Scratch::with_local(|scratch| self.decode_json(scratch))
     }
 
     /// Decodes the body as JSON, borrowing strings from `scratch`. The body is not modified.

@@ -191,14 +191,6 @@ impl PublishContext {
         check_partition(p, partitions).map_err(|e| self.add_context(e))
     }
 
-    /// Counts a value that could not be encoded as a failed message, and adds context to its error.
-    #[cold]
-    pub(super) fn reject(&self, e: Error) -> Error {
-        let e = self.add_context(e);
-        self.counts.count_failure(&e);
-        e
-    }
-
     /// Connects to `target`. See [`dial`]. The client name gets a unique suffix, which identifies the connection
     /// before it is killed.
     pub(crate) fn dial(

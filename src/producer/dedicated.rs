@@ -2,8 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use serde::Serialize;
-
 use super::{
     context::PublishContext,
     dedupe::PublishAck,
@@ -11,7 +9,6 @@ use super::{
     record::Record,
     topic_connection::TopicConnection,
     topic_writer::TopicWriter,
-    typed::{MessageType, with_json_record},
 };
 use crate::{error::Result, runtime::Deadline, wire::StreamId};
 
@@ -42,10 +39,6 @@ impl DedicatedPublisher {
         }
     }
 
-    pub(super) fn context(&self) -> &Arc<PublishContext> {
-        self.writer.context()
-    }
-
     /// Publishes a message like [`Publisher::publish`](crate::Publisher::publish). Does not
     /// allocate in steady state.
     ///
@@ -60,25 +53,6 @@ impl DedicatedPublisher {
     ) -> Result<StreamId> {
         let m = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
         Ok(self.send(&m)?.id)
-    }
-
-    /// Serializes a value as JSON, publishes it and returns its stream ID.
-    ///
-    /// # Errors
-    ///
-    /// See [`Publisher::publish_json`](crate::Publisher::publish_json).
-    ///
-    /// # Panics
-    ///
-    /// Panics if the value's `Serialize` implementation panics. Nothing is sent.
-    pub fn publish_json<V>(&mut self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
-    where
-        V: MessageType + Serialize + ?Sized,
-    {
-        with_json_record(key.as_ref(), value, |record| {
-            let record = record.map_err(|e| self.context().reject(e))?;
-            Ok(self.send(record)?.id)
-        })
     }
 
     /// Publishes a [`Record`].

@@ -6,9 +6,9 @@
 //! | [`DedicatedPublisher`] | Give one thread its own connection |
 //! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
 //!
-//! The blocking publishers have the same methods: `publish` and `publish_json` for simple messages, and `send`,
-//! `send_batch` and `schedule` for a [`Record`]. A buffered publisher has `enqueue` and `enqueue_json`,
-//! which return before the message is stored. See [publishing](crate::guide::publishing).
+//! The blocking publishers have the same methods: `publish` for simple messages, and `send`, `send_batch` and
+//! `schedule` for a [`Record`], which can hold a [typed value](Record::typed). A buffered publisher has `enqueue`,
+//! which returns before the message is stored. See [publishing](crate::guide::publishing).
 //!
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
 //! Redis](crate::guide::testing).
@@ -16,11 +16,12 @@
 // Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
-// Input: `record` and `typed`, validated by `context` and `marker`. `routing` selects the
+// Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
 // `packer` and `durability`.
 
+mod body;
 mod buffered;
 mod claim_check;
 mod connections;
@@ -41,7 +42,6 @@ pub(crate) mod routing;
 mod topic_connection;
 mod topic_writer;
 mod traits;
-pub(crate) mod typed;
 
 pub(crate) use self::{
     buffered::SenderHandle,

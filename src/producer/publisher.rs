@@ -12,7 +12,6 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use serde::Serialize;
 
 use super::{
     connections::{PublisherConnections, TopicRoutes},
@@ -26,7 +25,6 @@ use super::{
     recovery::{SendResult, is_outage},
     topic_connection::TopicConnection,
     topic_writer::{TopicWriter, error_of},
-    typed::{MessageType, with_json_record},
 };
 use crate::{
     error::{ErrorKind, Result},
@@ -129,10 +127,6 @@ impl Publisher {
         }
     }
 
-    pub(crate) fn context(&self) -> &PublishContext {
-        &self.shared.context
-    }
-
     /// Returns the topic name.
     pub fn topic(&self) -> &str {
         &self.shared.context.topic.name
@@ -168,41 +162,8 @@ impl Publisher {
         Ok(self.send(&m)?.id)
     }
 
-    /// Serializes a value as JSON, publishes it and returns its stream ID.
-    ///
-    /// Blocks like [`publish`](Self::publish) and does not allocate in steady state. To name the message type or set
-    /// other options, [`send`](Self::send) a [`Record::json`]. For other formats, see [codecs](crate::guide::codecs).
-    ///
-    /// ```no_run
-    /// # use serde::Serialize;
-    /// # use streamlane::MessageType;
-    /// # #[derive(Serialize)] struct OrderPlaced<'a> { id: u64, customer: &'a str }
-    /// # impl MessageType for OrderPlaced<'_> { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
-    /// # fn main() -> Result<(), streamlane::Error> {
-    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
-    /// publisher.publish_json("order-1", &OrderPlaced { id: 1, customer: "Ada" })?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`publish`](Self::publish). If serialization fails, as for NaN or infinity, returns
-    /// [`ErrorKind::Argument`] and sends nothing.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the value's `Serialize` implementation panics. Nothing is sent, and other callers
-    /// are unaffected.
-    pub fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
-    where
-        V: MessageType + Serialize + ?Sized,
-    {
-        with_json_record(key.as_ref(), value, |record| {
-            Ok(self.send(record.map_err(|e| self.context().reject(e))?)?.id)
-        })
-    }
-
-    /// Like [`publish`](Self::publish), for a [`Record`] with headers, a dedupe ID or other options.
+    /// Like [`publish`](Self::publish), for a [`Record`]: a [typed value](Record::typed), or a message with headers,
+    /// a dedupe ID or other options.
     ///
     /// # Errors
     ///

@@ -4,13 +4,10 @@ use std::{borrow::Cow, fmt, time::Duration};
 
 use serde::Serialize;
 
-use super::marker::Dedupe;
+use super::{body::Body, marker::Dedupe};
 use crate::{
     error::{Error, ErrorKind, Result},
-    message::{
-        Text,
-        encode::{JsonEncoder, append_body},
-    },
+    message::{MessageType, Text},
     wire::{self, Entry, MAX_ATTEMPTS_LEN},
 };
 
@@ -40,7 +37,7 @@ use crate::{
 pub struct Record<'a> {
     pub(crate) key: Cow<'a, [u8]>,
     pub(crate) message_type: Cow<'a, [u8]>,
-    pub(crate) body: Cow<'a, [u8]>,
+    pub(crate) body: Body<'a>,
     pub(crate) correlation_id: Cow<'a, [u8]>,
     pub(crate) traceparent: Option<Cow<'a, [u8]>>,
     /// The first headers, while they are borrowed. A `SmallVec` would make `'a` invariant.
@@ -99,7 +96,7 @@ impl<'a> Record<'a> {
         Self {
             key: Cow::Borrowed(&[]),
             message_type: message_type.into_bytes(),
-            body: body.into_bytes(),
+            body: Body::Bytes(body.into_bytes()),
             correlation_id: Cow::Borrowed(&[]),
             traceparent: None,
             inline_headers: [None; 4],
@@ -110,20 +107,40 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Creates a message whose body is `value` as JSON.
+    /// Creates a message from a value. Its type is the value's [`MessageType`], and its body is the value as JSON.
     ///
-    /// Allocates the body. To reuse a buffer, or for another codec, use [`Scratch`](crate::message::Scratch).
+    /// The body's buffer is reused after the record is dropped, so this does not allocate in steady state. Each
+    /// thread keeps up to 1 MiB of such buffers. For other formats, see [codecs](crate::guide::codecs).
+    ///
+    /// ```no_run
+    /// # use streamlane::{MessageType, Record};
+    /// # #[derive(serde::Serialize)] struct OrderPlaced { customer: String }
+    /// # impl MessageType for OrderPlaced { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
+    /// # fn place(publisher: &streamlane::Publisher, order: OrderPlaced) -> streamlane::Result<()> {
+    /// publisher.send(&Record::typed(&order)?.key(&order.customer).header("source", "web"))?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Argument`] if serialization fails or the value contains NaN or infinity.
+    pub fn typed<V: MessageType + Serialize + ?Sized>(value: &V) -> Result<Self> {
+        Self::json(V::MESSAGE_TYPE, value)
+    }
+
+    /// Like [`typed`](Self::typed), for a value that does not implement [`MessageType`].
+    ///
+    /// # Errors
+    ///
+    /// See [`typed`](Self::typed).
     pub fn json<V: Serialize + ?Sized>(
         message_type: impl IntoBytes<'a>,
         value: &V,
     ) -> Result<Self> {
-        let mut body = Vec::new();
-        append_body(&JsonEncoder, value, &mut body)?;
-        Ok(Self::new(message_type, body))
+        Ok(Self {
+            body: Body::json(value)?,
+            ..Self::new(message_type, "")
+        })
     }
 
     /// Sets the partitioning key.
@@ -238,7 +255,7 @@ impl<'a> Record<'a> {
             other_headers: headers.collect(),
             key: own(self.key),
             message_type: own(self.message_type),
-            body: own(self.body),
+            body: self.body.into_owned(),
             correlation_id: own(self.correlation_id),
             traceparent: self.traceparent.map(own),
             partition: self.partition,
@@ -300,13 +317,8 @@ impl<'a> Record<'a> {
     #[inline]
     pub(crate) fn size(&self) -> usize {
         let traceparent = self.traceparent.as_deref().unwrap_or_default();
-        let parts = [
-            &self.body,
-            &self.message_type,
-            &self.key,
-            &self.correlation_id,
-        ];
-        parts.iter().map(|part| part.len()).sum::<usize>() + traceparent.len()
+        let parts = [&self.message_type, &self.key, &self.correlation_id];
+        parts.iter().map(|part| part.len()).sum::<usize>() + self.body.len() + traceparent.len()
     }
 }
 

@@ -5,8 +5,6 @@ use std::{
     time::Duration,
 };
 
-use serde::Serialize;
-
 use super::{
     buffered::{BufferedPublisher, FlushReport},
     dedicated::DedicatedPublisher,
@@ -14,12 +12,8 @@ use super::{
     delayed::{DeliveryTime, ScheduledMessage},
     publisher::Publisher,
     record::Record,
-    typed::{MessageType, with_json_record},
 };
-use crate::{
-    error::{Error, Result},
-    wire::StreamId,
-};
+use crate::{error::Result, wire::StreamId};
 
 /// A blocking publisher for one topic.
 ///
@@ -69,26 +63,6 @@ pub trait Publish: Send + Sync {
     {
         Ok(self.send(&Record::new(&message_type, &body).key(&key))?.id)
     }
-
-    /// Counts a value that could not be encoded, and returns the error to report. Wrappers should forward this call.
-    fn on_encode_error(&self, error: Error) -> Error {
-        error
-    }
-
-    /// Serializes a value as JSON, publishes it and returns its stream ID.
-    ///
-    /// # Errors
-    ///
-    /// See [`Publisher::publish_json`].
-    fn publish_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<StreamId>
-    where
-        Self: Sized,
-        V: MessageType + Serialize + ?Sized,
-    {
-        with_json_record(key.as_ref(), value, |record| {
-            Ok(self.send(record.map_err(|e| self.on_encode_error(e))?)?.id)
-        })
-    }
 }
 
 /// A buffered publisher for one topic.
@@ -112,33 +86,9 @@ pub trait Enqueue: Send + Sync {
 
     /// Sends the queued messages, blocking for up to `timeout`. See [`BufferedPublisher::flush`].
     fn flush(&self, timeout: Duration) -> FlushReport;
-
-    /// Counts a value that could not be encoded, and returns the error to report. Wrappers should forward this call.
-    fn on_encode_error(&self, error: Error) -> Error {
-        error
-    }
-
-    /// Serializes a value as JSON and enqueues it.
-    ///
-    /// # Errors
-    ///
-    /// See [`BufferedPublisher::enqueue_json`].
-    fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
-    where
-        Self: Sized,
-        V: MessageType + Serialize + ?Sized,
-    {
-        with_json_record(key.as_ref(), value, |record| {
-            self.enqueue(record.map_err(|e| self.on_encode_error(e))?)
-        })
-    }
 }
 
 impl Publish for Publisher {
-    fn on_encode_error(&self, error: Error) -> Error {
-        self.context().reject(error)
-    }
-
     fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         self.send(record)
     }
@@ -159,11 +109,6 @@ impl Publish for Publisher {
 /// For use by one thread: each call holds the lock until Redis replies.
 #[expect(clippy::disallowed_types, reason = "the user supplies the lock")]
 impl Publish for std::sync::Mutex<DedicatedPublisher> {
-    fn on_encode_error(&self, error: Error) -> Error {
-        let publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
-        publisher.context().reject(error)
-    }
-
     fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
         publisher.send(record)
@@ -186,10 +131,6 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
 }
 
 impl Enqueue for BufferedPublisher {
-    fn on_encode_error(&self, error: Error) -> Error {
-        self.context().reject(error)
-    }
-
     fn enqueue(&self, record: &Record<'_>) -> Result<()> {
         self.enqueue(record)
     }
@@ -207,10 +148,6 @@ impl Enqueue for BufferedPublisher {
 macro_rules! forward {
     ($($pointer:ty),+) => {$(
         impl<P: Publish + ?Sized> Publish for $pointer {
-            fn on_encode_error(&self, error: Error) -> Error {
-                P::on_encode_error(self, error)
-            }
-
             fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
                 P::send(self, record)
             }
@@ -229,10 +166,6 @@ macro_rules! forward {
         }
 
         impl<P: Enqueue + ?Sized> Enqueue for $pointer {
-            fn on_encode_error(&self, error: Error) -> Error {
-                P::on_encode_error(self, error)
-            }
-
             fn enqueue(&self, record: &Record<'_>) -> Result<()> {
                 P::enqueue(self, record)
             }

@@ -27,6 +27,7 @@ use crate::{
     idempotency::{Forwarder, Idempotency},
     outbox::{KeyedState, Outbox, StateReader, StateStore},
     producer::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
+    runtime::clock,
     wire::{check_scope, client_name},
 };
 
@@ -247,19 +248,36 @@ impl Streams {
         ConsumerBuilder::for_live_reader(&self.context, topic.into())
     }
 
-    /// Stops all consumers in parallel and unblocks [`wait`](Self::wait).
+    /// Stops all consumers in parallel, then flushes all buffered publishers. Unblocks [`wait`](Self::wait).
     ///
-    /// Afterwards, starting a consumer no longer waits for the server to become ready. Publishers
-    /// and the delivery of delayed messages keep working until all publishers and all clones of
-    /// this client are dropped.
+    /// Stop your own publishing threads first, because the flush covers only the messages that are already queued.
+    /// Publishers and the delivery of delayed messages keep working until all publishers and all clones of
+    /// this client are dropped. Starting a consumer no longer waits for the server to become ready.
     ///
-    /// Blocks for up to the longest shutdown timeout of the consumers.
-    pub fn stop(&self) {
+    /// Blocks for up to the longest `shutdown_timeout` of the consumers (default 10 s), plus 5 s for the flush.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a buffered publisher cannot store its queued messages in time. They stay queued, and
+    /// [`BufferedPublisher::close`] returns them.
+    pub fn stop(&self) -> Result<()> {
         self.context.consumers.stop();
+        self.flush_publishers()
+    }
+
+    fn flush_publishers(&self) -> Result<()> {
+        self.context.target.process().check()?;
+        let open: Vec<_> = self.publishers.buffered.lock().values().cloned().collect();
+        let open = open.iter().filter_map(BufferedPublisher::upgrade);
+        let start = clock::now();
+        // A failure must not skip the other publishers.
+        let results: Vec<_> = open.map(|p| p.flush_for_shutdown(start)).collect();
+        results.into_iter().collect()
     }
 
     /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `on_error = "fail"`.
     ///
+    /// Before it returns, the consumers are stopped and the buffered publishers are flushed.
     /// Keeps blocking even if the error policy has stopped every partition.
     ///
     /// # Errors
@@ -267,10 +285,11 @@ impl Streams {
     /// Returns the failed consumer's error to every waiting thread, after all consumers have been
     /// stopped. Its [`source`](std::error::Error::source) is the handler's error, which can be downcast.
     /// If the handler returned an `anyhow::Error` or `eyre::Report`, search with
-    /// [`Failure::downcast_ref`](crate::handler::Failure::downcast_ref).
+    /// [`Failure::downcast_ref`](crate::handler::Failure::downcast_ref). Otherwise fails like `stop`.
     pub fn wait(&self) -> Result<()> {
         self.context.target.process().check()?;
-        self.context.consumers.wait()
+        let stopped = self.context.consumers.wait();
+        stopped.and(self.flush_publishers())
     }
 
     fn downgrade(&self) -> WeakStreams {

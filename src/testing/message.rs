@@ -8,10 +8,8 @@ use std::{
     },
 };
 
-use serde::Serialize;
-
 use crate::{
-    message::{Batch, Filter, Index, Message, MessageContext, Scratch},
+    message::{Batch, Filter, Index, Message, MessageContext},
     producer::Record,
     resp,
     runtime::fence::Fence,
@@ -55,22 +53,7 @@ impl TestMessage {
         Self::from_record(&Record::new(&message_type, &body).key(&key))
     }
 
-    /// Creates a message with a JSON body.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `value` cannot be serialized.
-    pub fn json<V: Serialize + ?Sized>(
-        key: impl AsRef<[u8]>,
-        message_type: impl AsRef<[u8]>,
-        value: &V,
-    ) -> Self {
-        let mut scratch = Scratch::default();
-        let body = scratch.encode_json(value);
-        Self::new(key, message_type, body.expect("the value should serialize"))
-    }
-
-    /// Creates a message with the record's headers and other fields.
+    /// Creates a message from a record, such as a [typed value](Record::typed) or one with headers.
     ///
     /// # Panics
     ///

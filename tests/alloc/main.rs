@@ -80,13 +80,14 @@ const CASES: &[Case] = &[
     #[cfg(feature = "msgpack")]
     ("compressed MessagePack publish", msgpack_publish),
     ("dedicated JSON batches", dedicated_json_batches),
-    ("JSON publish with options", json_with_options),
+    ("batches of typed records", typed_batches),
     ("packed publish", packed_publish),
     ("packed read", packed_read),
     ("batch read", batch_read),
     ("polled batches", polled_batches),
     ("message handler", message_handler),
     ("JSON handler", json_handler),
+    ("handler for several types", several_types_handler),
     ("JSON batch handler", json_batch_handler),
     ("codec handler", codec_handler),
     ("codec batch handler", codec_batch_handler),
@@ -364,7 +365,9 @@ fn buffered_publish(fixture: &Fixture) -> Vec<AllocCount> {
 }
 
 fn buffered_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
-    measure_buffered(fixture, |publisher| publisher.enqueue_json("k", &PLACED))
+    measure_buffered(fixture, |publisher| {
+        publisher.enqueue(&Record::typed(&PLACED)?.key("k"))
+    })
 }
 
 /// Small enough that callers already block on a full queue during the warm-up.
@@ -424,12 +427,9 @@ fn shared_json_publish(fixture: &Fixture) -> Vec<AllocCount> {
     let call = || -> Box<dyn FnMut(usize) + Send> {
         let publisher = publisher.clone();
         Box::new(move |n| {
-            let id = if n.is_multiple_of(2) {
-                publisher.publish_json([b'k', n as u8], &PLACED)
-            } else {
-                publisher.publish_json("k", &&PLACED)
-            };
-            id.unwrap();
+            let key = [b'k', n as u8];
+            let record = Record::typed(&PLACED).unwrap().key(&key);
+            publisher.send(&record.header("source", "web")).unwrap();
         })
     };
     on_publisher_threads(vec![call(), call()], 1)
@@ -462,15 +462,16 @@ fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {
     on_publisher_threads(vec![Box::new(call)], BATCH)
 }
 
-fn json_with_options(fixture: &Fixture) -> Vec<AllocCount> {
+fn typed_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let publisher = fixture.streams.publisher("published").unwrap();
-    let mut scratch = Scratch::default();
+    let mut results = Vec::with_capacity(BATCH);
     let call = move |_| {
-        let body = scratch.encode_json(&PLACED).unwrap();
-        let message = Record::new(Placed::MESSAGE_TYPE, body).key("k");
-        publisher.send(&message.header("source", "web")).unwrap();
+        results.clear();
+        let batch = [PLACED; BATCH].map(|value| Record::typed(&value).unwrap().key("k"));
+        publisher.send_batch_into(&batch, &mut results);
+        assert!(results.iter().all(Result::is_ok));
     };
-    on_publisher_threads(vec![Box::new(call)], 1)
+    on_publisher_threads(vec![Box::new(call)], BATCH)
 }
 
 // -- reading
@@ -500,7 +501,7 @@ fn measure_lanes(
 fn check_message(m: &Message<'_>) -> HandlerResult {
     assert!(m.body() == BODY && m.message_type() == "OrderPlaced" && m.key() == "order-4711");
     assert!(m.correlation_id() == "checkout-77" && m.traceparent().is_some_and(|t| t == TRACE));
-    assert_eq!(m.headers().get("tenant")?, Some(&b"north"[..]));
+    assert_eq!(m.header("tenant").ok_or("no tenant")?, "north");
     assert!(m.headers().iter().count() == 2 && m.fields().count() >= 6 && m.attempt() == 1);
     assert!(m.id().ms() > 0 && m.key().as_str().is_ok());
     Ok(())
@@ -606,6 +607,27 @@ fn json_handler(fixture: &Fixture) -> Vec<AllocCount> {
                 pacer.advance(1);
                 Ok(())
             })
+        })
+    })
+}
+
+fn several_types_handler(fixture: &Fixture) -> Vec<AllocCount> {
+    #[derive(Deserialize)]
+    struct OrderId {
+        id: u64,
+    }
+    impl MessageType for OrderId {
+        const MESSAGE_TYPE: &'static str = "OrderPlaced";
+    }
+    measure_lanes(true, |pacer| {
+        let builder = fixture.reader("types").commit_interval(FLUSH_INTERVAL);
+        builder.messages(move |_| {
+            let mut pacer = pacer();
+            move |m: &Message<'_>| {
+                assert!(m.typed::<OrderId>()?.is_some_and(|order| order.id == 4711));
+                pacer.advance(1);
+                Ok(())
+            }
         })
     })
 }

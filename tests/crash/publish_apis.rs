@@ -149,7 +149,11 @@ impl PublishApi {
             }
             Self::Json => {
                 let publisher = streams.publisher(topic).unwrap();
-                one_by_one(move |n, _| publisher.publish_json(KEY, &Number(n)).map(newly_stored))
+                one_by_one(move |n, _| {
+                    publisher
+                        .send(&Record::typed(&Number(n))?.key(KEY))
+                        .map(from_ack)
+                })
             }
             Self::JsonBatch => {
                 let publisher = streams.publisher(topic).unwrap();

@@ -15,7 +15,7 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
 use streamlane::{
-    Record, Settings, Streams,
+    MessageType, Record, Settings, Streams,
     event_sourcing::{Event, RedisViewStore, ViewStore},
     handler::{Codec, typed_owned},
     message::{Json, MessagePack, Scratch},
@@ -41,6 +41,10 @@ enum Price {
     Fixed { amount: f64 },
 }
 
+impl MessageType for Price {
+    const MESSAGE_TYPE: &'static str = "Price";
+}
+
 const PRICE: Price = Price::Fixed { amount: 0.3 };
 
 fn decode<T: DeserializeOwned>(json: &str) -> Option<T> {
@@ -63,7 +67,7 @@ fn assert_round_trip(streams: &Streams, topic: &str) {
     let codec = MessagePack::new().compress_above(Some(0));
     let publisher = |topic| streams.publisher(topic).unwrap();
     publisher(&json)
-        .send(&Record::json("Price", &PRICE).unwrap())
+        .send(&Record::typed(&PRICE).unwrap())
         .unwrap();
     let mut scratch = Scratch::default();
     publisher(&packed)

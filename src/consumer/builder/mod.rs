@@ -109,6 +109,9 @@ impl ConsumerBuilder {
     /// Like [`handler`](Self::handler), but first decodes the JSON body into an owned value:
     /// `.json_handler(|order: Order, message| Ok(()))`.
     ///
+    /// It decodes every message, whatever its type. For a topic with several types, set a [`filter`](Self::filter) or
+    /// use [`Message::typed`].
+    ///
     /// If decoding fails, the closure is not called and the error policy applies. For values that
     /// borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to [`messages`](Self::messages).
     pub fn json_handler<T, F>(self, handle: F) -> Self

@@ -10,7 +10,7 @@ use std::{sync::mpsc, time::Duration};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    MessageType, OrAction, Streams,
+    MessageType, OrAction, Record, Streams,
     config::{Delivery, OnError},
     consumer::ConsumerBuilder,
 };
@@ -61,8 +61,8 @@ fn main() -> support::Result {
 
     let publisher = streams.publisher(&sandbox.topic)?;
     for to in ["ann@example.com", "bob@example.com", "eve@example.com"] {
-        // Jobs need no order, so the key is empty.
-        publisher.publish_json("", &Email { to: to.into() })?;
+        // Jobs need no order, so they have no key.
+        publisher.send(&Record::typed(&Email { to: to.into() })?)?;
     }
 
     // `drain` also waits for the retries. A service would call `streams.wait()` instead.
@@ -99,8 +99,8 @@ mod tests {
             ("ann@example.com", Disposition::DeadLettered, 2),
             ("nobody", Disposition::DeadLettered, 0),
         ] {
-            let report =
-                consumer.deliver(&TestMessage::json("", "Email", &Email { to: to.into() }));
+            let email = Record::typed(&Email { to: to.into() })?;
+            let report = consumer.deliver(&TestMessage::from_record(&email));
             assert_eq!(report.disposition, disposition, "{to}");
             assert_eq!(report.retry_delays.len(), retries, "{to}");
         }

@@ -37,7 +37,7 @@ fn main() -> support::Result {
     let handle = streams.clone();
     thread::Builder::new().spawn(move || {
         signals.forever().next();
-        handle.stop();
+        handle.stop()
     })?;
 
     // Simulate production: send a message, probe the endpoints, then terminate the service.

@@ -9,7 +9,7 @@ use std::{sync::mpsc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    MessageType, Streams,
+    MessageType, Record, Streams,
     handler::{Schema, typed},
     message::Json,
 };
@@ -34,7 +34,7 @@ fn main() -> support::Result {
 
     let publisher = streams.publisher(&sandbox.topic)?;
     for (customer, cents) in [("ann", 1200), ("bob", 350)] {
-        publisher.publish_json(customer, &OrderPlaced { customer, cents })?;
+        publisher.send(&Record::typed(&OrderPlaced { customer, cents })?.key(customer))?;
     }
 
     let (sender, charges) = mpsc::channel();

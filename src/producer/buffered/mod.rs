@@ -15,11 +15,10 @@ use std::{
     fmt,
     sync::{Arc, Weak},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
-use serde::Serialize;
 
 pub use self::receipt::Receipt;
 use self::{
@@ -28,11 +27,7 @@ use self::{
     queued_message::BoxedMessage,
     sender::BatchSender,
 };
-use super::{
-    context::PublishContext,
-    record::Record,
-    typed::{MessageType, with_json_record},
-};
+use super::{context::PublishContext, record::Record};
 use crate::{
     config::PublisherSettings,
     error::{Error, ErrorKind, Result},
@@ -84,7 +79,7 @@ use crate::{
 /// message if `drop_oldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
 /// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
 ///
-/// Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
+/// [`Streams::stop`](crate::Streams::stop) flushes the publisher. Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
 /// (default 5 s) plus 0.5 s.
 pub struct BufferedPublisher {
     handle: Arc<SenderHandle>,
@@ -208,8 +203,15 @@ impl BufferedPublisher {
         Arc::downgrade(&self.handle)
     }
 
-    pub(crate) fn context(&self) -> &PublishContext {
+    fn context(&self) -> &PublishContext {
         &self.shared().context
+    }
+
+    /// Flushes until `shutdown_timeout` has passed since `start`.
+    pub(crate) fn flush_for_shutdown(&self, start: Instant) -> Result<()> {
+        let timeout = self.shared().settings.shutdown_timeout;
+        let result = self.flush(timeout.saturating_sub(start.elapsed()));
+        (result.into_result()).map_err(|e| self.context().add_context(e))
     }
 
     /// Returns the topic name.
@@ -238,26 +240,6 @@ impl BufferedPublisher {
     pub fn enqueue(&self, record: &Record<'_>) -> Result<()> {
         self.shared()
             .enqueue(record, None, self.shared().overflow_policy())
-    }
-
-    /// Serializes a value as JSON on the calling thread and [enqueues](Self::enqueue) it. Does not allocate in
-    /// steady state.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`enqueue`](Self::enqueue). If serialization fails, as for NaN or infinity, returns
-    /// [`ErrorKind::Argument`] and queues nothing.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the value's `Serialize` implementation panics. Nothing is queued.
-    pub fn enqueue_json<V>(&self, key: impl AsRef<[u8]>, value: &V) -> Result<()>
-    where
-        V: MessageType + Serialize + ?Sized,
-    {
-        with_json_record(key.as_ref(), value, |record| {
-            self.enqueue(record.map_err(|e| self.context().reject(e))?)
-        })
     }
 
     /// Like [`enqueue`](Self::enqueue), but always fails immediately if the queue is full.
@@ -529,7 +511,7 @@ mod tests {
 
     /// Formats every field of a message for comparison.
     fn parts(m: &Record<'_>) -> String {
-        let texts = [&m.key, &m.message_type, &m.body, &m.correlation_id];
+        let texts = [&*m.key, &m.message_type, &m.body, &m.correlation_id];
         let headers: Vec<_> = m.headers().collect();
         let (trace, p) = (&m.traceparent, m.partition);
         format!("{texts:?} {trace:?} {headers:?} {p:?}")

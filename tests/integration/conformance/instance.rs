@@ -65,7 +65,7 @@ impl Instance {
 
     /// Stops the consumer, even during a handler call.
     pub fn stop(&self) -> ShutdownReport {
-        self.streams.stop();
+        self.streams.stop().unwrap();
         let report = self.with(Consumer::stop);
         self.stopped_at.push(report.positions.clone());
         report
@@ -147,6 +147,6 @@ impl Instance {
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        self.streams.stop();
+        self.streams.stop().unwrap();
     }
 }

@@ -102,7 +102,7 @@ pub fn handler_can_stop_its_own_consumer(mode: Mode) {
     let client = Arc::new(OnceLock::<Streams>::new());
     let own = Arc::downgrade(&client);
     let handler = move |m: &Message<'_>| {
-        assert_prompt("stop", || own.upgrade().unwrap().get().unwrap().stop());
+        assert_prompt("stop", || own.upgrade().unwrap().get().unwrap().stop()).unwrap();
         assert!(m.is_cancelled());
         Ok(())
     };
@@ -155,7 +155,9 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
         .unwrap();
     case.calls.wait_for(1);
     // Repeated stops share one timeout.
-    assert_prompt("stop", || (0..30).for_each(|_| instance.streams.stop()));
+    assert_prompt("stop", || {
+        (0..30).for_each(|_| instance.streams.stop().unwrap())
+    });
     case.only_line(&[
         "WARN",
         "event=shutdown_timed_out",

@@ -6,7 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use streamlane::{config::Commit, consumer::LaneState, health::Status, *};
+use streamlane::{
+    config::{Commit, OnError, PublisherSettings},
+    consumer::LaneState,
+    health::Status,
+    *,
+};
 
 use crate::support::{process::run_isolated, *};
 
@@ -32,12 +37,60 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
     own.set(consumer.start().unwrap()).unwrap();
     seen.wait_for(1);
     drop(own);
-    assert_prompt("stopping all", || streams.stop());
+    assert_prompt("stopping all", || streams.stop()).unwrap();
     wait_until("the name to be free", || {
         recording(streams.consumer("last").name("c"), &Seen::default())
             .start()
             .is_ok()
     });
+}
+
+#[test]
+fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
+    for is_failed in [false, true] {
+        let server = server();
+        let lingering = PublisherSettings::new("out").linger(Duration::from_mins(1));
+        let settings = Settings::default().url(server.url());
+        let streams = Streams::open(settings.with_publisher(lingering)).unwrap();
+        let (out, seen) = (streams.buffered("out").unwrap(), Seen::default());
+        let (output, record) = (out.clone(), seen.clone());
+        let builder = streams.consumer("in").name("c").on_error(OnError::Fail);
+        let builder = builder.handler(move |m| {
+            record.push(());
+            wait_until("the stop", || is_failed || m.is_cancelled());
+            output.enqueue(&Record::new("T", "last").partition(0))?;
+            Ok((!is_failed).then_some(()).ok_or("failed")?)
+        });
+        let _consumer = builder.start().unwrap();
+        publish_to(&streams, "in", 0, &["0"]);
+        seen.wait_for(1);
+        let result = if is_failed {
+            streams.wait()
+        } else {
+            streams.stop()
+        };
+        assert_eq!((result.is_err(), out.queued()), (is_failed, 0));
+        assert_eq!(stored_bodies(&server, "out", 0), ["last"]);
+    }
+}
+
+#[test]
+fn stop_and_wait_report_buffered_messages_that_are_not_stored() {
+    let server = server();
+    let impatient = PublisherSettings::new("out").shutdown_timeout(Duration::from_millis(50));
+    let settings = Settings::default().url(server.url());
+    let streams = Streams::open(settings.with_publisher(impatient)).unwrap();
+    let out = streams.buffered("out").unwrap();
+    server.kill();
+    out.enqueue(&Record::new("T", "unsent")).unwrap();
+    for e in [streams.stop().unwrap_err(), streams.wait().unwrap_err()] {
+        let text = e.to_string();
+        assert!(
+            text.contains("on out") && text.contains("1 message(s) still queued"),
+            "{e}"
+        );
+    }
+    assert_eq!(out.close(Duration::ZERO).undelivered.len(), 1);
 }
 
 #[test]

@@ -57,7 +57,7 @@ fn each_reader_gets_all_new_messages_and_writes_nothing() {
     fresh_sample(&viewer, "t", 0);
     wait_until("health", || viewer.health().status == Status::Healthy);
     readers[0].0.drain(WAIT_TIMEOUT).unwrap();
-    viewer.stop();
+    viewer.stop().unwrap();
     let denied = run_command(&server, &["ACL", "LOG"]);
     assert_eq!(denied.items(), [], "a command was denied");
     assert_eq!(writer.admin().consumers("t").unwrap(), [""; 0]);

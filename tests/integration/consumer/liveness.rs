@@ -220,7 +220,7 @@ fn consumers_stop_in_parallel(Mode { delivery, .. }: Mode) {
         .collect();
     entered.wait_for(6);
     let start = Instant::now();
-    streams.stop();
+    streams.stop().unwrap();
     let took = start.elapsed();
     drop(hold);
     assert!(took < Duration::from_secs(4), "{took:?}");
@@ -419,7 +419,7 @@ fn stop_interrupts_start_waiting_for_server(Mode { delivery, .. }: Mode) {
         };
         let starting = s.spawn(start);
         wait_until("a retry", || stub.count("HMGET") > 1);
-        streams.stop();
+        streams.stop().unwrap();
         let e = assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(e.to_string().contains("LOADING"), "{e}");

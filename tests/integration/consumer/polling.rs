@@ -110,7 +110,7 @@ fn each_commits_only_up_to_a_failure_or_cancellation() {
                     return Err("no such account".into());
                 }
                 if cancel && calls == 2 {
-                    scope.spawn(|| streams.stop());
+                    scope.spawn(|| streams.stop().unwrap());
                     wait_until("the cancellation", || message.is_cancelled());
                 }
                 Ok(())

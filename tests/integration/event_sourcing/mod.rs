@@ -3,7 +3,7 @@
 use std::{sync::mpsc, thread, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use streamlane::{
     ErrorKind, Streams,
     config::TopicSettings,
@@ -246,7 +246,7 @@ fn projector_ignores_unknown_types_and_blocks_when_the_store_fails() {
         .projection(move |_, _| Ok(first.send(1)?))
         .view(views(&streams, "orders"), |_| Some(item(1)))
         .projection(move |_, _| Ok(last.send(2)?));
-    let handle = |name| projector.handle(&TestMessage::json("42", name, &json!({})).message());
+    let handle = |name| projector.handle(&TestMessage::new("42", name, "{}").message());
     handle("Future").unwrap();
     handle("Discounted").unwrap_err();
     handle("Closed").unwrap();

@@ -6,7 +6,7 @@ use serde::Serialize;
 use streamlane::{
     ErrorKind, MessageType, Record,
     message::{Json, Scratch},
-    producer::{Encode, Enqueue, Publish},
+    producer::Encode,
 };
 
 use crate::support::*;
@@ -42,21 +42,12 @@ impl MessageType for Price {
 fn every_path_encodes_values_and_rejects_invalid_ones() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
-    let (shared, buffered) = (
-        streams.publisher("t").unwrap(),
-        streams.buffered("t").unwrap(),
-    );
-    let (mut dedicated, mut scratch) = (shared.dedicated(), Scratch::default());
+    let (shared, mut scratch) = (streams.publisher("t").unwrap(), Scratch::default());
     let rejected = Some(ErrorKind::Argument);
     for (price, letter, expected) in [(f64::NAN, b'?', rejected), (1.5, b'a', None)] {
         let (price, letters) = (Price(price), [b'b', letter].map(Letter));
         let errors = [
-            shared.publish_json("k", &price).err(),
-            dedicated.publish_json("k", &price).err(),
-            Publish::publish_json(&shared, "k", &price).err(),
-            Record::json("T", &price)
-                .and_then(|r| shared.send(&r))
-                .err(),
+            Record::typed(&price).and_then(|r| shared.send(&r)).err(),
             scratch
                 .encode(&Json::default(), &price)
                 .and_then(|body| shared.publish("k", "T", body))
@@ -72,16 +63,10 @@ fn every_path_encodes_values_and_rejects_invalid_ones() {
                     shared.send_batch(&records)
                 })
                 .err(),
-            buffered.enqueue_json("k", &price).err(),
-            Enqueue::enqueue_json(&buffered, "k", &price).err(),
         ];
-        assert_eq!(errors.map(|e| e.map(|e| e.kind())), [expected; 9]);
+        assert_eq!(errors.map(|e| e.map(|e| e.kind())), [expected; 4]);
     }
-    buffered.flush(HOUR).into_result().unwrap();
-    assert_eq!(
-        stored_bodies(&server, "t", 0).join(" "),
-        "1.5 1.5 1.5 1.5 1.5 A B A 1.5 1.5"
-    );
+    assert_eq!(stored_bodies(&server, "t", 0).join(" "), "1.5 1.5 A B A");
 }
 
 #[test]
@@ -111,7 +96,7 @@ fn json_rejects_non_finite_floats_at_any_depth() {
         ] {
             let expected = x.is_finite().then(|| serde_json::to_vec(&shape).unwrap());
             assert_eq!(
-                Scratch::default().encode_json(&shape).ok(),
+                Record::json("T", &shape).as_ref().map(Record::body).ok(),
                 expected.as_deref()
             );
         }

@@ -1,13 +1,13 @@
 //! JSON publishing, including serializers that fail, panic or publish reentrantly.
 
-use std::{
-    fmt,
-    panic::{AssertUnwindSafe, catch_unwind},
-    thread,
-};
+use std::panic::catch_unwind;
 
 use serde::{Deserialize, Serialize, Serializer, ser::Error as _};
-use streamlane::{message::Scratch, testing::PrivateServer, *};
+use streamlane::{
+    message::Scratch,
+    testing::{PrivateServer, TestMessage},
+    *,
+};
 
 use crate::support::*;
 
@@ -47,57 +47,55 @@ const ONE: &str = r#"{"id":1,"customer":"Ada \"L\""}"#;
 const TWO: &str = r#"{"id":2,"customer":"Ada \"L\""}"#;
 
 #[test]
-fn value_is_published_with_default_or_overridden_type() {
+fn typed_value_goes_through_every_path() -> HandlerResult {
     let server = server();
     let streams = open(&server.url(), "values", 1);
-    let publisher = streams.publisher("values").unwrap();
-    let mut dedicated = publisher.dedicated();
-    let runtime = format!("Order{}", "Noted");
-    publisher.publish_json("k", &placed(1)).unwrap();
-    publisher
-        .send(&Record::json("Renamed", &placed(2)).unwrap().key("k"))
-        .unwrap();
-    dedicated.publish_json(b"k", &&placed(1)).unwrap();
-    dedicated
-        .send(&Record::json(&runtime, "text").unwrap().key(""))
-        .unwrap();
-    let want = [
-        ("OrderPlaced", ONE),
-        ("Renamed", TWO),
-        ("OrderPlaced", ONE),
-        ("OrderNoted", r#""text""#),
-    ];
+    let (publisher, buffered) = (streams.publisher("values")?, streams.buffered("values")?);
+    let one = || Record::typed(&placed(1)).map(|r| r.key("k").header("source", "web"));
+    publisher.send(&one()?)?;
+    publisher.send(&one()?.into_owned().dedupe("id", HOUR))?;
+    publisher.dedicated().send(&one()?.clone())?;
+    let receipt = buffered.enqueue_tracked(&one()?)?.wait(WAIT_TIMEOUT);
+    receipt.unwrap()?;
+    let transaction = streams.outbox("values")?.transaction().send(&one()?);
+    assert!(transaction.commit()?.committed().is_some());
+    for result in publisher.send_batch(&[one()?, Record::json("Renamed", &placed(2))?]) {
+        result?;
+    }
+    let want = [&[("OrderPlaced", ONE); 6][..], &[("Renamed", TWO)]].concat();
     assert_eq!(messages(&server, "values"), pairs(&want));
 
-    // Round trip.
     let seen = Seen::default();
     let record = seen.clone();
     let builder = streams.consumer("values").name("c");
     let builder = builder.filter([Placed::MESSAGE_TYPE]).handler(move |m| {
-        let mut scratch = Scratch::default();
-        record.push(m.decode_json::<Placed<'_>>(&mut scratch)? == placed(1));
+        let is_equal = m.decode_json::<Placed<'_>>(&mut Scratch::default())? == placed(1);
+        record.push(is_equal && m.header("source").is_some_and(|source| source == "web"));
         Ok(())
     });
-    builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.all(), [true, true]);
+    builder.start()?.drain(WAIT_TIMEOUT)?;
+    assert_eq!(seen.all(), [true; 6]);
+    Ok(())
 }
 
 #[test]
-fn encoded_json_can_be_published_with_headers() {
-    let server = server();
-    let streams = open(&server.url(), "options", 1);
-    let publisher = streams.publisher("options").unwrap();
-    let mut scratch = Scratch::default();
-    for id in [1, 2] {
-        let value = placed(id);
-        let body = scratch.encode_json(&value).unwrap();
-        let message = Record::new(Placed::MESSAGE_TYPE, body).key("k");
-        publisher.send(&message.header("source", "web")).unwrap();
+fn typed_decodes_only_its_own_message_type() {
+    #[derive(Deserialize)]
+    struct Count(u8);
+    impl MessageType for Count {
+        const MESSAGE_TYPE: &'static str = "Count";
     }
-    let want = pairs(&[("OrderPlaced", ONE), ("OrderPlaced", TWO)]);
-    assert_eq!(messages(&server, "options"), want);
-    let (_, fields) = &entries(&server, "options", 0)[1];
-    assert!(fields.iter().any(|f| f.contains("source")), "{fields:?}");
+    for (message_type, body, expected) in [
+        ("Count", "7", Ok(Some(7))),
+        ("Count", "seven", Err(ErrorKind::Malformed)),
+        ("Counted", "7", Ok(None)),
+        ("", "not JSON", Ok(None)),
+    ] {
+        let message = TestMessage::new("k", message_type, body);
+        let count = message.message().typed().map_err(|e| e.kind());
+        assert_eq!(count.map(|c| c.map(|Count(n)| n)), expected, "{body}");
+        assert_eq!(message.message().header("absent"), None);
+    }
 }
 
 /// The action that the serializer takes partway through a value.
@@ -119,7 +117,7 @@ impl Serialize for SerializeAction<'_> {
                     SerializeAction::Fail => return Err(S::Error::custom("not this one")),
                     SerializeAction::Panic => panic!("a bug in a serializer"),
                     SerializeAction::Publish(publisher) => {
-                        publisher.publish_json("k", &placed(1)).unwrap();
+                        publisher.send(&Record::typed(&placed(1)).unwrap()).unwrap();
                     }
                 }
                 serializer.serialize_str("done")
@@ -129,113 +127,30 @@ impl Serialize for SerializeAction<'_> {
     }
 }
 
-impl fmt::Debug for SerializeAction<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Does")
-    }
-}
-
 impl MessageType for SerializeAction<'_> {
     const MESSAGE_TYPE: &'static str = "Done";
 }
 
 const DONE: (&str, &str) = ("Done", r#"["before","done","after"]"#);
 
-/// Publishes `value` through a shared and a dedicated publisher.
-fn publish_with_each_api(
-    publisher: &Publisher,
-    value: SerializeAction<'_>,
-) -> Vec<Result<StreamId>> {
-    vec![
-        publisher.publish_json("k", &value),
-        publisher.dedicated().publish_json("k", &value),
-    ]
-}
-
 #[test]
-fn serialization_error_sends_nothing() {
+fn serializer_that_fails_panics_or_publishes_does_not_affect_other_records() {
     let server = server();
-    let streams = open(&server.url(), "refusing", 1);
-    let publisher = streams.publisher("refusing").unwrap();
-    let mut results = publish_with_each_api(&publisher, SerializeAction::Fail);
-    let shared: &dyn producer::Publish = &publisher;
-    results.push(producer::Publish::publish_json(
-        &shared,
-        "k",
-        &SerializeAction::Fail,
-    ));
-    for result in results {
-        let e = assert_publish_fails(result, ErrorKind::Argument, Outcome::NotApplied);
-        assert!(!e.is_retryable());
-        let error_text = e.to_string();
-        for part in ["publish on refusing at ", "serialize", "not this one"] {
-            assert!(error_text.contains(part), "{part}: {error_text}");
-        }
-    }
-    assert_eq!(streams.publish_stats()[0].refused, 3);
-    let keys = server.command(&["KEYS", "*"]).unwrap();
-    assert!(keys.items().is_empty(), "the topic must not be created");
-    let mut scratch = Scratch::default();
-    let e = scratch.encode_json(&SerializeAction::Fail).unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Argument);
-    assert_eq!(scratch.encode_json("next").unwrap(), br#""next""#);
-}
-
-#[test]
-fn publisher_survives_serializer_panic() {
-    let server = server();
-    let streams = open(&server.url(), "panicking", 1);
-    let publisher = streams.publisher("panicking").unwrap();
-    thread::scope(|s| {
-        for _ in 0..2 {
-            s.spawn(|| {
-                for _ in 0..20 {
-                    let panics = || publish_with_each_api(&publisher, SerializeAction::Panic);
-                    catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
-                    publisher
-                        .publish_json("k", &SerializeAction::Nothing)
-                        .unwrap();
-                }
-            });
-        }
-    });
-    assert_eq!(messages(&server, "panicking"), pairs(&[DONE; 40]));
-}
-
-#[test]
-fn serializer_can_publish_reentrantly() {
-    let server = server();
-    let streams = open(&server.url(), "nested", 1);
-    let publisher = streams.publisher("nested").unwrap();
-    for result in publish_with_each_api(&publisher, SerializeAction::Publish(&publisher)) {
-        result.unwrap();
-    }
-    let expected = [("OrderPlaced", ONE), DONE].repeat(2);
-    assert_eq!(messages(&server, "nested"), pairs(&expected));
-}
-
-#[test]
-fn enqueue_json_rejects_unserializable_values() {
-    let server = server();
-    let streams = open(&server.url(), "queued", 1);
-    let publisher = streams.buffered("queued").unwrap();
-    let e = publisher
-        .enqueue_json("k", &SerializeAction::Fail)
-        .unwrap_err();
+    let streams = open(&server.url(), "t", 1);
+    let publisher = streams.publisher("t").unwrap();
+    let e = Record::typed(&SerializeAction::Fail).unwrap_err();
     assert_eq!(
-        (e.kind(), e.outcome()),
-        (ErrorKind::Argument, Outcome::NotApplied)
+        (e.kind(), e.outcome(), e.is_retryable()),
+        (ErrorKind::Argument, Outcome::NotApplied, false)
     );
-    producer::Enqueue::enqueue_json(&&publisher, "k", &SerializeAction::Fail).unwrap_err();
-    let panics = || publisher.enqueue_json("k", &SerializeAction::Panic);
-    catch_unwind(AssertUnwindSafe(panics)).unwrap_err();
-    publisher.enqueue_json("k", &placed(1)).unwrap();
-    publisher
-        .enqueue(&Record::json("Renamed", &placed(2)).unwrap().key("k"))
-        .unwrap();
-    let flushed = publisher.flush(WAIT_TIMEOUT);
-    assert!(flushed.is_clean(), "{flushed:?}");
-    assert_eq!((flushed.stored, streams.publish_stats()[0].refused), (2, 2));
-    let want = pairs(&[("OrderPlaced", ONE), ("Renamed", TWO)]);
-    assert_eq!(messages(&server, "queued"), want);
+    assert!(e.to_string().contains("not this one"), "{e}");
+    catch_unwind(|| Record::typed(&SerializeAction::Panic)).unwrap_err();
+    for action in [
+        SerializeAction::Nothing,
+        SerializeAction::Publish(&publisher),
+    ] {
+        publisher.send(&Record::typed(&action).unwrap()).unwrap();
+    }
+    let expected = pairs(&[DONE, ("OrderPlaced", ONE), DONE]);
+    assert_eq!(messages(&server, "t"), expected);
 }

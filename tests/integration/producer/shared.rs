@@ -299,7 +299,11 @@ fn panicking_caller_does_not_affect_others() {
             text: format!("{c}-{n}"),
         });
         let publish = |v: &Value| {
-            let call = || publisher.publish_json("k", v);
+            let call = || {
+                publisher
+                    .send(&Record::typed(v)?.key("k"))
+                    .map(StreamId::from)
+            };
             catch_unwind(AssertUnwindSafe(call)).ok()
         };
         let result = values.map(|v| (publish(&v), v));

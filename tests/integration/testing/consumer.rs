@@ -102,7 +102,7 @@ fn batch_exposes_messages_and_cancellation() {
         .with_attempt(3)
         .with_id(StreamId::new(5, 0));
     assert_eq!(first.message().topic(), "orders");
-    let second = TestMessage::json("k", "T", &7).with_field("op", "insert");
+    let second = TestMessage::new("k", "T", "7").with_field("op", "insert");
     let owner = TestBatch::new(&[first, second.with_id(StreamId::new(6, 0))]);
     let batch = owner.batch();
     let last = batch.get(1).unwrap();

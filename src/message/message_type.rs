@@ -1,0 +1,34 @@
+//! The trait that connects a Rust type to its message type.
+
+/// Defines the message type under which a Rust type is published.
+///
+/// [`Record::typed`](crate::Record::typed) publishes such a value, and [`Message::typed`](crate::Message::typed)
+/// decodes it.
+///
+/// ```
+/// use serde::Serialize;
+/// use streamlane::MessageType;
+///
+/// #[derive(Serialize)]
+/// struct OrderPlaced<'a> {
+///     id: u64,
+///     customer: &'a str,
+/// }
+///
+/// impl MessageType for OrderPlaced<'_> {
+///     const MESSAGE_TYPE: &'static str = "OrderPlaced";
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no message type",
+    note = "implement `MessageType` for it, or use `Record::json` and `Message::json`, which do not need it"
+)]
+pub trait MessageType {
+    /// The name returned by [`Message::message_type`](crate::Message::message_type) and matched by
+    /// [`filter`](crate::consumer::ConsumerBuilder::filter).
+    const MESSAGE_TYPE: &'static str;
+}
+
+impl<T: MessageType + ?Sized> MessageType for &T {
+    const MESSAGE_TYPE: &'static str = T::MESSAGE_TYPE;
+}
