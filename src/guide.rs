@@ -1,7 +1,7 @@
 //! The user guide.
 //!
-//! Start with [getting started](getting_started), which builds a complete service. Read the other pages when you need
-//! them. Each gives the main path first, and ends with its limits.
+//! Start with the [tutorial], which builds a complete service, and the [production checklist](checklist). Read the
+//! other pages when you need them. Each gives the main path first, and ends with its limits.
 //!
 //! - **Basics:** [concepts], [error handling](error_handling), [testing], [guarantees and limits](guarantees).
 //! - **Publishing:** [publishers](publishing), [exactly once](exactly_once), [outbox and idempotency](outbox),
@@ -24,6 +24,7 @@ macro_rules! pages {
         $(#[$title])*
         #[doc = "
 [architecture]: crate::guide::architecture
+[checklist]: crate::guide::checklist
 [cluster]: crate::guide::cluster
 [codecs]: crate::guide::codecs
 [concepts]: crate::guide::concepts
@@ -35,7 +36,6 @@ macro_rules! pages {
 [exactly once]: crate::guide::exactly_once
 [existing streams]: crate::guide::existing_streams
 [failover]: crate::guide::failover
-[getting started]: crate::guide::getting_started
 [guarantees]: crate::guide::guarantees
 [health]: crate::guide::health
 [interoperability]: crate::guide::interoperability
@@ -57,6 +57,7 @@ macro_rules! pages {
 [sizing]: crate::guide::sizing
 [testing]: crate::guide::testing
 [tool]: crate::guide::tool
+[tutorial]: crate::guide::tutorial
 [work queues]: crate::guide::work_queues
 
 "]
@@ -66,7 +67,10 @@ macro_rules! pages {
 }
 
 pages! {
-    getting_started: "getting-started.md",
+    // Its blocks are parts of one program, which runs as an example.
+    #[cfg(not(doctest))]
+    tutorial: "tutorial.md",
+    checklist: "checklist.md",
     concepts: "concepts.md",
     error_handling: "error-handling.md",
     testing: "testing.md",

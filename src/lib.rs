@@ -34,7 +34,7 @@
 //!
 //! [`Streams`] is the entry point. It is configured by [`Settings`], and creates [`Publisher`]s,
 //! [`Consumer`]s and the [`Admin`](admin::Admin) client. The [guide] covers everything from
-//! [getting started](guide::getting_started) to [operations](guide::operations).
+//! the [tutorial](guide::tutorial) to [operations](guide::operations).
 //!
 //! Before you go to production:
 //!

@@ -254,3 +254,15 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
     assert_eq!(received.collect::<BTreeSet<_>>(), sent);
     assert!(echo.wait().unwrap().success());
 }
+
+#[test]
+fn tutorial_shows_the_files_of_its_example() {
+    let blocks = |language: &str| -> Vec<_> {
+        let parts = include_str!("../src/docs/tutorial.md").split("```");
+        parts.filter_map(|p| p.strip_prefix(language)).collect()
+    };
+    let program = include_str!("../src/docs/examples/tutorial/main.rs");
+    assert_eq!(blocks("rust\n").join("\n"), program);
+    let settings = include_str!("../src/docs/examples/tutorial/meter.toml");
+    assert_eq!(blocks("toml\n").last(), Some(&settings));
+}

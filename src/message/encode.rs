@@ -9,8 +9,18 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// Encodes values of type `V` as message bodies. [`Codec`](crate::handler::Codec) decodes them.
 ///
-/// Pass an implementation to [`Scratch::encode`](crate::message::Scratch::encode). See
-/// [codecs](crate::guide::codecs) for an example.
+/// Pass an implementation to [`Scratch::encode`](crate::message::Scratch::encode).
+///
+/// ```
+/// struct LittleEndian;
+///
+/// impl streamlane::producer::Encode<u64> for LittleEndian {
+///     fn encode(&self, value: &u64, out: &mut Vec<u8>) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+///         out.extend(value.to_le_bytes());
+///         Ok(())
+///     }
+/// }
+/// ```
 pub trait Encode<V: ?Sized> {
     /// Appends the encoded value to `out`.
     ///

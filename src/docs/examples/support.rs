@@ -18,9 +18,7 @@ impl Sandbox {
     /// Installs a logger and selects a server: the URL in the first command-line argument, or a
     /// private server that runs until the sandbox is dropped.
     pub(crate) fn start(topic: &str) -> Result<Self> {
-        log::set_logger(&StderrLogger).map_err(|e| e.to_string())?;
-        log::set_max_level(LevelFilter::Warn);
-
+        init();
         let (url, server) = if let Some(url) = env::args().nth(1) {
             (url, None)
         } else {
@@ -36,7 +34,12 @@ impl Sandbox {
     }
 }
 
-/// A minimal substitute for a logger such as `env_logger`.
+/// Logs warnings to stderr, as a minimal substitute for `env_logger::init`.
+pub(crate) fn init() {
+    log::set_logger(&StderrLogger).expect("no other logger is installed");
+    log::set_max_level(LevelFilter::Warn);
+}
+
 struct StderrLogger;
 
 impl Log for StderrLogger {
