@@ -176,7 +176,7 @@ impl Mailbox {
         &self.interrupt
     }
 
-    pub(super) fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.interrupt.bits() & CLOSE != 0
     }
 

@@ -186,6 +186,7 @@ impl Renewer {
         let running = self.lanes.running();
         let held = self.rebalancer.held();
         let (free, stuck) = (held - &running, held & &running);
+        self.unreleased = stuck;
         let result = self
             .connect()
             .and_then(|()| self.delete_leases(&free, true));
@@ -204,7 +205,6 @@ impl Renewer {
                 self.context().ttl()
             ),
         }
-        self.unreleased = stuck;
     }
 
     /// Releases the partitions whose lanes have exited since the shutdown. Returns `true` if others remain.
@@ -214,7 +214,7 @@ impl Renewer {
         let is_released = exited.is_empty()
             || self
                 .connect()
-                .and_then(|()| self.delete_leases(&exited, false))
+                .and_then(|()| self.delete_leases(&exited, true))
                 .is_ok();
         is_released && !self.unreleased.is_empty()
     }
@@ -538,12 +538,14 @@ impl Renewer {
         Ok(found)
     }
 
-    /// Deletes the leases that this instance still owns.
-    fn delete_leases(&mut self, partitions: &BTreeSet<u32>, presence: bool) -> Result<()> {
+    /// Deletes the leases that this instance still owns. If it `leaves`, also deletes its heartbeat. The process field
+    /// stays until the last lease, so that another process on this host can release that when this one has exited.
+    fn delete_leases(&mut self, partitions: &BTreeSet<u32>, leaves: bool) -> Result<()> {
         let token = self.lease.token().clone();
-        let presence =
-            presence.then(|| (token.presence(), self.local_members.own_field().to_owned()));
-        let args = (token.as_str(), partitions, presence);
+        let is_last = leaves && self.unreleased.is_empty();
+        let process = is_last.then(|| self.local_members.own_field().to_owned());
+        let presence = leaves.then(|| token.presence());
+        let args = (token.as_str(), partitions, presence, process);
         let result = self.call(&RELEASE_LEASES, args, "release leases");
         // `on_failure` does not run at shutdown, and other tasks must not inherit a failed connection.
         result

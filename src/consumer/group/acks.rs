@@ -1,8 +1,11 @@
 //! Buffers the IDs of processed entries until they are acknowledged.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
+};
 
-use super::context::GroupContext;
+use super::context::{GroupContext, UnackedIds};
 use crate::{
     consumer::lane::{Control, LaneId, LaneIo},
     error::{Error, ErrorKind, Outcome, Result},
@@ -15,13 +18,13 @@ use crate::{
 };
 
 /// The maximum number of IDs per request, to avoid blocking the server.
-const MAX_ACKS_PER_REQUEST: usize = 5000;
+pub(super) const MAX_ACKS_PER_REQUEST: usize = 5000;
 
 /// IDs of processed entries. Each stays buffered until the server confirms its acknowledgement.
 pub(super) struct AckBuffer {
     group: Arc<GroupContext>,
     lane: LaneId,
-    ids: Vec<StreamId>,
+    ids: Arc<UnackedIds>,
 
     /// The number of IDs in the outstanding request.
     in_flight: usize,
@@ -50,9 +53,9 @@ impl AckBuffer {
     pub(super) fn new(group: Arc<GroupContext>, lane: LaneId) -> Self {
         Self {
             deleted: group.trim_counters(lane),
+            ids: group.register_ack_buffer(lane),
             group,
             lane,
-            ids: Vec::new(),
 
             in_flight: 0,
             maybe_applied: false,
@@ -63,11 +66,11 @@ impl AckBuffer {
     }
 
     pub(super) fn add(&mut self, id: StreamId) {
-        self.ids.push(id);
+        self.ids.lock().push(id);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.ids.is_empty()
+        self.ids.lock().is_empty()
     }
 
     pub(super) fn is_in_flight(&self) -> bool {
@@ -77,7 +80,7 @@ impl AckBuffer {
     /// Removes and returns all buffered IDs.
     pub(super) fn take_all(&mut self) -> Vec<StreamId> {
         self.in_flight = 0;
-        std::mem::take(&mut self.ids)
+        std::mem::take(&mut self.ids.lock())
     }
 
     /// Abandons the outstanding request, noting whether it may have been applied.
@@ -88,7 +91,7 @@ impl AckBuffer {
 
     /// Returns `true` if all buffered IDs can be sent in the same write as a read.
     pub(super) fn can_pipeline(&self) -> bool {
-        self.has_acked && self.ids.len() <= MAX_ACKS_PER_REQUEST
+        self.has_acked && self.ids.lock().len() <= MAX_ACKS_PER_REQUEST
     }
 
     #[inline]
@@ -104,12 +107,12 @@ impl AckBuffer {
     /// Encodes an acknowledgement of up to [`MAX_ACKS_PER_REQUEST`] IDs.
     pub(super) fn encode(&mut self, eval: EvalMode, out: &mut Vec<u8>, stream: &[u8]) {
         self.due_ms = clock::coarse_ms() + self.group.ack_ms();
-        self.ids.sort_unstable(); // The script requires ascending IDs.
-        self.in_flight = self.ids.len().min(MAX_ACKS_PER_REQUEST);
+        self.ids.lock().sort_unstable(); // The script requires ascending IDs.
+        self.in_flight = self.ids.lock().len().min(MAX_ACKS_PER_REQUEST);
         self.group
             .begin_script((&ACK, eval), out, (self.lane, stream), &[], self.in_flight);
         let buf = &mut [0; MAX_ID_BYTES];
-        for id in &self.ids[..self.in_flight] {
+        for id in &self.ids.lock()[..self.in_flight] {
             resp::arg(out, id.encode(buf));
         }
     }
@@ -126,17 +129,16 @@ impl AckBuffer {
         let mut found = AckResult {
             acked: self.in_flight as u64 - late,
             late,
-            first_late: first_late.map(|at| self.ids[at]),
+            first_late: first_late.map(|at| self.ids.lock()[at]),
         };
-        if std::mem::take(&mut self.maybe_applied) {
-            // The request whose reply was lost may have acknowledged them, so do not count them as
-            // late.
+        if std::mem::take(&mut self.maybe_applied) || self.group.has_reclaimer_acked.load(SeqCst) {
+            // Another request of this member may have acknowledged them, so do not count them as late.
             found = AckResult {
                 acked: self.in_flight as u64,
                 ..AckResult::default()
             };
         }
-        self.ids.drain(..self.in_flight);
+        self.ids.lock().drain(..self.in_flight);
         self.in_flight = 0;
         Ok(found)
     }
@@ -169,7 +171,7 @@ impl AckBuffer {
     pub(super) fn flush_on_stop(&mut self, io: &LaneIo, control: &Control) {
         // The stop may have interrupted the read that carried an acknowledgement.
         self.abort_request(Outcome::Unknown);
-        let (unacked, timeout) = (self.ids.len(), control.env().timeout);
+        let (unacked, timeout) = (self.ids.lock().len(), control.env().timeout);
         let send = |mut connection| self.send(&mut connection, control, timeout);
         if unacked > 0
             && let Err(e) = control.dial_separate(io, timeout).and_then(send)

@@ -1,9 +1,9 @@
 //! State shared by the lanes of a queue consumer.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -30,6 +30,9 @@ use crate::{
 /// The script arguments that skip the lease check.
 const NO_LEASE: (&str, &str, u32) = ("", "s", 0);
 
+/// The IDs of processed entries. During a stop, the reclaimer reads them, because their thread may hang in a later call.
+pub(super) type UnackedIds = Mutex<Vec<StreamId>>;
+
 /// The state that the lanes and the reclaimer of a queue consumer share.
 #[derive(Debug)]
 pub(crate) struct GroupContext {
@@ -41,6 +44,10 @@ pub(crate) struct GroupContext {
     crosses_slots: AtomicBool,
     /// The number of retries that this instance has scheduled.
     pub(super) scheduled_retries: AtomicU64,
+    /// The buffer of each lane and worker.
+    ack_buffers: Mutex<Vec<(LaneId, Weak<UnackedIds>)>>,
+    /// Set once the reclaimer has acknowledged buffered IDs.
+    pub(super) has_reclaimer_acked: AtomicBool,
     /// The latest checkpoint of each lane.
     checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
     /// The number of lost messages already reported for each lane.
@@ -81,10 +88,27 @@ impl GroupContext {
             lanes: GroupLanes::default(),
             crosses_slots: AtomicBool::default(),
             scheduled_retries: AtomicU64::default(),
+            ack_buffers: Mutex::default(),
+            has_reclaimer_acked: AtomicBool::default(),
             checkpoints: Mutex::default(),
             reported_losses: Mutex::default(),
             deletions: Mutex::default(),
         }
+    }
+
+    /// Returns a new buffer, which [`unacked`](Self::unacked) includes until it is dropped.
+    pub(super) fn register_ack_buffer(&self, lane: LaneId) -> Arc<UnackedIds> {
+        let (ids, mut buffers) = (Arc::default(), self.ack_buffers.lock());
+        buffers.retain(|(_, ids)| ids.strong_count() > 0);
+        buffers.push((lane, Arc::downgrade(&ids)));
+        ids
+    }
+
+    /// Returns the buffered IDs of a lane and its workers.
+    pub(super) fn unacked(&self, lane: LaneId) -> BTreeSet<StreamId> {
+        let buffers = self.ack_buffers.lock();
+        let own = (buffers.iter()).filter_map(|(of, ids)| ids.upgrade().filter(|_| *of == lane));
+        own.flat_map(|ids| ids.lock().clone()).collect()
     }
 
     /// Returns whether acknowledging an entry of a partition also deletes it.

@@ -1,10 +1,10 @@
 //! The reclaimer task: resets the idle time of in-flight entries and claims the pending entries
-//! of dead members. It never reads messages or calls handlers.
+//! of dead members. During a stop, it also sends the acknowledgements of threads that are still in a call. It never reads messages or calls handlers.
 //!
 //! `orphans` claims entries, and `client` is its connection.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::{Duration, Instant},
 };
 
@@ -13,6 +13,7 @@ use self::{
     orphans::OrphanClaimer,
 };
 use super::{
+    acks::MAX_ACKS_PER_REQUEST,
     context::GroupContext,
     gap_check::{CheckScope, check_group},
     in_flight::InFlight,
@@ -25,7 +26,7 @@ use crate::{
     error::Result,
     net::{PooledConnection, STOP},
     runtime::{LogThrottle, clock, log},
-    scripts::KEEP_ALIVE,
+    scripts::{ACK, EvalMode, KEEP_ALIVE},
     wire::StreamId,
 };
 
@@ -76,6 +77,12 @@ impl Reclaimer {
     fn run_once(&mut self) -> Result<()> {
         let lanes = self.client.group().lanes.all();
         for in_flight in &lanes {
+            if self.lease.mailbox().is_closing()
+                && let Err(e) = acknowledge_buffered(&mut self.client, in_flight)
+            {
+                log::debug!("acknowledgement deferred: {e} ({})", self.client);
+                self.connection().on_error(&e);
+            }
             skip_node_failure(keep_alive(&mut self.client, in_flight))?;
         }
         let now = clock::now();
@@ -176,6 +183,23 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
         }
     }
     in_flight.mark_refreshed(at_ms);
+    Ok(())
+}
+
+/// Acknowledges the processed entries of a lane and its workers, without waiting for their running calls.
+fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
+    let (group, lane) = (Arc::clone(client.group()), in_flight.lane());
+    let ids: Vec<_> = group
+        .unacked(lane)
+        .iter()
+        .map(StreamId::to_string)
+        .collect();
+    for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
+        group.has_reclaimer_acked.store(true, SeqCst);
+        let ids: Vec<_> = ids.iter().map(String::as_str).collect();
+        let ack = group.command((&ACK, EvalMode::Eval), (lane, in_flight.stream()), &ids);
+        client.connection()?.query::<()>(&ack, group.env.timeout)?;
+    }
     Ok(())
 }
 
