@@ -71,13 +71,13 @@ impl DeliveryInfo {
     }
 
     /// Returns the total deliveries across all retries.
-    pub(super) fn deliveries(&self, failures: &FailureSummary<'_>) -> u32 {
+    pub(super) fn deliveries(&self, failures: &FailureSummary) -> u32 {
         let earlier = self.origin.deliveries.saturating_add(self.prior_deliveries);
         earlier.saturating_add(failures.deliveries)
     }
 
     /// Returns the time of the first failure, in Unix milliseconds on the client's clock.
-    pub(super) fn failed_since_ms(&self, failures: &FailureSummary<'_>) -> u64 {
+    pub(super) fn failed_since_ms(&self, failures: &FailureSummary) -> u64 {
         match self.origin.since_ms {
             0 => {
                 let ago = clock::now().duration_since(failures.since).as_millis() as u64;

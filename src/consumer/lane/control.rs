@@ -397,6 +397,26 @@ impl Control {
             io.disconnect();
             return;
         }
+        let state = self.report_failure(e, state);
+        let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
+        if !reusable || io.is_outstanding() {
+            io.disconnect();
+        }
+        // The circuit breaker already delays failed connects. A long-lived connection is replaced
+        // immediately.
+        let at_once = match e.kind() {
+            _ if e.is_node_failure() => false,
+            ErrorKind::Connect => true,
+            ErrorKind::Io | ErrorKind::Timeout => !(short && self.short_lived.replace(true)),
+            _ => false,
+        };
+        if !at_once {
+            self.sleep(jittered(RETRY_DELAY));
+        }
+    }
+
+    /// Logs and counts a failed request. Reports and returns `state`, or else the state that the error implies.
+    pub(crate) fn report_failure(&self, e: &Error, state: Option<LaneState>) -> LaneState {
         let is_full = e.server_code() == Some("DEADLETTERSFULL");
         if is_full {
             self.env.counters.record_dead_letters_full();
@@ -413,21 +433,7 @@ impl Control {
             self.outage.borrow_mut(),
             "request failed, retrying: {e} (event=read_failed {self}){suppressed}"
         );
-        let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
-        if !reusable || io.is_outstanding() {
-            io.disconnect();
-        }
-        // The circuit breaker already delays failed connects. A long-lived connection is replaced
-        // immediately.
-        let at_once = match e.kind() {
-            _ if e.is_node_failure() => false,
-            ErrorKind::Connect => true,
-            ErrorKind::Io | ErrorKind::Timeout => !(short && self.short_lived.replace(true)),
-            _ => false,
-        };
-        if !at_once {
-            self.sleep(jittered(RETRY_DELAY));
-        }
+        state
     }
 
     /// Calls the `on_gap` hook, if there is one.

@@ -31,7 +31,7 @@ impl StoredDeadLetter {
 }
 
 /// A message's failures so far, as stored in its dead letter.
-pub(crate) struct FailureSummary<'a> {
+pub(crate) struct FailureSummary {
     /// Retries made by the error policy.
     pub(crate) attempts: u32,
     /// Whether the handler requested the retry, which then uses no attempt.
@@ -40,12 +40,12 @@ pub(crate) struct FailureSummary<'a> {
     pub(crate) deliveries: u32,
     pub(crate) since: Instant,
     pub(crate) until: Instant,
-    pub(crate) error: &'a str,
+    pub(crate) error: String,
     /// The reason to store, unless the entry is malformed or lacks its payload.
     pub(crate) reason: DeadLetterReason,
 }
 
-impl FailureSummary<'_> {
+impl FailureSummary {
     /// Returns the attempts that a scheduled retry adds to those of earlier ones.
     pub(crate) fn used_attempts(&self) -> u32 {
         self.attempts.saturating_add((!self.is_deferred).into())
@@ -62,7 +62,7 @@ pub(crate) struct FailedMessage<'a> {
     pub(crate) record: IndexEntry,
     /// The message's fields in order, up to the field limit.
     pub(crate) fields: Vec<Field>,
-    pub(crate) failures: &'a FailureSummary<'a>,
+    pub(crate) failures: &'a FailureSummary,
     /// The delay of an out-of-order retry; `None` to dead-letter the message.
     pub(crate) retry_after: Option<Duration>,
     /// The message's ID before any replay.
@@ -77,7 +77,7 @@ impl<'a> FailedMessage<'a> {
         control: &Control,
         context: &MessageContext,
         index: usize,
-        failures: &'a FailureSummary<'a>,
+        failures: &'a FailureSummary,
         retry_after: Option<Duration>,
     ) -> Self {
         let record = batch.records()[index];
@@ -131,7 +131,7 @@ impl<'a> FailedMessage<'a> {
                 last: self.record.id,
                 attempts: failures.attempts,
                 deliveries: failures.deliveries,
-                error: failures.error,
+                error: &failures.error,
                 consumer: &control.spec().consumer,
                 reason: self.reason(),
                 omitted: (self.record.pairs as usize).saturating_sub(MAX_FIELDS),

@@ -52,6 +52,8 @@ pub(crate) struct RetryState {
     /// Whether a blocked message is retried at a fixed interval, to resume soon after back pressure ends.
     skips_backoff: bool,
     blocked_since: Option<Instant>,
+    /// Set if the message has failed, and storing its dead letter was interrupted.
+    rejected: Option<Box<FailureSummary>>,
 }
 
 /// The messages covered by one handler call.
@@ -200,7 +202,16 @@ impl Dispatcher {
         control: &Control,
     ) -> Step {
         self.attempts = mem::take(attempts);
-        let result = self.deliver_each(tracker, io, batch, control);
+        let result = match self.attempts.rejected.take() {
+            None => self.deliver_each(tracker, io, batch, control),
+            Some(failures) => (|| {
+                if batch.needs_payload(0) {
+                    fetch_payloads(tracker, io, batch, control, 0)?;
+                }
+                self.context.start_call(self.attempts.calls);
+                self.reject(tracker, io, batch, control, 0..1, (*failures, None))
+            })(),
+        };
         *attempts = mem::take(&mut self.attempts);
         result
     }
@@ -600,29 +611,40 @@ impl Dispatcher {
             deliveries: calls - u32::from(is_poison),
             since,
             until: clock::now(),
-            error: &unwind::safe_to_string(&failure),
+            error: unwind::safe_to_string(&failure),
             reason: match action {
                 _ if is_poison => DeadLetterReason::Deliveries,
                 Some(Action::DeadLetter) => DeadLetterReason::Handler,
                 _ => DeadLetterReason::Retries,
             },
         };
-        for index in start..start + messages {
+        let range = start..start + messages;
+        self.reject(tracker, io, batch, control, range, (failures, retry_after))?;
+        Ok(start + messages)
+    }
+
+    /// Stores the dead letters of the messages in `range`, or their retries if there is a delay.
+    fn reject(
+        &mut self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        range: Range<usize>,
+        (failures, retry_after): (FailureSummary, Option<Duration>),
+    ) -> Step {
+        let attempt = self.context.attempt.load(Relaxed);
+        let failures = &*self.attempts.rejected.insert(Box::new(failures));
+        for index in range.clone() {
             let message =
-                FailedMessage::new(batch, control, &self.context, index, &failures, retry_after);
+                FailedMessage::new(batch, control, &self.context, index, failures, retry_after);
             if let Some(stored) = tracker.reject(io, batch, control, &message)? {
-                self.log.lock().report_dead_letter(
-                    control,
-                    batch.bytes(),
-                    &message,
-                    stored,
-                    attempt,
-                );
+                let mut log = self.log.lock();
+                log.report_dead_letter(control, batch.bytes(), &message, stored, attempt);
             }
         }
         self.reset_attempts(control);
-        advance(tracker, io, batch, control, start + messages)?;
-        Ok(start + messages)
+        advance(tracker, io, batch, control, range.end)
     }
 
     /// Returns the action for a failure, or `None` if the error policy decides.

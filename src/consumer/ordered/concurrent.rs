@@ -35,6 +35,9 @@ const LOOK_AHEAD_READS: usize = 32;
 /// The minimum look-ahead, in messages per worker.
 const LOOK_AHEAD_PER_WORKER: usize = 4;
 
+/// Spreads the retries of dead letters that do not fit, so that each waiting message adds up to this delay.
+const DEAD_LETTER_SPACING_MS: u64 = 5;
+
 /// The worker number under which a lane reports the messages that wait in its window.
 const WINDOW_STATS: u32 = u32::MAX;
 
@@ -350,7 +353,8 @@ impl Tracker for KeyedTask {
         Err(Interruption::RetryAfter(delay))
     }
 
-    /// Stores the dead letter without a position, because earlier messages may be unprocessed.
+    /// Stores the dead letter without a position, because earlier messages may be unprocessed. If the stream is full,
+    /// returns the message to the window.
     fn reject(
         &mut self,
         io: &mut LaneIo,
@@ -373,10 +377,17 @@ impl Tracker for KeyedTask {
                 PositionCommit::Stored => Ok(stored),
                 _ => Err(commit_error(result)),
             });
-            let stored = stored.map_err(|e| {
-                control.error_at(store.dead_letters_key(), e.with_operation(OPERATION))
-            })?;
-            wait_for_dead_letter(io, control).map(|()| stored)
+            let key = store.dead_letters_key();
+            match stored.map_err(|e| control.error_at(key, e.with_operation(OPERATION))) {
+                Err(e) if e.server_code() == Some("DEADLETTERSFULL") => Ok(Err(e)),
+                Err(e) => Err(e),
+                stored => wait_for_dead_letter(io, control).map(|()| stored),
+            }
+        })?;
+        let stored = stored.map_err(|e| {
+            control.report_failure(&e, None);
+            let spread = DEAD_LETTER_SPACING_MS * self.shared.lock().blocked.len() as u64;
+            Interruption::RetryAfter(RETRY_DELAY + Duration::from_millis(fastrand::u64(..=spread)))
         })?;
         control.mark_recovered();
         Ok(stored)
