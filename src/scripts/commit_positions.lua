@@ -3,7 +3,7 @@
 --
 -- KEYS: 1 position hash, 2 metadata hash, 3 ownership hash, 4 expiry set.
 -- ARGV: 1 lease token, 2 expiry mode (see prelude/lease.lua), then for each partition its number,
---   position value and ordinal (or empty).
+--   position value, ordinal (or empty) and processed ranges (or empty).
 -- Reply: one character per partition: `d` committed, `m` lease missing, `o` owned by another
 --   instance, `r` reset pending, `b` behind the stored position.
 local positions_key, meta_key, owners_key, expiries_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
@@ -18,7 +18,7 @@ local function is_behind(value, stored)
   return is_valid_position(stored) and id_less(value, stored)
 end
 local partitions, fields = {}, {}
-for i = 3, #ARGV, 3 do
+for i = 3, #ARGV, 4 do
   partitions[#partitions + 1] = ARGV[i]
   fields[#fields + 1] = ARGV[i]
   fields[#fields + 1] = '__reset:' .. ARGV[i]
@@ -32,9 +32,9 @@ if not has_field_ttl then
   end
 end
 local current = redis.call('HMGET', positions_key, unpack(fields))
-local results, new_positions, new_ordinals = {}, {}, {}
+local results, new_positions, new_meta = {}, {}, {}
 for i, partition in ipairs(partitions) do
-  local value, ordinal = ARGV[3 * i + 1], ARGV[3 * i + 2]
+  local value, ordinal, processed = ARGV[4 * i], ARGV[4 * i + 1], ARGV[4 * i + 2]
   local stored, reset = current[2 * i - 1], current[2 * i]
   if not owners[i] then
     results[i] = 'm'
@@ -51,11 +51,15 @@ for i, partition in ipairs(partitions) do
       new_positions[#new_positions + 1] = value
     end
     if ordinal ~= '' then
-      new_ordinals[#new_ordinals + 1] = partition .. ':ordinal'
-      new_ordinals[#new_ordinals + 1] = ordinal
+      new_meta[#new_meta + 1] = partition .. ':ordinal'
+      new_meta[#new_meta + 1] = ordinal
+    end
+    if processed ~= '' then
+      new_meta[#new_meta + 1] = partition .. ':processed'
+      new_meta[#new_meta + 1] = value .. ' ' .. processed
     end
   end
 end
 if #new_positions > 0 then redis.call('HSET', positions_key, unpack(new_positions)) end
-if #new_ordinals > 0 then redis.call('HSET', meta_key, unpack(new_ordinals)) end
+if #new_meta > 0 then redis.call('HSET', meta_key, unpack(new_meta)) end
 return table.concat(results)

@@ -186,9 +186,15 @@ impl ReadHistory {
             return;
         };
         let fields = batch.index().last_fields(batch.bytes());
+        self.record_entry((id, fields.map(fingerprint)));
+    }
+
+    /// Records an entry on which the lane's progress depends.
+    #[inline]
+    pub(crate) fn record_entry(&self, (id, fingerprint): (StreamId, Option<u64>)) {
         self.state.lock().advance(Anchor {
             id,
-            fingerprint: fields.map(fingerprint),
+            fingerprint,
             was_read: true,
         });
     }

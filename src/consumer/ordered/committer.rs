@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{
     checkpoint::PositionCheckpoint,
     gap_check::ReadPosition,
+    processed::ProcessedRanges,
     resets::LaneResets,
     store::{LoadedPosition, PositionCommit, PositionStore, StoredMarker},
 };
@@ -150,11 +151,12 @@ impl Committer {
         self.discard_uncommitted();
         if let Some(common) = common {
             let is_unverified = std::mem::take(&mut self.has_unverified_commits);
-            if common < self.position().id {
+            let is_behind = common < self.position().id;
+            if is_behind {
                 self.writer.store_committed(common, None);
-                if is_unverified || !self.shares_history(control) {
-                    self.max_loaded = Some(common);
-                }
+            }
+            if is_unverified || is_behind && !self.shares_history(control) {
+                self.max_loaded = Some(common);
             }
         }
         if let Some(marker) = self.resets.take() {
@@ -215,7 +217,13 @@ impl Committer {
 
     /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
     /// takes precedence, and is committed before the next read. Blocks for a few round trips.
-    pub(super) fn load(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+    ///
+    /// Returns the processed ranges, unless a reset or a failover may have invalidated them.
+    pub(super) fn load(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+    ) -> Result<ProcessedRanges> {
         let (p, slack) = (control.partition(), control.settings().read_timeout);
         let connection = fetcher.io.connection("load position")?;
         let loaded = self.store.load(connection, p..p + 1, slack)?;
@@ -262,9 +270,10 @@ impl Committer {
                 self.set(known.id, known.ordinal);
             }
         }
+        let is_valid = self.pending_reset.is_none() && self.max_loaded.is_none();
         (self.pending_commit, self.max_loaded) = (None, None);
         self.seek(fetcher, control);
-        Ok(())
+        Ok(loaded.processed.filter(|_| is_valid).unwrap_or_default())
     }
 
     pub(super) fn has_mark(&self) -> bool {

@@ -2,9 +2,13 @@
 //!
 //! The lane adds each read to its [`Window`], and reads again until that is full. A worker takes one message for
 //! one handler call. Instead of waiting for a retry, it returns the message to the window. Only the lane moves the
-//! position, between its reads.
+//! position and lists the [processed ranges](super::processed), between its reads.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 
@@ -12,15 +16,17 @@ use super::{
     committer::{Committer, commit_error, wait_for_dead_letter},
     crash_counts::CrashCounts,
     gap_check::ReadPosition,
+    processed::ProcessedRanges,
     store::{PositionCommit, PositionStore},
     window::Window,
 };
 use crate::{
+    commands::{Presence, find_entry, fingerprint},
     config::ResolvedSettings,
     consumer::lane::{
-        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption, LOST, LaneIo,
-        LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step, StoredDeadLetter,
-        Task, Tracker, WorkerPool, retry, set_counted,
+        CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption,
+        LOST, LaneIo, LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step,
+        StoredDeadLetter, Task, Tracker, WorkerPool, retry, set_counted,
     },
     error::Result,
     message::IndexEntry,
@@ -45,6 +51,8 @@ const WINDOW_STATS: u32 = u32::MAX;
 #[derive(Default)]
 struct Shared {
     window: Window,
+    /// When to list the processed ranges, if they have changed. Listing visits every message, so it is delayed.
+    list_at: Option<Instant>,
     /// The lane needs all calls to end.
     is_suspended: bool,
     /// A worker saw the fence expire. The lane must reload the position, even if the lease was renewed since.
@@ -128,8 +136,32 @@ impl WindowSender {
         }
     }
 
+    /// Starts a session at the committer's position. Skips the `earlier` ranges if the stream has their anchor.
+    pub(super) fn open(
+        &self,
+        io: &mut LaneIo,
+        control: &Control,
+        committer: &mut Committer,
+        mut earlier: ProcessedRanges,
+    ) -> Result<()> {
+        let (c, timeout) = (io.connection("load position")?, control.env().timeout);
+        let anchor = (earlier.anchor.0, Some(earlier.anchor.1));
+        if !earlier.ranges.is_empty()
+            && find_entry(c, control.key(), anchor, true, timeout)? == Presence::Identical
+        {
+            control.spec().history.record_entry(anchor); // A failover that loses it invalidates the ranges.
+        } else {
+            earlier = ProcessedRanges::default();
+        }
+        *committer.store().processed(control.partition()) = earlier.clone();
+        let (id, ordinal) = (committer.position().id, committer.base());
+        (self.shared.lock().window).start(ReadPosition { id, ordinal }, earlier);
+        Ok(())
+    }
+
+    /// See [`Window::is_empty`].
     pub(super) fn is_empty(&self) -> bool {
-        self.shared.lock().window.oldest().is_none()
+        self.shared.lock().window.is_empty()
     }
 
     /// See [`Window::only_waits`].
@@ -159,7 +191,11 @@ impl WindowSender {
         }
         if let Some(id) = batch.index().last() {
             let ordinal = committer.ordinal(batch.index().read());
-            window.set_end(ReadPosition { id, ordinal });
+            let last = batch.index().last_fields(batch.bytes()).map(|f| (id, f));
+            let unfiltered =
+                || (batch.records().last()).map(|r| (r.id, r.extract(batch.bytes()).1));
+            let anchor = last.or_else(unfiltered).map(|(id, f)| (id, fingerprint(f)));
+            window.end_read(ReadPosition { id, ordinal }, anchor);
         }
     }
 
@@ -168,17 +204,28 @@ impl WindowSender {
         self.shared.lock().window.set_end(end);
     }
 
-    /// Offers the messages that are ready. Returns the new position if it can move.
-    pub(super) fn advance(&self, control: &Control) -> Option<ReadPosition> {
-        let mut shared = self.shared.lock();
+    /// Offers the messages that are ready, and passes the workers' progress to the committer.
+    pub(super) fn advance(&self, control: &Control, committer: &mut Committer) {
+        let shared = &mut *self.shared.lock();
         shared.offer(&self.workers.lane, control);
         let is_valid = !shared.has_expired && control.resources().fence.is_valid_strict();
         if !is_valid || control.has_signal(RESET | LOST) {
-            return None;
+            return;
         }
-        let position = shared.window.advance(control.env().arena_bytes());
-        control.stats().set_held_by(shared.window.oldest());
-        position
+        let (window, now) = (&mut shared.window, clock::now());
+        let has_changed = window.advance(control.env().arena_bytes());
+        if has_changed {
+            shared.list_at.get_or_insert(now + CHECK_INTERVAL);
+        }
+        let due = (shared.list_at).take_if(|at| shared.is_suspended || *at <= now);
+        if due.is_some() {
+            window.list_processed(&mut committer.store().processed(control.partition()));
+        }
+        if has_changed || due.is_some() && window.oldest().is_some() {
+            // An unchanged position is committed again, with the new ranges.
+            committer.advance(window.position().id, window.position().ordinal);
+        }
+        control.stats().set_held_by(window.oldest());
     }
 
     /// While suspended, workers take no messages.
@@ -197,7 +244,7 @@ impl WindowSender {
         shared.window.clear();
         shared.blocked.clear();
         shared.clear_report();
-        shared.has_expired = false;
+        (shared.has_expired, shared.list_at) = (false, None);
         control.stats().set_held_by(None);
     }
 }
@@ -251,9 +298,8 @@ impl Task for KeyedTask {
         let (mut shared, stats) = (self.shared.lock(), control.stats());
         self.taken = None;
         shared.has_expired |= has_expired;
-        let mut can_advance = false;
         if self.is_processed {
-            can_advance = shared.window.finish(sequence);
+            shared.window.finish(sequence);
             shared.set_blocked(sequence, None);
         } else if let Some(delay) = retry_delay {
             shared.window.put_back(sequence, retry, clock::after(delay));
@@ -268,7 +314,7 @@ impl Task for KeyedTask {
         drop(shared);
         stats.set_state(LaneState::Running, "");
         stats.set_failed_calls(0);
-        if can_advance || has_expired {
+        if self.is_processed || has_expired {
             control.spec().interrupt.wake();
         }
     }

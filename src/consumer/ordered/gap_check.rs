@@ -3,7 +3,7 @@
 use crate::{commands::StreamInfo, consumer::lane::GapCause, wire::StreamId};
 
 /// A read position and its ordinal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct ReadPosition {
     /// The last ID read.
     pub(crate) id: StreamId,

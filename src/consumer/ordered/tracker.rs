@@ -9,6 +9,7 @@ use super::{
     gap_check::ReadPosition,
     gap_detector::GapDetector,
     mark::MarkStore,
+    processed::ProcessedRanges,
     replays::{ReplayLane, ReplayScan, ReplaySignal},
     start::Positions,
     transactions::{Source, Transactions},
@@ -95,8 +96,15 @@ impl PositionTracker {
         let (settings, scope) = (control.settings(), &control.resources().hooks.transactions);
         self.committer.seek(fetcher, control);
         self.connect(&mut fetcher.io, control)?;
+        let mut processed = ProcessedRanges::default();
         if settings.commit != Commit::Never && (!self.is_loaded.get() || scope.is_some()) {
-            self.committer.load(fetcher, control)?;
+            processed = self.committer.load(fetcher, control)?;
+        }
+        if let Some(window) = &self.window {
+            if self.is_loaded.get() {
+                processed.clone_from(&self.committer.store().processed(control.partition()));
+            }
+            window.open(&mut fetcher.io, control, &mut self.committer, processed)?;
         }
         if let Some(scope) = scope {
             let new = || Box::new(Transactions::new(scope, control));
@@ -232,8 +240,8 @@ impl PositionTracker {
 impl PositionTracker {
     /// Moves the position past the messages that the workers have processed.
     fn follow_workers(&mut self, control: &Control) {
-        if let Some(to) = self.window.as_ref().and_then(|w| w.advance(control)) {
-            self.committer.advance(to.id, to.ordinal);
+        if let Some(window) = &self.window {
+            window.advance(control, &mut self.committer);
         }
     }
 
@@ -389,14 +397,8 @@ impl Reader for PositionTracker {
         batch: &FetchedBatch,
         _: &Control,
     ) -> Step<bool> {
-        match &self.window {
-            // If all entries were filtered out and the window is empty, the lane moves the position itself.
-            Some(window) if !batch.records().is_empty() || !window.is_empty() => {
-                window.push(batch, &self.committer);
-                Ok(true)
-            }
-            _ => Ok(false),
-        }
+        (self.window.iter()).for_each(|w| w.push(batch, &self.committer));
+        Ok(self.window.is_some())
     }
 
     #[inline]

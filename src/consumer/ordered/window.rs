@@ -1,7 +1,7 @@
-//! The look-ahead of a partition under `concurrency`: the messages that were read and are after the position.
+//! The look-ahead of a partition under `concurrency`: the messages that were read and are not processed.
 //!
 //! The messages of a key form a chain, of which only the oldest unprocessed one can be taken. Each message has a
-//! sequence number that is never reused.
+//! sequence number that is never reused. All entries between two unprocessed messages are processed.
 
 use std::{
     cmp::Reverse,
@@ -12,20 +12,24 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::gap_check::ReadPosition;
+use super::{gap_check::ReadPosition, processed::ProcessedRanges};
 use crate::{consumer::lane::RetryState, message::IndexEntry, wire::StreamId};
 
 #[derive(Default)]
 pub(super) struct Window {
-    /// In stream order.
+    /// In stream order. Includes processed messages until [`advance`](Self::advance) removes them.
     slots: VecDeque<Slot>,
-    /// The sequence number of the first slot.
-    first: u64,
-    /// The fields of the messages, after `unused` bytes of removed ones.
+    next_sequence: u64,
+    /// The fields of the messages.
     bytes: Vec<u8>,
-    unused: usize,
-    /// The number of bytes that were ever removed from `bytes`.
-    removed_bytes: usize,
+    /// The number of unprocessed messages and their size in bytes.
+    size: (usize, usize),
+    /// The position once all messages are processed.
+    end: ReadPosition,
+    /// The ranges of the previous owner, and the latest anchor.
+    earlier: ProcessedRanges,
+    /// Whether entries were read or processed since the last [`advance`](Self::advance).
+    has_changed: bool,
     /// The end of each key's chain, by the hash of the key. A collision only reduces concurrency.
     newest: HashMap<u64, u64>,
     /// The messages that can be taken for their first call.
@@ -37,9 +41,10 @@ pub(super) struct Window {
 }
 
 struct Slot {
+    sequence: u64,
     /// Its offsets are relative to `start`.
     record: IndexEntry,
-    /// The offset of its fields, counting removed bytes.
+    /// The offset of its fields.
     start: usize,
     len: usize,
     key: Option<u64>,
@@ -48,8 +53,8 @@ struct Slot {
     is_taken: bool,
     is_processed: bool,
     retry: RetryState,
-    /// The position once this message and all before it are processed. It includes following filtered entries.
-    position: ReadPosition,
+    /// The position while this is the oldest unprocessed message.
+    before: ReadPosition,
 }
 
 /// A message that a worker must [finish](Window::finish) or [return](Window::put_back).
@@ -61,9 +66,19 @@ pub(super) struct Taken<'a> {
 }
 
 impl Window {
-    /// Returns the number of messages and their size in bytes, including processed ones after an unprocessed one.
+    /// Starts an empty window at `position`. The messages in `earlier` are skipped.
+    pub(super) fn start(&mut self, position: ReadPosition, earlier: ProcessedRanges) {
+        (self.end, self.earlier) = (position, earlier);
+    }
+
+    /// Returns the number of unprocessed messages and their size in bytes.
     pub(super) fn size(&self) -> (usize, usize) {
-        (self.slots.len(), self.bytes.len() - self.unused)
+        self.size
+    }
+
+    /// Returns `true` if the last [`advance`](Self::advance) has moved the position past all entries.
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty() && !self.has_changed
     }
 
     /// Returns the ID of the first message, which is unprocessed after [`advance`](Self::advance).
@@ -71,9 +86,13 @@ impl Window {
         self.slots.front().map(|slot| slot.record.id)
     }
 
-    /// Appends a copy of a message of `reply`.
+    /// Appends a copy of a message of `reply`, unless the previous owner has processed it.
     pub(super) fn push(&mut self, reply: &[u8], record: &IndexEntry, ordinal: Option<u64>) {
-        let sequence = self.first + self.slots.len() as u64;
+        let (id, sequence) = (record.id, self.next_sequence);
+        let before = mem::replace(&mut self.end, ReadPosition { id, ordinal });
+        if self.earlier.contains(id) {
+            return;
+        }
         let (record, bytes) = record.extract(reply);
         let key = (record.key.len > 0).then(|| xxh3_64(record.key.of(bytes)));
         let previous = key.and_then(|key| self.newest.insert(key, sequence));
@@ -82,33 +101,40 @@ impl Window {
             None => self.ready.push(Reverse(sequence)),
         }
         self.slots.push_back(Slot {
+            sequence,
             record,
-            start: self.removed_bytes + self.bytes.len(),
+            start: self.bytes.len(),
             len: bytes.len(),
             key,
             next: None,
             is_taken: false,
             is_processed: false,
             retry: RetryState::default(),
-            position: ReadPosition {
-                id: record.id,
-                ordinal,
-            },
+            before,
         });
         self.bytes.extend_from_slice(bytes);
+        self.size = (self.size.0 + 1, self.size.1 + bytes.len());
+        self.next_sequence += 1;
     }
 
-    /// Sets the position that follows the last message.
+    /// Call after the messages of a read were pushed. `anchor` is its last entry that has a fingerprint.
+    pub(super) fn end_read(&mut self, end: ReadPosition, anchor: Option<(StreamId, u64)>) {
+        self.earlier.anchor = self.earlier.anchor.max(anchor.unwrap_or_default());
+        (self.end, self.has_changed) = (end, true);
+    }
+
+    /// Records that the cursor has moved without a read.
     pub(super) fn set_end(&mut self, end: ReadPosition) {
-        if let Some(slot) = self.slots.back_mut() {
-            slot.position = end;
+        if mem::replace(&mut self.end, end).id > end.id {
+            self.earlier = ProcessedRanges::default(); // The stream was replaced.
         }
     }
 
     /// Returns `true` if every unprocessed message up to `last` waits for a retry or is behind one.
     pub(super) fn only_waits(&self, last: StreamId) -> bool {
         let len = self.slots.partition_point(|slot| slot.record.id <= last);
-        (self.ready.peek()).is_none_or(|oldest| oldest.0 >= self.first + len as u64)
+        let next = (self.slots.get(len)).map_or(self.next_sequence, |slot| slot.sequence);
+        (self.ready.peek()).is_none_or(|oldest| oldest.0 >= next)
             && !self.slots.range(..len).any(|slot| slot.is_taken)
     }
 
@@ -130,13 +156,14 @@ impl Window {
         } else {
             self.ready.pop()?.0
         };
-        let slot = &mut self.slots[(sequence - self.first) as usize];
+        let slot = self.slot(sequence)?;
         slot.is_taken = true;
+        let bytes = slot.start..slot.start + slot.len;
         Some(Taken {
             sequence,
             record: slot.record,
-            bytes: &self.bytes[slot.start - self.removed_bytes..][..slot.len],
             retry: mem::take(&mut slot.retry),
+            bytes: &self.bytes[bytes],
         })
     }
 
@@ -148,46 +175,66 @@ impl Window {
         }
     }
 
-    /// Marks a message as processed, which releases its key. Returns `true` if it held the position.
-    pub(super) fn finish(&mut self, sequence: u64) -> bool {
+    /// Marks a message as processed, which releases its key.
+    pub(super) fn finish(&mut self, sequence: u64) {
         let Some(slot) = self.slot(sequence) else {
-            return false;
+            return;
         };
         (slot.is_taken, slot.is_processed) = (false, true);
+        let len = slot.len;
         match (slot.next, slot.key) {
             (Some(next), _) => self.ready.push(Reverse(next)),
             (None, Some(key)) => _ = self.newest.remove(&key),
             (None, None) => {}
         }
-        sequence == self.first
+        (self.size, self.has_changed) = ((self.size.0 - 1, self.size.1 - len), true);
     }
 
-    /// Removes the leading processed messages. Returns the new position if there were any.
-    pub(super) fn advance(&mut self, keep_bytes: usize) -> Option<ReadPosition> {
-        let mut position = None;
-        while let Some(slot) = self.slots.front().filter(|slot| slot.is_processed) {
-            (position, self.unused) = (Some(slot.position), self.unused + slot.len);
+    /// Removes the leading processed messages, and all others once they use half of the memory. Returns `true` if
+    /// entries were read or processed since the last call.
+    pub(super) fn advance(&mut self, keep_bytes: usize) -> bool {
+        while self.slots.front().is_some_and(|slot| slot.is_processed) {
             self.slots.pop_front();
-            self.first += 1;
         }
-        if self.unused > self.bytes.len() / 2 {
-            self.removed_bytes += self.unused;
-            self.bytes.drain(..mem::take(&mut self.unused));
-            self.bytes.shrink_to(keep_bytes.max(4 * self.bytes.len()));
+        if self.slots.len() > 2 * self.size.0 || self.bytes.len() > 2 * self.size.1 {
+            self.slots.retain(|slot| !slot.is_processed);
+            let mut end = 0;
+            for slot in &mut self.slots {
+                (self.bytes).copy_within(slot.start..slot.start + slot.len, end);
+                (slot.start, end) = (end, end + slot.len);
+            }
+            self.bytes.truncate(end);
+            self.bytes.shrink_to(keep_bytes.max(4 * end));
         }
-        position
+        mem::take(&mut self.has_changed)
+    }
+
+    /// Returns the position before the first message.
+    pub(super) fn position(&self) -> ReadPosition {
+        self.slots.front().map_or(self.end, |slot| slot.before)
+    }
+
+    /// Replaces `out` with the processed ranges, including those of the previous owner that the lane has not reached.
+    pub(super) fn list_processed(&self, out: &mut ProcessedRanges) {
+        let unprocessed = self.slots.iter().filter(|slot| !slot.is_processed);
+        let ends = unprocessed.clone().skip(1).map(|slot| slot.before.id);
+        let own = (unprocessed.map(|slot| slot.record.id)).zip(ends.chain([self.end.id]));
+        let earlier = (self.earlier.ranges.iter()).map(|r| (r.0.max(self.end.id), r.1));
+        out.anchor = self.earlier.anchor;
+        out.ranges.clear();
+        out.ranges.extend(own.chain(earlier).filter(|r| r.0 < r.1));
     }
 
     /// Discards all messages.
     pub(super) fn clear(&mut self) {
         *self = Self {
-            first: self.first + self.slots.len() as u64,
+            next_sequence: self.next_sequence,
             ..Self::default()
         };
     }
 
     fn slot(&mut self, sequence: u64) -> Option<&mut Slot> {
-        self.slots
-            .get_mut(sequence.checked_sub(self.first)? as usize)
+        let found = self.slots.binary_search_by_key(&sequence, |s| s.sequence);
+        self.slots.get_mut(found.ok()?)
     }
 }

@@ -4,12 +4,14 @@ mod reply;
 mod values;
 
 use std::{
+    collections::BTreeMap,
     fmt::{self, Write as _},
     ops::Range,
     sync::Arc,
     time::Duration,
 };
 
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::reply::{invalid_script_reply, parse_dead_letter_reply, parse_single_result};
@@ -17,6 +19,7 @@ pub(crate) use self::{
     reply::PositionCommit,
     values::{CommittedPosition, LoadedPosition, LoadedPositions, StoredMarker},
 };
+use super::processed::ProcessedRanges;
 use crate::{
     assignment::Lease,
     commands::{self, StreamInfo},
@@ -61,6 +64,8 @@ pub(crate) struct PositionStore {
     instance: InstanceId,
     /// Fences the writes.
     lease: Arc<Lease>,
+    /// Shared by all clones, and empty without `concurrency`.
+    processed: Arc<Mutex<BTreeMap<u32, ProcessedRanges>>>,
     flushes: u32,
     text: String,
 }
@@ -78,6 +83,7 @@ impl PositionStore {
             dead_letters_meta_key: keys.dead_letters_meta(topic, consumer).into_bytes().into(),
             instance: lease.token().instance(),
             lease: Arc::clone(lease),
+            processed: Arc::default(),
             flushes: 0,
             text: String::with_capacity(128),
         }
@@ -85,6 +91,13 @@ impl PositionStore {
 
     pub(crate) fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    /// Returns the ranges that each commit of this partition includes. Update them before the position.
+    pub(super) fn processed(&self, partition: u32) -> MappedMutexGuard<'_, ProcessedRanges> {
+        MutexGuard::map(self.processed.lock(), |all| {
+            all.entry(partition).or_default()
+        })
     }
 
     /// Returns `true` if a failover rolls back the positions together with `stream`.
@@ -115,11 +128,14 @@ impl PositionStore {
         let fields = fields.chain([
             KNOWN_PARTITIONS_FIELD.into(),
             has_mark_field(partitions.start),
+            format!("{}:processed", partitions.start),
         ]);
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
         let mut ordinals = commands::hmget(&self.meta_key, fields).run(connection, timeout)?;
         let positions = commands::hmget(self.key(), partitions).run(connection, timeout)?;
+        let processed = ordinals.pop().flatten();
+        let processed = processed.and_then(|p| ProcessedRanges::parse(&p, positions[0].as_ref()?));
         let has_mark = ordinals.pop().flatten().is_some_and(|value| value == b"1");
         let known_partitions = ordinals.pop().flatten();
         let positions = positions
@@ -141,6 +157,7 @@ impl PositionStore {
             .collect();
         Ok(LoadedPositions {
             has_mark,
+            processed,
             positions,
             known_partitions: known_partitions.and_then(|n| str::from_utf8(&n).ok()?.parse().ok()),
         })
@@ -232,7 +249,7 @@ impl PositionStore {
 
 // Commits use a fenced script. Encoding does not allocate.
 impl PositionStore {
-    /// Overwrites a position, even backwards, and deletes its reset marker. Blocks for one or two
+    /// Overwrites a position, even backwards, and deletes its reset marker and processed ranges. Blocks for one or two
     /// round trips.
     pub(crate) fn force_commit(
         &self,
@@ -245,7 +262,12 @@ impl PositionStore {
         let value = &self.value_of(position)[..];
         let (token, mode) = self.lease_args();
         let marker = marker.map_or(&b""[..], |m| &m.value);
-        let keys = (self.key(), &*self.ownership_key, &*self.expiries_key);
+        let keys = (
+            self.key(),
+            &*self.ownership_key,
+            &*self.expiries_key,
+            self.meta_key(),
+        );
         let args = (token, mode, partition, value, marker);
         let moved = SET_POSITION.invoke::<String>(connection, keys, args, timeout);
         moved
@@ -334,12 +356,12 @@ impl PositionStore {
     }
 
     fn encode_commit_script(
-        &self,
+        &mut self,
         eval: EvalMode,
         out: &mut Vec<u8>,
         positions: &[(u32, Position)],
     ) {
-        COMMIT_POSITIONS.begin(out, eval, 4, 2 + 3 * positions.len());
+        COMMIT_POSITIONS.begin(out, eval, 4, 2 + 4 * positions.len());
         resp::arg(out, &self.positions_key);
         resp::arg(out, &self.meta_key);
         resp::arg(out, &self.ownership_key);
@@ -351,6 +373,11 @@ impl PositionStore {
             resp::arg_number(out, u64::from(*p));
             self.value(out, *s);
             ordinal(out, *s);
+            self.text.clear();
+            if let Some(ranges) = self.processed.lock().get(p) {
+                let _ = write!(self.text, "{ranges}");
+            }
+            resp::arg(out, self.text.as_bytes());
         }
     }
 

@@ -1,6 +1,9 @@
 //! The positions and reset markers that the store loads.
 
-use crate::wire::{ResetMarker, StreamId};
+use crate::{
+    consumer::ordered::processed::ProcessedRanges,
+    wire::{ResetMarker, StreamId},
+};
 
 /// A stored position. The default is the start of the stream with an unknown ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -26,6 +29,8 @@ pub(crate) struct LoadedPositions {
     pub(crate) known_partitions: Option<u32>,
     /// Whether the last owner of the first requested partition stored a high-water mark.
     pub(crate) has_mark: bool,
+    /// The ranges that were committed with the position of the first requested partition.
+    pub(crate) processed: Option<ProcessedRanges>,
 }
 
 /// A reset marker with its raw value, which is compared on deletion so that a newer marker
