@@ -188,6 +188,27 @@ pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
     assert_eq!(case.calls.len(), 5);
 }
 
+pub fn waiting_for_room_occupies_no_worker(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let send = |body, key: &str| case.send(&Record::new("T", body).key(key).partition(0));
+    let keys = numbers(0..2 * WORKERS + 1);
+    let failed: Vec<_> = keys.iter().map(|key| send("dead", key)).collect();
+    let instance = case.start(|b| b.dead_letters_max_len(5));
+    case.calls.wait_for(failed.len());
+    instance.wait_for_rule(Rule::DeadLettersFull);
+    send("a", "other");
+    case.processed.wait_for(1);
+
+    let first = wait_for_dead_letters(&case.streams, &case.topic, 5);
+    let ids: Vec<_> = first.iter().map(|letter| letter.id).collect();
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    admin.delete(&ids).unwrap();
+    instance.finish();
+    let stored = first.into_iter().chain(case.dead_letters());
+    assert_eq!(sorted(stored.map(|l| l.first_id).collect()), failed);
+    assert_eq!(case.calls.len(), failed.len() + 1);
+}
+
 pub fn evicted_dead_letters_are_reported(mode: Mode) {
     let case = Case::new(mode, 1);
     case.redis("CONFIG SET stream-node-max-entries 5");

@@ -105,6 +105,44 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
     assert!(read_dead_letters(&case.streams, OTHER).is_empty());
 }
 
+/// The leases of the first process outlast the test, and the second has another name.
+pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: Mode) {
+    const CHILD: &str = "STREAMLANE_HUNG_CONSUMER";
+    if let Ok(job) = env::var(CHILD) {
+        let (url, topic) = job.split_once(' ').unwrap();
+        let streams = Streams::open(Settings::default().url(url)).unwrap();
+        let builder = mode.configure(streams.consumer(topic)).lease_ttl(HOUR);
+        let builder = builder.commit_interval(NEVER).shutdown_timeout(2 * SECOND);
+        let calls = Seen::default();
+        let record = calls.clone();
+        let handler = move |m: &Message<'_>| {
+            record.push(());
+            if m.body() == b"hang" {
+                thread::sleep(HOUR);
+            }
+            Ok(())
+        };
+        let _instance = Instance::start(mode, streams.clone(), builder, handler).unwrap();
+        calls.wait_for(21);
+        let _ = streams.stop();
+        process::exit(0);
+    }
+    let case = Case::new(mode, 1);
+    case.publish(0, &numbers(0..20));
+    case.publish(0, &["hang"]);
+    let job = format!("{} {}", case.server.url(), case.topic);
+    let mut child = Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
+    assert!(child.0.wait().unwrap().success());
+    let calls = case.restart();
+    let repeated = bodies(&calls);
+    // A transaction or a batch is unfinished as a whole.
+    if mode.is_transactional || mode.is_polled || mode.has_batch_handler && mode.is_queue() {
+        assert!(repeated.contains(&"hang"));
+    } else {
+        assert_eq!(repeated, ["hang"]);
+    }
+}
+
 pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
     let case = Case::new(mode, WORKERS);
     let topic = &case.topic;

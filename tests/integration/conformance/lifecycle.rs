@@ -80,6 +80,23 @@ pub fn stop_commits_processed_messages_and_starts_no_more_calls(mode: Mode) {
     assert_eq!(case.logged(&["WARN"]), [""; 0]);
 }
 
+/// Each round has more messages than the look-ahead of 32 reads.
+pub fn messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let configure = |b: ConsumerBuilder| b.batch_size(2).commit_interval(NEVER);
+    for round in 1..=3 {
+        case.send(&Record::new("T", "later").key("waiting").partition(0));
+        case.publish(0, &numbers(100 * (round - 1)..100 * round));
+        let pod = format!("pod{round}");
+        let instance = case.start_as(&pod, configure, case.handler()).unwrap();
+        case.processed.wait_for(100 * round as usize);
+        instance.stop();
+    }
+    assert_eq!(bodies(&case.processed.all()), sorted(numbers(0..300)));
+    case.consume(|b| b, |_| Ok(()));
+    assert_eq!(bodies(&case.processed.all()[300..]), ["later"; 3]);
+}
+
 pub fn error_of_a_cancelled_call_is_not_a_failure(mode: Mode) {
     let case = Case::new(mode, 1);
     let instance = case.start(|b| b.on_error(OnError::Skip));

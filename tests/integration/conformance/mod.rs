@@ -95,6 +95,10 @@ exceptions! { $
         "docs/work-queues.md", "are reported as blocked. Retries continue.";
     POOL_CONTINUES: pool pool_retry_lane double_pool,
         "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
+    NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
+        "docs/concurrency.md", "Without it, a partition has one handler call at a time, and a waiting message delays all later ones.";
+    QUEUE_WAITS_FOR_ROOM: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
+        "docs/concurrency.md", "In a work queue, a job that waits for room in a full dead-letter stream occupies its worker.";
     BATCHES_OF_ONE: keyed double_keyed,
         "docs/concurrency.md", "A batch handler receives one message at a time.";
     BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
@@ -186,6 +190,7 @@ promises! {
     dead_letters::replay_stays_unprocessed_while_it_blocks_or_stops except NEEDS_SERVER;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
+    dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, QUEUE_WAITS_FOR_ROOM;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
     dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
     dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
@@ -193,6 +198,7 @@ promises! {
 
     lifecycle::stop_interrupts_blocking_reads except NEEDS_SERVER;
     lifecycle::stop_commits_processed_messages_and_starts_no_more_calls except NEEDS_SERVER;
+    lifecycle::messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner except NEEDS_SERVER, NO_WINDOW;
     lifecycle::error_of_a_cancelled_call_is_not_a_failure except NEEDS_SERVER;
     lifecycle::handler_can_stop_its_own_consumer except NEEDS_SERVER, STOP_WAITS_FOR_A_BATCH;
     lifecycle::stop_interrupts_a_backoff except NEEDS_SERVER;
@@ -211,6 +217,7 @@ promises! {
     faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
     faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;
     faults::only_the_message_that_crashes_the_process_fails except NEEDS_SERVER;
+    faults::stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once except NEEDS_SERVER;
     faults::suspected_messages_wait_for_each_other_for_a_bounded_time except NEEDS_SERVER, ONE_POLLING_THREAD, ONE_RETRY_LANE;
     faults::only_the_owner_calls_the_handler_one_call_at_a_time except NEEDS_SERVER, NO_OWNERS;
     faults::position_ahead_of_the_stream_is_unhealthy_until_it_is_moved except NEEDS_SERVER;
@@ -275,7 +282,7 @@ mod live {
 
 /// The rows that move a position to a message within an entry, for the other ways to consume a packed topic.
 mod within_entry {
-    use super::{delivery, in_modes, policies};
+    use super::{delivery, in_modes, lifecycle, policies};
 
     macro_rules! rows {
         ($($module:ident::$row:ident;)+) => {$(
@@ -289,6 +296,11 @@ mod within_entry {
         policies::best_effort_skips_only_the_failed_message;
         policies::stopped_or_blocked_message_holds_up_later_ones;
     }
+    in_modes!(
+        next_owner,
+        lifecycle::messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner,
+        packed_keyed
+    );
 }
 
 /// Asserts that a file in `src` contains `quote`. Line breaks and comment markers are ignored.

@@ -72,15 +72,18 @@ fn keys_and_keyless_messages_use_all_workers_but_no_more() {
 
 /// Except for `hold`, more keys wait than there are workers.
 #[test]
-fn waiting_keys_delay_only_themselves_until_the_look_ahead_is_full() {
+fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
     const LOOK_AHEAD: usize = 64; // 32 reads of 2 messages.
     for (word, keys) in [("hold", 3), ("block", 9), ("later", 9), ("fail", 9)] {
         let case = keyed();
         let first = publish_keys(&case, ["first"])[0];
         let waiting: Vec<_> = (0..keys).map(|n| format!("{word} key{n}")).collect();
         let holder = publish_keys(&case, &waiting)[0];
-        case.send(&Record::new("T", "same key").key(&waiting[0]).partition(0));
-        let last = publish_keys(&case, numbers(0..100))[99];
+        publish_keys(&case, numbers(0..100));
+        for _ in 0..LOOK_AHEAD {
+            case.send(&Record::new("T", "same key").key(&waiting[0]).partition(0));
+        }
+        let last = publish_keys(&case, ["last"])[0];
         let (release, obey) = (Switch::default(), case.handler());
         let released = release.clone();
         let handler = move |m: &Message<'_>| if released.is_on() { Ok(()) } else { obey(m) };
@@ -90,7 +93,7 @@ fn waiting_keys_delay_only_themselves_until_the_look_ahead_is_full() {
         };
         let instance = case.start_as("a", configure, handler).unwrap();
 
-        let processed = 1 + LOOK_AHEAD - keys - 1;
+        let processed = 101;
         case.processed.wait_for(processed);
         wait_until_held(&instance, holder);
         wait_until("the commit", || position(&case) == Some(first));
@@ -100,7 +103,7 @@ fn waiting_keys_delay_only_themselves_until_the_look_ahead_is_full() {
             admin::consumers::ProgressState::CaughtUp
         );
         thread::sleep(3 * SHORT);
-        assert!(case.processed.len() <= processed + 1, "{word}");
+        assert_eq!(case.processed.len(), processed, "{word}");
         assert_eq!(
             (position(&case), case.attempts("same key")),
             (Some(first), vec![])
@@ -114,7 +117,7 @@ fn waiting_keys_delay_only_themselves_until_the_look_ahead_is_full() {
         wait_until("the last commit", || position(&case) == Some(last));
         let status = instance.streams.partitions().remove(0);
         assert_eq!((status.state, status.held_by), (LaneState::Running, None));
-        assert_eq!(case.processed.len(), keys + 102);
+        assert_eq!(case.processed.len(), keys + 102 + LOOK_AHEAD);
     }
 }
 
@@ -123,17 +126,18 @@ fn look_ahead_is_limited_in_bytes() {
     let case = keyed();
     let holder = publish_keys(&case, ["hold"])[0];
     for n in 0..100 {
-        let record = Record::new("T", "x".repeat(4096));
-        case.send(&record.key(n.to_string()).partition(0));
+        let key = if n < 50 { "other" } else { "hold" };
+        case.send(&Record::new("T", "x".repeat(4096)).key(key).partition(0));
     }
+    publish_keys(&case, ["last"]);
     let instance = case.start(|b| b.batch_bytes(4096).batch_size(10));
-    case.processed.wait_for(32);
+    case.processed.wait_for(50);
     wait_until_held(&instance, holder);
     thread::sleep(3 * SHORT);
-    assert!(case.processed.len() <= 32 + 10, "{}", case.processed.len());
+    assert_eq!(case.processed.len(), 50);
     case.gate.open();
     instance.finish();
-    assert_eq!(case.processed.len(), 101);
+    assert_eq!(case.processed.len(), 102);
 }
 
 #[test]
@@ -142,6 +146,9 @@ fn drain_and_stop_do_not_pass_a_waiting_message_or_repeat_dead_letters() {
     let ids = publish_keys(&case, ["a", "later", "dead x", "b", "dead y"]);
     case.send(&Record::new("Filtered", "").partition(0));
     let run = || {
+        // As after a crash before the commit.
+        let meta = format!("{}:meta", positions_key(&case.topic));
+        case.redis(&format!("HDEL {meta} 0:processed"));
         let instance = case.start(|b| b.filter(["T"]));
         wait_until("the dead letters", || {
             instance.total(|p| p.dead_lettered) == 2
@@ -176,6 +183,192 @@ fn drain_and_stop_do_not_pass_a_waiting_message_or_repeat_dead_letters() {
         }
     };
     assert_eq!(case.consume(|b| b, handler), 2);
+}
+
+/// Unless the stored ranges belong to the position and the stream, the processed message `b` runs again.
+#[test]
+fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
+    fn reset_to_position(case: &Case) {
+        let to = ResetTo::Id(position(case).unwrap());
+        let reset = case.streams.admin().reset(&case.topic, "c", to);
+        reset.force().apply().unwrap();
+    }
+    fn replace_stream(case: &Case, last: &str) {
+        let key = stream_key(&case.topic, 0);
+        case.redis(&format!("DEL {key}"));
+        for (id, body) in [("1-0", "a"), ("2-0", "later"), ("3-0", "b"), ("4-0", last)] {
+            case.redis(&format!("XADD {key} {id} t T k {body} b {body}"));
+        }
+    }
+    type Change = fn(&Case);
+    let changes: [(&str, Change, &[&str]); 8] = [
+        ("nothing", |_| {}, &["later"]),
+        (
+            "a reset to the same position",
+            reset_to_position,
+            &["b", "c", "later"],
+        ),
+        (
+            "a reset that the same instance has committed",
+            |case| {
+                reset_to_position(case);
+                let builder = Mode::named("ordered").configure(
+                    Streams::open(case.settings.clone().instance_name("a"))
+                        .unwrap()
+                        .consumer(&case.topic),
+                );
+                let calls = Seen::default();
+                let record = calls.clone();
+                let consumer = builder.handler(move |_| {
+                    record.push(());
+                    Err(LedgerDown).or_block()
+                });
+                let _consumer = consumer.start().unwrap();
+                calls.wait_for(1);
+            },
+            &["b", "c", "later"],
+        ),
+        (
+            "another client's commit",
+            |case| _ = case.redis(&format!("HSET {} 0 1-0", positions_key(&case.topic))),
+            &["b", "c", "later"],
+        ),
+        (
+            "other entries with the same IDs",
+            |case| replace_stream(case, "d"),
+            &["b", "d", "later"],
+        ),
+        (
+            "a deleted last entry",
+            |case| _ = case.redis(&format!("XDEL {} 4-0", stream_key(&case.topic, 0))),
+            &["b", "later"],
+        ),
+        (
+            "a trimmed waiting message",
+            |case| _ = case.redis(&format!("XTRIM {} MINID 3", stream_key(&case.topic, 0))),
+            &[],
+        ),
+        (
+            "a damaged value",
+            |case| {
+                let meta = format!("{}:meta", positions_key(&case.topic));
+                let value = case.redis(&format!("HGET {meta} 0:processed")).text() + " x";
+                run_command(&case.server, &["HSET", &meta, "0:processed", &value]);
+            },
+            &["b", "c", "later"],
+        ),
+    ];
+    for (name, change, expected) in changes {
+        let case = keyed();
+        replace_stream(&case, "c");
+        let instance = case.start(|b| b);
+        case.processed.wait_for(3);
+        instance.stop();
+        change(&case);
+        case.consume(|b| b, |_| Ok(()));
+        assert_eq!(bodies(&case.processed.all()[3..]), expected, "{name}");
+    }
+}
+
+/// The second owner has no room to read as far as the first. The last one follows a crash, so its lane also commits.
+#[test]
+fn processed_messages_survive_an_owner_that_has_not_reached_them() {
+    let case = keyed();
+    publish_keys(&case, ["later"; 40]);
+    publish_keys(&case, numbers(0..10));
+    let first = case.start(|b| b);
+    case.processed.wait_for(10);
+    first.stop();
+
+    let obey = case.handler();
+    let once = Switch::default();
+    let handler = move |m: &Message<'_>| {
+        let result = if once.is_on() { obey(m) } else { Ok(()) };
+        once.turn_on();
+        result
+    };
+    let second = case.start_as("b", |b| b.batch_size(1), handler).unwrap();
+    case.processed.wait_for(11);
+    second.stop();
+
+    let meta = format!("{}:meta", positions_key(&case.topic));
+    let count = format!("0-0 {} 1", StreamId::MAX);
+    run_command(&case.server, &["HSET", &meta, "0:deliveries", &count]);
+    case.consume(|b| b.batch_size(1), |_| Ok(()));
+    assert_eq!(bodies(&case.processed.all()[10..]), ["later"; 40]);
+}
+
+/// Instances join and stop at random, which also causes rebalances. In the second half, lanes also lose their leases.
+#[test]
+fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease() {
+    const PER_STEP: usize = 150;
+    let seed = fastrand::u64(..);
+    let mut random = fastrand::Rng::with_seed(seed);
+    let case = Case::new(Mode::named("keyed"), 3);
+    let (release, publisher) = (
+        Switch::default(),
+        case.streams.publisher(&case.topic).unwrap(),
+    );
+    let start = |pod: usize, batch_size| {
+        let released = release.clone();
+        let handler = move |m: &Message<'_>| {
+            thread::sleep(ms(fastrand::u64(..2)));
+            let waits = m.key() == "7" && !released.is_on();
+            if waits || fastrand::u8(..20) == 0 {
+                return Err(LedgerDown).or_retry_after(ms(5));
+            }
+            Ok(())
+        };
+        let configure = |b: ConsumerBuilder| b.lease_renew(SHORT).batch_size(batch_size);
+        case.start_as(&format!("pod{pod}"), configure, handler)
+            .unwrap()
+    };
+    let mut published = BTreeMap::<String, Vec<StreamId>>::new();
+    let (mut instances, mut graceful_calls) = (vec![start(0, 10)], 0);
+    for step in 1..=16 {
+        let key = |_| (random.u32(..8) * random.u32(..8)).to_string();
+        let keys: Vec<_> = (0..PER_STEP).map(key).collect();
+        let records: Vec<_> = keys.iter().map(|k| Record::new("T", "").key(k)).collect();
+        for (key, ack) in keys.iter().zip(publisher.send_batch(&records)) {
+            let ids = published.entry(key.clone()).or_default();
+            ids.push(ack.unwrap().id);
+        }
+        case.processed.wait_for((step - 1) * PER_STEP / 2 + 1);
+        thread::sleep(ms(random.u64(..150)));
+        if step == 10 {
+            graceful_calls = case.processed.len();
+        }
+        if step >= 10 && random.bool() {
+            // The lane ends without a commit, as in a crash.
+            let (p, key) = (random.u32(..3), format!("re:o:{{{}}}:c", case.topic));
+            case.redis(&format!("HSET {key} {p} thief"));
+            wait_until("the loss of the lease", || {
+                (instances.iter()).all(|i| !i.with(Consumer::owned).contains(&p))
+            });
+            case.redis(&format!("HDEL {key} {p}"));
+        } else if instances.len() == 1 || instances.len() == 2 && random.bool() {
+            instances.push(start(step, random.u32(5..20)));
+        } else {
+            instances.swap_remove(random.usize(..instances.len()));
+        }
+    }
+    release.turn_on();
+    instances[0].wait_until_committed();
+
+    // By key: the number of leading messages that are processed.
+    let mut done = BTreeMap::<&str, usize>::new();
+    let calls = case.processed.all();
+    for (n, call) in calls.iter().enumerate() {
+        let index = published[&call.key].binary_search(&call.id).unwrap();
+        let done = done.entry(&call.key).or_default();
+        let may_repeat = n >= graceful_calls;
+        assert!(
+            index == *done || may_repeat && index < *done,
+            "seed {seed}: {call:?} is number {index}, after {done}"
+        );
+        *done = (*done).max(index + 1);
+    }
+    assert_eq!(done.values().sum::<usize>(), 16 * PER_STEP, "seed {seed}");
 }
 
 #[test]
@@ -398,6 +591,9 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
             _ => Ok(()),
         });
         let _consumer = consumer.start().unwrap();
+        let record = Record::new("T", "a").partition(0);
+        let topic = streams.partitions().remove(0).topic;
+        streams.publisher(&*topic).unwrap().send(&record).unwrap();
         wait_until("the other key", || {
             streams.partitions().iter().any(|p| p.handled == 1)
         });
@@ -405,12 +601,13 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
         process::exit(9);
     }
     let case = keyed();
-    publish_keys(&case, ["later", "a"]);
+    publish_keys(&case, ["later"]);
     for _ in 0..3 {
         assert_eq!(start_child(&case, "a").0.wait().unwrap().code(), Some(9));
     }
     let _instance = case.start(|b| b);
-    assert_eq!(bodies(&case.processed.wait_for(1)), ["a"]);
+    publish_keys(&case, ["b"]);
+    assert_eq!(bodies(&case.processed.wait_for(1)), ["b"]);
     assert_eq!(case.logged(&["event=poison_suspected"]), [""; 0]);
 }
 
@@ -437,12 +634,13 @@ fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
         return thread::sleep(WAIT_TIMEOUT);
     }
     let case = keyed();
-    publish_keys(&case, ["later", "a"]);
+    publish_keys(&case, ["later"]);
     for _ in 0..2 {
+        publish_keys(&case, ["a"]);
         assert_eq!(start_child(&case, "a").0.wait().unwrap().code(), Some(9));
     }
     let _instance = case.start(|b| b);
-    case.processed.wait_for(3);
+    case.processed.wait_for(1);
     assert_eq!(case.logged(&["event=poison_suspected"]), [""; 0]);
 }
 
