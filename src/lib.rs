@@ -32,17 +32,15 @@
 //!
 //! # Where to start
 //!
+//! The [tutorial](guide::tutorial) builds a complete service, and the [production checklist](guide::checklist)
+//! prepares it for deployment. The [guide] has the details, including the
+//! [guarantees and their limits](guide::guarantees).
+//!
 //! [`Streams`] is the entry point. It is configured by [`Settings`], and creates [`Publisher`]s,
-//! [`Consumer`]s and the [`Admin`](admin::Admin) client. The [guide] covers everything from
-//! the [tutorial](guide::tutorial) to [operations](guide::operations).
+//! [`Consumer`]s and the [`Admin`](admin::Admin) client.
 //!
-//! Before you go to production:
-//!
-//! - Choose an [error policy](guide::error_handling). By default, a failed message is dead-lettered.
-//! - Set the topic's [retention](guide::retention). By default, a partition keeps up to a
-//!   million unprocessed messages, and then rejects publishes.
-//! - Install a logger for the `log` crate, so that you see [warnings](guide::log_events).
-//! - Read the [guarantees and their limits](guide::guarantees).
+//! Install a logger for the `log` crate. Without one, you will not see the
+//! [warnings](guide::log_events) about failed messages and outages.
 //!
 //! # Cargo features
 //!
