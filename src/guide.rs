@@ -105,7 +105,7 @@ pages! {
     architecture: "architecture.md",
     log_events: "log-events.md",
     metrics: "metrics.md",
-    #[doc = "# Health rules"]
+    #[doc = "# Health"]
     health: "health.md",
     keys: "keys.md",
     tool: "tool.md",

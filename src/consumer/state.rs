@@ -17,7 +17,7 @@ use crate::{
     context::ConsumerStatus,
     error::{Error, ErrorKind},
     health::{PartitionStatus, SampleTarget, Thresholds},
-    metrics::{ConsumerSnapshot, LaneCounter, LaneSnapshot, LaneState},
+    metrics::{Cause, ConsumerSnapshot, Fault, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
     position::{Position, PositionTable},
     runtime::{Escaped, log},
@@ -63,21 +63,25 @@ impl ConsumerState {
         let reported = failing_worker.as_ref().unwrap_or(stats);
         // A lane only sees a pause when its read or backoff ends.
         let signals = spec.interrupt.bits();
-        let (state, reason) = match reported.state() {
+        let described = |reason: &str| Fault::new(Cause::Healthy, None, reason);
+        let (state, fault) = match reported.state() {
             Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => {
-                (Paused, "paused by an operator".into())
+                (Paused, described("paused by an operator"))
             }
-            Running if signals & PAUSE != 0 => (Paused, String::new()),
+            Running if signals & PAUSE != 0 => (Paused, Fault::default()),
             Running => match self.topic.mismatch() {
-                Some(reason) => (Refused, reason),
-                None => (Running, reported.reason()),
+                Some(reason) => (Refused, described(&reason)),
+                None => (Running, stats.current_note()),
             },
-            state => (state, reported.reason()),
+            Starting => (Starting, stats.current_note()),
+            state => (state, reported.fault()),
         };
         let mut status = PartitionStatus {
             partition: spec.id.number(),
             state,
-            reason,
+            reason: fault.reason,
+            reported_cause: fault.cause,
+            message_id: fault.message_id,
             in_state: Duration::from_millis(reported.in_state_ms()),
             position: self.position(spec.id),
             held_by: stats.held_by(),
@@ -86,7 +90,6 @@ impl ConsumerState {
             skipped: stats.get(LaneCounter::Skipped),
             dead_lettered: stats.get(LaneCounter::DeadLettered),
             dead_letters: lane.lag.dead_letters(),
-            dead_letters_full: state == Blocked && self.env.counters.are_dead_letters_full(),
             dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
             retried: stats.get(LaneCounter::Retried),
             late: stats.get(LaneCounter::LateAcks),

@@ -44,7 +44,7 @@ states! {
     Unreadable = "unreadable",
     /// The lane keeps retrying one message, or waits for room for retries or dead letters.
     Blocked = "blocked",
-    /// A handler call has exceeded the limit of the [`Stalled`](crate::health::Rule::Stalled) rule.
+    /// A handler call has exceeded `degraded_stalled`.
     Stalled = "stalled",
     /// An operator or the application paused the lane.
     Paused = "paused",

@@ -1,8 +1,8 @@
 //! Health checks and partition status.
 //!
 //! [`Streams::health`](crate::Streams::health) returns a [`Health`] report without contacting
-//! Redis. Use [`Health::is_live`] and [`Health::is_ready`] for probes. Each problem is identified
-//! by a [`Rule`].
+//! Redis. Use [`Health::is_live`] and [`Health::is_ready`] for probes. Each problem has
+//! a [`Cause`].
 //!
 //! [`PartitionStatus`] has the lag and counters of one partition. [`evaluate`] and
 //! [`evaluate_partition`] apply the rules to statuses that you supply.
@@ -34,10 +34,13 @@ pub(crate) use self::{
     sampler::{SampleTarget, Sampler},
 };
 pub use self::{
-    report::{Health, HealthContext, HealthData, Reason, Rule, Status},
+    report::{Health, HealthContext, Reason, Status},
     rules::{evaluate, evaluate_partition},
 };
 pub use crate::{
-    metrics::partition_status::{PartitionStatus, Thresholds},
+    metrics::{
+        cause::Cause,
+        partition_status::{PartitionStatus, Thresholds},
+    },
     net::KnownServerBug,
 };

@@ -1,72 +1,26 @@
 //! Evaluates the health rules as pure functions of status snapshots.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use super::{
     PartitionStatus,
-    report::{Health, HealthContext, HealthData, Reason, Rule},
+    report::{
+        Health, HealthContext, Reason,
+        Status::{self, Degraded, Unhealthy},
+    },
 };
 use crate::{
     assignment::{LeaseState, Ownership},
     config::FormattedDuration,
-    metrics::LaneState,
+    metrics::{Backlog, Cause, LaneState},
     runtime::Escaped,
 };
 
 /// How long a gap, a missing payload or a failed start degrades health.
 const EVENT_WINDOW: Duration = Duration::from_mins(10);
 
-/// Whether a rule applies to a partition.
-type Applies = fn(&PartitionStatus) -> bool;
-
-/// The per-partition rules, in priority order.
-const PARTITION_RULES: [(Rule, Applies); 19] = [
-    (Rule::ConnectionDown, |p| p.state == LaneState::Disconnected),
-    (Rule::Refused, |p| p.state == LaneState::Refused),
-    (Rule::PositionAhead, |p| p.state == LaneState::Ahead),
-    (Rule::LeaseExpired, |p| p.state == LaneState::LeaseExpired),
-    (Rule::DeadLettersFull, |p| p.dead_letters_full),
-    (Rule::BlockedTooLong, blocked_too_long),
-    (Rule::BehindTail, |p| {
-        let limit = p.thresholds.unhealthy_behind;
-        is_reading(p) && !limit.is_zero() && p.behind_for >= Some(limit)
-    }),
-    (Rule::Blocked, |p| {
-        p.state == LaneState::Blocked && !blocked_too_long(p)
-    }),
-    (Rule::Stopped, |p| p.state == LaneState::Stopped),
-    (Rule::Stalled, is_stalled),
-    (Rule::Paused, |p| {
-        p.state == LaneState::Paused && !p.reason.is_empty()
-    }),
-    (Rule::Lagging, |p| {
-        let may_wait = is_reading(p) || p.state == LaneState::Paused;
-        may_wait && p.lag > Some(p.thresholds.degraded_lag) && p.lag_entries != Some(0)
-    }),
-    (Rule::Gap, |p| {
-        p.missing > 0 || p.since_gap.is_some_and(|t| t <= EVENT_WINDOW)
-    }),
-    (Rule::PayloadMissing, |p| {
-        p.since_payload_missing.is_some_and(|t| t <= EVENT_WINDOW)
-    }),
-    (Rule::PendingTooLong, |p| {
-        let is_active = p.state != LaneState::Paused;
-        p.sample_is_fresh && is_active && exceeds(p.oldest_idle, p.thresholds.degraded_pending)
-    }),
-    (Rule::DeliveredTooOften, |p| {
-        let limit = p.thresholds.degraded_deliveries;
-        p.sample_is_fresh && limit > 0 && p.max_deliveries >= Some(limit)
-    }),
-    (Rule::CommitFailing, |p| p.commit_error.is_some()),
-    (Rule::DeadLetters, |p| {
-        let limit = p.thresholds.degraded_dead_letters;
-        limit > 0 && p.recent_dead_letters >= limit
-    }),
-    (Rule::DeadLettersHalfFull, |p| {
-        let limit = p.thresholds.degraded_stored_dead_letters;
-        limit > 0 && p.dead_letters >= Some(limit)
-    }),
-];
+/// A problem and its description.
+type Finding = (Status, Cause, String);
 
 /// Returns whether `time` exceeds `limit`. A zero limit is disabled.
 fn exceeds(time: Option<Duration>, limit: Duration) -> bool {
@@ -81,35 +35,180 @@ fn is_reading(p: &PartitionStatus) -> bool {
     matches!(p.state, LaneState::Running | LaneState::Starting)
 }
 
-fn blocked_too_long(p: &PartitionStatus) -> bool {
-    p.state == LaneState::Blocked && p.in_state > p.thresholds.unhealthy_blocked
+fn seconds(time: Option<Duration>) -> String {
+    format!("{:.1} s", time.unwrap_or_default().as_secs_f64())
 }
 
-/// Returns the rules that match a partition. None match if it was stopped on request.
-fn matching_rules(p: &PartitionStatus) -> impl Iterator<Item = Rule> {
-    let active = PARTITION_RULES
-        .iter()
-        .filter(|_| !p.was_stopped_on_request());
-    active
-        .filter(|(_, applies)| applies(p))
-        .map(|(rule, _)| *rule)
+/// Returns the problem that the lane itself has reported.
+pub(super) fn lane_problem(p: &PartitionStatus) -> Option<Finding> {
+    let in_state = |status, cause, state: &str| {
+        let time = seconds(Some(p.in_state));
+        (
+            status,
+            cause,
+            format!("{p} {state} for {time}: {}", p.reason),
+        )
+    };
+    let reported = Some(p.reported_cause).filter(|cause| *cause != Cause::Healthy);
+    Some(match p.state {
+        LaneState::Disconnected => in_state(Unhealthy, Cause::Unreachable, "has been disconnected"),
+        LaneState::Refused => in_state(Unhealthy, Cause::Refused, "could not be read"),
+        LaneState::Ahead => in_state(
+            Unhealthy,
+            Cause::Stopped,
+            "has been beyond the end of its stream",
+        ),
+        LaneState::LeaseExpired => in_state(
+            Unhealthy,
+            Cause::Unassigned,
+            "has been without a valid lease",
+        ),
+        LaneState::Blocked => {
+            let (cause, limit) = (
+                reported.unwrap_or(Cause::Blocked),
+                p.thresholds.unhealthy_blocked,
+            );
+            let (_, _, text) = in_state(Degraded, cause, "has been blocked");
+            if p.in_state > limit {
+                let limit = FormattedDuration(limit);
+                (
+                    Unhealthy,
+                    cause,
+                    format!("{text}; unhealthy_blocked is {limit}"),
+                )
+            } else if cause == Cause::DeadLetters {
+                (Unhealthy, cause, text)
+            } else {
+                (Degraded, cause, text)
+            }
+        }
+        // The application's own pauses and stops have no reason.
+        LaneState::Paused | LaneState::Stopped if p.reason.is_empty() => return None,
+        LaneState::Stopped => in_state(Degraded, Cause::Stopped, "has been stopped"),
+        LaneState::Paused => (Degraded, Cause::Paused, format!("{p} was {}", p.reason)),
+        LaneState::Starting | LaneState::Running => {
+            (Degraded, reported?, format!("{p}: {}", p.reason))
+        }
+    })
 }
 
-/// Returns the highest-priority rule that matches one partition, without I/O.
+/// Returns the problems of a partition. It has none if it was stopped on request.
+fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
+    if p.was_stopped_on_request() {
+        return Vec::new();
+    }
+    let (limits, mut found) = (&p.thresholds, Vec::from_iter(lane_problem(p)));
+    if is_reading(p)
+        && !limits.unhealthy_behind.is_zero()
+        && p.behind_for >= Some(limits.unhealthy_behind)
+    {
+        let (time, limit) = (
+            seconds(p.behind_for),
+            FormattedDuration(limits.unhealthy_behind),
+        );
+        let (position, tail) = (p.position.id, p.tail.unwrap_or_default());
+        let text = format!(
+            "{p} has been behind the tail for {time} without progress, past unhealthy_behind of {limit}: \
+             position {position}, tail {tail}"
+        );
+        found.push((Unhealthy, Cause::Stalled, text));
+    }
+    let mut degrade = |cause, text: String| found.push((Degraded, cause, format!("{p}: {text}")));
+    if let Some(error) = &p.commit_error {
+        degrade(
+            Cause::Refused,
+            format!("cannot commit the position: {error}"),
+        );
+    }
+    if is_stalled(p) {
+        let (time, limit) = (
+            seconds(p.handler_elapsed),
+            FormattedDuration(limits.degraded_stalled),
+        );
+        let text = format!("the handler has not returned for {time}; degraded_stalled is {limit}");
+        degrade(Cause::Stalled, text);
+    }
+    let is_paused = p.state == LaneState::Paused;
+    if p.sample_is_fresh && !is_paused && exceeds(p.oldest_idle, limits.degraded_pending) {
+        let (time, limit) = (
+            seconds(p.oldest_idle),
+            FormattedDuration(limits.degraded_pending),
+        );
+        let text = format!("a pending message has been idle for {time}; the limit is {limit}");
+        degrade(Cause::Stalled, text);
+    }
+    let reached = |count: Option<u64>, limit| count.filter(|n| limit > 0 && *n >= limit);
+    if let Some(n) =
+        reached(p.max_deliveries, limits.degraded_deliveries).filter(|_| p.sample_is_fresh)
+    {
+        degrade(
+            Cause::Failing,
+            format!("a pending message was delivered {n} times"),
+        );
+    }
+    if (is_reading(p) || is_paused) && p.lag > Some(limits.degraded_lag) && p.lag_entries != Some(0)
+    {
+        let count = p
+            .lag_entries
+            .map_or("an unknown number of".into(), |n| n.to_string());
+        let (time, limit) = (seconds(p.lag), FormattedDuration(limits.degraded_lag));
+        let text = format!(
+            "{count} messages waiting, the oldest for up to {time}; degraded_lag is {limit}"
+        );
+        degrade(Cause::Lagging, text);
+    }
+    let is_recent = |since: Option<Duration>| since.is_some_and(|time| time <= EVENT_WINDOW);
+    let (missing, lost, gaps) = (p.missing, p.lost, p.gaps);
+    if missing > 0 {
+        let text = format!(
+            "{missing} unread messages were trimmed; {lost} others are known to be lost since start"
+        );
+        degrade(Cause::Lost, text);
+    } else if is_recent(p.since_gap) {
+        let time = seconds(p.since_gap);
+        let text = format!(
+            "found a gap {time} ago; {lost} messages are known to be lost since start, in {gaps} gaps"
+        );
+        degrade(Cause::Lost, text);
+    }
+    if is_recent(p.since_payload_missing) {
+        let time = seconds(p.since_payload_missing);
+        let text = format!(
+            "an external payload was missing {time} ago; check claim_check_ttl and maxmemory-policy"
+        );
+        degrade(Cause::Lost, text);
+    }
+    if let Some(n) = reached(Some(p.recent_dead_letters), limits.degraded_dead_letters) {
+        degrade(
+            Cause::DeadLetters,
+            format!("{n} messages became dead letters within 10 minutes"),
+        );
+    }
+    if let Some(n) = reached(p.dead_letters, limits.degraded_stored_dead_letters) {
+        let text = format!("the consumer has {n} dead letters, and blocks at dead_letters_max_len");
+        degrade(Cause::DeadLetters, text);
+    }
+    found
+}
+
+/// Returns the status of one partition and the cause of its first problem, without I/O.
 ///
 /// ```
 /// use std::time::Duration;
 /// use streamlane::consumer::LaneState;
-/// use streamlane::health::{PartitionStatus, Rule, Status, evaluate_partition};
+/// use streamlane::health::{Cause, PartitionStatus, Status, evaluate_partition};
 ///
 /// let mut partition = PartitionStatus::default();
 /// partition.state = LaneState::Blocked;
 /// partition.in_state = Duration::from_secs(301); // unhealthy_blocked is 5 minutes
-/// let rule = evaluate_partition(&partition);
-/// assert_eq!((rule.status(), rule), (Status::Unhealthy, Rule::BlockedTooLong));
+/// assert_eq!(evaluate_partition(&partition), (Status::Unhealthy, Cause::Blocked));
 /// ```
-pub fn evaluate_partition(partition: &PartitionStatus) -> Rule {
-    matching_rules(partition).next().unwrap_or(Rule::Healthy)
+pub fn evaluate_partition(partition: &PartitionStatus) -> (Status, Cause) {
+    let found = partition_problems(partition).into_iter();
+    let first = found.min_by_key(|(status, cause, _)| (Reverse(*status), *cause));
+    first.map_or((Status::Healthy, Cause::Healthy), |(status, cause, _)| {
+        (status, cause)
+    })
 }
 
 /// A caught-up consumer that has received no messages for longer than `limit`.
@@ -159,216 +258,131 @@ fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
 
 /// Evaluates the health of a process, without I/O.
 ///
-/// The highest-priority matching [rule](Rule) determines the status, which is never better than the
-/// worst [`evaluate_partition`] of a partition. Partitions that were stopped on request are ignored.
+/// The status is that of the worst problem, so it is never better than the [`evaluate_partition`] of a partition.
+/// Partitions that were stopped on request are ignored.
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
     let active = partitions.iter().filter(|p| !p.was_stopped_on_request());
     let active: Vec<&PartitionStatus> = active.collect();
-    let idle = find_idle(partitions);
     let mut reasons = Vec::new();
-    let mut add = |rule, subject: String, message: String| {
+    let mut add = |subject: &str, (status, cause, message): Finding| {
         reasons.push(Reason {
-            rule,
-            subject,
+            status,
+            cause,
+            subject: subject.into(),
             message: Escaped(message).to_string(),
         });
     };
-    for (rule, reason) in [
-        (Rule::ConnectionDown, &context.connection_error),
-        (Rule::MultiplePrimaries, &context.primary_conflict),
-        (Rule::SentinelsDown, &context.sentinel_error),
-    ] {
-        if let Some(reason) = reason {
-            add(rule, String::new(), reason.clone());
-        }
+    for problem in process_problems(&active, context) {
+        add("", problem);
     }
     for p in &active {
-        for rule in matching_rules(p) {
-            add(rule, p.to_string(), describe_match(rule, p));
+        for problem in partition_problems(p) {
+            add(&p.to_string(), problem);
         }
     }
     for o in &context.ownership {
-        for (rule, message) in assignment_problems(o) {
-            add(rule, format!("{}/{}", o.topic, o.consumer), message);
+        for problem in assignment_problems(o) {
+            add(&format!("{}/{}", o.topic, o.consumer), problem);
         }
     }
-    for (rule, message) in process_problems(&active, context) {
-        add(rule, String::new(), message);
-    }
     for name in &context.starting {
-        add(Rule::Starting, name.clone(), format!("{name} is starting"));
+        add(
+            name,
+            (Degraded, Cause::Starting, format!("{name} is starting")),
+        );
     }
     for (name, error, age) in &context.failed_starts {
         let message = format!("{name} failed to start: {error}");
         if context.consumers_started == 0 {
-            add(Rule::NoConsumerStarted, name.clone(), message);
+            add(name, (Unhealthy, Cause::Stopped, message));
         } else if *age <= EVENT_WINDOW {
-            add(Rule::StartFailed, name.clone(), message);
+            add(name, (Degraded, Cause::Stopped, message));
         }
     }
     for (topic, error) in &context.publish_failures {
         let message = format!("publishing to {topic} is failing: {error}");
-        add(Rule::PublishFailing, topic.clone(), message);
+        add(topic, (Degraded, Cause::Failing, message));
     }
-    for (backlog, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
-        let rule = if *has_rejected {
-            Rule::TopicFull
-        } else {
-            Rule::BacklogHigh
-        };
-        add(
-            rule,
-            format!("{}[{}]", backlog.topic, backlog.partition),
-            backlog.to_string(),
-        );
+    for (b, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
+        let status = if *has_rejected { Unhealthy } else { Degraded };
+        let subject = format!("{}[{}]", b.topic, b.partition);
+        add(&subject, (status, Cause::Full, b.to_string()));
+    }
+    let memory = context
+        .backlogs
+        .iter()
+        .filter_map(|(b, _)| b.memory_percent);
+    if let Some(used) = memory.max().filter(|n| *n >= Backlog::HIGH_MEMORY_PERCENT) {
+        let message = format!("the server uses {used}% of maxmemory");
+        add("", (Degraded, Cause::Full, message));
     }
     for (topic, loss) in &context.lost_tails {
-        add(Rule::TailLost, topic.clone(), loss.clone());
+        add(topic, (Degraded, Cause::Lost, loss.clone()));
     }
-    for s in &idle {
+    for s in find_idle(partitions) {
         let subject = format!("{}/{}", s.topic, s.consumer);
-        let (idle_for, limit) = (s.idle_for.as_secs_f64(), FormattedDuration(s.limit));
-        let message = format!(
-            "{subject} has received no messages for {idle_for:.1} s; degraded_silence is \
-             {limit}"
-        );
-        add(Rule::Idle, subject, message);
+        let (time, limit) = (seconds(Some(s.idle_for)), FormattedDuration(s.limit));
+        let message =
+            format!("{subject} has received no messages for {time}; degraded_silence is {limit}");
+        add(&subject, (Degraded, Cause::Idle, message));
     }
-    reasons.sort_by_key(|r| r.rule);
-    let rule = reasons.first().map_or(Rule::Healthy, |r| r.rule);
+    reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
     let failures = context.liveness_failures.iter();
     let mut liveness_failures: Vec<_> = failures.map(|f| Escaped(f).to_string()).collect();
-    if !reasons.iter().any(|r| r.rule == Rule::ConnectionDown) {
-        let behind = reasons.iter().filter(|r| r.rule == Rule::BehindTail);
-        liveness_failures.extend(behind.map(|r| r.message.clone()));
+    let unhealthy = |cause| {
+        reasons
+            .iter()
+            .filter(move |r| (r.status, r.cause) == (Unhealthy, cause))
+    };
+    if unhealthy(Cause::Unreachable).next().is_none() {
+        liveness_failures.extend(unhealthy(Cause::Stalled).map(|r| r.message.clone()));
     }
     Health {
-        status: rule.status(),
-        rule,
+        status: reasons.first().map_or(Status::Healthy, |r| r.status),
+        cause: reasons.first().map_or(Cause::Healthy, |r| r.cause),
         description: describe(&reasons),
         liveness_failures,
-        data: data(&active, context, &reasons),
         reasons,
     }
 }
 
-/// Summarizes the reasons with one clause per rule.
+/// Summarizes the reasons with one clause per status and cause.
 fn describe(reasons: &[Reason]) -> String {
-    let by_rule = reasons.chunk_by(|a, b| a.rule == b.rule);
-    let sentences = by_rule.map(|group| match group.len() - 1 {
+    let groups = reasons.chunk_by(|a, b| (a.status, a.cause) == (b.status, b.cause));
+    let sentences = groups.map(|group| match group.len() - 1 {
         0 => group[0].message.clone(),
         others => format!("{} (and {others} more)", group[0].message),
     });
     sentences.collect::<Vec<_>>().join("; ")
 }
 
-/// Describes why a rule matches a partition.
-fn describe_match(rule: Rule, p: &PartitionStatus) -> String {
-    let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
-    let in_state = |message: &str| {
-        let reason = Some(&p.reason).filter(|reason| !reason.is_empty());
-        let reason = reason.map_or(String::new(), |reason| format!(": {reason}"));
-        format!("{p} {message} for {}{reason}", seconds(p.in_state))
-    };
-    match rule {
-        Rule::ConnectionDown => in_state("has been disconnected"),
-        Rule::Refused => in_state("could not be read"),
-        Rule::PositionAhead => in_state("has had a position beyond the end of its stream"),
-        Rule::LeaseExpired => in_state("has been without a valid lease"),
-        Rule::BlockedTooLong => {
-            let limit = FormattedDuration(p.thresholds.unhealthy_blocked);
-            let blocked = in_state("has been blocked");
-            format!("{blocked}; unhealthy_blocked is {limit}")
-        }
-        Rule::BehindTail => format!(
-            "{p} has been behind the tail for {} without progress, past \
-             unhealthy_behind of {}: position {}, tail {}",
-            seconds(p.behind_for.unwrap_or_default()),
-            FormattedDuration(p.thresholds.unhealthy_behind),
-            p.position.id,
-            p.tail.unwrap_or_default(),
-        ),
-        Rule::Blocked | Rule::DeadLettersFull => in_state("has been blocked"),
-        Rule::Stopped => in_state("has been stopped"),
-        Rule::Stalled => format!(
-            "{p}: the handler has not returned for {}; degraded_stalled is {}",
-            seconds(p.handler_elapsed.unwrap_or_default()),
-            FormattedDuration(p.thresholds.degraded_stalled)
-        ),
-        Rule::Paused => format!("{p} was {}", p.reason),
-        Rule::Lagging => {
-            let count = p.lag_entries.map_or_else(
-                || "an unknown number of messages".into(),
-                |n| format!("{n} messages"),
-            );
-            format!(
-                "{p}: {count} waiting, the oldest for up to {}; degraded_lag is {}",
-                seconds(p.lag.unwrap_or_default()),
-                FormattedDuration(p.thresholds.degraded_lag)
-            )
-        }
-        Rule::Gap if p.missing > 0 => format!(
-            "{p}: {} unread messages were trimmed; {} others are known to be lost since start",
-            p.missing, p.lost
-        ),
-        Rule::Gap => format!(
-            "{p} found a gap {} ago: {} messages are known to be lost since start, in {} gaps",
-            seconds(p.since_gap.unwrap_or_default()),
-            p.lost,
-            p.gaps,
-        ),
-        Rule::PayloadMissing => format!(
-            "{p}: an external payload was missing {} ago; check claim_check_ttl and maxmemory-policy",
-            seconds(p.since_payload_missing.unwrap_or_default())
-        ),
-        Rule::PendingTooLong => format!(
-            "{p}: a pending message has been idle for {}; the limit is {}",
-            seconds(p.oldest_idle.unwrap_or_default()),
-            FormattedDuration(p.thresholds.degraded_pending)
-        ),
-        Rule::DeliveredTooOften => format!(
-            "{p}: a pending message was delivered {} times; the limit is {}",
-            p.max_deliveries.unwrap_or_default(),
-            p.thresholds.degraded_deliveries
-        ),
-        Rule::CommitFailing => format!(
-            "{p}: cannot commit the position: {}",
-            p.commit_error.as_deref().unwrap_or_default()
-        ),
-        Rule::DeadLetters => format!(
-            "{p}: {} messages became dead letters within 10 minutes; the limit is {}",
-            p.recent_dead_letters, p.thresholds.degraded_dead_letters
-        ),
-        Rule::DeadLettersHalfFull => format!(
-            "{}/{} has {} dead letters and blocks at dead_letters_max_len; replay and delete them",
-            p.topic,
-            p.consumer,
-            p.dead_letters.unwrap_or_default()
-        ),
-        _ => p.to_string(), // not a per-partition rule
-    }
-}
-
 /// Evaluates the process-wide rules.
-fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec<(Rule, String)> {
+fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec<Finding> {
     let mut found = Vec::new();
+    for (status, error) in [
+        (Unhealthy, &context.connection_error),
+        (Unhealthy, &context.primary_conflict),
+        (Degraded, &context.sentinel_error),
+    ] {
+        found.extend(error.clone().map(|e| (status, Cause::Unreachable, e)));
+    }
     let consumers = context.consumers;
     if consumers > 0 && context.consumers_started == 0 {
         let message = format!("all {consumers} consumers were stopped");
-        found.push((Rule::NoConsumerStarted, message));
+        found.push((Unhealthy, Cause::Stopped, message));
     }
     // Every instance has a retry lane, so it does not count as a running partition.
     let mut partitions = active.iter();
     let first = partitions.find(|p| p.partition != PartitionStatus::RETRIES);
     let is_stopped = |p: &&&PartitionStatus| p.state == LaneState::Stopped;
-    if let Some(first) = first.filter(is_stopped)
+    if first.is_some_and(|p| is_stopped(&p))
         && partitions.all(|p| is_stopped(&p) || p.partition == PartitionStatus::RETRIES)
     {
-        let message = format!(
-            "all partitions are stopped; {}",
-            describe_match(Rule::Stopped, first)
-        );
-        found.push((Rule::AllPartitionsStopped, message));
+        found.push((
+            Unhealthy,
+            Cause::Stopped,
+            "all partitions are stopped".into(),
+        ));
     }
     let reads = |p: &&PartitionStatus| {
         matches!(
@@ -379,13 +393,13 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
     if active.iter().any(starts) && !active.iter().any(reads) {
         let message = "no partition has completed its first read".to_owned();
-        found.push((Rule::Starting, message));
+        found.push((Degraded, Cause::Starting, message));
     }
     found
 }
 
 /// Evaluates the partition assignment rules.
-fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
+fn assignment_problems(o: &Ownership) -> Vec<Finding> {
     let subject = format!("{}/{}", o.topic, o.consumer);
     let mut found = Vec::new();
     match o.lease_state {
@@ -393,28 +407,28 @@ fn assignment_problems(o: &Ownership) -> Vec<(Rule, String)> {
             let me = o.me.as_ref().map_or("(unknown)", |me| &*me.pod);
             let message =
                 format!("{subject}: superseded by a newer process with instance name {me}");
-            found.push((Rule::Superseded, message));
+            found.push((Unhealthy, Cause::Stopped, message));
         }
         LeaseState::LeaseExpired => {
             let message = format!("{subject}: the leases were not renewed in time");
-            found.push((Rule::LeaseExpired, message));
+            found.push((Unhealthy, Cause::Unassigned, message));
         }
         LeaseState::Joining if o.me.is_some() && o.members.is_empty() => {
             let message = format!("{subject}: waiting for the first lease renewal");
-            found.push((Rule::Starting, message));
+            found.push((Degraded, Cause::Starting, message));
         }
         LeaseState::Held => found.extend(orphan_reason(o)),
         LeaseState::Joining => {}
     }
     if o.unowned_for > Some(o.unowned_threshold) {
         let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
-        found.push((Rule::Unassigned, message));
+        found.push((Degraded, Cause::Unassigned, message));
     }
     found
 }
 
 /// Reports partitions that are leased to a process that is gone. Only that process's successor becomes unready.
-fn orphan_reason(o: &Ownership) -> Option<(Rule, String)> {
+fn orphan_reason(o: &Ownership) -> Option<Finding> {
     let orphaned = o.orphaned();
     let owners = || {
         orphaned
@@ -425,40 +439,16 @@ fn orphan_reason(o: &Ownership) -> Option<(Rule, String)> {
         o.me.as_ref()
             .and_then(|me| owners().find(|owner| owner.instance == me.instance));
     let owner = predecessor.or_else(|| owners().next())?;
-    let rule = if predecessor.is_some() && o.owned.is_empty() {
-        Rule::Starting
+    let cause = if predecessor.is_some() && o.owned.is_empty() {
+        Cause::Starting
     } else {
-        Rule::Unassigned
+        Cause::Unassigned
     };
     let message = format!(
         "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
         o.topic, o.consumer
     );
-    Some((rule, message))
-}
-
-fn data(active: &[&PartitionStatus], context: &HealthContext, reasons: &[Reason]) -> HealthData {
-    let count = |state| active.iter().filter(|p| p.state == state).count();
-    let first_match = |rule| reasons.iter().find(move |r: &&Reason| r.rule == rule);
-    let known = active.iter().filter(|p| p.lag.is_some());
-    let worst = known.max_by_key(|p| p.lag);
-    let behind = first_match(Rule::BehindTail);
-    let behind = behind.and_then(|r| active.iter().find(|p| p.to_string() == r.subject));
-    HealthData {
-        consumers: context.consumers,
-        consumers_started: context.consumers_started,
-        partitions: active.len(),
-        partitions_blocked: count(LaneState::Blocked),
-        partitions_stopped: count(LaneState::Stopped),
-        partitions_starting: count(LaneState::Starting),
-        partitions_behind: active.iter().filter(|p| p.behind_for.is_some()).count(),
-        worst_lag: worst.and_then(|p| Some((p.to_string(), p.lag?))),
-        worst_lag_entries: worst.and_then(|p| p.lag_entries),
-        connection: first_match(Rule::ConnectionDown).map(|r| r.message.clone()),
-        behind: behind.and_then(|p| Some((p.to_string(), p.behind_for?))),
-        ownership_degraded: first_match(Rule::Unassigned).is_some(),
-        idle_consumer: first_match(Rule::Idle).map(|r| r.subject.clone()),
-    }
+    Some((Degraded, cause, message))
 }
 
 #[cfg(test)]

@@ -33,6 +33,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
+    /// From this share of `maxmemory`, the server's memory is a problem.
+    pub const HIGH_MEMORY_PERCENT: u64 = 75;
     /// From this share of `maxmemory`, a partition may only fill its reserve.
     pub(crate) const FULL_MEMORY_PERCENT: u64 = 80;
 
@@ -44,7 +46,7 @@ impl Backlog {
 
     /// Returns `true` if the server uses 75% of `maxmemory`, and the partition has used up its reserve.
     pub fn is_low_on_memory(&self) -> bool {
-        self.exceeds_reserve && self.memory_percent >= Some(75)
+        self.exceeds_reserve && self.memory_percent >= Some(Self::HIGH_MEMORY_PERCENT)
     }
 
     /// Returns `true` if publishing to the partition fails with [`ErrorKind::TopicFull`].

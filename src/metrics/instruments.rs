@@ -22,6 +22,15 @@ const PARTITIONS: &str = "partitions";
 /// In the order in which they are visited.
 pub(super) static INSTRUMENTS: &[Metric] = &[
     Metric::new(
+        Gauge.named("streams.problems", "problems"),
+        "Problems that health reports, by cause.",
+        Custom(&["cause"], |snapshot, out| {
+            for (cause, n) in &snapshot.problems {
+                out.number(&[cause.name()], *n as u64);
+            }
+        }),
+    ),
+    Metric::new(
         Counter.named("streams.published", MESSAGES),
         "Messages stored by any publishing method, excluding delayed messages that are not \
          yet due.",

@@ -5,11 +5,12 @@
 //! [guide](crate::guide::metrics) lists all metrics and covers Prometheus.
 
 // Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters. `loss` counts and logs
-// missing messages, and `gap` describes them for the user.
+// missing messages, and `gap` describes them for the user. `cause` names the problems.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
 // `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
 
 mod backlog;
+pub(crate) mod cause;
 pub(crate) mod gap;
 mod instruments;
 pub(crate) mod lane_stats;
@@ -33,6 +34,7 @@ pub use self::{
     trim_stats::{TrimReason, TrimStats},
 };
 pub(crate) use self::{
+    cause::{Cause, Fault},
     lane_stats::{
         ConsumerCounters, DURATION_BOUNDS, DeadLetterCounts, DeadLetterStats, ErrorAction,
         HistogramSnapshot, LaneCounter, LaneState, LaneStats, SIZE_BOUNDS,

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::lane_stats::LaneState;
+use super::{Cause, LaneState};
 use crate::{
     config::{ConsumerSettings, Delivery},
     position::Position,
@@ -19,7 +19,6 @@ use crate::{
 /// The `Default` value has no sample and the default thresholds, for use in tests.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct PartitionStatus {
     /// The topic.
     pub topic: Arc<str>,
@@ -31,8 +30,13 @@ pub struct PartitionStatus {
     pub epoch: Arc<str>,
     /// The state of the lane.
     pub state: LaneState,
-    /// The cause of the state. Empty while running, and after the application paused or stopped the lane.
+    /// A description of the lane's problem. Empty if it has none, and after the application paused or stopped it.
     pub reason: String,
+    /// The cause that a blocked or running lane has reported with the [`reason`](Self::reason), or else
+    /// [`Healthy`](Cause::Healthy). [`evaluate_partition`](crate::health::evaluate_partition) gives the full diagnosis.
+    pub reported_cause: Cause,
+    /// The message that the reason refers to.
+    pub message_id: Option<StreamId>,
     /// The error of a recent failed handler call, or empty. It is updated at most ten times per second.
     pub last_error: String,
     /// The time spent in the current state.
@@ -88,8 +92,6 @@ pub struct PartitionStatus {
     pub recent_dead_letters: u64,
     /// The consumer's stored dead letters, as of the last sample. Set on only one of its partitions.
     pub dead_letters: Option<u64>,
-    /// Whether the lane is blocked while the consumer's dead-letter stream is full.
-    pub dead_letters_full: bool,
     /// Old dead letters that were permanently deleted under `dead_letters_evict`.
     pub dead_letters_trimmed: u64,
     /// Queue modes: messages scheduled for retry since start.

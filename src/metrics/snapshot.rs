@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{
     backlog::Backlog,
+    cause::Cause,
     lane_stats::{DeadLetterCounts, ErrorCount, HistogramSnapshot},
     partition_status::PartitionStatus,
     publish_stats::PublishStats,
@@ -19,6 +20,8 @@ pub(crate) struct MetricsSnapshot {
     pub(crate) dead_letters: Vec<((String, String), DeadLetterCounts)>,
     pub(crate) trimmed: Vec<TrimStats>,
     pub(crate) backlogs: Vec<Backlog>,
+    /// The number of problems that health reports for each cause.
+    pub(crate) problems: Vec<(Cause, usize)>,
 }
 
 pub(crate) struct TopicSnapshot {

@@ -104,6 +104,7 @@ fn full() -> MetricsSnapshot {
     };
     let topic: Arc<str> = SPECIAL_CHARS.into();
     MetricsSnapshot {
+        problems: vec![(Cause::Blocked, 1)],
         topics: vec![TopicSnapshot {
             published: published(SPECIAL_CHARS),
             has_queue: true,

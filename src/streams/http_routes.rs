@@ -8,7 +8,7 @@ use super::{Streams, WeakStreams};
 use crate::{
     assignment::{Member, Ownership},
     error::Result,
-    health::{Health, HttpResponse, HttpServer, PartitionStatus, Routes},
+    health::{Health, HttpResponse, HttpServer, PartitionStatus, Routes, evaluate_partition},
     metrics::PublishStats,
     runtime::escape::escape_json,
     wire::StreamId,
@@ -108,7 +108,7 @@ fn status(streams: &Streams) -> Value {
     let mut status = json!({
         "health": {
             "status": health.status,
-            "rule": health.rule,
+            "cause": health.cause,
             "description": health.description,
         },
         "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),
@@ -132,6 +132,7 @@ fn partition(p: &PartitionStatus) -> Value {
         "consumer": &*p.consumer,
         "partition": if is_partition { json!(p.partition) } else { json!("retry") },
         "lane_state": format!("{:?}", p.state),
+        "cause": evaluate_partition(p).1,
         "reason": p.reason,
         "in_state_ms": ms(Some(p.in_state)),
         "position": (p.position.id != StreamId::MIN).then(|| p.position.id.to_string()),

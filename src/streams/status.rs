@@ -9,7 +9,7 @@ use super::{Streams, WeakStreams};
 use crate::{
     assignment::Ownership,
     context::ConsumerStatus,
-    health::{Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
+    health::{Cause, Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
     metrics::{Metrics, MetricsSnapshot, MetricsSource, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
     topic::Measurement,
@@ -135,7 +135,11 @@ impl MetricsSource for WeakStreams {
         for snapshot in streams.map_consumers(|c| c.metrics()) {
             consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
+        let reasons = streams.health().reasons;
+        let count = |cause: &Cause| (*cause, reasons.iter().filter(|r| r.cause == *cause).count());
+        let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Healthy);
         Some(MetricsSnapshot {
+            problems: causes.map(count).collect(),
             topics: topics
                 .map(|published| TopicSnapshot {
                     has_queue: buffered.contains(&published.topic),

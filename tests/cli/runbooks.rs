@@ -7,7 +7,7 @@ use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Streams,
     admin::consumers::ConsumerProgress,
     config::{Delivery, OnError},
-    health::Rule,
+    health::Cause,
     testing::{PrivateServer, Reply, eventually},
 };
 
@@ -304,7 +304,7 @@ fn pause(runbook: &mut Runbook) {
     let id = add(&server, 0, "*", "x");
     let health = streams.health();
     assert!(
-        health.rule == Rule::Paused && health.is_ready() && health.is_live(),
+        health.cause == Cause::Paused && health.is_ready() && health.is_live(),
         "{health}"
     );
     run(

@@ -94,7 +94,7 @@ pub fn wait_until_idle(streams: &Streams) {
 /// Freezes `server` once the lanes are idle, and checks that health reports that and the recovery in time.
 #[track_caller]
 pub fn assert_frozen_server_is_reported(streams: &Streams, server: &PrivateServer) {
-    let is_down = || streams.health().rule == streamlane::health::Rule::ConnectionDown;
+    let is_down = || streams.health().cause == streamlane::health::Cause::Unreachable;
     wait_until_idle(streams);
     assert!(!is_down());
     server.pause().unwrap();

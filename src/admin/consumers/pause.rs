@@ -13,7 +13,7 @@ impl Admin {
     /// Pauses a consumer, or one of its partitions, in all instances until [`resume`](Self::resume) is called.
     ///
     /// The pause is stored in Redis, so it also applies to instances that start later. Running instances start no more
-    /// handler calls after about a second, keep their leases, and report [`Rule::Paused`](crate::health::Rule::Paused).
+    /// handler calls after about a second, keep their leases, and report [`Cause::Paused`](crate::health::Cause::Paused).
     /// Instances of other libraries ignore it. Pausing one partition of a work queue does not pause its retries.
     ///
     /// Does not wait for the instances. [`progress`](Self::progress) shows when they have paused.

@@ -30,7 +30,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Outcome, Result},
     message::SkipReason,
-    metrics::{LaneState, Loss},
+    metrics::{Cause, Fault, LaneState, Loss},
     runtime::{LogThrottle, clock, log},
     scripts::EvalMode,
     wire::StreamId,
@@ -119,7 +119,9 @@ impl GroupReader {
                     let reason = format!(
                         "{waiting} retries are waiting; the limit is {limit}, or a tenth of maxmemory"
                     );
-                    control.stats().set_state(LaneState::Blocked, &reason);
+                    control
+                        .stats()
+                        .block(Fault::new(Cause::Failing, None, reason));
                     self.tracker.acks.try_flush(io, control);
                     control.sleep(MIN_RETRY_CHECK_INTERVAL);
                     poll_signals(&mut self.tracker, io, control)?;

@@ -19,7 +19,7 @@ use crate::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Result},
     metrics::{
-        ErrorAction, LaneCounter, LaneState, LaneStats, Loss,
+        Cause, ErrorAction, Fault, LaneCounter, LaneState, LaneStats, Loss,
         gap::{Gap, GapCause},
         report_loss,
     },
@@ -417,16 +417,17 @@ impl Control {
 
     /// Logs and counts a failed request. Reports and returns `state`, or else the state that the error implies.
     pub(crate) fn report_failure(&self, e: &Error, state: Option<LaneState>) -> LaneState {
-        let is_full = e.server_code() == Some("DEADLETTERSFULL");
-        if is_full {
-            self.env.counters.record_dead_letters_full();
-        }
-        let state = state.unwrap_or(match e.kind() {
-            _ if is_full => LaneState::Blocked,
-            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => LaneState::Disconnected,
+        let cause = Cause::of(e);
+        let state = state.unwrap_or(match cause {
+            Cause::DeadLetters => LaneState::Blocked,
+            Cause::Unreachable => LaneState::Disconnected,
             _ => LaneState::Refused,
         });
-        self.stats().set_state(state, &e.to_string());
+        if state == LaneState::Blocked {
+            self.stats().block(Fault::new(cause, None, e));
+        } else {
+            self.stats().set_state(state, &e.to_string());
+        }
         let errors = &self.env.counters.errors;
         errors.count(ErrorAction::Transport, e.kind().name());
         log::error_throttled!(

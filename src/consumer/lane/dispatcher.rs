@@ -33,7 +33,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
     message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
-    metrics::{DURATION_BOUNDS, ErrorAction, LaneCounter, LaneState},
+    metrics::{Cause, DURATION_BOUNDS, ErrorAction, Fault, LaneCounter, LaneState},
     net::STOP,
     runtime::{BlockBackoff, clock, log, unwind},
     wire::{DeadLetterReason, MAX_FIELDS, StreamId},
@@ -54,6 +54,30 @@ pub(crate) struct RetryState {
     blocked_since: Option<Instant>,
     /// Set if the message has failed, and storing its dead letter was interrupted.
     rejected: Option<Box<FailureSummary>>,
+    /// Whether the lane reports that the message holds its partition.
+    is_noted: bool,
+}
+
+impl RetryState {
+    /// Reports a message whose retries hold its partition for long, and returns `delay`. Workers hold only its key.
+    fn note_wait(
+        &mut self,
+        control: &Control,
+        id: StreamId,
+        failure: &Failure,
+        delay: Duration,
+    ) -> Duration {
+        const MIN_WAIT: Duration = Duration::from_secs(5);
+        let waited = self.failed_since.map(|at| at.elapsed()).unwrap_or_default();
+        if waited.saturating_add(delay) >= MIN_WAIT && !control.is_worker() {
+            let error = unwind::safe_to_string(failure);
+            let reason = format!("message {id} waits for its next attempt: {error}");
+            let fault = Fault::new(Cause::Blocked, Some(id), reason);
+            control.stats().note(fault, delay.saturating_add(MIN_WAIT));
+            self.is_noted = true;
+        }
+        delay
+    }
 }
 
 /// The messages covered by one handler call.
@@ -188,6 +212,9 @@ impl Dispatcher {
         let result = self.deliver_each(tracker, io, batch, control);
         if result.is_ok() && self.attempts.calls > 0 {
             self.reset_attempts(control);
+        }
+        if self.attempts.is_noted {
+            control.stats().clear_note();
         }
         result
     }
@@ -683,16 +710,17 @@ impl Dispatcher {
                 self.reset_attempts(control);
                 Ok(None)
             }
-            NextAction::Defer(delay) => Ok(Some(delay)),
+            NextAction::Defer(delay) => Ok(Some(attempts.note_wait(control, id, &failure, delay))),
             NextAction::RetryWithBackoff => {
                 attempts.policy_retries += 1;
                 let delay = retry_delay(control, attempts.policy_retries);
-                Ok(Some(delay))
+                Ok(Some(attempts.note_wait(control, id, &failure, delay)))
             }
             NextAction::Block => {
                 attempts.blocked_since.get_or_insert_with(clock::now);
                 let reason = format!("message {id}: {}", unwind::safe_to_string(&failure));
-                control.stats().set_state(LaneState::Blocked, &reason);
+                let cause = failure.retryable_error().map_or(Cause::Blocked, Cause::of);
+                control.stats().block(Fault::new(cause, Some(id), reason));
                 if attempts.skips_backoff {
                     return Ok(Some(RETRY_DELAY));
                 }
@@ -739,6 +767,9 @@ impl Dispatcher {
 
     fn reset_attempts(&mut self, control: &Control) -> RetryState {
         control.stats().set_failed_calls(0);
+        if self.attempts.is_noted {
+            control.stats().clear_note();
+        }
         mem::take(&mut self.attempts)
     }
 }

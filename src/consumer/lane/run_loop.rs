@@ -15,7 +15,7 @@ use super::{
     spec::{LaneId, LaneSpec},
 };
 use crate::{
-    error::Error,
+    error::{Error, ErrorKind},
     metrics::{LaneCounter, LaneState},
     net::STOP,
     runtime::{LogThrottle, clock, log, unwind},
@@ -185,6 +185,8 @@ impl<R: Reader> Lane<R> {
                 fetcher.randomize_block();
             }
             Err(_) if is_cancelled => {}
+            // Proxies close idle connections. If the server is down, the next read reports it.
+            Err(e) if was_idle && e.kind() == ErrorKind::Io => fetcher.io.disconnect(),
             Err(e) => self.back_off(e),
         }
         Ok(())

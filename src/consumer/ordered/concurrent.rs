@@ -30,7 +30,7 @@ use crate::{
     },
     error::Result,
     message::IndexEntry,
-    metrics::{LaneState, LaneStats},
+    metrics::{Fault, LaneState, LaneStats},
     runtime::clock,
     wire::StreamId,
 };
@@ -58,7 +58,7 @@ struct Shared {
     /// A worker saw the fence expire. The lane must reload the position, even if the lease was renewed since.
     has_expired: bool,
     /// The reason and number of failed calls of each blocked message, by sequence number.
-    blocked: BTreeMap<u64, (String, u32)>,
+    blocked: BTreeMap<u64, (Fault, u32)>,
     /// Reports the oldest blocked message.
     stats: Arc<LaneStats>,
 }
@@ -85,15 +85,15 @@ impl Shared {
         match by {
             Some(stats) => self
                 .blocked
-                .insert(sequence, (stats.reason(), stats.attempt())),
+                .insert(sequence, (stats.fault(), stats.attempt())),
             None if oldest.is_none() => return,
             None => self.blocked.remove(&sequence),
         };
         if oldest != self.blocked.keys().next().copied() {
             self.clear_report(); // Restarts the time in the state.
         }
-        if let Some((reason, failed_calls)) = self.blocked.values().next() {
-            self.stats.set_state(LaneState::Blocked, reason);
+        if let Some((fault, failed_calls)) = self.blocked.values().next() {
+            self.stats.block(fault.clone());
             self.stats.set_failed_calls(*failed_calls);
         }
     }

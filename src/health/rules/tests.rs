@@ -12,7 +12,6 @@ use self::table::*;
 use super::*;
 use crate::{
     config::{Assignment, settings_table},
-    health::Status,
     position::Position,
     wire::StreamId,
 };
@@ -35,77 +34,72 @@ fn priority_cases() -> Vec<Row> {
     let lagging = || vec![lags(Running, 120_001, None)];
     let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
     vec![
-        (without_the_first(0), one(), Unhealthy, Rule::BlockedTooLong),
-        (without_the_first(1), one(), Unhealthy, Rule::BehindTail),
-        (without_the_first(2), one(), Degraded, Rule::Lagging),
+        (without_the_first(0), one(), Unhealthy, Cause::Blocked),
+        (without_the_first(1), one(), Unhealthy, Cause::Stalled),
+        (without_the_first(2), one(), Degraded, Cause::Lagging),
         (
             vec![behind(Running, 3000)],
             consumers(1, 0),
             Unhealthy,
-            Rule::BehindTail,
+            Cause::Stopped,
         ),
         // Assignment rules.
-        (
-            vec![p(Blocked, 301)],
-            superseded(),
-            Unhealthy,
-            Rule::Superseded,
-        ),
-        (
-            vec![p(Ahead, 0)],
-            superseded(),
-            Unhealthy,
-            Rule::PositionAhead,
-        ),
+        (vec![p(Blocked, 1)], superseded(), Unhealthy, Cause::Stopped),
+        (vec![p(Ahead, 0)], superseded(), Unhealthy, Cause::Stopped),
         (
             vec![p(Running, 1)],
             with_ownership(|o| o.lease_state = LeaseState::LeaseExpired),
             Unhealthy,
-            Rule::LeaseExpired,
+            Cause::Unassigned,
         ),
         (
             vec![],
             with_ownership(|o| o.lease_state = LeaseState::Joining),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![p(Running, 1)],
             with_ownership(|o| o.unowned_for = Some(s(10))),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![p(Running, 1)],
             with_ownership(|o| o.unowned_for = Some(ms(10_001))),
             Degraded,
-            Rule::Unassigned,
+            Cause::Unassigned,
         ),
         (
             lagging(),
             with_ownership(|o| o.unowned_for = Some(s(11))),
             Degraded,
-            Rule::Lagging,
+            Cause::Unassigned,
         ),
         (
             vec![with(Running, |p| p.since_gap = Some(s(1)))],
             unassigned(),
             Degraded,
-            Rule::Unassigned,
+            Cause::Unassigned,
         ),
-        (vec![p(Blocked, 1)], unassigned(), Degraded, Rule::Blocked),
+        (
+            vec![p(Blocked, 1)],
+            unassigned(),
+            Degraded,
+            Cause::Unassigned,
+        ),
         (
             vec![idle_partition(0, 60_001)],
             unassigned(),
             Degraded,
-            Rule::Unassigned,
+            Cause::Unassigned,
         ),
         // Priority among the degraded rules.
         (
             vec![with(Running, |p| p.since_gap = Some(s(1))), p(Stopped, 1)],
             one(),
             Degraded,
-            Rule::Stopped,
+            Cause::Stopped,
         ),
         (
             vec![
@@ -114,19 +108,19 @@ fn priority_cases() -> Vec<Row> {
             ],
             one(),
             Degraded,
-            Rule::Stalled,
+            Cause::Stalled,
         ),
         (
             vec![with(Paused, |p| p.reason = "paused by an operator".into())],
             one(),
             Degraded,
-            Rule::Paused,
+            Cause::Paused,
         ),
         (
             vec![idle_partition(0, 60_001), p(Running, 1)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
     ]
 }
@@ -136,41 +130,41 @@ fn highest_priority_rule_determines_status() {
     let rows: Vec<Row> = [lane_cases(), progress_cases(), priority_cases()].concat();
     assert!(rows.len() >= 100, "{}", rows.len());
     let mut covered = BTreeSet::new();
-    for (partitions, context, status, rule) in rows {
+    for (partitions, context, status, cause) in rows {
         let h = evaluate(&partitions, &context);
         let states: Vec<_> = partitions.iter().map(|p| (p.state, p.in_state)).collect();
         let shown = format!("{states:?} {context:?}: {h}");
-        assert_eq!((h.status, h.rule), (status, rule), "{shown}");
-        assert_eq!(h.description.is_empty(), rule == Rule::Healthy, "{shown}");
-        assert_eq!(h.reasons.is_empty(), rule == Rule::Healthy, "{shown}");
-        covered.insert(rule);
+        assert_eq!((h.status, h.cause), (status, cause), "{shown}");
+        assert_eq!(h.description.is_empty(), cause == Cause::Healthy, "{shown}");
+        assert_eq!(h.reasons.is_empty(), cause == Cause::Healthy, "{shown}");
+        covered.insert(cause);
     }
-    let all: BTreeSet<_> = Rule::ALL.iter().copied().collect();
+    let all: BTreeSet<_> = Cause::ALL.iter().copied().collect();
     assert_eq!(covered, all, "every rule needs a test case");
 }
 
 #[test]
 fn single_partition_uses_per_partition_rules() {
     let rows = [
-        (in_state(Running, 9), Healthy, Rule::Healthy),
-        (in_state(Starting, 9), Healthy, Rule::Healthy),
-        (in_state(Paused, 99_999), Healthy, Rule::Healthy),
-        (stopped_on_request(), Healthy, Rule::Healthy),
-        (in_state(Disconnected, 0), Unhealthy, Rule::ConnectionDown),
-        (in_state(Refused, 0), Unhealthy, Rule::Refused),
-        (in_state(Ahead, 0), Unhealthy, Rule::PositionAhead),
-        (in_state(LeaseExpired, 0), Unhealthy, Rule::LeaseExpired),
-        (in_state(Blocked, 300), Degraded, Rule::Blocked),
-        (in_state(Blocked, 301), Unhealthy, Rule::BlockedTooLong),
-        // `AllPartitionsStopped` is not a per-partition rule.
-        (in_state(Stopped, 99_999), Degraded, Rule::Stopped),
-        (behind(Running, 3000), Unhealthy, Rule::BehindTail),
-        (lags(Running, 120_001, Some(1)), Degraded, Rule::Lagging),
-        (idle_partition(0, 99_999_999), Healthy, Rule::Healthy),
+        (in_state(Running, 9), Healthy, Cause::Healthy),
+        (in_state(Starting, 9), Healthy, Cause::Healthy),
+        (in_state(Paused, 99_999), Healthy, Cause::Healthy),
+        (stopped_on_request(), Healthy, Cause::Healthy),
+        (in_state(Disconnected, 0), Unhealthy, Cause::Unreachable),
+        (in_state(Refused, 0), Unhealthy, Cause::Refused),
+        (in_state(Ahead, 0), Unhealthy, Cause::Stopped),
+        (in_state(LeaseExpired, 0), Unhealthy, Cause::Unassigned),
+        (in_state(Blocked, 300), Degraded, Cause::Blocked),
+        (in_state(Blocked, 301), Unhealthy, Cause::Blocked),
+        // Only a process is unhealthy if all its partitions are stopped.
+        (in_state(Stopped, 99_999), Degraded, Cause::Stopped),
+        (behind(Running, 3000), Unhealthy, Cause::Stalled),
+        (lags(Running, 120_001, Some(1)), Degraded, Cause::Lagging),
+        (idle_partition(0, 99_999_999), Healthy, Cause::Healthy),
     ];
-    for (partition, status, rule) in rows {
+    for (partition, status, cause) in rows {
         let g = evaluate_partition(&partition);
-        assert_eq!((g.status(), g), (status, rule), "{partition:?}");
+        assert_eq!(g, (status, cause), "{partition:?}");
     }
 }
 
@@ -234,7 +228,7 @@ fn description_includes_partition_duration_and_reason() {
     let h = evaluate(&[in_state(Blocked, 301)], &one);
     assert!(
         h.to_string()
-            .starts_with("Unhealthy (BlockedTooLong): orders[3]/billing")
+            .starts_with("Unhealthy (blocked): orders[3]/billing")
     );
     assert_eq!(
         h.description,
@@ -269,81 +263,18 @@ fn description_includes_partition_duration_and_reason() {
     assert_eq!(
         description(&all),
         "orders[3]/billing has been blocked for 1.0 s: why (and 1 more); orders[3]/billing: an unknown number \
-         of messages waiting, the oldest for up to 121.0 s; degraded_lag is 2m; orders[3]/billing found a \
-         gap 1.0 s ago: 85 messages are known to be lost since start, in 2 gaps"
+         of messages waiting, the oldest for up to 121.0 s; degraded_lag is 2m; orders[3]/billing: found a \
+         gap 1.0 s ago; 85 messages are known to be lost since start, in 2 gaps"
     );
-    let rules: Vec<_> = evaluate(&all, &one)
+    let causes: Vec<_> = evaluate(&all, &one)
         .reasons
         .iter()
-        .map(|r| r.rule)
+        .map(|r| r.cause)
         .collect();
     assert_eq!(
-        rules,
-        [Rule::Blocked, Rule::Blocked, Rule::Lagging, Rule::Gap]
+        causes,
+        [Cause::Blocked, Cause::Blocked, Cause::Lagging, Cause::Lost]
     );
-}
-
-#[test]
-fn health_data_uses_redis_events_key_names() {
-    let names = |h: &Health| h.data.pairs().iter().map(|(n, _)| *n).collect::<Vec<_>>();
-    let always = [
-        "consumers",
-        "consumersStarted",
-        "partitions",
-        "partitionsBlocked",
-        "partitionsStopped",
-        "partitionsStarting",
-        "partitionsBehind",
-        "ownershipDegraded",
-    ];
-    let h = evaluate(&[], &HealthContext::default());
-    assert_eq!(names(&h), always);
-    assert!(h.data.pairs().iter().all(|(_, v)| v == "0" || v == "false"));
-    let partitions = [
-        behind(Running, 3000),
-        PartitionStatus {
-            partition: 1,
-            ..lags(Running, 9_500, Some(4))
-        },
-        lags(Running, 9_400, Some(400)),
-        in_state(Blocked, 1),
-        in_state(Stopped, 1),
-        in_state(Starting, 1),
-        stopped_on_request(),
-    ];
-    let context = HealthContext {
-        consumers: 3,
-        consumers_started: 2,
-        connection_error: Some("away".into()),
-        ..unassigned()
-    };
-    let h = evaluate(&partitions, &context);
-    let of = |name| {
-        let pairs = h.data.pairs();
-        let mut pairs = pairs.into_iter();
-        pairs.find(|(n, _)| *n == name).map(|(_, v)| v)
-    };
-    for (name, value) in [
-        ("consumers", "3"),
-        ("consumersStarted", "2"),
-        ("partitions", "6"),
-        ("partitionsBlocked", "1"),
-        ("partitionsStopped", "1"),
-        ("partitionsStarting", "1"),
-        ("partitionsBehind", "1"),
-        ("worstLagMs", "9500"),
-        ("worstLagPartition", "orders[1]/billing"),
-        ("worstLagEntries", "4"),
-        ("connection", "away"),
-        ("behindPartition", "orders[3]/billing"),
-        ("behindMs", "3000"),
-        ("ownershipDegraded", "true"),
-    ] {
-        assert_eq!(of(name).as_deref(), Some(value), "{name}");
-    }
-    assert_eq!(of("silentConsumer"), None);
-    let h = evaluate(&[idle_partition(0, 60_001)], &consumers(1, 1));
-    assert_eq!(h.data.idle_consumer.as_deref(), Some("orders/billing"));
 }
 
 #[test]
@@ -377,22 +308,19 @@ fn outage_and_idleness_do_not_fail_liveness() {
     );
 }
 
-/// Compares the names, order, statuses and default thresholds.
+/// Compares the names, order and default thresholds.
 #[test]
-fn documented_rule_table_matches_code() {
+fn documented_causes_match_code() {
     let page = include_str!("../../docs/health.md");
     let rows: Vec<Vec<&str>> = page
         .lines()
         .filter(|l| l.starts_with("| `"))
         .map(|l| l.trim_matches('|').split('|').map(str::trim).collect())
         .collect();
-    let documented: Vec<_> = rows.iter().map(|r| (r[0], r[1])).collect();
-    let want: Vec<_> = Rule::ALL
-        .iter()
-        .map(|r| (format!("`{}`", r.name()), format!("{:?}", r.status())))
-        .collect();
-    let want: Vec<_> = want.iter().map(|(n, s)| (&**n, &**s)).collect();
-    assert_eq!(documented, want);
+    let mut documented: Vec<_> = rows.iter().map(|r| r[0].trim_matches('`')).collect();
+    documented.dedup();
+    let names: Vec<_> = Cause::ALL.iter().map(|cause| cause.name()).collect();
+    assert_eq!(documented, names);
     let keys = settings_table();
     let mut thresholds = 0;
     for row in &rows {
@@ -411,12 +339,7 @@ fn documented_rule_table_matches_code() {
         let cells: Vec<_> = line.split('|').map(str::trim).collect();
         assert_eq!(cells[3], default, "{key}");
     }
-    assert_eq!(thresholds, 7);
-    // Per-partition rules use the same priority order.
-    assert!(PARTITION_RULES.windows(2).all(|w| w[0].0 < w[1].0));
-    assert!(Rule::ALL.windows(2).all(|w| w[0] < w[1]));
-    let worse = Rule::ALL.windows(2);
-    assert!(worse.into_iter().all(|w| w[0].status() >= w[1].status()));
+    assert_eq!(thresholds, 6);
 }
 
 fn any_state() -> impl Strategy<Value = LaneState> {
@@ -523,11 +446,10 @@ proptest! {
         let context = HealthContext { connection_error, ..consumers(all, started.min(all)) };
         let h = evaluate(&partitions, &context);
         prop_assert_eq!(&h, &evaluate(&partitions, &context));
-        prop_assert_eq!(h.status, h.rule.status());
         prop_assert_eq!(h.status == Healthy, h.description.is_empty());
-        prop_assert!(h.reasons.windows(2).all(|w| w[0].rule <= w[1].rule));
+        prop_assert!(h.reasons.windows(2).all(|w| w[0].status >= w[1].status));
         for p in &partitions {
-            prop_assert!(h.status >= evaluate_partition(p).status(), "{:?}", p);
+            prop_assert!(h.status >= evaluate_partition(p).0, "{:?}", p);
         }
         prop_assert!(h.is_live() || h.status == Unhealthy);
         prop_assert!(context.connection_error.is_none() || h.is_live());
@@ -536,7 +458,7 @@ proptest! {
         }
         let at = which.index(partitions.len());
         let worse = worsen(&partitions[at], how, by);
-        prop_assert!(evaluate_partition(&worse).status() >= evaluate_partition(&partitions[at]).status(), "{:?}", worse);
+        prop_assert!(evaluate_partition(&worse).0 >= evaluate_partition(&partitions[at]).0, "{:?}", worse);
         let mut after = partitions.clone();
         after[at] = worse;
         let then = evaluate(&after, &context);

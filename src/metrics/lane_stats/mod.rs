@@ -7,7 +7,6 @@ mod histogram;
 
 use std::{
     collections::BTreeMap,
-    fmt::Write,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -23,6 +22,7 @@ pub(crate) use self::{
     errors::{ErrorAction, ErrorCount},
     histogram::{DURATION_BOUNDS, Histogram, HistogramSnapshot, SIZE_BOUNDS},
 };
+use super::{Cause, Fault};
 use crate::{
     error::Error,
     runtime::{Escaped, LogThrottle, clock},
@@ -83,8 +83,6 @@ pub(crate) struct ConsumerCounters {
     flush_failures: AtomicU64,
     /// The error of the last background commit of positions, if it failed.
     commit_error: Mutex<Option<Error>>,
-    /// When a full stream last rejected a dead letter, on the coarse clock. 0 if it never has.
-    dead_letters_full_ms: AtomicU64,
     /// Time spent waiting for a `max_in_flight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
 }
@@ -93,17 +91,6 @@ impl ConsumerCounters {
     pub(crate) fn record_commit_error(&self, error: &Error) {
         *self.commit_error.lock() = Some(error.clone());
         self.flush_failures.fetch_add(1, Relaxed);
-    }
-
-    pub(crate) fn record_dead_letters_full(&self) {
-        self.dead_letters_full_ms.store(clock::coarse_ms(), Relaxed);
-    }
-
-    /// Returns `true` if a dead letter was rejected recently. A blocked lane retries about once per second.
-    pub(crate) fn are_dead_letters_full(&self) -> bool {
-        const WINDOW_MS: u64 = 5000;
-        let at = self.dead_letters_full_ms.load(Relaxed);
-        at != 0 && clock::coarse_ms() < at + WINDOW_MS
     }
 
     pub(crate) fn clear_commit_error(&self) {
@@ -160,7 +147,9 @@ pub(crate) struct LaneStats {
     /// When the state was entered, on the coarse clock.
     since_ms: AtomicU64,
     /// Why the lane is blocked, unable to read or stopped.
-    reason: Mutex<String>,
+    fault: Mutex<Fault>,
+    /// A problem of a running lane, and when it ends on the coarse clock.
+    note: Mutex<Option<(Fault, u64)>>,
     /// The time on the coarse clock and the text of a recent handler error.
     last_error: Mutex<(u64, String)>,
     counters: [AtomicU64; LaneCounter::COUNT],
@@ -251,18 +240,48 @@ impl LaneStats {
 
     /// Sets the state. Re-entering the current state does not restart its timer.
     pub(crate) fn set_state(&self, state: LaneState, reason: &str) {
-        let has_changed = self.state() != state;
-        if !has_changed && reason.is_empty() {
+        if self.state() == state && reason.is_empty() {
             return;
         }
+        self.enter(state, Fault::new(Cause::Healthy, None, reason));
+    }
+
+    /// Sets the state to [`Blocked`](LaneState::Blocked). Only [`Cause::Blocked`] blames the message.
+    pub(crate) fn block(&self, fault: Fault) {
+        self.enter(LaneState::Blocked, fault);
+    }
+
+    fn enter(&self, state: LaneState, fault: Fault) {
         // Locking first ensures that a reader who sees the new state also sees its reason.
-        let mut r = self.reason.lock();
-        if has_changed {
+        let mut current = self.fault.lock();
+        if self.state() != state {
             self.since_ms.store(clock::coarse_ms(), Relaxed);
             self.state.store(state as u8, Relaxed);
         }
-        r.clear();
-        let _ = write!(r, "{}", Escaped(reason));
+        *current = fault;
+    }
+
+    /// Reports a problem of a running lane for `duration`, and replaces the previous one.
+    #[cold]
+    pub(crate) fn note(&self, fault: Fault, duration: Duration) {
+        let until_ms = clock::coarse_ms().saturating_add(clock::ceil_ms(duration));
+        *self.note.lock() = Some((fault, until_ms));
+    }
+
+    pub(crate) fn clear_note(&self) {
+        *self.note.lock() = None;
+    }
+
+    /// Returns the unexpired note of the lane or its workers whose cause sorts first.
+    pub(crate) fn current_note(&self) -> Fault {
+        self.fold(Fault::default(), |first, s| match &*s.note.lock() {
+            Some((note, until_ms))
+                if note.cause < first.cause && clock::coarse_ms() < *until_ms =>
+            {
+                note.clone()
+            }
+            _ => first,
+        })
     }
 
     /// Whether the lane has no connection or its last read failed.
@@ -445,7 +464,11 @@ impl LaneStats {
     }
 
     pub(crate) fn reason(&self) -> String {
-        self.reason.lock().clone()
+        self.fault().reason
+    }
+
+    pub(crate) fn fault(&self) -> Fault {
+        self.fault.lock().clone()
     }
 }
 

@@ -14,7 +14,7 @@ use streamlane::{
     admin::reset::ResetTo,
     config::Commit,
     consumer::{ConsumerBuilder, LeaseState},
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::{Direction, Fault, Relay},
     *,
 };
@@ -186,7 +186,7 @@ fn newer_instance_supersedes_older_with_same_pod_name() {
     wait_until("the first instance's lanes to stop", || {
         first.lanes().is_empty()
     });
-    assert_eq!(first.streams.health().rule, Rule::Superseded);
+    assert_eq!(first.streams.health().cause, Cause::Stopped);
     wait_until("the takeover of all partitions", || {
         second.lanes().len() == 8
     });
@@ -232,7 +232,7 @@ fn assignment_respects_partition_limits_and_filters() {
             && even_ones.owned_count() >= 3
     });
     wait_until("the Unassigned health rule", || {
-        even_ones.streams.health().rule == Rule::Unassigned
+        even_ones.streams.health().cause == Cause::Unassigned
     });
 }
 
@@ -331,7 +331,7 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
         .unwrap();
     wait_until("the leases to expire", || a.lanes().is_empty());
     wait_until("health to report the expired leases", || {
-        a.streams.health().rule == Rule::LeaseExpired
+        a.streams.health().cause == Cause::Unassigned
     });
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "0"])
@@ -386,7 +386,7 @@ fn stalled_partition_is_released_to_another_instance() {
     );
     wait_until("the handler to stall", || stuck.load(SeqCst));
     wait_until("the Stalled health rule", || {
-        streams.health().rule == Rule::Stalled
+        streams.health().cause == Cause::Stalled
     });
     assert!(
         a.owned().contains(&2),

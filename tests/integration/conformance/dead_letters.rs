@@ -6,7 +6,7 @@ use streamlane::{
     admin::dead_letters::DeadLetterReason,
     config::OnError,
     consumer::LaneState,
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::{Direction, Disposition::*, Fault, Relay},
     *,
 };
@@ -158,7 +158,7 @@ pub fn dead_letters_degrade_health_and_their_log_is_throttled(mode: Mode) {
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
     let instance = case.start(|b| b.degraded_dead_letters(20));
     case.publish(0, &["dead"; 20]);
-    instance.wait_for_rule(Rule::DeadLetters);
+    instance.wait_for_cause(Cause::DeadLetters);
     instance.finish();
     case.only_line(&["ERROR", "event=message_dead_lettered"]);
     case.only_line(&["WARN", "event=dead_letters_suppressed", "count=19)"]);
@@ -170,18 +170,18 @@ pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
     case.redis("CONFIG SET stream-node-max-entries 1");
     let mut ids = case.publish(0, &["dead"; 2]);
     let instance = case.start(|b| b.dead_letters_max_len(4).dead_letters_max_age(HOUR));
-    instance.wait_for_rule(Rule::DeadLettersHalfFull);
+    instance.wait_for_cause(Cause::DeadLetters);
     ids.extend(case.publish(0, &["dead"; 3]));
     let lane = instance.wait_for_state(LaneState::Blocked);
     assert_contains(&lane.reason, &["dead_letters_max_len", "delete"]);
-    instance.wait_for_rule(Rule::DeadLettersFull);
+    instance.wait_for_cause(Cause::DeadLetters);
     assert_eq!(instance.streams.health().status, Status::Unhealthy);
     let first = case.dead_letters();
     assert_eq!(first.len(), 4);
 
     let admin = dead_letter_admin(&case.streams, &case.topic);
     admin.delete_all().unwrap();
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
     instance.finish();
     let stored = first.into_iter().chain(case.dead_letters());
     assert_eq!(sorted(stored.map(|l| l.first_id).collect()), ids);
@@ -195,7 +195,7 @@ pub fn waiting_for_room_occupies_no_worker(mode: Mode) {
     let failed: Vec<_> = keys.iter().map(|key| send("dead", key)).collect();
     let instance = case.start(|b| b.dead_letters_max_len(5));
     case.calls.wait_for(failed.len());
-    instance.wait_for_rule(Rule::DeadLettersFull);
+    instance.wait_for_cause(Cause::DeadLetters);
     send("a", "other");
     case.processed.wait_for(1);
 
@@ -239,7 +239,7 @@ pub fn message_stays_unprocessed_until_its_dead_letter_is_stored(mode: Mode) {
         let lane = instance.wait_for_state(LaneState::Refused);
         assert_contains(&lane.reason, &["dead letter", "WRONGTYPE", &key]);
         assert_eq!(instance.total(|p| p.dead_lettered), 0);
-        instance.wait_for_rule(Rule::Refused);
+        instance.wait_for_cause(Cause::Refused);
         if restarts {
             instance.stop();
             case.redis(&format!("DEL {key}"));

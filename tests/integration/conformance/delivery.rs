@@ -12,7 +12,7 @@ use streamlane::{
     admin::{dead_letters::DeadLetterReason, reset::ResetTo},
     config::{OnError, StartFrom, TopicSettings},
     consumer::{ConsumerBuilder, GapCause, LaneState},
-    health::Rule,
+    health::Cause,
     testing::Disposition::*,
     *,
 };
@@ -363,7 +363,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
         })
     });
     gaps.wait_for(1);
-    instance.wait_for_rule(Rule::Gap);
+    instance.wait_for_cause(Cause::Lost);
     instance.finish();
     assert_eq!(gaps.all(), [(0, Some(3), GapCause::Removed)]);
     assert_eq!(

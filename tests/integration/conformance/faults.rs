@@ -16,7 +16,7 @@ use streamlane::{
     admin::reset::ResetTo,
     config::{OnError, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
-    health::Rule,
+    health::Cause,
     *,
 };
 
@@ -224,7 +224,7 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
     let instance = case.start(|b| b);
     let reason = instance.wait_for_state(LaneState::Ahead).reason;
     assert!(reason.contains(AHEAD), "{reason}");
-    instance.wait_for_rule(Rule::PositionAhead);
+    instance.wait_for_cause(Cause::Stopped);
     let e = instance.with(|c| c.drain(SECOND)).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Timeout, "{e}");
     assert_eq!(case.calls.len(), 0);
@@ -240,7 +240,7 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
         instance.wait_for_all(LaneState::Running);
         case.redis(&format!("XGROUP SETID {key} c {AHEAD}"));
         publish_to(&case.streams, topic, 0, &["b"]);
-        instance.wait_for_rule(Rule::PositionAhead);
+        instance.wait_for_cause(Cause::Stopped);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use streamlane::health::Rule;
+use streamlane::health::Cause;
 
 use super::{Case, Instance};
 use crate::support::*;
@@ -14,10 +14,10 @@ pub fn blocked_start_is_not_ready(mode: Mode) {
     case.redis("CLIENT PAUSE 20000 WRITE");
     let starting = thread::spawn(move || Instance::start(mode, streams, builder, handler));
     wait_until("the start to be reported", || {
-        case.streams.health().rule == Rule::Starting
+        case.streams.health().cause == Cause::Starting
     });
     assert!(!case.streams.health().is_ready() && !starting.is_finished());
     case.redis("CLIENT UNPAUSE");
     let instance = starting.join().unwrap().unwrap();
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
 }

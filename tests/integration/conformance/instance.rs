@@ -6,7 +6,7 @@ use parking_lot::FairMutex;
 use streamlane::{
     admin::consumers::ProgressState,
     consumer::{ConsumerBuilder, LaneState, PollingConsumer, ShutdownReport},
-    health::{PartitionStatus, Rule},
+    health::{Cause, PartitionStatus},
     metrics::Value,
     *,
 };
@@ -137,11 +137,11 @@ impl Instance {
         });
     }
 
-    /// Waits until `rule` determines the health status.
+    /// Waits until `cause` determines the health status.
     #[track_caller]
-    pub fn wait_for_rule(&self, rule: Rule) {
-        let matches = testing::eventually(WAIT_TIMEOUT, || self.streams.health().rule == rule);
-        assert!(matches, "expected {rule:?}: {:?}", self.streams.health());
+    pub fn wait_for_cause(&self, cause: Cause) {
+        let matches = testing::eventually(WAIT_TIMEOUT, || self.streams.health().cause == cause);
+        assert!(matches, "expected {cause:?}: {:?}", self.streams.health());
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     config::OnError,
     consumer::{ConsumerBuilder, LaneState},
-    health::{PartitionStatus, Rule},
+    health::{Cause, PartitionStatus},
     *,
 };
 
@@ -205,13 +205,13 @@ pub fn stalled_handler_is_reported(mode: Mode) {
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
     case.publish(0, &["hold"]);
     let instance = case.start(|b| b.degraded_stalled(SECOND));
-    instance.wait_for_rule(Rule::Stalled);
+    instance.wait_for_cause(Cause::Stalled);
     assert!(!instance.streams.health().is_live());
     assert!(instance.metric("streams.handler.busy_ms") >= 1000);
     assert_eq!(instance.metric("streams.in_flight"), 1);
     wait_for_log(&["ERROR", "event=handler_stalled", &case.topic]);
     case.gate.open();
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
     assert!(instance.streams.health().is_live());
 }
 
@@ -225,8 +225,8 @@ pub fn paused_consumer_starts_no_calls_and_stays_healthy(mode: Mode) {
     instance.wait_for_all(LaneState::Paused);
     thread::sleep(3 * SHORT); // Longer than a read.
     assert_eq!(
-        (case.calls.len(), instance.streams.health().rule),
-        (0, Rule::Healthy)
+        (case.calls.len(), instance.streams.health().cause),
+        (0, Cause::Healthy)
     );
     instance.with(Consumer::resume);
     instance.finish();
@@ -281,7 +281,7 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
         [lanes[0].state, lanes[1].state],
         [LaneState::Paused, LaneState::Running]
     );
-    assert_eq!(instance.streams.health().rule, Rule::Healthy);
+    assert_eq!(instance.streams.health().cause, Cause::Healthy);
     // Only the read in progress may take a message from other instances.
     assert!(!mode.is_queue() || pending_count(&case.server, &stream_key(&case.topic, 0)) <= 1);
     assert!(instance.with(|c| c.resume_partition(0) && !c.resume_partition(2)));
@@ -322,7 +322,7 @@ pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
     });
     let health = second.streams.health();
     assert!(
-        health.rule == Rule::Paused && health.is_ready() && health.is_live(),
+        health.cause == Cause::Paused && health.is_ready() && health.is_live(),
         "{health}"
     );
     assert_eq!(case.calls.len(), 0);

@@ -5,7 +5,7 @@ use std::{thread, time::Instant};
 use streamlane::{
     config::OnError,
     consumer::{ConsumerBuilder, LaneState},
-    health::Rule,
+    health::Cause,
     testing::Disposition::*,
     *,
 };
@@ -116,7 +116,7 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
     case.processed.wait_for(1);
     let other = case.start_as("b", configure, case.handler()).unwrap();
     thread::sleep(2 * SECOND);
-    assert_eq!(instance.streams.health().rule, Rule::Healthy);
+    assert_eq!(instance.streams.health().cause, Cause::Healthy);
     assert_eq!(instance.metric("streams.in_flight"), 0);
     assert_eq!(instance.total(|p| p.is_rate_limited.into()), 1);
     other.stop();
@@ -146,5 +146,5 @@ pub fn no_call_starts_while_the_rate_limit_cannot_be_checked(mode: Mode) {
     // This is also the state after the server's clock was set back.
     case.redis(&format!("SET {key} 9000000000000000"));
     assert_eq!(case.processed.wait_for(1)[0].attempt, 1);
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, thread, time::Instant};
 use streamlane::{
     config::StartFrom,
     consumer::LaneState,
-    health::{PartitionStatus, Rule, Status},
+    health::{Cause, PartitionStatus, Status},
     *,
 };
 
@@ -41,7 +41,7 @@ fn check_recovery(mode: Mode, fault: &str, fix: &str) {
             wait_until("the backlog", || {
                 BTreeSet::from_iter(bodies(&case.processed.all())).len() == 30
             });
-            instance.wait_for_rule(Rule::Healthy);
+            instance.wait_for_cause(Cause::Healthy);
             assert_eq!(instance.total(|p| p.failures), 0);
         });
     }
@@ -86,11 +86,11 @@ pub fn paused_writes_stay_unhealthy(mode: Mode) {
     });
     let until = Instant::now() + 3 * SECOND;
     while Instant::now() < until {
-        assert_eq!(instance.streams.health().rule, Rule::ConnectionDown);
+        assert_eq!(instance.streams.health().cause, Cause::Unreachable);
         thread::sleep(SHORT);
     }
     case.redis("CLIENT UNPAUSE");
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
 }
 
 /// Retention cannot protect the messages of an unregistered consumer.

@@ -7,7 +7,7 @@ use streamlane::{
     config::{Delivery, OnError},
     consumer::{ConsumerBuilder, LaneState},
     handler::Action,
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::Disposition::*,
     *,
 };
@@ -130,7 +130,7 @@ pub fn retryable_library_error_blocks_and_uses_no_attempt(mode: Mode) {
             &instance.wait_for_state(LaneState::Blocked).reason,
             &["OOM"],
         );
-        instance.wait_for_rule(Rule::Blocked);
+        instance.wait_for_cause(Cause::Full);
         instance.finish();
     }
     assert_eq!(case.attempts("a"), [1, 2, 3, 4, 5, 6]);
@@ -201,7 +201,7 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
     let instance = case.start(|b| limited(b).retry_backoff(HOUR).retry_backoff_max(HOUR));
     let lane = instance.wait_for_state(LaneState::Blocked);
     assert_contains(&lane.reason, &["retries are waiting", "the limit is 3"]);
-    instance.wait_for_rule(Rule::Blocked);
+    instance.wait_for_cause(Cause::Blocked);
     thread::sleep(3 * SHORT);
     let in_flight = if mode.has_pool { WORKERS + 1 } else { 0 };
     let calls = case.calls.len() as u32;
@@ -212,7 +212,7 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
         case.redis(&format!("ZUNIONSTORE {key} 1 {key} WEIGHTS 0")); // Makes the retries due.
         case.processed.len() == 20
     });
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
     instance.finish();
 }
 
@@ -346,7 +346,7 @@ pub fn stopped_partition_is_reported(mode: Mode) {
             &lane.reason,
             &[cause, &id, "LedgerDown", "the ledger is down"],
         );
-        instance.wait_for_rule(Rule::Stopped);
+        instance.wait_for_cause(Cause::Stopped);
         let health = instance.streams.health();
         assert_eq!(health.status, Status::Degraded);
         assert_contains(&health.description, &[&lane.to_string()]);
@@ -363,12 +363,12 @@ pub fn blocked_partition_is_reported_and_retried_with_backoff(mode: Mode) {
     let instance = case.start(|b| b.classify(|e| e.is::<LedgerDown>().then_some(Action::Block)));
     let lane = instance.wait_for_state(LaneState::Blocked);
     assert_contains(&lane.reason, &[&ids[1].to_string(), "the ledger is down"]);
-    instance.wait_for_rule(Rule::Blocked);
+    instance.wait_for_cause(Cause::Blocked);
     case.processed.wait_for(2);
     assert_eq!(case.attempts("fail 2"), [1, 2, 3]);
     case.assert_retry_delays("fail 2", &[SECOND, 2 * SECOND]);
     instance.wait_for_all(LaneState::Running);
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
     instance.finish();
     assert_eq!(instance.total(|p| p.failures), 2);
     case.only_line(&["INFO", "recovered after 3 attempts"]);

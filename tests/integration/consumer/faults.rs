@@ -4,7 +4,7 @@ use streamlane::{
     admin::consumers::ProgressState,
     config::OnError,
     consumer::{ConsumerBuilder, GapCause, LaneState, LeaseState},
-    health::{Rule, Status},
+    health::{Cause, Status},
     *,
 };
 
@@ -86,7 +86,7 @@ fn a_standby_beside_a_live_owner_is_ready_and_drains(mode: Mode) {
     let _owner = case.start(|b| b);
     let standby = case.start_as("b", |b| b, case.handler()).unwrap();
     standby.wait_for_all(LaneState::Running);
-    assert_eq!(standby.streams.health().rule, Rule::Healthy);
+    assert_eq!(standby.streams.health().cause, Cause::Healthy);
     standby.finish();
 }
 in_modes!(a_standby_beside_a_live_owner_is_ready_and_drains: ordered, leased_queue);
@@ -110,9 +110,9 @@ fn failing_commits_degrade_health_until_they_succeed(mode: Mode) {
     instance.wait_for_all(LaneState::Running);
     set_wrong_type(&case.server, &positions_key(&case.topic));
     case.append(0, "b a t T");
-    instance.wait_for_rule(Rule::CommitFailing);
+    instance.wait_for_cause(Cause::Refused);
     case.redis(&format!("DEL {}", positions_key(&case.topic)));
-    instance.wait_for_rule(Rule::Healthy);
+    instance.wait_for_cause(Cause::Healthy);
 }
 in_modes!(failing_commits_degrade_health_until_they_succeed: ordered);
 
@@ -186,7 +186,7 @@ fn stream_that_is_deleted_before_the_first_commit_is_a_gap(mode: Mode) {
         }
         case.gate.open();
         gaps.wait_for(1);
-        instance.wait_for_rule(Rule::Gap);
+        instance.wait_for_cause(Cause::Lost);
         case.publish(0, &["new"]);
         wait_until("the new message", || !case.attempts("new").is_empty());
         assert_eq!(gaps.all(), [GapCause::Recreated]);

@@ -17,7 +17,7 @@ use streamlane::{
     config::{Delivery, OnError},
     consumer::LaneState,
     handler::MessageHandler,
-    health::{PartitionStatus, Rule},
+    health::{Cause, PartitionStatus},
     testing::PrivateServer,
     trace::{Span, SpanEnd, SpanHooks},
     *,
@@ -291,7 +291,7 @@ fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
             consumer.partitions().iter().all(ended)
         });
         wait_until("the lane threads to exit", || lane_threads(topic).0 == 0);
-        assert_eq!(streams.health().rule, Rule::AllPartitionsStopped);
+        assert_eq!(streams.health().cause, Cause::Stopped);
         wait_until("the leases to be released", || {
             let map = streams.admin().ownership(topic, "c").unwrap();
             map.owners.iter().all(Option::is_none)

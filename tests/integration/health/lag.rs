@@ -5,7 +5,7 @@ use std::{thread, time::Duration};
 use streamlane::{
     config::Delivery,
     consumer::{ConsumerBuilder, LaneState},
-    health::{Rule, Status},
+    health::{Cause, Status},
     *,
 };
 
@@ -370,7 +370,7 @@ fn sampling_works_with_large_messages() {
             (s.stream_length, s.lag_entries) == (Some(1), Some(1))
         });
     }
-    assert!(streams.health().rule != Rule::ConnectionDown);
+    assert!(streams.health().cause != Cause::Unreachable);
     gate.open();
     drop(consumer);
 }

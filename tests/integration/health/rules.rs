@@ -13,7 +13,7 @@ use streamlane::{
     admin::reset::ResetTo,
     config::{ConsumerSettings, Delivery},
     consumer::{Gap, GapCause},
-    health::{Health, Rule, Status},
+    health::{Cause, Health, Status},
     testing::{Aof, PrivateServer},
     *,
 };
@@ -65,16 +65,22 @@ impl HealthPoller {
 
     /// Waits for a new report with this rule.
     #[track_caller]
-    fn wait_for(&self, rule: Rule) -> Health {
+    fn wait_for(&self, cause: Cause) -> Health {
         let since = Instant::now();
         let mut found = None;
         let found_it = testing::eventually(WAIT_TIMEOUT, || {
             let seen = self.seen.lock().unwrap();
             let last = seen.last().filter(|(at, _)| *at >= since);
-            found = last.filter(|(_, h)| h.rule == rule).map(|(_, h)| h.clone());
+            found = last
+                .filter(|(_, h)| h.cause == cause)
+                .map(|(_, h)| h.clone());
             found.is_some()
         });
-        assert!(found_it, "{rule:?}: {:?}", self.seen.lock().unwrap().last());
+        assert!(
+            found_it,
+            "{cause:?}: {:?}",
+            self.seen.lock().unwrap().last()
+        );
         found.unwrap()
     }
 
@@ -86,7 +92,7 @@ impl HealthPoller {
             .filter(|(at, _)| *at >= from)
             .map(|(_, h)| h.clone())
             .collect();
-        all.dedup_by_key(|h| h.rule);
+        all.dedup_by_key(|h| h.cause);
         all
     }
 }
@@ -115,27 +121,25 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     let consumer = gate.on(streams.consumer("wedged")).start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     let began = Instant::now();
     publish(&streams, "wedged", 0..1);
     gate.wait_for(0);
     publish(&streams, "wedged", 1..4);
-    let h = poller.wait_for(Rule::Lagging);
+    let h = poller.wait_for(Cause::Lagging);
     assert!(h.description.contains("degraded_lag is 1500ms"), "{h}");
-    let h = poller.wait_for(Rule::BehindTail);
+    let h = poller.wait_for(Cause::Stalled);
     assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
     for part in ["behind the tail", "unhealthy_behind of 3", "wedged[0]/c"] {
         assert!(h.description.contains(part), "{part}: {h}");
     }
     assert!(!h.is_live() && !h.is_ready());
-    assert_eq!(h.data.behind.as_ref().unwrap().0, "wedged[0]/c");
-    assert!(h.data.worst_lag_entries.is_some());
     // Processing one message resets the timer.
     gate.release(1);
-    let h = poller.wait_for(Rule::Lagging);
+    let h = poller.wait_for(Cause::Lagging);
     assert!(h.is_live(), "{h}");
     gate.open();
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
 }
 
 #[test]
@@ -157,7 +161,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let none = recording(none, &Seen::default()).start().unwrap();
     let pollers = [HealthPoller::of(&streams), HealthPoller::of(&idle)];
     let began = Instant::now();
-    pollers[0].wait_for(Rule::Healthy);
+    pollers[0].wait_for(Cause::Healthy);
     // Exceed the limit while idle, then paused, then lagging but progressing.
     thread::sleep(5 * SECOND / 2);
     consumer.pause();
@@ -194,23 +198,23 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     publish_to(&streams, "all-stop", 1, &["x"]);
-    let h = poller.wait_for(Rule::Stopped);
+    let h = poller.wait_for(Cause::Stopped);
     assert!(h.description.contains("all-stop[1]/c") && h.description.contains("it is over"));
     assert_eq!(
         (h.status, h.is_live(), h.is_ready()),
         (Status::Degraded, true, true)
     );
-    assert_eq!((h.data.partitions, h.data.partitions_stopped), (2, 1));
     publish_to(&streams, "all-stop", 0, &["x"]);
-    let h = poller.wait_for(Rule::AllPartitionsStopped);
+    wait_until("both partitions to stop", || !streams.health().is_ready());
+    let h = poller.wait_for(Cause::Stopped);
     assert_eq!((h.is_live(), h.is_ready()), (true, false));
     consumer.stop();
     // The rule stays, because the error policy stopped the lanes before `stop` did.
-    poller.wait_for(Rule::AllPartitionsStopped);
+    assert_eq!(poller.wait_for(Cause::Stopped).status, Status::Unhealthy);
     drop(consumer);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
 }
 
 #[test]
@@ -221,14 +225,12 @@ fn stopped_consumer_is_not_ready_until_dropped() {
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     consumer.stop();
-    let h = poller.wait_for(Rule::NoConsumerStarted);
+    let h = poller.wait_for(Cause::Stopped);
     assert!(h.is_live() && !h.is_ready());
-    assert_eq!((h.data.consumers, h.data.consumers_started), (1, 0));
     drop(consumer);
-    let h = poller.wait_for(Rule::Healthy);
-    assert_eq!(h.data.consumers, 0);
+    poller.wait_for(Cause::Healthy);
 }
 
 #[test]
@@ -241,20 +243,23 @@ fn expired_leases_are_reported_until_reacquired() {
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     let replicas = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
     };
     let began = Instant::now();
     replicas("1");
-    let h = poller.wait_for(Rule::LeaseExpired);
+    let h = poller.wait_for(Cause::Unassigned);
     assert!(h.is_live() && !h.is_ready(), "{h}");
     replicas("0");
-    poller.wait_for(Rule::Healthy);
-    let rules: Vec<Rule> = poller.since(began).iter().map(|h| h.rule).collect();
-    assert!(!rules.contains(&Rule::AllPartitionsStopped), "{rules:?}");
-    assert!(poller.since(began).iter().all(Health::is_live), "{rules:?}");
+    poller.wait_for(Cause::Healthy);
+    let causes: Vec<Cause> = poller.since(began).iter().map(|h| h.cause).collect();
+    assert!(!causes.contains(&Cause::Stopped), "{causes:?}");
+    assert!(
+        poller.since(began).iter().all(Health::is_live),
+        "{causes:?}"
+    );
 }
 
 #[test]
@@ -275,18 +280,17 @@ fn outage_is_reported_promptly_without_failing_liveness() {
     publish_to(&streams, "away", 0, &["stands"]);
     gate.wait_for(0);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::BehindTail);
+    poller.wait_for(Cause::Stalled);
     for kind in ["hangs", "is dead"] {
         match kind {
             "hangs" => server.pause().unwrap(),
             _ => server.kill(),
         }
         let began = Instant::now();
-        let h = poller.wait_for(Rule::ConnectionDown);
+        let h = poller.wait_for(Cause::Unreachable);
         let took = began.elapsed();
         assert!(took < block + slack + SECOND, "{kind}: {took:?}");
         assert_eq!((h.status, h.is_live()), (Status::Unhealthy, true));
-        assert!(h.data.connection.is_some(), "{h}");
         thread::sleep(2 * SECOND);
         let after = poller.since(began + took);
         assert!(after.iter().all(Health::is_live), "{kind}: {after:?}");
@@ -296,12 +300,12 @@ fn outage_is_reported_promptly_without_failing_liveness() {
         }
         let up = Instant::now();
         wait_until("the connection to recover", || {
-            streams.health().rule != Rule::ConnectionDown
+            streams.health().cause != Cause::Unreachable
         });
         assert!(up.elapsed() < 5 * SECOND, "{kind}: {:?}", up.elapsed());
     }
     gate.open();
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
 }
 
 #[test]
@@ -336,7 +340,7 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     gate.open();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
-    let h = poller.wait_for(Rule::Gap);
+    let h = poller.wait_for(Cause::Lost);
     assert_eq!(h.status, Status::Degraded);
     publish_to(&streams, "expired-stream", 0, &["later"]);
     wait_until("the new message", || consumer.partitions()[0].handled == 4);
@@ -383,7 +387,7 @@ fn trimmed_unread_messages_are_counted_in_health() {
         (gap.position, gap.first, gap.lost),
         (ids[9], first, Some(85))
     );
-    let h = HealthPoller::of(&streams).wait_for(Rule::Gap);
+    let h = HealthPoller::of(&streams).wait_for(Cause::Lost);
     assert!(h.description.contains("85 messages"), "{h}");
     let s = fresh_sample(&streams, "unread-trimmed", 0);
     assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
@@ -416,7 +420,7 @@ fn flushall_degrades_health_without_failing_liveness() {
     }
     seen.wait_for(2);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     let began = Instant::now();
     server.command(&["FLUSHALL"]).unwrap();
     wait_until("a message to be stored", || {
@@ -424,20 +428,16 @@ fn flushall_degrades_health_without_failing_liveness() {
         let draft = |p| Record::new("T", "after").partition(p);
         (0..2).all(|p| publisher.send(&draft(p)).is_ok())
     });
-    poller.wait_for(Rule::Gap);
+    poller.wait_for(Cause::Lost);
     seen.wait_for(4);
     thread::sleep(2 * SECOND);
     let reports = poller.since(began);
     assert!(reports.iter().all(Health::is_live), "{reports:?}");
-    let rules: Vec<Rule> = reports.iter().map(|h| h.rule).collect();
-    for never in [
-        Rule::BehindTail,
-        Rule::PositionAhead,
-        Rule::AllPartitionsStopped,
-    ] {
-        assert!(!rules.contains(&never), "{rules:?}");
+    let causes: Vec<Cause> = reports.iter().map(|h| h.cause).collect();
+    for never in [Cause::Stalled, Cause::Stopped] {
+        assert!(!causes.contains(&never), "{causes:?}");
     }
-    assert_eq!(poller.wait_for(Rule::Gap).status, Status::Degraded);
+    assert_eq!(poller.wait_for(Cause::Lost).status, Status::Degraded);
 }
 
 #[test]
@@ -459,7 +459,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     let ids = publish_to(&streams, "neglect", 0, &["stands"]);
     gate.wait_for(0);
     // The idle time is reset while the handler runs.
@@ -483,13 +483,9 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         "12",
     ];
     server.command(&take).unwrap();
-    let h = poller.wait_for(Rule::PendingTooLong);
-    let rules: Vec<_> = h.reasons.iter().map(|r| r.rule).collect();
-    assert_eq!(
-        rules,
-        [Rule::PendingTooLong, Rule::DeliveredTooOften],
-        "{h}"
-    );
+    let h = poller.wait_for(Cause::Stalled);
+    let causes: Vec<_> = h.reasons.iter().map(|r| r.cause).collect();
+    assert_eq!(causes, [Cause::Stalled, Cause::Failing], "{h}");
     assert!(h.description.contains("delivered 12 times"), "{h}");
     assert_eq!(
         (h.status, h.is_live(), h.is_ready()),
@@ -497,15 +493,48 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     );
     let acknowledge = ["XACK", "re:s:{neglect}:0", "c", &id];
     server.command(&acknowledge).unwrap();
-    poller.wait_for(Rule::Healthy);
+    poller.wait_for(Cause::Healthy);
     gate.open();
     publish_to(&streams, "neglect", 0, &["hopeless", "hopeless"]);
-    let h = poller.wait_for(Rule::DeadLetters);
+    let h = poller.wait_for(Cause::DeadLetters);
     assert!(
         h.description.contains("2 messages became dead letters"),
         "{h}"
     );
     drop(consumer);
+}
+
+/// A proxy may close a connection that waits in a blocking read.
+#[test]
+fn closing_idle_connections_does_not_affect_health() {
+    let server = server();
+    let streams = streams(&server, "quiet", 1, |c| c.block_timeout(10 * SECOND));
+    let seen = Seen::default();
+    let consumer = recording(streams.consumer("quiet"), &seen).start().unwrap();
+    wait_until_running(&consumer);
+    let poller = HealthPoller::of(&streams);
+    poller.wait_for(Cause::Healthy);
+    let (began, connects) = (Instant::now(), consumer.partitions()[0].connects);
+    wait_until("an idle read to be closed", || {
+        let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
+        let is_idle = |c: &&str| {
+            c.contains("flags=b")
+                && [" idle=3 ", " idle=4 ", " idle=5 "]
+                    .iter()
+                    .any(|idle| c.contains(idle))
+        };
+        let idle = clients.lines().find(is_idle);
+        let id = idle.and_then(|c| c.split(['=', ' ']).nth(1));
+        id.is_some_and(|id| server.command(&["CLIENT", "KILL", "ID", id]).is_ok())
+    });
+    wait_until("the lane to reconnect", || {
+        consumer.partitions()[0].connects > connects
+    });
+    assert_eq!(streams.health().cause, Cause::Healthy);
+    publish_to(&streams, "quiet", 0, &["x"]);
+    seen.wait_for(1);
+    let reports = poller.since(began);
+    assert!(reports.iter().all(|h| h.reasons.is_empty()), "{reports:?}");
 }
 
 #[test]
@@ -518,14 +547,14 @@ fn silence_is_reported_until_next_message() {
         .unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
-    let h = poller.wait_for(Rule::Idle);
+    let h = poller.wait_for(Cause::Idle);
     assert_eq!(h.status, Status::Degraded);
     assert!(h.description.contains("degraded_silence is 3s"), "{h}");
-    assert_eq!(h.data.idle_consumer.as_deref(), Some("silence/c"));
+    assert_eq!(h.reasons[0].subject, "silence/c");
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
-    poller.wait_for(Rule::Healthy);
-    poller.wait_for(Rule::Idle);
+    poller.wait_for(Cause::Healthy);
+    poller.wait_for(Cause::Idle);
 }
 
 /// A blocked lane does not read, so the sampler has to detect the gap.
@@ -546,7 +575,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     };
     let consumer = streams.consumer("held-up").handler(handle).start().unwrap();
     let poller = HealthPoller::of(&streams);
-    poller.wait_for(Rule::Blocked);
+    poller.wait_for(Cause::Blocked);
     publish(&streams, "held-up", 1..501);
     let trim = ["XTRIM", "re:s:{held-up}:0", "MAXLEN", "=", "100"];
     server.command(&trim).unwrap();
@@ -555,7 +584,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
         status().missing > 0
     });
     let reasons = streams.health().reasons;
-    let gap = reasons.iter().find(|r| r.rule == Rule::Gap).unwrap();
+    let gap = reasons.iter().find(|r| r.cause == Cause::Lost).unwrap();
     assert_eq!(status().missing, 400);
     assert!(gap.message.contains("400 unread messages"), "{gap:?}");
     assert_eq!(
@@ -611,7 +640,7 @@ fn blocked_or_failed_start_is_reported() {
             let starting = scope.spawn(|| start(name));
             wait_until("the start to be reported", || {
                 let health = streams.health();
-                !health.is_ready() && health.reasons.iter().any(|r| r.rule == Rule::Starting)
+                !health.is_ready() && health.reasons.iter().any(|r| r.cause == Cause::Starting)
             });
             run_command(&server, &["CLIENT", "UNPAUSE"]);
             running.push(starting.join().unwrap().unwrap());
@@ -638,9 +667,7 @@ fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mod
         }
         let builder = builder.delivery(delivery).on_error(policy);
         let _consumer = builder.handler(|_| Ok(())).start().unwrap();
-        wait_until("degraded health", || {
-            streams.health().rule == Rule::PayloadMissing
-        });
+        wait_until("degraded health", || streams.health().cause == Cause::Lost);
     }
 }
 in_modes!(missing_payload_degrades_health_under_every_policy: ordered, work_queue, leased_queue);

@@ -5,7 +5,7 @@ use std::{fmt::Debug, thread, time::Instant};
 use streamlane::{
     config::{Commit, Delivery},
     consumer::LaneState,
-    health::Rule,
+    health::Cause,
     testing::{Aof, PrivateServer, Reply},
     *,
 };
@@ -271,7 +271,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         inject();
         wait_until("health to report the error", || {
             let health = streams.health();
-            health.rule == Rule::Refused && health.description.contains(class)
+            health.cause == Cause::Refused && health.description.contains(class)
         });
         assert!(
             consumer

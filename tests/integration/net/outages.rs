@@ -9,7 +9,7 @@ use std::{
 
 use streamlane::{
     consumer::LaneState,
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::{Aof, Fault, PrivateServer, Relay},
     *,
 };
@@ -70,7 +70,7 @@ fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
         .unwrap();
     wait_until_running(&consumer);
     let publisher = streams.publisher(topic).unwrap();
-    let down = |streams: &Streams| streams.health().rule == Rule::ConnectionDown;
+    let down = |streams: &Streams| streams.health().cause == Cause::Unreachable;
     let mut stored = 0;
     for round in 0..5 {
         match round {
@@ -356,7 +356,7 @@ fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mod
             }
             let began = Instant::now();
             for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
-                wait_until(role, || streams.health().rule == Rule::ConnectionDown);
+                wait_until(role, || streams.health().cause == Cause::Unreachable);
                 let took = began.elapsed();
                 assert!(took < block + slack + ms(1000), "{kind}, {role}: {took:?}");
                 let health = streams.health();
@@ -393,7 +393,7 @@ fn publish_survives_outage_shorter_than_timeout() {
     thread::scope(|s| {
         let publishing = s.spawn(|| publisher.publish("k", "T", "during"));
         wait_until("the outage to be seen", || {
-            streams.health().rule == Rule::ConnectionDown
+            streams.health().cause == Cause::Unreachable
         });
         server.restart().unwrap();
         publishing.join().unwrap().unwrap();
@@ -426,7 +426,7 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
 
     wait_until("health to report LOADING", || {
         let health = streams.health();
-        health.rule == Rule::ConnectionDown && health.description.contains("LOADING")
+        health.cause == Cause::Unreachable && health.description.contains("LOADING")
     });
     let impatient = settings(&server.url(), topic, 2)
         .start_timeout(ms(300))
@@ -522,7 +522,7 @@ fn temporary_demotion_causes_no_busy_loop_or_log_flood(Mode { delivery, .. }: Mo
         );
     }
     wait_until("health to report the outage", || {
-        streams.health().rule == Rule::ConnectionDown
+        streams.health().cause == Cause::Unreachable
     });
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     assert_resumes(&publisher, 2, &seen, "back", Instant::now());

@@ -12,7 +12,7 @@ use std::{
 
 use streamlane::{
     consumer::LaneState,
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::{Client, PrivateServer, Reply, eventually},
     *,
 };
@@ -200,8 +200,8 @@ fn lane_recovers_from_malformed_replies() {
     }
     let health = streams.health();
     assert_eq!(
-        (health.status, health.rule),
-        (Status::Unhealthy, Rule::Refused)
+        (health.status, health.cause),
+        (Status::Unhealthy, Cause::Refused)
     );
     assert_eq!(seen.len(), 0);
     good.store(true, SeqCst);

@@ -500,7 +500,7 @@ fn read_error_does_not_mention_an_outcome() {
     let builder = streams
         .consumer("read-outcome")
         .name("c")
-        .block_timeout(10 * SECOND);
+        .block_timeout(SECOND / 2); // A longer read is idle, and closing it is no error.
     let consumer = recording(builder, &Seen::default()).start().unwrap();
     wait_until_running(&consumer);
     wait_until_lanes_block(&server, "read-outcome", 1);

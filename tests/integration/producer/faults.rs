@@ -9,7 +9,7 @@ use std::{
 
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
-    health::{Rule, Status},
+    health::{Cause, Status},
     producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
@@ -41,7 +41,7 @@ fn is_failing(streams: &Streams) -> bool {
         .health()
         .reasons
         .iter()
-        .any(|r| r.rule == Rule::PublishFailing)
+        .any(|r| r.cause == Cause::Failing)
 }
 
 /// Enqueues `count` messages of `size` bytes while the server is stopped (SIGSTOP) or has paused writes.
@@ -232,8 +232,8 @@ fn health_is_degraded_while_publishes_are_rejected() {
                 run(&server, fault);
                 send(TestMessage::default()).unwrap_err();
                 assert_eq!(
-                    streams.health().rule,
-                    Rule::PublishFailing,
+                    streams.health().cause,
+                    Cause::Failing,
                     "{way}, {fault}, {when}"
                 );
                 run(&server, fix);
@@ -244,8 +244,8 @@ fn health_is_degraded_while_publishes_are_rejected() {
                 })
                 .unwrap_err();
                 assert_eq!(
-                    streams.health().rule,
-                    Rule::Healthy,
+                    streams.health().cause,
+                    Cause::Healthy,
                     "{way}, {fault}, {when}"
                 );
             }

@@ -4,7 +4,7 @@ use std::{thread, time::Instant};
 
 use streamlane::{
     config::{Commit, StartFrom, TopicSettings, Trim, WhenFull},
-    health::{Rule, Status},
+    health::{Cause, Status},
     metrics::Value,
     producer::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
@@ -708,14 +708,14 @@ fn health_and_metrics_warn_before_the_backlog_is_full() {
     assert_eq!(f.streams.health().status, Status::Healthy);
 
     f.publish(0, "x").unwrap();
-    wait_until("degraded", || f.streams.health().rule == Rule::BacklogHigh);
+    wait_until("degraded", || f.streams.health().cause == Cause::Full);
     wait_for_log(&["event=backlog_high", &f.topic, "slowest consumer is c;"]);
 
     f.fill("x");
     let health = f.streams.health();
     assert_eq!(
-        (health.status, health.rule),
-        (Status::Unhealthy, Rule::TopicFull)
+        (health.status, health.cause),
+        (Status::Unhealthy, Cause::Full)
     );
 
     f.commit("c", ids[78]);

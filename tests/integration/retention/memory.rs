@@ -12,7 +12,7 @@ use std::{
 use streamlane::{
     config::{EntryFormat, OnError, TopicSettings},
     consumer::LaneState,
-    health::Rule,
+    health::Cause,
     producer::DeliveryTime,
     testing::PrivateServer,
     *,
@@ -94,7 +94,7 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
     let (slow, mut has_warned) = (streams.publisher("slow").unwrap(), false);
     let _running = start("fast", &running);
     let (count, e) = fill(|| {
-        has_warned |= streams.health().rule == Rule::BacklogHigh;
+        has_warned |= streams.health().cause == Cause::Full;
         slow.publish("k", "T", BODY)
     });
     assert!(has_warned);

@@ -10,7 +10,7 @@ use streamlane::{
         TopicSettings, WhenFull,
     },
     consumer::{ConsumerBuilder, GapCause},
-    health::Rule,
+    health::Cause,
     idempotency::SourcePosition,
     producer::{DeliveryTime, Publish},
     testing::{MemoryPublisher, PrivateServer},
@@ -775,7 +775,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
                 .health()
                 .reasons
                 .iter()
-                .any(|f| f.rule == Rule::TailLost)
+                .any(|f| f.cause == Cause::Lost)
         };
         if is_lost {
             wait_until("both clients to report the loss", || {

@@ -3,7 +3,7 @@
 use std::{thread, time::Instant};
 
 use streamlane::{
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::PrivateServer,
     *,
 };
@@ -176,7 +176,9 @@ fn sentinels_that_disagree_at_one_epoch_are_a_conflict() {
     let streams = open(&url, TOPIC, 1);
     let has_conflict = || {
         let reasons = streams.health().reasons;
-        reasons.iter().any(|r| r.rule == Rule::MultiplePrimaries)
+        reasons
+            .iter()
+            .any(|r| r.cause == Cause::Unreachable && r.message.contains("different primaries"))
     };
     wait_until("the conflict", has_conflict);
 

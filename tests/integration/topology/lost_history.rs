@@ -5,7 +5,7 @@ use std::{ops::Range, thread};
 use streamlane::{
     config::{AckDelete, Assignment, Commit, Delivery, StartFrom},
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
-    health::Rule,
+    health::Cause,
     testing::{PrivateServer, Relay},
     *,
 };
@@ -140,7 +140,7 @@ fn reports_loss(streams: &Streams) -> bool {
         .health()
         .reasons
         .iter()
-        .any(|r| r.rule == Rule::TailLost)
+        .any(|r| r.cause == Cause::Lost)
 }
 
 /// Both servers assign the same IDs, so only the content shows that the histories differ.

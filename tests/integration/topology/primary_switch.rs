@@ -4,7 +4,7 @@
 use std::{thread, time::Instant};
 
 use streamlane::{
-    health::{Rule, Status},
+    health::{Cause, Status},
     testing::{PrivateServer, Reply, ServerBuilder},
     *,
 };
@@ -67,14 +67,18 @@ impl Application {
         assert_eq!(command_text(old, &["SET", "writable", "1"]), "OK");
     }
 
-    fn reports(&self, rule: Rule) -> bool {
-        self.streams.health().reasons.iter().any(|r| r.rule == rule)
+    fn reports_unreachable(&self, words: &str) -> bool {
+        self.streams
+            .health()
+            .reasons
+            .iter()
+            .any(|r| r.cause == Cause::Unreachable && r.message.contains(words))
     }
 
     #[track_caller]
     fn assert_reports_conflict(&self) {
         let start = Instant::now();
-        wait_until("the conflict", || self.reports(Rule::MultiplePrimaries));
+        wait_until("the conflict", || self.reports_unreachable("primaries"));
         println!("reported two primaries after {:?}", start.elapsed());
         assert!(start.elapsed() < 2 * SECOND + SCHEDULING_SLACK);
         assert_eq!(self.streams.health().status, Status::Unhealthy);
@@ -144,7 +148,7 @@ fn switch_moves_the_calls_that_wait_for_a_paused_primary() {
     thread::scope(|s| {
         let sent = s.spawn(|| publisher.publish("k", "T", "sent"));
         let connecting = s.spawn(|| publisher.dedicated().publish("k", "T", "connecting"));
-        wait_until("the outage", || application.reports(Rule::ConnectionDown));
+        wait_until("the outage", || application.reports_unreachable(""));
         promote(new);
         assert_prompt("the switch", || {
             sent.join().unwrap().unwrap();
@@ -291,7 +295,9 @@ fn follow_sentinel(base: &ServerBuilder, scheme: &str, trust: impl Fn(Settings) 
 
     leader.kill();
     outdated.kill();
-    wait_until("the warning", || application.reports(Rule::SentinelsDown));
+    wait_until("the warning", || {
+        application.reports_unreachable("a failover would not be noticed")
+    });
     application.round_trip("without sentinels");
     assert!(data_connections(old).is_empty());
     assert!(logged(&["sentinel-pw"]).is_empty());

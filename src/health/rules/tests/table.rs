@@ -134,7 +134,7 @@ pub(super) fn unassigned() -> HealthContext {
 }
 
 /// The inputs, followed by the expected status and rule.
-pub(super) type Row = (Vec<PartitionStatus>, HealthContext, Status, Rule);
+pub(super) type Row = (Vec<PartitionStatus>, HealthContext, Status, Cause);
 
 #[allow(clippy::too_many_lines)]
 pub(super) fn lane_cases() -> Vec<Row> {
@@ -143,86 +143,86 @@ pub(super) fn lane_cases() -> Vec<Row> {
     let long = 99_999;
     vec![
         // No partitions, or idle partitions.
-        (vec![], consumers(0, 0), Healthy, Rule::Healthy),
-        (vec![], one(), Healthy, Rule::Healthy),
-        (vec![p(Running, 9)], one(), Healthy, Rule::Healthy),
-        (vec![p(Running, long)], one(), Healthy, Rule::Healthy),
-        (vec![p(Paused, long)], one(), Healthy, Rule::Healthy),
+        (vec![], consumers(0, 0), Healthy, Cause::Healthy),
+        (vec![], one(), Healthy, Cause::Healthy),
+        (vec![p(Running, 9)], one(), Healthy, Cause::Healthy),
+        (vec![p(Running, long)], one(), Healthy, Cause::Healthy),
+        (vec![p(Paused, long)], one(), Healthy, Cause::Healthy),
         (
             vec![p(Running, 9), p(Paused, long)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // Connection and server failures.
-        (vec![], down(), Unhealthy, Rule::ConnectionDown),
-        (vec![p(Running, 9)], down(), Unhealthy, Rule::ConnectionDown),
+        (vec![], down(), Unhealthy, Cause::Unreachable),
+        (vec![p(Running, 9)], down(), Unhealthy, Cause::Unreachable),
         (
             vec![p(Running, 1), p(Disconnected, 0)],
             one(),
             Unhealthy,
-            Rule::ConnectionDown,
+            Cause::Unreachable,
         ),
         (
             vec![p(Refused, 1), p(Disconnected, 0)],
             one(),
             Unhealthy,
-            Rule::ConnectionDown,
+            Cause::Unreachable,
         ),
         (
             vec![p(Running, 1), p(Refused, 0)],
             one(),
             Unhealthy,
-            Rule::Refused,
+            Cause::Refused,
         ),
         (
             vec![p(Blocked, 301), p(Refused, 0)],
             one(),
             Unhealthy,
-            Rule::Refused,
+            Cause::Refused,
         ),
         (
             vec![p(Ahead, 0), p(Refused, 0)],
             one(),
             Unhealthy,
-            Rule::Refused,
+            Cause::Refused,
         ),
         (
             vec![p(Running, 9), p(Ahead, 0)],
             one(),
             Unhealthy,
-            Rule::PositionAhead,
+            Cause::Stopped,
         ),
         (
             vec![p(Running, 9), p(LeaseExpired, 0)],
             one(),
             Unhealthy,
-            Rule::LeaseExpired,
+            Cause::Unassigned,
         ),
         // Blocked: unhealthy after more than 300 s.
         (
             vec![p(Running, 1), p(Blocked, 0)],
             one(),
             Degraded,
-            Rule::Blocked,
+            Cause::Blocked,
         ),
         (
             vec![p(Running, 1), p(Blocked, 300)],
             one(),
             Degraded,
-            Rule::Blocked,
+            Cause::Blocked,
         ),
         (
             vec![with(Blocked, |p| p.in_state = ms(300_001))],
             one(),
             Unhealthy,
-            Rule::BlockedTooLong,
+            Cause::Blocked,
         ),
         (
             vec![p(Blocked, 1), p(Blocked, 301)],
             one(),
             Unhealthy,
-            Rule::BlockedTooLong,
+            Cause::Blocked,
         ),
         (
             vec![with(Blocked, |p| {
@@ -230,29 +230,29 @@ pub(super) fn lane_cases() -> Vec<Row> {
             })],
             one(),
             Unhealthy,
-            Rule::BlockedTooLong,
+            Cause::Blocked,
         ),
         // Lag rules do not apply to a blocked partition.
-        (vec![behind(Blocked, 4000)], one(), Degraded, Rule::Blocked),
+        (vec![behind(Blocked, 4000)], one(), Degraded, Cause::Blocked),
         (
             vec![lags(Blocked, 999_999, Some(9))],
             one(),
             Degraded,
-            Rule::Blocked,
+            Cause::Blocked,
         ),
         // A blocked partition does not count as stopped.
         (
             vec![p(Blocked, 1), p(Stopped, 1)],
             one(),
             Degraded,
-            Rule::Blocked,
+            Cause::Blocked,
         ),
         // Stopped by the error policy: only degraded while another partition runs.
         (
             vec![p(Stopped, long), p(Running, 1)],
             one(),
             Degraded,
-            Rule::Stopped,
+            Cause::Stopped,
         ),
         (
             vec![
@@ -264,32 +264,27 @@ pub(super) fn lane_cases() -> Vec<Row> {
             ],
             one(),
             Degraded,
-            Rule::Stopped,
+            Cause::Stopped,
         ),
         // All partitions stopped.
         (
             vec![p(Stopped, 1), p(Stopped, 1)],
             one(),
             Unhealthy,
-            Rule::AllPartitionsStopped,
+            Cause::Stopped,
         ),
-        (
-            vec![p(Stopped, 1)],
-            one(),
-            Unhealthy,
-            Rule::AllPartitionsStopped,
-        ),
+        (vec![p(Stopped, 1)], one(), Unhealthy, Cause::Stopped),
         (
             vec![p(Stopped, 1), p(Paused, 1)],
             one(),
             Degraded,
-            Rule::Stopped,
+            Cause::Stopped,
         ),
         (
             vec![p(Stopped, 1), p(Starting, 0)],
             one(),
             Degraded,
-            Rule::Starting,
+            Cause::Starting,
         ),
         (
             vec![
@@ -298,72 +293,72 @@ pub(super) fn lane_cases() -> Vec<Row> {
             ],
             one(),
             Unhealthy,
-            Rule::AllPartitionsStopped,
+            Cause::Stopped,
         ),
         (
             vec![with(Stopped, |p| p.partition = PartitionStatus::RETRIES)],
             one(),
             Degraded,
-            Rule::Stopped,
+            Cause::Stopped,
         ),
         // Stopped on request.
-        (vec![stopped_on_request()], one(), Healthy, Rule::Healthy),
+        (vec![stopped_on_request()], one(), Healthy, Cause::Healthy),
         (
             vec![stopped_on_request(), p(Running, 9)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![stopped_on_request(), p(Stopped, 9)],
             one(),
             Unhealthy,
-            Rule::AllPartitionsStopped,
+            Cause::Stopped,
         ),
         (
             vec![stopped_on_request()],
             consumers(1, 0),
             Unhealthy,
-            Rule::NoConsumerStarted,
+            Cause::Stopped,
         ),
-        (vec![], consumers(2, 0), Unhealthy, Rule::NoConsumerStarted),
-        (vec![], consumers(2, 1), Healthy, Rule::Healthy),
+        (vec![], consumers(2, 0), Unhealthy, Cause::Stopped),
+        (vec![], consumers(2, 1), Healthy, Cause::Healthy),
         (
             vec![p(Stopped, 9)],
             consumers(1, 0),
             Unhealthy,
-            Rule::NoConsumerStarted,
+            Cause::Stopped,
         ),
         // Still starting.
         (
             vec![p(Starting, 0), p(Starting, 0)],
             one(),
             Degraded,
-            Rule::Starting,
+            Cause::Starting,
         ),
         (
             vec![p(Starting, 0), p(Running, 1)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![p(Starting, 0), p(Paused, 1)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![p(Starting, 0), p(Blocked, 1)],
             one(),
             Degraded,
-            Rule::Blocked,
+            Cause::Blocked,
         ),
         (
             vec![p(Starting, 0), p(Blocked, 301)],
             one(),
             Unhealthy,
-            Rule::BlockedTooLong,
+            Cause::Blocked,
         ),
     ]
 }
@@ -386,22 +381,22 @@ pub(super) fn progress_cases() -> Vec<Row> {
             vec![behind(Running, 3000)],
             one(),
             Unhealthy,
-            Rule::BehindTail,
+            Cause::Stalled,
         ),
         (
             vec![behind(Starting, 3000)],
             one(),
             Unhealthy,
-            Rule::BehindTail,
+            Cause::Stalled,
         ),
-        (vec![behind(Running, 2999)], one(), Healthy, Rule::Healthy),
-        (vec![behind(Paused, 9999)], one(), Healthy, Rule::Healthy),
+        (vec![behind(Running, 2999)], one(), Healthy, Cause::Healthy),
+        (vec![behind(Paused, 9999)], one(), Healthy, Cause::Healthy),
         // The rule is disabled by default.
         (
             vec![with(Running, |p| p.behind_for = Some(s(day)))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // Caught up and idle for a day.
         (
@@ -413,11 +408,11 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // Stalled handler: more than 300 s.
-        (stalls(300_000), one(), Healthy, Rule::Healthy),
-        (stalls(300_001), one(), Degraded, Rule::Stalled),
+        (stalls(300_000), one(), Healthy, Cause::Healthy),
+        (stalls(300_001), one(), Degraded, Cause::Stalled),
         (
             vec![with(Running, |p| {
                 p.thresholds.degraded_stalled = Duration::ZERO;
@@ -425,95 +420,85 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // Lag: more than 120 s, unless the backlog is known to be empty.
         (
             vec![lags(Running, 120_000, Some(5))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![lags(Running, 120_001, Some(5))],
             one(),
             Degraded,
-            Rule::Lagging,
+            Cause::Lagging,
         ),
         (
             vec![lags(Running, 120_001, None)],
             one(),
             Degraded,
-            Rule::Lagging,
+            Cause::Lagging,
         ),
         (
             vec![lags(Running, 120_001, Some(0))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![lags(Paused, 120_001, Some(5))],
             one(),
             Degraded,
-            Rule::Lagging,
+            Cause::Lagging,
         ),
         (
             vec![lags(Stopped, 120_001, Some(5)), p(Running, 1)],
             one(),
             Degraded,
-            Rule::Stopped,
+            Cause::Stopped,
         ),
         (
             vec![with(Running, |p| p.lag_entries = Some(1_000_000))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // A gap degrades health for 10 minutes, inclusive.
-        (gap(0), one(), Degraded, Rule::Gap),
-        (gap(600_000), one(), Degraded, Rule::Gap),
-        (gap(600_001), one(), Healthy, Rule::Healthy),
-        (
-            payload_missing(600_000),
-            one(),
-            Degraded,
-            Rule::PayloadMissing,
-        ),
-        (payload_missing(600_001), one(), Healthy, Rule::Healthy),
+        (gap(0), one(), Degraded, Cause::Lost),
+        (gap(600_000), one(), Degraded, Cause::Lost),
+        (gap(600_001), one(), Healthy, Cause::Healthy),
+        (payload_missing(600_000), one(), Degraded, Cause::Lost),
+        (payload_missing(600_001), one(), Healthy, Cause::Healthy),
         // A failed start is unhealthy for as long as no consumer runs.
-        (vec![], failed_start(600, 1), Degraded, Rule::StartFailed),
-        (vec![], failed_start(601, 1), Healthy, Rule::Healthy),
-        (
-            vec![],
-            failed_start(601, 0),
-            Unhealthy,
-            Rule::NoConsumerStarted,
-        ),
+        (vec![], failed_start(600, 1), Degraded, Cause::Stopped),
+        (vec![], failed_start(601, 1), Healthy, Cause::Healthy),
+        (vec![], failed_start(601, 0), Unhealthy, Cause::Stopped),
         // Pending message: idle for more than 900 s.
         (
             vec![queue(Running, |p| p.oldest_idle = Some(s(900)))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![queue(Running, |p| p.oldest_idle = Some(ms(900_001)))],
             one(),
             Degraded,
-            Rule::PendingTooLong,
+            Cause::Stalled,
         ),
         (
             vec![queue(Paused, |p| p.oldest_idle = Some(s(day)))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![with(Running, |p| p.oldest_idle = Some(s(day)))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![queue(Running, |p| {
@@ -522,26 +507,26 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // Deliveries: 10 or more.
         (
             vec![queue(Running, |p| p.max_deliveries = Some(9))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![queue(Running, |p| p.max_deliveries = Some(10))],
             one(),
             Degraded,
-            Rule::DeliveredTooOften,
+            Cause::Failing,
         ),
         (
             vec![with(Running, |p| p.max_deliveries = Some(99))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![queue(Running, |p| {
@@ -550,26 +535,26 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![with(Running, |p| p.commit_error = Some("why".into()))],
             one(),
             Degraded,
-            Rule::CommitFailing,
+            Cause::Refused,
         ),
         // Dead letters: 100 or more.
         (
             vec![with(Running, |p| p.recent_dead_letters = 99)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![with(Running, |p| p.recent_dead_letters = 100)],
             one(),
             Degraded,
-            Rule::DeadLetters,
+            Cause::DeadLetters,
         ),
         (
             vec![with(Running, |p| {
@@ -579,35 +564,52 @@ pub(super) fn progress_cases() -> Vec<Row> {
             })],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         // Stored dead letters: 50,000 or more.
         (
             vec![with(Running, |p| p.dead_letters = Some(49_999))],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![with(Running, |p| p.dead_letters = Some(50_000))],
             one(),
             Degraded,
-            Rule::DeadLettersHalfFull,
+            Cause::DeadLetters,
         ),
         (
-            vec![with(Blocked, |p| p.dead_letters_full = true)],
+            vec![with(Running, |p| p.reported_cause = Cause::Failing)],
+            one(),
+            Degraded,
+            Cause::Failing,
+        ),
+        (
+            vec![with(Blocked, |p| p.reported_cause = Cause::Full)],
+            one(),
+            Degraded,
+            Cause::Full,
+        ),
+        (
+            vec![with(Blocked, |p| p.reported_cause = Cause::DeadLetters)],
             one(),
             Unhealthy,
-            Rule::DeadLettersFull,
+            Cause::DeadLetters,
         ),
         // Idle consumer: more than 60 s in all partitions.
         (
             vec![idle_partition(0, 60_000)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
-        (vec![idle_partition(0, 60_001)], one(), Degraded, Rule::Idle),
+        (
+            vec![idle_partition(0, 60_001)],
+            one(),
+            Degraded,
+            Cause::Idle,
+        ),
         (
             vec![idle_partition(0, 60_001)],
             HealthContext {
@@ -615,7 +617,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Degraded,
-            Rule::PublishFailing,
+            Cause::Failing,
         ),
         (
             vec![idle_partition(0, 60_001)],
@@ -624,7 +626,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Unhealthy,
-            Rule::MultiplePrimaries,
+            Cause::Unreachable,
         ),
         (
             vec![idle_partition(0, 60_001)],
@@ -633,7 +635,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Degraded,
-            Rule::SentinelsDown,
+            Cause::Unreachable,
         ),
         (
             vec![idle_partition(0, 60_001)],
@@ -642,7 +644,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Degraded,
-            Rule::TailLost,
+            Cause::Lost,
         ),
         (
             vec![],
@@ -651,7 +653,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![],
@@ -660,7 +662,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Degraded,
-            Rule::BacklogHigh,
+            Cause::Full,
         ),
         (
             vec![],
@@ -669,19 +671,19 @@ pub(super) fn progress_cases() -> Vec<Row> {
                 ..one()
             },
             Unhealthy,
-            Rule::TopicFull,
+            Cause::Full,
         ),
         (
             vec![idle_partition(0, 60_001), idle_partition(1, 60_000)],
             one(),
             Healthy,
-            Rule::Healthy,
+            Cause::Healthy,
         ),
         (
             vec![idle_partition(0, 60_001), stopped_on_request()],
             one(),
             Degraded,
-            Rule::Idle,
+            Cause::Idle,
         ),
     ]
 }

@@ -12,7 +12,7 @@ use streamlane::{
         reset::{Reset, ResetTo},
     },
     consumer::{ConsumerBuilder, Gap, GapCause},
-    health::{PartitionStatus, Rule},
+    health::{Cause, PartitionStatus},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
     *,
 };
@@ -118,7 +118,7 @@ fn trim_under_blocked_members_is_counted_once() {
         }
         let health = pods.each_ref().map(Streams::health);
         let mut reasons = health.iter().flat_map(|h| &h.reasons);
-        assert!(reasons.any(|r| r.rule == Rule::Gap), "{health:?}");
+        assert!(reasons.any(|r| r.cause == Cause::Lost), "{health:?}");
         assert!(!logged(&[topic, "event=gap_detected", " 400 messages"]).is_empty());
         drop(go);
         let sum = |of: fn(&Member) -> u64| members.iter().map(of).sum::<u64>();

@@ -12,7 +12,7 @@ use std::{
 use streamlane::{
     config::Commit,
     consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
-    health::{PartitionStatus, Rule, Status},
+    health::{Cause, PartitionStatus, Status},
     testing::{PrivateServer, eventually},
     *,
 };
@@ -161,7 +161,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
             (s.gaps, s.lost, s.unknown_gaps) == (1, lost, 0) && s.since_gap.is_some()
         });
         wait_until("the gap in the health report", || {
-            streams.health().rule == Rule::Gap
+            streams.health().cause == Cause::Lost
         });
         assert_eq!(streams.health().status, Status::Degraded);
         let lines = logged(&[
@@ -519,8 +519,8 @@ fn position_past_stream_end_waits_for_reset() {
     );
     let health = streams.health();
     assert_eq!(
-        (health.status, health.rule),
-        (Status::Unhealthy, Rule::PositionAhead)
+        (health.status, health.cause),
+        (Status::Unhealthy, Cause::Stopped)
     );
     publish_to(&streams, "far", 0, &["new"]);
     // Allow several checks, which should reuse the connection.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamlane::{
     config::{Commit, StartFrom},
     consumer::LaneState,
-    health::Rule,
+    health::Cause,
     testing::{Client, PrivateServer},
     *,
 };
@@ -339,7 +339,7 @@ fn sync_commit_failure_blocks_lane() {
         });
         let unstored = if persist == Commit::Batch { 2 } else { 1 };
         assert_eq!(seen.len(), unstored, "{topic}: {:?}", seen.all());
-        assert_eq!(streams.health().rule, Rule::Blocked);
+        assert_eq!(streams.health().cause, Cause::Refused);
         server.command(&["DEL", &positions_key(topic)]).unwrap();
         assert_eq!(seen.wait_for(4), ["0", "1", "2", "3"]);
         wait_until("the position to be committed", || {

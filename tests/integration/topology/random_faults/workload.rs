@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     config::{Delivery, EntryFormat, TopicSettings},
     consumer::{ConsumerBuilder, GapCause},
-    health::Rule,
+    health::Cause,
     idempotency::SourcePosition,
     *,
 };
@@ -515,7 +515,7 @@ impl Workload {
     pub(super) fn wait_for_health(&self) -> Duration {
         self.wait_or_fail(|| {
             let mut reasons = self.instances.iter().flat_map(|s| s.health().reasons);
-            let problem = reasons.find(|r| !matches!(r.rule, Rule::Gap | Rule::TailLost));
+            let problem = reasons.find(|r| !matches!(r.cause, Cause::Lost));
             problem.map(|reason| format!("{} is not healthy: {reason:?}", self.gap_topic))
         })
     }

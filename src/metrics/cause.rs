@@ -1,0 +1,115 @@
+//! The causes of problems, which health, `streamlane status`, the dashboard and the metrics share.
+
+use std::fmt;
+
+use serde::{Serialize, Serializer};
+
+use crate::{
+    error::{Error, ErrorKind},
+    runtime::Escaped,
+    wire::StreamId,
+};
+
+/// Declares [`Cause`] with the name of each variant.
+macro_rules! causes {
+    ($($(#[$attribute:meta])* $cause:ident = $name:literal,)+) => {
+        /// The cause of a problem. Causes sort before their typical effects.
+        ///
+        /// Displays and serializes as its [name](Self::name). The [guide](crate::guide::health) has the thresholds.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+        #[non_exhaustive]
+        pub enum Cause { $($(#[$attribute])* $cause,)+ }
+
+        impl Cause {
+            /// All causes, in sort order.
+            pub const ALL: &'static [Self] = &[$(Self::$cause),+];
+
+            /// Returns the name in `streamlane status`, JSON and metric labels, such as `dead_letters`.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$cause => $name,)+ }
+            }
+        }
+    };
+}
+
+causes! {
+    /// Redis does not reply, or its primary is uncertain.
+    Unreachable = "unreachable",
+    /// Redis rejects a read, a commit or a handler's output, or the consumer's set-up is faulty.
+    Refused = "refused",
+    /// A consumer has not started to read yet.
+    Starting = "starting",
+    /// No live instance owns a partition.
+    Unassigned = "unassigned",
+    /// A partition waits for one message that keeps failing or is deferred.
+    Blocked = "blocked",
+    /// A consumer or partition has stopped, and needs a restart or a reset.
+    Stopped = "stopped",
+    /// A handler call, a pending message or a position has exceeded its time limit.
+    Stalled = "stalled",
+    /// A consumer or partition is paused.
+    Paused = "paused",
+    /// Handler calls or publishes keep failing.
+    Failing = "failing",
+    /// Messages wait too long for a working consumer.
+    Lagging = "lagging",
+    /// A backlog or the server's memory is at or near its limit.
+    Full = "full",
+    /// Messages were deleted or skipped before they were processed.
+    Lost = "lost",
+    /// Dead letters need a replay, or are at or near their limit.
+    DeadLetters = "dead_letters",
+    /// A consumer has received no messages for `degraded_silence`.
+    Idle = "idle",
+    /// There is no problem.
+    #[default]
+    Healthy = "ok",
+}
+
+impl Cause {
+    /// Returns the cause of a failed request.
+    pub(crate) fn of(e: &Error) -> Self {
+        match (e.kind(), e.server_code()) {
+            (_, Some("DEADLETTERSFULL")) => Self::DeadLetters,
+            (ErrorKind::TopicFull, _) | (_, Some("OOM")) => Self::Full,
+            (ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout, _) => Self::Unreachable,
+            _ => Self::Refused,
+        }
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+impl Serialize for Cause {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+/// A problem that a lane reports. The default is no problem.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Fault {
+    pub(crate) cause: Cause,
+    /// The affected message.
+    pub(crate) message_id: Option<StreamId>,
+    /// Only for display.
+    pub(crate) reason: String,
+}
+
+impl Fault {
+    pub(crate) fn new(
+        cause: Cause,
+        message_id: Option<StreamId>,
+        reason: impl fmt::Display,
+    ) -> Self {
+        Self {
+            cause,
+            message_id,
+            reason: Escaped(reason).to_string(),
+        }
+    }
+}
