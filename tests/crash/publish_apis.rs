@@ -149,11 +149,8 @@ impl PublishApi {
             }
             Self::Json => {
                 let publisher = streams.publisher(topic).unwrap();
-                one_by_one(move |n, _| {
-                    publisher
-                        .send(&Record::typed(&Number(n))?.key(KEY))
-                        .map(from_ack)
-                })
+                let record = |n| Record::typed(&Number(n)).unwrap().key(KEY);
+                one_by_one(move |n, _| publisher.send(&record(n)).map(from_ack))
             }
             Self::JsonBatch => {
                 let publisher = streams.publisher(topic).unwrap();
