@@ -173,7 +173,7 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
     case.calls.wait_for(1);
     // Repeated stops share one timeout.
     assert_prompt("stop", || {
-        (0..30).for_each(|_| instance.streams.stop().unwrap())
+        (0..30).for_each(|_| instance.streams.stop().unwrap());
     });
     case.only_line(&[
         "WARN",
