@@ -26,8 +26,8 @@ pub(crate) struct ConsumerEnv {
     pub(crate) settings: ResolvedSettings,
     /// Whether `on_error` was left unset.
     pub(crate) has_default_policy: bool,
-    /// Whether a retryable error of this library blocks a message, regardless of the policy.
-    pub(crate) blocks_on_retryable_errors: bool,
+    /// Whether an outage or a fault of the setup blocks a message, and a run of failures slows its lane down.
+    pub(crate) detects_outages: bool,
     pub(crate) topic_settings: TopicSettings,
     pub(crate) filter: Filter,
     /// The time limit for connecting, and for one request of a background task.
@@ -79,7 +79,7 @@ impl ConsumerEnv {
             filter: Filter::new(&settings.filter).with_fields(topic, fields),
             settings,
             has_default_policy,
-            blocks_on_retryable_errors: !client.has_redis_events_defaults,
+            detects_outages: !client.has_redis_events_defaults,
             topic_settings,
             timeout: client.effective_connect_timeout(),
             max_entry_bytes: client.max_message_bytes as usize,
@@ -169,6 +169,11 @@ impl ConsumerEnv {
     pub(crate) fn arena_bytes(&self) -> usize {
         let bytes = self.settings.batch_bytes as usize;
         bytes + bytes / 4
+    }
+
+    /// Returns how many calls that exceeded `handler_timeout` may keep running without a worker.
+    pub(crate) fn max_abandoned_calls(&self) -> u32 {
+        (4 * self.settings.concurrency.unwrap_or(0)).max(16)
     }
 
     /// Returns how often the error policy retries a message.

@@ -201,6 +201,9 @@ struct Repr {
     details: Option<Arc<dyn Any + Send + Sync>>,
 }
 
+/// The details of an error about a name, which a handler may have taken from its message.
+pub(crate) struct InvalidName;
+
 /// A `MOVED` or `ASK` reply.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Redirect<'a> {
@@ -467,6 +470,16 @@ impl Error {
     /// Returns `true` if the ACL denied a command or key.
     pub(crate) fn is_denied(&self) -> bool {
         self.server_error_kind() == Some(ServerErrorKind::NoPermission)
+    }
+
+    /// Returns `true` if only an operator can fix the cause, and repeating the call is then safe.
+    pub(crate) fn is_setup_fault(&self) -> bool {
+        let is_config = self.kind() == ErrorKind::Config && self.details::<InvalidName>().is_none();
+        let is_refused = self.is_denied()
+            || self.server_error_kind() == Some(ServerErrorKind::Auth)
+            || self.reply_contains("CROSSSLOT");
+        (is_config || is_refused || self.kind() == ErrorKind::Stopped)
+            && self.outcome() != Outcome::Applied
     }
 
     pub(crate) fn has_acl_advice(&self) -> bool {

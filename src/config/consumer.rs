@@ -110,6 +110,10 @@ section! {
         /// Maximum delay before a retry, without jitter. Unset: 1 minute under `retry`, and 10 s under `dead_letter`.
         retry_backoff_max: Option<Duration> = None, Opt(duration(ZERO, DAY)),
             set(delay: Duration) Some(delay);
+        /// The time after which a handler call is cancelled and reported. Its failure then uses an attempt. A work queue
+        /// with `concurrency` also fails the job without waiting for the call. Unlimited by default.
+        handler_timeout: Option<Duration> = None, Opt(duration(MILLISECOND, DAY)),
+            set(timeout: Duration) Some(timeout);
         /// Maximum deliveries of a message that crashes the process or hangs its handler. After
         /// that, the message fails without calling the handler and `on_error` applies. Shutdowns
         /// that interrupt the handler also count, so allow a margin. 0 means no limit.
@@ -164,6 +168,8 @@ section! {
             set(interval: Duration) Some(interval);
         /// Maximum random increase of each backoff, in percent.
         retry_jitter: u32 = 25, integer(0, 100);
+        /// The first wait in a run of failures. 0 disables the waits.
+        slow_down: Duration = 100 * MILLISECOND, duration(ZERO, MINUTE);
         /// While this many retries are waiting, a queue reads no new messages.
         retry_max_waiting: u64 = 100_000, integer(1, 1_000_000_000);
         /// A pending message is reported if it is idle for longer than both this and `claim_idle`.
@@ -248,7 +254,7 @@ impl ConsumerSettings {
         let name = format!("reader-{}", READERS.fetch_add(1, Relaxed));
         let mut settings = Self::new(topic).name(name).commit(Commit::Never);
         settings.is_live = true;
-        settings.on_error(OnError::StopPartition)
+        settings.on_error(OnError::Skip)
     }
 
     /// Returns whether this instance may own a partition. A filter that panics rejects it.

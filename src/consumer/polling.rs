@@ -106,7 +106,7 @@ impl PollingConsumer {
             None if self.queue.is_closed() => Err(self.stopped()),
             None => Ok(None),
             loan => Ok(Some(PolledBatch {
-                loan,
+                loan: loan.inspect(|loan| loan.start_timeout()),
                 process: &self.process,
                 _scope: self.topic_id.enter_handler(),
             })),
@@ -177,8 +177,8 @@ impl PolledBatch<'_> {
         self.batch().get(index)
     }
 
-    /// Returns `true` if the consumer is stopping or no longer holds the partition. Commit the processed messages
-    /// promptly in that case.
+    /// Returns `true` if the consumer is stopping or no longer holds the partition, or `handler_timeout` has passed since
+    /// the poll. Commit the processed messages promptly in that case.
     pub fn is_cancelled(&self) -> bool {
         self.batch().is_cancelled()
     }
@@ -191,12 +191,9 @@ impl PolledBatch<'_> {
     /// # Panics
     ///
     /// Panics if `f` panics. The whole batch is then redelivered.
-    pub fn each(self, mut f: impl FnMut(&Message<'_>) -> HandlerResult) {
-        let mut processed = 0;
-        let result = self
-            .messages()
-            .take_while(|_| !self.is_cancelled())
-            .try_for_each(|message| f(&message).map(|()| processed += 1));
+    pub fn each(self, f: impl FnMut(&Message<'_>) -> HandlerResult) {
+        let batch = self.batch();
+        let (result, processed) = (batch.each(f), batch.progress().unwrap_or(0));
         match result {
             Ok(()) => self.commit_first(processed),
             Err(failure) => self.fail(processed, failure),

@@ -71,7 +71,10 @@ impl ConsumerState {
             Running if signals & PAUSE != 0 => (Paused, Fault::default()),
             Running => match self.topic.mismatch() {
                 Some(reason) => (Refused, described(&reason)),
-                None => (Running, stats.current_note()),
+                None => match (stats.current_note(), spec.failure_run.fault()) {
+                    (note, Some(slowed)) if slowed.cause < note.cause => (Running, slowed),
+                    (note, _) => (Running, note),
+                },
             },
             Starting => (Starting, stats.current_note()),
             state => (state, reported.fault()),
@@ -111,8 +114,9 @@ impl ConsumerState {
             thresholds: Thresholds::new(&self.env.settings),
             ..PartitionStatus::default()
         };
-        if spec.id == LaneId::Retry {
-            status.thresholds.unhealthy_behind = Duration::ZERO; // All instances share the retry stream.
+        // All instances share the retry stream. A slowed lane waits on purpose, so a restart would not help.
+        if spec.id == LaneId::Retry || spec.failure_run.fault().is_some() {
+            status.thresholds.unhealthy_behind = Duration::ZERO;
         }
         if self.progress.group().is_none()
             && let LaneId::Partition(partition) = spec.id
@@ -220,6 +224,7 @@ impl ConsumerStatus for ConsumerState {
         let mut targets = Vec::new();
         for lane in self.lanes.all() {
             let spec = &lane.spec;
+            spec.stats.fold((), |(), s| s.check_timeout(false, spec));
             let is_stalled = self.is_stalled(&lane);
             if !lane.stalled.swap(is_stalled, Relaxed) && is_stalled {
                 log::error!(

@@ -18,7 +18,7 @@ use super::{
     group::{GroupContext, GroupReader, Reclaimer},
     lane::{
         LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE, WorkerPool,
-        run_worker,
+        is_call_thread, run_worker,
     },
     lane_set::{ExitGuard, ExitSignal, LaneHandle, exit_signal},
     name_guard::NameGuard,
@@ -598,6 +598,7 @@ impl RunningConsumer for Supervisor {
                     state: Some(status.state),
                     handler_elapsed: status.handler_elapsed,
                     degraded_stalled: status.thresholds.degraded_stalled,
+                    ..ThreadStatus::default()
                 }
             })
             .collect();
@@ -612,6 +613,13 @@ impl RunningConsumer for Supervisor {
                 ..ThreadStatus::default()
             });
         }
+        let env = &self.state.env;
+        let abandoned = env.counters.abandoned_calls.load(Ordering::Relaxed);
+        liveness.push(ThreadStatus {
+            name: format!("{}/{}", env.topic, env.name),
+            hung_calls: (abandoned >= env.max_abandoned_calls()).then_some(abandoned),
+            ..ThreadStatus::default()
+        });
         liveness
     }
 
@@ -688,8 +696,9 @@ impl RunningConsumer for Supervisor {
 
     fn wait_stopped(&self) {
         let me = thread::current().id();
-        let is_own_thread =
-            TaskPool::is_pool_thread() || self.threads.lock().iter().any(|t| t.thread().id() == me);
+        let is_own_thread = TaskPool::is_pool_thread()
+            || is_call_thread(&self.state.env)
+            || self.threads.lock().iter().any(|t| t.thread().id() == me);
         if !is_own_thread && !self.state.env.target.process().is_forked() {
             let requested_at = *self.stop_requested_at.get_or_init(clock::now);
             self.join(requested_at + self.state.env.settings.shutdown_timeout);

@@ -44,8 +44,8 @@ pub enum Action {
 ///
 /// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
 /// it. The consumer's `classify` hook can choose the action of such a failure. Otherwise a
-/// [retryable](Error::is_retryable) error of this library blocks the message, and the error policy applies to all
-/// others. Use [`OrAction`] to set an action explicitly.
+/// [retryable](Error::is_retryable) error of this library blocks the message, and so does a fault of the setup, such as
+/// a missing permission. The error policy applies to all others. Use [`OrAction`] to set an action explicitly.
 #[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,
@@ -138,12 +138,21 @@ impl Failure {
         }
     }
 
-    /// Returns the outermost error of this library, if it is retryable. An unexpected reply is excluded, because the
-    /// data that one message refers to can cause it every time.
-    pub(crate) fn retryable_error(&self) -> Option<&Error> {
-        // `source` is user code.
-        let error = unwind::catch(|| self.downcast_ref::<Error>()).ok()?;
-        error.filter(|e| e.is_retryable() && e.kind() != ErrorKind::Protocol)
+    /// Returns the error of this library if it is retryable or a fault of the setup. An unexpected reply is excluded,
+    /// because the data that one message refers to can cause it every time.
+    pub(crate) fn blocking_error(&self) -> Option<&Error> {
+        (self.library_error())
+            .filter(|e| e.is_retryable() && e.kind() != ErrorKind::Protocol || e.is_setup_fault())
+    }
+
+    /// Returns `true` if the error is known to concern only its message.
+    pub(crate) fn is_invalid_message(&self) -> bool {
+        use ErrorKind::{Malformed, PayloadMissing};
+        (self.library_error()).is_some_and(|e| matches!(e.kind(), Malformed | PayloadMissing))
+    }
+
+    fn library_error(&self) -> Option<&Error> {
+        unwind::catch(|| self.downcast_ref()).ok()? // `source` is user code.
     }
 
     pub(crate) fn into_error(self) -> BoxError {

@@ -16,12 +16,19 @@ pub(crate) struct ThreadStatus {
     pub(crate) handler_elapsed: Option<Duration>,
     /// The stall threshold. Zero disables it.
     pub(crate) degraded_stalled: Duration,
+    /// For a worker pool: its abandoned calls, if they have reached the limit.
+    pub(crate) hung_calls: Option<u32>,
 }
 
 /// Describes a thread that exited unexpectedly or is stuck in a handler. Outages, lag and blocked
 /// or stopped partitions are excluded, because a restart does not fix them.
 pub(crate) fn liveness_failure(thread: &ThreadStatus) -> Option<String> {
     let name = &thread.name;
+    if let Some(calls) = thread.hung_calls {
+        return Some(format!(
+            "{name}: {calls} calls have exceeded handler_timeout and not returned"
+        ));
+    }
     if thread.has_exited {
         // A lane sets `Stopped` before any intentional exit.
         let stopped_cleanly = thread.state == Some(LaneState::Stopped);
@@ -65,6 +72,7 @@ mod tests {
                 state,
                 handler_elapsed,
                 degraded_stalled,
+                hung_calls: None,
             })
             .is_none()
         };

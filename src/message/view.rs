@@ -8,7 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use serde::{Deserialize, de::DeserializeOwned};
@@ -16,6 +16,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch};
 use crate::{
     error::{Error, ErrorKind, Result},
+    metrics::LaneStats,
     net::{Interrupt, STOP},
     resp::Cursor,
     runtime::fence::Fence,
@@ -37,6 +38,8 @@ pub(crate) struct MessageContext {
     /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
     pub(crate) replay_id: Option<StreamId>,
+    /// The `handler_timeout`, and the stats that hold the deadline of the current call.
+    pub(crate) timeout: Option<(Duration, Arc<LaneStats>)>,
 }
 
 impl Clone for MessageContext {
@@ -48,6 +51,7 @@ impl Clone for MessageContext {
             fence: Arc::clone(&self.fence),
             attempt: self.attempt.load(Ordering::Relaxed).into(),
             was_cancelled: self.was_cancelled.load(Ordering::Relaxed).into(),
+            timeout: self.timeout.clone(),
             ..*self
         }
     }
@@ -65,7 +69,26 @@ impl MessageContext {
         if self.interrupt.bits() & STOP != 0 || !self.fence.is_valid() {
             self.was_cancelled.store(true, Ordering::Relaxed);
         }
-        self.was_cancelled.load(Ordering::Relaxed)
+        self.was_cancelled.load(Ordering::Relaxed) || self.is_overdue()
+    }
+
+    fn is_overdue(&self) -> bool {
+        (self.timeout.as_ref()).is_some_and(|(_, stats)| stats.overdue_call().is_some())
+    }
+
+    #[inline]
+    pub(crate) fn start_timeout(&self, id: StreamId) {
+        if let Some((timeout, stats)) = &self.timeout {
+            stats.start_timeout(id, *timeout);
+        }
+    }
+
+    /// After this, an expired timeout is no cancellation, so the error of the call is an ordinary failure.
+    #[inline]
+    pub(crate) fn end_timeout(&self, lane: &dyn fmt::Display) {
+        if let Some((_, stats)) = &self.timeout {
+            stats.check_timeout(true, lane);
+        }
     }
 }
 
@@ -99,11 +122,11 @@ impl MessageContext {
 ///
 /// To keep data, copy it with [`to_owned`](Self::to_owned) or [`Message::to_owned`].
 pub struct Batch<'a> {
-    arena: &'a [u8],
+    pub(crate) arena: &'a [u8],
     entries: &'a [IndexEntry],
     /// The number of `entries` visible to the handler.
     len: Cell<usize>,
-    context: &'a MessageContext,
+    pub(crate) context: &'a MessageContext,
     /// Called with the last message marked as done.
     on_done: &'a dyn Fn(&IndexEntry),
     /// The number of messages marked as done plus one, or 0 if `done` was never called.
@@ -186,6 +209,9 @@ impl<'a> Batch<'a> {
             return;
         }
         self.done.set(n + 1);
+        if let Some((_, stats)) = &self.context.timeout {
+            stats.set_call_progress(n, self.entries().get(n).map(|next| next.id));
+        }
         if let Some(last) = n.checked_sub(1) {
             (self.on_done)(&self.entries[last]);
         }
@@ -204,7 +230,11 @@ impl<'a> Batch<'a> {
         self.done(0);
         for (i, m) in self.messages().enumerate() {
             if self.is_cancelled() {
-                self.stopped_early.set(true);
+                if i > 0 && self.context.is_overdue() {
+                    self.truncate(i); // The remaining messages have not failed.
+                } else {
+                    self.stopped_early.set(true);
+                }
                 break;
             }
             f(&m)?;
@@ -213,10 +243,11 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Returns `true` if the consumer is stopping or no longer holds the partition.
+    /// Returns `true` if the consumer is stopping or no longer holds the partition, or the call has exceeded
+    /// [`handler_timeout`](crate::consumer::ConsumerBuilder::handler_timeout).
     ///
-    /// The handler should then finish quickly, or call [`done`](Self::done) and return an error.
-    /// That error is not a failure: the unprocessed messages are redelivered, and no attempt is used.
+    /// The handler should then finish quickly, or call [`done`](Self::done) and return an error. After a timeout, that
+    /// error is an ordinary failure. Otherwise the unprocessed messages are redelivered, and no attempt is used.
     /// Once `true`, the result stays `true` until the handler returns, even if the lease is renewed.
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
@@ -236,7 +267,7 @@ impl<'a> Batch<'a> {
         self.len.set(len.min(self.len()));
     }
 
-    fn entries(&self) -> &'a [IndexEntry] {
+    pub(crate) fn entries(&self) -> &'a [IndexEntry] {
         &self.entries[..self.len()]
     }
 
@@ -461,6 +492,11 @@ impl<'a> Message<'a> {
     /// assigns the IDs, use [`StreamId::checked_timestamp`] instead.
     pub fn timestamp(&self) -> SystemTime {
         self.id().timestamp()
+    }
+
+    pub(crate) fn as_batch(&self) -> Batch<'a> {
+        let entries = std::slice::from_ref(self.entry);
+        Batch::new(self.arena, entries, self.context, &|_| {})
     }
 
     /// Returns `true` if the handler should stop early. See [`Batch::is_cancelled`].

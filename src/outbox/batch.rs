@@ -15,7 +15,10 @@ use crate::{
     context::Context,
     error::{Error, ErrorKind, Result},
     net::{Connection, Target, add_encoded_context},
-    producer::{DurableWait, EncodeBuffers, Encoder, PublishContext, Record, release_if_large},
+    producer::{
+        DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT, PublishContext, Record,
+        release_if_large,
+    },
     resp::{self, Cursor, Head},
     retention,
     runtime::Deadline,
@@ -114,6 +117,8 @@ pub(crate) struct BatchTransaction {
     completed: Effects,
     state: StateCache,
     encode_buffers: EncodeBuffers,
+    /// A larger transaction needs a [trial](Self::check_size).
+    accepted_bytes: usize,
 }
 
 impl BatchTransaction {
@@ -134,6 +139,7 @@ impl BatchTransaction {
             completed: Effects::default(),
             state: StateCache::default(),
             encode_buffers: EncodeBuffers::default(),
+            accepted_bytes: MIN_SERVER_LIMIT,
         })
     }
 
@@ -346,13 +352,42 @@ impl BatchTransaction {
         before: &[Command],
         after: &[Command],
     ) -> Result<BatchResult> {
+        let bytes = self.completed_bytes();
         let (unchanged, mut writes) = self.state.take_commit();
         (self.completed.reads).extend(conditions.into_iter().chain(unchanged));
         writes.extend_from_slice(before);
-        let result = self.execute(&writes, after);
+        let result = (self.check_size(bytes, &writes)).and_then(|()| self.execute(&writes, after));
         self.completed.reads.clear();
         self.completed.clear_writes();
         result.map_err(|e| self.target.add_context(e))
+    }
+
+    /// Queues an unusually large transaction on a separate connection, and never executes it. Redis closes a
+    /// connection that exceeds its limits, which would lose the mark and hide the cause.
+    fn check_size(&mut self, bytes: usize, writes: &[Command]) -> Result<()> {
+        if bytes <= self.accepted_bytes {
+            return Ok(());
+        }
+        let (deadline, effects) = (self.deadline(), &self.completed);
+        let mut c = (self.target).connect(CLIENT_NAME, None, deadline.remaining())?;
+        begin(&mut c, &[], deadline)?.holds?;
+        let encode = |out: &mut Vec<u8>| {
+            for command in writes {
+                command.encode(out);
+            }
+            out.extend_from_slice(&effects.encoded);
+            writes.len() + effects.origins.len()
+        };
+        match c.exchange(deadline, encode, |_, reply| reply.check()) {
+            Err(e) if e.kind() == ErrorKind::Io || e.reply_contains("Protocol error") => {
+                let reason = format!(
+                    "Redis closes the connection of this transaction of {bytes} bytes; raise the server's \
+                     proto-max-bulk-len and client-query-buffer-limit"
+                );
+                Err(Error::new(ErrorKind::TooLarge, OPERATION, reason))
+            }
+            queued => queued.map(|()| self.accepted_bytes = bytes),
+        }
     }
 
     fn execute(&mut self, before: &[Command], after: &[Command]) -> Result<BatchResult> {

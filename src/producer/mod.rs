@@ -52,6 +52,7 @@ pub(crate) use self::{
     marker::{check_marker, check_ttl},
     publisher::Publisher,
     record::Record,
+    recovery::MIN_SERVER_LIMIT,
     topic_connection::{TopicConnection, release_if_large, requires_reconnect},
     topic_writer::error_of,
 };

@@ -31,7 +31,7 @@ use crate::{
 const LATE_REQUEST_WAIT: Duration = Duration::from_millis(100);
 
 /// The lowest size at which Redis can be configured to close a connection.
-const MIN_SERVER_LIMIT: usize = 1 << 20;
+pub(crate) const MIN_SERVER_LIMIT: usize = 1 << 20;
 /// After this many connection failures, a message above that size is assumed to exceed the server's limit.
 const MAX_FAILED_SENDS: u32 = 5;
 

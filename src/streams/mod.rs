@@ -242,8 +242,8 @@ impl Streams {
     /// Returns a builder for a [live reader](crate::guide::live_readers) of `topic`.
     ///
     /// It reads all partitions, from the moment that it starts or [after given IDs](ConsumerBuilder::start_after).
-    /// It needs no name, stores nothing in Redis and does not keep messages from being trimmed. By default, a handler
-    /// error stops its partition.
+    /// It needs no name, stores nothing in Redis and does not keep messages from being trimmed. By default, a failed
+    /// message is logged and skipped, and health is Degraded for 10 minutes.
     pub fn reader(&self, topic: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::for_live_reader(&self.context, topic.into())
     }

@@ -191,6 +191,7 @@ impl TestBatch {
             was_cancelled: false.into(),
             in_order: true,
             replay_id: None,
+            timeout: None,
         };
         Self {
             reply,

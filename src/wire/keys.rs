@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::key_table::{KeyKind, KeyName, parse_key};
-use crate::error::Error;
+use crate::error::{Error, InvalidName};
 
 pub(crate) const DEFAULT_PREFIX: &str = "re:";
 
@@ -373,23 +373,17 @@ pub(crate) fn check_scope(scope: &str) -> Result<(), Error> {
 }
 
 fn check_name(label: &str, name: &str) -> Result<(), Error> {
-    if name.is_empty() {
-        return Err(Error::config(format!("the {label} is empty")));
-    }
-    if name.trim() != name {
-        return Err(Error::config(format!(
-            "{label} {name:?} has leading or trailing whitespace; remove it"
-        )));
-    }
-    match name
-        .chars()
-        .find(|c| matches!(c, '{' | '}') || c.is_control())
-    {
-        None => Ok(()),
-        Some(c) => Err(Error::config(format!(
-            "{label} {name:?} contains {c:?}; braces and control characters are not allowed"
-        ))),
-    }
+    let is_forbidden = |c: &char| matches!(c, '{' | '}') || c.is_control();
+    let reason = if name.is_empty() {
+        format!("the {label} is empty")
+    } else if name.trim() != name {
+        format!("{label} {name:?} has leading or trailing whitespace; remove it")
+    } else if let Some(c) = name.chars().find(is_forbidden) {
+        format!("{label} {name:?} contains {c:?}; braces and control characters are not allowed")
+    } else {
+        return Ok(());
+    };
+    Err(Error::config(reason).with_details(InvalidName))
 }
 
 /// A partition of a topic, and the key of its stream.

@@ -152,6 +152,13 @@ impl ConsumerBuilder {
         /// [`OnError::DeadLetter`].
         pub fn retry_backoff_max(max: Duration);
 
+        /// Cancels and reports a handler call that runs for longer than `timeout` (1 ms to 1 day). Default: no limit.
+        ///
+        /// A thread cannot be killed, so the handler must check [`is_cancelled`](crate::Message::is_cancelled). Only a
+        /// work queue with [`concurrency`](Self::concurrency) continues without waiting for the call. See
+        /// [error handling](crate::guide::error_handling#handler-timeout).
+        pub fn handler_timeout(timeout: Duration);
+
         /// Limits the deliveries of a message that crashes the process or hangs the handler.
         ///
         /// Beyond the limit, the message fails without a handler call and [`OnError`] applies. Zero
@@ -210,6 +217,7 @@ impl ConsumerBuilder {
         #[doc(hidden)] pub fn lease_renew(interval: Duration);
         #[doc(hidden)] pub fn claim_interval(interval: Duration);
         #[doc(hidden)] pub fn retry_jitter(percent: u32);
+        #[doc(hidden)] pub fn slow_down(first_delay: Duration);
         #[doc(hidden)] pub fn retry_max_waiting(retries: u64);
         #[doc(hidden)] pub fn degraded_pending(max: Duration);
         #[doc(hidden)] pub fn degraded_deliveries(deliveries: u32);

@@ -184,8 +184,12 @@ impl JobTask {
             if calls > 0 {
                 self.tracker.commit(io, control)?;
             }
+            let was_slowed = control.spec().failure_run.is_slowed();
             dispatcher.deliver(&mut self.tracker, io, batch, control)?;
             calls += 1;
+            if was_slowed || control.spec().failure_run.is_slowed() {
+                break; // The next checkout waits, or wakes the other workers after a success.
+            }
         }
         self.jobs.read_limit.record_work(calls, started.elapsed());
         Ok(())

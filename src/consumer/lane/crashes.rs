@@ -33,6 +33,8 @@ pub(crate) fn suspicion_threshold(settings: &ResolvedSettings) -> u32 {
 /// How a message may be delivered.
 pub(super) enum Admission {
     Together,
+    /// The call has only this message, because a whole batch has just failed.
+    Single,
     /// The message is a suspect. Holds the isolation lock, unless the wait for it timed out.
     Alone(Option<IsolationGuard>),
     /// The message had this many unfinished deliveries, and fails without a call.

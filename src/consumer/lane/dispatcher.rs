@@ -19,9 +19,10 @@ use super::{
     dead_letter::{FailedMessage, FailureSummary, payload_reference},
     failure_log::{Ids, SharedFailureLog},
     handler_timer::HandlerTimer,
-    handlers::{Handler, Handlers, TransactionalHandler},
+    handlers::{Handler, Handlers, TransactionalHandler, handle_batch},
     io::LaneIo,
     partition_lock::PartitionLock,
+    pool::CHECK_INTERVAL,
     semaphore::Permit,
     signals::{INTERRUPTS, LOST, PAUSE, RESET},
     spec::LaneId,
@@ -142,6 +143,8 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     /// Creates the dispatcher of a lane. In a queue with a worker pool, it creates no handler.
     pub(super) fn new(control: &Control) -> Self {
+        let run = Arc::clone(&control.spec().failure_run);
+        (control.resources().failure_runs.lock()).insert(control.partition(), run);
         let partition = control.spec().id.partition();
         let has_pool = control.env().is_work_queue() && control.settings().concurrency.is_some();
         let partition = partition.filter(|_| !has_pool);
@@ -166,6 +169,8 @@ impl Dispatcher {
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
                 replay_id: None,
+                timeout: (control.settings().handler_timeout)
+                    .map(|timeout| (timeout, Arc::clone(&spec.stats))),
                 in_order: control.env().group().is_none()
                     && control.settings().concurrency.is_none(),
             },
@@ -319,6 +324,14 @@ impl Dispatcher {
                 continue;
             }
             stats.add(LaneCounter::Handled, call.delivered as u64);
+            if call.delivered > 0 {
+                control.spec().failure_run.end();
+                if let Some(partition) = plan.partition
+                    && let Some(run) = control.resources().failure_runs.lock().get(&partition)
+                {
+                    run.end();
+                }
+            }
             if self.attempts.calls > 1 {
                 if call.delivered == 0 {
                     self.attempts.calls -= 1; // A polled batch was returned unprocessed, or a transaction had a conflict.
@@ -380,20 +393,51 @@ impl Dispatcher {
             && control.resources().fence.is_valid_at(now_ms)
             && tracker.unfinished(batch, start).is_none()
             && self.tokens.is_none()
+            && control.spec().failure_run.is_empty()
         {
             return Ok((Admission::Together, now_ms));
         }
         self.timer.stop(control.stats(), start);
+        let is_single = self.slow_down(tracker, io, control, start)?;
         if let Some(tokens) = &mut self.tokens {
             tokens.take(tracker, io, control)?;
         }
         poll_signals(tracker, io, control)?;
         control.leave_if_paused()?;
-        let admission = match tracker.unfinished(batch, start) {
+        let mut admission = match tracker.unfinished(batch, start) {
             Some(unfinished) => self.admit(tracker, io, batch, control, start, unfinished)?,
             None => Admission::Together,
         };
+        if is_single && matches!(admission, Admission::Together) {
+            admission = Admission::Single;
+        }
         Ok((admission, clock::coarse_ms()))
+    }
+
+    /// Waits before the message at `start` during a [run of failures](super::failure_run). Returns `true` if the call
+    /// must have only that message.
+    #[inline(never)]
+    fn slow_down(
+        &self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        control: &Control,
+        start: usize,
+    ) -> Step<bool> {
+        let (run, is_worker) = (&control.spec().failure_run, control.is_worker());
+        if run.is_empty() || tracker.plan_call(control.settings(), start).retries > 0 {
+            return Ok(false);
+        }
+        // The pool has already delayed a worker's first message.
+        let waits = self.attempts.calls == 0 && (start > 0 || !is_worker);
+        while waits && let Err(due) = run.try_start(is_worker) {
+            tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
+            let delay = clock::until(due).min(CHECK_INTERVAL);
+            control.spec().interrupt.sleep(delay, INTERRUPTS | PAUSE);
+            poll_signals(tracker, io, control)?;
+            control.leave_if_paused()?;
+        }
+        Ok(run.has_failed_batch())
     }
 
     /// Applies the rule for [crashes] before the call for the message at `start`.
@@ -415,7 +459,7 @@ impl Dispatcher {
                 self.wait_for_poll(tracker, io, control, start)?;
                 *lock = crashes::isolate(tracker, io, control, unfinished)?;
             }
-            Admission::Together => {}
+            Admission::Together | Admission::Single => {}
         }
         crashes::set_counted(tracker, io, batch, control, start, true);
         poll_signals(tracker, io, control)?;
@@ -509,17 +553,13 @@ impl Dispatcher {
                     tracker.borrow_mut().mark_done(r);
                 };
                 let view = Batch::new(bytes, records, context, &mark_done);
-                let result = unwind::catch(|| h.handle(&view));
-                let result = match result {
-                    Ok(Ok(())) if view.has_stopped_early() => {
-                        Ok(Err("stopping before the end of the batch".into()))
-                    }
-                    result => result,
-                };
+                context.start_timeout(records[0].id);
+                let result = unwind::catch(|| handle_batch(&mut **h, &view));
                 (result, view.len(), view.progress())
             }
             Handler::Messages(h) => {
                 let message = Message::new(bytes, &records[0], context);
+                context.start_timeout(records[0].id);
                 let result = match message.malformed() {
                     Some(cause) => Ok(Err(Failure::malformed(cause))),
                     None => unwind::catch(|| h.handle(&message)),
@@ -551,6 +591,7 @@ impl Dispatcher {
                 }
             }
         };
+        context.end_timeout(control);
         let result = result.unwrap_or_else(|panic_message| {
             self.handlers.recreate(context.partition, control.spec());
             Err(Failure::panicked("handler", panic_message))
@@ -578,14 +619,17 @@ impl Dispatcher {
         let plan = tracker.plan_call(settings, call.start);
         let done = call.done.unwrap_or(0);
         stats.add(LaneCounter::Handled, done as u64);
+        let run = &control.spec().failure_run;
         if done > 0 {
+            run.end();
             // A different message is now first, and this call counts as its first attempt.
             self.attempts = RetryState::default();
             self.attempts.calls = 1;
         }
         let since = *self.attempts.failed_since.get_or_insert_with(clock::now);
         let (calls, policy_retries) = (self.attempts.calls, self.attempts.policy_retries);
-        let action = self.choose_action(control, &failure);
+        let is_invalid = call.is_invalid_entry(batch);
+        let action = self.choose_action(control, &failure, is_invalid);
         let admission =
             (tracker.unfinished(batch, call.start)).map(|n| Admission::new(n, settings));
         let is_poison = matches!(admission, Some(Admission::Refused(_)));
@@ -597,7 +641,7 @@ impl Dispatcher {
             done: call.done,
             attempts: plan.retries.saturating_add(policy_retries),
             max_attempts: self.max_attempts(control, failed),
-            is_permanent: is_poison || call.is_invalid_entry(batch),
+            is_permanent: is_poison || is_invalid,
             out_of_order: (control.env().is_work_queue() || settings.on_error == OnError::Retry)
                 && failed.1.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
         });
@@ -610,6 +654,22 @@ impl Dispatcher {
         self.log
             .lock()
             .report_failure(control, &failure, failed, next, attempt);
+
+        let is_permanent = is_poison || is_invalid || action == Some(Action::DeadLetter);
+        let may_be_outage = control.env().detects_outages && !is_permanent && plan.retries == 0;
+        let (is_first, is_batch) = (policy_retries == 0, failed.1.len() > 1);
+        if may_be_outage && !failure.is_invalid_message() && run.record(next, is_first, is_batch) {
+            self.log.lock().report_slowed(control);
+        }
+        if finished > done && control.env().is_live() {
+            let id = failed.1[0].id;
+            let fault = Fault::new(
+                Cause::Lost,
+                Some(id),
+                format!("skipped failed message {id}"),
+            );
+            stats.note(fault, Duration::from_mins(10));
+        }
 
         let start = call.start + finished;
         if finished > 0 {
@@ -675,20 +735,29 @@ impl Dispatcher {
     }
 
     /// Returns the action for a failure, or `None` if the error policy decides.
-    fn choose_action(&mut self, control: &Control, failure: &Failure) -> Option<Action> {
+    fn choose_action(
+        &mut self,
+        control: &Control,
+        failure: &Failure,
+        is_invalid: bool,
+    ) -> Option<Action> {
         let env = control.env();
         let action = match failure.action() {
             default @ (None | Some(Action::NeverSkip)) => classify(control, failure).or(default),
             action => action,
         };
-        // A live reader cannot store a dead letter.
-        let action = action.filter(|action| !(env.is_live() && *action == Action::DeadLetter));
-        let retryable = failure.retryable_error().filter(|_| {
-            env.blocks_on_retryable_errors && matches!(action, None | Some(Action::NeverSkip))
-        });
+        let action = match action {
+            // A live reader cannot store a dead letter, and no operator can move it past an invalid entry.
+            Some(Action::DeadLetter) if env.is_live() => None,
+            Some(Action::NeverSkip) if env.is_live() && is_invalid => None,
+            action => action,
+        };
+        let blocking = (failure.blocking_error())
+            .filter(|_| env.detects_outages && matches!(action, None | Some(Action::NeverSkip)));
         // After an unknown outcome, each attempt may store a duplicate.
-        self.attempts.skips_backoff = retryable.is_some_and(|e| e.outcome() == Outcome::NotApplied);
-        if retryable.is_some() || action == Some(Action::NeverSkip) && env.has_default_policy {
+        self.attempts.skips_backoff =
+            blocking.is_some_and(|e| e.is_retryable() && e.outcome() == Outcome::NotApplied);
+        if blocking.is_some() || action == Some(Action::NeverSkip) && env.has_default_policy {
             return Some(Action::Block);
         }
         action
@@ -719,7 +788,7 @@ impl Dispatcher {
             NextAction::Block => {
                 attempts.blocked_since.get_or_insert_with(clock::now);
                 let reason = format!("message {id}: {}", unwind::safe_to_string(&failure));
-                let cause = failure.retryable_error().map_or(Cause::Blocked, Cause::of);
+                let cause = failure.blocking_error().map_or(Cause::Blocked, Cause::of);
                 control.stats().block(Fault::new(cause, Some(id), reason));
                 if attempts.skips_backoff {
                     return Ok(Some(RETRY_DELAY));
@@ -793,8 +862,10 @@ fn transact(
         if let Some(cause) = message.malformed() {
             return Err(Failure::malformed(cause));
         }
-        unwind::catch(|| handle(&message, backend))
-            .unwrap_or_else(|cause| Err(Failure::panicked("handler", cause)))
+        context.start_timeout(record.id);
+        let result = unwind::catch(|| handle(&message, backend));
+        context.end_timeout(control);
+        result.unwrap_or_else(|cause| Err(Failure::panicked("handler", cause)))
     })
 }
 

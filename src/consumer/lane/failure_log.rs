@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use super::{
     control::Control,
     dead_letter::{FailedMessage, StoredDeadLetter},
+    failure_run::MIN_FAILURES,
 };
 use crate::{
     handler::{Failure, NextAction},
@@ -26,6 +27,7 @@ pub(crate) struct FailureLog {
     skip: LogThrottle,
     dead_letter: LogThrottle,
     eviction: LogThrottle,
+    slowed: LogThrottle,
 }
 
 impl FailureLog {
@@ -127,6 +129,14 @@ impl FailureLog {
             failures.error,
             record.id,
             Suppressed(permit.unwrap_or(0)),
+        );
+    }
+
+    pub(super) fn report_slowed(&mut self, control: &Control) {
+        log::warn_throttled!(
+            self.slowed,
+            "{MIN_FAILURES} messages failed in a row, slowing down until a call succeeds \
+             (event=partition_slowed {control}){suppressed}"
         );
     }
 

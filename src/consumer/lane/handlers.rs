@@ -4,8 +4,9 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 
 use super::{loan::Lender, spec::LaneSpec};
 use crate::{
-    handler::{BatchHandler, HandlerResult, MessageHandler},
-    message::Message,
+    error::Error,
+    handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler},
+    message::{Batch, Message},
     outbox::TransactionBackend,
     runtime::{log, unwind},
 };
@@ -23,11 +24,26 @@ pub(crate) enum Handler {
 }
 
 impl Handler {
-    /// A placeholder handler that fails every message with the given reason.
+    /// A placeholder for a handler that the factory has not created.
     fn missing(cause: String) -> Self {
-        let fail = move |_: &Message<'_>| -> HandlerResult { Err(cause.clone().into()) };
+        let fail = move |m: &Message<'_>| Err(factory_failure(m.partition(), &cause));
         Self::Messages(Box::new(fail))
     }
+}
+
+/// Calls a batch handler. `Ok` does not cover the messages that a cancelled [`Batch::each`] has left.
+#[inline]
+pub(super) fn handle_batch(handler: &mut dyn BatchHandler, batch: &Batch<'_>) -> HandlerResult {
+    match handler.handle(batch) {
+        Ok(()) if batch.has_stopped_early() => Err("stopping before the end of the batch".into()),
+        result => result,
+    }
+}
+
+/// Blocks a message that has no handler. Each retry calls the factory again.
+pub(super) fn factory_failure(partition: u32, cause: &str) -> Failure {
+    let reason = format!("the handler factory panicked for partition {partition}: {cause}");
+    Failure::new(Action::Block, Error::config(reason).with_operation("start"))
 }
 
 /// Creates a partition's handler. Called on the lane's thread.
@@ -45,7 +61,7 @@ pub(super) struct Handlers {
 impl Handlers {
     /// Creates the handler of `partition`. With `None`, handlers are created on first use.
     pub(super) fn new(factory: HandlerFactory, partition: Option<u32>) -> Self {
-        let placeholder = || Handler::missing("the handler has not been created yet".into());
+        let placeholder = || Handler::missing(String::new());
         Self {
             active: partition.map_or_else(placeholder, &*factory),
             factory,
@@ -67,11 +83,7 @@ impl Handlers {
         let cached = self.idle.remove(&partition).map(Ok);
         let created = cached.unwrap_or_else(|| unwind::catch(|| (self.factory)(partition)));
         let previous = mem::replace(&mut self.partition, created.is_ok().then_some(partition));
-        let handler = created.unwrap_or_else(|cause| {
-            Handler::missing(format!(
-                "the handler factory panicked for partition {partition}: {cause}"
-            ))
-        });
+        let handler = created.unwrap_or_else(Handler::missing);
         let replaced = mem::replace(&mut self.active, handler);
         if let Some(previous) = previous {
             self.idle.insert(previous, replaced);

@@ -143,6 +143,12 @@ impl Loan {
         Batch::new(self.arena.received(), &self.records, &self.context, &|_| {})
     }
 
+    /// Starts `handler_timeout`. The wait for a poll does not count.
+    #[inline]
+    pub(crate) fn start_timeout(&self) {
+        self.context.start_timeout(self.records[0].id);
+    }
+
     /// Returns the arena to the lane, with the number of processed messages and the failure of the next one.
     pub(crate) fn give_back(mut self: Box<Self>, processed: usize, failure: Option<Failure>) {
         (self.processed, self.failure) = (processed.min(self.records.len()), failure);

@@ -6,7 +6,8 @@
 //! - `fetcher`: `XREAD` or `XREADGROUP`. The `reader` trait decides what it reads. Uses `fetch_size`.
 //! - `batch`: the reply in the arena, with its index. Uses `payloads`.
 //! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore`,
-//!   `tokens`, `partition_lock` and `failure_log`. `crashes` has the rule for `max_deliveries`.
+//!   `tokens`, `partition_lock` and `failure_log`. `crashes` has the rule for `max_deliveries`, `failure_run` slows
+//!   the lane down during an outage, and `call_thread` lets a worker abandon a call.
 //! - `tracker`: the trait for committing progress. `ordered` and `group` implement both traits.
 //!
 //! `control` checks the `signals` and the fence, backs off and reports the state. It uses `history` after a failover.
@@ -17,11 +18,13 @@
 
 mod backoff;
 mod batch;
+mod call_thread;
 mod control;
 mod crashes;
 mod dead_letter;
 mod dispatcher;
 mod failure_log;
+mod failure_run;
 mod fetch_size;
 mod fetcher;
 mod handler_timer;
@@ -52,6 +55,7 @@ pub(crate) use self::offline::OfflineLane;
 pub use self::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
     batch::FetchedBatch,
+    call_thread::is_call_thread,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
     crashes::{set_counted, suspicion_threshold},
     dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},

@@ -72,8 +72,9 @@ struct PoolState {
 
 impl PoolState {
     fn available_workers(&self) -> usize {
-        self.idle_workers
-            .saturating_sub(self.reserved_workers + self.offers.len())
+        let offers = self.offers.iter();
+        let offers = offers.filter(|(lane, _)| !lane.spec.failure_run.is_slowed());
+        (self.idle_workers).saturating_sub(self.reserved_workers + offers.count())
     }
 
     fn wake_next_lane(&self) {
@@ -109,13 +110,20 @@ impl WorkerPool {
         state.idle_workers == 0 && clock::coarse_ms() >= state.checkout_ms + clock::ceil_ms(time)
     }
 
-    /// Blocks until an offer is due or the pool is closed.
+    /// Blocks until an offer is due or the pool is closed. A run of failures delays the offers of its lane.
     pub(super) fn checkout(&self) -> Option<Checkout> {
         let mut state = self.state.lock();
         state.idle_workers += 1;
         while !state.is_closed {
-            let is_due = |at: &Option<Instant>| at.is_none_or(|at| at <= clock::now());
-            if let Some((lane, _)) = state.offers.iter().find(|(_, at)| is_due(at)) {
+            let mut next = None;
+            let due = state.offers.iter().find(|(lane, at)| {
+                let is_busy = lane.checkouts.load(SeqCst) > 0;
+                let later = (at.filter(|at| *at > clock::now()))
+                    .or_else(|| lane.spec.failure_run.try_start(is_busy).err());
+                next = next.into_iter().chain(later).min();
+                later.is_none()
+            });
+            if let Some((lane, _)) = due {
                 let lane = Arc::clone(lane);
                 lane.checkouts.fetch_add(1, SeqCst);
                 state.idle_workers -= 1;
@@ -123,7 +131,7 @@ impl WorkerPool {
                 return Some(Checkout(lane));
             }
             state.wake_next_lane();
-            match state.offers.iter().filter_map(|(_, at)| *at).min() {
+            match next {
                 Some(at) => _ = self.offered.wait_until(&mut state, at),
                 None => self.offered.wait(&mut state),
             }

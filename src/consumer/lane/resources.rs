@@ -1,8 +1,12 @@
 //! The user's callbacks, and the objects that a consumer's lanes share.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
 
 use super::{
+    call_thread::on_call_threads,
+    failure_run::FailureRun,
     handlers::HandlerFactory,
     history::ReadHistories,
     partition_lock::PartitionLocks,
@@ -50,6 +54,8 @@ pub(crate) struct LaneResources {
     pub(crate) rate_limit: Option<(u32, Duration)>,
     /// Set for a leased queue.
     pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
+    /// By partition, so that a successful retry can end the run of its partition.
+    pub(crate) failure_runs: Mutex<BTreeMap<u32, Arc<FailureRun>>>,
     pub(crate) isolation: Arc<IsolationLock>,
     pub(crate) arenas: ArenaPool,
     pub(crate) histories: Arc<ReadHistories>,
@@ -69,12 +75,13 @@ impl LaneResources {
         let settings = &env.settings;
         Self {
             env: Arc::clone(env),
-            factory: traced(factory, context.trace.clone()),
+            factory: on_call_threads(traced(factory, context.trace.clone()), env),
             hooks,
             fence,
             permits: settings.max_in_flight.map(Semaphore::new).map(Arc::new),
             rate_limit: settings.rate_limit,
             partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
+            failure_runs: Mutex::default(),
             isolation: Arc::clone(&context.isolation),
             arenas: ArenaPool::new(env.arena_bytes()),
             histories,

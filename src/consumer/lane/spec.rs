@@ -2,7 +2,10 @@
 
 use std::{fmt, sync::Arc};
 
-use super::history::{ReadHistories, ReadHistory};
+use super::{
+    failure_run::FailureRun,
+    history::{ReadHistories, ReadHistory},
+};
 use crate::{
     consumer_env::ConsumerEnv, health::PartitionStatus, metrics::LaneStats, net::Interrupt,
     wire::client_name,
@@ -62,6 +65,7 @@ pub(crate) struct LaneSpec {
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) stats: Arc<LaneStats>,
     pub(crate) history: Arc<ReadHistory>,
+    pub(crate) failure_run: Arc<FailureRun>,
 }
 
 impl fmt::Display for LaneSpec {
@@ -91,6 +95,7 @@ impl LaneSpec {
             interrupt: Arc::default(),
             stats: Arc::default(),
             history: histories.get_or_create(id.number(), key.as_bytes()),
+            failure_run: Arc::new(FailureRun::new(env.settings.slow_down)),
         }
     }
 }

@@ -332,7 +332,9 @@ impl MarkStore {
                 );
                 Ok(true)
             }
-            Err(e) if e.is_permanent_rejection() => return Err(e),
+            Err(e) if e.is_permanent_rejection() || e.kind() == ErrorKind::TooLarge => {
+                return Err(e);
+            }
             Err(e) => Err(e),
         };
         confirmed.inspect_err(|e| self.interrupt(control, e))

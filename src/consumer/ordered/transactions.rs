@@ -246,7 +246,9 @@ impl Attempt<'_> {
             Ok(false) => End::Conflict,
             Err(e) if e.is_denied() => End::Failed(block(self.control, e)),
             Err(_) if self.pending > 1 => End::Rejected,
-            Err(e) if is_cross_slot(&e) => End::Failed(block(self.control, e)),
+            Err(e) if e.is_setup_fault() || e.kind() == ErrorKind::TooLarge => {
+                End::Failed(block(self.control, e))
+            }
             Err(e) => End::Failed(e.into()),
         });
         Err(conflict(ENDED))
@@ -266,7 +268,7 @@ impl Attempt<'_> {
                 self.lane.marks.interrupt(self.control, e);
                 self.end = Some(End::Interrupted);
             }
-            Err(e) if blocks(e) && self.commit().is_ok() => {
+            Err(e) if (e.is_retryable() || e.is_setup_fault()) && self.commit().is_ok() => {
                 self.end = Some(End::Failed(block(self.control, e.clone())));
             }
             _ => {}
@@ -305,20 +307,10 @@ impl TransactionBackend for Attempt<'_> {
     }
 }
 
-/// Returns `true` if the cause of an error is an outage or the setup, and not the message.
-fn blocks(e: &Error) -> bool {
-    e.is_retryable() || e.is_denied() || e.kind() == ErrorKind::Config || is_cross_slot(e)
-}
-
-/// Returns `true` if Redis has found a key of another slot among the plain arguments of a command.
-fn is_cross_slot(e: &Error) -> bool {
-    e.reply_contains("CROSSSLOT")
-}
-
 /// Returns a failure that blocks the message.
 fn block(control: &Control, e: Error) -> Failure {
     // Without an action, the message is retried at a short interval.
-    if e.is_retryable() && control.env().blocks_on_retryable_errors {
+    if e.is_retryable() && control.env().detects_outages {
         return e.into();
     }
     Failure::from(e).with_default_action(Action::Block)

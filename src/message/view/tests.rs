@@ -29,6 +29,7 @@ fn context() -> MessageContext {
         replay_id: None,
         attempt: AtomicU32::new(1),
         was_cancelled: false.into(),
+        timeout: None,
     }
 }
 

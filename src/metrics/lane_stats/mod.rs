@@ -4,6 +4,7 @@
 mod dead_letters;
 mod errors;
 mod histogram;
+mod timed_call;
 
 use std::{
     collections::BTreeMap,
@@ -85,6 +86,8 @@ pub(crate) struct ConsumerCounters {
     commit_error: Mutex<Option<Error>>,
     /// Time spent waiting for a `max_in_flight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
+    /// Calls that exceeded `handler_timeout` and still run, without a worker that waits for them.
+    pub(crate) abandoned_calls: AtomicU32,
 }
 
 impl ConsumerCounters {
@@ -160,6 +163,8 @@ pub(crate) struct LaneStats {
     read_ordinal: AtomicU64,
     /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
+    timed_call: Mutex<Option<timed_call::TimedCall>>,
+    timeout_throttle: Mutex<LogThrottle>,
     /// Time of the last gap on the coarse clock; 0 if none.
     last_gap_ms: AtomicU64,
     pub(super) gap_throttle: Mutex<LogThrottle>,

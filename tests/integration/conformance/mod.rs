@@ -8,6 +8,7 @@
 mod case;
 mod dead_letters;
 mod delivery;
+mod dependencies;
 mod faults;
 mod health;
 mod idle;
@@ -176,6 +177,15 @@ promises! {
     policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER, BATCHES_OF_ONE;
     policies::undecodable_body_fails_without_a_call except NO_HANDLER;
     policies::malformed_entry_fails_without_a_call_unless_it_is_in_a_batch;
+
+    dependencies::run_of_failures_slows_the_consumer_down except NEEDS_SERVER;
+    dependencies::first_success_ends_the_slowdown except NEEDS_SERVER;
+    dependencies::isolated_failures_retries_and_invalid_messages_cost_no_wait;
+    dependencies::skip_and_redis_events_defaults_never_slow_down;
+    dependencies::failed_batch_is_followed_by_single_messages except NO_HANDLER, BATCHES_OF_ONE;
+    dependencies::setup_fault_blocks_and_uses_no_attempt;
+    dependencies::timeout_cancels_a_call_and_its_failure_uses_an_attempt;
+    dependencies::hung_call_is_reported_and_only_a_pool_ignores_its_result except NEEDS_SERVER;
 
     limits::deferral_uses_no_attempt_and_replaces_the_backoff;
     limits::deferral_neither_resets_nor_avoids_the_retry_limit;

@@ -151,7 +151,7 @@ pub fn library_error_follows_the_policy_if_it_is_permanent_or_classified(mode: M
     assert_eq!(case.consume(configure, handler), 2);
 }
 
-fn use_redis_events_defaults(case: &mut Case) {
+pub fn use_redis_events_defaults(case: &mut Case) {
     let topics = case.settings.topics.clone();
     case.settings = redis_events_settings(&case.server.url());
     case.settings.topics = topics;

@@ -192,24 +192,35 @@ fn reader_reports_messages_that_a_failover_lost() {
 }
 
 #[test]
-fn failed_message_is_never_dead_lettered() {
+fn failed_message_is_skipped_and_degrades_health() {
     let fail = |b: ConsumerBuilder| b.handler(|_| Err(LedgerDown).or_dead_letter());
-    let skip = |b: ConsumerBuilder| fail(b.on_error(OnError::Skip));
+    let stop = |b: ConsumerBuilder| fail(b.on_error(OnError::StopPartition));
     let message = TestMessage::new("k", "T", "body");
     for (consumer, expected) in [
+        (TestConsumer::reader("t", fail), Disposition::Skipped),
         (
-            TestConsumer::reader("t", fail),
+            TestConsumer::reader("t", stop),
             Disposition::PartitionStopped,
         ),
-        (TestConsumer::reader("t", skip), Disposition::Skipped),
     ] {
         assert_eq!(consumer.unwrap().deliver(&message).disposition, expected);
     }
 
     let (server, streams, _) = topic_with_messages("t", 1);
-    let reader = fail(streams.reader("t").start_from(StartFrom::Beginning));
-    let error = reader.start().unwrap().drain(WAIT_TIMEOUT).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Stopped);
+    publish_to(&streams, "t", 0, &["no JSON"]);
+    run_command(&server, &["XADD", &stream_key("t", 0), "*", "no", "body"]);
+    publish_to(&streams, "t", 0, &["1"]);
+    let seen = Seen::default();
+    let record = seen.clone();
+    let reader = streams.reader("t").start_from(StartFrom::Beginning);
+    let reader = reader.json_handler(move |n: u8, _| {
+        record.push(n);
+        Ok(())
+    });
+    let _reader = reader.start().unwrap();
+    assert_eq!(seen.wait_for(2), [0, 1]);
+    assert_eq!(streams.partitions()[0].skipped, 2);
+    assert_eq!(streams.health().cause, health::Cause::Lost);
     assert_eq!(run_command(&server, &["KEYS", "*reader*"]).items(), []);
 }
 

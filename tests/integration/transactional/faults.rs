@@ -336,3 +336,30 @@ fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
     bank.assert_booked(&["a"]);
     assert_eq!(consumer.partitions()[0].connects, 1);
 }
+
+#[test]
+fn transaction_above_the_servers_limit_blocks_only_from_its_message() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let set_limit = |limit| run_command(&server, &["CONFIG", "SET", "proto-max-bulk-len", limit]);
+    set_limit("1mb");
+    let ids = bank.order(&["a", "b", "large", "c"]);
+    let consumer = bank.start(|m, tx| {
+        if m.body() == b"large" {
+            tx.send("large", &Record::new("T", &vec![0; 2 << 20]))?;
+        }
+        book(m, tx)
+    });
+    let lane = || consumer.partitions().remove(0);
+    wait_until("a second failure", || lane().failures >= 2);
+    bank.assert_booked(&["a", "b"]);
+    let lane = lane();
+    assert!(
+        lane.state == LaneState::Blocked && lane.in_state > ms(900),
+        "{lane:?}"
+    );
+    assert!(lane.reason.contains(&ids[2].to_string()), "{lane:?}");
+    assert!(lane.reason.contains("proto-max-bulk-len"), "{lane:?}");
+    set_limit("3mb");
+    bank.assert_booked(&["a", "b", "large", "c"]);
+}

@@ -294,7 +294,7 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
 }
 
 #[test]
-fn factory_panic_fails_only_retries_of_its_partition() {
+fn retry_waits_while_the_factory_panics() {
     let server = server();
     let topic = "no-handler";
     let streams = open(&server.url(), topic, 2);
@@ -302,13 +302,13 @@ fn factory_panic_fails_only_retries_of_its_partition() {
     for (partition, body) in [("0", "a"), ("1", "b"), ("0", "c")] {
         add_retry(&server, topic, "*", partition, body);
     }
-    let seen = Seen::default();
+    let (seen, is_fixed) = (Seen::default(), Switch::default());
     let factory = {
-        let seen = seen.clone();
+        let (seen, is_fixed) = (seen.clone(), is_fixed.clone());
         move |p| {
             let thread = thread::current();
             let retries = thread.name().is_some_and(|name| name.contains("retries"));
-            assert!(p == 0 || !retries, "no handler for partition {p}");
+            assert!(p == 0 || !retries || is_fixed.is_on(), "no database");
             let seen = seen.clone();
             move |m: &Message<'_>| -> HandlerResult {
                 seen.push(body_text(m));
@@ -321,12 +321,14 @@ fn factory_panic_fails_only_retries_of_its_partition() {
         .retries(0)
         .messages(factory);
     let consumer = consumer.start().unwrap();
-    wait_until("a dead letter", || {
-        streams.admin().dead_letters(topic, "c").count().unwrap() == 1
+    wait_until("the cause to be reported", || {
+        let cause = "the handler factory panicked for partition 1: no database";
+        streams.health().description.contains(cause)
     });
-    seen.wait_for(2);
+    is_fixed.turn_on();
+    seen.wait_for(3);
     consumer.stop();
-    assert_eq!(seen.all(), ["a", "c"]);
+    assert_eq!(seen.all(), ["a", "b", "c"]);
     assert_eq!(pending_count(&server, &format!("re:rt:{{{topic}}}:c")), 0);
 }
 
