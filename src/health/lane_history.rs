@@ -7,17 +7,24 @@ use std::{
 
 use super::{
     PartitionStatus,
-    lane_report::{LaneReport, ProgressState},
-    rules::is_stalled,
+    lane_report::LaneReport,
+    rules::{is_stalled, lane_problem},
 };
-use crate::{assignment::Member, metrics::LaneState, runtime::clock, wire::StreamId};
+use crate::{
+    assignment::Member,
+    metrics::{Cause, Fault, LaneState},
+    runtime::clock,
+    wire::StreamId,
+};
 
 /// Rates are measured over this many samples, which are about a second apart.
 const WINDOW: usize = 6;
 /// A handler is always busy if it was running at this many consecutive samples.
 const BUSY_SAMPLES: u32 = 3;
-/// A lane that has recovered from fewer recent failures is not failing.
+/// A lane with fewer recent failures is not failing.
 const MIN_FAILURES: u64 = 10;
+/// A call that runs for this long explains a lag better than the rate limit does.
+const LONG_CALL: Duration = Duration::from_secs(5);
 /// Longer reasons and errors are truncated.
 const MAX_TEXT_CHARS: usize = 500;
 
@@ -75,71 +82,96 @@ impl LaneHistory {
             failures: p.failures,
             held_by: p.held_by,
         });
-        let recent = self.samples.iter().rev().take(BUSY_SAMPLES as usize);
-        let is_held = recent.filter(|s| s.held_by == p.held_by).count() == BUSY_SAMPLES as usize;
-        self.report.held_by = p.held_by.filter(|_| is_held);
         self.busy_samples = p
             .handler_elapsed
             .map_or(0, |_| self.busy_samples.saturating_add(1));
-        self.report.time_per_message = None;
-        let (state, age, reason) = self
-            .classify(p)
-            .map_or((None, Duration::ZERO, ""), |(state, age, reason)| {
-                (Some(state), age, reason)
-            });
+        let (fault, age) = self.classify(p).unwrap_or_default();
         let report = &mut self.report;
-        if state != report.state {
-            (report.state, report.since) = (state, clock::wall() - age);
+        if fault.cause != report.cause {
+            (report.cause, report.since) = (fault.cause, clock::wall() - age);
         }
-        report.reason = truncate(reason);
+        (report.reason, report.message_id) = (truncate(&fault.reason), fault.message_id);
         (report.skipped, report.dead_lettered) = (p.skipped, p.dead_lettered);
         report.lost = p.lost + p.missing;
         report
     }
 
-    /// Returns the state, how long it is known to have lasted, and its cause. `None` if the lane works normally.
-    fn classify<'a>(
-        &mut self,
-        p: &'a PartitionStatus,
-    ) -> Option<(ProgressState, Duration, &'a str)> {
-        let in_state = |state| Some((state, p.in_state, &*p.reason));
-        let call = p.handler_elapsed.unwrap_or_default();
-        match p.state {
-            LaneState::Stopped if p.was_stopped_on_request() => return None,
-            LaneState::Stopped => return in_state(ProgressState::Stopped),
-            LaneState::Ahead => return in_state(ProgressState::Ahead),
-            LaneState::Blocked => return in_state(ProgressState::Blocked),
-            LaneState::Disconnected | LaneState::Refused | LaneState::LeaseExpired => {
-                return in_state(ProgressState::Unreadable);
+    /// Returns the lane's first problem, and how long it is known to have lasted.
+    ///
+    /// [`Cause::Lagging`] only explains why messages could wait. The reader of the report checks whether they do.
+    fn classify(&self, p: &PartitionStatus) -> Option<(Fault, Duration)> {
+        let found = |cause, id, reason: &str, age| Some((Fault::new(cause, id, reason), age));
+        let (call, zero) = (p.handler_elapsed.unwrap_or_default(), Duration::ZERO);
+        let is_running = matches!(p.state, LaneState::Running | LaneState::Starting);
+        match lane_problem(p) {
+            _ if p.was_stopped_on_request() => return None,
+            Some((_, cause, _)) if cause <= Cause::Stalled || !is_stalled(p) => {
+                let age = if is_running || cause == Cause::Paused {
+                    zero
+                } else {
+                    p.in_state
+                };
+                return found(cause, p.message_id, &p.reason, age);
             }
-            _ if is_stalled(p) => return Some((ProgressState::Stalled, call, "")),
-            LaneState::Paused => return Some((ProgressState::Paused, Duration::ZERO, &p.reason)),
-            LaneState::Starting | LaneState::Running => {}
+            _ if is_stalled(p) => {
+                return found(
+                    Cause::Stalled,
+                    None,
+                    "a handler call has not returned",
+                    call,
+                );
+            }
+            _ if !is_running => return found(Cause::Paused, None, "", zero),
+            _ => {}
+        }
+        if let Some(error) = &p.commit_error {
+            return found(
+                Cause::Refused,
+                None,
+                &format!("cannot commit: {error}"),
+                zero,
+            );
         }
         let first = self.samples[0];
         let (handled, failures) = (p.handled - first.handled, p.failures - first.failures);
-        // A few failures count only while a message is still in flight.
-        let min_failures = if p.attempt > 0 { 1 } else { MIN_FAILURES };
-        let is_retrying = p.attempt > 1 && p.failures > 0;
-        if failures >= handled.max(min_failures) || is_retrying || p.commit_error.is_some() {
-            let reason = p.commit_error.as_deref().unwrap_or_default();
-            return Some((ProgressState::Failing, Duration::ZERO, reason));
+        if failures >= handled.max(MIN_FAILURES) {
+            return found(Cause::Failing, None, "most handler calls fail", zero);
+        }
+        let is_held =
+            self.samples.len() == WINDOW && self.samples.iter().all(|s| s.held_by == p.held_by);
+        let held_by = p.held_by.filter(|_| is_held);
+        if let Some(id) = held_by.filter(|_| {
+            handled == 0 && self.busy_samples == 0 && !p.is_rate_limited && p.failures > 0
+        }) {
+            let reason = format!("message {id} waits for its next attempt: {}", p.last_error);
+            return found(Cause::Blocked, held_by, &reason, first.at.elapsed());
+        }
+        if let Some(id) = held_by {
+            return found(
+                Cause::Lagging,
+                held_by,
+                &format!("message {id} holds the position"),
+                call,
+            );
+        }
+        if call >= LONG_CALL {
+            return found(
+                Cause::Lagging,
+                None,
+                "a handler call has not returned",
+                call,
+            );
         }
         if p.is_rate_limited {
-            return Some((ProgressState::RateLimited, Duration::ZERO, ""));
+            return found(
+                Cause::Lagging,
+                None,
+                "messages wait for the rate_limit",
+                zero,
+            );
         }
-        if self.report.held_by.is_some() {
-            return Some((ProgressState::Slow, call, ""));
-        }
-        if self.busy_samples < BUSY_SAMPLES {
-            return None;
-        }
-        // Only the samples since the handler became busy show its speed.
-        let busy = self.samples.len().min(self.busy_samples as usize);
-        let first = self.samples[self.samples.len() - busy];
-        let (elapsed, handled) = (first.at.elapsed(), p.handled - first.handled);
-        self.report.time_per_message = elapsed.checked_div(handled.try_into().unwrap_or(u32::MAX));
-        Some((ProgressState::Slow, call.max(elapsed), ""))
+        let is_busy = self.busy_samples >= BUSY_SAMPLES;
+        found(Cause::Lagging, None, "the handler is always busy", call).filter(|_| is_busy)
     }
 }
 

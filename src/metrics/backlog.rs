@@ -33,15 +33,17 @@ pub struct Backlog {
 }
 
 impl Backlog {
+    /// From this share of its limit, a backlog is a problem.
+    pub const HIGH_PERCENT: u64 = 80;
     /// From this share of `maxmemory`, the server's memory is a problem.
     pub const HIGH_MEMORY_PERCENT: u64 = 75;
     /// From this share of `maxmemory`, a partition may only fill its reserve.
-    pub(crate) const FULL_MEMORY_PERCENT: u64 = 80;
+    pub const FULL_MEMORY_PERCENT: u64 = 80;
 
     /// Returns `true` if health checks warn: from 80% of the backlog limit, or if the server
     /// [is low on memory](Self::is_low_on_memory).
     pub fn is_high(&self) -> bool {
-        self.percent >= 80 || self.is_low_on_memory()
+        self.percent >= Self::HIGH_PERCENT || self.is_low_on_memory()
     }
 
     /// Returns `true` if the server uses 75% of `maxmemory`, and the partition has used up its reserve.
@@ -81,43 +83,27 @@ impl fmt::Display for Backlog {
         let memory = self
             .memory_percent
             .filter(|_| self.is_low_on_memory() && !self.is_at_limit());
-        let raise = if let Some(memory) = memory {
+        let limit = if let Some(memory) = memory {
             let full = Self::FULL_MEMORY_PERCENT;
             write!(
                 f,
                 "the server uses {memory}% of maxmemory, and publishing fails from {full}%; {topic}[{partition}] has \
                  a backlog"
             )?;
-            "raise maxmemory".to_owned()
+            "maxmemory"
         } else {
             write!(f, "the backlog of {topic}[{partition}] is {percent}% full")?;
-            format!(
-                "run `streamlane topics alter {topic}` with --max-backlog, --max-backlog-bytes or --when-full \
-                 drop_oldest"
-            )
+            "the topic's backlog limit"
         };
-        write!(f, " ({messages} messages, {bytes} bytes)")?;
-        if memory.is_some() && !slowest.is_empty() {
-            // The consumer may only be waiting for a later stage.
-            return write!(
+        write!(f, " ({messages} messages, {bytes} bytes) and ")?;
+        match slowest.join(", ").as_str() {
+            "" => f.write_str("no consumer stores its progress; start one")?,
+            names => write!(
                 f,
-                " and the slowest consumer is {}; find the largest backlog with `streamlane status` and let its \
-                 consumer catch up, or {raise}",
-                Escaped(slowest.join(", "))
-            );
-        } else if slowest.is_empty() {
-            return write!(
-                f,
-                " and no consumer stores its progress; start one, or let the topic delete its oldest messages with \
-                 `streamlane topics alter {topic} --when-full drop_oldest`"
-            );
+                "the slowest consumer is {}; let it catch up",
+                Escaped(names)
+            )?,
         }
-        write!(
-            f,
-            " and the slowest consumer is {}; check its health and let it catch up, or {raise}; if it is no longer used, run \
-             `streamlane consumers delete {topic} {}`",
-            Escaped(slowest.join(", ")),
-            Escaped(&slowest[0])
-        )
+        write!(f, ", or raise {limit} (see `streamlane status`)")
     }
 }

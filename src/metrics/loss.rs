@@ -62,7 +62,9 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         }
         Loss::Gap(gap) => {
             let remedy = match gap.cause {
-                GapCause::Removed => "; raise max_len or consume faster",
+                GapCause::Removed => {
+                    "; check when_full, and whether another client trims the stream"
+                }
                 _ => "",
             };
             if let Some(more) = permit(|lane| &lane.gap_throttle) {
@@ -73,8 +75,8 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
             if let Some(more) = permit(|lane| &lane.deleted_throttle) {
                 log::error!(
                     "pending messages were deleted from the stream and are lost \
-                     (event=pending_deleted {context} count={} ids=[{}]){more}; raise max_len or \
-                     find what deletes them",
+                     (event=pending_deleted {context} count={} ids=[{}]){more}; check when_full, and \
+                     whether another client trims the stream",
                     ids.len(),
                     format_ids(ids),
                 );
@@ -89,7 +91,7 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         ),
         Loss::Unread(count) => log::error!(
             "unread messages were trimmed while the consumer is behind (event=unread_trimmed \
-             {context} count={count}); find out why it is slow or blocked, or raise max_len"
+             {context} count={count}); run `streamlane status` for the cause"
         ),
         Loss::BeforeStart(count) => log::warn!(
             "messages were trimmed or deleted before the consumer first started \

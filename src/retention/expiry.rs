@@ -192,7 +192,7 @@ pub(super) fn update_deleting_on_ack(
                 throttle,
                 "ack_delete immediate acts as all_groups because the topic has another consumer \
                  (event=ack_delete_deferred topic={} consumer={} other={}); set ack_delete to all_groups, or \
-                 remove an unused consumer with `streamlane consumers delete`{suppressed}",
+                 delete the other consumer if it is unused{suppressed}",
                 topic.name,
                 cleanup.consumer,
                 other.escape_debug()

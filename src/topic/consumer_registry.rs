@@ -104,15 +104,15 @@ pub(super) fn register(
         Some(("m", existing)) => format!(
             "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
              configured with {}, and progress does not carry over; use another consumer name \
-             or, if this one is no longer in use, run `streamlane consumers delete {topic} {consumer}`",
+             or, if this one is no longer in use, preview `streamlane consumers delete {topic} {consumer} --dry-run`",
             CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
             mode.texts().1,
         ),
         Some((_, other)) => format!(
             "ack_delete immediate deletes messages before other consumers read them, so this \
              consumer and {other:?} cannot share topic {topic:?}; set ack_delete none and \
-             rely on trimming or, if that consumer is no longer in use, run `streamlane consumers \
-             delete {topic} {}`",
+             rely on trimming or, if that consumer is no longer in use, preview `streamlane consumers \
+             delete {topic} {} --dry-run`",
             other.escape_debug()
         ),
     };

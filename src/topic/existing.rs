@@ -135,8 +135,8 @@ pub(super) fn record_streams(
         }
     };
     Err(Error::config(format!(
-        "topics.{name}.stream_keys: {problem} choose another topic name, or run \
-         `streamlane topics delete {name}`"
+        "topics.{name}.stream_keys: {problem} choose another topic name, or preview \
+         `streamlane topics delete {name} --dry-run`"
     )))
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn warn_of_stream_with_topic_name(
         Ok(true) => log::warn!(
             "a stream has the topic's name, but the consumer reads only the topic's own partitions \
              (event=stream_not_consumed topic={name}); to read the stream, set stream_keys to [{name:?}] \
-             for a new topic, or for this one after `streamlane topics delete {name}`"
+             for a topic with a new name"
         ),
         Err(e) if !e.is_connection_reusable() => return Err(e),
         _ => {}

@@ -530,8 +530,7 @@ impl LimitsCache {
         if let Some(length) = too_long {
             log::warn!(
                 "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
-                 (event=trimming_suspended topic={topic} length={length} max_len={}); record the intended limit \
-                 with `streamlane topics alter --max-len`, or set a larger max_len",
+                 (event=trimming_suspended topic={topic} length={length} max_len={}); set the intended max_len",
                 limits.max_len
             );
         }
@@ -545,8 +544,8 @@ impl LimitsCache {
             });
             log::warn!(
                 "using the topic's recorded retention instead of the configured [{configured}] \
-                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or change \
-                 the topic with `streamlane topics alter {topic}{option}`"
+                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or preview \
+                 `streamlane topics alter {topic}{option} --dry-run`"
             );
         }
         if record != stored && !self.read_only {
@@ -622,8 +621,7 @@ impl LimitsCache {
                 log::warn_throttled!(
                     self.state.lock().write_log,
                     "cannot record the topic's retention, so other processes may keep fewer messages: {e} \
-                         (event=retention_not_recorded topic={topic} {limits}); fix the error, or run \
-                         `streamlane topics alter`{suppressed}"
+                         (event=retention_not_recorded topic={topic} {limits}); fix the error{suppressed}"
                 );
             }
             Err(e) => return Err(e),

@@ -1,297 +1,601 @@
-//! Stages incidents, and checks that `status` and the overview of the dashboard each name their causes.
+//! Stages incidents, checks their diagnosis in `status` and the dashboard, and runs every suggested command.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    env,
+    path::Path,
+    process::{Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
-    time::Duration,
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Settings, Streams,
-    config::{Assignment, Delivery, OnError, TopicSettings},
+    config::{Delivery, OnError, TopicSettings},
     consumer::ConsumerBuilder,
+    health::Cause,
     testing::{PrivateServer, Relay, eventually},
 };
 
 use crate::{support::*, ui::Dashboard};
 
 const HOUR: Duration = Duration::from_hours(1);
-const MESSAGES: u32 = 200;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_mins(1);
+const MESSAGES: u32 = 100;
+const STREAM: &str = "re:s:{orders}:0";
+const REPORTS: &str = "re:st:{orders}:billing";
 
-/// An incident in its own topic, whose consumer is `billing`.
+/// An incident of the consumer `billing` of the topic `orders`, on a server of its own.
+#[derive(Clone, Copy)]
 struct Incident {
-    topic: &'static str,
+    name: &'static str,
     configure: fn(ConsumerBuilder) -> ConsumerBuilder,
-    handler: fn(&Message<'_>) -> HandlerResult,
+    /// Runs before the handler's effect, until the incident is cleared.
+    fault: fn(u32) -> HandlerResult,
+    stage: fn(&mut Scene),
+    clear: fn(&mut Scene),
     exit_status: i32,
-    /// What `status` must print.
+    /// The start of the first problem.
+    first: &'static str,
+    /// What else the problems must contain.
     words: &'static [&'static str],
+    /// The messages that the incident itself loses.
+    lost: &'static [u32],
 }
 
+const ERROR: Incident = Incident {
+    name: "",
+    configure: |b| b,
+    fault: |_| Ok(()),
+    stage: Scene::start,
+    clear: |_| {},
+    exit_status: 1,
+    first: "",
+    words: &[],
+    lost: &[],
+};
+const WARNING: Incident = Incident {
+    exit_status: 0,
+    ..ERROR
+};
+const BLOCKED: Incident = Incident {
+    name: "blocked",
+    fault: |n| fail_if(n == 1).or_block(),
+    first: "error: orders[0] / billing: blocked: message ",
+    words: &[
+        "the ledger is down",
+        " tail orders --partition 0 --id ",
+        " skip orders billing ",
+    ],
+    ..ERROR
+};
+const DEFERRED: Incident = Incident {
+    name: "deferred",
+    fault: |n| fail_if(n == 1).or_retry_after(HOUR),
+    ..BLOCKED
+};
+
 const INCIDENTS: &[Incident] = &[
+    BLOCKED,
     Incident {
-        topic: "blocked",
-        configure: |b| b,
-        handler: |_| Err("the ledger is down").or_block(),
-        exit_status: 1,
-        words: &[
-            "error: blocked[0] / billing: blocked: ",
-            "the ledger is down",
-            "$ streamlane ",
-        ],
-    },
-    Incident {
-        topic: "blocked-pool",
+        name: "blocked pool",
         configure: |b| b.delivery(Delivery::WorkQueue).concurrency(2),
-        handler: |_| Err("the ledger is down").or_block(),
-        exit_status: 1,
-        words: &[
-            ": blocked: ",
-            "the ledger is down",
-            "$ streamlane tail blocked-pool --partition 0 --id ",
-        ],
+        ..BLOCKED
     },
+    DEFERRED,
     Incident {
-        topic: "stopped",
-        configure: |b| b.assignment(Assignment::Static { index: 0, count: 1 }),
-        handler: |_| Err("unknown schema").or_stop(),
-        exit_status: 1,
-        words: &[
-            ": stopped: ",
-            "unknown schema",
-            "$ streamlane tail stopped --partition 0 --id ",
-        ],
-    },
-    // The instance is cut off, and its lease expires.
-    Incident {
-        topic: "dead",
-        configure: |b| b.lease_ttl(Duration::from_secs(3)),
-        handler: |_| Err("out of memory").or_block(),
-        exit_status: 1,
-        words: &[
-            ": unassigned: no instance is running (last report from ",
-            "out of memory",
-        ],
-    },
-    // The instance is cut off, and keeps its lease.
-    Incident {
-        topic: "dead-owner",
-        configure: |b| b.lease_ttl(HOUR),
-        handler: |_| Err("out of memory").or_block(),
-        exit_status: 1,
-        words: &[
-            ": stale: the instance has crashed or cannot reach Redis",
-            "out of memory",
-        ],
-    },
-    Incident {
-        topic: "full",
-        configure: |b| b,
-        handler: slow,
-        exit_status: 1,
-        words: &[
-            "error: full[0]: full: ",
-            "publishes are rejected; the slowest consumer is billing",
-            "$ streamlane topics alter full --max-backlog ",
-        ],
-    },
-    Incident {
-        topic: "storm",
-        configure: |b| {
-            b.delivery(Delivery::LeasedQueue)
-                .on_error(OnError::Retry)
-                .retry_backoff(HOUR)
-                .retry_backoff_max(HOUR)
-        },
-        handler: |_| Err("503 from the mail server".into()),
-        exit_status: 0,
-        words: &[
-            "200 failed messages are waiting for a retry",
-            "503 from the mail server",
-            "$ streamlane retries list storm billing",
-        ],
-    },
-    Incident {
-        topic: "slow",
-        configure: |b| b,
-        handler: slow,
-        exit_status: 0,
-        words: &[
-            "warning: slow[0] / billing: slow: the handler has been busy",
-            " ms per message",
-        ],
-    },
-    Incident {
-        topic: "held",
+        name: "deferred with concurrency",
         configure: |b| b.concurrency(2),
-        handler: |m| {
-            while m.body() == b"1" && !m.is_cancelled() {
-                thread::sleep(Duration::from_millis(50));
-            }
-            Ok(())
+        ..DEFERRED
+    },
+    Incident {
+        name: "stopped by the handler",
+        fault: |n| fail_if(n == 1).or_stop(),
+        clear: Scene::restart,
+        first: "error: orders[0] / billing: stopped: ",
+        words: &["the ledger is down", " tail orders --partition 0 --id "],
+        ..ERROR
+    },
+    Incident {
+        name: "deployment",
+        stage: |s| {
+            s.finish_and_stop();
+            s.add(50);
         },
-        exit_status: 0,
+        clear: Scene::restart,
+        first: "error: orders[0] / billing: unassigned: no instance is running",
+        words: &[" consumers list orders"],
+        ..ERROR
+    },
+    Incident {
+        name: "expired lease",
+        configure: |b| b.lease_ttl(Duration::from_secs(3)),
+        stage: Scene::start_and_cut_off,
+        clear: Scene::restart,
+        first: "error: orders[0] / billing: unassigned: no instance is running",
+        words: &["(last report from ", "the ledger is down"],
+        ..BLOCKED
+    },
+    Incident {
+        name: "crashed owner",
+        configure: |b| b.lease_ttl(HOUR),
+        stage: Scene::start_and_cut_off,
+        clear: |s| {
+            s.redis("DEL re:o:{orders}:billing");
+            s.restart();
+        },
+        first: "error: orders[0] / billing: unassigned: the owner has crashed",
+        words: &["the ledger is down"],
+        ..BLOCKED
+    },
+    Incident {
+        name: "abandoned consumer",
+        stage: abandon,
+        clear: Scene::start,
+        first: "error: orders[0] / billing: unassigned: no instance is running; start one\n",
         words: &[
-            ": slow: message ",
-            " has held the position for ",
-            "$ streamlane tail held --partition 0 --id ",
+            "effect: orders[0]: full: the backlog is 1000% full, so publishes are rejected",
+            "effect: carts[0] / checkout: full: ",
+            " topics alter orders --max-backlog 200",
+            " consumers delete orders billing --dry-run",
         ],
+        ..ERROR
     },
     Incident {
-        topic: "limited",
-        configure: |b| b.rate_limit(1, Duration::from_secs(1)),
-        handler: |_| Ok(()),
-        exit_status: 0,
-        words: &["warning: limited[0] / billing: rate limit: messages have been waiting"],
+        name: "nearly full server",
+        stage: |s| s.fill_memory(77),
+        clear: |s| s.redis("CONFIG SET maxmemory 0"),
+        first: "warning: server: full: 7",
+        ..WARNING
     },
     Incident {
-        topic: "skipping",
-        configure: |b| b.on_error(OnError::Skip),
-        handler: |_| Err("invalid address".into()),
-        exit_status: 0,
-        words: &["200 failed messages were skipped", "invalid address"],
+        name: "full server",
+        stage: |s| s.fill_memory(105),
+        clear: |s| s.redis("CONFIG SET maxmemory 0"),
+        first: "error: server: full: 10",
+        words: &["raise maxmemory"],
+        ..ERROR
     },
     Incident {
-        topic: "one-failure",
-        configure: |b| b,
-        handler: |_| {
-            static HAS_FAILED: AtomicBool = AtomicBool::new(false);
-            if HAS_FAILED.swap(true, Relaxed) {
-                Ok(())
-            } else {
-                Err("invalid address".into())
-            }
+        name: "failing commit",
+        fault: |_| sleep(),
+        stage: |s| {
+            s.start();
+            s.wait("a message", || !s.applied.lock().is_empty());
+            s.redis("ACL SETUSER app resetkeys %R~* ~re:[^p]* ~re:p[^:]*");
         },
-        exit_status: 0,
-        words: &["1 message was dead-lettered"],
+        clear: |s| s.redis("ACL SETUSER app allkeys"),
+        first: "error: orders[0] / billing: refused: cannot commit",
+        ..ERROR
+    },
+    Incident {
+        name: "forgotten pause",
+        stage: |s| {
+            s.finish_and_stop();
+            s.cli("pause orders billing");
+            s.add(5);
+            s.start();
+        },
+        first: "error: orders[0] / billing: paused: an operator paused it",
+        words: &[" resume orders billing"],
+        ..ERROR
+    },
+    Incident {
+        name: "retries",
+        configure: |b| {
+            let queue = b.delivery(Delivery::LeasedQueue).on_error(OnError::Retry);
+            queue.retry_backoff(HOUR).retry_backoff_max(HOUR)
+        },
+        fault: |n| Ok(fail_if(n % 4 == 0)?),
+        clear: |s| s.cli("retries run orders billing --all"),
+        first: "warning: orders / billing: failing: 25 messages are waiting for a retry",
+        words: &["the ledger is down", " retries list orders billing"],
+        ..WARNING
+    },
+    Incident {
+        name: "slow handler",
+        fault: |_| sleep(),
+        first: "warning: orders[0] / billing: lagging: the handler is always busy",
+        ..WARNING
+    },
+    Incident {
+        name: "rate limit",
+        configure: |b| b.rate_limit(1, Duration::from_secs(1)),
+        clear: Scene::restart,
+        first: "warning: orders[0] / billing: lagging: messages wait for the rate_limit",
+        ..WARNING
+    },
+    Incident {
+        name: "hung handler with a rate limit",
+        configure: |b| b.rate_limit(50, Duration::from_secs(1)),
+        fault: |n| Ok(fail_if(n == 60).map_err(|_| Hang)?),
+        first: "warning: orders[0] / billing: lagging: a handler call has not returned",
+        words: &[" tail orders --partition 0 --id "],
+        ..WARNING
+    },
+    Incident {
+        name: "held position",
+        configure: |b| b.concurrency(2),
+        fault: |n| Ok(fail_if(n == 1).map_err(|_| Hang)?),
+        first: "warning: orders[0] / billing: lagging: message ",
+        words: &[" holds the position", " tail orders --partition 0 --id "],
+        ..WARNING
+    },
+    Incident {
+        name: "skipped message",
+        configure: |b| b.on_error(OnError::Skip),
+        fault: |n| Ok(fail_if(n == 1)?),
+        first: "warning: orders / billing: lost: 1 failed message was skipped",
+        words: &["the ledger is down"],
+        lost: &[1],
+        ..WARNING
+    },
+    Incident {
+        name: "dead letter before a restart",
+        fault: |n| fail_if(n == 1).or_dead_letter(),
+        stage: |s| {
+            s.finish_and_stop();
+            s.start();
+        },
+        first: "warning: orders / billing: dead_letters: 1 dead letter;",
+        words: &[" dead-letters replay orders billing --all --unreplayed --dry-run"],
+        ..WARNING
+    },
+    Incident {
+        name: "trimmed by another client",
+        stage: |s| {
+            s.finish_and_stop();
+            s.add(3);
+            s.redis(&format!("XTRIM {STREAM} MAXLEN 1"));
+            s.start();
+        },
+        first: "warning: orders / billing: lost: 2 unread messages were deleted; check whether another client",
+        lost: &[MESSAGES + 1, MESSAGES + 2],
+        ..WARNING
+    },
+    Incident {
+        name: "pending entry of another client",
+        stage: |s| {
+            s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
+            s.redis(&format!(
+                "XREADGROUP GROUP python w COUNT 1 STREAMS {STREAM} >"
+            ));
+            s.redis(&format!(
+                "XREADGROUP GROUP python w NOACK STREAMS {STREAM} >"
+            ));
+            s.start();
+            s.cli("topics alter orders --max-backlog 10");
+        },
+        first: "error: orders[0] / python: lagging: message ",
+        words: &[
+            "-1 is unacknowledged after ",
+            "python has not acknowledged message ",
+            " pending orders python",
+        ],
+        ..ERROR
     },
 ];
 
+/// Makes the handler wait until the incident is cleared.
+#[derive(Debug)]
+struct Hang;
+
+impl std::fmt::Display for Hang {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("hang")
+    }
+}
+
+impl std::error::Error for Hang {}
+
+fn fail_if(fails: bool) -> Result<(), &'static str> {
+    if fails {
+        Err("the ledger is down")
+    } else {
+        Ok(())
+    }
+}
+
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-fn slow(_: &Message<'_>) -> HandlerResult {
-    thread::sleep(Duration::from_millis(500));
+fn sleep() -> HandlerResult {
+    thread::sleep(Duration::from_secs(1));
     Ok(())
 }
 
-/// Starts all incidents. They last until the consumers are dropped.
-fn stage(server: &PrivateServer) -> Vec<Consumer> {
-    let relay = Relay::to(server).unwrap();
-    let start = |incident: &Incident| {
-        let name = incident.topic;
-        drop(fill_topic(server, name, MESSAGES));
-        let url = if name.starts_with("dead") {
-            relay.url()
-        } else {
-            server.url()
+/// A registered consumer never runs, so its backlog blocks the stage before it.
+fn abandon(s: &mut Scene) {
+    s.redis("HSET re:c:{orders} billing positions");
+    s.redis("HSET re:p:{orders}:billing 0 0-0");
+    s.cli("topics alter orders --max-backlog 10");
+    let streams = seed_topic(&s.server, "carts", 1, 1);
+    s.total += 1;
+    let (orders, body) = (streams.publisher("orders").unwrap(), s.total.to_string());
+    let forward = move |_: &Message<'_>| Ok(orders.publish("k", "T", &body).map(drop)?);
+    let checkout = streams.consumer("carts").name("checkout").handler(forward);
+    s.consumers.push(checkout.start().unwrap());
+}
+
+struct Scene {
+    incident: Incident,
+    consumers: Vec<Consumer>,
+    server: PrivateServer,
+    is_cleared: Arc<AtomicBool>,
+    applied: Arc<Mutex<Vec<u32>>>,
+    /// The messages are the numbers from 1 to this.
+    total: u32,
+}
+
+impl Scene {
+    fn new(incident: Incident) -> Self {
+        let mut scene = Self {
+            incident,
+            consumers: Vec::new(),
+            server: server(),
+            is_cleared: Arc::default(),
+            applied: Arc::default(),
+            total: 0,
         };
-        let settings = Settings::default()
-            .url(url)
-            .with_topic(name, TopicSettings::default().partitions(1));
-        let builder = Streams::open(settings)
+        for user in ["app", "ops"] {
+            scene.redis(&format!("ACL SETUSER {user} on >hunter2 ~* +@all"));
+        }
+        drop(fill_topic(&scene.server, "orders", 0));
+        scene.add(MESSAGES);
+        scene
+    }
+
+    fn redis(&self, command: &str) {
+        query(&self.server, command);
+    }
+
+    fn cli(&self, line: &str) {
+        let args: Vec<_> = line.split(' ').chain(["--yes"]).collect();
+        let output = run(&self.server, &args);
+        assert_eq!(output.status, 0, "{line}: {output:?}");
+    }
+
+    /// Adds messages that are ten minutes old.
+    fn add(&mut self, count: u32) {
+        let ms = UNIX_EPOCH.elapsed().unwrap().as_millis() - 600_000;
+        for n in (self.total + 1..).take(count as usize) {
+            self.redis(&format!("XADD {STREAM} {ms}-{n} b {n} t T k {n}"));
+        }
+        self.total += count;
+    }
+
+    fn start(&mut self) {
+        self.start_at(&self.server.url());
+    }
+
+    fn start_at(&mut self, url: &str) {
+        let settings = Settings::default().url(format!("{url}?user=app&pass=hunter2"));
+        let settings = settings.with_topic("orders", TopicSettings::default().partitions(1));
+        let builder = Streams::open(settings).unwrap().consumer("orders");
+        let (is_cleared, applied) = (Arc::clone(&self.is_cleared), Arc::clone(&self.applied));
+        let fault = self.incident.fault;
+        let handler = move |m: &Message<'_>| {
+            let n = str::from_utf8(m.body())?.parse()?;
+            while !is_cleared.load(Relaxed) && !m.is_cancelled() {
+                match fault(n) {
+                    Err(e) if e.downcast_ref::<Hang>().is_some() => thread::sleep(POLL_INTERVAL),
+                    Err(e) => return Err(e),
+                    Ok(()) => break,
+                }
+            }
+            applied.lock().push(n);
+            Ok(())
+        };
+        let builder = (self.incident.configure)(builder.name("billing"));
+        self.consumers
+            .push(builder.handler(handler).start().unwrap());
+    }
+
+    /// Restarts with the default settings.
+    fn restart(&mut self) {
+        self.consumers.clear();
+        self.incident.configure = |b| b;
+        self.start();
+    }
+
+    fn finish_and_stop(&mut self) {
+        self.start();
+        self.consumers.remove(0).drain(PATIENCE).unwrap();
+    }
+
+    fn start_and_cut_off(&mut self) {
+        let relay = Relay::to(&self.server).unwrap();
+        self.start_at(&relay.url());
+        let report = || query(&self.server, &format!("HGETALL {REPORTS}"));
+        let is_blocked = |value: &streamlane::testing::Reply| value.text().contains("blocked");
+        self.wait("the report", || report().items().iter().any(is_blocked));
+        drop(relay);
+        // Makes the last report 20 s older, instead of waiting.
+        let [field, value] = [0, 1].map(|i| report().items()[i].text());
+        let mut value: serde_json::Value = serde_json::from_str(&value).unwrap();
+        value["at"] = (value["at"].as_u64().unwrap() - 20_000).into();
+        let set = ["HSET", REPORTS, &field, &value.to_string()];
+        self.server.command(&set).unwrap();
+    }
+
+    /// Fills the server with the data of another application.
+    fn fill_memory(&mut self, percent: u64) {
+        self.start();
+        self.redis("SETRANGE other 30000000 x");
+        let description = Streams::connect(self.server.url())
             .unwrap()
-            .consumer(name)
-            .name("billing");
-        (incident.configure)(builder)
-            .handler(incident.handler)
-            .start()
+            .admin()
+            .describe("orders");
+        let used = description.unwrap().unwrap().server_memory.unwrap().used;
+        self.redis(&format!("CONFIG SET maxmemory {}", used * 100 / percent));
+    }
+
+    #[track_caller]
+    fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        let is_met = eventually(PATIENCE, || {
+            condition() || (thread::sleep(POLL_INTERVAL), false).1
+        });
+        assert!(is_met, "{what}: {:?}", self.status());
+    }
+
+    fn status(&self) -> CliOutput {
+        let url = format!("{}?user=ops&pass=hunter2", self.server.url());
+        CliOutput::of(
+            &program(&["status"])
+                .env("STREAMLANE_URL", url)
+                .output()
+                .unwrap(),
+        )
+    }
+
+    /// Returns the messages that were applied, dead-lettered or lost by the incident, sorted.
+    fn accounted(&self) -> Vec<u32> {
+        let admin = Streams::connect(self.server.url()).unwrap().admin();
+        let letters = admin
+            .dead_letters("orders", "billing")
+            .page(None, 1000)
             .unwrap()
-    };
-    let consumers = INCIDENTS.iter().map(start).collect();
-    run(
-        server,
-        &["topics", "alter", "full", "--max-backlog", "10", "--yes"],
-    )
-    .stdout(0);
-    let report = |topic| query(server, &format!("HGETALL re:st:{{{topic}}}:billing"));
-    let has_reported = |topic| {
-        report(topic)
-            .items()
+            .items;
+        let bodies = letters
             .iter()
-            .any(|value| value.text().contains("blocked"))
-    };
-    assert!(eventually(TIMEOUT, || has_reported("dead")
-        && has_reported("dead-owner")));
-    drop(relay);
-    // Makes the last report 20 s older, instead of waiting.
-    let [field, value] = [0, 1].map(|i| report("dead-owner").items()[i].text());
-    let mut value: serde_json::Value = serde_json::from_str(&value).unwrap();
-    value["at"] = (value["at"].as_u64().unwrap() - 20_000).into();
-    server
-        .command(&[
-            "HSET",
-            "re:st:{dead-owner}:billing",
-            &field,
-            &value.to_string(),
-        ])
+            .map(|letter| str::from_utf8(letter.body().unwrap()).unwrap());
+        let mut all: Vec<u32> = bodies.map(|body| body.parse().unwrap()).collect();
+        all.extend(self.applied.lock().iter().chain(self.incident.lost));
+        all.sort_unstable();
+        all
+    }
+}
+
+/// Pastes a command into a shell whose default server is another one, and confirms it.
+fn paste(line: &str) {
+    let directory = Path::new(env!("CARGO_BIN_EXE_streamlane"))
+        .parent()
         .unwrap();
-    consumers
+    let mut shell = Command::new("/bin/sh");
+    shell
+        .args(["-c", &format!("{line} --yes")])
+        .stdin(Stdio::null());
+    shell
+        .env("PATH", directory)
+        .env("STREAMLANE_URL", "redis://127.0.0.1:1");
+    let output = CliOutput::of(
+        &shell
+            .env("STREAMLANE_PASSWORD", "hunter2")
+            .output()
+            .unwrap(),
+    );
+    let has_findings = line.contains(" doctor") && output.status == 1;
+    assert!(output.status == 0 || has_findings, "{line}: {output:?}");
+}
+
+fn check(incident: Incident) {
+    let mut scene = Scene::new(incident);
+    (incident.stage)(&mut scene);
+    let is_diagnosed = |text: &str| {
+        text.starts_with(incident.first) && incident.words.iter().all(|w| text.contains(w))
+    };
+    let mut text = String::new();
+    scene.wait("the diagnosis", || {
+        let output = scene.status();
+        text = output.out;
+        output.status == incident.exit_status && is_diagnosed(&text)
+    });
+    assert!(
+        !text.contains("\nerror: ") && !text.contains("hunter2"),
+        "{text}"
+    );
+    assert_eq!(
+        text.contains(" delete "),
+        incident.name == "abandoned consumer",
+        "{text}"
+    );
+    let ui = Dashboard::start(&scene.server);
+    scene.wait("the dashboard", || is_diagnosed(&ui.problems()));
+    drop(ui);
+
+    let commands: Vec<_> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("  $ "))
+        .collect();
+    assert!(
+        commands
+            .first()
+            .is_none_or(|line| !line.contains("--dry-run")),
+        "{text}"
+    );
+    commands.iter().copied().for_each(paste);
+    scene.is_cleared.store(true, Relaxed);
+    (incident.clear)(&mut scene);
+    scene.wait("all messages", || {
+        scene.accounted().len() >= scene.total as usize
+    });
+    commands.iter().copied().for_each(paste);
+    for consumer in std::mem::take(&mut scene.consumers) {
+        consumer.drain(PATIENCE).unwrap();
+    }
+    // A restart applies a reset that is still pending.
+    scene.start();
+    scene.consumers.remove(0).drain(PATIENCE).unwrap();
+    assert_eq!(scene.accounted(), Vec::from_iter(1..=scene.total), "{text}");
 }
 
 #[test]
-fn status_and_the_dashboard_name_the_cause_of_each_incident() {
-    let server = server();
-    let ui = Dashboard::start(&server);
-    let _consumers = stage(&server);
-    for incident in INCIDENTS {
-        let status = || {
-            let mut status = program(&["status", incident.topic]);
-            CliOutput::of(&status.env("STREAMLANE_URL", server.url()).output().unwrap())
-        };
-        let names_cause = || {
-            thread::sleep(Duration::from_millis(100));
-            let output = status();
-            output.status == incident.exit_status
-                && incident.words.iter().all(|w| output.out.contains(w))
-        };
-        assert!(
-            eventually(TIMEOUT, names_cause),
-            "{}: {}",
-            incident.topic,
-            status().out
-        );
-        let shows_cause = || {
-            thread::sleep(Duration::from_millis(100));
-            let problems = ui.problems(incident.topic);
-            incident.words.iter().all(|w| problems.contains(w))
-        };
-        assert!(
-            eventually(TIMEOUT, shows_cause),
-            "{}: {}",
-            incident.topic,
-            ui.problems(incident.topic)
-        );
-    }
-    let all = run(&server, &["status"]).stdout(1);
-    let (last_error, first_warning) = (all.rfind("\nerror: "), all.find("\nwarning: "));
-    assert!(
-        last_error < first_warning && first_warning < all.find("\npartition "),
-        "{all}"
-    );
-    let skipping = run(&server, &["status", "skipping", "--json"]).object(0);
-    assert!(
-        skipping["skipped"] == MESSAGES && skipping["last_error"] == "invalid address",
-        "{skipping}"
-    );
-    let dead = run(&server, &["status", "dead", "--json"]).object(1);
-    assert!(
-        dead["stale"] == true && dead["problems"][0]["kind"] == "unassigned",
-        "{dead}"
-    );
-
-    // Every suggested command runs, or asks for confirmation.
-    for command in all
-        .lines()
-        .filter_map(|line| line.strip_prefix("  $ streamlane "))
-    {
-        let mut args: Vec<_> = command.split(' ').collect();
-        let is_watch = args.contains(&"--watch");
-        if is_watch {
-            args.extend(["--times", "1"]);
+fn each_incident_is_diagnosed_and_its_suggestions_lose_and_repeat_nothing() {
+    thread::scope(|scope| {
+        for incident in INCIDENTS {
+            let thread = thread::Builder::new().name(incident.name.into());
+            thread.spawn_scoped(scope, || check(*incident)).unwrap();
         }
-        let output = CliOutput::of(&program(&args).output().unwrap());
+    });
+}
+
+#[test]
+fn healthy_mixed_workload_shows_no_problem() {
+    let seconds = env::var("STREAMLANE_HEALTHY_SECONDS").map_or(10, |n| n.parse().unwrap());
+    let server = server();
+    let streams = seed_topic(&server, "orders", 1, 0);
+    let publisher = streams.publisher("orders").unwrap();
+    let modes: [fn(ConsumerBuilder) -> ConsumerBuilder; 5] = [
+        |b| b.name("ordered"),
+        |b| b.name("keyed").concurrency(4),
+        |b| b.name("leased").delivery(Delivery::LeasedQueue),
+        |b| b.name("pool").delivery(Delivery::WorkQueue).concurrency(4),
+        // The bursts wait for the limit, and use at most 41% of it.
+        |b| b.name("limited").rate_limit(1, Duration::from_millis(41)),
+    ];
+    let work = |_: &Message<'_>| {
+        thread::sleep(Duration::from_millis(2));
+        Ok(())
+    };
+    let _consumers = modes.map(|mode| {
+        mode(streams.consumer("orders"))
+            .handler(work)
+            .start()
+            .unwrap()
+    });
+    query(
+        &server,
+        &format!("XGROUP CREATE {STREAM} python $ MKSTREAM"),
+    );
+    let read = format!("XREADGROUP GROUP python w NOACK STREAMS {STREAM} >");
+    let is_healthy = || streams.health().cause == Cause::Healthy;
+    assert!(eventually(TIMEOUT, || is_healthy()
+        && run(&server, &["status"]).status == 0));
+    let started = Instant::now();
+    while started.elapsed().as_secs() < seconds {
+        query(&server, &read);
+        for key in ["a", "b", "c", "a", "b"] {
+            publisher.publish(key, "T", "x").unwrap();
+        }
+        let text = run(&server, &["status"]).stdout(0);
         assert!(
-            matches!(output.status, 0 | 3) || is_watch && output.status == 1,
-            "{command}: {output:?}"
+            text.starts_with("orders / ") && text.contains("server memory: "),
+            "{text}"
         );
+        assert!(is_healthy(), "{}", streams.health());
+        thread::sleep(POLL_INTERVAL);
     }
 }

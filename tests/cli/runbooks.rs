@@ -296,7 +296,7 @@ fn pause(runbook: &mut Runbook) {
     let (server, streams) = orders(1);
     let (_consumer, handled) = consume(&streams, "billing");
     runbook.run_unconfirmed(&server, 0, 0);
-    let resume = format!("$ {}", runbook.lines[2].0);
+    let resume = runbook.lines[2].0.replace("streamlane", "");
     let is_paused = |text: String| text.contains("0  paused") && text.contains(&resume);
     assert!(eventually(TIMEOUT, || is_paused(
         runbook.run_unconfirmed(&server, 1, 0)
@@ -401,7 +401,7 @@ fn stuck(runbook: &mut Runbook) {
         consumer.partitions()
     );
 
-    let (skip, _) = runbook.lines[2].clone();
+    let skip = runbook.lines[2].0.replace("streamlane", "");
     assert!(eventually(TIMEOUT, || runbook
         .run(&server, 0)
         .0

@@ -26,6 +26,11 @@ fn states(lines: &[Value]) -> Vec<&str> {
     lines.iter().map(|l| l["state"].as_str().unwrap()).collect()
 }
 
+fn causes(line: &Value) -> Vec<&str> {
+    let problems = line["problems"].as_array().unwrap().iter();
+    problems.map(|p| p["cause"].as_str().unwrap()).collect()
+}
+
 #[test]
 fn status_matches_stored_positions() {
     let server = server();
@@ -38,7 +43,7 @@ fn status_matches_stored_positions() {
         .unwrap();
     let caught_up = || {
         let lines = run(&server, &["status", "far", "billing", "--json"]);
-        lines.status == 0 && lines.out.matches("caught up").count() == 2
+        lines.status == 0 && lines.out.matches("\"lag\":0").count() == 2
     };
     assert!(
         eventually(TIMEOUT, caught_up),
@@ -114,10 +119,14 @@ fn status_reports_gap_and_position_ahead() {
     query(&server, "XTRIM re:s:{odd}:0 MAXLEN 3");
     query(&server, "HSET re:p:{odd}:billing 1 9999999999999-0");
     let lines = status(&server, "odd", 1);
-    assert_eq!(states(&lines), ["gap", "ahead"]);
+    assert_eq!(causes(&lines[0]), ["unassigned", "lost"]);
+    assert_eq!(causes(&lines[1]), ["unassigned", "stopped"]);
     assert_eq!(lines[0]["lag"], 3);
     let text = run(&server, &["status", "odd", "billing"]).stdout(1);
-    assert!(text.contains("gap") && text.contains("ahead"), "{text}");
+    assert!(
+        text.contains("were deleted") && text.contains("--to start --dry-run"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -141,7 +150,7 @@ fn status_matches_consumer_group_state() {
     let is_blocked = || run(&server, &["status", "work", "billing"]).status == 1;
     assert!(eventually(TIMEOUT, || is_blocked() && pending(0) == Some(0)));
     let lines = status(&server, "work", 1);
-    assert_eq!(states(&lines), ["caught up", "blocked"]);
+    assert_eq!(states(&lines), ["ok", "blocked"]);
     assert_eq!(lines[1]["pending"].as_i64(), pending(1));
     let first = query(&server, "XPENDING re:s:{work}:1 billing - + 1");
     assert_eq!(lines[1]["oldest"], *first.items()[0].items()[0].text());
@@ -252,7 +261,7 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
         &format!("HSET re:o:{{t}}:billing i:{id} {id}|pod#00000002"),
     );
     let lines = status(&server, "t", 0);
-    assert_eq!(states(&lines), ["retrying"]);
+    assert_eq!(states(&lines), ["ok"]);
     assert_eq!(lines[0]["retries"], 1);
     assert_eq!(lines[0]["dead_letters"], 0);
 
@@ -350,7 +359,11 @@ fn status_reports_the_gap_of_a_queue_in_another_slot() {
         queue.handler(noop).start().unwrap().drain(TIMEOUT).unwrap();
         add();
         add();
-        assert_eq!(states(&status(&server, "t", 1)), ["gap"], "{stream}");
+        assert_eq!(
+            causes(&status(&server, "t", 1)[0]),
+            ["unassigned", "lost"],
+            "{stream}"
+        );
     }
 }
 
@@ -384,7 +397,7 @@ fn status_suggests_a_replay_until_every_dead_letter_is_replayed() {
     });
     let _consumer = consumer.start().unwrap();
     let text = || run(&server, &["status", "lost"]).out;
-    let is_reported = || text().contains("3 messages were dead-lettered");
+    let is_reported = || text().contains("3 dead letters");
     assert!(eventually(TIMEOUT, is_reported), "{}", text());
     // The record of a dead letter that has expired.
     query(&server, &format!("HSET {DEAD_LETTERS}:meta 1-0 replayed"));
@@ -422,20 +435,33 @@ fn status_repeats_the_connection_options_without_secrets() {
     let login = |password| format!("{}?user=ops&pass={password}", server.url());
     let (url, secret) = (server.url(), login("hunter2"));
     for (args, options) in [
-        (vec![], String::new()),
+        (vec![], format!(" --url='{}'", login("***"))),
         (vec!["--url", &url], format!(" --url={url}")),
         (vec!["--url", &secret], format!(" --url='{}'", login("***"))),
-        (vec!["--key-prefix", "re:"], " --key-prefix=re:".into()),
+        (
+            vec!["--url", &login("***")],
+            format!(" --url='{}'", login("***")),
+        ),
     ] {
         let mut status = program(&["status"]);
         let output = status.args(args).env("STREAMLANE_URL", &secret).output();
         let text = CliOutput::of(&output.unwrap()).stdout(1);
-        let command = format!("$ streamlane{options} consumers delete far billing");
+        let command = format!("$ streamlane{options} consumers list far");
         assert!(
             text.contains(&command) && !text.contains("hunter2"),
             "{text}"
         );
     }
+    let text = run(&server, &["status", "--key-prefix", "app:"]).stdout(0);
+    assert!(text.contains(" --key-prefix=app: topics adopt"), "{text}");
+    let output = program(&["status", "--url", &login("***")])
+        .output()
+        .unwrap();
+    assert!(
+        CliOutput::of(&output)
+            .stderr(64)
+            .contains("STREAMLANE_PASSWORD")
+    );
 }
 
 #[test]

@@ -396,10 +396,10 @@ fn full_backlog_is_reported_and_can_be_raised() {
     assert!(
         cli("status t")
             .stdout(0)
-            .contains("warning: t[0]: almost full: the backlog is 80% full")
+            .contains("warning: t[0]: full: the backlog is 80% full")
     );
     publish().stdout(0);
-    assert!(publish().stderr(2).contains("--when-full drop_oldest"));
+    assert!(publish().stderr(2).contains("streamlane status"));
     assert!(cli("status t").stdout(1).contains("100% full"));
     let findings = cli("doctor t --json").objects(1);
     let finding = findings.iter().find(|f| f["check"] == "backlog").unwrap();

@@ -19,7 +19,7 @@ use super::{
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
-pub use crate::health::lane_report::{LaneReport, ProgressState};
+pub use crate::health::lane_report::LaneReport;
 use crate::{commands, error::Result};
 
 impl Admin {

@@ -10,7 +10,7 @@ use crate::{
         Admin,
         client::{ENTRY_PIPELINE_SIZE, TopicClient},
         consumer_state::{ConsumerLoader, ConsumerState, StoredProgress},
-        members::MAX_LISTED_MEMBERS,
+        members::{MAX_LISTED_MEMBERS, MAX_MEMBER_IDLE},
         operation::Operation,
         unprocessed,
     },
@@ -18,8 +18,8 @@ use crate::{
     commands::{self, StreamInfo},
     error::Result,
     health::{
-        PartitionStatus,
-        lane_report::{LaneReport, MAX_REPORT_AGE, ProgressState, parse_report},
+        Cause, PartitionStatus, Thresholds,
+        lane_report::{LaneReport, MAX_REPORT_AGE, parse_report},
     },
     runtime::{
         Deadline,
@@ -34,8 +34,8 @@ const COUNT_LIMIT: u64 = 10_000;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than another process needs to take over from a crashed scheduler.
 const MIN_OVERDUE: Duration = Duration::from_secs(10);
-/// A busy handler is slow if it needs this long for the unprocessed messages.
-const MIN_SLOW_SECONDS: f64 = 5.0;
+/// A partition is lagging if messages wait this long for a busy handler or a rate limit.
+const MIN_LAG: Duration = Duration::from_secs(5);
 
 /// How a consumer stores its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -180,9 +180,11 @@ pub struct PartitionProgress {
     /// The oldest unprocessed entry; its [timestamp](StreamId::checked_timestamp) gives its age. `None` if
     /// the consumer is caught up, no progress is stored, or Redis rejects the query.
     pub oldest: Option<StreamId>,
-    /// The most severe state that the stored progress and the lanes show.
-    pub state: ProgressState,
-    /// The reports of the partition's lanes, most severe first. A work queue has a lane in each instance.
+    /// The causes of the partition's problems, sorted. Empty if it has none.
+    pub causes: Vec<Cause>,
+    /// Whether the position is beyond the end of the stream, which is a case of [`Cause::Stopped`].
+    pub is_ahead: bool,
+    /// The reports of the partition's lanes, sorted by cause. A work queue has a lane in each instance.
     ///
     /// Instances report a change within about a second. Lanes that work normally and have had no failures or losses
     /// are omitted, as are those of other libraries.
@@ -191,12 +193,16 @@ pub struct PartitionProgress {
     pub paused: Option<SystemTime>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct AssignmentFacts {
-    /// Whether each partition is assigned to a single instance.
-    exclusive: bool,
-    owned: bool,
-    members: bool,
+impl PartitionProgress {
+    /// Returns the first cause, or [`Cause::Healthy`].
+    pub fn cause(&self) -> Cause {
+        self.causes.first().copied().unwrap_or_default()
+    }
+
+    /// Returns `true` if no entry is unread or unacknowledged. Retries may still be waiting.
+    pub fn is_caught_up(&self) -> bool {
+        self.position >= self.tail && self.pending.unwrap_or(0) == 0
+    }
 }
 
 impl Admin {
@@ -210,7 +216,7 @@ impl Admin {
     /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
     /// let progress = streams.admin().progress("orders", "billing")?;
     /// for p in &progress.partitions {
-    ///     println!("{} {:?} {:?}", p.partition, p.lag, p.state);
+    ///     println!("{} {:?} {:?}", p.partition, p.lag, p.cause());
     /// }
     /// # Ok(()) }
     /// ```
@@ -257,22 +263,21 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     let mut partitions = Vec::with_capacity(streams.len());
     for (((p, stream), stored), info) in (0..).zip(&streams).zip(stored).zip(infos) {
         let owner = leases.owners.get(&p).map(Member::from);
-        let assignment = AssignmentFacts {
-            // Work queues have no partition owners.
-            exclusive: !is_group || !leases.owners.is_empty(),
-            owned: owner.as_ref().is_some_and(|o| !o.is_gone(&members)),
-            members: !members.is_empty(),
+        let is_assigned = if !is_group || !leases.owners.is_empty() {
+            owner.as_ref().is_some_and(|o| !o.is_gone(&members))
+        } else {
+            // Other libraries have no heartbeats, and Redis 7.0 does not count an empty read as activity.
+            let is_active = last_seen.is_some_and(|at| at + MAX_MEMBER_IDLE > clock::wall());
+            let has_read_all = stored.position >= info.and_then(|info| info.newest);
+            !members.is_empty() || !state.is_registered && (is_active || has_read_all)
         };
-        let mut progress = progress_of(p, owner, stored, info.as_ref(), assignment);
+        let mut progress = progress_of(p, owner, stored, info.as_ref(), is_assigned);
         if let (None, Some(after), Some(info)) = (progress.lag, stored.position, info) {
             let range = (after, info.newest.unwrap_or(after));
             match client.count(stream, range, &info, COUNT_LIMIT, until)? {
                 (n, true) => progress.lag = Some(n),
                 (n, false) => progress.lag_above = (n > 0).then_some(n),
             }
-        }
-        if retries > 0 && progress.state == ProgressState::CaughtUp {
-            progress.state = ProgressState::Retrying;
         }
         partitions.push(progress);
     }
@@ -342,7 +347,7 @@ fn last_seen(
     Ok(updated.into_iter().flatten().max())
 }
 
-/// Adds the pauses and the reports of the instances, and updates the state of each partition.
+/// Adds the pauses and the reports of the instances, and completes the causes of each partition.
 fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) -> Result<()> {
     let (keys, topic, consumer) = (client.keys, client.topic, &progress.consumer);
     let (reports, pauses): (Vec<(Vec<u8>, Vec<u8>)>, _) = client.pipeline((
@@ -376,35 +381,48 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
     progress.silent.sort_by_key(|(_, at)| Reverse(*at));
     let is_silent = |member: &Member| progress.silent.iter().any(|(silent, _)| silent == member);
     let are_all_silent = progress.members.iter().all(is_silent);
-    rank_lanes(
-        &mut progress.retry_lanes,
-        progress.retries - progress.scheduled_retries,
-    );
+    rank_lanes(&mut progress.retry_lanes, |_| false);
     for p in &mut progress.partitions {
         p.paused = pauses.since(Some(p.partition));
-        let unread = p.lag.or(p.lag_above).unwrap_or(p.length);
-        rank_lanes(&mut p.lanes, unread.saturating_add(p.pending.unwrap_or(0)));
-        let lane = p.lanes.first().filter(|lane| !lane.is_stale);
-        let mut reported = lane.and_then(|lane| lane.state);
+        let age = |id: Option<StreamId>| progress.at.duration_since(id?.checked_timestamp()?).ok();
+        // One message can be in flight, and a queue's pending entries do not wait.
+        let has_waiting = p.lag.or(p.lag_above) > Some(p.pending.is_none().into());
+        let wait = age(p.oldest.max(p.position)).filter(|_| has_waiting);
+        let is_late = |time| time > Some(Thresholds::default().degraded_lag);
+        // Workers continue past a message that holds the position.
+        rank_lanes(&mut p.lanes, |lane| {
+            is_late(wait) || wait >= Some(MIN_LAG) && lane.message_id.is_none()
+        });
+        let lanes = p.lanes.iter().filter(|lane| !lane.is_stale);
+        p.causes.extend(
+            lanes
+                .map(|lane| lane.cause)
+                .filter(|cause| *cause != Cause::Healthy),
+        );
+        p.causes.extend(p.paused.map(|_| Cause::Paused));
         if !progress.members.is_empty() && p.owner.as_ref().map_or(are_all_silent, is_silent) {
-            reported = Some(ProgressState::Stale);
+            p.causes.push(Cause::Unassigned);
         }
-        p.state = p.state.min(reported.unwrap_or(p.state));
+        // Other libraries do not reclaim a forgotten pending entry.
+        if p.causes.is_empty() && (is_late(wait) || !progress.registered && is_late(age(p.oldest)))
+        {
+            p.causes.push(Cause::Lagging);
+        }
+        p.causes.sort();
+        p.causes.dedup();
     }
     Ok(())
 }
 
-/// Sorts the reports of one stream by severity. Busy handlers are slow only if they need [`MIN_SLOW_SECONDS`] for
-/// the `unprocessed` messages.
-fn rank_lanes(lanes: &mut [LaneReport], unprocessed: u64) {
-    let times = lanes.iter().filter_map(|lane| lane.time_per_message);
-    let per_second: f64 = times.map(|time| time.as_secs_f64().recip()).sum();
-    let unprocessed = f64::from(u32::try_from(unprocessed).unwrap_or(u32::MAX));
-    if unprocessed < per_second * MIN_SLOW_SECONDS {
-        let busy = lanes.iter_mut().filter(|l| l.time_per_message.is_some());
-        busy.for_each(|lane| lane.state = None);
+/// Sorts the reports of one stream by cause. A busy or rate-limited lane is healthy unless it `is_lagging`.
+fn rank_lanes(lanes: &mut [LaneReport], is_lagging: impl Fn(&LaneReport) -> bool) {
+    for lane in lanes
+        .iter_mut()
+        .filter(|lane| lane.cause == Cause::Lagging && !is_lagging(lane))
+    {
+        (lane.cause, lane.reason, lane.message_id) = Default::default();
     }
-    lanes.sort_by_key(|lane| (lane.is_stale, lane.state.is_none(), lane.state));
+    lanes.sort_by_key(|lane| (lane.is_stale, lane.cause));
 }
 
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
@@ -441,9 +459,18 @@ fn progress_of(
     owner: Option<Member>,
     stored: StoredProgress,
     stream: Option<&StreamInfo>,
-    assignment: AssignmentFacts,
+    is_assigned: bool,
 ) -> PartitionProgress {
     let info = stream.copied().unwrap_or_default();
+    let is_ahead = stream
+        .zip(stored.position)
+        .is_some_and(|(stream, id)| !stream.is_valid_position(id));
+    let has_gap = stored.position < info.first && stored.ordinal.is_some_and(|n| n < info.removed);
+    let causes = [
+        (stream.is_some() && !is_assigned).then_some(Cause::Unassigned),
+        is_ahead.then_some(Cause::Stopped),
+        has_gap.then_some(Cause::Lost),
+    ];
     PartitionProgress {
         partition,
         owner,
@@ -457,7 +484,8 @@ fn progress_of(
         oldest: None,
         lanes: Vec::new(),
         paused: None,
-        state: state_of(stored, stream, assignment),
+        causes: causes.into_iter().flatten().collect(),
+        is_ahead,
     }
 }
 
@@ -466,45 +494,6 @@ fn progress_of(
 fn lag(stream: &StreamInfo, id: StreamId, stored: &StoredProgress) -> Option<u64> {
     let read = stored.read.filter(|_| stream.removed == 0);
     stream.entries_after(id, stored.ordinal.or(read))
-}
-
-fn state_of(
-    stored: StoredProgress,
-    stream: Option<&StreamInfo>,
-    assignment: AssignmentFacts,
-) -> ProgressState {
-    let Some(stream) = stream else {
-        return ProgressState::NoStream;
-    };
-    let unassigned = !(if assignment.exclusive {
-        assignment.owned
-    } else {
-        assignment.members
-    });
-    let Some(id) = stored.position else {
-        return if unassigned {
-            ProgressState::Unassigned
-        } else {
-            ProgressState::NoPosition
-        };
-    };
-    if !stream.is_valid_position(id) {
-        return ProgressState::Ahead;
-    }
-    let unread = stream.first.is_some_and(|first| id < first);
-    let lost = stored.ordinal.is_some_and(|n| n < stream.removed);
-    if unread && lost {
-        return ProgressState::Gap;
-    }
-    if unassigned {
-        return ProgressState::Unassigned;
-    }
-    let finished = id >= stream.newest.unwrap_or(stream.last) && stored.pending.unwrap_or(0) == 0;
-    if finished {
-        ProgressState::CaughtUp
-    } else {
-        ProgressState::Behind
-    }
 }
 
 #[cfg(test)]
@@ -537,28 +526,9 @@ mod tests {
         }
     }
 
-    const OWNED: AssignmentFacts = AssignmentFacts {
-        exclusive: true,
-        owned: true,
-        members: true,
-    };
-
     #[test]
-    fn most_severe_state_is_reported() {
-        use ProgressState::*;
-        let unassigned = AssignmentFacts {
-            owned: false,
-            ..OWNED
-        };
-        let context = AssignmentFacts {
-            exclusive: false,
-            owned: false,
-            members: true,
-        };
-        let no_members = AssignmentFacts {
-            members: false,
-            ..context
-        };
+    fn stored_progress_determines_the_causes_and_the_lag() {
+        use Cause::{Lost, Stopped, Unassigned};
         let pending = |n, pending| StoredProgress {
             pending: Some(pending),
             ..at(n, n)
@@ -568,85 +538,38 @@ mod tests {
             pending: Some(0),
             ..at(n, None)
         };
-        for (stored, stream, assignment, state, lag) in [
-            (at(5, 5), Some(stream(1, 5)), OWNED, CaughtUp, Some(0)),
-            (at(4, 4), Some(stream(1, 5)), OWNED, Behind, Some(1)),
-            (at(3, None), Some(stream(1, 5)), OWNED, Behind, None),
-            (at(0, 0), Some(stream(1, 5)), OWNED, Behind, Some(5)),
-            (at(2, 2), Some(stream(3, 5)), OWNED, Behind, Some(3)),
-            (at(1, 1), Some(stream(3, 5)), OWNED, Gap, Some(3)),
-            (at(1, 1), Some(stream(3, 5)), unassigned, Gap, Some(3)),
-            (at(1, None), Some(stream(3, 5)), OWNED, Behind, Some(3)),
-            (at(6, 6), Some(stream(1, 5)), OWNED, Ahead, Some(0)),
-            (at(5, 5), Some(stream(6, 5)), OWNED, CaughtUp, Some(0)),
-            (
-                at(5, 5),
-                Some(stream(1, 5)),
-                unassigned,
-                Unassigned,
-                Some(0),
-            ),
-            (
-                StoredProgress::default(),
-                Some(stream(1, 5)),
-                OWNED,
-                NoPosition,
-                None,
-            ),
-            (
-                StoredProgress::default(),
-                Some(stream(1, 5)),
-                unassigned,
-                Unassigned,
-                None,
-            ),
-            (StoredProgress::default(), None, OWNED, NoStream, None),
-            (
-                pending(5, 0),
-                Some(stream(1, 5)),
-                context,
-                CaughtUp,
-                Some(0),
-            ),
-            (pending(5, 2), Some(stream(1, 5)), context, Behind, Some(0)),
-            (
-                pending(5, 0),
-                Some(stream(1, 5)),
-                no_members,
-                Unassigned,
-                Some(0),
-            ),
-            (pending(4, 0), Some(stream(1, 5)), context, Behind, Some(1)),
-            (pending(2, 0), Some(stream(3, 5)), context, Behind, Some(3)),
-            (pending(1, 0), Some(stream(3, 5)), no_members, Gap, Some(3)),
-            (read(4), Some(stream(1, 5)), context, Behind, Some(1)),
-            (read(4), Some(stream(3, 5)), context, Behind, None),
-        ] {
-            let p = progress_of(0, None, stored, stream.as_ref(), assignment);
-            assert_eq!(
-                (p.state, p.lag),
-                (state, lag),
-                "{stored:?} {stream:?} {assignment:?}"
-            );
-        }
+        let (none, moment) = (StoredProgress::default(), Some(id(9).before()));
         let moment = StoredProgress {
-            position: Some(id(9).before()),
-            ..StoredProgress::default()
+            position: moment,
+            ..none
         };
-        let p = progress_of(0, None, moment, Some(&stream(1, 5)), OWNED);
-        assert_eq!(p.state, CaughtUp);
-    }
-
-    #[test]
-    fn only_stuck_partitions_and_losses_need_attention() {
-        use ProgressState::*;
-        let stuck = [
-            Ahead, Gap, Unassigned, Stale, Stopped, Unreadable, Blocked, Stalled,
-        ];
-        assert!(stuck.into_iter().all(ProgressState::needs_attention));
-        let others = [
-            Paused, Failing, Slow, NoStream, NoPosition, Behind, Retrying, CaughtUp,
-        ];
-        assert!(!others.into_iter().any(ProgressState::needs_attention));
+        for (stored, (from, to), is_assigned, causes, is_caught_up, lag) in [
+            (at(5, 5), (1, 5), true, &[][..], true, Some(0)),
+            (at(4, 4), (1, 5), true, &[], false, Some(1)),
+            (at(3, None), (1, 5), true, &[], false, None),
+            (at(0, 0), (1, 5), true, &[], false, Some(5)),
+            (at(2, 2), (3, 5), true, &[], false, Some(3)),
+            (at(1, 1), (3, 5), true, &[Lost], false, Some(3)),
+            (at(1, 1), (3, 5), false, &[Unassigned, Lost], false, Some(3)),
+            (at(1, None), (3, 5), true, &[], false, Some(3)),
+            (at(6, 6), (1, 5), true, &[Stopped], true, Some(0)),
+            (at(5, 5), (6, 5), true, &[], true, Some(0)),
+            (at(5, 5), (1, 5), false, &[Unassigned], true, Some(0)),
+            (none, (1, 5), true, &[], false, None),
+            (none, (1, 5), false, &[Unassigned], false, None),
+            (moment, (1, 5), true, &[], true, Some(0)),
+            (pending(5, 0), (1, 5), true, &[], true, Some(0)),
+            (pending(5, 2), (1, 5), true, &[], false, Some(0)),
+            (pending(4, 0), (1, 5), true, &[], false, Some(1)),
+            (pending(2, 0), (3, 5), true, &[], false, Some(3)),
+            (pending(1, 0), (3, 5), true, &[Lost], false, Some(3)),
+            (read(4), (1, 5), true, &[], false, Some(1)),
+            (read(4), (3, 5), true, &[], false, None),
+        ] {
+            let p = progress_of(0, None, stored, Some(&stream(from, to)), is_assigned);
+            let found = (&p.causes[..], p.is_caught_up(), p.lag);
+            assert_eq!(found, (causes, is_caught_up, lag), "{stored:?} {from} {to}");
+        }
+        assert_eq!(progress_of(0, None, none, None, false).causes, []);
     }
 }

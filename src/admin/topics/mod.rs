@@ -59,6 +59,25 @@ pub struct TopicDescription {
     pub limits: RetentionLimits,
     /// The number of delayed messages ([`Publisher::schedule`](crate::Publisher::schedule)).
     pub delayed: u64,
+    /// The memory of the server that stores the first partition. `None` without the `EVAL` and `INFO` permissions.
+    pub server_memory: Option<ServerMemory>,
+}
+
+/// The memory of a Redis server, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ServerMemory {
+    /// The used memory that counts towards the limit.
+    pub used: u64,
+    /// `maxmemory`, if it is set.
+    pub limit: Option<u64>,
+}
+
+impl ServerMemory {
+    /// Returns the used share of the limit.
+    pub fn percent(self) -> Option<u64> {
+        self.used.saturating_mul(100).checked_div(self.limit?)
+    }
 }
 
 /// The state of one partition's stream.
@@ -335,7 +354,15 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
         Err(e) if e.is_connection_reusable() => false, // this field is only informational
         score => score?.is_some(),
     };
+    let server =
+        commands::if_available(client.run(&commands::server_memory(layout.streams[0].as_bytes())))?;
     Ok(Some(TopicDescription {
+        server_memory: server
+            .filter(|(used, _)| *used > 0)
+            .map(|(used, limit)| ServerMemory {
+                used,
+                limit: (limit > 0).then_some(limit),
+            }),
         topic: client.topic.into(),
         partitions: partitions.collect(),
         delayed: unprocessed::delayed(client, &layout)?,

@@ -4,6 +4,8 @@ use std::{fmt, io, process::ExitCode};
 
 use streamlane::{__private::Escaped, ErrorKind};
 
+use crate::suggestion::command_line;
+
 pub(crate) const EXIT_STATUS: &str = "\
 Exit status:
   0   success
@@ -70,8 +72,8 @@ impl CliError {
 
     pub(crate) fn no_consumer(topic: &str, consumer: &str) -> Self {
         Self::NotFound(format!(
-            "consumer {consumer:?} not found; run `streamlane consumers list {topic}` to \
-             list consumers"
+            "consumer {consumer:?} not found; run `{}`",
+            command_line("consumers list {T}", topic, consumer)
         ))
     }
 

@@ -13,6 +13,7 @@ mod commands;
 mod exit;
 mod output;
 mod overview;
+mod suggestion;
 mod topic_keys;
 
 use std::process::ExitCode;

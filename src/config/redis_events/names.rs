@@ -208,7 +208,7 @@ fn reset_on_start(entry: &Entry, _: &str) -> Converted {
         return Nothing;
     }
     Rejected(
-        "is refused, because every restart would reprocess all messages; reset the position once with \
-         `streamlane reset`",
+        "is refused, because every restart would reprocess all messages; remove it, and reset the position \
+         once with the command-line tool",
     )
 }

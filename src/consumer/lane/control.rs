@@ -451,8 +451,7 @@ impl Control {
         let remedy = if self.env.is_live() {
             "start a new reader, with other IDs or without `start_after`"
         } else {
-            "run `streamlane reset` with `--to start` to read the existing messages, or with \
-             `--to end` to read only new ones"
+            "run `streamlane status` for a preview of its reset"
         };
         let description = format!(
             "the stored position {position} is ahead of the stream (last ID {last}) and does not belong \

@@ -76,13 +76,16 @@ impl Dashboard {
         page
     }
 
-    /// Returns the problems that the overview shows for a topic, in the format of `status`.
-    pub(crate) fn problems(&self, topic: &str) -> String {
+    /// Returns the problems that the overview shows, in the format of `status`.
+    pub(crate) fn problems(&self) -> String {
         let page = self.get("");
         let articles = page.split("<article class=\"row problem ").skip(1);
         let format = |article: &str| {
-            let link = links(article, "").remove(0);
-            let tags = article.split("</article>").next().unwrap().split('<');
+            let article = article.split("</article>").next().unwrap();
+            let marked = article
+                .replace("\"effect\">", ">\neffect: ")
+                .replace("\"command\">", ">\n$ ");
+            let tags = marked.split('<');
             let texts = tags.filter_map(|tag| Some(tag.split_once('>')?.1));
             let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
             let severity = if article.starts_with("critical") {
@@ -90,16 +93,14 @@ impl Dashboard {
             } else {
                 "warning"
             };
-            let text = format!(
-                "{severity}: {}: {}: {}\n$ {}\n",
+            format!(
+                "{severity}: {}: {}: {}\n",
                 texts[1],
                 texts[0],
-                texts[2],
-                texts[3..].concat()
-            );
-            (link.split('&').next() == Some(&format!("?topic={topic}"))).then_some(text)
+                texts[2..].concat()
+            )
         };
-        articles.filter_map(format).collect()
+        articles.map(format).collect()
     }
 
     fn url(&self, query: &str) -> String {

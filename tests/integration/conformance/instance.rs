@@ -4,7 +4,6 @@ use std::{panic, sync::Arc, thread};
 
 use parking_lot::FairMutex;
 use streamlane::{
-    admin::consumers::ProgressState,
     consumer::{ConsumerBuilder, LaneState, PollingConsumer, ShutdownReport},
     health::{Cause, PartitionStatus},
     metrics::Value,
@@ -91,7 +90,7 @@ impl Instance {
             progress
                 .partitions
                 .iter()
-                .all(|p| p.state == ProgressState::CaughtUp)
+                .all(|p| p.is_caught_up() && progress.retries == 0)
         });
     }
 

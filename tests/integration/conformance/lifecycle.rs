@@ -294,7 +294,6 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
 }
 
 pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
-    use admin::consumers::ProgressState::Paused;
     let case = Case::new(mode, 2);
     let (admin, topic) = (case.streams.admin(), &case.topic);
     let are_paused = || {
@@ -303,7 +302,7 @@ pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
             .unwrap()
             .partitions
             .iter()
-            .map(|p| p.state == Paused)
+            .map(|p| p.lanes.iter().any(|lane| lane.cause == Cause::Paused))
             .collect::<Vec<_>>()
     };
     let first = case.start(|b| b);

@@ -1,7 +1,7 @@
 //! Faults that concern only leases, pending entries or positions. The `conformance` module has those of all modes.
 
 use streamlane::{
-    admin::consumers::ProgressState,
+    admin::consumers::ConsumerProgress,
     config::OnError,
     consumer::{ConsumerBuilder, GapCause, LaneState, LeaseState},
     health::{Cause, Status},
@@ -23,9 +23,8 @@ fn add_pending(case: &Case, member: &str, count: u32) {
     case.redis(&format!("XREADGROUP GROUP c {member} STREAMS {key} >"));
 }
 
-fn progress_state(case: &Case) -> ProgressState {
-    let progress = case.streams.admin().progress(&case.topic, "c");
-    progress.unwrap().partitions[0].state
+fn progress(case: &Case) -> ConsumerProgress {
+    case.streams.admin().progress(&case.topic, "c").unwrap()
 }
 
 fn drain_handles_the_pending_entries_of_a_crashed_member(mode: Mode) {
@@ -65,7 +64,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported(mode: Mode) {
         (health.status, health.is_ready()),
         (Status::Degraded, false)
     );
-    assert_eq!(progress_state(&case), ProgressState::Unassigned);
+    assert_eq!(progress(&case).partitions[0].cause(), Cause::Unassigned);
     let lines = case.logged(&["WARN", "event=waiting_for_leases", "owner=a "]);
     let (_, rest) = lines[0].split_once("remaining_ms=").unwrap();
     let ms: u32 = rest.split(')').next().unwrap().parse().unwrap();
@@ -125,9 +124,7 @@ fn status_and_drain_report_waiting_retries(mode: Mode) {
             .retry_backoff(HOUR)
             .retry_backoff_max(HOUR)
     });
-    wait_until("the retries", || {
-        progress_state(&case) == ProgressState::Retrying
-    });
+    wait_until("the retries", || progress(&case).retries == 3);
     let e = instance.with(|c| c.drain(20 * SHORT)).unwrap_err();
     assert!(e.to_string().contains("retries=3"), "{e}");
 }

@@ -215,9 +215,8 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
     assert!(e.is_retryable() && e.outcome() == Outcome::NotApplied);
     for part in [
         "slowest consumer is c;",
-        "consumers delete",
-        "--max-backlog",
-        "drop_oldest",
+        "backlog limit",
+        "streamlane status",
     ] {
         assert!(e.to_string().contains(part), "{e}");
     }

@@ -14,6 +14,7 @@ use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 use crate::{
     args::time::parse_duration,
     exit::{CliError, Result},
+    suggestion,
 };
 
 /// Caps the connect timeout regardless of `--timeout`.
@@ -25,7 +26,8 @@ pub(crate) struct GlobalArgs {
     /// Redis URL; overrides STREAMLANE_URL, --settings and REDIS_URL, in that order
     ///
     /// For example redis://:password@host:6379/0, unix:///path or host:port,password=... Use
-    /// rediss:// for TLS.
+    /// rediss:// for TLS. A password of *** is taken from the same URL in one of the other
+    /// sources, or from STREAMLANE_PASSWORD.
     #[arg(long, global = true, value_name = "URL")]
     url: Option<String>,
 
@@ -103,8 +105,18 @@ impl GlobalArgs {
         // Other programs use REDIS_URL too, so it never replaces the server of a file.
         let fallback = variable("REDIS_URL").filter(|_| file.url.is_none());
         let url = self.url.clone().or(variable("STREAMLANE_URL")).or(fallback);
-        let settings = file
-            .option(url, Settings::url)
+        let known = ["STREAMLANE_URL", "REDIS_URL"]
+            .into_iter()
+            .filter_map(variable);
+        let known: Vec<_> = known
+            .map(ConnectionString::from)
+            .chain(file.url.clone())
+            .collect();
+        let settings = match url {
+            Some(url) => suggestion::with_url(file, &url, &known)?,
+            None => file,
+        };
+        let settings = settings
             .option(self.tls_ca.as_ref(), Settings::tls_ca)
             .option(self.tls_certificate.as_ref(), Settings::tls_certificate)
             .option(self.tls_key.as_ref(), Settings::tls_key)
@@ -116,37 +128,18 @@ impl GlobalArgs {
             ));
         }
         settings.check().map_err(usage_error)?;
+        let files = [
+            ("settings", &self.settings),
+            ("tls-ca", &self.tls_ca),
+            ("tls-certificate", &self.tls_certificate),
+            ("tls-key", &self.tls_key),
+        ];
+        suggestion::set_server(&settings, &files);
         // Fail immediately if the server is not ready, instead of waiting as a service would.
         Ok(settings
             .connect_timeout(self.timeout.min(MAX_CONNECT_TIMEOUT))
             .publish_timeout(self.timeout)
             .start_timeout(Duration::from_millis(1)))
-    }
-
-    /// Returns the start of a shell command that selects the same server and keys. Secrets are masked.
-    pub(crate) fn program(&self) -> String {
-        // A TLS option can hold PEM text instead of a path.
-        let file = |path: &Option<PathBuf>| {
-            let path = path.as_ref()?;
-            Some(if path.is_file() {
-                path.display().to_string()
-            } else {
-                "***".into()
-            })
-        };
-        let url = self.url.as_deref().map(ConnectionString::from);
-        let options = [
-            ("url", url.map(|url| url.to_string())),
-            ("settings", file(&self.settings)),
-            ("tls-ca", file(&self.tls_ca)),
-            ("tls-certificate", file(&self.tls_certificate)),
-            ("tls-key", file(&self.tls_key)),
-            ("key-prefix", self.key_prefix.clone()),
-        ];
-        let given = options
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!(" --{name}={}", quote(&value?))));
-        format!("streamlane{}", given.collect::<String>())
     }
 
     pub(crate) fn open(&self) -> Result<Streams> {

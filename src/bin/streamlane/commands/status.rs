@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use streamlane::admin::consumers::{
-    ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ProgressState,
+use streamlane::{
+    admin::consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+    health::Cause,
 };
 
 use crate::{
@@ -18,7 +19,11 @@ use crate::{
         stderr::print_err,
         table::Table,
     },
-    overview::{Overview, Problem, Severity, TopicStatus, lag, last_error, oldest_age, total_lag},
+    overview::{
+        Overview, Problem, Severity, TopicStatus, format_memory, lag, last_error, oldest_age,
+        total_lag,
+    },
+    suggestion::command_line,
 };
 
 /// Show problems, and the state, lag and owner of each partition
@@ -27,47 +32,41 @@ use crate::{
 ///   streamlane status orders
 ///   streamlane status orders billing --watch
 ///
-/// Problems come first, each with its cause and a command that fixes it or shows
-/// more. The command repeats your connection options, with *** for a password.
-/// Reads from Redis, so the consumer need not be running. States:
+/// Problems come first, each with its cause, its effects and suggested commands.
+/// No suggestion can lose a message or repeat an effect. Reads from Redis, so the
+/// consumer need not be running. A state is `ok` or one of these causes:
 ///
-///   ahead       the position is beyond the end of the stream
-///   gap         unread entries were trimmed
-///   unassigned  no instance is reading the partition
-///   stale       the owner has a lease, but has not reported for 15 s
-///   stopped     the error policy or the handler stopped the partition
-///   unreadable  the owner cannot read from Redis
-///   blocked     the owner keeps retrying one message
-///   stalled     a handler call has exceeded its time limit
-///
-///   paused      an operator or the application paused it
-///   failing     most recent handler calls failed
-///   rate limit  messages wait for the consumer's rate limit
-///   slow        the handler is always busy and at least 5 s behind, or one
-///               message holds the position of concurrent handlers
-///   no stream   the partition's stream does not exist
-///   behind      some entries are unprocessed
-///   retrying    all entries are read, but retries are waiting
-///   new         no position is stored yet
-///   caught up   all entries are processed
+///   unreachable   the owner has no connection to the partition's server
+///   refused       Redis rejects a read, a commit or the handler's output
+///   unassigned    no live instance owns the partition
+///   blocked       the partition waits for one failing or deferred message
+///   stopped       the error policy stopped it, or its position is invalid
+///   stalled       a handler call or a delayed message is overdue
+///   paused        an operator or the application paused it
+///   failing       most recent handler calls failed
+///   lagging       messages wait for a busy handler or a rate limit
+///   full          a backlog or the server's memory is at or near its limit
+///   lost          unprocessed messages were deleted or skipped
+///   dead_letters  dead letters need a replay, or are at their limit
 ///
 /// `oldest age` is the age of the oldest unprocessed entry, and `backlog` is the
 /// used share of the topic's limit. `skipped`, `dead` (dead-lettered) and `lost`
 /// count from when the partition was assigned to its owner.
 ///
-/// Exits with status 1 for a state of the first group, a full backlog, a delayed
-/// message that is overdue by 10 s, or an unknown topic. Exits with status 2 if a
-/// topic or consumer could not be read, after showing the others.
+/// Exits with status 1 for an unknown topic or an error, which is a problem that
+/// keeps messages from being processed or published. Warnings exit with 0. Exits
+/// with status 2 if a topic or consumer could not be read, after showing the others.
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
-/// "state", "since", "reason", "last_error", "last_error_at", "stale", "paused",
-/// "held_by", "skipped", "dead_lettered", "lost", "lag" (null if unknown),
+/// "state", "since", "reason", "message_id", "last_error", "last_error_at",
+/// "stale", "paused", "skipped", "dead_lettered", "lost", "lag" (null if unknown),
 /// "lag_above" (a lower bound if counting stopped early), "pending" (groups
 /// only), "oldest" (the oldest unprocessed ID), "oldest_age_ms",
 /// "backlog_percent", "position", "tail", "length", "owner" (null, or "instance",
 /// "pod" and "epoch"), "at" (server time), "problems" (each with "severity",
-/// "kind", "cause" and "command"). "members", "retries" and "dead_letters" apply
-/// to the whole consumer, and "overdue_ms" (or null) to the whole topic.
+/// "cause", "subject", "summary", "effects" and "commands"). "members", "retries"
+/// and "dead_letters" apply to the whole consumer, and "overdue_ms" and
+/// "memory_percent" (or null) to the whole topic.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Status {
@@ -92,10 +91,7 @@ pub(crate) struct Status {
 impl Status {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.for_monitoring();
-        let gather = || {
-            Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref())
-                .map(|overview| overview.with_program(&global.program()))
-        };
+        let gather = || Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref());
         let mut sample = Ok(gather()?);
         for _ in 1..self.times.unwrap_or(if self.watch { u64::MAX } else { 1 }) {
             match &sample {
@@ -116,19 +112,24 @@ impl Status {
 /// Prints the problems and a table per consumer, or one JSON object per partition.
 fn show(out: &mut Output, overview: &Overview) -> Result<()> {
     if overview.topics.is_empty() {
-        out.line("no registered topics; run `streamlane topics adopt` to find topics created by other clients")?;
+        let adopt = command_line("topics adopt", "", "");
+        out.line(format_args!(
+            "no registered topics; run `{adopt}` to find topics created by other clients"
+        ))?;
     }
     for problem in &overview.problems {
         out.line(headline(problem))?;
-        out.line(format_args!("  $ {}", problem.command))?;
+        for effect in &problem.effects {
+            out.line(format_args!("  effect: {effect}"))?;
+        }
+        for command in problem.commands() {
+            out.line(format_args!("  $ {command}"))?;
+        }
         // These may belong to no line of the JSON output.
-        if out.is_json()
-            && (problem.is_failed_query()
-                || overview
-                    .topics
-                    .iter()
-                    .any(|t| t.name == problem.topic && t.consumers.is_empty()))
-        {
+        let is_listed = overview
+            .consumers()
+            .any(|c| problem.affects(&c.topic, Some(&c.consumer), None));
+        if out.is_json() && (problem.is_failed_query || !is_listed) {
             print_err(format_args!("{}", headline(problem)));
         }
     }
@@ -147,12 +148,15 @@ fn show(out: &mut Output, overview: &Overview) -> Result<()> {
             show_consumer(out, topic, progress)?;
         }
     }
+    if let Some(memory) = overview.server_memory() {
+        out.line("")?;
+        out.line(format_args!("server memory: {}", format_memory(memory)))?;
+    }
     Ok(())
 }
 
-pub(super) fn headline(problem: &Problem) -> String {
-    let (severity, subject) = (severity_name(problem.severity), problem.subject());
-    format!("{severity}: {subject}: {}: {}", problem.kind, problem.cause)
+fn headline(problem: &Problem) -> String {
+    format!("{}: {problem}", severity_name(problem.severity))
 }
 
 fn severity_name(severity: Severity) -> &'static str {
@@ -167,7 +171,7 @@ fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgr
     let counted = |of| move |p| Some(count(p, of)).filter(|n| *n > 0).map(with_commas);
     let table = Table::new(&progress.partitions)
         .right("partition", |p| p.partition)
-        .left("state", |p| p.state.as_str())
+        .left("state", PartitionProgress::cause)
         .right("lag", lag)
         .optional("pending", |p| p.pending.map(with_commas))
         .optional("oldest age", |p| {
@@ -203,35 +207,32 @@ fn to_json(
     progress: &ConsumerProgress,
     p: &PartitionProgress,
 ) -> Value {
-    let problems = problems.iter().filter(|problem| {
-        problem.topic == topic.name
-            && problem
-                .consumer
-                .as_ref()
-                .is_none_or(|name| *name == progress.consumer)
-            && (problem.partitions.is_empty() || problem.partitions.contains(&p.partition))
-    });
-    let problems = problems.map(|problem| {
+    let affects = |problem: &&Problem| {
+        problem.affects(&topic.name, Some(&progress.consumer), Some(p.partition))
+    };
+    let problems = problems.iter().filter(affects).map(|problem| {
         json!({
             "severity": severity_name(problem.severity),
-            "kind": problem.kind,
             "cause": problem.cause,
-            "command": problem.command,
+            "subject": problem.subject(),
+            "summary": problem.summary,
+            "effects": problem.effects.iter().map(ToString::to_string).collect::<Value>(),
+            "commands": problem.commands(),
         })
     });
-    let lane = p.lanes.first().filter(|lane| lane.state.is_some());
+    let lane = p.lanes.first().filter(|lane| lane.cause != Cause::Healthy);
     let error = last_error(&p.lanes);
     json!({
         "topic": progress.topic,
         "consumer": progress.consumer,
         "partition": p.partition,
-        "state": p.state.as_str(),
+        "state": p.cause(),
         "since": lane.map(|lane| format_time(lane.since)),
         "reason": lane.map(|lane| &lane.reason),
         "last_error": error.map(|(_, error)| error),
         "last_error_at": error.map(|(at, _)| format_time(*at)),
-        "stale": p.state == ProgressState::Stale || p.lanes.first().is_some_and(|lane| lane.is_stale),
-        "held_by": json::id(lane.and_then(|lane| lane.held_by)),
+        "stale": p.causes.contains(&Cause::Unassigned) && !progress.silent.is_empty(),
+        "message_id": json::id(lane.and_then(|lane| lane.message_id)),
         "paused": p.paused.map(format_time),
         "skipped": count(p, |lane| lane.skipped),
         "dead_lettered": count(p, |lane| lane.dead_lettered),
@@ -245,6 +246,7 @@ fn to_json(
         "oldest": json::id(p.oldest),
         "oldest_age_ms": oldest_age(p, progress.at).map(json::millis),
         "backlog_percent": backlog_percent(topic, p),
+        "memory_percent": topic.description.as_ref().and_then(|d| d.server_memory?.percent()),
         "position": json::id(p.position),
         "tail": json::id(p.tail),
         "length": p.length,

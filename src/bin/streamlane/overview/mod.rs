@@ -11,16 +11,17 @@ use streamlane::{
     ErrorKind,
     admin::{
         Admin,
-        consumers::{ConsumerProgress, LaneReport, PartitionProgress, ProgressState},
-        topics::TopicDescription,
+        consumers::{ConsumerProgress, LaneReport, PartitionProgress},
+        topics::{ServerMemory, TopicDescription},
     },
+    health::Cause,
     metrics::Backlog,
 };
 
-pub(crate) use self::problems::{Problem, Severity, command_line};
+pub(crate) use self::problems::{Problem, Severity};
 use crate::{
     exit::{CliError, Exit, Result},
-    output::format::{format_count, with_commas},
+    output::format::{format_bytes, format_count, with_commas},
 };
 
 const PAGE_LEN: usize = 1000;
@@ -29,7 +30,7 @@ const PAGE_LEN: usize = 1000;
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Overview {
     pub(crate) topics: Vec<TopicStatus>,
-    /// Errors first. Includes the topics and consumers that could not be read.
+    /// Errors first, and then by cause. Includes the topics and consumers that could not be read.
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -65,23 +66,24 @@ impl Overview {
                 Err(e) => {
                     // If the server no longer replies, each remaining topic would wait for its own timeout.
                     admin.topics(None, 1)?;
-                    (overview.problems).push(Problem::unreadable(&status.name, None, &e));
+                    (overview.problems).push(Problem::failed_query(&status.name, None, &e));
                 }
                 Ok(()) => {}
             }
-            overview.problems.extend(problems::find(&status));
             overview.topics.push(status);
         }
-        overview.problems.sort_by_key(|problem| problem.severity);
+        overview.problems.extend(problems::find(&overview));
+        overview.problems.sort_by_key(|p| (p.severity, p.cause));
         Ok(overview)
     }
 
-    /// Starts the command of each problem with `program` instead of `streamlane`.
-    pub(crate) fn with_program(mut self, program: &str) -> Self {
-        for problem in &mut self.problems {
-            problem.command = problem.command.replacen("streamlane", program, 1);
-        }
-        self
+    /// Returns the memory of the fullest server that stores one of the topics.
+    pub(crate) fn server_memory(&self) -> Option<ServerMemory> {
+        let all = self
+            .topics
+            .iter()
+            .filter_map(|t| t.description.as_ref()?.server_memory);
+        all.max_by_key(|memory| (memory.percent(), memory.used))
     }
 
     pub(crate) fn consumers(&self) -> impl Iterator<Item = &ConsumerProgress> {
@@ -93,7 +95,7 @@ impl Overview {
     }
 
     pub(crate) fn exit_status(&self) -> Exit {
-        if self.problems.iter().any(Problem::is_failed_query) {
+        if self.problems.iter().any(|p| p.is_failed_query) {
             return Exit::Incomplete;
         }
         Exit::success_if(self.is_healthy())
@@ -113,7 +115,7 @@ impl TopicStatus {
         let mut check = |consumer, e: streamlane::Error| match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => Err(e),
             _ => {
-                problems.push(Problem::unreadable(topic, consumer, &e));
+                problems.push(Problem::failed_query(topic, consumer, &e));
                 Ok(())
             }
         };
@@ -129,7 +131,7 @@ impl TopicStatus {
         }
         match admin.backlogs(topic) {
             Ok(backlogs) => self.backlogs = backlogs,
-            Err(e) => problems.push(Problem::unreadable(topic, None, &e)),
+            Err(e) => problems.push(Problem::failed_query(topic, None, &e)),
         }
         Ok(())
     }
@@ -148,14 +150,20 @@ pub(crate) fn topic_names(admin: &Admin) -> Result<Vec<String>> {
     }
 }
 
-/// Returns the most severe state of a consumer's partitions.
-pub(crate) fn worst_state(progress: &ConsumerProgress) -> ProgressState {
+/// Returns the first cause among a consumer's partitions and retry lanes.
+pub(crate) fn first_cause(progress: &ConsumerProgress) -> Cause {
     let retries = progress.retry_lanes.iter().filter(|lane| !lane.is_stale);
-    let partitions = progress.partitions.iter().map(|p| p.state);
-    partitions
-        .chain(retries.filter_map(|lane| lane.state))
-        .min()
-        .unwrap_or_default()
+    let partitions = progress.partitions.iter().map(PartitionProgress::cause);
+    (partitions.chain(retries.map(|lane| lane.cause)).min()).unwrap_or_default()
+}
+
+/// Formats the used memory, and its share of `maxmemory`.
+pub(crate) fn format_memory(memory: ServerMemory) -> String {
+    let (used, limit) = (format_bytes(Some(memory.used)), format_bytes(memory.limit));
+    match memory.percent() {
+        Some(percent) => format!("{used} of {limit} ({percent}%)"),
+        None => format!("{used}, no limit"),
+    }
 }
 
 /// Returns the time and text of the latest handler error of the lanes.
@@ -190,13 +198,13 @@ pub(crate) fn lag(p: &PartitionProgress) -> String {
 
 /// Returns the age of the oldest unprocessed message.
 pub(crate) fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Duration> {
-    match (p.oldest, p.state) {
+    match (p.oldest, p.is_caught_up()) {
         (Some(id), _) => Some(
             now.duration_since(id.checked_timestamp()?)
                 .unwrap_or_default(),
         ),
-        (None, ProgressState::CaughtUp) => Some(Duration::ZERO),
-        (None, _) => None,
+        (None, true) => Some(Duration::ZERO),
+        (None, false) => None,
     }
 }
 

@@ -1,89 +1,145 @@
-//! Finds the problems of a topic and its consumers, each with its cause and a command that helps.
+//! Finds the problems of a server, its topics and their consumers, and groups effects under their causes.
 
-use std::{collections::BTreeMap, fmt::Display, time::SystemTime};
-
-use streamlane::{
-    StreamId,
-    admin::consumers::{
-        ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ProgressState,
-    },
+use std::{
+    collections::BTreeMap,
+    fmt::{self, Display},
+    time::{Duration, SystemTime},
 };
 
-use super::TopicStatus;
+use streamlane::{
+    admin::consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+    config::WhenFull,
+    health::Cause,
+    metrics::Backlog,
+};
+
+use super::{Overview, TopicStatus, oldest_age};
 use crate::{
-    args::quote,
     output::format::{format_duration, with_commas},
+    suggestion::command_line,
 };
 
 /// Fewer waiting retries are normal.
 const MANY_RETRIES: u64 = 10;
-/// The kind of a problem that is a failed query of this tool.
-const FAILED_QUERY: &str = "query failed";
+/// A consumer that was active more recently is probably being deployed or repaired.
+const MIN_ABANDONED: Duration = Duration::from_hours(1);
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub(crate) enum Severity {
-    /// Messages are not processed or accepted until an operator acts.
+    /// Messages are not processed or accepted.
+    #[default]
     Error,
     Warning,
 }
 
-/// A problem of a topic, or of one consumer.
-#[derive(Clone, Debug)]
+/// A problem of the server, a topic or a consumer. Displays as one line.
+#[derive(Clone, Default, Debug)]
 pub(crate) struct Problem {
     pub(crate) severity: Severity,
+    pub(crate) cause: Cause,
+    /// Empty for the server.
     pub(crate) topic: String,
     pub(crate) consumer: Option<String>,
-    /// The affected partitions, or empty if all are affected. `cause` and `command` apply to the first.
+    /// The affected partitions, or empty if all are affected. The summary and the commands apply to the first.
     pub(crate) partitions: Vec<u32>,
-    /// A partition state, or another short name.
-    pub(crate) kind: &'static str,
     /// Contains stored text, which is not escaped.
-    pub(crate) cause: String,
-    /// Fixes the problem or, if no command can, shows more about it. Quoted for a shell.
-    pub(crate) command: String,
+    pub(crate) summary: String,
+    /// The problems that end with this one.
+    pub(crate) effects: Vec<Problem>,
+    /// Whether a query of this tool failed.
+    pub(crate) is_failed_query: bool,
+    commands: Vec<String>,
+    preview: Option<String>,
 }
 
 impl Problem {
-    /// `command` is a template for [`command_line`].
-    fn new(
-        (topic, consumer): (&str, Option<&str>),
-        (severity, kind): (Severity, &'static str),
-        cause: String,
-        command: &str,
-    ) -> Self {
+    fn new(topic: &str, consumer: Option<&str>, cause: Cause, summary: impl Display) -> Self {
         Self {
-            severity,
+            cause,
             topic: topic.into(),
             consumer: consumer.map(String::from),
-            partitions: Vec::new(),
-            kind,
-            cause,
-            command: command_line(command, topic, consumer.unwrap_or_default()),
+            summary: summary.to_string(),
+            ..Self::default()
         }
     }
 
-    pub(super) fn unreadable(topic: &str, consumer: Option<&str>, error: &dyn Display) -> Self {
-        Self::new(
-            (topic, consumer),
-            (Severity::Error, FAILED_QUERY),
-            error.to_string(),
-            "doctor {T}",
-        )
+    fn of(c: &ConsumerProgress, cause: Cause, summary: impl Display) -> Self {
+        Self::new(&c.topic, Some(&c.consumer), cause, summary)
     }
 
-    pub(crate) fn is_failed_query(&self) -> bool {
-        self.kind == FAILED_QUERY
+    pub(super) fn failed_query(topic: &str, consumer: Option<&str>, error: &dyn Display) -> Self {
+        let summary = format_args!("cannot read the status: {error}");
+        Self {
+            is_failed_query: true,
+            ..Self::new(topic, consumer, Cause::Refused, summary).suggest("doctor {T}")
+        }
+    }
+
+    fn warning_if(mut self, is_warning: bool) -> Self {
+        if is_warning {
+            self.severity = Severity::Warning;
+        }
+        self
+    }
+
+    /// Adds a command that can neither discard a message nor repeat an effect, whenever it is run.
+    fn suggest(mut self, template: &str) -> Self {
+        self.commands.push(self.command_line(template));
+        self
+    }
+
+    /// Adds the dry run of a command that can do either.
+    fn preview(mut self, template: &str) -> Self {
+        self.preview = Some(self.command_line(&format!("{template} --dry-run")));
+        self
+    }
+
+    fn command_line(&self, template: &str) -> String {
+        let consumer = self.consumer.as_deref().unwrap_or_default();
+        command_line(template, &self.topic, consumer)
+    }
+
+    /// Returns the suggested shell commands. A dry run only follows a safe command.
+    pub(crate) fn commands(&self) -> Vec<&String> {
+        let safe: Vec<_> = self.with_effects().flat_map(|p| &p.commands).collect();
+        let preview = self.preview.as_ref().filter(|_| !safe.is_empty());
+        safe.into_iter().chain(preview).collect()
+    }
+
+    fn with_effects(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(&self.effects)
+    }
+
+    fn add_effect(&mut self, mut effect: Self) {
+        self.severity = self.severity.min(effect.severity);
+        let indirect = std::mem::take(&mut effect.effects);
+        self.effects.extend([effect].into_iter().chain(indirect));
+    }
+
+    /// Returns whether the problem or one of its effects concerns a topic, and optionally a consumer and a partition.
+    pub(crate) fn affects(
+        &self,
+        topic: &str,
+        consumer: Option<&str>,
+        partition: Option<u32>,
+    ) -> bool {
+        self.with_effects().any(|p| {
+            (p.topic.is_empty() || p.topic == topic)
+                && consumer
+                    .zip(p.consumer.as_deref())
+                    .is_none_or(|(a, b)| a == b)
+                && partition.is_none_or(|n| p.partitions.is_empty() || p.partitions.contains(&n))
+        })
     }
 
     /// Returns a string such as `orders[0,3] / billing`.
     pub(crate) fn subject(&self) -> String {
         const MAX_LISTED: usize = 8;
-        let listed: Vec<_> = self
-            .partitions
-            .iter()
-            .take(MAX_LISTED)
-            .map(u32::to_string)
-            .collect();
+        if self.topic.is_empty() {
+            return "server".into();
+        }
+        let listed = self.partitions.iter().take(MAX_LISTED);
+        let listed: Vec<_> = listed.map(u32::to_string).collect();
         let partitions = match self.partitions.len() {
             0 => String::new(),
             1..=MAX_LISTED => format!("[{}]", listed.join(",")),
@@ -94,318 +150,328 @@ impl Problem {
     }
 }
 
-/// Builds a shell command from a subcommand with the placeholders `{T}` and `{C}`. Options must come last.
-pub(crate) fn command_line(template: &str, topic: &str, consumer: &str) -> String {
-    let word = |word| match word {
-        "{T}" => quote(topic),
-        "{C}" => quote(consumer),
-        _ => word.to_owned(),
-    };
-    let mut words: Vec<_> = template.split(' ').collect();
-    // A name must not be read as an option.
-    if let Some(names) = words.iter().position(|word| *word == "{T}")
-        && (topic.starts_with('-') || consumer.starts_with('-'))
-    {
-        let options = words.iter().position(|word| word.starts_with("--"));
-        let count = options.unwrap_or(words.len()) - names;
-        words.insert(names, "--");
-        words[names..].rotate_left(count + 1);
+impl Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}: {}", self.subject(), self.cause, self.summary)
     }
-    let words: Vec<_> = words.into_iter().map(word).collect();
-    format!("streamlane {}", words.join(" "))
 }
 
-pub(super) fn find(topic: &TopicStatus) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(backlog_problem(topic));
-    if let Some(late) = topic.consumers.iter().find_map(|c| c.overdue) {
-        let cause = format!(
-            "delayed messages overdue by {}; they need a running publisher or consumer, and room in the backlog",
-            format_duration(late)
-        );
-        problems.push(Problem::new(
-            (&topic.name, None),
-            (Severity::Error, "overdue"),
-            cause,
-            "delayed list {T}",
-        ));
-    }
-    for consumer in &topic.consumers {
-        problems.extend(partition_problems(consumer));
-        problems.extend(consumer_problems(consumer));
+/// Returns the problems of an overview, without its failed queries.
+pub(super) fn find(overview: &Overview) -> Vec<Problem> {
+    let topics = overview.topics.iter().flat_map(topic_problems);
+    let (waiting, mut problems): (Vec<_>, Vec<_>) = (topics.chain(memory_problem(overview)))
+        .partition(|p| p.cause == Cause::Full && p.consumer.is_some());
+    // A handler does not report which of its outputs is full, so only a single candidate is certain.
+    let rejects = |p: &Problem| (p.cause, p.severity) == (Cause::Full, Severity::Error);
+    let mut full = problems
+        .iter_mut()
+        .filter(|p| p.with_effects().any(rejects));
+    match (full.next(), full.next()) {
+        (Some(cause), None) => waiting.into_iter().for_each(|p| cause.add_effect(p)),
+        _ => problems.extend(waiting),
     }
     problems
 }
 
-fn backlog_problem(topic: &TopicStatus) -> Option<Problem> {
-    let mut high: Vec<_> = topic.backlogs.iter().filter(|b| b.is_high()).collect();
-    high.sort_by_key(|b| std::cmp::Reverse(b.percent));
-    let (worst, limits) = (high.first()?, topic.description.as_ref()?.limits);
-    let (class, effect) = if worst.is_full() {
-        ((Severity::Error, "full"), ", so publishes are rejected")
-    } else {
-        ((Severity::Warning, "almost full"), "")
-    };
-    let slowest = match &worst.slowest[..] {
-        [] => "no consumer stores its progress; start one".into(),
-        names => format!(
-            "the slowest consumer is {}; let it catch up",
-            names.join(", ")
-        ),
-    };
-    let partitions = high.iter().map(|b| b.partition).collect();
-    if let Some(used) = worst
-        .memory_percent
-        .filter(|_| worst.percent < 100 && worst.is_low_on_memory())
-    {
-        let cause =
-            format!("the server uses {used}% of maxmemory{effect}; {slowest}, or raise maxmemory");
-        return Some(Problem {
-            partitions,
-            ..Problem::new((&topic.name, None), class, cause, "doctor")
-        });
-    }
-    let cause = format!(
-        "the backlog is {}% full{effect}; {slowest}, or raise the limit",
-        worst.percent
+fn memory_problem(overview: &Overview) -> Option<Problem> {
+    let percent = overview.server_memory()?.percent();
+    let used = percent.filter(|used| *used >= Backlog::HIGH_MEMORY_PERCENT)?;
+    let full = Backlog::FULL_MEMORY_PERCENT;
+    let summary = format!(
+        "{used}% of maxmemory is used, and publishes can fail from {full}%; raise maxmemory"
     );
-    let option = if worst.messages.saturating_mul(100) / limits.max_backlog.max(1) >= worst.percent
-    {
-        format!(
-            "--max-backlog {}",
-            worst.messages.max(limits.max_backlog).saturating_mul(2)
-        )
-    } else {
-        format!(
-            "--max-backlog-bytes {}",
-            worst.bytes.max(limits.max_backlog_bytes).saturating_mul(2)
-        )
-    };
-    Some(Problem {
-        partitions,
-        ..Problem::new(
-            (&topic.name, None),
-            class,
-            cause,
-            &format!("topics alter {{T}} {option}"),
-        )
-    })
-}
-
-/// Returns one problem for each state that partitions or their lanes are in.
-fn partition_problems(c: &ConsumerProgress) -> impl Iterator<Item = Problem> {
-    let mut by_state = BTreeMap::<_, Vec<_>>::new();
-    for p in &c.partitions {
-        // A more severe state must not hide what the lanes report, or a pause.
-        let lanes = p.lanes.iter().filter(|lane| !lane.is_stale);
-        let others = lanes
-            .filter_map(|lane| lane.state)
-            .chain(p.paused.map(|_| ProgressState::Paused));
-        let mut states: Vec<_> = others.chain([p.state]).collect();
-        states.sort();
-        states.dedup();
-        for state in states {
-            by_state.entry(state).or_default().push(p);
+    let problem = Problem::new("", None, Cause::Full, summary).warning_if(used < full);
+    let mut problem = problem.suggest("topics list").suggest("doctor");
+    for topic in &overview.topics {
+        if let Some(b) = topic
+            .backlogs
+            .iter()
+            .find(|b| b.is_full() && b.percent < 100)
+        {
+            let summary = format!("publishes are rejected; {}", slowest(topic, b));
+            problem.add_effect(Problem::new(&topic.name, None, Cause::Full, summary));
         }
     }
-    by_state.into_iter().filter_map(|(state, partitions)| {
-        let (cause, command) = explain(c, partitions[0], state)?;
-        Some(Problem {
-            partitions: partitions.iter().map(|p| p.partition).collect(),
-            ..Problem::new(
-                (&c.topic, Some(&c.consumer)),
-                class_of(state),
-                cause,
-                &command,
-            )
-        })
-    })
+    Some(problem)
 }
 
-fn class_of(state: ProgressState) -> (Severity, &'static str) {
-    let severity = if state.needs_attention() {
-        Severity::Error
+fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
+    let consumers = topic.consumers.iter();
+    let mut problems: Vec<_> = consumers
+        .flat_map(|c| consumer_problems(topic, c))
+        .collect();
+    problems.sort_by_key(|p| (p.severity, p.cause));
+    let mut add = |problem, is_cause: &dyn Fn(&Problem) -> bool| match problems
+        .iter_mut()
+        .find(|p| is_cause(p))
+    {
+        Some(cause) => cause.add_effect(problem),
+        None => problems.push(problem),
+    };
+    let fullest = topic.backlogs.iter().rev().max_by_key(|b| b.percent);
+    if let Some(backlog) = fullest.filter(|b| b.percent >= Backlog::HIGH_PERCENT) {
+        let is_slowest = |name: &String| backlog.slowest.contains(name);
+        let is_cause =
+            |p: &Problem| p.cause <= Cause::Full && p.consumer.as_ref().is_some_and(is_slowest);
+        add(backlog_problem(topic, backlog), &is_cause);
+    }
+    if let Some(late) = topic.consumers.iter().find_map(|c| c.overdue) {
+        let summary = format!(
+            "delayed messages overdue by {}; they need a running client and room in the backlog",
+            format_duration(late)
+        );
+        let is_unused = topic.consumers.iter().all(|c| c.members.is_empty());
+        let is_full = |p: &Problem| p.cause == Cause::Full && p.consumer.is_none();
+        let is_cause = |p: &Problem| {
+            p.with_effects().any(is_full) || is_unused && p.cause == Cause::Unassigned
+        };
+        let problem = Problem::new(&topic.name, None, Cause::Stalled, summary);
+        add(problem.suggest("delayed list {T}"), &is_cause);
+    }
+    problems
+}
+
+fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
+    let limits = topic.description.as_ref().map(|d| d.limits);
+    let (messages, bytes) = limits.map_or((1, 1), |l| (l.max_backlog.max(1), l.max_backlog_bytes));
+    let (option, size) = if b.messages.saturating_mul(100) / messages >= b.percent {
+        ("--max-backlog", b.messages.max(messages))
     } else {
-        Severity::Warning
+        ("--max-backlog-bytes", b.bytes.max(bytes))
     };
-    (severity, state.as_str())
+    let effect = if b.is_full() {
+        ", so publishes are rejected"
+    } else {
+        ""
+    };
+    let summary = format!(
+        "the backlog is {}% full{effect}; {}",
+        b.percent,
+        slowest(topic, b)
+    );
+    let high = topic
+        .backlogs
+        .iter()
+        .filter(|b| b.percent >= Backlog::HIGH_PERCENT);
+    Problem {
+        partitions: high.map(|b| b.partition).collect(),
+        ..Problem::new(&topic.name, None, Cause::Full, summary)
+    }
+    .warning_if(!b.is_full())
+    .suggest(&format!(
+        "topics alter {{T}} {option} {}",
+        size.saturating_mul(2)
+    ))
 }
 
-/// Returns the cause of a state and a command, or `None` if the state is not a problem.
-fn explain(
-    c: &ConsumerProgress,
-    p: &PartitionProgress,
-    state: ProgressState,
-) -> Option<(String, String)> {
-    let lane = p.lanes.iter().find(|lane| lane.state == Some(state));
-    let since = lane.map_or(String::new(), |lane| {
-        format!(" for {} on {}", age(c, lane.since), lane.member)
-    });
-    let reason = lane.map_or("", |lane| &lane.reason);
-    let error = lane
-        .and_then(|lane| last_error(c, lane.last_error.as_ref()))
-        .unwrap_or_default();
-    let (partition, is_queue) = (p.partition, c.kind == ConsumerKind::Group);
-    // The reason of a blocked or stopped lane names the failing message.
-    let failing = reason
-        .split_once("message ")
-        .and_then(|(_, rest)| rest.split([':', ' ']).next());
-    let failing = failing.and_then(|id| id.parse::<StreamId>().ok());
-    let show = failing
-        .or(lane.and_then(|lane| lane.held_by))
-        .or(p.oldest)
-        .map_or("status {T} {C} --watch".into(), |id| {
-            format!("tail {{T}} --partition {partition} --id {id}")
-        });
-    Some(match state {
-        ProgressState::Ahead => (
-            "the position is beyond the end of the stream, so nothing is read; reset it".into(),
-            format!("reset {{T}} {{C}} --partition {partition} --to start --force"),
-        ),
-        ProgressState::Gap => (
-            "unread messages were trimmed or deleted; make the topic keep them in future".into(),
-            "topics alter {T} --when-full reject".into(),
-        ),
-        ProgressState::Unassigned if c.members.is_empty() => (
-            format!("no instance is running{}; start one, or delete the consumer if it is no longer used", last_report(c, p)),
-            "consumers delete {T} {C} --dry-run".into(),
-        ),
-        ProgressState::Unassigned => (
-            "no live instance owns the partition; if that lasts longer than a lease, check the assignment settings".into(),
-            "status {T} {C} --watch".into(),
-        ),
-        ProgressState::Stale => (
-            format!("the instance has crashed or cannot reach Redis{}; restart it, or wait for its lease to expire", last_report(c, p)),
-            "status {T} {C} --watch".into(),
-        ),
-        ProgressState::Stopped => (format!("not read{since}: {reason}; fix the cause and restart the instance"), show),
-        ProgressState::Unreadable => (format!("cannot read{since}: {reason}"), "doctor {T}".into()),
-        // A reset skips only this message if no older one is unprocessed.
-        ProgressState::Blocked => match failing {
-            Some(id) if !is_queue && p.oldest == failing => (
-                format!("retrying{since}: {reason}; fix the cause, or skip the message permanently"),
-                format!("reset {{T}} {{C}} --partition {partition} --to {id} --force"),
-            ),
-            Some(_) => (format!("retrying{since}: {reason}; fix the cause"), show),
-            None if reason.contains("retries") => (format!("waiting{since}: {reason}"), "retries list {T} {C}".into()),
-            None => (format!("waiting{since}: {reason}"), "dead-letters list {T} {C}".into()),
-        },
-        ProgressState::Stalled => (format!("a handler call has not returned{since}; restart the instance"), show),
-        ProgressState::Paused => match p.paused {
-            Some(at) if c.partitions.iter().all(|p| p.paused.is_some()) => {
-                (format!("an operator paused the consumer {} ago", age(c, at)), "resume {T} {C}".into())
-            }
-            Some(at) => (
-                format!("an operator paused the partition {} ago", age(c, at)),
-                format!("resume {{T}} {{C}} --partition {partition}"),
-            ),
-            None => (format!("paused by the application{since}"), "status {T} {C} --watch".into()),
-        },
-        ProgressState::Failing if !reason.is_empty() => (format!("cannot commit{since}: {reason}"), "doctor {T}".into()),
-        ProgressState::Failing => (format!("the handler has been failing{since}{error}"), match (c.retries, c.dead_letters) {
-            (1.., _) if is_queue => "retries list {T} {C}".into(),
-            (_, 1..) => "dead-letters list {T} {C}".into(),
-            _ => show,
-        }),
-        ProgressState::RateLimited => (
-            format!("messages have been waiting{since}; raise the consumer's rate_limit if it cannot keep up"),
-            "status {T} {C} --watch".into(),
-        ),
-        ProgressState::Slow if lane?.held_by.is_some() => (
-            format!("message {} has held the position{since}{error}", lane?.held_by?),
-            show,
-        ),
-        ProgressState::Slow => match lane?.time_per_message {
-            Some(time) => (
-                format!("the handler has been busy{since}, at {} per message; speed it up, or add workers or partitions", format_duration(time)),
-                "status {T} {C} --watch".into(),
-            ),
-            None => (format!("the handler has been busy{since}, and has not completed a message recently"), show),
-        },
-        _ => return None,
-    })
+/// Names the consumer, and its oldest pending entry, at which a backlog starts.
+fn slowest(topic: &TopicStatus, backlog: &Backlog) -> String {
+    let Some(name) = backlog.slowest.first() else {
+        return "no consumer stores its progress".into();
+    };
+    let consumer = topic.consumers.iter().find(|c| c.consumer == *name);
+    let partition = consumer.and_then(|c| c.partitions.get(backlog.partition as usize));
+    match partition.and_then(|p| p.oldest.filter(|_| p.pending > Some(0))) {
+        Some(id) => format!("{name} has not acknowledged message {id}"),
+        None => format!("the slowest consumer is {name}"),
+    }
 }
 
-/// Returns the problems that belong to no single partition.
-fn consumer_problems(c: &ConsumerProgress) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    let mut add = |class, cause, command| {
-        problems.push(Problem::new(
-            (&c.topic, Some(&c.consumer)),
-            class,
-            cause,
-            command,
-        ));
+fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> {
+    let mut by_cause = BTreeMap::<_, Vec<_>>::new();
+    for p in &c.partitions {
+        for cause in &p.causes {
+            by_cause.entry(*cause).or_default().push(p);
+        }
+    }
+    let explain = |(cause, partitions): (&Cause, &Vec<&PartitionProgress>)| Problem {
+        partitions: partitions.iter().map(|p| p.partition).collect(),
+        ..match cause {
+            Cause::Unassigned => unassigned(c, partitions[0]),
+            Cause::Paused => paused(c, partitions),
+            Cause::Lost => lost(topic, c, "unread messages were"),
+            _ => lane_problem(c, partitions[0], *cause),
+        }
     };
-    let warning = |kind| (Severity::Warning, kind);
+    let mut problems: Vec<_> = by_cause.iter().map(explain).collect();
+    let lacks = |cause| !by_cause.contains_key(&cause);
+    if let Some(lane) = c.retry_lanes.first().filter(|lane| !lane.is_stale)
+        && !matches!(lane.cause, Cause::Healthy | Cause::Paused)
+        && lacks(lane.cause)
+    {
+        let summary = format!("the retry lane: {}", describe(c, lane));
+        problems.push(Problem::of(c, lane.cause, summary).suggest("pending {T} {C}"));
+    }
+    let warning = |cause, summary| Problem::of(c, cause, summary).warning_if(true);
+    for (member, at) in c.silent.iter().filter(|_| lacks(Cause::Unassigned)) {
+        let summary = format!("{member} has not reported for {}", age(c, *at));
+        problems.extend(
+            c.members
+                .contains(member)
+                .then(|| warning(Cause::Unassigned, summary)),
+        );
+    }
     let lanes = || {
         c.partitions
             .iter()
             .flat_map(|p| &p.lanes)
             .chain(&c.retry_lanes)
     };
-    let error = last_error(c, super::last_error(lanes())).unwrap_or_default();
-    if let Some(lane) = c.retry_lanes.first().filter(|lane| !lane.is_stale)
-        && let Some(state) = lane.state.filter(|state| state.needs_attention())
+    let error = last_error(c, super::last_error(lanes()));
+    if c.retries >= MANY_RETRIES && c.kind == ConsumerKind::Group && lacks(Cause::Failing) {
+        let summary = format!(
+            "{} waiting for a retry{error}",
+            count(c.retries, "message is", "messages are")
+        );
+        problems.push(warning(Cause::Failing, summary).suggest("retries list {T} {C}"));
+    }
+    let sum = |of: fn(&LaneReport) -> u64| lanes().map(of).fold(0, u64::saturating_add);
+    if let n @ 1.. = sum(|lane| lane.lost)
+        && lacks(Cause::Lost)
     {
-        let cause = format!(
-            "the retry lane of {} has been {} for {}: {}",
-            lane.member,
-            state.as_str(),
-            age(c, lane.since),
-            lane.reason
-        );
-        add(class_of(state), cause, "pending {T} {C}");
+        let messages = count(n, "unread message was", "unread messages were");
+        problems.push(lost(topic, c, &messages).warning_if(true));
     }
-    if c.partitions.iter().all(|p| p.state != ProgressState::Stale) {
-        for (member, at) in c
-            .silent
-            .iter()
-            .filter(|(member, _)| c.members.contains(member))
-        {
-            let cause = format!(
-                "{member} has not reported for {}; it has crashed or cannot reach Redis",
-                age(c, *at)
-            );
-            add(warning("stale"), cause, "status {T} {C} --watch");
-        }
+    if let n @ 1.. = sum(|lane| lane.skipped) {
+        let messages = count(n, "failed message was", "failed messages were");
+        problems.push(warning(Cause::Lost, format!("{messages} skipped{error}")));
     }
-    if c.retries >= MANY_RETRIES && c.kind == ConsumerKind::Group {
-        let cause = format!(
-            "{} failed messages are waiting for a retry{error}",
-            with_commas(c.retries)
-        );
-        add(warning("retries"), cause, "retries list {T} {C}");
-    }
-    let count =
-        |of: fn(&LaneReport) -> u64, noun: &str| match lanes().map(of).fold(0, u64::saturating_add)
-        {
-            0 => None,
-            1 => Some(format!("1 {noun} was")),
-            n => Some(format!("{} {noun}s were", with_commas(n))),
-        };
-    if let Some(n) = count(|lane| lane.lost, "unread message") {
-        let cause = format!("{n} trimmed or deleted");
-        add(
-            warning("lost"),
-            cause,
-            "topics alter {T} --when-full reject",
-        );
-    }
-    if let Some(n) = count(|lane| lane.skipped, "failed message") {
-        let cause =
-            format!("{n} skipped{error}; fix the cause, and reprocess from an earlier time");
-        add(warning("skipped"), cause, "reset {T} {C} --to 1h --dry-run");
-    }
-    let needs_replay = c.dead_letters > 0 && !c.is_fully_replayed;
-    if let Some(n) = count(|lane| lane.dead_lettered, "message").filter(|_| needs_replay) {
-        let cause = format!("{n} dead-lettered{error}; fix the cause, and replay the dead letters");
-        add(
-            warning("dead letters"),
-            cause,
-            "dead-letters replay {T} {C} --all --unreplayed",
-        );
+    if c.dead_letters > 0 && !c.is_fully_replayed && lacks(Cause::DeadLetters) {
+        let letters = count(c.dead_letters, "dead letter", "dead letters");
+        let summary = format!("{letters}; fix the cause, then replay or delete them");
+        problems.push(with_dead_letter_commands(warning(
+            Cause::DeadLetters,
+            summary,
+        )));
     }
     problems
+}
+
+fn with_dead_letter_commands(problem: Problem) -> Problem {
+    (problem.suggest("dead-letters list {T} {C}"))
+        .preview("dead-letters replay {T} {C} --all --unreplayed")
+}
+
+fn unassigned(c: &ConsumerProgress, p: &PartitionProgress) -> Problem {
+    let is_owner = |(member, _): &&(_, _)| p.owner.as_ref().is_none_or(|owner| owner == member);
+    let silent = c.silent.iter().find(is_owner);
+    let mut summary = String::from(match silent {
+        _ if c.members.is_empty() => "no instance is running; start one",
+        Some(_) => "the owner has crashed or cannot reach Redis",
+        None => "no instance owns the partition; if this lasts, check the assignment settings",
+    });
+    if let Some((member, at)) = silent {
+        let lane = p
+            .lanes
+            .iter()
+            .find(|lane| lane.member == *member && lane.cause < Cause::Lagging);
+        let reason = lane.map_or(String::new(), |lane| format!(": {}", lane.reason));
+        summary = format!(
+            "{summary} (last report from {member}, {} ago{reason})",
+            age(c, *at)
+        );
+    }
+    let problem = Problem::of(c, Cause::Unassigned, summary).suggest("consumers list {T}");
+    let last_active = c.last_seen.max(silent.map(|(_, at)| *at));
+    let exists = c.registered || c.kind == ConsumerKind::Group;
+    if exists && c.members.is_empty() && last_active.is_none_or(|at| at + MIN_ABANDONED < c.at) {
+        return problem.preview("consumers delete {T} {C}");
+    }
+    problem
+}
+
+fn paused(c: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {
+    let problem = |summary| Problem::of(c, Cause::Paused, summary);
+    let Some((p, at)) = partitions
+        .iter()
+        .find_map(|p| Some((p.partition, p.paused?)))
+    else {
+        return problem("the application has paused it".into()).warning_if(true);
+    };
+    let problem = problem(format!("an operator paused it {} ago", age(c, at)));
+    let problem = problem.warning_if(partitions.iter().all(|p| p.is_caught_up()));
+    if c.partitions.iter().all(|p| p.paused.is_some()) {
+        return problem.suggest("resume {T} {C}");
+    }
+    problem.suggest(&format!("resume {{T}} {{C}} --partition {p}"))
+}
+
+fn lost(topic: &TopicStatus, c: &ConsumerProgress, messages: &str) -> Problem {
+    let problem = |remedy| Problem::of(c, Cause::Lost, format!("{messages} deleted; {remedy}"));
+    match topic.description.as_ref().map(|d| d.limits.when_full) {
+        Some(WhenFull::DropOldest) => problem("the topic drops its oldest messages")
+            .suggest("topics alter {T} --when-full reject"),
+        _ => problem("check whether another client or a `retention` limit trims the stream")
+            .suggest("topics describe {T}"),
+    }
+}
+
+/// Explains a cause that a lane has reported, or that follows from the position alone.
+fn lane_problem(c: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Problem {
+    let partition = p.partition;
+    if cause == Cause::Stopped && p.is_ahead {
+        return Problem::of(
+            c,
+            cause,
+            "the position is beyond the end of the stream; reset it",
+        )
+        .suggest("topics describe {T}")
+        .preview(&format!(
+            "reset {{T}} {{C}} --partition {partition} --to start"
+        ));
+    }
+    let lane = p
+        .lanes
+        .iter()
+        .find(|lane| lane.cause == cause && !lane.is_stale);
+    let id = lane.and_then(|lane| lane.message_id);
+    let summary = lane.map_or_else(
+        || {
+            let state = if p.pending > Some(0) {
+                "unacknowledged"
+            } else {
+                "unprocessed"
+            };
+            let age = format_duration(oldest_age(p, c.at).unwrap_or_default());
+            format!(
+                "message {} is {state} after {age}",
+                p.oldest.unwrap_or_default()
+            )
+        },
+        |lane| describe(c, lane),
+    );
+    let problem = Problem::of(c, cause, summary).warning_if(cause == Cause::Lagging);
+    let show = |problem: Problem| match id.or(p.oldest) {
+        Some(id) => problem.suggest(&format!("tail {{T}} --partition {partition} --id {id}")),
+        None => problem,
+    };
+    match (cause, id) {
+        (Cause::Blocked, Some(id)) => {
+            show(problem).suggest(&format!("skip {{T}} {{C}} {id} --partition {partition}"))
+        }
+        (Cause::Unreachable | Cause::Refused, _) => problem.suggest("doctor {T}"),
+        (Cause::Full, _) => problem.suggest("topics list"),
+        (Cause::Failing, _) if c.retries > 0 && c.kind == ConsumerKind::Group => {
+            problem.suggest("retries list {T} {C}")
+        }
+        (Cause::Failing, _) if c.dead_letters > 0 => problem.suggest("dead-letters list {T} {C}"),
+        (Cause::DeadLetters, _) => with_dead_letter_commands(problem),
+        (Cause::Lagging, _) if p.pending > Some(0) => problem.suggest("pending {T} {C}"),
+        _ => show(problem),
+    }
+}
+
+fn describe(c: &ConsumerProgress, lane: &LaneReport) -> String {
+    let error = lane
+        .last_error
+        .as_ref()
+        .filter(|_| lane.cause == Cause::Failing);
+    let (since, error) = (age(c, lane.since), last_error(c, error));
+    format!("{} (for {since} on {}){error}", lane.reason, lane.member)
+}
+
+fn count(n: u64, one: &str, many: &str) -> String {
+    format!("{} {}", with_commas(n), if n == 1 { one } else { many })
 }
 
 fn age(c: &ConsumerProgress, time: SystemTime) -> String {
@@ -413,46 +479,8 @@ fn age(c: &ConsumerProgress, time: SystemTime) -> String {
 }
 
 /// Describes a handler error as a suffix of a sentence.
-fn last_error(c: &ConsumerProgress, error: Option<&(SystemTime, String)>) -> Option<String> {
-    let (at, error) = error?;
-    Some(format!(" (last error, {} ago: {error})", age(c, *at)))
-}
-
-/// Describes the last report about a partition from an instance that no longer reports, as a suffix of a sentence.
-/// The instance may have crashed or stopped gracefully.
-fn last_report(c: &ConsumerProgress, p: &PartitionProgress) -> String {
-    let is_owner = |(member, _): &&(_, _)| p.owner.as_ref().is_none_or(|owner| owner == member);
-    let Some((member, at)) = c.silent.iter().find(is_owner) else {
-        return String::new();
-    };
-    let lane = p.lanes.iter().find(|lane| lane.member == *member);
-    let state = lane.and_then(|lane| Some(format!(": {} {}", lane.state?.as_str(), lane.reason)));
-    let state = state.unwrap_or_default();
-    format!(
-        " (last report from {member}, {} ago{})",
-        age(c, *at),
-        state.trim_end()
-    )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_in_commands_are_quoted_and_never_options() {
-        for (topic, consumer, expected) in [
-            (
-                "a.b",
-                "it's {T}; rm",
-                r"streamlane reset a.b 'it'\''s {T}; rm' --to end",
-            ),
-            ("t", "--yes", "streamlane reset --to end -- t --yes"),
-        ] {
-            assert_eq!(
-                command_line("reset {T} {C} --to end", topic, consumer),
-                expected
-            );
-        }
-    }
+fn last_error(c: &ConsumerProgress, error: Option<&(SystemTime, String)>) -> String {
+    error.map_or(String::new(), |(at, error)| {
+        format!("; last error, {} ago: {error}", age(c, *at))
+    })
 }

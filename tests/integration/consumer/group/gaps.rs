@@ -7,10 +7,7 @@ use std::{
 };
 
 use streamlane::{
-    admin::{
-        consumers::ProgressState,
-        reset::{Reset, ResetTo},
-    },
+    admin::reset::{Reset, ResetTo},
     consumer::{ConsumerBuilder, Gap, GapCause},
     health::{Cause, PartitionStatus},
     testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
@@ -180,7 +177,7 @@ fn trim_while_stopped_is_counted_at_start() {
         for (round, bodies) in [(0, 10..510), (1, 510..1010)] {
             flood(&server, topic, bodies);
             let progress = streams.admin().progress(topic, "c").unwrap();
-            assert_eq!(progress.partitions[0].state, ProgressState::Gap);
+            assert!(progress.partitions[0].causes.contains(&Cause::Lost));
             let members = pods.each_ref().map(start);
             let all = || members.iter().map(|m| m.seen.len()).sum::<usize>();
             wait_until("the remaining messages to be processed", || {
@@ -318,7 +315,7 @@ fn aof_restart_causes_no_false_loss() {
     crash_and_restart();
     trim_to(&server, topic, 10);
     let progress = streams.admin().progress(topic, "c").unwrap();
-    assert_ne!(progress.partitions[0].state, ProgressState::Gap);
+    assert!(!progress.partitions[0].causes.contains(&Cause::Lost));
     assert_eq!(lost_after_drain(&start(), 10), 0);
     // Restart while a member is blocked mid-stream.
     let (topic, key) = ("came-back-b", stream_key("came-back-b", 0));

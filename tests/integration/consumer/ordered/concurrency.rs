@@ -733,7 +733,7 @@ fn order_per_key_holds_through_rebalances_and_kills() {
         progress
             .partitions
             .iter()
-            .all(|p| p.state == admin::consumers::ProgressState::CaughtUp)
+            .all(admin::consumers::PartitionProgress::is_caught_up)
     });
 
     let log = log();

@@ -513,7 +513,7 @@ fn position_past_stream_end_waits_for_reset() {
     });
     let status = recorder.status();
     assert!(
-        status.reason.contains("streamlane reset"),
+        status.reason.contains("streamlane status"),
         "{}",
         status.reason
     );

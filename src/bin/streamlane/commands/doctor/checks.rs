@@ -193,9 +193,9 @@ fn memory(facts: &ServerFacts) -> Finding {
         CheckStatus::Error
     };
     let message = format!("{usage}: from 80%, publishing fails for partitions that have a backlog");
-    status.finding("memory", message).with_fix(
-        "raise maxmemory, let the consumers that are behind catch up, or run `streamlane trim`",
-    )
+    status
+        .finding("memory", message)
+        .with_fix("raise maxmemory, or let the consumers that are behind catch up")
 }
 
 fn eviction(facts: &ServerFacts) -> Finding {

@@ -21,7 +21,7 @@ use crate::{
         entry,
         format::{escape, truncate},
     },
-    overview::command_line,
+    suggestion::command_line,
 };
 
 const PAGE_LEN: usize = 20;

@@ -8,6 +8,7 @@ use streamlane::admin::{
     consumers::{ConsumerProgress, LaneReport, PartitionProgress},
     topics::TopicDescription,
 };
+use streamlane::health::Cause;
 
 use super::{
     lists::Rows,
@@ -43,7 +44,7 @@ pub(super) fn render(
             let text = "Check --url and the server. This page updates when Redis replies.";
             (
                 StatusCode::SERVICE_UNAVAILABLE,
-                empty("No data yet", text, Some("streamlane doctor")),
+                empty("No data yet", text, Some("doctor")),
             )
         }
         (Some((overview, _)), _) => {
@@ -53,7 +54,7 @@ pub(super) fn render(
                 let text = "This topic or consumer does not exist, or cannot be read.";
                 (
                     StatusCode::NOT_FOUND,
-                    empty("Not found", text, Some("streamlane status")),
+                    empty("Not found", text, Some("status")),
                 )
             }
         }
@@ -152,9 +153,7 @@ fn content(
             ),
         ],
     };
-    let is_relevant = |p: &&Problem| {
-        p.topic == *name && (consumer.zip(p.consumer.as_ref())).is_none_or(|(a, b)| a == b)
-    };
+    let is_relevant = |p: &&Problem| p.affects(name, consumer.map(String::as_str), None);
     let problems: Vec<_> = overview.problems.iter().filter(is_relevant).collect();
     let current = list.as_ref().map(discriminant);
     Some(html! {
@@ -187,7 +186,7 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
     if overview.topics.is_empty() {
         let text = "Topics appear here when a service publishes or consumes. To find the topics \
                     of other clients, run:";
-        return empty("No topics yet", text, Some("streamlane topics adopt"));
+        return empty("No topics yet", text, Some("topics adopt"));
     }
     let scope = |topic: &TopicStatus| Scope::Topic(topic.name.clone());
     let count = |topic: &TopicStatus, count: fn(&_) -> u64| {
@@ -209,7 +208,10 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
         });
     let dead_letters = overview.consumers().map(|c| c.dead_letters).sum();
     html! {
-        h1 { "Overview" }
+        div {
+            h1 { "Overview" }
+            @if let Some(memory) = overview.server_memory() { small { "Server memory: " (overview::format_memory(memory)) } }
+        }
         (widgets::problems(&overview.problems.iter().collect::<Vec<_>>()))
         (activity(snapshot, &Scope::All, ("Dead letters", with_commas(dead_letters))))
         (consumers(snapshot, overview.consumers().collect()))
@@ -251,7 +253,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         .column(("Partition", ""), |p| p.partition)
         .column(
             ("State", ""),
-            |p| html! { (state_badge(p.state)) small.narrow { (owner(p)) } },
+            |p| html! { (state_badge(p.cause())) small.narrow { (owner(p)) } },
         )
         .column(("Owner", "wide"), owner)
         .column(("Position", "wide"), |p| format_id(p.position))
@@ -295,8 +297,7 @@ fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
                 strong { (name) }
                 code { (escape(lane.member.to_string())) }
                 @if lane.is_stale { span.badge.critical { "stale" } }
-                @if let Some(state) = lane.state { (state_badge(state)) small { "for " (age(lane.since)) } }
-                @if let Some(time) = lane.time_per_message { small { (format_duration(time)) " per message" } }
+                @if lane.cause != Cause::Healthy { (state_badge(lane.cause)) small { "for " (age(lane.since)) } }
                 @for (n, name) in counts { @if n > 0 { small { (with_commas(n)) " " (name) } } }
             }
             @if !lane.reason.is_empty() { p { (escape(&lane.reason)) } }
@@ -366,7 +367,7 @@ fn activity(snapshot: &Snapshot, scope: &Scope, extra: (&str, String)) -> Markup
 
 fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
     // Healthy consumers keep their order, so that their rows do not move.
-    all.sort_by_key(|c| !overview::worst_state(c).needs_attention());
+    all.sort_by_key(|c| overview::first_cause(c) == Cause::Healthy);
     let scope = |c: &ConsumerProgress| Scope::consumer(&c.topic, &c.consumer);
 
     Table::new(&all)
@@ -374,7 +375,7 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
             ("Consumer", ""),
             |c| html! { (link(&scope(c), &c.consumer)) small { (escape(&c.topic)) } },
         )
-        .column(("State", ""), |c| state_badge(overview::worst_state(c)))
+        .column(("State", ""), |c| state_badge(overview::first_cause(c)))
         .column(("Instances", "number wide"), |c| c.members.len())
         .column(("Processed/s", "number wide"), |c| {
             format_rate(snapshot.sample(&scope(c)).processed)

@@ -2,7 +2,7 @@
 //! characters visible.
 
 use maud::{Markup, Render, html};
-use streamlane::admin::consumers::ProgressState;
+use streamlane::health::Cause;
 
 use super::{
     chart::chart,
@@ -14,6 +14,7 @@ use crate::{
     clock,
     output::format::{escape, format_time},
     overview::{Problem, Severity},
+    suggestion::command_line,
 };
 
 /// More problems are shown on request.
@@ -64,17 +65,13 @@ pub(super) fn link(scope: &Scope, text: &str) -> Markup {
     html! { a href=(scope.url(None)) { (escape(text)) } }
 }
 
-pub(super) fn state_badge(state: ProgressState) -> Markup {
-    let tone = match state {
-        ProgressState::CaughtUp => "ok",
-        ProgressState::Paused
-        | ProgressState::Failing
-        | ProgressState::RateLimited
-        | ProgressState::Slow => "warning",
-        _ if state.needs_attention() => "critical",
-        _ => "",
+pub(super) fn state_badge(cause: Cause) -> Markup {
+    let tone = match cause {
+        Cause::Healthy => "ok",
+        Cause::Paused | Cause::Lagging => "warning",
+        _ => "critical",
     };
-    html! { span class={ "badge " (tone) } { (state.as_str()) } }
+    html! { span class={ "badge " (tone) } { (cause.name()) } }
 }
 
 /// Wraps between words, where browsers would also wrap after the hyphens of an option.
@@ -84,12 +81,13 @@ fn command(line: &str) -> Markup {
     }
 }
 
+/// `command` is a subcommand without names.
 pub(super) fn empty(title: &str, text: &str, command: Option<&str>) -> Markup {
     html! {
         section.card.empty {
             h2 { (title) }
             p { (escape(text)) }
-            @if let Some(line) = command { (self::command(line)) }
+            @if let Some(line) = command { (self::command(&command_line(line, "", ""))) }
         }
     }
 }
@@ -120,6 +118,7 @@ pub(super) fn problems(problems: &[&Problem]) -> Markup {
 fn problem(problem: &Problem) -> Markup {
     let scope = match &problem.consumer {
         Some(consumer) => Scope::consumer(&problem.topic, consumer),
+        None if problem.topic.is_empty() => Scope::All,
         None => Scope::Topic(problem.topic.clone()),
     };
     let tone = match problem.severity {
@@ -128,9 +127,12 @@ fn problem(problem: &Problem) -> Markup {
     };
     html! {
         article class={ "row problem " (tone) } {
-            div { span.badge { (problem.kind) } strong { (link(&scope, &problem.subject())) } }
-            p { (escape(&problem.cause)) }
-            (command(&problem.command))
+            div { span.badge { (problem.cause.name()) } strong { (link(&scope, &problem.subject())) } }
+            p {
+                (escape(&problem.summary))
+                @for effect in &problem.effects { small.effect { (escape(effect.to_string())) } }
+            }
+            aside { @for line in problem.commands() { (command(line)) } }
         }
     }
 }
