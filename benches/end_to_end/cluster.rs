@@ -86,6 +86,6 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
         results[2] += cpu;
     }
     drop((consumer, publisher));
-    streams.admin().delete(TOPIC).force().apply()?;
+    streams.admin().delete(TOPIC).discard().force().apply()?;
     Ok(results)
 }

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     commands::{self, GroupInfo, Request, StreamInfo},
     config::{EntryFormat, TopicSettings},
+    consumer::ProcessedRanges,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     metrics::Backlog,
     net::{Connection, Interrupt},
@@ -353,6 +354,21 @@ impl<'a> TopicClient<'a> {
     ) -> Result<Vec<Option<StreamId>>> {
         let key = self.keys.positions(self.topic, consumer);
         self.run(&read_positions(key.as_bytes(), partitions))
+    }
+
+    /// Returns the messages after its position that a consumer with `concurrency` has processed.
+    pub(super) fn processed(&mut self, consumer: &str, partition: u32) -> Result<ProcessedRanges> {
+        let (keys, topic) = (self.keys, self.topic);
+        let field = format!("{partition}:processed");
+        let stored = self.pipeline((
+            commands::hget::<Vec<u8>>(keys.positions_meta(topic, consumer), field),
+            commands::hget::<Vec<u8>>(keys.positions(topic, consumer), partition),
+        ))?;
+        let ranges = stored
+            .0
+            .zip(stored.1)
+            .and_then(|(ranges, at)| ProcessedRanges::parse(&ranges, &at));
+        Ok(ranges.unwrap_or_default())
     }
 
     /// Reads and parses a metadata field of a consumer's position in each partition.

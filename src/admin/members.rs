@@ -93,7 +93,7 @@ pub(super) fn require_own_group(
     if is_shared && !operation.force {
         let message = format!(
             "another application may use the consumer group on {stream:?} ({operation}); nothing was \
-             changed, use `force` to proceed"
+             changed, force it (--force) to proceed"
         );
         return Err(Error::new(ErrorKind::Argument, "change a group", message));
     }

@@ -3,7 +3,11 @@
 use std::{fmt, time::Duration};
 
 use super::{Admin, client::TopicClient};
-use crate::{error::Result, wire::check_consumer};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    runtime::Escaped,
+    wire::check_consumer,
+};
 
 /// The subject and options of an admin call.
 #[derive(Clone, Debug)]
@@ -11,8 +15,12 @@ pub(super) struct Operation {
     pub(super) admin: Admin,
     pub(super) topic: String,
     consumer: Option<String>,
-    /// Whether to skip the safety checks.
+    /// Whether to proceed although the topic or consumer is in use.
     pub(super) force: bool,
+    /// Whether unprocessed messages may be lost.
+    pub(super) discard: bool,
+    /// Whether processed messages may be delivered again.
+    pub(super) repeat: bool,
     /// Whether the timeout applies to each round trip instead of the whole call.
     per_round_trip: bool,
 }
@@ -24,6 +32,8 @@ impl Operation {
             topic: topic.into(),
             consumer: None,
             force: false,
+            discard: false,
+            repeat: false,
             per_round_trip: false,
         }
     }
@@ -46,6 +56,41 @@ impl Operation {
         self.consumer.as_deref().unwrap_or_default()
     }
 
+    /// Fails with every effect that was not allowed. The lists describe the active users, the unprocessed messages
+    /// that would be lost, and the processed messages that would be delivered again.
+    pub(super) fn check(&self, [users, discarded, repeated]: [&[String]; 3]) -> Result<()> {
+        let effects = [
+            (users, self.force, "affect the running", "--force"),
+            (discarded, self.discard, "discard", "--discard"),
+            (repeated, self.repeat, "repeat", "--repeat"),
+        ];
+        let refused: Vec<_> = (effects.iter())
+            .filter(|(list, is_allowed, ..)| !list.is_empty() && !is_allowed)
+            .map(|(list, _, verb, flag)| format!("{verb} {} (needs {flag})", list.join(", ")))
+            .collect();
+        if refused.is_empty() {
+            return Ok(());
+        }
+        let (effects, topic) = (refused.join(", and "), &self.topic);
+        let message = format!("nothing was changed (topic={topic}), because this would {effects}");
+        Err(Error::new(ErrorKind::Argument, "check a change", message))
+    }
+
+    /// Fails unless a streamlane instance of the consumer has run, and the consumer was not deleted since.
+    pub(super) fn require_registered(&self, client: &mut TopicClient<'_>) -> Result<()> {
+        if client.registered()?.contains_key(self.consumer()) {
+            return Ok(());
+        }
+        let message = format!(
+            "no streamlane consumer has this name ({self}); check the name, or start the consumer first"
+        );
+        Err(Error::new(
+            ErrorKind::NotFound,
+            "look up a consumer",
+            message,
+        ))
+    }
+
     /// Validates the names, connects and calls `f`. Errors get `name` as their operation.
     pub(super) fn run<T>(
         &self,
@@ -63,6 +108,16 @@ impl Operation {
         });
         result.map_err(|e| e.with_operation(name))
     }
+}
+
+/// Writes one line for each effect. The lists are those of [`Operation::check`].
+pub(super) fn write_warnings(f: &mut fmt::Formatter<'_>, effects: [&[String]; 3]) -> fmt::Result {
+    for (list, verb) in effects.iter().zip(["in use by", "discards", "repeats"]) {
+        for effect in *list {
+            write!(f, "\nWarning: {verb} {}", Escaped(effect))?;
+        }
+    }
+    Ok(())
 }
 
 /// Formats the log keys of a call on a consumer.

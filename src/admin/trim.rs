@@ -16,7 +16,7 @@ use crate::{
     wire::StreamId,
 };
 
-const SCAN_HINT: &str = "; increase the timeout, or force the trim (--force) to skip this check";
+const SCAN_HINT: &str = "; increase the timeout";
 /// Maximum entries that a preview counts per partition.
 const COUNT_LIMIT: u64 = 250_000;
 
@@ -112,13 +112,14 @@ impl Admin {
             operation: Operation::new(self, topic),
             to,
             partition: None,
+            previewed: Vec::new(),
         }
     }
 }
 
 /// A builder that trims a topic, created by [`Admin::trim`].
 ///
-/// Unread entries are kept unless the trim is [forced](Self::force). A throttled `SCAN` finds the
+/// Unread entries are kept without [`discard`](Self::discard). A throttled `SCAN` finds the
 /// positions of unregistered consumers. Entries are deleted in small steps to avoid blocking the
 /// server.
 #[derive(Clone, Debug)]
@@ -127,6 +128,7 @@ pub struct TrimTopic {
     operation: Operation,
     to: TrimTo,
     partition: Option<u32>,
+    previewed: Vec<PartitionTrim>,
 }
 
 /// The expected or actual effect of a trim on one partition.
@@ -143,8 +145,8 @@ pub struct PartitionTrim {
     pub exact: bool,
     /// How many of the deleted messages a consumer had not read. Counted only by [`Admin::trim_now`].
     pub unread: Option<u64>,
-    /// The lowest committed position of all consumers. `None` if no consumer stores progress or the
-    /// trim is forced.
+    /// The lowest committed position of all consumers. `None` if no consumer stores progress, or
+    /// with [`TrimTopic::discard`].
     pub committed: Option<StreamId>,
     /// The slowest consumers, if they limit the trim.
     pub held_by: Vec<String>,
@@ -192,8 +194,14 @@ impl TrimTopic {
     }
 
     /// Also deletes unread entries. The affected consumers report a gap.
-    pub fn force(mut self) -> Self {
-        self.operation.force = true;
+    pub fn discard(mut self) -> Self {
+        self.operation.discard = true;
+        self
+    }
+
+    /// Deletes no more than `preview` has shown for a length limit, even if more messages arrive.
+    pub fn limit_to(mut self, preview: &[PartitionTrim]) -> Self {
+        self.previewed = preview.to_vec();
         self
     }
 
@@ -210,7 +218,7 @@ impl TrimTopic {
         self.operation.run("preview a trim", |client| {
             let until = Deadline::after(self.operation.timeout() / 2);
             let mut all = Vec::new();
-            for plan in self.plan(client, SCAN_HINT)? {
+            for plan in self.plan(client)? {
                 let upto = plan.from.before();
                 let limit = plan.limit.min(COUNT_LIMIT);
                 let between = (StreamId::MIN, upto);
@@ -229,18 +237,14 @@ impl TrimTopic {
     /// # Errors
     ///
     /// Same as [`preview`](Self::preview). Some entries may already be deleted. Safe to retry.
-    /// Unless forced, returns [`ErrorKind::Argument`] and deletes nothing if the trim affects a
+    /// Without [`discard`](Self::discard), returns [`ErrorKind::Argument`] and deletes nothing if the trim affects a
     /// partition for which no consumer stores progress.
     pub fn apply(&self) -> Result<Vec<PartitionTrim>> {
         self.operation.run("trim", |client| {
-            let plans = self.plan(client, SCAN_HINT)?;
-            if !self.operation.force && plans.iter().any(TrimBounds::deletes_untracked) {
-                let message = format!(
-                    "no consumer stores progress, so the trim would discard unprocessed messages \
-                     (topic={}); process them first, or force it (--force)",
-                    client.topic
-                );
-                return Err(Error::new(ErrorKind::Argument, "trim", message));
+            let plans = self.plan(client)?;
+            if plans.iter().any(TrimBounds::deletes_untracked) {
+                let discarded = ["messages for which no consumer stores progress".into()];
+                self.operation.check([&[], &discarded, &[]])?;
             }
             let mut all = Vec::new();
             let done = self.trim_each(client, plans, &mut all);
@@ -248,10 +252,10 @@ impl TrimTopic {
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
                 "topic trimmed on request (event=admin_change topic={} count={deleted} \
-                 to={:?} forced={}){}",
+                 to={:?} discard={}){}",
                 client.topic,
                 self.to,
-                self.operation.force,
+                self.operation.discard,
                 if done.is_err() {
                     "; the trim failed partway and may have deleted more"
                 } else {
@@ -288,16 +292,15 @@ impl TrimTopic {
             let options = TrimOptions { exact, timeout };
             let (c, proceed) = (&mut *client.connection, &mut should_continue);
             let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
+            let keep = match self.to {
+                TrimTo::Length(n) => n.max(plan.info.length() - plan.limit),
+                TrimTo::Age(_) => 0,
+            };
             let trimmed = match self.to {
                 _ if plan.info.is_packed => {
-                    let keep = if let TrimTo::Length(n) = self.to {
-                        n
-                    } else {
-                        0
-                    };
                     commands::trim_packed(c, stream, (plan.from, keep), timeout, proceed)
                 }
-                TrimTo::Length(n) if self.operation.force => trim(TrimStrategy::MaxLen(n)),
+                TrimTo::Length(_) if self.operation.discard => trim(TrimStrategy::MaxLen(keep)),
                 TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),
                 TrimTo::Length(_) => {
                     trim_oldest(c, stream, (plan.from, plan.limit), timeout, proceed)
@@ -324,17 +327,13 @@ impl TrimTopic {
     }
 
     /// Computes the trim bounds of each selected partition.
-    pub(super) fn plan(
-        &self,
-        client: &mut TopicClient<'_>,
-        scan_hint: &str,
-    ) -> Result<Vec<TrimBounds>> {
+    pub(super) fn plan(&self, client: &mut TopicClient<'_>) -> Result<Vec<TrimBounds>> {
         let layout = client.layout()?;
         let partitions = client.select(layout.partitions, self.partition)?;
-        let names = if self.operation.force {
+        let names = if self.operation.discard {
             BTreeSet::new()
         } else {
-            client.scan_consumers(scan_hint)?
+            client.scan_consumers(SCAN_HINT)?
         };
         let now = client.run(&commands::time())?;
         let mut plans = Vec::new();
@@ -342,8 +341,10 @@ impl TrimTopic {
             let stream = layout.streams[partition as usize].clone();
             let info = client.stream_info(&stream)?;
             let end = info.newest.map_or(StreamId::MIN, StreamId::next);
+            let previewed = self.previewed.iter().find(|p| p.partition == partition);
+            let length = previewed.map_or(u64::MAX, |p| p.length).min(info.length());
             let (wanted, limit) = match self.to {
-                TrimTo::Length(n) => (end, info.length().saturating_sub(n)),
+                TrimTo::Length(n) => (end, length.saturating_sub(n)),
                 TrimTo::Age(age) => {
                     require_time_ids(client.keys, stream.as_bytes(), &info)?;
                     (expiry_cutoff(now, age), info.length())
@@ -358,7 +359,7 @@ impl TrimTopic {
                 from: wanted,
                 limit,
             };
-            if !self.operation.force {
+            if !self.operation.discard {
                 let readers = client.readers(partition, &plan.stream, &names)?;
                 if let Some((low_watermark, names)) = slowest(&readers) {
                     plan.low_watermark = Some(low_watermark);

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use super::{
     Admin,
     client::{MAX_SCAN_AGE, StoredLayout, TopicClient},
-    operation::Operation,
 };
 use crate::{
     commands,
@@ -108,31 +107,6 @@ pub(super) fn replay_allowance(
     Err(Error::new(ErrorKind::Argument, "replay", message))
 }
 
-/// Counts the messages beyond `max_len` that the topic keeps because `consumer` has not processed them.
-pub(super) fn kept_for(
-    client: &mut TopicClient<'_>,
-    streams: &[String],
-    consumer: &str,
-) -> Result<u64> {
-    let limits = client.retention()?.limits();
-    if !limits.rejects() || limits.trim == Trim::None {
-        return Ok(0);
-    }
-    let (names, mut kept) = (BTreeSet::from([consumer.to_owned()]), 0);
-    for (partition, stream) in (0..).zip(streams) {
-        if client.length(stream)? <= limits.max_len {
-            continue;
-        }
-        let mut readers = client.readers(partition, stream, &names)?;
-        readers.retain(|reader| reader.name == consumer);
-        if slowest(&readers).is_some() {
-            let backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
-            kept += backlog.messages.saturating_sub(limits.max_len);
-        }
-    }
-    Ok(kept)
-}
-
 /// Counts the topic's delayed messages.
 pub(super) fn delayed(client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
     let queues = delay_queues(client, layout);
@@ -176,28 +150,4 @@ pub(super) fn failed_messages(
         }
     }
     Ok(found)
-}
-
-/// Fails if a deletion affects active members or unprocessed messages, unless it is forced.
-/// `in_use` describes the active members.
-pub(super) fn check_deletable(
-    operation: &Operation,
-    in_use: Option<String>,
-    unprocessed: &[String],
-) -> Result<()> {
-    let (list, topic) = (unprocessed.join(", "), &operation.topic);
-    let message = match in_use {
-        _ if operation.force => return Ok(()),
-        Some(users) => {
-            format!("{users}; stop them and retry after their leases expire, or force it (--force)")
-        }
-        None if list.is_empty() => return Ok(()),
-        None => {
-            format!(
-                "this would discard {list} (topic={topic}); process them first, or force it \
-                 (--force)"
-            )
-        }
-    };
-    Err(Error::new(ErrorKind::Argument, "delete", message))
 }

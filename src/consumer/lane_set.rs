@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
+    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -78,7 +79,8 @@ impl LaneTotals {
 }
 
 impl LaneSet {
-    pub(super) fn new(resources: LaneResources, stored_pauses: Pauses) -> Self {
+    pub(super) fn new(resources: LaneResources, mut stored_pauses: Pauses) -> Self {
+        resources.skips.set(mem::take(&mut stored_pauses.skips));
         Self(Mutex::new(LaneSetState {
             resources: Some(Arc::new(resources)),
             paused: false,
@@ -221,8 +223,12 @@ impl LaneSet {
     }
 
     /// Returns `true` if the pauses have changed.
-    pub(super) fn set_stored_pauses(&self, pauses: Pauses) -> bool {
+    pub(super) fn set_stored_pauses(&self, mut pauses: Pauses) -> bool {
         let mut state = self.0.lock();
+        let skips = mem::take(&mut pauses.skips);
+        if state.resources.as_ref().is_some_and(|r| r.skips.set(skips)) {
+            state.each(|spec| spec.interrupt.wake());
+        }
         let has_changed = state.stored_pauses != pauses;
         if has_changed {
             state.stored_pauses = pauses;

@@ -36,6 +36,7 @@ pub use self::{
 pub(crate) use self::{
     group::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
     lane::{LaneId, RetryMetadata},
+    ordered::ProcessedRanges,
 };
 pub use crate::{
     assignment::{LeaseState, Member, Ownership},

@@ -61,7 +61,7 @@ use crate::{
 /// # let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>();
 /// # assert!(streamlane::testing::eventually(timeout, || handled() == 50));
 /// # let start = streamlane::admin::reset::ResetTo::Start;
-/// # streams.admin().reset("orders", "to-shipping", start).force().apply()?;
+/// # streams.admin().reset("orders", "to-shipping", start).force().repeat().apply()?;
 /// # assert!(streamlane::testing::eventually(timeout, || handled() == 100));
 /// # assert_eq!(forwarded(), 50);
 /// # Ok(()) }

@@ -429,7 +429,7 @@ impl Tracker for MemoryTracker<'_> {
         }
     }
 
-    fn wait_for_retry(&mut self, control: &Control, delay: Duration) -> Step {
+    fn wait_for_retry(&mut self, control: &Control, delay: Duration, _: &dyn Fn() -> bool) -> Step {
         for &index in &self.failed {
             let report = &mut self.batch[index].report;
             match report.disposition {

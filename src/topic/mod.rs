@@ -39,7 +39,7 @@ pub(crate) use self::{
     extra_partitions::{count_streams, has_more_streams},
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
-    pauses::Pauses,
+    pauses::{Pauses, SkipRequest},
     state::{Topic, read_partition_count},
     stream_users::{leave_streams, register_consumer, stream_users},
     tail::{PartitionTail, Stamp, TopicTails},

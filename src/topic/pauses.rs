@@ -1,9 +1,12 @@
-//! The pauses that operators store for a consumer.
+//! The pauses and skip requests that operators store for a consumer.
 //!
 //! The hash has a field for each paused partition, or the field `all`. Each value is the server time of the pause in
-//! Unix milliseconds.
+//! Unix milliseconds. A skip request is a field `skip:<partition>:<id>`.
 
-use std::{collections::BTreeMap, time::SystemTime};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::SystemTime,
+};
 
 use crate::{
     commands::{self, Request},
@@ -12,9 +15,37 @@ use crate::{
 
 const ALL: &str = "all";
 
-/// The time of each pause, by partition. The key `None` applies to the whole consumer.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Pauses(BTreeMap<Option<u32>, SystemTime>);
+pub(crate) struct Pauses {
+    /// The time of each pause, by partition. The key `None` applies to the whole consumer.
+    times: BTreeMap<Option<u32>, SystemTime>,
+    pub(crate) skips: BTreeSet<SkipRequest>,
+}
+
+/// A message that the consumer is to dead-letter. The lane that does so deletes the request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SkipRequest {
+    pub(crate) partition: u32,
+    pub(crate) id: StreamId,
+}
+
+impl SkipRequest {
+    pub(crate) fn field(self) -> String {
+        format!("skip:{}:{}", self.partition, self.id)
+    }
+
+    fn parse(field: &[u8]) -> Option<Self> {
+        let mut parts = field.strip_prefix(b"skip:")?.split(|b| *b == b':');
+        Some(Self {
+            partition: parse_partition(parts.next()?)?,
+            id: StreamId::parse(parts.next()?)?,
+        })
+    }
+
+    pub(crate) fn is_stored(self, key: &str) -> Request<bool> {
+        commands::hget::<Vec<u8>>(key, self.field()).map(|value| value.is_some())
+    }
+}
 
 impl Pauses {
     /// Ignores unknown fields.
@@ -25,8 +56,19 @@ impl Pauses {
                 let at = StreamId::new(decimal::parse(ms).unwrap_or(0), 0).timestamp();
                 (partition.is_some() || field == ALL.as_bytes()).then_some((partition, at))
             });
-            Self(pauses.collect())
+            let skips = fields
+                .iter()
+                .filter_map(|(field, _)| SkipRequest::parse(field));
+            Self {
+                times: pauses.collect(),
+                skips: skips.collect(),
+            }
         })
+    }
+
+    /// Returns the field of each pause.
+    pub(crate) fn fields(&self) -> Vec<String> {
+        self.times.keys().copied().map(Self::field).collect()
     }
 
     /// Returns the field for a partition, or for the whole consumer.
@@ -36,6 +78,9 @@ impl Pauses {
 
     /// Returns since when a partition is paused. With `None`, only a pause of the whole consumer counts.
     pub(crate) fn since(&self, partition: Option<u32>) -> Option<SystemTime> {
-        self.0.get(&partition).or(self.0.get(&None)).copied()
+        self.times
+            .get(&partition)
+            .or(self.times.get(&None))
+            .copied()
     }
 }

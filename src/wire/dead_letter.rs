@@ -49,15 +49,18 @@ pub enum DeadLetterReason {
     Malformed,
     /// The externally stored body (`claim_check_above`) has expired or was deleted.
     PayloadMissing,
+    /// An operator [skipped](crate::admin::Admin::skip) the message.
+    Operator,
 }
 
 impl DeadLetterReason {
-    const ALL: [(Self, &'static str); 5] = [
+    const ALL: [(Self, &'static str); 6] = [
         (Self::Retries, "retries"),
         (Self::Deliveries, "deliveries"),
         (Self::Handler, "handler"),
         (Self::Malformed, "malformed"),
         (Self::PayloadMissing, "payload-missing"),
+        (Self::Operator, "operator"),
     ];
 
     /// Returns the name stored in Redis.

@@ -100,9 +100,17 @@ fn commands_are_routed_to_each_topics_node() {
                 0,
                 "",
             ),
-            (format!("reset {topic} billing --to start --yes"), 0, ""),
-            (format!("consumers delete {topic} billing --yes"), 0, ""),
-            (format!("trim {topic} --max-len 1 --yes --force"), 0, ""),
+            (
+                format!("reset {topic} billing --to start --repeat --yes"),
+                0,
+                "",
+            ),
+            (
+                format!("consumers delete {topic} billing --discard --repeat --yes"),
+                0,
+                "",
+            ),
+            (format!("trim {topic} --max-len 1 --yes --discard"), 0, ""),
         ] {
             let output = run(&cluster, &line).stdout(status);
             assert!(output.contains(expected), "{line}: {output}");
@@ -117,7 +125,7 @@ fn commands_are_routed_to_each_topics_node() {
     let found = run(&cluster, "doctor --json").objects(1);
     let nodes = found.iter().filter(|f| f["check"] == "version");
     assert_eq!(nodes.count(), 3);
-    run(&cluster, "topics delete orders --yes --force").stdout(0);
+    run(&cluster, "topics delete orders --yes --force --discard").stdout(0);
     assert_eq!(listed(), ["payments"]);
     assert_eq!(entries("{orders}"), 0);
     for node in cluster.nodes() {
@@ -143,7 +151,7 @@ fn commands_and_dashboard_work_with_a_hash_tag_in_the_prefix() {
         ("tail orders --from start", 0, "hello"),
         ("dead-letters list orders billing --json", 0, "hello"),
         ("doctor", 1, "orders"),
-        ("topics delete orders --yes --force", 0, ""),
+        ("topics delete orders --yes --force --discard", 0, ""),
     ] {
         let output = run(line).stdout(status);
         assert!(output.contains(expected), "{line}: {output}");
@@ -181,7 +189,7 @@ fn commands_detect_a_spread_topic() {
         run(&cluster, "topics describe wide --json").objects(0)[0]["entries"],
         4
     );
-    run(&cluster, "topics delete wide --force --yes").stdout(0);
+    run(&cluster, "topics delete wide --force --discard --yes").stdout(0);
     for node in cluster.nodes() {
         assert_eq!(node.command(&["DBSIZE"]).unwrap().int(), Some(0));
     }

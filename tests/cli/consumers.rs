@@ -107,7 +107,7 @@ fn reset_has_a_dry_run_and_requires_confirmation() {
         [0, 1].map(|p: usize| ends[p].last().unwrap().clone())
     );
 
-    let args = ["reset", "moved", "billing", "--to", "start"];
+    let args = ["reset", "moved", "billing", "--to", "start", "--repeat"];
     let preview = run(&server, &[&args[..], &["--dry-run"]].concat()).stdout(0);
     for words in ["reset moved / billing", "p0", "p1", "rewind", "Dry run"] {
         assert!(preview.contains(words), "{words}: {preview}");
@@ -160,7 +160,8 @@ fn reset_has_a_dry_run_and_requires_confirmation() {
             target,
             "--partition",
             "1",
-            "--force",
+            "--discard",
+            "--repeat",
             "--yes",
             "--json",
         ];
@@ -181,7 +182,9 @@ fn reset_of_running_consumer_requires_force() {
     let server = server();
     let streams = seed_topic(&server, "live", 2, 10);
     let consumer = consume(&streams, "live", "billing", 10);
-    let args = ["reset", "live", "billing", "--to", "start", "--yes"];
+    let args = [
+        "reset", "live", "billing", "--to", "start", "--repeat", "--yes",
+    ];
     let refused = run(&server, &args);
     assert!(
         refused.status == 2 && refused.err.contains("--force"),
@@ -217,7 +220,14 @@ fn reset_with_pending_messages_requires_pending_flag() {
         "XREADGROUP GROUP sender other COUNT 2 STREAMS re:s:{hands}:0 >",
     );
     let args = [
-        "reset", "hands", "sender", "--to", "end", "--yes", "--force",
+        "reset",
+        "hands",
+        "sender",
+        "--to",
+        "end",
+        "--yes",
+        "--force",
+        "--discard",
     ];
     let refused = run(&server, &args);
     assert!(

@@ -201,17 +201,17 @@ fn replay_requires_confirmation_and_publishes_once() {
 fn delete_requires_confirmation_and_removes_selected_ids() {
     let server = with_dead_letters(6);
     let stored = ids(&server, DEAD_LETTERS);
-    let refused = dead_letters(&server, "delete", &[&stored[0], "--force"]).stderr(3);
+    let refused = dead_letters(&server, "delete", &[&stored[0], "--discard"]).stderr(3);
     assert!(
         refused.contains("deletes 1 dead letter(s)") && refused.contains("--yes"),
         "{refused}"
     );
-    let refused = dead_letters(&server, "delete", &["--all", "--force"]).stderr(3);
+    let refused = dead_letters(&server, "delete", &["--all", "--discard"]).stderr(3);
     assert!(refused.contains("deletes 6 dead letter(s)"), "{refused}");
     assert_eq!(ids(&server, DEAD_LETTERS), stored);
 
     assert_eq!(
-        dead_letters(&server, "delete", &[&stored[1], "--yes", "--force"]).stdout(0),
+        dead_letters(&server, "delete", &[&stored[1], "--yes", "--discard"]).stdout(0),
         "deleted 1\n"
     );
     assert_eq!(
@@ -231,7 +231,7 @@ fn delete_requires_confirmation_and_removes_selected_ids() {
         0
     );
     assert_eq!(
-        dead_letters(&server, "delete", &["--all", "--yes", "--force"]).stdout(0),
+        dead_letters(&server, "delete", &["--all", "--yes", "--discard"]).stdout(0),
         "deleted 5\n"
     );
     assert_eq!(number(&server, &format!("XLEN {DEAD_LETTERS}")), 0);

@@ -1,4 +1,4 @@
-//! Commands refuse unknown names, and discard unprocessed messages only with `--force`.
+//! Commands refuse unknown names, and discard or repeat messages only on request.
 
 use streamlane::testing::PrivateServer;
 
@@ -47,12 +47,12 @@ fn publish_respects_the_topics_limit_and_alter_lowers_it() {
             .err
             .contains("event=trimming_suspended")
     );
-    refused(&server, "topics alter t --max-len 2 --force", 3);
+    refused(&server, "topics alter t --max-len 2 --discard", 3);
     let preview = refused(&server, "topics alter t --max-len 2 --dry-run --json -y", 0);
     assert_eq!(preview.object(0)["deleted"], 50_000);
     cli(
         &server,
-        "topics alter t --max-len 2 --trim exact --retention 1h -y --force",
+        "topics alter t --max-len 2 --trim exact --retention 1h -y --discard",
     )
     .stdout(0);
     cli(&server, "publish t --type T x").stdout(0);
@@ -70,7 +70,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
     for line in [
         "reset t typo --to start",
         "reset t typo --to start -y",
-        "reset t typo --to start -y --force",
+        "reset t typo --to start -y --discard",
         "reset typo c --to start -y --create",
         "topics alter typo --max-len 5 -y",
         "consumers delete t typo -y",
@@ -94,7 +94,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
 
     // A group of another implementation is moved as a group.
     query(&server, "XGROUP CREATE re:s:{t}:0 foreign $");
-    cli(&server, "reset t foreign --to start -y").stdout(0);
+    cli(&server, "reset t foreign --to start -y --repeat").stdout(0);
     assert_eq!(number(&server, "EXISTS re:p:{t}:foreign"), 0);
     assert_eq!(
         query(&server, "XREADGROUP GROUP foreign m STREAMS re:s:{t}:0 >")
@@ -105,7 +105,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
 }
 
 #[test]
-fn discarding_unprocessed_messages_needs_force() {
+fn discarding_unprocessed_messages_needs_its_flag() {
     const BEHIND: &str = "HSET re:p:{t}:c 0 1-0";
     const AHEAD: &str = "HSET re:p:{t}:c 0 9-0";
     const GROW: &str = "HSET re:m:{t} partitions 2";
@@ -152,9 +152,170 @@ fn discarding_unprocessed_messages_needs_force() {
             query(&server, command);
         }
         let output = refused(&server, &format!("{line} -y"), 2);
-        assert!(output.err.contains("--force"), "{line}: {output:?}");
-        cli(&server, &format!("{line} -y --force")).stdout(0);
+        assert!(output.err.contains("--discard"), "{line}: {output:?}");
+        let line = if line.contains("delete") || line.starts_with("reset") {
+            refused(&server, &format!("{line} -y --force --repeat"), 2);
+            &format!("{line} --repeat")
+        } else {
+            line
+        };
+        cli(&server, &format!("{line} -y --discard")).stdout(0);
     }
+}
+
+#[test]
+fn repeating_processed_messages_needs_its_flag() {
+    for line in [
+        "reset t c --to 1-0",
+        "reset t c --to start",
+        "consumers delete t c",
+    ] {
+        for progress in ["HSET re:p:{t}:c 0 2-0", "XGROUP CREATE re:s:{t}:0 c 2-0"] {
+            let server = server();
+            topic(&server, "t", 1);
+            for command in [
+                "XADD re:s:{t}:0 1-0 b x",
+                "XADD re:s:{t}:0 2-0 b x",
+                progress,
+            ] {
+                query(&server, command);
+            }
+            let output = refused(&server, &format!("{line} -y --discard --force"), 2);
+            assert!(output.err.contains("--repeat"), "{line}: {output:?}");
+            cli(&server, &format!("{line} -y --repeat")).stdout(0);
+        }
+    }
+}
+
+#[test]
+fn messages_that_workers_finished_after_the_position_count_as_processed() {
+    let server = with_dead_letters(1);
+    let position = query(&server, "HGET re:p:{lost}:billing 0").text();
+    let [blocked, done] = [(); 2].map(|()| query(&server, "XADD re:s:{lost}:0 * b x t T").text());
+    let ranges = format!("{position} {done} 0 {blocked} {done}");
+    let store = ["HSET", "re:p:{lost}:billing:meta", "0:processed", &ranges];
+    server.command(&store).unwrap();
+    let reset = format!("reset lost billing --to {blocked} --discard -y");
+    assert!(refused(&server, &reset, 2).err.contains("--repeat"));
+    let skip = format!("skip lost billing {done} --partition 0 -y");
+    assert!(refused(&server, &skip, 0).out.contains("already passed"));
+}
+
+#[test]
+fn changes_during_the_prompt_do_not_add_to_the_confirmed_effect() {
+    const PUBLISH: &str = "XADD re:s:{lost}:0 * b x t T";
+    const COPY: &str = "local old = redis.call('XRANGE', KEYS[1], '-', '+')[1]
+        return redis.call('XADD', KEYS[1], '*', unpack(old[2]))";
+    let words = |line: &'static str| line.split(' ').collect::<Vec<_>>();
+    let (letters, messages) = (
+        "dead-letters list lost billing --count",
+        "topics list --json",
+    );
+    let (lag, unregister) = (
+        "consumers list lost --json",
+        words("HDEL re:c:{lost} billing"),
+    );
+    let add_letter = vec!["EVAL", COPY, "1", DEAD_LETTERS];
+    let unreplayed = "dead-letters list lost billing --count --unreplayed";
+    for (line, change, status, check, expected) in [
+        (
+            "dead-letters delete lost billing --all --discard",
+            &add_letter,
+            0,
+            letters,
+            "1\n",
+        ),
+        (
+            "dead-letters replay lost billing --all",
+            &add_letter,
+            0,
+            unreplayed,
+            "1\n",
+        ),
+        (
+            "dead-letters replay lost billing --all",
+            &unregister,
+            1,
+            unreplayed,
+            "2\n",
+        ),
+        (
+            "reset lost billing --to end",
+            &words(PUBLISH),
+            0,
+            lag,
+            "\"lag\":1,",
+        ),
+        (
+            "consumers delete lost billing --repeat",
+            &words(PUBLISH),
+            2,
+            lag,
+            "\"lag\":1,",
+        ),
+        (
+            "trim lost --max-len 0 --discard",
+            &words(PUBLISH),
+            0,
+            messages,
+            "\"entries\":1,",
+        ),
+    ] {
+        let (server, terminal) = (with_dead_letters(2), Terminal::new());
+        let mut command = program_for(&server, &words(line));
+        command.stdin(terminal.stdio()).stdout(terminal.stdio());
+        let mut child = command.stderr(terminal.stdio()).spawn().unwrap();
+        terminal.read_until("[y/N]");
+        server.command(change).unwrap();
+        terminal.type_line("y");
+        assert_eq!(child.wait().unwrap().code(), Some(status), "{line}");
+        let found = cli(&server, check).stdout(0);
+        assert!(found.contains(expected), "{line}: {found}");
+    }
+}
+
+#[test]
+fn skip_changes_nothing_unless_the_message_is_waiting() {
+    let server = with_dead_letters(1);
+    let waiting = query(&server, "XADD re:s:{lost}:0 * b x t T").text();
+    let passed = &ids(&server, "re:s:{lost}:0")[0];
+    for (arguments, status, text) in [
+        (
+            format!("billing {passed} --partition 0"),
+            0,
+            "already passed",
+        ),
+        (
+            format!("billing {waiting} --partition 0 --dry-run"),
+            0,
+            "Dry run",
+        ),
+        (format!("billing {waiting} --partition 0"), 3, "--yes"),
+        (
+            format!("billing {waiting} --partition 1 -y"),
+            1,
+            "partition 1",
+        ),
+        (
+            format!("typo {waiting} --partition 0 -y"),
+            1,
+            "consumer=typo",
+        ),
+        (
+            format!("billing {waiting}9 --partition 0 -y"),
+            1,
+            "no such message",
+        ),
+    ] {
+        let output = refused(&server, &format!("skip lost {arguments}"), status);
+        assert!((output.out + &output.err).contains(text), "{arguments}");
+    }
+    cli(
+        &server,
+        "consumers delete lost billing --discard --repeat -y",
+    )
+    .stdout(0);
+    refused(&server, "dead-letters replay lost billing --all -y", 1);
 }
 
 #[test]
@@ -162,21 +323,24 @@ fn every_change_has_a_dry_run_and_needs_confirmation() {
     let server = with_dead_letters(2);
     query(&server, "ZADD re:dl:{lost} 9999999999999 item");
     for line in [
-        "topics alter lost --max-len 1 --force",
+        "topics alter lost --max-len 1 --discard",
         "topics grow lost 2",
-        "topics delete lost --force",
-        "consumers delete lost billing --force",
-        "reset lost billing --to start --force",
-        "trim lost --max-len 1 --force",
+        "topics delete lost --discard",
+        "consumers delete lost billing --discard --repeat",
+        "reset lost billing --to start --repeat",
+        "trim lost --max-len 1 --discard",
         "dead-letters replay lost billing --all",
-        "dead-letters delete lost billing --all --force",
+        "dead-letters delete lost billing --all --discard",
         "delayed run lost --all",
-        "delayed cancel lost --all --force",
+        "delayed cancel lost --all --discard",
         "retries run lost billing --all",
-        "retries cancel lost billing --all --force",
+        "retries cancel lost billing --all --discard",
     ] {
         assert!(refused(&server, line, 3).err.contains("--yes"), "{line}");
-        let dry_run = format!("{} --dry-run --yes", line.trim_end_matches(" --force"));
+        let dry_run = format!(
+            "{} --dry-run --yes",
+            line.replace(" --discard", "").replace(" --repeat", "")
+        );
         assert!(
             refused(&server, &dry_run, 0).out.contains("Dry run"),
             "{line}"
@@ -190,7 +354,7 @@ fn every_change_has_a_dry_run_and_needs_confirmation() {
 }
 
 #[test]
-fn deleting_unreplayed_dead_letters_needs_force() {
+fn deleting_unreplayed_dead_letters_needs_its_flag() {
     let server = with_dead_letters(2);
     let first = &ids(&server, "re:d:{lost}:billing")[0];
     for line in [

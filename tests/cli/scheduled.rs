@@ -96,7 +96,7 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
         assert_eq!(received.recv_timeout(TIMEOUT).unwrap(), large.as_bytes());
         let cancelled = cli(
             "cancel",
-            &format!("{} {} -y --force --json", ids[0], ids[1]),
+            &format!("{} {} -y --discard --json", ids[0], ids[1]),
         );
         assert_eq!(
             cancelled.object(1)["count"],

@@ -324,7 +324,7 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
     assert_eq!(lines[1]["fields"][0]["value"], "2");
     assert_eq!(cli("status --json").object(1)["lag"], 1);
 
-    cli("topics delete cdc --force --yes");
+    cli("topics delete cdc --force --discard --repeat --yes");
     assert_eq!(
         [number(&server, "DBSIZE"), number(&server, "XLEN cdc")],
         [1, 2]

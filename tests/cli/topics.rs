@@ -88,14 +88,14 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
             .contains("cannot shrink")
     );
 
-    let refused = topics(&["delete", "orders", "--force"]);
+    let refused = topics(&["delete", "orders", "--discard"]);
     assert!(
         refused.status == 3 && refused.err.contains("20 entries"),
         "{refused:?}"
     );
     assert_eq!(number(&server, "EXISTS re:m:{orders}"), 1);
     let before = number(&server, "DBSIZE");
-    let deleted = topics(&["delete", "orders", "--yes", "--json", "--force"]).object(0);
+    let deleted = topics(&["delete", "orders", "--yes", "--json", "--discard"]).object(0);
     assert_eq!(deleted["keys"], before - number(&server, "DBSIZE"));
     assert_eq!(query(&server, "KEYS *orders*").items().len(), 0);
     assert_eq!(topics(&["list", "--json"]).object(0)["topic"], "another");
@@ -124,7 +124,7 @@ fn topic_with_running_consumer_is_not_deleted() {
         .unwrap();
     let refused = run(&server, &["topics", "delete", "used", "--yes"]);
     assert!(
-        refused.status == 2 && refused.err.contains("in use"),
+        refused.status == 2 && refused.err.contains("--force"),
         "{refused:?}"
     );
     assert_eq!(number(&server, "XLEN re:s:{used}:0"), 5);
@@ -139,13 +139,13 @@ fn trim_keeps_unread_messages() {
     let lengths = || [0, 1].map(|p| number(&server, &format!("XLEN re:s:{{long}}:{p}")));
     let [first, second] = lengths();
     let args = ["trim", "long", "--max-len", "10"];
-    let refused = run(&server, &[&args[..], &["--force"]].concat());
+    let refused = run(&server, &[&args[..], &["--discard"]].concat());
     assert!(
         refused.status == 3 && refused.err.contains("permanently"),
         "{refused:?}"
     );
     let preview = run(&server, &[&args[..], &["--dry-run"]].concat()).stdout(0);
-    assert!(preview.contains("needs --force"), "{preview}");
+    assert!(preview.contains("needs --discard"), "{preview}");
     assert_eq!(lengths(), [first, second]);
     // Rewind a consumer so that every message is unread.
     let consumer = streams
@@ -159,7 +159,9 @@ fn trim_keeps_unread_messages() {
     drop(consumer);
     run(
         &server,
-        &["reset", "long", "billing", "--to", "start", "--yes"],
+        &[
+            "reset", "long", "billing", "--to", "start", "--repeat", "--yes",
+        ],
     )
     .stdout(0);
     let lines = run(&server, &[&args[..], &["--yes", "--json"]].concat()).objects(0);
@@ -176,7 +178,13 @@ fn trim_keeps_unread_messages() {
     run(
         &server,
         &[
-            "reset", "long", "billing", "--to", "end", "--yes", "--force",
+            "reset",
+            "long",
+            "billing",
+            "--to",
+            "end",
+            "--yes",
+            "--discard",
         ],
     )
     .stdout(0);
@@ -188,7 +196,7 @@ fn trim_keeps_unread_messages() {
     assert_eq!((lines.len(), &lines[0]["length"]), (1, &first.into()));
     assert_eq!(lines[0]["trimmed"], first - lengths()[0]);
     assert_eq!(lengths(), [10, second]);
-    let text = run(&server, &[&args[..], &["--yes", "--force"]].concat()).stdout(0);
+    let text = run(&server, &[&args[..], &["--yes", "--discard"]].concat()).stdout(0);
     assert!(text.contains("were deleted"), "{text}");
     assert_eq!(lengths(), [10, 10]);
     run(&server, &["trim", "long", "--older-than", "1h", "--yes"]).stdout(0);
@@ -279,7 +287,10 @@ fn consumers_can_be_listed_and_deleted() {
         "{refused:?}"
     );
     drop(consumer);
-    let refused = run(&server, &["consumers", "delete", "read", "billing"]);
+    let refused = run(
+        &server,
+        &["consumers", "delete", "read", "billing", "--repeat"],
+    );
     assert!(
         refused.status == 3 && refused.err.contains("deletes consumer billing"),
         "{refused:?}"
@@ -287,7 +298,15 @@ fn consumers_can_be_listed_and_deleted() {
     assert_eq!(number(&server, "EXISTS re:p:{read}:billing"), 1);
     let reply = run(
         &server,
-        &["consumers", "delete", "read", "billing", "--yes", "--json"],
+        &[
+            "consumers",
+            "delete",
+            "read",
+            "billing",
+            "--repeat",
+            "--yes",
+            "--json",
+        ],
     )
     .object(0);
     assert!(
@@ -307,7 +326,14 @@ fn consumers_can_be_listed_and_deleted() {
     assert_eq!(number(&server, "HEXISTS re:c:{read} billing"), 0);
     run(
         &server,
-        &["consumers", "delete", "read", "foreign", "--yes"],
+        &[
+            "consumers",
+            "delete",
+            "read",
+            "foreign",
+            "--discard",
+            "--yes",
+        ],
     )
     .stdout(0);
     assert_eq!(

@@ -226,6 +226,10 @@ impl Terminal {
         self.device.try_clone().unwrap().into()
     }
 
+    pub(crate) fn type_line(&self, line: &str) {
+        writeln!(&self.controller, "{line}").unwrap();
+    }
+
     /// Reads output until it contains the given text or the terminal closes.
     pub(crate) fn read_until(&self, words: &str) -> String {
         let (mut seen, mut buf) = (String::new(), [0; 4096]);

@@ -6,19 +6,22 @@ use crate::{
     admin::{
         Admin,
         client::TopicClient,
+        consumer_state::ConsumerLoader,
         members::{Leases, active_foreign_members, require_own_group},
-        operation::Operation,
+        operation::{Operation, write_warnings},
         unprocessed,
     },
     commands,
     error::Result,
-    runtime::{Escaped, log},
-    topic::leave_streams,
+    runtime::{Deadline, Escaped, log},
+    topic::{CommitMode, leave_streams},
     wire::StreamId,
 };
 
 /// Pending entries per `XACK`.
 const ACK_CHUNK: usize = 500;
+/// Maximum unread entries to count per partition, if the stored counters do not give their number.
+const COUNT_LIMIT: u64 = 10_000;
 
 impl Admin {
     /// Returns a builder that deletes the stored state of an unused consumer.
@@ -75,10 +78,12 @@ pub struct DeleteConsumerReport {
     pub scheduled_retries: u64,
     /// The number of dead letters. They are kept by default.
     pub dead_letters: u64,
-    /// Describes the unprocessed messages that are discarded: pending messages, retries, dead letters that were
-    /// never replayed, and messages beyond `max_len` that trimming may then delete. Any of them requires
-    /// [`force`](DeleteConsumer::force).
+    /// Describes the unprocessed messages: unread and pending messages, retries, and dead letters that are deleted
+    /// without a replay. Any of them requires [`discard`](DeleteConsumer::discard).
     pub unprocessed: Vec<String>,
+    /// Describes the processed messages that the topic still holds, which run again if the consumer restarts. Any of
+    /// them requires [`repeat`](DeleteConsumer::repeat).
+    pub repeated: Vec<String>,
     /// Whether the consumer is in the topic's consumer registry.
     pub registered: bool,
 }
@@ -95,21 +100,15 @@ impl fmt::Display for DeleteConsumerReport {
         if self.is_empty() {
             return f.write_str("no stored state");
         }
-        let (pending, waiting) = (self.pending, self.scheduled_retries);
-        let dead_letters = self.dead_letters;
         for key in &self.keys {
             writeln!(f, "key {}", Escaped(key))?;
         }
-        writeln!(f, "groups in {} partitions", self.groups.len())?;
+        let (groups, dead_letters) = (self.groups.len(), self.dead_letters);
         write!(
             f,
-            "{pending} pending messages, {waiting} scheduled retries, {dead_letters} dead \
-             letters"
+            "groups in {groups} partitions, {dead_letters} dead letters"
         )?;
-        if !self.alive.is_empty() {
-            write!(f, "\nactive members: {}", Escaped(self.alive.join(", ")))?;
-        }
-        Ok(())
+        write_warnings(f, [&self.alive, &self.unprocessed, &self.repeated])
     }
 }
 
@@ -120,8 +119,19 @@ impl DeleteConsumer {
         self
     }
 
-    /// Proceeds even if the consumer is running or [unprocessed](DeleteConsumerReport::unprocessed) messages are discarded.
-    /// A running consumer stores its progress again at its next commit.
+    /// Proceeds even if [unprocessed](DeleteConsumerReport::unprocessed) messages are discarded.
+    pub fn discard(mut self) -> Self {
+        self.operation.discard = true;
+        self
+    }
+
+    /// Proceeds even if a restart of the consumer would [repeat](DeleteConsumerReport::repeated) messages.
+    pub fn repeat(mut self) -> Self {
+        self.operation.repeat = true;
+        self
+    }
+
+    /// Proceeds even if the consumer is running. It then stores its progress again at its next commit.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
@@ -140,12 +150,21 @@ impl DeleteConsumer {
         })
     }
 
+    /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
+    /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
+    pub fn check(&self, preview: &DeleteConsumerReport) -> Result<()> {
+        (self.operation).check([&preview.alive, &preview.unprocessed, &preview.repeated])
+    }
+
     /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
-    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the consumer is running
-    /// or has [unprocessed](DeleteConsumerReport::unprocessed) messages, unless forced. On an
+    /// Same as [`preview`](Self::preview) and [`check`](Self::check). On an
     /// [existing stream](crate::guide::existing_streams), also fails if the group is not this topic's. Some state
     /// may already be deleted after other errors. Safe to retry.
     pub fn apply(&self) -> Result<DeleteConsumerReport> {
@@ -156,10 +175,7 @@ impl DeleteConsumer {
             for partition in &found.groups {
                 require_own_group(client, operation, &streams[*partition as usize])?;
             }
-            let alive = found.alive.join(", ");
-            let in_use = (!found.alive.is_empty())
-                .then(|| format!("consumer has active members: {alive} ({operation})"));
-            unprocessed::check_deletable(operation, in_use, &found.unprocessed)?;
+            self.check(&found)?;
             for partition in &found.groups {
                 destroy_group(client, &streams[*partition as usize], consumer)?;
             }
@@ -206,12 +222,6 @@ impl DeleteConsumer {
         if pending > 0 {
             discarded.insert(0, format!("{pending} pending messages"));
         }
-        let unread = unprocessed::kept_for(client, streams, name)?;
-        if unread > 0 {
-            discarded.push(format!(
-                "{unread} messages beyond max_len that {name:?} has not processed"
-            ));
-        }
         let mut own = vec![
             keys.positions(topic, name),
             keys.positions_meta(topic, name),
@@ -239,7 +249,7 @@ impl DeleteConsumer {
         }
         let mut exists = client.run_all(&own, commands::exists)?.into_iter();
         own.retain(|_| exists.next() == Some(true));
-        Ok(DeleteConsumerReport {
+        let mut report = DeleteConsumerReport {
             alive,
             keys: own,
             groups,
@@ -247,9 +257,45 @@ impl DeleteConsumer {
             scheduled_retries,
             dead_letters,
             unprocessed: discarded,
+            repeated: Vec::new(),
             registered: mode.is_some(),
-        })
+        };
+        if !report.is_empty() && mode != Some(CommitMode::Untracked) {
+            add_progress(client, streams, name, &mut report)?;
+        }
+        Ok(report)
     }
+}
+
+/// Adds the unread messages, and the processed ones that the topic still holds.
+fn add_progress(
+    client: &mut TopicClient<'_>,
+    streams: &[String],
+    name: &str,
+    report: &mut DeleteConsumerReport,
+) -> Result<()> {
+    let state = ConsumerLoader::new(client, 0, streams)?.load(client, name)?;
+    let (mut unread, mut processed, mut about) = (0, 0, "");
+    let until = Deadline::after(client.timeout() / 2);
+    for (stream, progress) in streams.iter().zip(state.partitions) {
+        let info = client.stream_info(stream)?;
+        let position = progress.position.filter(|id| info.is_valid_position(*id));
+        let range = (position.unwrap_or_default(), StreamId::MAX);
+        let (n, is_exact) = match position.and_then(|id| info.entries_after(id, progress.ordinal)) {
+            Some(n) => (n.min(info.length()), true),
+            None => client.count(stream, range, &info, COUNT_LIMIT, until)?,
+        };
+        about = if is_exact { about } else { "about " };
+        unread += n.max((!is_exact).into());
+        processed += info
+            .length()
+            .saturating_sub(n + progress.pending.unwrap_or(0));
+    }
+    let text = format!("{about}{unread} unread messages");
+    report.unprocessed.splice(..0, (unread > 0).then_some(text));
+    let text = format!("{about}{processed} processed messages if the consumer starts again");
+    report.repeated.extend((processed > 0).then_some(text));
+    Ok(())
 }
 
 /// Destroys a group. Acknowledges its pending entries in chunks first, because freeing them all at

@@ -1,17 +1,19 @@
 //! Lists, pauses and deletes the consumers of a topic, and reports their progress.
 //!
-//! Start with [`Admin::consumers`], [`Admin::progress`], [`Admin::pause`] or [`Admin::delete_consumer`].
+//! Start with [`Admin::consumers`], [`Admin::progress`], [`Admin::pause`], [`Admin::skip`] or [`Admin::delete_consumer`].
 
 mod delete;
 mod ownership;
 mod pause;
 mod progress;
+mod skip;
 
 use std::collections::BTreeSet;
 
 pub use self::{
     delete::{DeleteConsumer, DeleteConsumerReport},
     progress::{ConsumerKind, ConsumerProgress, PartitionProgress},
+    skip::{Skip, SkipState},
 };
 use super::{
     Admin,

@@ -64,10 +64,12 @@ impl Admin {
         let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
         operation.run("resume a consumer", |client| {
             let key = pause_key(client, &operation, partition)?;
+            let pauses = client.run(&Pauses::read(&key))?;
             if partition.is_none() {
-                return client.run(&commands::unlink(key)).map(drop);
+                // The hash also holds the skip requests.
+                return client.run(&commands::hdel(key, (Pauses::field(None), pauses.fields())));
             }
-            if client.run(&Pauses::read(&key))?.since(None).is_some() {
+            if pauses.since(None).is_some() {
                 let message = format!(
                     "the whole consumer is paused ({operation}); resume it without a partition"
                 );
@@ -86,9 +88,6 @@ fn pause_key(
 ) -> Result<String> {
     let count = client.layout()?.partitions;
     client.select(count, partition)?;
-    if !client.registered()?.contains_key(operation.consumer()) {
-        let message = format!("no streamlane consumer has this name ({operation})");
-        return Err(Error::new(ErrorKind::NotFound, "pause", message));
-    }
+    operation.require_registered(client)?;
     Ok(client.keys.pauses(client.topic, operation.consumer()))
 }

@@ -100,6 +100,8 @@ struct DeadLetterFilter {
     since: Option<SystemTime>,
     until: Option<SystemTime>,
     unreplayed: bool,
+    /// The highest ID.
+    last: Option<StreamId>,
 }
 
 impl DeadLetterFilter {
@@ -107,7 +109,8 @@ impl DeadLetterFilter {
     fn range(&self) -> (StreamId, StreamId) {
         let from = self.since.map_or(StreamId::MIN, StreamId::starting_at);
         let last = |t| StreamId::new(clock::unix_ms(t), u64::MAX);
-        (from, self.until.map_or(StreamId::MAX, last))
+        let end = self.until.map_or(StreamId::MAX, last);
+        (from, end.min(self.last.unwrap_or(end)))
     }
 
     fn matches(&self, letter: &DeadLetter) -> bool {
@@ -331,6 +334,21 @@ impl DeadLetters {
         self
     }
 
+    /// Excludes all dead letters that are added from now on. Call it before you count dead letters for a confirmation.
+    /// Blocks for one round trip.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Redis is unreachable or returns an error.
+    pub fn until_now(mut self) -> Result<Self> {
+        let request = commands::last_id(self.keys().0);
+        let last = self
+            .operation
+            .run("list dead letters", |client| client.run(&request))?;
+        self.filter.last = self.filter.last.or(last).or(Some(StreamId::MIN));
+        Ok(self)
+    }
+
     /// Returns up to `limit` matching dead letters, oldest first.
     ///
     /// `from` is the previous page's `next`, or `None` for the first page. A page ends early after
@@ -381,8 +399,17 @@ impl DeadLetters {
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
         self.operation.run("count dead letters", |client| {
-            if self.filter == DeadLetterFilter::default() {
-                return client.run(&commands::xlen(self.keys().0));
+            let (key, last) = (self.keys().0, self.filter.last);
+            if self.filter
+                == (DeadLetterFilter {
+                    last,
+                    ..DeadLetterFilter::default()
+                })
+            {
+                let n = client.run(&commands::xlen(&key))?;
+                if last.is_none() || client.run(&commands::last_id(key))? <= last {
+                    return Ok(n);
+                }
             }
             let (mut cursor, mut n) = (self.cursor(None), 0);
             while cursor.next(client)?.is_some() {
@@ -455,6 +482,9 @@ impl DeadLetters {
     /// # Errors
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
+    ///
+    /// A replay to the consumer returns [`ErrorKind::NotFound`] if the consumer was deleted. [`Admin::skip`] withdraws
+    /// a replay.
     ///
     /// A replay to the topic returns [`ErrorKind::TopicFull`] if the partition is full. With
     /// `when_full = "drop_oldest"`, it returns [`ErrorKind::Argument`] once a consumer's backlog has

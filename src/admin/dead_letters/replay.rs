@@ -193,6 +193,7 @@ impl DeadLetters {
                 (topic_fields(letter), stream)
             }
             ReplayTo::ThisConsumer => {
+                self.operation.require_registered(client)?;
                 let stream = keys.retries(client.topic, self.operation.consumer());
                 (retry_fields(letter), stream)
             }

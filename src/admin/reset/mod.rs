@@ -6,7 +6,7 @@
 mod group;
 mod preview;
 
-use std::time::SystemTime;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use self::group::PendingPolicy;
 pub use self::preview::{PartitionPreview, ResetPreview};
@@ -78,6 +78,7 @@ impl Admin {
             count_limit: DEFAULT_COUNT_LIMIT,
             create: false,
             pending: None,
+            limits: BTreeMap::new(),
         }
     }
 }
@@ -92,7 +93,7 @@ impl Admin {
 ///
 /// let streams = Streams::connect("redis://127.0.0.1:6379")?;
 /// let yesterday = ResetTo::Date(SystemTime::now() - Duration::from_secs(24 * 3600));
-/// let reset = streams.admin().reset("orders", "billing", yesterday).partition(3);
+/// let reset = streams.admin().reset("orders", "billing", yesterday).partition(3).repeat();
 /// let preview = reset.preview()?;
 /// println!("{preview}");
 /// if !preview.any_target_trimmed() {
@@ -121,6 +122,8 @@ pub struct Reset {
     count_limit: u64,
     create: bool,
     pending: Option<PendingPolicy>,
+    /// The highest target of each partition.
+    limits: BTreeMap<u32, StreamId>,
 }
 
 struct PartitionReset {
@@ -169,8 +172,26 @@ impl Reset {
         self
     }
 
-    /// Applies the reset even if it skips or drops unprocessed messages, or if an instance owns a partition.
-    /// The owner applies the reset without restarting.
+    /// Applies the reset even if it skips or drops unprocessed messages.
+    pub fn discard(mut self) -> Self {
+        self.operation.discard = true;
+        self
+    }
+
+    /// Applies the reset even if it rewinds over processed messages.
+    pub fn repeat(mut self) -> Self {
+        self.operation.repeat = true;
+        self
+    }
+
+    /// Moves no partition beyond its target in `preview`, so that messages that have arrived since are not skipped.
+    pub fn limit_to(mut self, preview: &ResetPreview) -> Self {
+        self.limits = (preview.partitions.iter().map(|p| (p.partition, p.target))).collect();
+        self
+    }
+
+    /// Applies the reset even if an instance owns a partition. The owner applies it without restarting, and repeats
+    /// the messages after the target that it has processed since its last commit.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
@@ -215,6 +236,16 @@ impl Reset {
         })
     }
 
+    /// Makes the checks of [`apply`](Self::apply), without applying the reset. Blocks for at most the timeout.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`] if the reset needs [`force`](Self::force),
+    /// [`discard`](Self::discard), [`repeat`](Self::repeat) or a choice for pending messages.
+    pub fn check(&self) -> Result<()> {
+        self.run("reset", |client| self.plan_checked(client).map(drop))
+    }
+
     /// Applies the reset and returns the new position of each affected partition.
     ///
     /// Positions are reset atomically. Consumer groups are reset one partition at a time, and an
@@ -222,23 +253,12 @@ impl Reset {
     ///
     /// # Errors
     ///
-    /// Same as [`preview`](Self::preview). Unless forced, returns [`ErrorKind::Argument`] if a
-    /// partition has an owner or unprocessed messages would be discarded. Safe to retry.
+    /// Same as [`check`](Self::check). Safe to retry.
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
         let operation = &self.operation;
         self.run("reset", |client| {
-            let (mut resets, is_new) = self.plan(client)?;
-            for reset in resets.iter().filter(|p| p.pending.is_some()) {
-                require_own_group(client, operation, &reset.key)?;
-            }
-            if !self.operation.force {
-                self.require_no_owners(&resets)?;
-                if !is_new {
-                    self.refuse_discarding(client, &resets)?;
-                }
-            }
+            let (mut resets, is_new) = self.plan_checked(client)?;
             if resets.iter().any(|p| p.pending.is_some()) {
-                self.require_pending_policy(&resets)?;
                 let moved = self.reset_groups(client, &resets)?;
                 resets.truncate(moved);
             } else if client.context.report_progress(0) {
@@ -322,7 +342,8 @@ impl Reset {
                 }),
                 owner: owner.map(|owner| owner.as_str().into()),
                 pending,
-                target: target(self.to, &stream),
+                target: target(self.to, &stream)
+                    .min(*self.limits.get(&partition).unwrap_or(&StreamId::MAX)),
                 stream,
             });
         }
@@ -354,32 +375,42 @@ impl Reset {
         Err(Error::new(ErrorKind::NotFound, "reset", message))
     }
 
-    /// Fails if the reset skips undelivered messages, or drops pending ones that it does not redeliver.
-    fn refuse_discarding(
-        &self,
-        client: &mut TopicClient<'_>,
-        resets: &[PartitionReset],
-    ) -> Result<()> {
-        let (topic, consumer) = (client.topic, self.operation.consumer());
-        for reset in resets {
-            let partition = reset.partition;
+    /// Like [`plan`](Self::plan), but fails if the reset has an effect that was not allowed.
+    fn plan_checked(&self, client: &mut TopicClient<'_>) -> Result<(Vec<PartitionReset>, bool)> {
+        let (resets, is_new) = self.plan(client)?;
+        let (mut owners, mut discarded, mut repeated) = (Vec::new(), Vec::new(), Vec::new());
+        for reset in resets.iter().filter(|_| !is_new) {
             let (key, current, target) = (&reset.key, reset.baseline, reset.target);
-            let skips =
-                current < target && client.has_entry_between(key, (current, target.next()))?;
-            let summary = commands::xpending_summary(key, consumer);
+            if reset.pending.is_some() {
+                require_own_group(client, &self.operation, key)?;
+            }
+            owners.extend(reset.owner.clone().filter(|owner| !owners.contains(owner)));
+            let between = (current.min(target), current.max(target).next());
+            let has_entries = current != target && client.has_entry_between(key, between)?;
+            let summary = commands::xpending_summary(key, self.operation.consumer());
             let drops = self.pending == Some(PendingPolicy::Drop)
                 && reset.pending > Some(0)
                 && client.run(&summary)?.first.is_some_and(|id| id <= target);
-            if skips || drops {
-                let message = format!(
-                    "the reset would discard unprocessed messages (topic={topic} \
-                     partition={partition} consumer={consumer}); nothing was changed, force it \
-                     (--force) to proceed"
-                );
-                return Err(Error::new(ErrorKind::Argument, "reset", message));
+            if drops || has_entries && current < target {
+                discarded.push(reset.partition);
+            }
+            let finished = client.processed(self.operation.consumer(), reset.partition)?;
+            let rewinds = has_entries && target < current && reset.current == Some(current);
+            if rewinds || finished.ends_after(target) {
+                repeated.push(reset.partition);
             }
         }
-        Ok(())
+        let describe = |kind, partitions: Vec<u32>| {
+            (!partitions.is_empty())
+                .then(|| format!("{kind} messages in partitions {partitions:?}"))
+        };
+        let (discarded, repeated) = (
+            describe("unprocessed", discarded),
+            describe("processed", repeated),
+        );
+        (self.operation).check([&owners, discarded.as_slice(), repeated.as_slice()])?;
+        self.require_pending_policy(&resets)?;
+        Ok((resets, is_new))
     }
 
     fn preview_of(
@@ -407,24 +438,6 @@ impl Reset {
             pending: reset.pending,
             owner: reset.owner,
         })
-    }
-
-    fn require_no_owners(&self, resets: &[PartitionReset]) -> Result<()> {
-        let operation = &self.operation;
-        let describe = |p: &PartitionReset| {
-            let owner = p.owner.as_ref()?;
-            Some(format!("partition {} is owned by {owner}", p.partition))
-        };
-        let owned: Vec<_> = resets.iter().filter_map(describe).collect();
-        if owned.is_empty() {
-            return Ok(());
-        }
-        let message = format!(
-            "consumer is running: {} ({operation}); stop it and retry after its leases expire, or \
-             force the reset (--force) while it runs",
-            owned.join(", ")
-        );
-        Err(Error::new(ErrorKind::Argument, "reset", message))
     }
 
     fn require_pending_policy(&self, resets: &[PartitionReset]) -> Result<()> {

@@ -119,8 +119,8 @@ impl AlterTopic {
     }
 
     /// Applies the change even if it deletes messages that a consumer has not processed.
-    pub fn force(mut self) -> Self {
-        self.operation.force = true;
+    pub fn discard(mut self) -> Self {
+        self.operation.discard = true;
         self
     }
 
@@ -135,25 +135,29 @@ impl AlterTopic {
         self.run(|client, records| self.count(client, records))
     }
 
+    /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if the change needs [`discard`](Self::discard).
+    pub fn check(&self, preview: &AlterPreview) -> Result<()> {
+        let n = preview.unprocessed;
+        let discarded = (n > 0).then(|| format!("{n} unprocessed messages"));
+        self.operation.check([&[], discarded.as_slice(), &[]])
+    }
+
     /// Records the new limits and trims the partitions to a new length limit. Returns the number of messages
     /// this call deleted. Blocks for at most the timeout.
     ///
     /// # Errors
     ///
     /// As for [`preview`](Self::preview), and [`ErrorKind::Argument`] if unprocessed messages would be deleted
-    /// without [`force`](Self::force). The call is safe to repeat.
+    /// without [`discard`](Self::discard). The call is safe to repeat.
     pub fn apply(&self) -> Result<u64> {
         self.run(|client, [stored, changes]| {
             let topic = client.topic;
             let preview = self.count(client, [stored, changes])?;
-            if preview.unprocessed > 0 && !self.operation.force {
-                let message = format!(
-                    "the new limits would delete unprocessed messages (topic={topic} \
-                     unprocessed={}); let the consumers catch up, or force the change (--force)",
-                    preview.unprocessed
-                );
-                return Err(Error::new(ErrorKind::Argument, OPERATION, message));
-            }
+            self.check(&preview)?;
             // A timestamp keeps increasing even if the metadata was lost in between.
             let version = Some(client.run(&commands::time())?).max(stored.version.map(|v| v + 1));
             let fields = RetentionRecord { version, ..changes }.fields();
@@ -172,10 +176,10 @@ impl AlterTopic {
                 return self.trim_processed(client, &after);
             }
             // The check above has passed, but consumers may have fallen behind since.
-            let Operation { admin, force, .. } = &self.operation;
+            let Operation { admin, discard, .. } = &self.operation;
             let admin = admin.timeout(client.timeout());
             let trim = admin.trim(topic, TrimTo::Length(after.max_len));
-            let trim = if *force { trim.force() } else { trim };
+            let trim = if *discard { trim.discard() } else { trim };
             let partitions = trim.apply()?;
             Ok(partitions.iter().map(|p| p.trimmed).sum())
         })
@@ -198,7 +202,7 @@ impl AlterTopic {
     ) -> Result<u64> {
         let trim = (self.operation.admin).trim(client.topic, TrimTo::Length(limits.max_len));
         let mut deleted = 0;
-        for plan in trim.plan(client, "; increase the timeout")? {
+        for plan in trim.plan(client)? {
             let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
             let (stream, timeout) = (
                 (plan.stream.as_bytes(), plan.info.is_packed),
@@ -256,7 +260,7 @@ impl AlterTopic {
         let (mut deleted, mut unprocessed, mut exact) = (0, 0, true);
         let to = TrimTo::Length(after.max_len);
         let trim = self.operation.admin.trim(client.topic, to);
-        let plans = trim.plan(client, "; increase the timeout")?;
+        let plans = trim.plan(client)?;
         let now = client.run(&commands::time())?;
         let (keys, until) = (client.keys, Deadline::after(client.timeout() / 2));
         for plan in plans {

@@ -11,7 +11,7 @@ use crate::{
         Admin,
         client::{StoredLayout, TopicClient},
         members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
-        operation::Operation,
+        operation::{Operation, write_warnings},
         unprocessed,
     },
     commands::{self, StreamInfo},
@@ -84,9 +84,13 @@ pub struct DeletePreview {
     /// Active consumers, as `consumer: member`. They prevent deletion unless
     /// [`force`](DeleteTopic::force) is set.
     pub alive: Vec<String>,
-    /// Describes the unprocessed messages that would be deleted. Any of them requires [`force`](DeleteTopic::force).
+    /// Describes the unprocessed messages that would be deleted. Any of them requires
+    /// [`discard`](DeleteTopic::discard).
     /// In a topic without consumers, every message is unprocessed.
     pub unprocessed: Vec<String>,
+    /// Describes the messages of existing streams, which are kept and run again if an ordered consumer restarts. Any of
+    /// them requires [`repeat`](DeleteTopic::repeat).
+    pub repeated: Vec<String>,
 }
 
 impl DeletePreview {
@@ -111,13 +115,7 @@ impl fmt::Display for DeletePreview {
         for (kind, n) in &self.kept {
             write!(f, "\n  kept: {}  {n}", Escaped(kind))?;
         }
-        for message in &self.unprocessed {
-            write!(f, "\nWarning: discards {}", Escaped(message))?;
-        }
-        for member in &self.alive {
-            write!(f, "\nWarning: in use by {}", Escaped(member))?;
-        }
-        Ok(())
+        write_warnings(f, [&self.alive, &self.unprocessed, &self.repeated])
     }
 }
 
@@ -128,8 +126,19 @@ impl DeleteTopic {
         self
     }
 
-    /// Deletes the topic even if it is in use or has [unprocessed](DeletePreview::unprocessed) messages.
-    /// Running consumers then recreate the topic or fail.
+    /// Deletes the topic even if it has [unprocessed](DeletePreview::unprocessed) messages.
+    pub fn discard(mut self) -> Self {
+        self.operation.discard = true;
+        self
+    }
+
+    /// Deletes the topic even if a restart of a consumer would [repeat](DeletePreview::repeated) messages.
+    pub fn repeat(mut self) -> Self {
+        self.operation.repeat = true;
+        self
+    }
+
+    /// Deletes the topic even if it is in use. Running consumers then recreate the topic or fail.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
@@ -149,14 +158,23 @@ impl DeleteTopic {
         })
     }
 
+    /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
+    /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
+    pub fn check(&self, preview: &DeletePreview) -> Result<()> {
+        (self.operation).check([&preview.alive, &preview.unprocessed, &preview.repeated])
+    }
+
     /// Deletes the topic and returns the number of deleted keys.
     ///
     /// Blocks about twice as long as [`preview`](Self::preview).
     ///
     /// # Errors
     ///
-    /// Same as [`preview`](Self::preview). Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the topic is in use or
-    /// has unprocessed messages, unless [forced](Self::force). Some keys may already be deleted
+    /// Same as [`preview`](Self::preview) and [`check`](Self::check). Some keys may already be deleted
     /// after an error. Safe to retry.
     pub fn apply(&self) -> Result<u64> {
         self.operation.run(OPERATION, |client| self.delete(client))
@@ -165,9 +183,7 @@ impl DeleteTopic {
     fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
         let (topic, layout) = (client.topic, client.layout()?);
         let found = self.inspect(client, &layout)?;
-        let alive = found.alive.join(", ");
-        let in_use = (!alive.is_empty()).then(|| format!("topic {topic:?} is in use by {alive}"));
-        unprocessed::check_deletable(&self.operation, in_use, &found.unprocessed)?;
+        self.check(&found)?;
         let n = self.delete_keys(client, &layout)?;
         log::warn!(
             "topic deleted on request (event=admin_change topic={topic} keys={n} entries={})",
@@ -232,9 +248,14 @@ impl DeleteTopic {
                 .collect(),
             alive: Vec::new(),
             unprocessed: Vec::new(),
+            repeated: Vec::new(),
         };
+        if layout.has_existing_streams() && key_counts.contains_key(&KeyKind::Positions) {
+            let text = "the processed messages of the existing streams if a consumer starts again";
+            preview.repeated.push(text.into());
+        }
         match self.find_usage(client, layout, [&with_leases, &with_failures], &mut preview) {
-            // A corrupt key must not prevent a forced deletion.
+            // A corrupt key must not prevent the deletion.
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::WrongType) => {
                 preview
                     .unprocessed
@@ -431,6 +452,7 @@ mod tests {
             kept: vec![("d:{T}:C".into(), 1)],
             alive: vec!["billing: 1b3a|svc-0".into()],
             unprocessed: Vec::new(),
+            repeated: Vec::new(),
         };
         assert_eq!(
             preview.to_string(),

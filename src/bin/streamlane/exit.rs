@@ -60,9 +60,9 @@ impl CliError {
     }
 
     /// The command would discard unprocessed messages.
-    pub(crate) fn needs_force(message: impl fmt::Display) -> Self {
+    pub(crate) fn needs_discard(message: impl fmt::Display) -> Self {
         Self::failed(format!(
-            "this would discard {message}; nothing was changed, pass --force to proceed"
+            "nothing was changed, because this would discard {message} (needs --discard)"
         ))
     }
 

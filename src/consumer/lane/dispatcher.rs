@@ -30,6 +30,7 @@ use super::{
     tracker::{CallPlan, Tracker, poll_signals, retry},
 };
 use crate::{
+    commands,
     config::{Commit, OnError},
     error::{Error, ErrorKind, Outcome},
     handler::{Action, FailedCall, Failure, FailureDecision, HandlerResult, NextAction, decide},
@@ -37,6 +38,7 @@ use crate::{
     metrics::{Cause, DURATION_BOUNDS, ErrorAction, Fault, LaneCounter, LaneState},
     net::STOP,
     runtime::{BlockBackoff, clock, log, unwind},
+    topic::SkipRequest,
     wire::{DeadLetterReason, MAX_FIELDS, StreamId},
 };
 
@@ -267,9 +269,25 @@ impl Dispatcher {
         let mut start = 0;
         while start < total {
             let (admission, now_ms) = self.prepare(tracker, io, batch, control, start)?;
-            let plan = tracker.plan_call(settings, start);
+            let mut plan = tracker.plan_call(settings, start);
             if !self.select_partition(control, plan) {
                 return Ok(());
+            }
+            if control.resources().skips.has_any() {
+                let records = &batch.records()[start..];
+                let records = if self.takes_batches() {
+                    records
+                } else {
+                    &records[..1]
+                };
+                match find_skipped(control, plan, records) {
+                    Some(0) => {
+                        start += self.skip(tracker, io, batch, control, start)?;
+                        continue;
+                    }
+                    Some(before) => plan.max_messages = plan.max_messages.min(before),
+                    None => {}
+                }
             }
             let lock = self.partition_lock.clone();
             let (guard, now_ms) = match &lock {
@@ -687,7 +705,8 @@ impl Dispatcher {
                 let id = batch.records()[start.min(batch.records().len() - 1)].id;
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
                     tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
-                    tracker.wait_for_retry(control, delay)?;
+                    let is_skipped = || find_skipped(control, plan, failed.1).is_some();
+                    tracker.wait_for_retry(control, delay, &is_skipped)?;
                 }
                 return Ok(start);
             }
@@ -730,8 +749,51 @@ impl Dispatcher {
                 log.report_dead_letter(control, batch.bytes(), &message, stored, attempt);
             }
         }
+        let is_skipped = failures.reason == DeadLetterReason::Operator;
         self.reset_attempts(control);
-        advance(tracker, io, batch, control, range.end)
+        advance(tracker, io, batch, control, range.end)?;
+        if is_skipped {
+            // A remaining request would also apply to a replay of the dead letter.
+            let field = skip_request(tracker, batch, control, range.start).field();
+            let delete = commands::hdel(&control.env().keys.pauses, field);
+            retry(tracker, io, control, |_, io| {
+                delete.run(io.connection("skip")?, control.env().timeout)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Dead-letters the message at `index` if its skip request is still stored. Returns the number of skipped messages.
+    #[cold]
+    fn skip(
+        &mut self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        index: usize,
+    ) -> Step<usize> {
+        self.timer.stop(control.stats(), index);
+        let (key, timeout) = (&control.env().keys.pauses, control.env().timeout);
+        let request = skip_request(tracker, batch, control, index);
+        let is_stored = retry(tracker, io, control, |_, io| {
+            request.is_stored(key).run(io.connection("skip")?, timeout)
+        })?;
+        control.resources().skips.remove(request);
+        if is_stored {
+            let failures = FailureSummary {
+                attempts: self.attempts.policy_retries,
+                is_deferred: false,
+                deliveries: self.attempts.calls,
+                since: self.attempts.failed_since.unwrap_or_else(clock::now),
+                until: clock::now(),
+                error: "skipped by an operator".into(),
+                reason: DeadLetterReason::Operator,
+            };
+            let range = index..index + 1;
+            self.reject(tracker, io, batch, control, range, (failures, None))?;
+        }
+        Ok(is_stored.into())
     }
 
     /// Returns the action for a failure, or `None` if the error policy decides.
@@ -841,6 +903,25 @@ impl Dispatcher {
         }
         mem::take(&mut self.attempts)
     }
+}
+
+fn skip_request(
+    tracker: &impl Tracker,
+    batch: &FetchedBatch,
+    control: &Control,
+    index: usize,
+) -> SkipRequest {
+    let plan = tracker.plan_call(control.settings(), index);
+    SkipRequest {
+        partition: plan.partition.unwrap_or(control.partition()),
+        id: batch.records()[index].id,
+    }
+}
+
+/// Returns the index of the first of `records` that an operator has asked to skip.
+fn find_skipped(control: &Control, plan: CallPlan, records: &[IndexEntry]) -> Option<usize> {
+    let partition = plan.partition.unwrap_or(control.partition());
+    control.resources().skips.find(partition, records)
 }
 
 /// Calls a transactional handler for the messages of `range`. See [`Tracker::transact`].

@@ -44,6 +44,7 @@ mod retry_metadata;
 mod run_loop;
 mod semaphore;
 mod signals;
+mod skips;
 mod span;
 mod spec;
 mod tokens;

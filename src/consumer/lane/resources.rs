@@ -12,6 +12,7 @@ use super::{
     partition_lock::PartitionLocks,
     rebalance_hooks::{RebalanceHooks, RebalanceNotifier},
     semaphore::Semaphore,
+    skips::Skips,
     span::traced,
 };
 use crate::{
@@ -57,6 +58,7 @@ pub(crate) struct LaneResources {
     /// By partition, so that a successful retry can end the run of its partition.
     pub(crate) failure_runs: Mutex<BTreeMap<u32, Arc<FailureRun>>>,
     pub(crate) isolation: Arc<IsolationLock>,
+    pub(crate) skips: Skips,
     pub(crate) arenas: ArenaPool,
     pub(crate) histories: Arc<ReadHistories>,
     /// The consumers to stop after a failure if there is no `on_fail` hook.
@@ -83,6 +85,7 @@ impl LaneResources {
             partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
             failure_runs: Mutex::default(),
             isolation: Arc::clone(&context.isolation),
+            skips: Skips::default(),
             arenas: ArenaPool::new(env.arena_bytes()),
             histories,
             consumers: Arc::clone(&context.consumers),

@@ -7,6 +7,7 @@ use super::{
     control::{Control, Step},
     dead_letter::{FailedMessage, StoredDeadLetter},
     io::LaneIo,
+    signals::INTERRUPTS,
 };
 use crate::{
     config::ResolvedSettings,
@@ -15,7 +16,11 @@ use crate::{
     message::IndexEntry,
     metrics::LaneState,
     outbox::TransactionBackend,
+    runtime::clock,
 };
+
+/// How often a wait for a retry checks for a skip request.
+const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Calls a transactional handler for one message.
 pub(crate) type TransactionCall<'a> =
@@ -77,9 +82,20 @@ pub(crate) trait Tracker {
     /// Observes the error policy's decision for the `failed` messages, before it is applied.
     fn on_failure(&mut self, _failed: &[IndexEntry], _: &Failure, _: NextAction) {}
 
-    /// Waits before an in-place retry, or interrupts the delivery to resume it later.
-    fn wait_for_retry(&mut self, control: &Control, delay: Duration) -> Step {
-        control.sleep(delay);
+    /// Waits before an in-place retry or until `is_skipped`, or interrupts the delivery to resume it later.
+    fn wait_for_retry(
+        &mut self,
+        control: &Control,
+        delay: Duration,
+        is_skipped: &dyn Fn() -> bool,
+    ) -> Step {
+        let end = clock::after(delay);
+        loop {
+            control.sleep(clock::until(end).min(SKIP_POLL_INTERVAL));
+            if clock::now() >= end || control.has_signal(INTERRUPTS) || is_skipped() {
+                break;
+            }
+        }
         Ok(())
     }
 

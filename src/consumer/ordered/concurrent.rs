@@ -207,6 +207,10 @@ impl WindowSender {
     /// Offers the messages that are ready, and passes the workers' progress to the committer.
     pub(super) fn advance(&self, control: &Control, committer: &mut Committer) {
         let shared = &mut *self.shared.lock();
+        let skips = &control.resources().skips;
+        if skips.has_any() {
+            (shared.window).end_delays(|r| skips.find(control.partition(), &[r]).is_some());
+        }
         shared.offer(&self.workers.lane, control);
         let is_valid = !shared.has_expired && control.resources().fence.is_valid_strict();
         if !is_valid || control.has_signal(RESET | LOST) {
@@ -395,7 +399,7 @@ impl Tracker for KeyedTask {
         Ok(())
     }
 
-    fn wait_for_retry(&mut self, _: &Control, delay: Duration) -> Step {
+    fn wait_for_retry(&mut self, _: &Control, delay: Duration, _: &dyn Fn() -> bool) -> Step {
         Err(Interruption::RetryAfter(delay))
     }
 

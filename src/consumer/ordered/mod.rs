@@ -30,6 +30,7 @@ mod window;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
+    processed::ProcessedRanges,
     replays::has_replay,
     start::Positions,
     store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},

@@ -21,7 +21,7 @@ pub(crate) struct ProcessedRanges {
 
 impl ProcessedRanges {
     /// Returns `None` unless `stored` is valid and starts with the value of the `position`.
-    pub(super) fn parse(stored: &[u8], position: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(stored: &[u8], position: &[u8]) -> Option<Self> {
         let text = str::from_utf8(stored.strip_prefix(position)?).ok()?;
         let words: Vec<_> = text.strip_prefix(' ')?.split(' ').collect();
         let id = |word: &str| StreamId::parse(word.as_bytes());
@@ -31,7 +31,12 @@ impl ProcessedRanges {
         Some(Self { anchor, ranges })
     }
 
-    pub(super) fn contains(&self, id: StreamId) -> bool {
+    /// Returns `true` if any range extends beyond `id`.
+    pub(crate) fn ends_after(&self, id: StreamId) -> bool {
+        self.ranges.last().is_some_and(|(_, through)| *through > id)
+    }
+
+    pub(crate) fn contains(&self, id: StreamId) -> bool {
         let at = self.ranges.partition_point(|(_, through)| *through < id);
         id <= self.anchor.0 && self.ranges.get(at).is_some_and(|(after, _)| *after < id)
     }

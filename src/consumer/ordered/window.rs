@@ -175,6 +175,16 @@ impl Window {
         }
     }
 
+    /// Makes the selected returned messages ready at once.
+    pub(super) fn end_delays(&mut self, is_selected: impl Fn(IndexEntry) -> bool) {
+        self.delayed.retain(|Reverse((_, sequence))| {
+            let found = self.slots.binary_search_by_key(sequence, |s| s.sequence);
+            let is_selected = found.is_ok_and(|at| is_selected(self.slots[at].record));
+            self.ready.extend(is_selected.then_some(Reverse(*sequence)));
+            !is_selected
+        });
+    }
+
     /// Marks a message as processed, which releases its key.
     pub(super) fn finish(&mut self, sequence: u64) {
         let Some(slot) = self.slot(sequence) else {

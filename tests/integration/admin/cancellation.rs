@@ -112,7 +112,7 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         let admin = progress.cancelling_at(&admin, at);
         let done = admin
             .trim("off-topic", TrimTo::Length(1000))
-            .force()
+            .discard()
             .apply();
         let done = done.unwrap().into_iter();
         let done: Vec<_> = done.map(|p| (p.partition, p.trimmed)).collect();
@@ -136,7 +136,7 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         progress
             .cancelling_at(&admin, at)
             .delete("off-topic")
-            .force()
+            .discard()
             .apply()
     };
     let deleted = delete(100).unwrap();
@@ -166,6 +166,7 @@ fn reset_stops_when_cancelled() {
         let reset = admin
             .reset("off-reset", consumer, ResetTo::End)
             .create()
+            .discard()
             .force();
         let moved = reset.drop_pending().apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
@@ -188,10 +189,19 @@ fn reset_stops_when_cancelled() {
         .drain(WAIT_TIMEOUT)
         .unwrap();
     let start = admin.reset("off-reset", "queue", ResetTo::Start);
-    start.force().drop_pending().apply().unwrap();
+    start
+        .discard()
+        .repeat()
+        .force()
+        .drop_pending()
+        .apply()
+        .unwrap();
     let admin = progress.cancelling_at(&admin, 2);
     progress.0.lock().clear();
-    let end = admin.reset("off-reset", "queue", ResetTo::End).force();
+    let end = admin
+        .reset("off-reset", "queue", ResetTo::End)
+        .discard()
+        .force();
     let moved = end.drop_pending().apply().unwrap();
     assert_eq!(moved.len(), 2);
     assert_eq!(progress.take(), [0, 1, 2]);

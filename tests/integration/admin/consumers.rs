@@ -147,7 +147,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     );
     let e = forget().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
-    for part in ["active members: ", "topic=gone consumer=leaves"] {
+    for part in ["affect the running ", "1 pending messages", "topic=gone"] {
         assert!(e.to_string().contains(part), "{e}");
     }
     drop(consumer);
@@ -158,7 +158,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let found = forget().preview().unwrap();
     assert!(found.registered && found.groups == [0], "{found}");
     assert_eq!(forget().apply().unwrap_err().kind(), ErrorKind::Argument);
-    let done = forget().force().apply().unwrap();
+    let done = forget().discard().repeat().apply().unwrap();
     assert_eq!(done, found);
     let left: Vec<_> = keys(&server, "gone")
         .into_iter()
@@ -174,7 +174,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         command_int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]),
         0
     );
-    let letters = forget().with_dead_letters().force().apply().unwrap();
+    let letters = forget().with_dead_letters().discard().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
     assert!(forget().preview().unwrap().is_empty());
     assert_eq!(
@@ -186,7 +186,11 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let others = keys(&server, "gone");
     assert!(others.contains(&"re:p:{gone}:stays".into()), "{others:?}");
     assert!(before.iter().all(|k| others.contains(k)));
-    admin.delete_consumer("gone", "stays").apply().unwrap();
+    admin
+        .delete_consumer("gone", "stays")
+        .repeat()
+        .apply()
+        .unwrap();
     let after: Vec<_> = keys(&server, "gone")
         .into_iter()
         .filter(|k| !k.contains("{gone}:mover"))
@@ -222,11 +226,12 @@ fn recently_active_external_group_counts_as_live() {
         .unwrap_err();
     assert!(
         e.to_string()
-            .contains("active members: m (topic=tongue consumer=theirs)"),
+            .contains("affect the running m (needs --force)"),
         "{e}"
     );
     let done = admin
         .delete_consumer("tongue", "theirs")
+        .discard()
         .force()
         .apply()
         .unwrap();
@@ -247,6 +252,8 @@ fn deleting_consumer_unblocks_retention() {
     let done = streams
         .admin()
         .delete_consumer("freed", "dead")
+        .discard()
+        .repeat()
         .apply()
         .unwrap();
     assert_eq!(done.keys, ["re:p:{freed}:dead"]);

@@ -114,7 +114,7 @@ fn reset_to_date_previews_and_replays_entries() {
         "a preview must not write"
     );
 
-    assert_eq!(reset.apply().unwrap(), [(0, id(30).before())]);
+    assert_eq!(reset.repeat().apply().unwrap(), [(0, id(30).before())]);
     assert_eq!(
         warned("consumer reset requested (event=admin_change topic=dated consumer=c ").len(),
         1
@@ -138,7 +138,7 @@ fn reset_writes_redis_events_format() {
     let admin = streams.admin();
     let one = admin
         .reset("written", "c", ResetTo::End)
-        .force()
+        .discard()
         .partition(1);
     assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
     let now = fields(&server, &positions_key("written"));
@@ -162,7 +162,11 @@ fn reset_writes_redis_events_format() {
         ]
     );
 
-    let all = admin.reset("written", "c", ResetTo::Start).apply().unwrap();
+    let all = admin
+        .reset("written", "c", ResetTo::Start)
+        .repeat()
+        .apply()
+        .unwrap();
     assert_eq!(all, [0, 1, 2].map(|p| (p, StreamId::MIN)));
     let now = fields(&server, &positions_key("written"));
     assert_eq!(now.len(), 6, "{now:?}");
@@ -370,12 +374,7 @@ fn reset_of_owned_partition_requires_force() {
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied)
     );
-    for text in [
-        "topic=owned consumer=c",
-        "force the reset",
-        "partition 1 is owned by",
-        owner,
-    ] {
+    for text in ["topic=owned", "--force", owner] {
         assert!(e.to_string().contains(text), "{e}");
     }
     assert_eq!(
@@ -426,7 +425,11 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
             })
             .start()
             .unwrap();
-        let reset = streams.admin().reset(topic, "c", ResetTo::Start).force();
+        let reset = streams
+            .admin()
+            .reset(topic, "c", ResetTo::Start)
+            .repeat()
+            .force();
         for round in 0..10 {
             // Some resets arrive mid-stream and some at the end.
             seen.wait_for((round + 1) * 20);

@@ -368,7 +368,7 @@ fn delete_removes_only_keys_of_topic() {
     let streams = populated_topic(&server, "gone");
     let admin = streams.admin();
     let all = keys(&server);
-    let delete = admin.delete("gone").force();
+    let delete = admin.delete("gone").discard();
     let preview = delete.preview().unwrap();
     assert_eq!(keys(&server), all, "a preview must not write");
     assert_eq!((preview.partitions, preview.pending), (2, 0));
@@ -417,7 +417,15 @@ fn delete_removes_only_keys_of_topic() {
     );
 
     assert_eq!(delete.apply().unwrap(), 0, "deletion is idempotent");
-    assert!(admin.delete("gone").dead_letters().force().apply().unwrap() >= 2);
+    assert!(
+        admin
+            .delete("gone")
+            .dead_letters()
+            .discard()
+            .apply()
+            .unwrap()
+            >= 2
+    );
     stays.retain(|key| !key.starts_with("re:d:{gone}:"));
     assert_eq!(keys(&server), stays);
     drop(other);
@@ -469,7 +477,7 @@ fn deleting_topic_with_live_consumers_requires_force() {
     assert_eq!(preview.alive, ["foreign: m1"]);
     assert_eq!(preview.pending, 1);
     operator.delete("in-use").apply().unwrap_err();
-    let n = operator.delete("in-use").force().apply().unwrap();
+    let n = operator.delete("in-use").discard().force().apply().unwrap();
     assert_eq!(n, preview.keys());
     assert_eq!(keys(&server).len(), 0);
 }
@@ -507,7 +515,7 @@ fn delete_removes_keys_of_non_colocated_partitions() {
         admin.delete("a:part").apply().unwrap_err().kind(),
         ErrorKind::Argument
     );
-    assert_eq!(admin.delete("a:part").force().apply().unwrap(), 16);
+    assert_eq!(admin.delete("a:part").discard().apply().unwrap(), 16);
     let left = [
         "re:m:{art}",
         "re:s:{art}:0",

@@ -39,7 +39,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
     );
     assert_eq!(to(345).apply().unwrap_err().kind(), ErrorKind::Argument);
     assert_eq!(only(to(350).apply().unwrap()).trimmed, 0);
-    assert_eq!(only(to(345).force().apply().unwrap()), planned);
+    assert_eq!(only(to(345).discard().apply().unwrap()), planned);
     assert_eq!(first(&server, "cutlen"), old_id(5));
     // The position of an unregistered consumer.
     set_position(&server, "cutlen", "slow", 210);
@@ -63,13 +63,13 @@ fn trim_to_length_keeps_unread_unless_forced() {
     set_position(&server, "cutlen", "slow", 300);
     let done = only(to(100).apply().unwrap());
     assert_eq!((done.trimmed, done.held_by.len()), (40, 0));
-    assert_eq!(only(to(3).force().preview().unwrap()).trimmed, 97);
-    assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 97);
+    assert_eq!(only(to(3).discard().preview().unwrap()).trimmed, 97);
+    assert_eq!(only(to(3).discard().apply().unwrap()).trimmed, 97);
     assert_eq!(
         (stream_len(&server, "cutlen", 0), &*first(&server, "cutlen")),
         (3, &*old_id(347))
     );
-    assert_eq!(only(to(3).force().apply().unwrap()).trimmed, 0);
+    assert_eq!(only(to(3).discard().apply().unwrap()).trimmed, 0);
     assert_eq!(
         warned("topic trimmed on request (event=admin_change topic=cutlen count=97 ").len(),
         1
@@ -89,9 +89,9 @@ fn trim_to_age_keeps_unread_unless_forced() {
         (planned.trimmed, &planned.held_by[..]),
         (7, &["slow".into()][..])
     );
-    assert_eq!(only(to.clone().force().preview().unwrap()).trimmed, 20);
+    assert_eq!(only(to.clone().discard().preview().unwrap()).trimmed, 20);
     assert_eq!(only(to.apply().unwrap()), planned);
-    assert_eq!(only(to.force().apply().unwrap()).trimmed, 13);
+    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 13);
     assert_eq!(stream_len(&server, "cutage", 0), 5);
     let trimmed = &streams.trim_stats()[0];
     assert_eq!(trimmed.messages(TrimReason::Age), 20);
@@ -179,14 +179,18 @@ fn million_entries_are_trimmed_in_small_steps() {
         (0, &["old".into()][..])
     );
     assert!(to.apply().unwrap()[0].trimmed == 0);
-    let forget = admin.delete_consumer("million", "old").force();
+    let forget = admin
+        .delete_consumer("million", "old")
+        .discard()
+        .repeat()
+        .force();
     assert_eq!(forget.apply().unwrap().pending, 200_000);
     let to = admin.trim("million", TrimTo::Length(500_000));
     let planned = only(to.preview().unwrap());
     assert!(planned.exact && planned.trimmed == 500_000, "{planned}");
-    assert_eq!(only(to.force().apply().unwrap()).trimmed, 500_000);
+    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 500_000);
     let to = admin.trim("million", TrimTo::Age(HOUR));
-    assert_eq!(only(to.force().apply().unwrap()).trimmed, 500_000);
+    assert_eq!(only(to.discard().apply().unwrap()).trimmed, 500_000);
     // Count commands instead of timing them, to be independent of machine speed.
     let stats = client.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = |name: &str| -> u64 {

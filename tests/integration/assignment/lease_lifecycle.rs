@@ -193,7 +193,7 @@ fn reset_is_applied_only_by_partition_owner() {
     let p = b.lanes()[0];
     let reset = open(&url, "onereset", 8).admin();
     let reset = reset.reset("onereset", "c", ResetTo::Start);
-    reset.partition(p).force().apply().unwrap();
+    reset.partition(p).repeat().force().apply().unwrap();
     b.seen.wait_for(10);
     thread::sleep(2 * RENEW);
     assert_eq!((a.seen.len(), b.seen.len()), (8, 10));

@@ -431,7 +431,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
         a.seen.len() + b.seen.len() == 16
     });
 
-    let reset = admin.reset("seen", "c", ResetTo::Start);
+    let reset = admin.reset("seen", "c", ResetTo::Start).repeat();
     let e = reset.apply().unwrap_err();
     assert!(
         e.kind() == ErrorKind::Argument && e.to_string().contains("a#"),
@@ -446,7 +446,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
     // Expired leases do not block a reset.
     let dead = ["HSET", "re:o:{seen}:c", "0", "x|dead", "i:x", "x|dead"];
     server.command(&dead).unwrap();
-    let reset = admin.reset("seen", "c", ResetTo::Start);
+    let reset = admin.reset("seen", "c", ResetTo::Start).repeat();
     reset.apply().unwrap_err();
     let stop_flag = ["ZADD", "re:e:{seen}:c", "1", "0", "1", "i:x"];
     server.command(&stop_flag).unwrap();

@@ -149,7 +149,11 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     admin.ownership(topic, "c").unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
 
-    let reset = admin.reset(topic, "c", ResetTo::Start).force();
+    let reset = admin
+        .reset(topic, "c", ResetTo::Start)
+        .discard()
+        .repeat()
+        .force();
     let reset = if is_ordered {
         reset
     } else {
@@ -158,7 +162,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     reset.apply().unwrap();
     admin
         .trim(topic, TrimTo::Length(2))
-        .force()
+        .discard()
         .apply()
         .unwrap();
     start().drain(WAIT_TIMEOUT).unwrap();
@@ -174,7 +178,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     admin
         .alter(topic)
         .retention(Some(HOUR))
-        .force()
+        .discard()
         .apply()
         .unwrap();
     admin.trim_now(topic).unwrap();
@@ -182,8 +186,14 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     admin.grow("other", 64).unwrap();
     admin.adopt().unwrap();
     letters.delete_all().unwrap();
-    admin.delete_consumer(topic, "c").force().apply().unwrap();
-    admin.delete(topic).force().apply().unwrap();
+    admin
+        .delete_consumer(topic, "c")
+        .discard()
+        .repeat()
+        .force()
+        .apply()
+        .unwrap();
+    admin.delete(topic).discard().force().apply().unwrap();
     assert_nothing_denied(&server);
 }
 in_modes!(documented_rules_suffice_for_each_kind_of_client: ordered, work_queue, leased_queue);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use streamlane::{
-    admin::dead_letters::DeadLetterReason,
+    admin::{consumers::SkipState, dead_letters::DeadLetterReason},
     config::OnError,
     consumer::LaneState,
     health::{Cause, Status},
@@ -151,6 +151,65 @@ pub fn replay_stays_unprocessed_while_it_blocks_or_stops(mode: Mode) {
         assert_eq!(case.dead_letters().len(), 1);
         assert_eq!(bodies(&case.restart()), [body]);
     }
+}
+
+pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
+    let case = Case::for_replays(mode, 2);
+    let ids = case.publish(1, &["a", "deferred", "b", "unseen", "c"]);
+    let admin = case.streams.admin();
+    let skip = |n: usize| admin.skip(&case.topic, "c", 1, ids[n]);
+    let apply = |n| {
+        let state = skip(n).apply().unwrap();
+        // A busy machine can take longer than the call waits.
+        wait_until("the request to be applied", || {
+            case.redis(&format!("EXISTS re:pa:{{{}}}:c", case.topic))
+                .int()
+                == Some(0)
+        });
+        assert_ne!(state, SkipState::Passed);
+    };
+    // A request survives a stop and a resume.
+    case.redis(&format!(
+        "HSET re:pa:{{{}}}:c all 1 skip:1:{} 1",
+        case.topic, ids[3]
+    ));
+    let handler = |m: &Message<'_>| match m.body() {
+        b"deferred" if m.replay_id().is_none() => Err(LedgerDown).or_retry_after(HOUR),
+        b"deferred" => Err(LedgerDown).or_block(),
+        _ => Ok(()),
+    };
+    let instance = case.start_as("a", |b| b, handler).unwrap();
+    admin.resume(&case.topic, "c", None).unwrap();
+    wait_until("the deferral", || !case.attempts("deferred").is_empty());
+    assert_eq!(skip(1).preview().unwrap(), SkipState::Waiting);
+    apply(1);
+    let letters = case.dead_letters();
+    assert_eq!(
+        sorted(letters.iter().map(|l| l.first_id).collect()),
+        [ids[1], ids[3]]
+    );
+    assert!(
+        letters
+            .iter()
+            .all(|l| l.reason == Some(DeadLetterReason::Operator))
+    );
+    instance.wait_until_committed();
+    for n in 0..ids.len() {
+        assert_eq!(skip(n).apply().unwrap(), SkipState::Passed);
+    }
+    assert_eq!(bodies(&case.processed.all()), ["a", "b", "c"]);
+
+    // The requests do not apply to the replays, until one is withdrawn.
+    let calls = case.attempts("deferred").len();
+    dead_letter_admin(&case.streams, &case.topic)
+        .replay_all(1000)
+        .unwrap();
+    wait_until("the replay", || case.attempts("deferred").len() > calls);
+    apply(1);
+    case.processed.wait_for(4);
+    instance.finish();
+    assert_eq!(bodies(&case.processed.all()), ["a", "b", "c", "unseen"]);
+    assert_eq!((case.dead_letters().len(), case.restart().len()), (3, 0));
 }
 
 pub fn dead_letters_degrade_health_and_their_log_is_throttled(mode: Mode) {

@@ -300,7 +300,13 @@ pub fn start_from_now_skips_only_before_the_first_start(mode: Mode) {
 pub fn running_consumer_follows_a_reset(mode: Mode) {
     let case = Case::new(mode, 1);
     let reset = |to| {
-        let reset = case.streams.admin().reset(&case.topic, "c", to).force();
+        let reset = case
+            .streams
+            .admin()
+            .reset(&case.topic, "c", to)
+            .discard()
+            .repeat()
+            .force();
         let reset = if mode.is_queue() {
             reset.keep_pending()
         } else {
@@ -331,6 +337,7 @@ pub fn reset_during_a_call_is_not_undone_by_its_commit(mode: Mode) {
         .streams
         .admin()
         .reset(&case.topic, "c", ResetTo::Start)
+        .repeat()
         .force();
     let reset = if mode.is_queue() {
         reset.keep_pending()

@@ -248,6 +248,18 @@ promises! {
     outages::blocked_message_survives_more_restarts_than_max_deliveries except NEEDS_SERVER;
 }
 
+// The queues also skip a scheduled retry and a message in the retry lane.
+in_modes!(
+    skip_dead_letters_only_the_named_message_or_replay,
+    dead_letters::skip_dead_letters_only_the_named_message_or_replay,
+    ordered,
+    keyed,
+    pool,
+    leased_queue,
+    transactional,
+    packed_batch
+);
+
 /// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 mod live {
     use super::{Mode, delivery, faults, health, idle, lifecycle, outages, policies};

@@ -160,7 +160,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
         let first = recording(consumer(), &Seen::default()).start().unwrap();
         first.drain(WAIT_TIMEOUT).unwrap();
         publish_to(&streams, topic, 0, &["2", "3"]);
-        let trim = streams.admin().trim(topic, TrimTo::Length(1)).force();
+        let trim = streams.admin().trim(topic, TrimTo::Length(1)).discard();
         trim.apply().unwrap();
     }
     streams.trace_spans(Hooks(Arc::clone(&fault))).unwrap();

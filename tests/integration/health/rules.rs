@@ -604,7 +604,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     let id: StreamId = before.rsplit('=').next().unwrap().parse().unwrap();
     assert!(at < id);
     let reset = streams.admin().reset("held-up", "c", ResetTo::Id(id));
-    reset.force().apply().unwrap();
+    reset.discard().force().apply().unwrap();
     seen.wait_for(100);
     wait_until("the lost messages to be counted", || {
         (status().lost, status().missing) == (400, 0)

@@ -270,7 +270,7 @@ fn recorded_age_limit_is_enforced_without_a_setting() {
     let consumer = recording(streams.consumer("recorded").name("c"), &Seen::default());
     let _consumer = consumer.start().unwrap();
     let alter = streams.admin().alter("recorded").retention(Some(SECOND));
-    alter.force().apply().unwrap();
+    alter.discard().apply().unwrap();
     wait_for_trim("the trim", || stream_len(&server, "recorded", 0) == 0);
 }
 

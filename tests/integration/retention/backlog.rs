@@ -261,7 +261,7 @@ fn topic_without_consumers_recommends_dropping() {
         .alter(&f.topic)
         .when_full(WhenFull::DropOldest);
     assert_eq!(alter.apply().unwrap_err().kind(), ErrorKind::Argument);
-    alter.force().apply().unwrap();
+    alter.discard().apply().unwrap();
     wait_until("the publisher follows", || f.publish(0, "x").is_ok());
     f.send_batch(1000, "x").unwrap();
     assert!(f.len() <= 110);
@@ -677,14 +677,20 @@ fn lowering_a_limit_deletes_only_processed_messages() {
 }
 
 #[test]
-fn deleting_a_consumer_requires_force_if_it_would_lose_messages() {
-    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
+fn deleting_a_consumer_counts_unread_and_processed_messages() {
+    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(1000));
     let ids = f.send_batch(100, "x").unwrap();
     let delete = f.streams.admin().delete_consumer(&f.topic, "c");
-    f.commit("c", ids[49]);
+    f.commit("c", ids[39]);
     let e = delete.apply().unwrap_err().to_string();
-    assert!(e.contains("40 messages beyond max_len"), "{e}");
-    f.commit("c", ids[89]);
+    assert!(
+        e.contains("discard 60 unread") && e.contains("repeat 40 processed"),
+        "{e}"
+    );
+    delete.clone().discard().apply().unwrap_err();
+    let delete = delete.repeat();
+    delete.apply().unwrap_err();
+    f.commit("c", ids[99]);
     delete.apply().unwrap();
 }
 

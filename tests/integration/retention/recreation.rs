@@ -126,7 +126,13 @@ fn name_cannot_change_its_kind_until_the_consumer_is_deleted() {
             );
             run_command(&server, &["DEL", &format!("re:c:{{{topic}}}")]);
         }
-        streams.admin().delete_consumer(topic, "c").apply().unwrap();
+        streams
+            .admin()
+            .delete_consumer(topic, "c")
+            .discard()
+            .repeat()
+            .apply()
+            .unwrap();
         start(topic, second).unwrap();
     }
 }

@@ -120,6 +120,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     operator
         .admin()
         .reset(topic, "c", ResetTo::Start)
+        .repeat()
         .apply()
         .unwrap();
     assert_eq!(drain(builder().filter(["c"])).unwrap(), ["new"]);
@@ -127,7 +128,8 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         .admin()
         .delete(topic)
         .dead_letters()
-        .force()
+        .discard()
+        .repeat()
         .apply()
         .unwrap();
 }
@@ -214,14 +216,19 @@ fn entries_are_deleted_only_on_request() {
         assert!(e.to_string().contains("stream_keys"), "{e}");
     }
     admin.trim_now("kept").unwrap_err();
-    admin.delete_consumer("kept", "c").apply().unwrap();
+    admin
+        .delete_consumer("kept", "c")
+        .discard()
+        .repeat()
+        .apply()
+        .unwrap();
     admin.delete("kept").apply().unwrap();
     assert_eq!((length(), command_int(&server, &["DBSIZE"])), (10_500, 1));
 
     assert!(admin.create("kept", raw(&["kept"])).unwrap());
     admin
         .trim("kept", TrimTo::Length(100))
-        .force()
+        .discard()
         .apply()
         .unwrap();
     assert_eq!(length(), 100);
@@ -338,7 +345,7 @@ fn consumer_group_belongs_to_one_topic() {
         let admin = second.admin();
         let reset = admin.reset(topic, "c", ResetTo::Start).force();
         assert_refused(reset.apply(), "belongs to topic");
-        let delete = admin.delete_consumer(topic, "c").force();
+        let delete = admin.delete_consumer(topic, "c").repeat();
         assert_refused(delete.apply(), "belongs to topic");
         // An ordered consumer can have the same name.
         assert_eq!(drain(second.consumer(topic)).unwrap(), ["1", "2"]);
@@ -351,9 +358,14 @@ fn consumer_group_belongs_to_one_topic() {
         );
         assert_eq!(drain(worker(&first, "a")).unwrap(), [""; 0]);
 
-        first.admin().delete_consumer("a", "c").apply().unwrap();
+        first
+            .admin()
+            .delete_consumer("a", "c")
+            .repeat()
+            .apply()
+            .unwrap();
         assert_eq!(drain(worker(&second, topic)).unwrap(), ["1", "2"]);
-        admin.delete(topic).apply().unwrap();
+        admin.delete(topic).repeat().apply().unwrap();
         drain(worker(&first, "a")).unwrap();
     }
 }
@@ -382,6 +394,7 @@ fn consumer_group_of_another_application_is_protected() {
     check_admin_calls();
     admin
         .delete_consumer("joined", "c")
+        .repeat()
         .force()
         .apply()
         .unwrap();
@@ -418,7 +431,13 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
         trim.apply().unwrap();
         assert!(command_int(&server, &["XLEN", "cdc"]) <= 1);
 
-        second.admin().delete_consumer(topic, "c").apply().unwrap();
+        second
+            .admin()
+            .delete_consumer(topic, "c")
+            .discard()
+            .repeat()
+            .apply()
+            .unwrap();
         deleting(AckDelete::Immediate).unwrap();
         assert_refused(drain(second.consumer(topic)), "ack_delete immediate");
     }
@@ -541,7 +560,10 @@ fn calls_that_need_times_refuse_other_ids() {
         let reset = admin.reset("t", "earlyOrdered", ResetTo::Date(date));
         assert_refused(reset.force().apply(), NOT_TIMES);
         assert_refused(admin.tail("t", ResetTo::Date(date)), NOT_TIMES);
-        assert_refused(admin.trim("t", TrimTo::Age(DAY)).force().apply(), NOT_TIMES);
+        assert_refused(
+            admin.trim("t", TrimTo::Age(DAY)).discard().apply(),
+            NOT_TIMES,
+        );
         assert_refused(admin.trim_now("t"), NOT_TIMES);
         assert_refused(alter.apply(), NOT_TIMES);
         admin.alter("t").retention(None).apply().unwrap();

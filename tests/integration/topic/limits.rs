@@ -83,7 +83,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
     let newest = || admin.describe(topic).unwrap().unwrap().partitions[0].last_generated;
     for limit in [11_000, 5, 8] {
         if limit < 11_000 {
-            admin.alter(topic).max_len(limit).force().apply().unwrap();
+            admin.alter(topic).max_len(limit).discard().apply().unwrap();
             wait_until("the new limit", || {
                 publisher.publish("k", "T", "x").unwrap();
                 stream_len(&server, topic, 0) == limit.cast_signed()
@@ -235,7 +235,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
             .unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Argument);
         assert_eq!(
-            admin.alter(topic).max_len(100).force().apply().unwrap(),
+            admin.alter(topic).max_len(100).discard().apply().unwrap(),
             901
         );
         wait_until("trimming to resume", || {
@@ -368,7 +368,7 @@ fn alter_deletes_unprocessed_messages_only_when_forced() {
         (Trim::None, 30)
     );
     alter(20).apply().unwrap();
-    alter(5).force().apply().unwrap();
+    alter(5).discard().apply().unwrap();
     assert_eq!(
         (recorded(&admin, topic).trim, stream_len(&server, topic, 0)),
         (Trim::Approx, 5)

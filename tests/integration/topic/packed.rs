@@ -73,7 +73,7 @@ impl Fixture {
 
     fn reset_after(&self, id: StreamId) {
         let reset = (self.streams.admin()).reset(&self.topic, "c", ResetTo::Id(id));
-        reset.create().force().apply().unwrap();
+        reset.create().discard().repeat().force().apply().unwrap();
     }
 
     /// Returns the number of messages, and that of entries.
@@ -359,7 +359,7 @@ fn backlog_limit_and_trimming_count_messages() {
     run_command(&f.server, &["XDEL", &f.key, &ids[279].to_string()]);
     admin.trim(&f.topic, TrimTo::Length(20)).apply().unwrap();
     assert_eq!(f.lengths(), (20, 1));
-    let trimmed = admin.trim(&f.topic, TrimTo::Length(0)).force().apply();
+    let trimmed = admin.trim(&f.topic, TrimTo::Length(0)).discard().apply();
     assert_eq!((trimmed.unwrap()[0].trimmed, f.lengths()), (20, (0, 0)));
 }
 
@@ -452,7 +452,7 @@ fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
         assert_eq!(admin.backlogs(&f.topic).unwrap()[0].messages, 2, "{count}");
         f.publish(0..10, 10);
         for (keep, trimmed) in [(12, 2), (10, 2)] {
-            let trim = admin.trim(&f.topic, TrimTo::Length(keep)).force();
+            let trim = admin.trim(&f.topic, TrimTo::Length(keep)).discard();
             assert_eq!(trim.apply().unwrap()[0].trimmed, trimmed, "{count}");
         }
     }

@@ -184,7 +184,7 @@ fn every_publisher_works_across_nodes(
         entries += tail.next(SHORT).unwrap().len();
         entries == expected.len() + 4
     });
-    let reset = admin.reset(topic, "c", ResetTo::Start).force();
+    let reset = admin.reset(topic, "c", ResetTo::Start).repeat().force();
     let reset = if mode == Delivery::Ordered {
         reset
     } else {
@@ -199,9 +199,21 @@ fn every_publisher_works_across_nodes(
             .map(|n| run_command(n, &["KEYS", &pattern]).items().len())
             .sum()
     };
-    admin.delete_consumer(topic, "c").force().apply().unwrap();
+    admin
+        .delete_consumer(topic, "c")
+        .discard()
+        .repeat()
+        .force()
+        .apply()
+        .unwrap();
     assert_eq!(count_keys(format!("re:p:*{topic}*")), 0);
-    admin.delete(topic).dead_letters().force().apply().unwrap();
+    admin
+        .delete(topic)
+        .dead_letters()
+        .discard()
+        .force()
+        .apply()
+        .unwrap();
     assert_eq!(count_keys(format!("*{topic}*")), 0);
 }
 in_modes!(every_publisher_works_across_nodes: ordered, work_queue, pool, leased_queue);

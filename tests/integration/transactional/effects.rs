@@ -233,7 +233,12 @@ fn only_a_reset_or_deletion_repeats_effects() {
     assert_adds(&all);
 
     let admin = bank.streams.admin();
-    admin.delete_consumer("orders", "c").apply().unwrap();
+    admin
+        .delete_consumer("orders", "c")
+        .discard()
+        .repeat()
+        .apply()
+        .unwrap();
     assert!(!exists(&server, MARK));
     assert_adds(&all);
 
@@ -494,7 +499,7 @@ fn hash_tag_in_the_prefix_puts_all_topics_into_one_slot() {
     bank.read(&Command::new("DEL").key("app:{bank}:topics"));
     assert_eq!(admin.adopt().unwrap(), ["audit", "orders", "payments"]);
     assert_eq!(admin.consumers("orders").unwrap(), ["c"]);
-    admin.delete("orders").force().apply().unwrap();
+    admin.delete("orders").discard().force().apply().unwrap();
     let mark = Command::new("EXISTS").key("app:{bank}:hw:{orders}:c:0");
     assert_eq!(bank.read(&mark), Reply::Int(0));
 }
@@ -559,7 +564,12 @@ fn marks_that_were_recreated_while_running_are_deleted_with_the_consumer() {
     bank.assert_booked(&["a"]);
     consumer.stop();
     let admin = bank.streams.admin();
-    admin.delete_consumer("orders", "c").apply().unwrap();
+    admin
+        .delete_consumer("orders", "c")
+        .discard()
+        .repeat()
+        .apply()
+        .unwrap();
     bank.catch_up();
     bank.assert_booked(&["a", "a"]);
 }

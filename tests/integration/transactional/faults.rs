@@ -183,7 +183,9 @@ fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
         let reset = direct
             .streams
             .admin()
-            .reset("orders", "c", ResetTo::Id(ids[29]));
+            .reset("orders", "c", ResetTo::Id(ids[29]))
+            .discard()
+            .repeat();
         reset.apply().unwrap();
         direct.catch_up();
         direct.assert_booked(&[numbers(0..30), vec!["later".into(); 2]].concat());

@@ -124,7 +124,7 @@ impl Bank {
 
     fn reset(&self, to: admin::reset::ResetTo) {
         let reset = self.streams.admin().reset("orders", "c", to);
-        reset.force().apply().unwrap();
+        reset.discard().repeat().force().apply().unwrap();
     }
 
     /// Waits for `n` dead letters, and replays them.

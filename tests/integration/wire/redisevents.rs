@@ -126,6 +126,8 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
         streams
             .admin()
             .delete_consumer(topic, "peer")
+            .discard()
+            .repeat()
             .force()
             .apply()
             .unwrap();
@@ -209,7 +211,7 @@ fn streams_beyond_the_recorded_count_are_read() {
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["3", "2", "5"]);
         assert_eq!(admin.progress(topic, "c").unwrap().partitions.len(), 6);
-        let reset = admin.reset(topic, "c", ResetTo::Id(StreamId::MIN));
+        let reset = admin.reset(topic, "c", ResetTo::Id(StreamId::MIN)).repeat();
         assert_eq!(reset.preview().unwrap().partitions.len(), 6);
         let recorded = || run(server, topic, "HGET re:m:@ partitions").text();
         assert_eq!(recorded(), "2");

@@ -276,7 +276,7 @@ fn corrupt_topic_can_be_deleted() {
         let preview = delete.preview().unwrap_or_else(|e| panic!("{damage}: {e}"));
         assert!(!preview.unprocessed.is_empty(), "{damage}: {preview}");
         assert_eq!(delete.apply().unwrap_err().kind(), ErrorKind::Argument);
-        delete.force().apply().unwrap();
+        delete.discard().apply().unwrap();
         assert_eq!(run(&server, "KEYS *").items(), [], "{damage}");
     }
 }

@@ -76,6 +76,20 @@ pub(crate) struct ConfirmArgs {
     pub(crate) dry_run: bool,
 }
 
+// The effects that a command has only on request.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AllowArgs {
+    /// Allow losing unprocessed messages
+    #[arg(long)]
+    pub(crate) discard: bool,
+    /// Allow processed messages to be delivered again
+    #[arg(long)]
+    pub(crate) repeat: bool,
+    /// Proceed although a consumer is running
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
 /// Applies command-line options to a builder.
 pub(crate) trait BuilderExt: Sized {
     /// Calls `set` if the option was given.

@@ -8,8 +8,8 @@ use streamlane::admin::{
 
 use super::read_each;
 use crate::{
-    args::{BuilderExt, ConfirmArgs, GlobalArgs},
-    exit::{CliError, Exit, Result},
+    args::{AllowArgs, BuilderExt, ConfirmArgs, GlobalArgs},
+    exit::{Exit, Result},
     output::{
         Output,
         format::{format_count, format_duration, format_id, format_time, with_commas},
@@ -54,15 +54,18 @@ pub(crate) struct List {
 
 /// Delete the positions, leases and groups of an unused consumer
 ///
-///   streamlane consumers delete orders old-billing
+///   streamlane consumers delete orders old-billing --dry-run
 ///
 /// Shows a preview and prompts for confirmation. Afterwards the consumer no
-/// longer holds back retention. Deleting a running consumer requires --force.
+/// longer holds back retention, and starts as a new consumer if it runs again.
+/// Unprocessed messages require --discard, processed messages that the topic
+/// still holds --repeat, and a running consumer --force.
 ///
 /// Exits with status 1 if the consumer has no stored state.
 ///
 /// JSON output: one object with "keys", "groups" (partition numbers), "pending",
-/// "scheduled_retries", "dead_letters", "applied".
+/// "scheduled_retries", "dead_letters", the descriptions "discards" and
+/// "repeats", "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Delete {
@@ -73,9 +76,8 @@ pub(crate) struct Delete {
     /// Also delete the consumer's dead letters
     #[arg(long)]
     dead_letters: bool,
-    /// Proceed even if it is running, or if pending messages, retries or unreplayed dead letters are discarded
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    allow: AllowArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -148,7 +150,9 @@ impl Delete {
         let delete = admin
             .delete_consumer(&self.topic, &self.consumer)
             .flag(self.dead_letters, DeleteConsumer::with_dead_letters)
-            .flag(self.force, DeleteConsumer::force);
+            .flag(self.allow.discard, DeleteConsumer::discard)
+            .flag(self.allow.repeat, DeleteConsumer::repeat)
+            .flag(self.allow.force, DeleteConsumer::force);
         let preview = delete.preview()?;
         let (topic, consumer) = (&self.topic, &self.consumer);
         if preview.is_empty() {
@@ -158,14 +162,8 @@ impl Delete {
             return Ok(Exit::CheckFailed);
         }
         out.lines(&preview)?;
-        let is_checked = !self.force && !self.confirm.dry_run;
-        if is_checked && !preview.alive.is_empty() {
-            return Err(CliError::failed(format!(
-                "consumer {consumer} is running; stop it first, or pass --force"
-            )));
-        }
-        if is_checked && !preview.unprocessed.is_empty() {
-            return Err(CliError::needs_force(preview.unprocessed.join(", ")));
+        if !self.confirm.dry_run {
+            delete.check(&preview)?;
         }
         let action = format!("This permanently deletes consumer {consumer} of topic {topic}.");
         if out.confirm(global, &self.confirm, &action)? {
@@ -184,6 +182,8 @@ fn report_json(report: &DeleteConsumerReport, applied: bool) -> serde_json::Valu
         "pending": report.pending,
         "scheduled_retries": report.scheduled_retries,
         "dead_letters": report.dead_letters,
+        "discards": report.unprocessed,
+        "repeats": report.repeated,
         "applied": applied,
     })
 }

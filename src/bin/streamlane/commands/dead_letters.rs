@@ -30,7 +30,7 @@ const PAGE_LEN: usize = 500;
 ///   streamlane dead-letters list orders billing --reason retries
 ///   streamlane dead-letters show orders billing 1726000000000-0
 ///   streamlane dead-letters replay orders billing --all
-///   streamlane dead-letters delete orders billing --all --until 30d --force
+///   streamlane dead-letters delete orders billing --all --until 30d --discard
 #[derive(Debug, clap::Subcommand)]
 #[command(verbatim_doc_comment)]
 pub(crate) enum DeadLetters {
@@ -155,7 +155,7 @@ impl Selection {
                 "filters require --all and cannot be combined with IDs",
             ));
         }
-        let query = self.filter.apply(self.source.query(admin));
+        let query = self.filter.apply(self.source.query(admin)).until_now()?;
         let count = if self.all {
             query.count()?
         } else {
@@ -214,6 +214,7 @@ pub(crate) struct Show {
 /// By default, only the consumer that failed receives the message again.
 /// `--to everyone` publishes it to the topic, so consumers that have already
 /// processed it receive it too. Each dead letter is replayed at most once.
+/// `skip` withdraws a replay that keeps failing.
 ///
 /// `--to everyone` fails if the partition's backlog is full or, in a topic that
 /// drops its oldest messages, once it reaches half of the length limit. Repeat the
@@ -250,7 +251,7 @@ enum Recipient {
 
 /// Permanently delete dead letters
 ///
-///   streamlane dead-letters delete orders billing --all --until 30d --force
+///   streamlane dead-letters delete orders billing --all --until 30d --discard
 ///
 /// JSON output: one object with "deleted", "applied". A dry run has "count" and
 /// "applied".
@@ -261,7 +262,7 @@ pub(crate) struct Delete {
     selection: Selection,
     /// Also delete dead letters that were never replayed
     #[arg(long)]
-    force: bool,
+    discard: bool,
 }
 
 impl DeadLetters {
@@ -344,7 +345,10 @@ impl ReplayArgs {
         }
         let (query, recipients) = match self.to {
             Recipient::Everyone => (query.to_all_consumers(), "to every consumer of the topic"),
-            Recipient::Consumer => (query, "to this consumer only"),
+            Recipient::Consumer => {
+                self.selection.source.check(admin)?;
+                (query, "to this consumer only")
+            }
         };
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
@@ -384,7 +388,7 @@ impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
         let (query, n) = self.selection.resolve(&job.attach(admin))?;
-        if !self.force && !self.selection.confirm.dry_run {
+        if !self.discard && !self.selection.confirm.dry_run {
             self.refuse_unreplayed(&query)?;
         }
         let ConsumerArgs { topic, consumer } = &self.selection.source;
@@ -415,7 +419,7 @@ impl Delete {
         if count == 0 {
             return Ok(());
         }
-        Err(CliError::needs_force(format_args!(
+        Err(CliError::needs_discard(format_args!(
             "{count} unreplayed dead letters"
         )))
     }
@@ -524,8 +528,15 @@ fn to_json(letter: &DeadLetter) -> serde_json::Value {
 }
 
 fn parse_reason(text: &str) -> std::result::Result<DeadLetterReason, String> {
-    use DeadLetterReason::{Deliveries, Handler, Malformed, PayloadMissing, Retries};
-    let all = [Retries, Deliveries, Handler, Malformed, PayloadMissing];
+    use DeadLetterReason::{Deliveries, Handler, Malformed, Operator, PayloadMissing, Retries};
+    let all = [
+        Retries,
+        Deliveries,
+        Handler,
+        Malformed,
+        PayloadMissing,
+        Operator,
+    ];
     let found = all.into_iter().find(|r| r.as_str() == text);
     found.ok_or_else(|| {
         format!(

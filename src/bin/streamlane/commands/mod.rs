@@ -10,6 +10,7 @@ mod pending;
 mod publish;
 mod reset;
 mod scheduled;
+mod skip;
 mod status;
 mod tail;
 mod topics;
@@ -56,6 +57,7 @@ enum Command {
     Consumers(consumers::Consumers),
     Pause(pause::Pause),
     Resume(pause::Resume),
+    Skip(skip::Skip),
     Reset(reset::Reset),
     Pending(pending::Pending),
     #[command(subcommand)]
@@ -90,6 +92,7 @@ impl Cli {
             Command::Resume(resume) => resume.run(global, out),
             Command::Delayed(delayed) => delayed.run(global, out),
             Command::Retries(retries) => retries.run(global, out),
+            Command::Skip(skip) => skip.run(global, out),
             Command::Reset(reset) => reset.run(global, out),
             Command::DeadLetters(letters) => letters.run(global, out),
             Command::Completions(completions) => completions.run(Self::command(), out),

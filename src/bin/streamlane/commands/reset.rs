@@ -12,12 +12,10 @@ use streamlane::{
 };
 
 use crate::{
-    args::{BuilderExt, ConfirmArgs, GlobalArgs, time::parse_position},
-    exit::{CliError, Exit, Result},
+    args::{AllowArgs, BuilderExt, ConfirmArgs, GlobalArgs, time::parse_position},
+    exit::{Exit, Result},
     output::{
-        Output,
-        format::escape,
-        json,
+        Output, json,
         progress::{self, Job},
     },
 };
@@ -28,11 +26,12 @@ use crate::{
 /// ID to resume after, an RFC 3339 timestamp, or an age:
 ///
 ///   streamlane reset orders billing --to 2h --dry-run
-///   streamlane reset orders billing --to 2026-01-31T08:00:00Z
-///   streamlane reset orders billing --to end --partition 3 --force
+///   streamlane reset orders billing --to 2026-01-31T08:00:00Z --repeat
+///   streamlane reset orders billing --to end --partition 3 --discard
 ///
-/// Resetting a running consumer or skipping messages requires --force. A
-/// consumer group with unacknowledged messages requires --pending.
+/// Moving forward requires --discard, moving back --repeat, and a running
+/// consumer --force. A consumer group with unacknowledged messages requires
+/// --pending. To get past one message, use `skip` instead.
 ///
 /// JSON output: one line per partition with "partition", "position", "assumed",
 /// "target", "direction" (none, rewind or skip), "entries", "exact", "first",
@@ -60,9 +59,8 @@ pub(crate) struct Reset {
     #[arg(long)]
     create: bool,
 
-    /// Allow skipping unprocessed messages, and resetting a running consumer
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    allow: AllowArgs,
 
     /// How to treat the unacknowledged messages of a consumer group
     #[arg(long, value_enum, value_name = "POLICY")]
@@ -117,14 +115,9 @@ impl Reset {
         let preview = progress::with_spinner("counting", || reset.preview())?;
         out.lines(&preview)?;
         let mut moved = Vec::new();
+        let reset = reset.limit_to(&preview);
         if !self.confirm.dry_run {
-            self.require_no_owners(&preview)?;
-            if !self.force && !self.create && preview.total_to_skip() > 0 {
-                return Err(CliError::needs_force(format_args!(
-                    "{} unprocessed messages",
-                    preview.total_to_skip()
-                )));
-            }
+            reset.check()?;
         }
         if out.confirm(global, &self.confirm, &prompt(&preview))? {
             let all = preview.partitions.len() as u64;
@@ -140,19 +133,6 @@ impl Reset {
         Ok(job.exit_status(Exit::Success))
     }
 
-    /// Fails before the confirmation prompt if the reset would be rejected anyway.
-    fn require_no_owners(&self, preview: &ResetPreview) -> Result<()> {
-        let is_owned = |p: &PartitionPreview| p.owner.is_some();
-        if self.force || !preview.partitions.iter().any(is_owned) {
-            return Ok(());
-        }
-        Err(CliError::failed(format!(
-            "consumer {} is running; stop it and retry after its leases expire, or pass \
-             --force",
-            escape(&preview.consumer)
-        )))
-    }
-
     fn build(&self, admin: &Admin) -> ResetBuilder {
         admin
             .reset(&self.topic, &self.consumer, self.to)
@@ -161,7 +141,9 @@ impl Reset {
                 WhenMissing::Now => StartFrom::Now,
             })
             .option(self.partition, ResetBuilder::partition)
-            .flag(self.force, ResetBuilder::force)
+            .flag(self.allow.discard, ResetBuilder::discard)
+            .flag(self.allow.repeat, ResetBuilder::repeat)
+            .flag(self.allow.force, ResetBuilder::force)
             .flag(self.create, ResetBuilder::create)
             .option(self.pending, |reset, policy| match policy {
                 PendingArg::Keep => reset.keep_pending(),

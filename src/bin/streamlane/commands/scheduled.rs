@@ -45,7 +45,7 @@ pub(crate) enum Delayed {
     Run(Selection<TopicArgs>),
     /// Permanently discard delayed messages
     ///
-    ///   streamlane delayed cancel reminders ID --force
+    ///   streamlane delayed cancel reminders ID --discard
     ///
     /// JSON output: one object with "count", "applied".
     #[command(verbatim_doc_comment)]
@@ -58,8 +58,8 @@ impl Delayed {
             Self::List(list) => list.run(global, out),
             Self::Show(show) => show.run(global, out),
             Self::Run(selection) => selection.change(Change::Run, global, out),
-            Self::Cancel(Cancel { selection, force }) => {
-                selection.change(Change::Cancel { force: *force }, global, out)
+            Self::Cancel(Cancel { selection, discard }) => {
+                selection.change(Change::Cancel { discard: *discard }, global, out)
             }
         }
     }
@@ -93,7 +93,7 @@ pub(crate) enum Retries {
     Run(Selection<QueueArgs>),
     /// Permanently discard scheduled retries
     ///
-    ///   streamlane retries cancel mails sender ID --force
+    ///   streamlane retries cancel mails sender ID --discard
     ///
     /// JSON output: one object with "count", "applied".
     #[command(verbatim_doc_comment)]
@@ -106,8 +106,8 @@ impl Retries {
             Self::List(list) => list.run(global, out),
             Self::Show(show) => show.run(global, out),
             Self::Run(selection) => selection.change(Change::Run, global, out),
-            Self::Cancel(Cancel { selection, force }) => {
-                selection.change(Change::Cancel { force: *force }, global, out)
+            Self::Cancel(Cancel { selection, discard }) => {
+                selection.change(Change::Cancel { discard: *discard }, global, out)
             }
         }
     }
@@ -203,13 +203,13 @@ pub(crate) struct Cancel<S: Source> {
     selection: Selection<S>,
     /// Allow discarding the messages, which no consumer has processed
     #[arg(long)]
-    force: bool,
+    discard: bool,
 }
 
 #[derive(Clone, Copy)]
 enum Change {
     Run,
-    Cancel { force: bool },
+    Cancel { discard: bool },
 }
 
 impl<S: Source> List<S> {
@@ -279,8 +279,8 @@ impl<S: Source> Selection<S> {
         let (selected, what) = (ids.len() as u64, self.source.describe());
         let action = match change {
             Change::Run => format!("This makes {selected} {what} due now."),
-            Change::Cancel { force: false } if !self.confirm.dry_run => {
-                return Err(CliError::needs_force(format_args!("{selected} {what}")));
+            Change::Cancel { discard: false } if !self.confirm.dry_run => {
+                return Err(CliError::needs_discard(format_args!("{selected} {what}")));
             }
             Change::Cancel { .. } => format!("This permanently discards {selected} {what}."),
         };

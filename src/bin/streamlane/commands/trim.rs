@@ -22,7 +22,7 @@ use crate::{
 ///   streamlane trim orders --max-len 100000 --partition 3
 ///
 /// Scans the keyspace for consumers, shows a preview and prompts for
-/// confirmation. Unread messages are kept unless --force is passed.
+/// confirmation. Unread messages are kept unless --discard is passed.
 ///
 /// JSON output: one line per partition with "partition", "length" (before
 /// trimming), "trimmed", "exact", "committed" (the slowest consumer's position),
@@ -52,7 +52,7 @@ pub(crate) struct Trim {
 
     /// Also delete unread messages
     #[arg(long)]
-    force: bool,
+    discard: bool,
 
     #[command(flatten)]
     confirm: ConfirmArgs,
@@ -69,15 +69,16 @@ impl Trim {
             .attach(&global.admin()?)
             .trim(&self.topic, to)
             .option(self.partition, TrimTopic::partition)
-            .flag(self.force, TrimTopic::force);
+            .flag(self.discard, TrimTopic::discard);
         let preview = progress::with_spinner("counting", || trim.preview())?;
+        let trim = trim.limit_to(&preview);
         for p in &preview {
             out.line(p)?;
         }
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
-        let needs_force = !self.force && preview.iter().any(is_untracked);
-        if needs_force && !self.confirm.dry_run {
-            return Err(CliError::needs_force(
+        let needs_discard = !self.discard && preview.iter().any(is_untracked);
+        if needs_discard && !self.confirm.dry_run {
+            return Err(CliError::needs_discard(
                 "messages for which no consumer stores progress",
             ));
         }
@@ -87,10 +88,10 @@ impl Trim {
         } else {
             "at least "
         };
-        let suffix = if self.force {
+        let suffix = if self.discard {
             ", including unread messages"
-        } else if needs_force {
-            ", and needs --force because no consumer stores progress"
+        } else if needs_discard {
+            ", and needs --discard because no consumer stores progress"
         } else {
             ""
         };

@@ -203,13 +203,17 @@ fn loss_is_counted_from_reset_position() {
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
     for pending in [Reset::keep_pending, Reset::drop_pending] {
         let to = ResetTo::Id(ids[39]);
-        let reset = streams.admin().reset("moved-back", "c", to);
+        let reset = streams.admin().reset("moved-back", "c", to).repeat();
         pending(reset).apply().unwrap();
         trim_to(&server, "moved-back", 20);
         assert_eq!(lost_after_drain(&start(), 20), 0);
     }
     let to = ResetTo::Id(ids[49]);
-    let reset = streams.admin().reset("moved-back", "c", to);
+    let reset = streams
+        .admin()
+        .reset("moved-back", "c", to)
+        .discard()
+        .repeat();
     reset.apply().unwrap();
     trim_to(&server, "moved-back", 4);
     assert_eq!(lost_after_drain(&start(), 4), 6);

@@ -30,9 +30,9 @@ fn group_reset_keeps_or_drops_pending_entries() {
     publish(&streams, "moved-group", 0..10);
     seen.wait_for(10);
     let admin = streams.admin();
-    let reset = |to| admin.reset("moved-group", "c", to);
+    let reset = |to| admin.reset("moved-group", "c", to).repeat();
     let e = reset(ResetTo::Start).apply().unwrap_err();
-    assert!(e.to_string().contains("owned"), "{e}");
+    assert!(e.to_string().contains("--force"), "{e}");
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let key = stream_key("moved-group", 0);
     publish(&streams, "moved-group", 10..15);
@@ -115,7 +115,13 @@ fn reset_does_not_drop_entries_delivered_after_it() {
     let proxied = open(&relay.url(), topic, 1);
     relay.fault(Direction::Replies, Fault::Delay(5 * SHORT));
     let reset = proxied.admin().reset(topic, "c", ResetTo::Start);
-    reset.drop_pending().force().apply().unwrap();
+    reset
+        .drop_pending()
+        .discard()
+        .repeat()
+        .force()
+        .apply()
+        .unwrap();
     seen.wait_for(11);
     assert!(
         pending_count(&server, &key) > 0,
@@ -199,10 +205,10 @@ fn reset_with_pending_entries_requires_policy() {
     assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
     refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
-    let e = reset().apply().unwrap_err();
+    let e = reset().discard().apply().unwrap_err();
     assert!(e.to_string().contains("--pending drop"), "{e}");
     assert_eq!(pending_count(&server, &key), 5, "nothing was changed");
-    reset().force().drop_pending().apply().unwrap();
+    reset().discard().drop_pending().apply().unwrap();
     let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 5..7);
@@ -210,7 +216,7 @@ fn reset_with_pending_entries_requires_policy() {
     assert_drained(&server, topic, 1);
 
     // A forced reset works while a member is running.
-    let again = admin.reset(topic, "c", ResetTo::Start).force();
+    let again = admin.reset(topic, "c", ResetTo::Start).repeat().force();
     again.keep_pending().apply().unwrap();
     seen.wait_for(9);
     assert_drained(&server, topic, 1);
@@ -262,7 +268,12 @@ fn reset_returns_targets_and_keeps_group() {
             seen.len()
         };
         let reset = |to| {
-            let reset = streams.admin().reset("reset-targets", name, to).force();
+            let reset = streams
+                .admin()
+                .reset("reset-targets", name, to)
+                .discard()
+                .repeat()
+                .force();
             reset.apply().unwrap()
         };
         assert_eq!(handled(), 4);

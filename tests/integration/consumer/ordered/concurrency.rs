@@ -449,7 +449,7 @@ fn reset_discards_the_look_ahead_after_the_running_calls() {
         .streams
         .admin()
         .reset(&case.topic, "c", ResetTo::Id(ids[2]));
-    reset.force().apply().unwrap();
+    reset.discard().repeat().force().apply().unwrap();
     wait_for_log(&["event=reset_found", &case.topic]);
     thread::sleep(3 * SHORT);
     assert_eq!(case.attempts("b"), [1]);

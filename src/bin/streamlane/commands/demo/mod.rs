@@ -116,7 +116,7 @@ impl Demo {
         } else {
             log::set_max_level(log::LevelFilter::Error); // The deletion logs a warning.
             let admin = streams.admin().timeout(server::TIMEOUT);
-            admin.delete(&topic).force().apply().map(drop)
+            admin.delete(&topic).force().discard().apply().map(drop)
         };
         let report = report?;
         out.show(&report, report.to_string().trim_end())?;

@@ -13,7 +13,7 @@ use streamlane::{
 
 use crate::{
     args::{BuilderExt, ConfirmArgs, GlobalArgs, parse_size, time::parse_duration},
-    exit::{CliError, Exit, Result},
+    exit::{Exit, Result},
     output::{Output, format::with_commas, progress},
 };
 
@@ -55,7 +55,7 @@ pub(crate) struct Alter {
     confirm: ConfirmArgs,
     /// Allow deleting messages that a consumer has not processed
     #[arg(long)]
-    force: bool,
+    discard: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -99,11 +99,8 @@ impl Alter {
             || self.backlog.max_backlog_bytes.is_some()
             || self.retention.is_some()
             || self.clamp_release_threshold.is_some();
-        if has_changes && preview.unprocessed > 0 && !self.force && !self.confirm.dry_run {
-            return Err(CliError::needs_force(format_args!(
-                "{} unprocessed messages",
-                preview.unprocessed
-            )));
+        if has_changes && !self.confirm.dry_run {
+            alter.check(&preview)?;
         }
         let action = format!(
             "This changes the retention of topic {} and deletes {} messages.",
@@ -143,7 +140,7 @@ impl Alter {
             .option(self.trim, AlterTopic::trim)
             .option(self.retention.map(|age| age.0), AlterTopic::retention)
             .option(threshold, AlterTopic::clamp_release_threshold)
-            .flag(self.force, AlterTopic::force)
+            .flag(self.discard, AlterTopic::discard)
     }
 }
 

@@ -15,7 +15,7 @@ use streamlane::{
 use self::alter::{Alter, BacklogArgs};
 use super::read_each;
 use crate::{
-    args::{BuilderExt, ConfirmArgs, GlobalArgs},
+    args::{AllowArgs, BuilderExt, ConfirmArgs, GlobalArgs},
     exit::{CliError, Exit, Result},
     output::{
         Output,
@@ -160,9 +160,8 @@ pub(crate) struct Delete {
     /// Also delete the dead letters of all consumers
     #[arg(long)]
     dead_letters: bool,
-    /// Delete it even if it is in use or has unprocessed messages
-    #[arg(long)]
-    force: bool,
+    #[command(flatten)]
+    allow: AllowArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -294,21 +293,16 @@ impl Delete {
         let delete = job.attach(admin).delete(&self.topic);
         let delete = delete
             .flag(self.dead_letters, DeleteTopic::dead_letters)
-            .flag(self.force, DeleteTopic::force);
+            .flag(self.allow.discard, DeleteTopic::discard)
+            .flag(self.allow.repeat, DeleteTopic::repeat)
+            .flag(self.allow.force, DeleteTopic::force);
         let preview = progress::with_spinner("scanning keys", || delete.preview())?;
         if preview.partitions == 0 && preview.keys() == 0 {
             return Err(CliError::no_topic(&self.topic));
         }
         out.lines(&preview)?;
-        let is_checked = !self.force && !self.confirm.dry_run;
-        if is_checked && !preview.alive.is_empty() {
-            return Err(CliError::failed(format!(
-                "topic {} is in use; stop its consumers, or pass --force",
-                self.topic
-            )));
-        }
-        if is_checked && !preview.unprocessed.is_empty() {
-            return Err(CliError::needs_force(preview.unprocessed.join(", ")));
+        if !self.confirm.dry_run {
+            delete.check(&preview)?;
         }
         let action = format!(
             "This permanently deletes topic {} with {} entries.",

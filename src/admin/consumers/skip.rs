@@ -1,0 +1,202 @@
+//! Asks the instances of a consumer to dead-letter one message.
+
+use std::time::Duration;
+
+use crate::{
+    admin::{Admin, client::TopicClient, consumer_state::ConsumerLoader, operation::Operation},
+    commands,
+    delay::item,
+    error::{Error, ErrorKind, Result},
+    net::Interrupt,
+    runtime::{Deadline, log},
+    scripts::write_despite_oom,
+    topic::SkipRequest,
+    wire::{FieldMap, StreamId},
+};
+
+/// An instance reads the requests once a second, so it has seen a new one after a round.
+const ROUND: Duration = Duration::from_millis(1250);
+const ROUNDS: u32 = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Entries of the retry stream per request. They include their bodies.
+const PAGE_LEN: usize = 32;
+
+impl Admin {
+    /// Returns a builder that moves one unprocessed message of a consumer to its dead letters.
+    ///
+    /// `id` is the [message's ID](crate::Message::id), which a replay or retry keeps.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let skip = streams.admin().skip("orders", "billing", 3, "1726000000005-0".parse()?);
+    /// println!("{:?}", skip.apply()?);
+    /// # Ok(()) }
+    /// ```
+    pub fn skip(
+        &self,
+        topic: impl Into<String>,
+        consumer: impl Into<String>,
+        partition: u32,
+        id: StreamId,
+    ) -> Skip {
+        let operation = Operation::new(self, topic).with_consumer(consumer);
+        Skip {
+            operation: operation.per_round_trip(),
+            request: SkipRequest { partition, id },
+        }
+    }
+}
+
+/// A builder that dead-letters one message, created by [`Admin::skip`].
+///
+/// The request is stored in Redis. The instance that has the message stores the dead letter instead of calling the
+/// handler again, so no other message is discarded or repeated. A running handler call is not interrupted, and
+/// instances of other libraries ignore the request.
+#[derive(Clone, Debug)]
+#[must_use = "this builder does nothing until `preview` or `apply` is called"]
+pub struct Skip {
+    operation: Operation,
+    request: SkipRequest,
+}
+
+/// The state of the message of a [`Skip`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum SkipState {
+    /// The message is unprocessed. After [`Skip::apply`], it is dead-lettered when the consumer next reaches it.
+    Waiting,
+    /// The message is now a dead letter.
+    DeadLettered,
+    /// The consumer has already processed or dead-lettered the message. Nothing was changed.
+    Passed,
+}
+
+/// Where an unprocessed message is.
+enum Location {
+    /// In its partition or in the retry stream.
+    Stream,
+    /// In the scheduled retries, under this ID.
+    Schedule(String),
+}
+
+impl Skip {
+    /// Reports whether the message is waiting or has passed, without changing anything.
+    ///
+    /// May read all the consumer's retries. The [timeout](Admin::timeout) applies to each round trip.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::NotFound`] if the topic, consumer, partition or message does not exist. Also fails if Redis
+    /// is unreachable or returns an error.
+    pub fn preview(&self) -> Result<SkipState> {
+        let location = self.operation.run("preview a skip", |c| self.locate(c))?;
+        Ok(location.map_or(SkipState::Passed, |_| SkipState::Waiting))
+    }
+
+    /// Stores the request, unless the message has passed, and waits about 5 s for the consumer to apply it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`preview`](Self::preview). Safe to retry.
+    pub fn apply(&self) -> Result<SkipState> {
+        let (operation, field) = (&self.operation, self.request.field());
+        operation.run("skip a message", |client| {
+            let (keys, topic, consumer) = (client.keys, client.topic, operation.consumer());
+            let key = keys.pauses(topic, consumer);
+            let withdraw = commands::hdel(&key, &field).map(|()| SkipState::Passed);
+            let mut location = self.locate(client)?;
+            if location.is_none() {
+                return client.run(&withdraw);
+            }
+            let (write, timeout) = (commands::hset(&key, (&field, 1)), client.timeout());
+            write_despite_oom(
+                client.connection,
+                key.as_bytes(),
+                &[write.into_cmd()],
+                timeout,
+            )?;
+            let SkipRequest { partition, id } = self.request;
+            log::warn!(
+                "skip requested (event=admin_change {operation} partition={partition} id={id})"
+            );
+            for _ in 0..ROUNDS {
+                let round = Deadline::after(ROUND);
+                while !round.remaining().is_zero() {
+                    Interrupt::default().pause(POLL_INTERVAL);
+                    if !client.run(&self.request.is_stored(&key))? {
+                        return Ok(SkipState::DeadLettered);
+                    }
+                }
+                // A lane deletes the request just after the dead letter, so a passed message gets one more round.
+                if location.is_none() {
+                    break;
+                }
+                location = self.locate(client)?;
+                if let Some(Location::Schedule(item)) = &location {
+                    let queue = keys.retry_queue(topic, consumer);
+                    client.run(&commands::zadd_lower(queue, 0, item))?;
+                }
+            }
+            location.map_or_else(|| client.run(&withdraw), |_| Ok(SkipState::Waiting))
+        })
+    }
+
+    /// Returns `None` if the message has passed. Searches in the order in which a failing message moves.
+    fn locate(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
+        let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
+        let SkipRequest { partition, id } = self.request;
+        let layout = client.layout()?;
+        client.select(layout.partitions, Some(partition))?;
+        self.operation.require_registered(client)?;
+        let streams = &layout.streams[partition as usize..][..1];
+        let state = ConsumerLoader::new(client, partition, streams)?.load(client, consumer)?;
+        let (stream, info) = (&streams[0], client.stream_info(&streams[0])?);
+        let position = state.partitions[0].position;
+        let is_unread = position.is_none_or(|p| p < id || !info.is_valid_position(p));
+        if is_unread && !client.processed(consumer, partition)?.contains(id) {
+            // A lane can still hold a message that was trimmed.
+            let was_trimmed = id <= info.last && info.first.is_none_or(|first| id < first);
+            if was_trimmed || client.has_entry_between(stream, (id.before(), id.next()))? {
+                return Ok(Some(Location::Stream));
+            }
+            let message = format!("no such message (topic={topic} partition={partition} id={id})");
+            return Err(Error::new(ErrorKind::NotFound, "skip", message));
+        }
+        let pending = commands::xpending(stream, consumer, (id, id), 1, None).allow_missing();
+        if state.mode.is_group() && !client.run(&pending)?.is_empty() {
+            return Ok(Some(Location::Stream));
+        }
+
+        let origin = [
+            ("!partition", partition.to_string()),
+            ("!first", id.to_string()),
+        ];
+        let is_copy = move |fields: &[(Vec<u8>, Vec<u8>)]| {
+            let get = |name: &str| FieldMap::find(None, fields, name.as_bytes());
+            (origin.iter()).all(|(name, value)| get(name) == Some(value.as_bytes()))
+        };
+        let items = keys.retry_items(topic, consumer);
+        for ids in client.run(&commands::hkeys(&items))?.chunks(PAGE_LEN) {
+            let page = client.run(&commands::hmget(&items, ids))?;
+            let mut page = page.iter().map(|bytes| item::parse(bytes.as_ref()?));
+            if let Some(i) = page.position(|item| item.is_some_and(|(_, fields)| is_copy(&fields)))
+            {
+                return Ok(Some(Location::Schedule(
+                    String::from_utf8_lossy(&ids[i]).into(),
+                )));
+            }
+        }
+        let (retries, mut from) = (keys.retries(topic, consumer), StreamId::MIN);
+        loop {
+            let page = client.run(&commands::xrange(&retries, from, StreamId::MAX, PAGE_LEN))?;
+            match page.last() {
+                None => return Ok(None),
+                _ if page.iter().any(|(_, fields)| is_copy(fields)) => {
+                    return Ok(Some(Location::Stream));
+                }
+                Some((last, _)) => from = last.next(),
+            }
+        }
+    }
+}
