@@ -98,10 +98,7 @@ fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
         wait_until_held(&instance, holder);
         wait_until("the commit", || position(&case) == Some(first));
         let e = case.streams.admin().progress(&case.topic, "c").unwrap();
-        assert_ne!(
-            e.partitions[0].state,
-            admin::consumers::ProgressState::CaughtUp
-        );
+        assert!(!e.partitions[0].is_caught_up());
         thread::sleep(3 * SHORT);
         assert_eq!(case.processed.len(), processed, "{word}");
         assert_eq!(
