@@ -92,7 +92,7 @@ impl LaneHistory {
         }
         (report.reason, report.message_id) = (truncate(&fault.reason), fault.message_id);
         (report.skipped, report.dead_lettered) = (p.skipped, p.dead_lettered);
-        report.lost = p.lost + p.missing;
+        (report.failures, report.lost) = (p.failures, p.lost + p.missing);
         report
     }
 

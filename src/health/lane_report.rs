@@ -34,6 +34,8 @@ pub struct LaneReport {
     pub message_id: Option<StreamId>,
     /// The time and text of the last handler error.
     pub last_error: Option<(SystemTime, String)>,
+    /// Failed handler calls, including each retry.
+    pub failures: u64,
     /// Messages skipped after a failure.
     pub skipped: u64,
     /// Messages dead-lettered.
@@ -52,6 +54,7 @@ impl LaneReport {
             since: clock::wall(),
             reason: String::new(),
             last_error: None,
+            failures: 0,
             skipped: 0,
             dead_lettered: 0,
             lost: 0,
@@ -76,6 +79,7 @@ pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> Stri
             "since": ms(lane.since),
             "reason": lane.reason,
             "error": lane.last_error.as_ref().map(|(at, text)| (ms(*at), text)),
+            "failures": lane.failures,
             "skipped": lane.skipped,
             "dead_lettered": lane.dead_lettered,
             "lost": lane.lost,
@@ -105,6 +109,7 @@ pub(crate) fn parse_report(
             since: time(&lane["since"])?,
             reason: text(&lane["reason"]).unwrap_or_default(),
             last_error: time(&lane["error"][0]).zip(text(&lane["error"][1])),
+            failures: count("failures"),
             skipped: count("skipped"),
             dead_lettered: count("dead_lettered"),
             lost: count("lost"),

@@ -161,7 +161,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
     ] {
         let credentials = BASE64_STANDARD.encode(format!("user:{password}"));
         let headers = format!("Host: {host}\r\nAuthorization: Basic {credentials}");
-        check(&remote, "GET /style.css", &headers, status);
+        check(&remote, "GET /?style.css", &headers, status);
     }
     check(&remote, "GET /", "Host: localhost", "401");
     check(&local, "POST /", "Host: localhost", "405");
@@ -175,7 +175,8 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         check(&local, "GET /", &format!("Host: {host}"), "403");
     }
     for (query, status) in [
-        ("../Cargo.toml", "404"),
+        ("?../Cargo.toml", "400"),
+        ("?topic=lost&list=delayed&find=k1", "400"),
         ("?topic=missing&list=delayed", "404"),
         ("?topic=lost&consumer=%ff%00", "404"),
         (&format!("?topic={}", "x".repeat(1025)), "400"),
@@ -251,6 +252,7 @@ fn stored_data_is_shown_only_as_text_on_every_page() {
     for query in HOSTILE_PAGES {
         ui.wait_for(query, ESCAPED);
     }
+    ui.wait_for("", "<span class=\"badge warning\">dead_letters");
     let (mut queries, mut visited) = (vec![String::new()], 0);
     while let Some(query) = queries.get(visited) {
         let page = ui.get(query);
@@ -261,7 +263,7 @@ fn stored_data_is_shown_only_as_text_on_every_page() {
         for raw in ["<i>", "<img src=x", "\u{202e}"] {
             assert!(!page.contains(raw), "{query}: {page}");
         }
-        for link in links(&page, "") {
+        for link in links(&page, "<a ") {
             if !queries.contains(&link) {
                 queries.push(link);
             }
@@ -302,6 +304,177 @@ fn lists_show_every_message_once() {
             );
         }
     }
+}
+
+/// Follows the pages of a search, and returns the IDs on each.
+fn search(ui: &Dashboard, list: &str, find: &str) -> Vec<Vec<String>> {
+    let (mut next, mut pages) = (Some(format!("{list}&find={find}")), Vec::new());
+    while let Some(query) = next {
+        let page = ui.wait_for(&query, " found ");
+        next = links(&page, "rel=\"next\" ").pop();
+        let extent = next
+            .as_ref()
+            .map_or("Searched to the end", |_| "Searched as far as");
+        assert!(page.contains(extent), "{page}");
+        let rows = page.split("ID </small><code>").skip(1);
+        pages.push(
+            rows.map(|row| row.split('<').next().unwrap().into())
+                .collect(),
+        );
+    }
+    pages
+}
+
+#[test]
+fn search_finds_each_match_once_in_bounded_steps() {
+    let server = with_dead_letters(250);
+    run(
+        &server,
+        &["topics", "create", "orders", "--partitions", "2"],
+    )
+    .stdout(0);
+    // One page reads 5,000 messages of each partition. The key `7-7` also has the form of an ID.
+    let fill = "for n = 1, 5100 do redis.call('XADD', KEYS[1], n..'-0', 'b', '', 't', 'T', 'k', n == 9 and '7-7' or 'a') end \
+                for n = 1, 25 do redis.call('XADD', KEYS[2], n..'-1', 'b', '', 't', 'T', 'k', n == 3 and '7-7' or 'b') end";
+    let keys = ["re:s:{orders}:0", "re:s:{orders}:1"];
+    server
+        .command(&["EVAL", fill, "2", keys[0], keys[1]])
+        .unwrap();
+    let ui = Dashboard::start(&server);
+    let messages = "?topic=orders&partition=0&list=messages";
+    assert_eq!(search(&ui, messages, "7-7"), [&[][..], &["9-0", "3-1"]]);
+    assert_eq!(search(&ui, messages, "2-0")[0], ["2-0"]);
+    assert_eq!(search(&ui, messages, "+2-1")[0], ["2-1"]);
+    let many = (1..=25).rev().filter(|n| *n != 3).map(|n| format!("{n}-1"));
+    assert_eq!(
+        search(&ui, messages, "b").concat(),
+        many.collect::<Vec<_>>()
+    );
+
+    let list = "?topic=lost&consumer=billing&list=dead-letters";
+    ui.wait_for(list, "--dry-run");
+    let (letters, originals) = (ids(&server, DEAD_LETTERS), ids(&server, "re:s:{lost}:0"));
+    let of_key: Vec<_> = letters.iter().skip(3).step_by(10).cloned().collect();
+    assert_eq!(search(&ui, list, "k3"), [&of_key[..20], &of_key[20..]]);
+    assert_eq!(search(&ui, list, "k").concat(), [""; 0]);
+    for id in [&letters[249], &originals[249]] {
+        assert!(search(&ui, list, id)[0].contains(&letters[249]), "{id}");
+    }
+}
+
+#[test]
+fn pages_show_memory_limits_modes_and_failure_rates() {
+    let server = server();
+    query(&server, "CONFIG SET maxmemory 1gb");
+    let create = "topics create ticks --format packed --max-backlog 1234";
+    run(&server, &create.split(' ').collect::<Vec<_>>()).stdout(0);
+    let streams = seed_topic(&server, "orders", 1, 1);
+    query(&server, "XGROUP CREATE re:s:{orders}:0 python $");
+    let modes = [
+        ("a", Delivery::Ordered, "ordered"),
+        ("b", Delivery::WorkQueue, "work queue"),
+        ("c", Delivery::LeasedQueue, "leased queue"),
+    ];
+    let _consumers = modes.map(|(name, delivery, _)| {
+        let backoff = Duration::from_millis(100);
+        let consumer = streams.consumer("orders").name(name).delivery(delivery);
+        let consumer = consumer.retry_backoff(backoff).retry_backoff_max(backoff);
+        consumer
+            .handler(|_| Err("down").or_block())
+            .start()
+            .unwrap()
+    });
+    let _healthy = (streams
+        .consumer("orders")
+        .name("d")
+        .handler(|_| Ok(()))
+        .start())
+    .unwrap();
+    let ui = Dashboard::start(&server);
+    let overview = ui.wait_for("", "Server memory: ");
+    assert!(overview.contains(" GiB (0%)"), "{overview}");
+    let topic = ui.wait_for("?topic=ticks", "Format: packed");
+    assert!(
+        topic.contains("when_full=reject max_backlog=1234"),
+        "{topic}"
+    );
+    let failures = "Failures/s</dt><dd>";
+    for (name, _, mode) in modes {
+        let query = format!("?topic=orders&consumer={name}");
+        ui.wait_for(&query, &format!("Mode: {mode}<"));
+        let is_failing = || {
+            let page = ui.wait_for(&query, failures);
+            let rate = page.split(failures).nth(1).unwrap().split('<').next();
+            rate.unwrap().parse().is_ok_and(|rate: f64| rate > 0.0)
+        };
+        assert!(eventually(TIMEOUT, is_failing), "{mode}");
+    }
+    ui.wait_for("?topic=orders&consumer=d", &format!("{failures}0<"));
+    let foreign = ui.wait_for(
+        "?topic=orders&consumer=python",
+        "Mode: group of another client",
+    );
+    assert!(foreign.contains(&format!("{failures}?<")), "{foreign}");
+}
+
+#[test]
+fn dashboard_starts_during_an_outage_and_is_never_green_in_one() {
+    let server = PrivateServer::builder().tcp().start().unwrap();
+    server.kill();
+    let start = |url: String| {
+        Dashboard::spawn(&mut program(&[
+            "ui",
+            "--listen",
+            "127.0.0.1:0",
+            "--url",
+            &url,
+        ]))
+    };
+    let dashboards = [server.url(), server.tcp_url()].map(start);
+    let assert_outage = || {
+        for ui in &dashboards {
+            let page = ui.wait_for("", "Cannot read from Redis");
+            assert!(
+                !page.contains("No problems") && !page.contains(">live<"),
+                "{page}"
+            );
+        }
+    };
+    assert_outage();
+    server.restart().unwrap();
+    run(&server, &["topics", "create", "orders"]).stdout(0);
+    for ui in &dashboards {
+        ui.wait_for("", "No problems");
+        ui.wait_for("?topic=orders&partition=0&list=messages", "No messages");
+    }
+    // Waiting does not fix a missing password.
+    query(&server, "CONFIG SET requirepass secret");
+    run(&server, &["ui", "--listen", "127.0.0.1:0"]).stderr(2);
+    server.kill();
+    assert_outage();
+}
+
+#[test]
+fn nothing_is_read_without_viewers_and_the_next_viewer_gets_new_data() {
+    let server = server();
+    run(&server, &["topics", "create", "orders"]).stdout(0);
+    let args = ["ui", "--listen", "127.0.0.1:0", "--idle-after", "1s"];
+    let ui = Dashboard::spawn(&mut program_for(&server, &args));
+    ui.wait_for("", "No problems");
+    let is_idle = || {
+        !query(&server, "CLIENT LIST")
+            .text()
+            .contains("streams-admin")
+    };
+    assert!(eventually(TIMEOUT, is_idle));
+    run(&server, &["topics", "delete", "orders", "--yes"]).stdout(0);
+    query(&server, "CONFIG RESETSTAT");
+    // Longer than the time between two reads.
+    thread::sleep(Duration::from_millis(2500));
+    let stats = query(&server, "INFO commandstats").text();
+    assert!(!stats.contains("cmdstat_zrange"), "{stats}");
+    assert!(!ui.get("").contains("orders"));
+    ui.wait_for("", "No topics yet");
 }
 
 #[test]
@@ -419,11 +592,27 @@ fn pages_work_in_a_browser() {
         check_layout(&mut browser, query);
     }
     drop(consumers);
+    // A proxy's prefix stays in the address, even without a trailing slash.
+    browser.open(&ui.url(&format!("ops/streams{}", HOSTILE_PAGES[2])));
+    browser.eval(&format!(
+        "document.forms[0].find.value = {}; document.forms[0].submit()",
+        serde_json::json!(HOSTILE)
+    ));
+    browser.wait_for(&format!(
+        "document.readyState == 'complete' && {}",
+        shows("1 found")
+    ));
+    check_layout(&mut browser, "search");
+    let paths = "[...document.querySelectorAll('[href], [src]')].map(e => new URL(e.href ?? e.src).pathname)";
+    assert_eq!(
+        browser.eval(&format!("[...new Set({paths})].join()")),
+        "/ops/streams"
+    );
     server.kill();
 
     demo.wait_for("", "warehouse API: connection refused");
     browser.open(&demo.url(""));
-    browser.wait_for("document.querySelectorAll('.charts polygon').length == 3");
+    browser.wait_for("document.querySelectorAll('.charts polygon').length == 4");
     check_layout(&mut browser, "demo");
     browser.open(&ui.url(""));
     browser.wait_for(&shows("Cannot read from Redis"));

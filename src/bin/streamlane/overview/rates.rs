@@ -1,4 +1,4 @@
-//! Computes processing rates from successive progress samples.
+//! Computes processing and failure rates from successive progress samples.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,6 +23,8 @@ struct Totals {
     /// The number of processed entries in each partition, if known.
     processed: Vec<Option<u64>>,
     per_second: Option<f64>,
+    failures: u64,
+    failures_per_second: Option<f64>,
     /// The recent numbers of unprocessed messages, oldest first. Empty while the lag is unknown.
     unprocessed: VecDeque<(SystemTime, u64)>,
 }
@@ -40,6 +42,11 @@ impl RateTracker {
     /// Returns the entries processed per second between the last two samples, if known.
     pub(crate) fn processed(&self, progress: &ConsumerProgress) -> Option<f64> {
         self.0.get(&key(progress))?.per_second
+    }
+
+    /// Returns the failed handler calls per second between the last two samples, if known.
+    pub(crate) fn failures(&self, progress: &ConsumerProgress) -> Option<f64> {
+        self.0.get(&key(progress))?.failures_per_second
     }
 
     /// Returns the time until the lag is 0, or `None` if the lag is unknown or not shrinking.
@@ -61,12 +68,19 @@ impl Totals {
             .map(|p| Some(p.added.saturating_sub(p.lag? + p.pending.unwrap_or(0))))
             .collect();
         let elapsed = self.at.and_then(|at| sample.at.duration_since(at).ok());
-        self.per_second = elapsed.filter(|t| !t.is_zero()).and_then(|elapsed| {
+        let seconds = elapsed.filter(|t| !t.is_zero()).map(|t| t.as_secs_f64());
+        self.per_second = seconds.and_then(|seconds| {
             (self.processed.iter().zip(&processed))
-                .filter_map(|(then, now)| Some(rate((*then)?, (*now)?, elapsed.as_secs_f64())))
+                .filter_map(|(then, now)| Some(rate((*then)?, (*now)?, seconds)))
                 .reduce(|a, b| a + b)
         });
-        (self.at, self.processed) = (Some(sample.at), processed);
+        let lanes = sample.partitions.iter().flat_map(|p| &p.lanes);
+        let failures = lanes.chain(&sample.retry_lanes).map(|lane| lane.failures);
+        let failures = failures.fold(0, u64::saturating_add);
+        // Other libraries do not report failures.
+        self.failures_per_second =
+            (seconds.filter(|_| sample.registered)).map(|s| rate(self.failures, failures, s));
+        (self.at, self.processed, self.failures) = (Some(sample.at), processed, failures);
         match sample.lag() {
             Some(lag) => (self.unprocessed).push_back((sample.at, lag + sample.pending())),
             None => self.unprocessed.clear(),

@@ -73,7 +73,8 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
                 }
             }
         });
-        let exit = ui::serve(&streams.admin(), listen, &[], out);
+        let admin = streams.admin();
+        let exit = ui::serve(move || Ok(admin.clone()), listen, &[], Duration::MAX, out);
         drop(stop);
         exit
     })

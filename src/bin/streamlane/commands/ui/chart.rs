@@ -4,7 +4,11 @@ use maud::{Markup, PreEscaped, html};
 use plotters::prelude::*;
 
 /// The same colors as the legend in the style sheet.
-const COLORS: [RGBColor; 2] = [RGBColor(0x3b, 0x6e, 0xf5), RGBColor(0x14, 0xa3, 0x7f)];
+const COLORS: [RGBColor; 3] = [
+    RGBColor(0x3b, 0x6e, 0xf5),
+    RGBColor(0x14, 0xa3, 0x7f),
+    RGBColor(0xe5, 0x48, 0x4d),
+];
 const GRID: RGBAColor = RGBAColor(128, 136, 150, 0.22);
 const SIZE: (u32, u32) = (600, 190);
 const MIN_SECONDS: f64 = 60.0;

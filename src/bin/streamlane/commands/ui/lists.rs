@@ -1,14 +1,16 @@
-//! Reads pages of messages on demand, at a rate that does not depend on the number of viewers.
+//! Reads and searches pages of messages on demand, at a rate that does not depend on the number of viewers.
 
 use std::{
+    cmp::Reverse,
     collections::HashMap,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use parking_lot::Mutex;
-use streamlane::admin::{
-    Admin, dead_letters::DeadLetter, entries::StoredEntry, scheduled::ScheduledEntry,
+use streamlane::{
+    StreamId,
+    admin::{Admin, dead_letters::DeadLetter, entries::StoredEntry, scheduled::ScheduledEntry},
 };
 
 use super::{
@@ -25,6 +27,8 @@ use crate::{
 };
 
 const PAGE_LEN: usize = 20;
+/// The number of messages or dead letters that one page of a search reads.
+const MAX_SEARCHED: usize = 10_000;
 const MAX_TEXT_CHARS: usize = 2000;
 /// The minimum time between two reads, for all viewers together.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
@@ -45,33 +49,33 @@ pub(super) struct Row {
 pub(super) struct Page {
     pub(super) items: Vec<Row>,
     pub(super) next: Option<List>,
+    /// The key or ID that was searched for, or empty.
+    pub(super) find: String,
 }
 
 /// A page of rows or an error message.
 pub(super) type Rows = Result<Page, String>;
 
 /// The recent pages and their expiry times.
-type Cache = HashMap<(Scope, List), (u64, Arc<Rows>)>;
+type Cache = HashMap<(Scope, List, String), (u64, Arc<Rows>)>;
 
+#[derive(Default)]
 pub(super) struct Lists {
-    admin: Admin,
     cache: Mutex<Cache>,
     /// The earliest time of the next read. Locked during a read.
     next_read_ns: Mutex<u64>,
 }
 
 impl Lists {
-    pub(super) fn new(admin: &Admin) -> Self {
-        Self {
-            admin: admin.without_payloads(),
-            cache: Mutex::default(),
-            next_read_ns: Mutex::default(),
-        }
-    }
-
     /// Returns `None` if other reads took too long.
-    pub(super) fn get(&self, scope: &Scope, list: List) -> Option<Arc<Rows>> {
-        let key = (scope.clone(), list);
+    pub(super) fn get(
+        &self,
+        admin: &Admin,
+        scope: &Scope,
+        list: List,
+        find: &str,
+    ) -> Option<Arc<Rows>> {
+        let key = (scope.clone(), list, find.to_owned());
         let cached = || {
             let mut cache = self.cache.lock();
             cache.retain(|_, (expires_ns, _)| *expires_ns > clock::now_ns());
@@ -84,7 +88,7 @@ impl Lists {
                 clock::sleep(Duration::from_nanos(
                     next_read_ns.saturating_sub(clock::now_ns()),
                 ));
-                let rows = Arc::new(self.read(scope, list).map_err(|e| e.to_string()));
+                let rows = Arc::new(read(admin, scope, list, find).map_err(|e| e.to_string()));
                 let after = |time: Duration| clock::now_ns() + time.as_nanos() as u64;
                 *next_read_ns = after(READ_INTERVAL);
                 (self.cache.lock()).insert(key.clone(), (after(INTERVAL), Arc::clone(&rows)));
@@ -92,50 +96,87 @@ impl Lists {
             })
         })
     }
+}
 
-    fn read(&self, scope: &Scope, list: List) -> streamlane::Result<Page> {
-        let (topic, consumer) = match scope {
-            Scope::All => ("", ""),
-            Scope::Topic(topic) => (&**topic, ""),
-            Scope::Consumer(topic, consumer) => (&**topic, &**consumer),
-        };
-        let (items, next) = match list {
-            List::Messages(partition, from) => {
-                let entries = self.admin.entries(topic, partition).newest_first();
+fn read(admin: &Admin, scope: &Scope, list: List, find: &str) -> streamlane::Result<Page> {
+    let (topic, consumer) = match scope {
+        Scope::All => ("", ""),
+        Scope::Topic(topic) => (&**topic, ""),
+        Scope::Consumer(topic, consumer) => (&**topic, &**consumer),
+    };
+    let reachable = |offset: Option<u64>| offset.filter(|n| *n <= MAX_OFFSET).map(Some);
+    let (items, next) = match list {
+        List::Messages(partition, from) => {
+            let (items, next) = if find.is_empty() {
+                let entries = admin.entries(topic, partition).newest_first();
                 let page = entries.page(from, PAGE_LEN)?;
-                let next = page.next.map(|id| List::Messages(partition, Some(id)));
-                (page.items.iter().map(message).collect(), next)
-            }
-            List::DeadLetters(from) => {
-                let page = self
-                    .admin
-                    .dead_letters(topic, consumer)
-                    .page(from, PAGE_LEN)?;
-                let next = page.next.map(|id| List::DeadLetters(Some(id)));
-                let row = |letter| dead_letter(letter, topic, consumer);
-                (page.items.iter().map(row).collect(), next)
-            }
-            List::Delayed(from) => {
-                let page = self.admin.delayed(topic).page(from, PAGE_LEN)?;
-                let row = |entry| scheduled(entry, "delayed run {T}", topic, "");
-                let next = page
-                    .next
-                    .filter(|n| *n <= MAX_OFFSET)
-                    .map(|n| List::Delayed(Some(n)));
-                (page.items.iter().map(row).collect(), next)
-            }
-            List::Retries(from) => {
-                let page = self.admin.retries(topic, consumer).page(from, PAGE_LEN)?;
-                let row = |entry| scheduled(entry, "retries run {T} {C}", topic, consumer);
-                let next = page
-                    .next
-                    .filter(|n| *n <= MAX_OFFSET)
-                    .map(|n| List::Retries(Some(n)));
-                (page.items.iter().map(row).collect(), next)
-            }
-        };
-        Ok(Page { items, next })
+                (page.items.iter().map(message).collect(), page.next)
+            } else {
+                find_messages(admin, topic, from, find)?
+            };
+            (items, next.map(|id| List::Messages(partition, Some(id))))
+        }
+        List::DeadLetters(from) => {
+            // The key filter of the query would read without a limit.
+            let limit = if find.is_empty() {
+                PAGE_LEN
+            } else {
+                MAX_SEARCHED
+            };
+            let page = admin.dead_letters(topic, consumer).page(from, limit)?;
+            let has_id = |id| find.trim().parse().ok() == Some(id);
+            let mut matches = page.items.iter().filter(|l| {
+                find.is_empty()
+                    || l.key() == Some(find.as_bytes())
+                    || [l.id, l.first_id, l.last_id].into_iter().any(has_id)
+            });
+            let row = |letter| dead_letter(letter, topic, consumer);
+            let items = matches.by_ref().take(PAGE_LEN).map(row).collect();
+            let next = matches.next().map(|letter| letter.id).or(page.next);
+            (items, next.map(|id| List::DeadLetters(Some(id))))
+        }
+        List::Delayed(from) => {
+            let page = admin.delayed(topic).page(from, PAGE_LEN)?;
+            let row = |entry| scheduled(entry, "delayed run {T}", topic, "");
+            let next = reachable(page.next).map(List::Delayed);
+            (page.items.iter().map(row).collect(), next)
+        }
+        List::Retries(from) => {
+            let page = admin.retries(topic, consumer).page(from, PAGE_LEN)?;
+            let row = |entry| scheduled(entry, "retries run {T} {C}", topic, consumer);
+            let next = reachable(page.next).map(List::Retries);
+            (page.items.iter().map(row).collect(), next)
+        }
+    };
+    let find = find.into();
+    Ok(Page { items, next, find })
+}
+
+/// Searches all partitions backwards from one ID. Also returns the highest ID that was not searched in all of them.
+fn find_messages(
+    admin: &Admin,
+    topic: &str,
+    from: Option<StreamId>,
+    find: &str,
+) -> streamlane::Result<(Vec<Row>, Option<StreamId>)> {
+    let partitions = admin.describe(topic)?.map_or(0, |d| d.partitions.len());
+    let (mut by_id, mut by_key, mut next) = (Vec::new(), Vec::new(), None);
+    for partition in 0..partitions as u32 {
+        let entries = admin.entries(topic, partition).newest_first();
+        let page = entries.page(from, MAX_SEARCHED / partitions)?;
+        let mut matches = page.items.iter().filter(|entry| entry.key() == find);
+        let rows = matches.by_ref().take(PAGE_LEN);
+        by_key.extend(rows.map(|entry| (entry.id(), message(entry))));
+        next = next.max(matches.next().map(StoredEntry::id).or(page.next));
+        if let (None, Ok(id)) = (from, find.trim().parse()) {
+            let page = entries.since(id).until(id).page(None, 1)?;
+            by_id.extend(page.items.iter().map(message));
+        }
     }
+    by_key.retain(|(id, _)| Some(*id) > next);
+    by_key.sort_by_key(|(id, _)| Reverse(*id));
+    by_id.extend(by_key.into_iter().map(|(_, row)| row));
+    Ok((by_id, next))
 }
 
 fn text(bytes: impl AsRef<[u8]>) -> String {
@@ -152,7 +193,7 @@ fn message(entry: &StoredEntry) -> Row {
         message_type: text(entry.message_type()),
         key: text(entry.key()),
         body: text(entry::body_text(entry)),
-        note: String::new(),
+        note: format!("partition {}", entry.partition()),
         error: None,
         command: None,
     }
@@ -180,7 +221,7 @@ fn scheduled(entry: &ScheduledEntry, command: &str, topic: &str, consumer: &str)
 fn dead_letter(letter: &DeadLetter, topic: &str, consumer: &str) -> Row {
     let id = letter.id.to_string();
     let replay = command_line(
-        &format!("dead-letters replay {{T}} {{C}} {id}"),
+        &format!("dead-letters replay {{T}} {{C}} {id} --dry-run"),
         topic,
         consumer,
     );
@@ -191,8 +232,8 @@ fn dead_letter(letter: &DeadLetter, topic: &str, consumer: &str) -> Row {
         key: text(letter.key().unwrap_or_default()),
         body: text(letter.body().unwrap_or_default()),
         note: format!(
-            "partition {}, retries {}{replayed}",
-            letter.partition, letter.attempts
+            "message {} of partition {}, retries {}{replayed}",
+            letter.first_id, letter.partition, letter.attempts
         ),
         error: Some(text(&letter.error)),
         command: letter.replayed.is_none().then(|| text(replay)),

@@ -28,7 +28,7 @@ function refresh() {
     }
     setTimeout(refresh, INTERVAL_MS);
   };
-  request.open("GET", location.search || ".");
+  request.open("GET", location.search || "?");
   request.send();
 }
 

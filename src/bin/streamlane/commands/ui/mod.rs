@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use crossbeam_channel::{Sender, bounded};
 use oxhttp::{
     Server,
     model::{Body, Request, Response, StatusCode, header},
@@ -28,7 +29,7 @@ use signal_hook::{
     consts::{SIGINT, SIGTERM},
     iterator::Signals,
 };
-use streamlane::admin::Admin;
+use streamlane::{Streams, admin::Admin};
 
 use self::{
     access::{Access, Rejection},
@@ -36,7 +37,7 @@ use self::{
     monitor::Snapshot,
 };
 use crate::{
-    args::GlobalArgs,
+    args::{GlobalArgs, time::parse_duration},
     exit::{CliError, Exit, Result},
     output::Output,
 };
@@ -49,7 +50,7 @@ const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
-         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; \
          require-trusted-types-for 'script'",
     ),
     ("cache-control", "no-store"),
@@ -64,7 +65,8 @@ const HEADERS: [(&str, &str); 5] = [
 ///   STREAMLANE_UI_TOKEN=... streamlane ui --listen 0.0.0.0:7380
 ///
 /// Shows problems, throughput, lag, partitions and messages. Runs until it is
-/// interrupted. To see it with sample data, run `streamlane demo --ui`.
+/// interrupted, even if Redis is down, and reads from Redis only while a page is
+/// open. To see it with sample data, run `streamlane demo --ui`.
 ///
 /// A non-loopback address or --allow-host requires a secret of at least 16
 /// characters in STREAMLANE_UI_TOKEN. Enter it as the password in the browser,
@@ -82,6 +84,10 @@ pub(crate) struct Ui {
     /// Accept this host name besides localhost and IP addresses; repeatable
     #[arg(long, value_name = "NAME")]
     allow_host: Vec<String>,
+
+    /// How long to keep reading the status after the last request; for tests
+    #[arg(long, hide = true, default_value = "30s", value_parser = parse_duration)]
+    idle_after: Duration,
 }
 
 /// The content type and body of a response.
@@ -91,26 +97,36 @@ struct Dashboard {
     access: Access,
     snapshot: Arc<RwLock<Snapshot>>,
     lists: Lists,
+    /// Notifies the monitor of each request for a page.
+    requests: Sender<()>,
 }
 
 impl Ui {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        serve(&global.admin()?, self.listen, &self.allow_host, out)
+        let (settings, timeout) = (global.settings()?, global.timeout);
+        let connect = move || Streams::open(settings.clone()).map(|s| s.admin().timeout(timeout));
+        match connect() {
+            Err(e) if !e.is_retryable() => return Err(e.into()),
+            checked => drop(checked),
+        }
+        serve(connect, self.listen, &self.allow_host, self.idle_after, out)
     }
 }
 
 /// Serves the dashboard until `SIGINT` or `SIGTERM`.
 pub(super) fn serve(
-    admin: &Admin,
+    connect: impl Fn() -> streamlane::Result<Admin> + Send + 'static,
     listen: SocketAddr,
     hosts: &[String],
+    idle_after: Duration,
     out: &mut Output,
 ) -> Result {
-    let (admin, snapshot) = (admin.for_monitoring(), Arc::<RwLock<Snapshot>>::default());
+    let (snapshot, (requests, received)) = (Arc::<RwLock<Snapshot>>::default(), bounded(1));
     let dashboard = Dashboard {
         access: Access::new(listen, hosts)?,
         snapshot: Arc::clone(&snapshot),
-        lists: Lists::new(&admin),
+        lists: Lists::default(),
+        requests,
     };
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     let failed = |e| CliError::failed(format!("cannot listen on {listen}: {e}"));
@@ -124,7 +140,7 @@ pub(super) fn serve(
         .spawn()
         .map_err(failed)?;
     let monitor = thread::Builder::new().name("monitor".into());
-    monitor.spawn(move || monitor::run(&admin, &snapshot))?;
+    monitor.spawn(move || monitor::run(&connect, &snapshot, &received, idle_after))?;
     let url = format!("http://{address}/");
     out.show(
         &json!({ "url": url }),
@@ -163,32 +179,29 @@ impl Dashboard {
         &self,
         request: &Request<Body>,
     ) -> std::result::Result<(StatusCode, Content), Rejection> {
-        let (content_type, body) = match request.uri().path() {
-            "/" => return self.page(request.uri().query().unwrap_or_default()),
-            "/style.css" => ("text/css", include_str!("style.css")),
-            "/live.js" => ("text/javascript", include_str!("live.js")),
-            "/icon.svg" => ("image/svg+xml", include_str!("icon.svg")),
-            _ => return Err((StatusCode::NOT_FOUND, "Not found.")),
+        // The path is ignored, because a proxy can add any prefix.
+        let (content_type, body) = match request.uri().query().unwrap_or_default() {
+            "style.css" => ("text/css", include_str!("style.css")),
+            "live.js" => ("text/javascript", include_str!("live.js")),
+            "icon.svg" => ("image/svg+xml", include_str!("icon.svg")),
+            query => return self.page(query),
         };
         Ok((StatusCode::OK, (content_type, body.into())))
     }
 
     fn page(&self, query: &str) -> std::result::Result<(StatusCode, Content), Rejection> {
-        let (scope, list) =
+        let (scope, list, find) =
             route::parse(query).ok_or((StatusCode::BAD_REQUEST, "Invalid parameters."))?;
-        let (exists, is_online) = {
-            let snapshot = self.snapshot.read();
-            (
-                snapshot.history.contains_key(&scope),
-                snapshot.is_connected(),
-            )
-        };
+        // A full channel has the same effect.
+        let _ = self.requests.try_send(());
+        monitor::wait_for_first_read(&self.snapshot);
+        let admin = self.snapshot.read().admin_for(&scope);
         let busy = (
             StatusCode::SERVICE_UNAVAILABLE,
             "Too many requests. Try again.",
         );
-        let rows = list.filter(|_| exists && is_online);
-        let rows = (rows.map(|list| self.lists.get(&scope, list).ok_or(busy))).transpose()?;
+        let read = |(list, admin)| self.lists.get(&admin, &scope, list, &find).ok_or(busy);
+        let rows = list.zip(admin).map(read).transpose()?;
         let (status, page) = pages::render(&self.snapshot.read(), &scope, list, rows.as_deref());
         Ok((status, ("text/html", page.into_string())))
     }

@@ -1,23 +1,25 @@
-//! Reads the status at a fixed rate, and keeps the samples for the charts. All viewers share them.
+//! Reads the status at a fixed rate while there are viewers, and keeps the samples for the charts. All viewers share them.
 
 use std::{
     collections::{HashMap, VecDeque},
     time::{Duration, SystemTime},
 };
 
+use crossbeam_channel::Receiver;
 use parking_lot::RwLock;
 use streamlane::admin::Admin;
 
 use super::route::Scope;
 use crate::{
     clock,
+    exit::Result,
     overview::{Overview, TopicStatus, known_lag, rates::RateTracker},
 };
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 /// A read that spanned an outage must not delay the next read for as long again.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_SAMPLES: usize = 150;
+const MAX_SAMPLE_AGE: Duration = Duration::from_mins(5);
 /// How late a refresh can be before the data is marked as outdated.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
@@ -27,6 +29,7 @@ pub(super) struct Sample {
     pub(super) at_ns: u64,
     pub(super) published: Option<f64>,
     pub(super) processed: Option<f64>,
+    pub(super) failures: Option<f64>,
     pub(super) lag: Option<u64>,
 }
 
@@ -38,35 +41,66 @@ pub(super) struct Snapshot {
     pub(super) rates: RateTracker,
     /// Oldest first. Has an entry for each topic and consumer in `latest`.
     pub(super) history: HashMap<Scope, VecDeque<Sample>>,
+    admin: Option<Admin>,
     error: Option<String>,
     expected_ns: Option<u64>,
 }
 
-/// Refreshes `snapshot` until the process exits.
-pub(super) fn run(admin: &Admin, snapshot: &RwLock<Snapshot>) -> ! {
-    loop {
-        // The address can change during an outage.
-        let is_connected = snapshot.read().is_connected();
-        if !is_connected && let Ok(session) = admin.session() {
-            snapshot.write().endpoint = session.endpoint().into();
-        }
-        let started_ns = clock::now_ns();
-        let result = Overview::gather(admin, None, None);
-        let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
-        // A large system is read less often.
-        let interval = elapsed.clamp(INTERVAL, MAX_INTERVAL);
-        match result {
-            Ok(overview) => {
-                snapshot
-                    .write()
-                    .record(overview, interval + elapsed + MAX_DELAY);
-                clock::sleep(interval);
-            }
-            Err(e) => {
+/// Refreshes `snapshot` from each request until `idle_after` has passed without another.
+///
+/// A read can be large, because `XINFO STREAM` returns the first and last message of a partition.
+pub(super) fn run(
+    connect: &dyn Fn() -> streamlane::Result<Admin>,
+    snapshot: &RwLock<Snapshot>,
+    requests: &Receiver<()>,
+    idle_after: Duration,
+) {
+    for () in requests {
+        let mut requested_ns = clock::now_ns();
+        while Duration::from_nanos(clock::now_ns() - requested_ns) < idle_after {
+            clock::sleep(refresh(connect, snapshot).unwrap_or_else(|e| {
                 snapshot.write().record_error(e.to_string());
-                clock::sleep(INTERVAL);
+                INTERVAL
+            }));
+            if requests.try_recv().is_ok() {
+                requested_ns = clock::now_ns();
             }
         }
+        // The next viewer must not see an old status.
+        let mut snapshot = snapshot.write();
+        snapshot.history = std::mem::take(&mut *snapshot).history;
+        snapshot.interrupt_lines();
+    }
+}
+
+/// Reads the status once, and returns the time until the next read.
+fn refresh(
+    connect: &dyn Fn() -> streamlane::Result<Admin>,
+    snapshot: &RwLock<Snapshot>,
+) -> Result<Duration> {
+    let admin = snapshot.read().admin.clone();
+    let admin = admin.map_or_else(|| connect().map(|admin| admin.for_monitoring()), Ok)?;
+    snapshot.write().admin = Some(admin.clone());
+    // The address can change during an outage.
+    let is_connected = snapshot.read().is_connected();
+    if !is_connected && let Ok(session) = admin.session() {
+        snapshot.write().endpoint = session.endpoint().into();
+    }
+    let started_ns = clock::now_ns();
+    let overview = Overview::gather(&admin, None, None)?;
+    let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
+    // A large system is read less often.
+    let interval = elapsed.clamp(INTERVAL, MAX_INTERVAL);
+    (snapshot.write()).record(overview, interval + elapsed + MAX_DELAY);
+    Ok(interval)
+}
+
+/// Blocks until there is a status or an error to show, for at most [`INTERVAL`].
+pub(super) fn wait_for_first_read(snapshot: &RwLock<Snapshot>) {
+    let is_empty = |snapshot: &Snapshot| snapshot.latest.is_none() && snapshot.error.is_none();
+    let until_ns = clock::now_ns() + INTERVAL.as_nanos() as u64;
+    while is_empty(&snapshot.read()) && clock::now_ns() < until_ns {
+        clock::sleep(INTERVAL / 100);
     }
 }
 
@@ -87,16 +121,25 @@ impl Snapshot {
         self.latest.is_some() && self.outage().is_none()
     }
 
+    /// Returns the handle that reads the lists of a scope, unless it is unknown or Redis is unreachable.
+    pub(super) fn admin_for(&self, scope: &Scope) -> Option<Admin> {
+        let is_readable = self.is_connected() && self.history.contains_key(scope);
+        is_readable.then_some(self.admin.as_ref()?.without_payloads())
+    }
+
     pub(super) fn sample(&self, scope: &Scope) -> Sample {
         let samples = self.history.get(scope).into_iter().flatten();
         (samples.copied().rfind(|sample| sample.at_ns != 0)).unwrap_or_default()
     }
 
     fn record_error(&mut self, error: String) {
-        // An empty sample interrupts the lines.
         if self.error.replace(error).is_none() {
-            (self.history.values_mut()).for_each(|samples| samples.push_back(Sample::default()));
+            self.interrupt_lines();
         }
+    }
+
+    fn interrupt_lines(&mut self) {
+        (self.history.values_mut()).for_each(|samples| samples.push_back(Sample::default()));
     }
 
     fn record(&mut self, overview: Overview, valid_for: Duration) {
@@ -110,6 +153,7 @@ impl Snapshot {
                 at_ns,
                 published,
                 processed: self.rates.processed(consumer),
+                failures: self.rates.failures(consumer),
                 lag: known_lag(consumer),
             };
             let consumers: Vec<_> = topic.consumers.iter().map(sample).collect();
@@ -126,7 +170,8 @@ impl Snapshot {
         let mut previous = std::mem::take(&mut self.history);
         for (scope, sample) in samples {
             let mut history = previous.remove(&scope).unwrap_or_default();
-            history.drain(..history.len().saturating_sub(MAX_SAMPLES - 1));
+            let is_old = |s: &&Sample| Duration::from_nanos(at_ns - s.at_ns) > MAX_SAMPLE_AGE;
+            history.drain(..history.iter().take_while(is_old).count());
             history.push_back(sample);
             self.history.insert(scope, history);
         }
@@ -155,6 +200,7 @@ fn sum(at_ns: u64, parts: &[Sample]) -> Sample {
         at_ns,
         published: add(|part| part.published),
         processed: add(|part| part.processed),
+        failures: add(|part| part.failures),
         lag: (parts.iter().filter_map(|part| part.lag)).reduce(u64::saturating_add),
     }
 }

@@ -5,13 +5,13 @@ use std::{mem::discriminant, time::SystemTime};
 use maud::{DOCTYPE, Markup, html};
 use oxhttp::model::StatusCode;
 use streamlane::admin::{
-    consumers::{ConsumerProgress, LaneReport, PartitionProgress},
+    consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
     topics::TopicDescription,
 };
 use streamlane::health::Cause;
 
 use super::{
-    lists::Rows,
+    lists::{Page, Rows},
     monitor::Snapshot,
     route::{List, Scope},
     widgets::{self, Table, charts, empty, figures, link, state_badge},
@@ -32,22 +32,15 @@ pub(super) fn render(
     list: Option<List>,
     rows: Option<&Rows>,
 ) -> (StatusCode, Markup) {
-    let (status, content) = match (&snapshot.latest, snapshot.outage()) {
-        (None, None) => {
-            let text = "Reading the topics and consumers from Redis.";
-            (
-                StatusCode::SERVICE_UNAVAILABLE,
-                empty("Connecting…", text, None),
-            )
-        }
-        (None, Some(_)) => {
-            let text = "Check --url and the server. This page updates when Redis replies.";
+    let (status, content) = match &snapshot.latest {
+        None => {
+            let text = "This page updates when Redis has replied. To check the server, run:";
             (
                 StatusCode::SERVICE_UNAVAILABLE,
                 empty("No data yet", text, Some("doctor")),
             )
         }
-        (Some((overview, _)), _) => {
+        Some((overview, _)) => {
             if let Some(content) = content(snapshot, overview, scope, list, rows) {
                 (StatusCode::OK, content)
             } else {
@@ -75,13 +68,13 @@ fn layout(snapshot: &Snapshot, scope: &Scope, is_live: bool, content: &Markup) -
             head {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (escape(title)) " · streamlane" }
-                link rel="icon" href="icon.svg";
-                link rel="stylesheet" href="style.css";
-                script defer src="live.js" {}
+                link rel="icon" href="?icon.svg";
+                link rel="stylesheet" href="?style.css";
+                script defer src="?live.js" {}
             }
             body.live[is_live] { div #page {
                 header { div {
-                    a.brand href="." { img src="icon.svg" alt="" width="24" height="24"; "streamlane" }
+                    a.brand href="?" { img src="?icon.svg" alt="" width="24" height="24"; "streamlane" }
                     code { (escape(&snapshot.endpoint)) }
                     span.badge.critical.if-offline { "disconnected" }
                     @match (outage, is_live) {
@@ -163,6 +156,8 @@ fn content(
                 @if consumer.is_some() { (link(&Scope::Topic(name.clone()), name)) " / Consumer" } @else { "Topic" }
             }
             h1 { (escape(consumer.unwrap_or(name))) }
+            @if let Some(c) = progress { small { "Mode: " (mode(c)) } }
+            @else if let Some(d) = description { small { "Format: " (d.format) " · Limits: " code { (d.limits) } } }
         }
         nav.tabs {
             a href=(scope.url(None)) aria-current=[list.is_none().then_some("page")] { "Summary" }
@@ -175,7 +170,7 @@ fn content(
         @if let Some(list) = list {
             @if let Some(rows) = rows { (list_page(topic, scope, list, rows)) }
         } @else {
-            (widgets::problems(&problems))
+            (widgets::problems(snapshot, &problems))
             @if let Some(progress) = progress { (consumer_page(snapshot, scope, progress)) }
             @else { (topic_page(snapshot, scope, topic)) }
         }
@@ -212,7 +207,7 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
             h1 { "Overview" }
             @if let Some(memory) = overview.server_memory() { small { "Server memory: " (overview::format_memory(memory)) } }
         }
-        (widgets::problems(&overview.problems.iter().collect::<Vec<_>>()))
+        (widgets::problems(snapshot, &overview.problems.iter().collect::<Vec<_>>()))
         (activity(snapshot, &Scope::All, ("Dead letters", with_commas(dead_letters))))
         (consumers(snapshot, overview.consumers().collect()))
         (topics.titled("Topics"))
@@ -323,8 +318,19 @@ fn list_page(topic: &TopicStatus, scope: &Scope, list: List, rows: &Rows) -> Mar
         .description
         .as_ref()
         .map_or(0, |d| d.partitions.len() as u32);
+    let find = rows.as_ref().map_or("", |page| &page.find);
+    let url = |list| scope.search_url(list, find);
     html! {
-        @if let List::Messages(current, _) = list {
+        @if let List::Messages(..) | List::DeadLetters(_) = list {
+            form role="search" {
+                @for (name, value) in form_urlencoded::parse(&scope.url(Some(first)).as_bytes()[1..]) {
+                    input type="hidden" name=(name) value=(value);
+                }
+                input type="search" name="find" value=(find) placeholder="Key or ID" aria-label="Key or ID";
+                button { "Search" }
+            }
+        }
+        @if let (List::Messages(current, _), "") = (list, find) {
             nav {
                 small { "Partition" }
                 @for p in current.saturating_sub(PARTITION_LINKS)..count.min(current.saturating_add(PARTITION_LINKS)) {
@@ -334,20 +340,43 @@ fn list_page(topic: &TopicStatus, scope: &Scope, list: List, rows: &Rows) -> Mar
         }
         @match rows {
             Err(error) => (empty("Cannot read this list", error, None)),
-            Ok(page) if page.items.is_empty() && page.next.is_none() => {
+            Ok(page) if page.items.is_empty() && page.next.is_none() && find.is_empty() => {
                 (empty(if_empty, "Refresh the page to check again.", None))
             },
             Ok(page) => section.card {
-                h2 { (title) }
+                h2 { @if find.is_empty() { (title) } @else { (search_summary(page)) } }
                 @for row in &page.items { (widgets::message(row)) }
                 @if list != first || page.next.is_some() {
                     nav {
-                        @if list != first { a href=(scope.url(Some(first))) { "← First page" } }
-                        @if page.next.is_some() { a rel="next" href=(scope.url(page.next)) { "Next page →" } }
+                        @if list != first { a href=(url(Some(first))) { "← First page" } }
+                        @if page.next.is_some() { a rel="next" href=(url(page.next)) { "Next page →" } }
                     }
                 }
             },
         }
+    }
+}
+
+/// Describes how far a search has read.
+fn search_summary(page: &Page) -> Markup {
+    html! {
+        (page.items.len()) " found " small {
+            @if let Some(List::Messages(_, Some(id)) | List::DeadLetters(Some(id))) = page.next {
+                "Searched as far as " (id.checked_timestamp().map_or(id.to_string(), format_time)) ". The next page continues."
+            } @else { "Searched to the end." }
+        }
+    }
+}
+
+/// Redis records only that a consumer has a group. The leases of its instances show which kind of queue it is.
+fn mode(c: &ConsumerProgress) -> &'static str {
+    match c.kind {
+        ConsumerKind::Group if !c.registered => "group of another client",
+        ConsumerKind::Group if c.members.is_empty() => "queue",
+        ConsumerKind::Group if c.partitions.iter().any(|p| p.owner.is_some()) => "leased queue",
+        ConsumerKind::Group => "work queue",
+        ConsumerKind::Ephemeral => "ordered, never commits",
+        _ => "ordered",
     }
 }
 
@@ -358,6 +387,7 @@ fn activity(snapshot: &Snapshot, scope: &Scope, extra: (&str, String)) -> Markup
         (figures(&[
             ("Published/s", format_rate(sample.published)),
             ("Processed/s", format_rate(sample.processed)),
+            ("Failures/s", format_rate(sample.failures)),
             ("Lag", format_count(sample.lag)),
             extra,
         ]))
@@ -366,8 +396,14 @@ fn activity(snapshot: &Snapshot, scope: &Scope, extra: (&str, String)) -> Markup
 }
 
 fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
+    // A warning, such as one about dead letters, can concern no partition.
+    let state = |c: &ConsumerProgress| {
+        let mut problems = snapshot.latest.iter().flat_map(|(all, _)| &all.problems);
+        let own = problems.find(|p| p.topic == c.topic && p.consumer.as_ref() == Some(&c.consumer));
+        overview::first_cause(c).min(own.map_or(Cause::Healthy, |problem| problem.cause))
+    };
     // Healthy consumers keep their order, so that their rows do not move.
-    all.sort_by_key(|c| overview::first_cause(c) == Cause::Healthy);
+    all.sort_by_cached_key(|c| state(c) == Cause::Healthy);
     let scope = |c: &ConsumerProgress| Scope::consumer(&c.topic, &c.consumer);
 
     Table::new(&all)
@@ -375,10 +411,14 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
             ("Consumer", ""),
             |c| html! { (link(&scope(c), &c.consumer)) small { (escape(&c.topic)) } },
         )
-        .column(("State", ""), |c| state_badge(overview::first_cause(c)))
+        .column(("State", ""), |c| state_badge(state(c)))
+        .column(("Mode", "wide"), |c| mode(c))
         .column(("Instances", "number wide"), |c| c.members.len())
         .column(("Processed/s", "number wide"), |c| {
             format_rate(snapshot.sample(&scope(c)).processed)
+        })
+        .column(("Failures/s", "number wide"), |c| {
+            format_rate(snapshot.sample(&scope(c)).failures)
         })
         .column(("Retries", "number wide"), |c| with_commas(c.retries))
         .column(("Dead letters", "number wide"), |c| {

@@ -1,7 +1,7 @@
 //! Parses and formats page addresses.
 //!
-//! Pages are selected by the query string alone. Any name can therefore be encoded, and links work
-//! under the path prefix of a proxy.
+//! Pages and their assets are selected by the query string alone. Any name can therefore be encoded, and links work
+//! under the path prefix of a proxy, with or without a trailing slash.
 
 use std::{collections::BTreeMap, str::FromStr};
 
@@ -35,9 +35,14 @@ impl Scope {
 
     /// Returns the relative URL of a list, or of the summary.
     pub(super) fn url(&self, list: Option<List>) -> String {
+        self.search_url(list, "")
+    }
+
+    /// Returns the URL of a list that has only the items with this key or ID, or all items if `find` is empty.
+    pub(super) fn search_url(&self, list: Option<List>, find: &str) -> String {
         let mut query = form_urlencoded::Serializer::new(String::new());
         match self {
-            Self::All => return ".".into(),
+            Self::All => &mut query,
             Self::Topic(topic) => query.append_pair("topic", topic),
             Self::Consumer(topic, name) => {
                 query.extend_pairs([("topic", topic), ("consumer", name)])
@@ -55,13 +60,14 @@ impl Scope {
             };
             query.append_pair("list", name);
             query.extend_pairs(from.map(|from| ("from", from)));
+            query.extend_pairs((!find.is_empty()).then_some(("find", find)));
         }
         format!("?{}", query.finish())
     }
 }
 
-/// Returns `None` if a parameter is unknown, repeated, too long or malformed.
-pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>)> {
+/// Also returns the key or ID to find. Returns `None` if a parameter is unknown, repeated, too long or malformed.
+pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>, String)> {
     let mut parameters = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()).into_owned() {
         if value.len() > MAX_PARAMETER_BYTES || parameters.insert(name, value).is_some() {
@@ -87,9 +93,11 @@ pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>)> {
         }
         _ => return None,
     };
+    let is_searchable = matches!(list, Some(List::Messages(..) | List::DeadLetters(_)));
+    let find = is_searchable.then(|| take("find")).flatten();
     let is_too_far =
         matches!(list, Some(List::Delayed(Some(n)) | List::Retries(Some(n))) if n > MAX_OFFSET);
-    (parameters.is_empty() && !is_too_far).then_some((scope, list))
+    (parameters.is_empty() && !is_too_far).then_some((scope, list, find.unwrap_or_default()))
 }
 
 fn cursor<T: FromStr>(text: Option<String>) -> Result<Option<T>, T::Err> {

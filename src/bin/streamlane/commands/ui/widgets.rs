@@ -68,7 +68,7 @@ pub(super) fn link(scope: &Scope, text: &str) -> Markup {
 pub(super) fn state_badge(cause: Cause) -> Markup {
     let tone = match cause {
         Cause::Healthy => "ok",
-        Cause::Paused | Cause::Lagging => "warning",
+        Cause::Paused | Cause::Lagging | Cause::DeadLetters => "warning",
         _ => "critical",
     };
     html! { span class={ "badge " (tone) } { (cause.name()) } }
@@ -98,11 +98,11 @@ pub(super) fn figures(figures: &[(&str, String)]) -> Markup {
     }
 }
 
-pub(super) fn problems(problems: &[&Problem]) -> Markup {
+pub(super) fn problems(snapshot: &Snapshot, problems: &[&Problem]) -> Markup {
     let (first, rest) = problems.split_at(problems.len().min(MAX_OPEN_PROBLEMS));
     html! {
         @if problems.is_empty() {
-            p.banner.ok { strong { "No problems." } }
+            @if snapshot.is_connected() { p.banner.ok { strong { "No problems." } } }
         } @else {
             section.card #problems {
                 h2 { "Problems " small { (problems.len()) } }
@@ -148,6 +148,7 @@ pub(super) fn charts(snapshot: &Snapshot, scope: &Scope) -> Markup {
     let rates = [
         series("published", |s| s.published),
         series("processed", |s| s.processed),
+        series("failures", |s| s.failures),
     ];
     html! {
         div.charts {
