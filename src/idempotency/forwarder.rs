@@ -350,7 +350,7 @@ impl ForwardState {
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
-        (self.connection).admit_all(&encoder, &partitions, messages, deadline)?;
+        (self.connection).admit_all(&encoder, &partitions, deadline)?;
         let reply = with_eval_fallback(|mode| {
             self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
             match self.exchange(deadline) {
@@ -361,6 +361,7 @@ impl ForwardState {
                 done => done,
             }
         });
+        encoder.debit_all(&partitions, messages);
         let result = parse_reply(reply?, messages.len())?;
         for (i, p) in partitions.iter().enumerate() {
             match &result {

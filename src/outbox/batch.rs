@@ -80,8 +80,8 @@ struct Effects {
 struct Origin {
     /// The consumed message.
     message: StreamId,
-    /// For an output: the index of its topic, and its partition.
-    output: Option<(usize, u32)>,
+    /// For an output: the index of its topic, its partition and its size.
+    output: Option<(usize, u32, usize)>,
 }
 
 impl Effects {
@@ -275,14 +275,14 @@ impl BatchTransaction {
                 retention::admit(&mut self.connection, &context.topic, partition, deadline)
                     .map_err(|e| encoder.add_context(e, partition))?;
             }
-            encoder.debit(partition, record.size());
+
             encoder.append(&mut current.encoded, &entry, partition);
             Ok(partition)
         };
         let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
         current.keys.push(hash_of(encoder.stream(partition)));
         current.origins.push(Origin {
-            output: Some((index, partition)),
+            output: Some((index, partition, record.size())),
             ..Origin::default()
         });
         Ok(())
@@ -357,6 +357,9 @@ impl BatchTransaction {
         (self.completed.reads).extend(conditions.into_iter().chain(unchanged));
         writes.extend_from_slice(before);
         let result = (self.check_size(bytes, &writes)).and_then(|()| self.execute(&writes, after));
+        for (topic, partition, bytes) in self.completed.origins.iter().filter_map(|o| o.output) {
+            self.topics[topic].debit(partition, bytes);
+        }
         self.completed.reads.clear();
         self.completed.clear_writes();
         result.map_err(|e| self.target.add_context(e))
@@ -450,7 +453,7 @@ impl BatchTransaction {
                     let e = add_encoded_context(e, &effects.encoded, nth);
                     failure = Some(BatchResult::PartlyFailed(origin.message, e));
                 }
-                (Ok(Head::Text(text)), Some((topic, partition))) => {
+                (Ok(Head::Text(text)), Some((topic, partition, _))) => {
                     let id = StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
                     self.topics[topic].count_stored(partition, id);
                 }

@@ -169,8 +169,9 @@ impl TransactionConnection {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
-        (self.connection).admit_all(&encoder, &routes.partitions, &parts.messages, deadline)?;
+        (self.connection).admit_all(&encoder, &routes.partitions, deadline)?;
         let result = self.execute(parts, &routes, deadline);
+        encoder.debit_all(&routes.partitions, &parts.messages);
         // A result without new messages may depend on an earlier attempt that is not durable yet.
         let partition = routes.partitions.first().copied().unwrap_or(0);
         let (ids, repeated_in) = match &result {

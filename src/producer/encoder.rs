@@ -257,6 +257,13 @@ impl Encoder {
         self.debit_many(partition, 1, bytes);
     }
 
+    /// Like [`Self::debit_many`], for the messages of a transaction. `partitions` has the partition of each.
+    pub(crate) fn debit_all(&self, partitions: &[u32], messages: &[Record<'_>]) {
+        for (partition, message) in partitions.iter().zip(messages) {
+            self.debit(*partition, message.size());
+        }
+    }
+
     /// Counts messages of `bytes` in total. Call this after sending them: a debit starts a measurement, which would
     /// otherwise miss them and renew the credit.
     #[inline]

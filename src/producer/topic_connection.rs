@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, thread, time::Duration};
 
-use super::{context::PublishContext, durability::DurableWait, encoder::Encoder, record::Record};
+use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
 use crate::{
     error::{Error, ErrorKind, Result},
     net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
@@ -337,19 +337,14 @@ impl TopicConnection {
             .inspect_err(|e| self.on_error(e))
     }
 
-    /// Admits all messages of a transaction, or none. `partitions` has the partition of each.
+    /// Admits all messages of a transaction, or none. Call [`Encoder::debit_all`] after sending them.
     pub(crate) fn admit_all(
         &mut self,
         encoder: &Encoder,
         partitions: &[u32],
-        messages: &[Record<'_>],
         deadline: Deadline,
     ) -> Result<()> {
-        (partitions.iter()).try_for_each(|p| self.admit(encoder, *p, deadline))?;
-        for (partition, message) in partitions.iter().zip(messages) {
-            encoder.debit(*partition, message.size());
-        }
-        Ok(())
+        (partitions.iter()).try_for_each(|p| self.admit(encoder, *p, deadline))
     }
 
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no

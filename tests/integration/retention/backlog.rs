@@ -287,6 +287,7 @@ fn any_room_admits_a_whole_batch_or_transaction() {
             .commit()
     };
     wait_until("room", || commit().is_ok());
+    assert_eq!(commit().unwrap_err().kind(), ErrorKind::TopicFull);
     assert_eq!(f.len(), LIMIT - 1 + 2500);
 }
 
