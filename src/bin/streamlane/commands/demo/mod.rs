@@ -157,7 +157,8 @@ impl Demo {
         }
         let phases = [(Phase::Single, single), (Phase::Batches, batches)]
             .map(|(phase, timing)| PhaseReport::of(workload, phase, timing, &logs));
-        let stored = server::positions(streams, &format!("re:p:{{{topic}}}:{CONSUMER}"));
+        let progress = (streams.admin().timeout(server::TIMEOUT)).progress(topic, CONSUMER);
+        let stored = progress.map(|c| c.partitions.iter().map(|p| p.position).collect());
         let stored = stored.unwrap_or_else(|e| {
             print_err(format_args!("error: failed to read stored positions: {e}"));
             vec![None; PARTITIONS as usize]

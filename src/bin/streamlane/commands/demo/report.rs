@@ -58,19 +58,19 @@ pub(super) struct Quantiles {
 pub(crate) struct PositionCheck {
     pub(super) partition: usize,
     pub(super) handled: usize,
-    pub(super) last_handled: String,
-    pub(super) stored: Option<String>,
+    pub(super) last_handled: StreamId,
+    pub(super) stored: Option<StreamId>,
     pub(super) matches: bool,
 }
 
 impl PositionCheck {
     /// A partition with no handled messages is expected at `0-0`.
-    pub(super) fn of(partition: usize, log: &Log, stored: Option<String>) -> Self {
-        let last = log.last().map_or(StreamId::MIN, |h| h.id).to_string();
+    pub(super) fn of(partition: usize, log: &Log, stored: Option<StreamId>) -> Self {
+        let last = log.last().map_or(StreamId::MIN, |h| h.id);
         Self {
             partition,
             handled: log.len(),
-            matches: stored.as_deref() == Some(&*last),
+            matches: stored == Some(last),
             last_handled: last,
             stored,
         }

@@ -1,13 +1,8 @@
-//! The queries that the demo sends to Redis directly.
+//! Describes the server that the demo runs on.
 
 use std::time::Duration;
 
-use streamlane::{
-    Result, Streams,
-    outbox::{Command, Reply},
-};
-
-use super::workload::PARTITIONS;
+use streamlane::{Result, Streams, outbox::Command};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -24,12 +19,4 @@ pub(super) fn describe(streams: &Streams, is_temporary: bool) -> Result<String> 
     } else {
         format!("{name} {version} at {}", session.endpoint())
     })
-}
-
-/// Returns the stored position of each partition, if any.
-pub(super) fn positions(streams: &Streams, key: &str) -> Result<Vec<Option<String>>> {
-    let hmget = (0..PARTITIONS).fold(Command::new("HMGET").key(key), Command::arg);
-    let reply = streams.admin().session()?.call(&hmget, TIMEOUT)?;
-    let id = |v: &Reply| Some(str::from_utf8(v.text()?).ok()?.split('|').next()?.into());
-    Ok(reply.items().iter().map(id).collect())
 }

@@ -64,8 +64,8 @@ fn write_stored(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
     writeln!(f, "\npartition  {handled:>10}   {last:22}{stored}")?;
     for p in &report.positions {
         let (partition, handled) = (p.partition, with_commas(p.handled as u64));
-        let last = &p.last_handled;
-        let stored = p.stored.as_deref().unwrap_or("none");
+        let last = p.last_handled.to_string();
+        let stored = p.stored.map_or("none".into(), |id| id.to_string());
         let mark = if p.matches { "" } else { "  mismatch" };
         writeln!(f, "{partition:>9}  {handled:>10}   {last:22}{stored}{mark}")?;
     }
