@@ -175,11 +175,6 @@ impl ConsumerEnv {
     pub(crate) fn max_abandoned_calls(&self) -> u32 {
         (4 * self.settings.concurrency.unwrap_or(0)).max(16)
     }
-
-    /// Returns how often the error policy retries a message.
-    pub(crate) fn max_retries(&self) -> u32 {
-        self.settings.retries
-    }
 }
 
 impl fmt::Display for ConsumerEnv {

@@ -334,6 +334,12 @@ impl Error {
         Self::new(ErrorKind::Config, "settings", message)
     }
 
+    /// Creates the error for a script's reply that cannot be parsed.
+    #[cold]
+    pub(crate) fn script_reply(operation: &'static str) -> Self {
+        Self::new(ErrorKind::Protocol, operation, "unexpected script reply")
+    }
+
     /// Background threads do not warn about these errors, because the connection layer logs outages.
     pub(crate) fn is_outage_or_shutdown(&self) -> bool {
         use ErrorKind::{Connect, Io, Stopped, Timeout};

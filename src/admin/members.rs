@@ -37,7 +37,7 @@ impl Leases {
         let (mut fields, expiries, now): (Vec<(Vec<u8>, Vec<u8>)>, _, _) = client.pipeline((
             commands::hgetall(keys.ownership(topic, consumer)),
             // On servers without hash field expiry, a sorted set holds the expiry times.
-            commands::zrange_with_scores(keys.expiries(topic, consumer), -1),
+            commands::zrange_by_rank(keys.expiries(topic, consumer), 0, -1),
             commands::time(),
         ))?;
         let expiries = BTreeMap::from_iter(expiries);

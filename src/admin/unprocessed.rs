@@ -120,7 +120,7 @@ pub(super) fn first_due_ms(
     layout: &StoredLayout,
 ) -> Result<Option<u64>> {
     let queues = delay_queues(client, layout);
-    let heads = client.run_all(&queues, |queue| commands::zrange_with_scores(queue, 0))?;
+    let heads = client.run_all(&queues, |queue| commands::zrange_by_rank(queue, 0, 0))?;
     Ok(heads.iter().flatten().map(|(_, due)| *due as u64).min())
 }
 

@@ -10,7 +10,7 @@ use super::{
     mailbox::{CLOSE, NOTIFY, RENEW_NOW, RebalanceListener},
 };
 use crate::{
-    background::{NextStep, Task, TaskHandle},
+    background::{ExitSignal, NextStep, Task},
     error::Result,
     net::{PooledConnection, STOP},
     runtime::clock,
@@ -29,9 +29,7 @@ pub(crate) struct AssignmentCallbacks {
 pub(crate) fn spawn_renewer(
     lease: &Arc<Lease>,
     callbacks: AssignmentCallbacks,
-) -> Result<TaskHandle> {
-    let context = lease.context();
-    let (tasks, log_context) = (Arc::clone(&context.tasks), context.to_string());
+) -> Result<ExitSignal> {
     let driver = Driver {
         renewer: Renewer::new(lease, &callbacks.lanes),
         callbacks,
@@ -39,7 +37,7 @@ pub(crate) fn spawn_renewer(
         shutdown_deadline: None,
         release_deadline: None,
     };
-    tasks.spawn(log_context, driver)
+    lease.tasks.spawn(lease, driver)
 }
 
 struct Driver {
@@ -100,7 +98,7 @@ impl Driver {
         if !self.renewer.mailbox().is_closing() {
             return false;
         }
-        let timeout = self.renewer.context().env.settings.shutdown_timeout;
+        let timeout = self.renewer.lease().env.settings.shutdown_timeout;
         let deadline = *self.shutdown_deadline.get_or_insert(clock::now() + timeout);
         self.callbacks.lanes.all_done() || clock::now() >= deadline
     }
@@ -115,7 +113,7 @@ impl Driver {
         if let Some(on_started) = self.callbacks.on_started.take() {
             on_started(result.map(drop));
         }
-        let next = clock::now() + delay.min(self.renewer.context().renew());
+        let next = clock::now() + delay.min(self.renewer.lease().renew());
         self.next_renewal = self
             .shutdown_deadline
             .map_or(next, |deadline| deadline.min(next));
@@ -123,7 +121,7 @@ impl Driver {
 
     fn shut_down(&mut self) {
         // Set first, so that a shutdown that panics is not repeated.
-        self.release_deadline = Some(clock::now() + self.renewer.context().ttl());
+        self.release_deadline = Some(clock::now() + self.renewer.lease().ttl());
         let on_released = self.callbacks.on_released.take();
         self.renewer.shut_down(|| on_released.map_or((), |f| f()));
     }

@@ -9,11 +9,9 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{
-    context::AssignmentContext,
-    ownership::{LeaseState, Ownership},
-};
+use super::ownership::{LeaseState, Ownership};
 use crate::{
+    consumer_env::ConsumerEnv,
     net::{Interrupt, STOP},
     runtime::clock,
     wire::LeaseHolder,
@@ -84,10 +82,9 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(context: &AssignmentContext, me: &LeaseHolder) -> Self {
-        let (topic, consumer) = (&context.env.topic, &context.env.name);
-        let mode = context.env.settings.assignment;
-        let ownership = Ownership::initial(topic, consumer, mode, Some(me), context.renew());
+    pub(super) fn new(env: &ConsumerEnv, me: &LeaseHolder) -> Self {
+        let (mode, renew) = (env.settings.assignment, env.settings.lease_renew);
+        let ownership = Ownership::initial(&env.topic, &env.name, mode, Some(me), renew);
         Self {
             interrupt: Arc::default(),
             releasable: Mutex::default(),

@@ -4,9 +4,7 @@
 //! - `instance_slot`: the range of partitions that a static instance leases.
 //! - `mailbox`: callbacks to the consumer, and events from it.
 //! - `ownership`: the ownership hash and its public view.
-//! - `context`: the consumer and server probes.
 
-mod context;
 mod driver;
 mod instance_slot;
 mod leased;
@@ -15,10 +13,9 @@ mod ownership;
 
 pub use self::ownership::{LeaseState, Member, Ownership};
 pub(crate) use self::{
-    context::AssignmentContext,
     driver::{AssignmentCallbacks, spawn_renewer},
     instance_slot::InstanceSlot,
     leased::Lease,
     mailbox::{ReadFault, RebalanceListener},
-    ownership::OwnerEntries,
+    ownership::{OwnerEntries, Ranges},
 };

@@ -57,7 +57,7 @@ pub enum LeaseState {
 }
 
 /// An instance of a consumer.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, serde::Serialize)]
 #[non_exhaustive]
 pub struct Member {
     /// The instance ID stored in leases and positions; all zeros if the lease has none.
@@ -193,7 +193,7 @@ impl fmt::Display for Ownership {
 }
 
 /// Displays partitions as ranges: `[0-3,7]`.
-pub(super) struct Ranges<'a>(pub(super) &'a [u32]);
+pub(crate) struct Ranges<'a>(pub(crate) &'a [u32]);
 
 impl fmt::Display for Ranges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

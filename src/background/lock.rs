@@ -1,6 +1,6 @@
 //! A lock in Redis that selects one process for background work.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use super::round::Round;
 use crate::{
@@ -30,21 +30,16 @@ impl BackgroundLock {
         }
     }
 
-    /// Returns whether this process held the lock at the last attempt to acquire it.
-    pub(crate) fn is_held(&self) -> bool {
-        self.is_held
-    }
-
     /// Returns the request that acquires or renews the lock. Pass its reply to [`Self::on_reply`].
     pub(crate) fn acquire(&self, ttl: Duration) -> Request<bool> {
         lock::acquire(&self.key, &self.token, ttl)
     }
 
-    /// Returns whether the lock was newly acquired.
+    /// Returns whether this process holds the lock.
     pub(crate) fn on_reply(&mut self, reply: Result<bool>) -> Result<bool> {
-        let was_held = mem::take(&mut self.is_held);
+        self.forget();
         self.is_held = reply.map_err(|e| e.with_key(&self.key))?;
-        Ok(self.is_held && !was_held)
+        Ok(self.is_held)
     }
 
     /// Treats the lock as lost, and leaves it to expire.

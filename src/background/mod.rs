@@ -14,5 +14,5 @@ pub(crate) use self::{
     lock::{BackgroundLock, release_locks},
     round::{Round, RoundErrors, group_by_server},
     service::{Service, ServiceHandle, WAKE},
-    task_pool::{NextStep, Task, TaskHandle, TaskPool},
+    task_pool::{ExitGuard, ExitSignal, NextStep, Task, TaskPool, exit_signal},
 };

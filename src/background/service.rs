@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::{
     lock::{BackgroundLock, release_locks},
     round::Round,
-    task_pool::{NextStep, Task, TaskHandle, TaskPool},
+    task_pool::{ExitSignal, NextStep, Task, TaskPool},
 };
 use crate::{
     error::Error,
@@ -55,7 +55,7 @@ pub(crate) struct ServiceHandle {
     timeout: Duration,
     interrupt: Arc<Interrupt>,
     /// The running task and its time to stop.
-    task: Mutex<Option<(TaskHandle, Duration)>>,
+    task: Mutex<Option<(ExitSignal, Duration)>>,
 }
 
 impl ServiceHandle {
@@ -124,9 +124,9 @@ impl Drop for ServiceHandle {
         self.interrupt.set(STOP);
         // A task can drop the last reference to a client, and must not wait for itself.
         if !TaskPool::is_pool_thread() {
-            task.join(clock::after(grace));
+            task.wait_until(clock::after(grace));
             self.interrupt.abort(STOP);
-            task.join(clock::after(ABORT_TIMEOUT));
+            task.wait_until(clock::after(ABORT_TIMEOUT));
         }
     }
 }

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
@@ -66,13 +66,28 @@ impl NextStep {
     }
 }
 
-/// Waits for a task to complete.
-pub(crate) struct TaskHandle(Receiver<Infallible>);
+/// Owned by a thread or task; dropping it signals the exit.
+pub(crate) struct ExitGuard(
+    #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<Infallible>,
+);
 
-impl TaskHandle {
-    /// Blocks until the task has been dropped, or until the deadline.
-    pub(crate) fn join(&self, until: Instant) {
-        let _ = self.0.recv_deadline(until);
+/// Detects a thread's exit, even by panic: the channel disconnects when the thread drops its
+/// [`ExitGuard`].
+#[derive(Clone)]
+pub(crate) struct ExitSignal(Receiver<Infallible>);
+
+pub(crate) fn exit_signal() -> (ExitGuard, ExitSignal) {
+    let (sender, receiver) = bounded(0);
+    (ExitGuard(sender), ExitSignal(receiver))
+}
+
+impl ExitSignal {
+    /// Waits for the thread to exit. Returns `false` on timeout.
+    pub(crate) fn wait_until(&self, until: Instant) -> bool {
+        matches!(
+            self.0.recv_deadline(until),
+            Err(RecvTimeoutError::Disconnected)
+        )
     }
 }
 
@@ -83,7 +98,7 @@ struct ScheduledTask {
     log_context: String,
     log_throttle: LogThrottle,
     /// Must be dropped after `task`.
-    _alive: Sender<Infallible>,
+    _alive: ExitGuard,
 }
 
 impl ScheduledTask {
@@ -180,8 +195,8 @@ impl TaskPool {
         self: &Arc<Self>,
         log_context: impl fmt::Display,
         mut task: impl Task,
-    ) -> Result<TaskHandle> {
-        let (alive, ended) = bounded(0);
+    ) -> Result<ExitSignal> {
+        let (alive, ended) = exit_signal();
         let interrupt = Arc::clone(task.connection().interrupt());
         interrupt.forward_wakeups(&self.wakeup);
         let task = ScheduledTask {
@@ -200,7 +215,7 @@ impl TaskPool {
         schedule.tasks += 1;
         schedule.waiting.push(task);
         self.wakeup.wake();
-        Ok(TaskHandle(ended))
+        Ok(ended)
     }
 
     fn add_thread(self: &Arc<Self>, schedule: &mut Schedule) -> io::Result<()> {

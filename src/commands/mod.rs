@@ -44,14 +44,12 @@ pub(crate) use self::{
         client_kill, client_list, client_list_id, config_get, discard, info, ping, server_memory,
         time, unwatch,
     },
-    sorted_set::{
-        zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrange_with_scores, zrem, zscore,
-    },
+    sorted_set::{zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{
         StreamEntry, first_id, id_args, last_id, measure_stream, xdel, xlen, xrange, xread,
         xrevrange,
     },
     stream_info::{StreamInfo, has_reached},
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},
-    xtrim::{TrimOptions, TrimStrategy, trim, trim_oldest},
+    xtrim::{TrimStrategy, trim, trim_oldest},
 };

@@ -26,11 +26,6 @@ pub(crate) fn zadd_lower(key: impl AsRef<[u8]>, score: u64, member: &str) -> Req
     request("ZADD", (key.as_ref(), "XX", "LT", score, member))
 }
 
-/// Returns the members up to rank `last`; -1 selects all.
-pub(crate) fn zrange_with_scores(key: impl AsRef<[u8]>, last: i64) -> Request<Vec<(Vec<u8>, f64)>> {
-    zrange_by_rank(key, 0, last)
-}
-
 /// Returns the members and scores in an inclusive range. Negative ranks count from the end.
 pub(crate) fn zrange_by_rank(
     key: impl AsRef<[u8]>,

@@ -6,9 +6,9 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::Connection,
     resp,
-    resp::{ByteRange, Cursor, Head, ParseError},
+    resp::{Cursor, Head, ParseError},
     scripts::STREAM_INFO,
-    wire::{StreamId, packed},
+    wire::{StreamId, decimal, packed},
 };
 
 /// A snapshot of a stream's bounds and counters. The default describes a stream that never had
@@ -120,8 +120,8 @@ impl StreamInfo {
                 c.skip()?;
                 let head = at_value.head()?;
                 match (name, head) {
-                    (b"length", Head::Scalar(n)) => length = number(n, bytes),
-                    (b"entries-added", Head::Scalar(n)) => added = number(n, bytes),
+                    (b"length", Head::Scalar(n)) => length = decimal::parse(n.of(bytes)),
+                    (b"entries-added", Head::Scalar(n)) => added = decimal::parse(n.of(bytes)),
                     (b"last-generated-id", Head::Text(id)) => last = StreamId::parse(id.of(bytes)),
                     (b"max-deleted-entry-id", Head::Text(id)) => {
                         deleted = StreamId::parse(id.of(bytes));
@@ -232,12 +232,10 @@ impl StreamInfo {
         let mut n = || words.next()?.parse().ok();
         Some(Self {
             first: (first > StreamId::MIN).then_some(first),
-            newest: None,
-            deleted: None,
             last,
             added: n()?,
             removed: n()?,
-            is_packed: false,
+            ..Self::default()
         })
     }
 
@@ -285,10 +283,6 @@ fn first_packed_id(id: StreamId, mut c: Cursor<'_>, bytes: &[u8]) -> Option<Stre
     c.head().ok().filter(|head| head.following_values() >= 2)?;
     let mut text = || Some(c.text().ok()??.of(bytes));
     packed::first_id(id, text()?, text()?)
-}
-
-fn number(span: ByteRange, bytes: &[u8]) -> Option<u64> {
-    std::str::from_utf8(span.of(bytes)).ok()?.parse().ok()
 }
 
 #[cold]

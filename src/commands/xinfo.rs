@@ -55,15 +55,6 @@ pub(crate) fn xinfo_consumers(key: impl AsRef<[u8]>, group: &str) -> Request<Vec
         .allow_missing()
 }
 
-/// Returns `max-deleted-entry-id`, or `None` if the stream does not exist. Assumes the highest
-/// possible ID if the server does not report it.
-pub(super) fn max_deleted_id(key: &[u8]) -> Request<Option<StreamId>> {
-    let parse = |reply| StreamId::parse(InfoFields::new(reply).text("max-deleted-entry-id")?);
-    request("XINFO", ("STREAM", key))
-        .map(move |reply| parse(reply).or(Some(StreamId::MAX)))
-        .allow_missing()
-}
-
 /// Parses an `XINFO GROUPS` reply.
 pub(crate) fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
     parse_list(reply, "group", |fields| {
@@ -93,10 +84,7 @@ fn parse_list<T>(
     description: &str,
     read: impl Fn(&InfoFields) -> Option<T>,
 ) -> Result<Vec<T>> {
-    let items = match reply {
-        Value::Array(items) | Value::Set(items) => items,
-        _ => Vec::new(),
-    };
+    let items = reply.into_sequence().unwrap_or_default();
     let each = items.into_iter().map(|item| {
         read(&InfoFields::new(item)).ok_or_else(|| {
             let description = format!("the reply lacks required fields of a {description}");
@@ -110,14 +98,7 @@ struct InfoFields(Vec<(Value, Value)>);
 
 impl InfoFields {
     fn new(item: Value) -> Self {
-        Self(match item {
-            Value::Map(pairs) => pairs,
-            Value::Array(all) => {
-                let mut all = all.into_iter();
-                std::iter::from_fn(|| Some((all.next()?, all.next()?))).collect()
-            }
-            _ => Vec::new(),
-        })
+        Self(item.into_map_iter().into_iter().flatten().collect())
     }
 
     fn get(&self, name: &str) -> Option<&Value> {
@@ -131,10 +112,7 @@ impl InfoFields {
     }
 
     fn number(&self, name: &str) -> Option<u64> {
-        match self.get(name)? {
-            Value::Int(n) => u64::try_from(*n).ok(),
-            other => str::from_utf8(text(other)?).ok()?.parse().ok(),
-        }
+        redis::from_redis_value_ref(self.get(name)?).ok()
     }
 }
 

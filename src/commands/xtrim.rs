@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{
     request::{Request, request},
     stream::{xdel, xrange},
-    xinfo::max_deleted_id,
+    stream_info::StreamInfo,
 };
 use crate::{error::Result, net::Connection, wire::StreamId};
 
@@ -26,14 +26,6 @@ pub(crate) enum TrimStrategy {
     MaxLen(u64),
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TrimOptions {
-    /// If `false`, up to one node of extra entries may remain.
-    pub(crate) exact: bool,
-    /// The timeout of each step.
-    pub(crate) timeout: Duration,
-}
-
 /// `operator` is `~` or `=`.
 fn xtrim(stream: &[u8], strategy: TrimStrategy, operator: &str) -> Request<u64> {
     match strategy {
@@ -45,6 +37,8 @@ fn xtrim(stream: &[u8], strategy: TrimStrategy, operator: &str) -> Request<u64> 
 /// Trims a stream and returns the number of deleted entries, or 0 if it does not exist. Pending
 /// lists are not changed.
 ///
+/// Unless `exact` is set, up to one node of extra entries may remain. `timeout` applies to each step.
+///
 /// Between steps, the callback receives the running total and returns whether to continue. A step
 /// deletes about 1000 entries at most, unless nodes are larger. After an error, some entries may
 /// have been deleted.
@@ -52,7 +46,8 @@ pub(crate) fn trim(
     connection: &mut Connection,
     stream: &[u8],
     strategy: TrimStrategy,
-    options: TrimOptions,
+    exact: bool,
+    timeout: Duration,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
     if strategy == TrimStrategy::MinId(StreamId::MIN) {
@@ -63,7 +58,7 @@ pub(crate) fn trim(
     // A node larger than LIMIT is only removed under the server's default limit.
     for cmd in [bounded, xtrim(stream, strategy, "~")] {
         loop {
-            let done = cmd.run(connection, options.timeout)?;
+            let done = cmd.run(connection, timeout)?;
             all += done;
             if done == 0 {
                 break;
@@ -73,14 +68,16 @@ pub(crate) fn trim(
             }
         }
     }
-    if !options.exact {
+    if !exact {
         return Ok(all);
     }
+    // If a node ends with entries that `XDEL` removed and an exact trim removes the rest, some servers keep the empty
+    // node and then cannot load their own dump.
     if let TrimStrategy::MinId(id) = strategy
-        && has_holes(connection, stream, id, options.timeout)?
+        && StreamInfo::fetch(connection, stream, timeout)?.deleted >= Some(id)
     {
         loop {
-            let done = delete_oldest(connection, stream, id, MAX_XDEL_IDS, options.timeout)?;
+            let done = delete_oldest(connection, stream, id, MAX_XDEL_IDS, timeout)?;
             all += done;
             if done == 0 || !should_continue(all) {
                 return Ok(all);
@@ -88,7 +85,7 @@ pub(crate) fn trim(
         }
     }
     let exact = xtrim(stream, strategy, "=");
-    Ok(all + exact.run(connection, options.timeout)?)
+    Ok(all + exact.run(connection, timeout)?)
 }
 
 /// Like an exact [`trim`], but deletes a limited number of the oldest entries before `id`.
@@ -119,19 +116,6 @@ pub(crate) fn trim_oldest(
         }
     }
     Ok(max - left)
-}
-
-/// Returns `true` if `XDEL` removed an entry at or after `id`.
-///
-/// If a node ends with deleted entries and an exact trim removes the rest, some servers keep the
-/// empty node and then cannot load their own dump.
-fn has_holes(
-    connection: &mut Connection,
-    stream: &[u8],
-    id: StreamId,
-    timeout: Duration,
-) -> Result<bool> {
-    Ok(max_deleted_id(stream).run(connection, timeout)? >= Some(id))
 }
 
 /// Uses `XDEL` on up to `count` of the oldest entries before `id`.

@@ -281,7 +281,7 @@ impl Drain<'_> {
 
     /// Returns the stored progress of a partition, or `None` if it has no backlog.
     fn backlog_progress(&mut self, partition: u32) -> Result<Option<Progress>> {
-        let (context, state, deadline) = (self.context, self.state, self.deadline);
+        let (state, deadline) = (self.state, self.deadline);
         let stream = state.env.stream_key(partition);
         let stream = stream.as_bytes();
         self.query(|c, _| {
@@ -293,7 +293,7 @@ impl Drain<'_> {
                 let pending = commands::xpending_summary(stream, name).run(c, deadline)?;
                 (own_group.map(|g| g.delivered), pending.first)
             } else {
-                let key = context.keys.positions(&state.env.topic, &state.env.name);
+                let key = &state.env.keys.positions;
                 let positions = read_positions(key.as_bytes(), partition..partition + 1);
                 (positions.run(c, deadline)?.pop().flatten(), None)
             };

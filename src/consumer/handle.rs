@@ -190,7 +190,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        if self.state().target().process().is_forked() {
+        if self.state().env.target.process().is_forked() {
             return fork::leak(Arc::clone(&self.supervisor));
         }
         self.stop();

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     mem,
     sync::{
         Arc,
@@ -11,11 +10,11 @@ use std::{
     time::Instant,
 };
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 
 use super::lane::{LOCAL_PAUSE, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
 use crate::{
+    background::ExitSignal,
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
@@ -293,30 +292,5 @@ impl LaneHandle {
 
     pub(super) fn has_exited(&self) -> bool {
         self.exit.wait_until(clock::now())
-    }
-}
-
-/// Owned by a thread; dropping it signals that the thread has exited.
-pub(super) struct ExitGuard(
-    #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<Infallible>,
-);
-
-/// Detects a thread's exit, even by panic: the channel disconnects when the thread drops its
-/// [`ExitGuard`].
-#[derive(Clone)]
-pub(super) struct ExitSignal(Receiver<Infallible>);
-
-pub(super) fn exit_signal() -> (ExitGuard, ExitSignal) {
-    let (sender, receiver) = bounded(0);
-    (ExitGuard(sender), ExitSignal(receiver))
-}
-
-impl ExitSignal {
-    /// Waits for the thread to exit. Returns `false` on timeout.
-    pub(super) fn wait_until(&self, until: Instant) -> bool {
-        matches!(
-            self.0.recv_deadline(until),
-            Err(RecvTimeoutError::Disconnected)
-        )
     }
 }

@@ -13,7 +13,7 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
-    assignment::{AssignmentContext, InstanceSlot, Lease},
+    assignment::{InstanceSlot, Lease},
     config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
     consumer_env::ConsumerEnv,
     context::{Context, instance_name},
@@ -107,11 +107,8 @@ fn join(
     } else {
         context.watch_topic(topic, &env.topic_settings)
     };
-    let assignment = AssignmentContext {
-        env: Arc::clone(env),
-        tasks: Arc::clone(&context.renewers),
-    };
-    let lease = Arc::new(Lease::new(assignment, holder, instance_slot(context, env)));
+    let slot = instance_slot(context, env);
+    let lease = Arc::new(Lease::new(env, &context.renewers, holder, slot));
     let (progress, count, pauses) = context.retry_until_ready(|| {
         let c = &mut context.dial(&env.target, "streams-admin", Duration::MAX)?;
         let prepare = if env.is_live() {

@@ -135,10 +135,6 @@ impl ConsumerState {
 }
 
 impl ConsumerStatus for ConsumerState {
-    fn target(&self) -> &Arc<Target> {
-        &self.env.target
-    }
-
     fn servers(&self) -> Vec<Arc<Target>> {
         let (target, lanes) = (&self.env.target, self.lanes.all());
         let keys = lanes.iter().map(|lane| &lane.spec.key);

@@ -20,15 +20,15 @@ use super::{
         LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE, WorkerPool,
         is_call_thread, run_worker,
     },
-    lane_set::{ExitGuard, ExitSignal, LaneHandle, exit_signal},
+    lane_set::LaneHandle,
     name_guard::NameGuard,
-    ordered::{CommittedPosition, FLUSH, Flusher, PositionTracker, Positions},
+    ordered::{FLUSH, Flusher, PositionTracker, Positions, ReadPosition},
     progress::Progress,
     state::ConsumerState,
 };
 use crate::{
     assignment::{AssignmentCallbacks, ReadFault, RebalanceListener, spawn_renewer},
-    background::{NextStep, Task, TaskHandle, TaskPool},
+    background::{ExitGuard, ExitSignal, NextStep, Task, TaskPool, exit_signal},
     config::Commit,
     context::{ConsumerStatus, Context, RunningConsumer},
     error::{Error, ErrorKind, Result},
@@ -75,7 +75,7 @@ pub(super) struct Supervisor {
     deferred: Mutex<BTreeSet<u32>>,
     /// May omit threads that have exited.
     threads: Mutex<Vec<JoinHandle<()>>>,
-    tasks: Mutex<Vec<TaskHandle>>,
+    tasks: Mutex<Vec<ExitSignal>>,
     /// Whether the consumer failed under `on_error = "fail"`.
     failed: AtomicBool,
     /// Partitions whose final position could not be committed.
@@ -188,15 +188,15 @@ impl Supervisor {
         let start = match self.state.table.load(partition) {
             Position { version: 0, .. } => positions.start_of(partition),
             // Resume where the previous lane stopped.
-            Position { id, ordinal, .. } => CommittedPosition { id, ordinal },
+            Position { id, ordinal, .. } => ReadPosition { id, ordinal },
         };
         let (exit_guard, exit) = exit_signal();
         let (lane, resources) = self.state.lanes.add(LaneId::Partition(partition), exit)?;
         // If positions are persisted, the lane replaces this with the stored position.
         writer.store_committed(start.id, start.ordinal);
-        let name = format!("lane{partition}-{}", self.state.env.topic);
+
         let pool = self.workers.clone();
-        self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
+        self.spawn_lane(lane, resources, exit_guard, move |resources, spec| {
             let factory = PositionTracker::factory(&resources.env, &positions, spec, writer, pool);
             Lane::run(resources, spec, factory)
         })
@@ -210,12 +210,8 @@ impl Supervisor {
         }
         let (exit_guard, exit) = exit_signal();
         let (lane, resources) = self.state.lanes.add(id, exit)?;
-        let name = match id {
-            LaneId::Retry => format!("retries-{}", self.state.env.topic),
-            LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.env.topic),
-        };
         let (group, pool) = (Arc::clone(group), self.workers.clone());
-        self.spawn_lane(name, lane, resources, exit_guard, move |resources, spec| {
+        self.spawn_lane(lane, resources, exit_guard, move |resources, spec| {
             let factory = GroupReader::factory(&group, spec, pool.as_ref());
             Lane::run(resources, spec, factory)
         })
@@ -223,12 +219,15 @@ impl Supervisor {
 
     fn spawn_lane(
         self: &Arc<Self>,
-        name: String,
         lane: Arc<LaneHandle>,
         resources: Arc<LaneResources>,
         exit_guard: ExitGuard,
         run: impl FnOnce(&Arc<LaneResources>, &LaneSpec) -> LaneExit + Send + 'static,
     ) -> Result<()> {
+        let name = match lane.spec.id {
+            LaneId::Retry => format!("retries-{}", self.state.env.topic),
+            LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.env.topic),
+        };
         let (this, handle) = (Arc::clone(self), Arc::clone(&lane));
         let started = self.spawn(name, move || {
             let end = run(&resources, &lane.spec);
@@ -505,7 +504,7 @@ impl Supervisor {
                 let _ = thread.join(); // Panics were logged where they were caught.
             }
             for task in tasks {
-                task.join(until.max(clock::now() + GRACE));
+                task.wait_until(until.max(clock::now() + GRACE));
             }
             drop(self.name_guard.lock().take());
             return;

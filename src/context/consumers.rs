@@ -48,8 +48,6 @@ pub(crate) trait RunningConsumer: Send + Sync {
 
 /// Reports a consumer's state from memory, without I/O.
 pub(crate) trait ConsumerStatus {
-    /// Returns the server that stores the topic.
-    fn target(&self) -> &Arc<Target>;
     /// Returns that server and, in a cluster, the servers of the lanes' streams. May repeat a server.
     fn servers(&self) -> Vec<Arc<Target>>;
     fn env(&self) -> &Arc<ConsumerEnv>;
@@ -70,6 +68,7 @@ pub(crate) trait ConsumerStatus {
 }
 
 /// All started consumers that may still be running. Does not keep them alive.
+#[derive(Default)]
 pub(crate) struct ConsumerSet {
     consumers: Mutex<Vec<Weak<dyn RunningConsumer>>>,
     /// The starts that are in progress or have failed, by `topic/consumer`.
@@ -97,11 +96,7 @@ impl ConsumerSet {
     pub(super) fn new(reporter: &Arc<Interrupt>) -> Self {
         Self {
             reporter: Arc::clone(reporter),
-            ping_error: Mutex::default(),
-            consumers: Mutex::default(),
-            starts: Mutex::default(),
-            shutdown: Mutex::default(),
-            shutdown_changed: Condvar::new(),
+            ..Self::default()
         }
     }
 

@@ -185,7 +185,8 @@ impl Context {
         let settings = self.settings.topic(topic);
         let waits = !settings.co_locate_partitions && !consumer.is_live;
         let rules = rules.with(AclRole::WaitForReplicas, waits);
-        self.topic_target(topic)
+        self.topics
+            .server(topic)
             .with_acl(rules.topic(prefix, topic, &settings))
     }
 
@@ -262,11 +263,6 @@ impl Context {
             let sampler = Sampler::new(self.settings.sample_interval, targets);
             StateExchange::new(&self.consumers, sampler)
         });
-    }
-
-    /// Returns the server that stores `topic`.
-    pub(crate) fn topic_target(&self, topic: &str) -> Arc<Target> {
-        self.topics.server(topic)
     }
 
     /// Connects within `timeout` or `connect_timeout`, whichever is shorter.

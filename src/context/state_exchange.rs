@@ -136,7 +136,7 @@ impl StateExchange {
         };
         round.for_each_server(
             &mut all,
-            |p| p.consumer.status().target(),
+            |p| &p.consumer.status().env().target,
             |c, all, _| {
                 let requests = all
                     .iter()

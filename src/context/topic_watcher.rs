@@ -133,7 +133,7 @@ impl TopicWatcher {
         consumers.retain(|consumer| consumer.has_new_partitions());
         round.for_each_server(
             &mut consumers,
-            |consumer| consumer.status().target(),
+            |consumer| &consumer.status().env().target,
             |c, consumers, errors| {
                 for consumer in consumers {
                     errors.check(Arc::clone(consumer).add_partitions(c, timeout))?;
@@ -151,7 +151,7 @@ impl TopicWatcher {
             .filter_map(|c| Some((c, c.replay_stream()?)));
         round.for_each_server(
             &mut streams.collect::<Vec<_>>(),
-            |(consumer, _)| consumer.status().target(),
+            |(consumer, _)| &consumer.status().env().target,
             |c, streams, errors| {
                 let lengths = run_each(c, streams.iter().map(|s| commands::xlen(s.1)), timeout)?;
                 for ((consumer, key), length) in streams.iter().zip(lengths) {

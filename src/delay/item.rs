@@ -1,32 +1,21 @@
 //! Encodes delay queue items: an entry and its destination as a `MessagePack` array of strings.
 //!
-//! The elements are the 1-based index of the target among the script's streams, the `MAXLEN` limit
-//! (empty for no trimming), `~` or `=`, then alternating field names and values. The encoding
+//! The elements are the 1-based index of the target among the script's streams, two reserved strings
+//! that readers ignore, then alternating field names and values. The encoding
 //! matches `cmsgpack.pack`, so scripts can also create and modify items.
 
-use crate::{config::Trim, wire::decimal};
+use crate::wire::decimal;
 
 /// A name and a value.
 type OwnedField = (Vec<u8>, Vec<u8>);
 
-/// Trimming applied to the target stream on append.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ItemTrim {
-    pub(crate) mode: Trim,
-    pub(crate) max_len: u64,
-}
-
 /// Writes the item header for stream `target` (0-based). Call [`write_string`] twice for each of the
 /// `pairs` fields afterwards.
-pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, trim: ItemTrim, pairs: usize) {
+pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, pairs: usize) {
     write_array_header(out, 3 + 2 * pairs);
     write_string(out, (u64::from(target) + 1).to_string().as_bytes());
-    match trim.mode {
-        Trim::None => write_string(out, b""),
-        Trim::Approx | Trim::Exact => write_string(out, trim.max_len.to_string().as_bytes()),
-    }
-    let is_exact = trim.mode == Trim::Exact;
-    write_string(out, if is_exact { b"=" } else { b"~" });
+    write_string(out, b"");
+    write_string(out, b"~");
 }
 
 /// Appends a binary-safe string.
@@ -94,10 +83,10 @@ mod tests {
     use super::*;
     use crate::testing::{PrivateServer, Reply};
 
-    fn item(target: u32, mode: Trim, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
+    fn item(target: u32, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
         let mut out = Vec::new();
-        let max_len = 10;
-        write_header(&mut out, target, ItemTrim { mode, max_len }, fields.len());
+
+        write_header(&mut out, target, fields.len());
         for (name, value) in fields {
             write_string(&mut out, name);
             write_string(&mut out, value);
@@ -107,12 +96,10 @@ mod tests {
 
     #[test]
     fn item_is_encoded_as_string_array() {
-        let bytes = item(0, Trim::Approx, &[(b"b", b"\x00\xff"), (b"k", b"")]);
-        assert_eq!(bytes, b"\x97\xa11\xa210\xa1~\xa1b\xa2\x00\xff\xa1k\xa0");
-        let bytes = item(65_535, Trim::None, &[]);
+        let bytes = item(0, &[(b"b", b"\x00\xff"), (b"k", b"")]);
+        assert_eq!(bytes, b"\x97\xa11\xa0\xa1~\xa1b\xa2\x00\xff\xa1k\xa0");
+        let bytes = item(65_535, &[]);
         assert_eq!(bytes, b"\x93\xa565536\xa0\xa1~");
-        let bytes = item(1, Trim::Exact, &[]);
-        assert_eq!(bytes, b"\x93\xa12\xa210\xa1=");
     }
 
     #[test]
@@ -144,7 +131,7 @@ mod tests {
         let many = vec![(one, one); 3000];
         let largest = vec![(&b""[..], one); 33_000]; // requires a 32-bit array length
         for fields in [&few[..], &few[..6], &few[..7], &[], &many, &largest] {
-            let bytes = item(3, Trim::Exact, fields);
+            let bytes = item(3, fields);
             let owned = fields.iter().map(|(n, v)| (n.to_vec(), v.to_vec()));
             assert!(parse(&bytes) == Some((3, owned.collect())));
             assert!(parse(&bytes[..bytes.len() - 1]).is_none());
@@ -156,7 +143,7 @@ mod tests {
             let args = [&b"EVAL"[..], script.as_bytes(), b"0", &bytes];
             let reply = client.command(&args).unwrap();
             let mut expected = Vec::new();
-            let head: [&[u8]; 3] = [b"4", b"10", b"="];
+            let head: [&[u8]; 3] = [b"4", b"", b"~"];
             let pairs = fields.iter().flat_map(|(n, v)| [*n, *v]);
             for part in head.into_iter().chain(pairs) {
                 expected.extend(format!("{}:", part.len()).into_bytes());

@@ -6,7 +6,7 @@ use redis::Value;
 
 use crate::{
     config::Trim,
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, Outcome, Result},
     net::Connection,
     scripts::PUBLISH_DUE,
     wire::Keys,
@@ -105,8 +105,7 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
             dead_letter_args,
         );
         parse_reply(&PUBLISH_DUE.invoke(connection, &keys, args, timeout)?).ok_or_else(|| {
-            let description = "unexpected reply from the delay queue script";
-            let e = Error::new(ErrorKind::Protocol, "publish due messages", description);
+            let e = Error::script_reply("publish due messages");
             e.with_outcome(Outcome::Unknown).with_key(self.queue)
         })
     }

@@ -43,11 +43,7 @@ const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
 /// Publishes delayed messages. Wake it when a new message is due earlier than it expects.
 pub(crate) struct DelayScheduler {
     topics: TopicStates<TopicQueues>,
-    config: SchedulerConfig,
     next_poll: Instant,
-}
-
-struct SchedulerConfig {
     /// Identifies this client in locks.
     token: Arc<str>,
     counts: Arc<PublishCountsByTopic>,
@@ -213,10 +209,8 @@ impl DelayScheduler {
     ) -> Self {
         Self {
             topics: TopicStates::new(topics),
-            config: SchedulerConfig {
-                token: Arc::clone(token),
-                counts: Arc::clone(counts),
-            },
+            token: Arc::clone(token),
+            counts: Arc::clone(counts),
             // Delay the first poll so that short-lived processes do not take locks.
             next_poll: clock::now() + jittered(POLL_INTERVAL),
         }
@@ -224,20 +218,20 @@ impl DelayScheduler {
 
     /// Polls all queues and updates their locks and due times.
     fn poll(&mut self, round: &mut Round, is_woken: bool) {
-        let (config, timeout, now) = (&self.config, round.timeout(), clock::now());
+        let (counts, timeout, now) = (&self.counts, round.timeout(), clock::now());
         let mut topics = self.topics.select(|_| true);
         for ServedTopic { topic, state } in &mut topics {
-            state.add_partitions(topic, topic.count(), &config.token);
+            state.add_partitions(topic, topic.count(), &self.token);
             for queue in &mut state.queues {
                 (queue.suspended_until).take_if(|until| is_woken || *until <= now);
             }
         }
         let failed =
             round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
-                check_for_items(c, topics, config, errors, timeout)?;
+                check_for_items(c, topics, counts, errors, timeout)?;
                 if topics.iter().any(|t| t.state.has_items()) {
-                    acquire_locks(c, topics, config, errors, timeout)?;
-                    refresh_partitions(c, topics, config, errors, timeout)?;
+                    acquire_locks(c, topics, counts, errors, timeout)?;
+                    refresh_partitions(c, topics, &self.token, errors, timeout)?;
                 }
                 Ok(())
             });
@@ -246,7 +240,7 @@ impl DelayScheduler {
 
     /// Publishes one batch from each queue that has due items.
     fn publish_due(&mut self, round: &mut Round) {
-        let (counts, timeout) = (&self.config.counts, round.timeout());
+        let (counts, timeout) = (&self.counts, round.timeout());
         let mut topics = (self.topics).select(|t| t.queues.iter().any(QueueState::is_due));
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
             (topics.iter_mut()).try_for_each(|t| publish_due_items(c, t, counts, timeout))
@@ -273,7 +267,7 @@ fn select_queues<'a>(
 fn check_for_items(
     c: &mut Connection,
     topics: &mut [ScheduledTopic<'_>],
-    config: &SchedulerConfig,
+    counts: &PublishCountsByTopic,
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
@@ -306,8 +300,8 @@ fn check_for_items(
             let e = (e.with_operation("poll delayed messages")).with_key(&queue.keys.queue);
             if !queue.suspend_if_denied(&e) {
                 errors.check::<()>(Err(e))?;
-            } else if has_scheduled_messages(&config.counts, topic) {
-                record_error(&config.counts, topic, &e);
+            } else if has_scheduled_messages(counts, topic) {
+                record_error(counts, topic, &e);
                 errors.add(e);
             } else {
                 // A process that schedules no messages does not need the permissions.
@@ -322,12 +316,12 @@ fn check_for_items(
 fn acquire_locks(
     c: &mut Connection,
     topics: &mut [ScheduledTopic<'_>],
-    config: &SchedulerConfig,
+    counts: &PublishCountsByTopic,
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
     let mut on_error = |topic: &Topic, queue: &mut QueueState, e| {
-        record_error(&config.counts, topic, &e);
+        record_error(counts, topic, &e);
         queue.suspend_if_denied(&e);
         queue.forget_lock();
         errors.add(e);
@@ -351,7 +345,7 @@ fn acquire_locks(
     let replies = run_each(c, requests, timeout)?;
     for ((topic, queue), reply) in due_soon.into_iter().zip(replies) {
         match queue.lock.on_reply(reply) {
-            Ok(_) => queue.next = queue.next.filter(|_| queue.lock.is_held()),
+            Ok(is_held) => queue.next = queue.next.filter(|_| is_held),
             Err(e) => on_error(topic, queue, e),
         }
     }
@@ -362,7 +356,7 @@ fn acquire_locks(
 fn refresh_partitions(
     c: &mut Connection,
     topics: &mut [ScheduledTopic<'_>],
-    config: &SchedulerConfig,
+    token: &Arc<str>,
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
@@ -373,7 +367,7 @@ fn refresh_partitions(
     let replies = run_each(c, requests, timeout)?;
     for (ServedTopic { topic, state }, reply) in topics.into_iter().zip(replies) {
         match reply {
-            Ok(n) => state.add_partitions(topic, n.unwrap_or(0), &config.token),
+            Ok(n) => state.add_partitions(topic, n.unwrap_or(0), token),
             Err(e) => errors.add(e),
         }
     }
@@ -503,6 +497,6 @@ fn record_error(counts: &PublishCountsByTopic, topic: &Topic, e: &Error) {
 /// Returns the due time of a queue's first item, or `u64::MAX` if it is empty.
 #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
 fn first_due_ms(keys: &DelayQueueKeys) -> commands::Request<u64> {
-    commands::zrange_with_scores(&keys.queue, 0)
+    commands::zrange_by_rank(&keys.queue, 0, 0)
         .map(|items| items.first().map_or(u64::MAX, |(_, ms)| ms.ceil() as u64))
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::{queue::PublishDueResult, *};
 use crate::{
-    config::Trim,
     error::{Result, ServerErrorKind},
     net::{Connection, Target},
     scripts::SCHEDULE,
@@ -38,12 +37,8 @@ fn streams(n: usize) -> Vec<String> {
 
 /// Builds an item for stream `target` with the single field `b`.
 fn item(target: u32, body: &[u8]) -> Vec<u8> {
-    trimmed(target, Trim::None, 0, body)
-}
-
-fn trimmed(target: u32, mode: Trim, max_len: u64, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    item::write_header(&mut out, target, item::ItemTrim { mode, max_len }, 1);
+    item::write_header(&mut out, target, 1);
     item::write_string(&mut out, b"b");
     item::write_string(&mut out, body);
     out
@@ -194,11 +189,8 @@ fn binary_and_large_items_are_preserved() {
     w.add("2", -2, &item(0, &large));
     w.add("3", -1, &item(0, b""));
     let mut many = Vec::new();
-    let none = item::ItemTrim {
-        mode: Trim::None,
-        max_len: 0,
-    };
-    item::write_header(&mut many, 0, none, 3000);
+
+    item::write_header(&mut many, 0, 3000);
     for n in 0..3000 {
         item::write_string(&mut many, format!("field-{n}").as_bytes());
         item::write_string(&mut many, if n % 2 == 0 { b"" } else { &all });
@@ -222,9 +214,9 @@ fn binary_and_large_items_are_preserved() {
 fn a_move_ignores_the_limit_stored_in_an_item() {
     let mut w = fixture();
     for n in 0..10 {
-        w.add(&format!("0{n}"), -5, &trimmed(0, Trim::Exact, 3, b"x"));
-        w.add(&format!("1{n}"), -5, &trimmed(1, Trim::Approx, 3, b"x"));
-        w.add(&format!("2{n}"), -5, &trimmed(2, Trim::None, 3, b"x"));
+        w.add(&format!("0{n}"), -5, b"\x95\xa11\xa13\xa1=\xa1b\xa1x");
+        w.add(&format!("1{n}"), -5, b"\x95\xa12\xa13\xa1~\xa1b\xa1x");
+        w.add(&format!("2{n}"), -5, &item(2, b"x"));
     }
     w.run(3, None).unwrap();
     let lengths: Vec<_> = streams(3).iter().map(|key| w.count("XLEN", key)).collect();

@@ -23,9 +23,9 @@ mod rules;
 mod sampler;
 
 #[cfg(feature = "http")]
-pub use self::http::HttpServer;
+pub(crate) use self::http::HttpResponse;
 #[cfg(feature = "http")]
-pub(crate) use self::http::{HttpResponse, Routes};
+pub use self::http::HttpServer;
 
 pub(crate) use self::{
     lag_tracker::LagTracker,

@@ -53,16 +53,14 @@ pub(crate) use self::{
 /// With the `prometheus` feature, this is a `prometheus_client::collector::Collector`.
 #[derive(Clone)]
 pub struct Metrics {
-    source: Arc<dyn MetricsSource>,
+    source: Arc<MetricsSource>,
 }
 
-pub(crate) trait MetricsSource: Send + Sync {
-    /// Takes a snapshot, or returns `None` if the `Streams` was dropped.
-    fn snapshot(&self) -> Option<MetricsSnapshot>;
-}
+/// Takes a snapshot, or returns `None` if the `Streams` was dropped.
+type MetricsSource = dyn Fn() -> Option<MetricsSnapshot> + Send + Sync;
 
 impl Metrics {
-    pub(crate) fn new(source: Arc<dyn MetricsSource>) -> Self {
+    pub(crate) fn new(source: Arc<MetricsSource>) -> Self {
         Self { source }
     }
 
@@ -89,7 +87,7 @@ impl Metrics {
     /// # Ok(()) }
     /// ```
     pub fn visit(&self, visitor: &mut dyn FnMut(&Sample<'_>)) {
-        if let Some(snapshot) = self.source.snapshot() {
+        if let Some(snapshot) = (self.source)() {
             visit(&snapshot, visitor);
         }
     }
@@ -107,7 +105,7 @@ impl Metrics {
 #[cfg(feature = "prometheus")]
 impl prometheus_client::collector::Collector for Metrics {
     fn encode(&self, encoder: prometheus_client::encoding::DescriptorEncoder<'_>) -> fmt::Result {
-        prometheus::encode(&self.source.snapshot().unwrap_or_default(), encoder)
+        prometheus::encode(&(self.source)().unwrap_or_default(), encoder)
     }
 }
 

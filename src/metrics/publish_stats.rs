@@ -183,7 +183,7 @@ impl PublishCounts {
 }
 
 /// Publish statistics for one topic, summed over all its publishers in this process.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize)]
 #[non_exhaustive]
 pub struct PublishStats {
     /// The topic name.

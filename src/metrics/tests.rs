@@ -20,14 +20,6 @@ use super::{
 #[path = "../../tests/support/prometheus.rs"]
 mod prometheus;
 
-struct FixedSource(fn() -> Option<MetricsSnapshot>);
-
-impl MetricsSource for FixedSource {
-    fn snapshot(&self) -> Option<MetricsSnapshot> {
-        (self.0)()
-    }
-}
-
 const SPECIAL_CHARS: &str = "a:b\"c\\d\ne";
 
 /// A partition status with nonzero metric values.
@@ -164,7 +156,7 @@ fn series(snapshot: &MetricsSnapshot) -> BTreeSet<(String, Vec<String>)> {
 
 #[test]
 fn prometheus_output_parses_with_special_characters_in_labels() {
-    let metrics = Metrics::new(Arc::new(FixedSource(|| Some(full()))));
+    let metrics = Metrics::new(Arc::new(|| Some(full())));
     let text = metrics.to_prometheus();
     let families = prometheus::parse(&text).unwrap_or_else(|e| panic!("{e}\n{text}"));
     let of = |name: &str| {
@@ -299,10 +291,10 @@ fn queue_metrics_are_omitted_for_ordered_consumers() {
 
 #[test]
 fn missing_or_empty_source_produces_no_output() {
-    let metrics = Metrics::new(Arc::new(FixedSource(|| None)));
+    let metrics = Metrics::new(Arc::new(|| None));
     assert_eq!(metrics.to_prometheus(), "");
     assert_eq!(format!("{metrics:?}"), "Metrics { .. }");
-    let empty = Metrics::new(Arc::new(FixedSource(|| Some(MetricsSnapshot::default()))));
+    let empty = Metrics::new(Arc::new(|| Some(MetricsSnapshot::default())));
     assert_eq!(empty.to_prometheus(), "");
 }
 
@@ -347,12 +339,12 @@ fn documented_metric_table_matches_code() {
 
 /// Metrics of a queue and an ordered consumer, which together have every series.
 fn every_series() -> Metrics {
-    Metrics::new(Arc::new(FixedSource(|| {
+    Metrics::new(Arc::new(|| {
         let (mut snapshot, mut ordered) = (full(), full().consumers.remove(0));
         (ordered.name, ordered.is_queue) = ("d".into(), false);
         snapshot.consumers.push(ordered);
         Some(snapshot)
-    })))
+    }))
 }
 
 #[test]

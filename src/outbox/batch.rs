@@ -59,7 +59,7 @@ impl TransactionScope {
     fn target(&self) -> Arc<Target> {
         let rules = AclRules::of(AclRole::TransactionalHandler).with(AclRole::Publisher, true);
         let rules = rules.any_topic(self.context.keys.prefix());
-        self.context.topic_target(&self.topic).with_acl(rules)
+        self.context.topics.server(&self.topic).with_acl(rules)
     }
 }
 
@@ -302,11 +302,7 @@ impl BatchTransaction {
         let (connection, deadline) = self.connection();
         let settings = &context.topic.settings;
         if settings.is_durable() {
-            let mut wait = DurableWait {
-                settings,
-                connection,
-            };
-            wait.check_supported(deadline)?;
+            DurableWait::new(settings, connection).check_supported(deadline)?;
         }
         let encoder = Encoder::load(&context, connection, deadline)?;
         self.topics.push(encoder);
@@ -469,11 +465,7 @@ impl BatchTransaction {
         for context in self.topics.iter().map(|encoder| encoder.context()) {
             let (settings, connection) = (&context.topic.settings, &mut self.connection);
             if settings.is_durable() {
-                let mut wait = DurableWait {
-                    settings,
-                    connection,
-                };
-                let result = wait.run(deadline);
+                let result = DurableWait::new(settings, connection).run(deadline);
                 context.counts.count_wait(result.is_ok());
                 result.map_err(|e| context.add_context(e))?;
             }

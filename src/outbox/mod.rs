@@ -191,7 +191,7 @@ impl Outbox {
         let deadline = Deadline::after(self.context.timeout);
         let mut attempts = 0;
         loop {
-            let mut update = Update::new(self.clone());
+            let mut update = Update(self.transaction());
             let output = decide(&mut update)?;
             if update.commit()? {
                 return Ok(output);

@@ -93,7 +93,7 @@ impl PublishContext {
             MAX_MULTIPLEXED_BYTES.min(topic_settings.max_inline()) + 1
         };
         Ok(Self {
-            target: context.topic_target(topic).with_acl(rules),
+            target: context.topics.server(topic).with_acl(rules),
             topic: context.watch_topic(topic, &topic_settings),
             client_name: client_name(&[name, topic, &context.pod]),
             connect_timeout: settings.effective_connect_timeout(),
@@ -125,10 +125,7 @@ impl PublishContext {
             .start_publish(&self.topic.name, messages.len(), first);
         let done = publish();
         if let Some(span) = span {
-            match error(&done) {
-                None => span.end(None),
-                Some(e) => span.end(Some(&e)),
-            }
+            span.end(error(&done).as_ref().map(|e| e as _));
         }
         done
     }

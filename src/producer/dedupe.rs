@@ -27,7 +27,7 @@ pub struct PublishAck {
 }
 
 impl PublishAck {
-    pub(super) fn new(id: StreamId) -> Self {
+    pub(crate) fn new(id: StreamId) -> Self {
         Self {
             id,
             repeated: false,

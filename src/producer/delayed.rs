@@ -173,48 +173,33 @@ impl FromStr for ScheduledMessage {
     }
 }
 
-#[derive(Clone, Copy)]
-pub(super) struct ScheduleRequest<'a> {
-    pub(super) entry: &'a Entry<'a>,
-    /// The record's dedupe ID, or one for the attempts of this call.
-    pub(super) marker: Dedupe<'a>,
-    pub(super) partition: u32,
-    /// The result of [`DeliveryTime::encode`].
-    pub(super) when: (&'static [u8], u64),
-}
-
 fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueKeys {
     DelayQueueKeys::new(&encoder.context().topic.keys, &encoder.hash_tag(partition))
 }
 
-/// Encodes the schedule command into `out`, using the second buffer as scratch space.
-pub(super) fn encode_schedule(
-    encoder: &Encoder,
-    out: &mut Vec<u8>,
-    scratch: &mut Vec<u8>,
-    request: ScheduleRequest<'_>,
-    mode: EvalMode,
-) {
-    let ScheduleRequest {
-        entry,
-        marker,
-        partition,
-        when: (time_base, ms),
-    } = request;
-    // Only older releases read this; the scheduler applies the limits in effect on delivery.
-    let trim = item::ItemTrim {
-        mode: encoder.limits().append_trim(),
-        max_len: encoder.limits().max_len,
-    };
+/// Replaces `out` with the delay queue item of `entry`.
+pub(super) fn encode_item(encoder: &Encoder, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
     // The partition's index among the delay queue's target streams.
     let co_located = encoder.context().topic.settings.co_locate_partitions;
     let target = if co_located { partition } else { 0 };
-    scratch.clear();
-    item::write_header(scratch, target, trim, entry.pair_count());
+    out.clear();
+    item::write_header(out, target, entry.pair_count());
     entry.each_pair(|name, value| {
-        item::write_string(scratch, name);
-        item::write_string(scratch, value);
+        item::write_string(out, name);
+        item::write_string(out, value);
     });
+}
+
+/// Encodes the schedule command. The time is the result of [`DeliveryTime::encode`].
+pub(super) fn encode_schedule(
+    encoder: &Encoder,
+    out: &mut Vec<u8>,
+    item: &[u8],
+    marker: Dedupe<'_>,
+    partition: u32,
+    (time_base, ms): (&[u8], u64),
+    mode: EvalMode,
+) {
     let keys = delay_queue_keys(encoder, partition);
     SCHEDULE.begin(out, mode, 4, 6);
     resp::arg(out, keys.queue.as_bytes());
@@ -223,7 +208,7 @@ pub(super) fn encode_schedule(
     encoder.encode_marker_key(out, marker.id, partition);
     resp::arg(out, time_base);
     resp::arg_number(out, ms);
-    resp::arg(out, scratch);
+    resp::arg(out, item);
     resp::arg(out, encoder.context().scheduler_token.as_bytes());
     resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
     resp::arg_number(out, clock::ceil_ms(marker.ttl));

@@ -73,20 +73,23 @@ pub(crate) fn wait_for_replica(connection: &mut Connection, key: &str, by: Deadl
         return Ok(());
     }
     let settings = &TopicSettings::default().wait_for_replicas(1);
-    DurableWait {
-        settings,
-        connection,
-    }
-    .run(by)
+    DurableWait::new(settings, connection).run(by)
 }
 
 /// One wait, on the connection that made the writes.
 pub(crate) struct DurableWait<'a> {
-    pub(crate) settings: &'a TopicSettings,
-    pub(crate) connection: &'a mut Connection,
+    settings: &'a TopicSettings,
+    pub(super) connection: &'a mut Connection,
 }
 
-impl DurableWait<'_> {
+impl<'a> DurableWait<'a> {
+    pub(crate) fn new(settings: &'a TopicSettings, connection: &'a mut Connection) -> Self {
+        Self {
+            settings,
+            connection,
+        }
+    }
+
     /// Fails if the server rejects the wait command, so that no message is stored without it.
     #[cold]
     pub(crate) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {

@@ -102,10 +102,6 @@ impl Encoder {
         }
     }
 
-    pub(super) fn limits(&self) -> &RetentionLimits {
-        &self.limits
-    }
-
     fn new(context: &Arc<PublishContext>, streams: StreamKeys) -> Self {
         // Read first, so that a concurrent change causes another rebuild.
         let limits_generation = context.topic.limits.generation();

@@ -188,10 +188,7 @@ impl TopicConnection {
         let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
             return Err(self.context.add_context(not_connected()));
         };
-        let mut wait = DurableWait {
-            settings: &self.context.topic.settings,
-            connection,
-        };
+        let mut wait = DurableWait::new(&self.context.topic.settings, connection);
         f(&mut wait, encoder).map_err(|e| {
             self.context
                 .add_context(e.with_endpoint(connection.endpoint()))
@@ -252,11 +249,8 @@ impl TopicConnection {
             let mut c = self.dial(deadline)?;
             self.used_ms = clock::coarse_ms();
             if self.context.topic.settings.is_durable() {
-                let mut wait = DurableWait {
-                    settings: &self.context.topic.settings,
-                    connection: &mut c,
-                };
-                wait.check_supported(deadline)
+                DurableWait::new(&self.context.topic.settings, &mut c)
+                    .check_supported(deadline)
                     .map_err(|e| self.context.add_context(e))?;
             }
             c.set_spin(self.spin);

@@ -10,7 +10,7 @@ use std::{
 use super::{
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
-    delayed::{self, DeliveryTime, ScheduleRequest, ScheduledMessage},
+    delayed::{self, DeliveryTime, ScheduledMessage},
     durability::not_durable,
     encoder::{Encoder, parse_xadd_reply},
     marker::Dedupe,
@@ -162,17 +162,13 @@ impl TopicWriter {
         let partition = *partition.get_or_insert(routed);
         c.admit_delayed(partition, m.size(), deadline)
             .map_err(|e| encoder.add_context(e, partition))?;
-        let request = ScheduleRequest {
-            entry: &entry,
-            marker: dedupe.unwrap_or(marker),
-            partition,
-            when,
-        };
+        delayed::encode_item(&encoder, item, &entry, partition);
+        let marker = dedupe.unwrap_or(marker);
         let scheduled = with_eval_fallback(|mode| {
             pipeline.run_one(
                 c,
                 reply_deadline(m.size(), deadline),
-                |out| delayed::encode_schedule(&encoder, out, item, request, mode),
+                |out| delayed::encode_schedule(&encoder, out, item, marker, partition, when, mode),
                 |reply| delayed::parse_schedule_reply(&encoder, reply, partition),
             )
         });

@@ -300,7 +300,7 @@ pub(crate) fn trim_processed(
     } else if is_packed {
         return commands::trim_packed(c, stream, (low, keep), timeout, &mut |_| true);
     } else if exact {
-        // Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
+        // Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
         exact = info.deleted < info.first;
     }

@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     net::Connection,
     topic::{CommitMode, Registry, Topic, read_existing, stream_users},
-    wire::{Keys, Ordinal, PartitionStream, PositionValue, StreamId},
+    wire::{Keys, Ordinal, PositionValue, StreamId},
 };
 
 /// The progress of one reader of a partition.
@@ -37,11 +37,7 @@ pub(crate) struct PartitionReader {
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
-    PartitionStream {
-        topic,
-        partition,
-        key: stream,
-    }: PartitionStream<'_>,
+    (topic, partition, stream): (&str, u32, &[u8]),
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
@@ -167,17 +163,10 @@ fn group_progress(
 
 /// Parses a stored position and its ordinal. Returns `None` if the position is missing or invalid.
 fn parse_progress(position: &Value, ordinal: Option<&Value>) -> Option<ReaderProgress> {
-    let Value::BulkString(position) = position else {
-        return None;
-    };
-    let ordinal = match ordinal {
-        Some(Value::BulkString(value)) => Ordinal::parse(value).map(|o| o.entries),
-        _ => None,
-    };
-    Some(ReaderProgress::At(
-        PositionValue::parse(position)?.id,
-        ordinal,
-    ))
+    let bytes = |value| redis::from_redis_value_ref::<Vec<u8>>(value).ok();
+    let ordinal = ordinal.and_then(|value| Ordinal::parse(&bytes(value)?));
+    let id = PositionValue::parse(&bytes(position)?)?.id;
+    Some(ReaderProgress::At(id, ordinal.map(|o| o.entries)))
 }
 
 /// Like [`readers`], for a topic that this process uses.
@@ -188,11 +177,7 @@ pub(super) fn readers_of(
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
     let key = topic.stream(partition);
-    let location = PartitionStream {
-        topic: &topic.name,
-        partition,
-        key: key.as_bytes(),
-    };
+    let location = (&*topic.name, partition, key.as_bytes());
     readers(c, &topic.keys, location, &BTreeSet::new(), timeout)
 }
 

@@ -70,7 +70,6 @@ impl ReportLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::StreamId;
 
     #[test]
     fn release_threshold_is_reported_once_until_recovery() {
@@ -80,7 +79,6 @@ mod tests {
                 "orders",
                 &RetentionReport {
                     partition,
-                    cutoff: StreamId::MIN,
                     trimmed: 10,
                     unread: 10,
                     length: 5,

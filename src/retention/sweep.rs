@@ -4,16 +4,16 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     low_watermark::{readers, slowest},
-    trim_bound::{PartitionStats, TrimDecision, TrimLimits, decide},
+    trim_bound::{TrimDecision, TrimLimits},
 };
 use crate::{
-    commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim},
+    commands::{self, StreamInfo, TrimStrategy, trim},
     config::Trim,
     error::Result,
     metrics::{PartitionTrims, TrimReason},
     net::Connection,
     topic::{RetentionLimits, require_time_ids},
-    wire::{Keys, PartitionStream, StreamId},
+    wire::{Keys, StreamId},
 };
 
 /// A topic's retention policy.
@@ -54,8 +54,7 @@ pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
 pub(crate) struct RetentionReport {
     /// The partition.
     pub(crate) partition: u32,
-    /// Messages before this ID are older than the retention period.
-    pub(crate) cutoff: StreamId,
+
     /// How many messages were deleted.
     pub(crate) trimmed: u64,
     /// How many of the deleted messages a consumer had not read.
@@ -97,15 +96,10 @@ pub(crate) fn sweep(
     if job.keys.is_existing(stream) {
         require_time_ids(job.keys, stream, &info)?;
     }
-    let location = PartitionStream {
-        topic: job.topic,
-        partition: job.partition,
-        key: stream,
-    };
+    let location = (job.topic, job.partition, stream);
     let readers = readers(c, job.keys, location, job.unregistered, timeout)?;
     let (length, mut trimmed) = (commands::length(stream, info.is_packed), 0);
     let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
-        let options = TrimOptions { exact, timeout };
         let n = if info.is_packed {
             let bounds = match strategy {
                 TrimStrategy::MinId(id) => (id, 0),
@@ -113,7 +107,7 @@ pub(crate) fn sweep(
             };
             commands::trim_packed(c, stream, bounds, timeout, job.should_continue)?
         } else {
-            trim(c, stream, strategy, options, job.should_continue)?
+            trim(c, stream, strategy, exact, timeout, job.should_continue)?
         };
         job.counts.add(reason, n);
         trimmed += n;
@@ -121,28 +115,21 @@ pub(crate) fn sweep(
     };
     let lowest = slowest(&readers);
     let low = lowest.as_ref().map(|(low, _)| *low);
-    let mut stats = PartitionStats {
-        cutoff,
-        length: 0,
-        low: policy.limits.protected_after(low),
-        unread: false,
-    };
+
     let (exact, mut unread) = (policy.exact, 0);
     let mut decision = TrimDecision::TrimExpired;
-    if let Some(low) = stats.low.filter(|low| *low < cutoff) {
+    let protected = policy.limits.protected_after(low);
+    if let Some(low) = protected.filter(|low| *low < cutoff) {
         let first_unread = commands::first_id(stream, low.next(), cutoff.before());
-        stats.unread = first_unread.run(c, timeout)?.is_some();
-        if stats.unread {
+        if first_unread.run(c, timeout)?.is_some() {
             // Always trim the entries that all readers have processed, except the last one.
             trim_to(c, TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
-            stats.length = length.run(c, timeout)?;
-            decision = decide(&stats, &policy.limits);
+            decision = policy.limits.decide(length.run(c, timeout)?);
         }
         if matches!(decision, TrimDecision::ForceTrim(_)) {
             // Trim exactly, so that every later deletion counts as unread.
             trim_to(c, TrimStrategy::MinId(low.next()), true, TrimReason::MinId)?;
-            stats.length = length.run(c, timeout)?;
-            decision = decide(&stats, &policy.limits);
+            decision = policy.limits.decide(length.run(c, timeout)?);
         }
     }
     match decision {
@@ -162,7 +149,6 @@ pub(crate) fn sweep(
     let holders = holders.map_or(Vec::new(), |(_, names)| names);
     Ok(RetentionReport {
         partition: job.partition,
-        cutoff,
         length: length.run(c, timeout)?,
         trimmed,
         unread,

@@ -2,18 +2,6 @@
 
 use crate::wire::StreamId;
 
-/// A partition's state after trimming the expired entries that all consumers have processed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PartitionStats {
-    /// Entries before this ID are expired.
-    pub(crate) cutoff: StreamId,
-    pub(crate) length: u64,
-    /// The low watermark; `None` if no consumer stores its progress.
-    pub(crate) low: Option<StreamId>,
-    /// Whether any entry lies between the low watermark and the cutoff.
-    pub(crate) unread: bool,
-}
-
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct TrimLimits {
     /// `max_len`.
@@ -47,6 +35,14 @@ impl TrimLimits {
         expired.max(self.target(backlog).map_or(0, |kept| length - kept))
     }
 
+    /// Decides about a partition that has `length` entries, of which some are expired and unread.
+    pub(crate) fn decide(&self, length: u64) -> TrimDecision {
+        if length < self.release_at() {
+            return TrimDecision::KeepUnread;
+        }
+        TrimDecision::ForceTrim(self.target(length))
+    }
+
     /// Returns the length at which unread entries are no longer protected.
     fn release_at(&self) -> u64 {
         let Some(threshold) = self.threshold else {
@@ -76,29 +72,13 @@ impl TrimLimits {
     }
 }
 
-pub(crate) fn decide(stats: &PartitionStats, limits: &TrimLimits) -> TrimDecision {
-    let held = stats.unread && stats.low.is_some_and(|low| low < stats.cutoff);
-    if !held {
-        TrimDecision::TrimExpired
-    } else if stats.length < limits.release_at() {
-        TrimDecision::KeepUnread
-    } else {
-        TrimDecision::ForceTrim(limits.target(stats.length))
-    }
-}
-
 #[cfg(all(test, not(loom)))]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
 
-    const FREE: TrimDecision = TrimDecision::TrimExpired;
     const HELD: TrimDecision = TrimDecision::KeepUnread;
-
-    fn id(ms: u64) -> StreamId {
-        StreamId::new(ms, 0)
-    }
 
     fn released(target: u64) -> TrimDecision {
         TrimDecision::ForceTrim(Some(target))
@@ -106,77 +86,43 @@ mod tests {
 
     #[test]
     fn decision_depends_on_length_threshold_and_watermark() {
-        // Columns: max_len, threshold, length, watermark (the cutoff is 100), unread, decision.
+        // Columns: max_len, threshold, length,  decision.
         let rows = [
             // As in RedisEvents: at 8000 of 10,000 entries, 2000 are trimmed.
-            (10_000, 0.8, 7999, Some(50), true, HELD),
-            (10_000, 0.8, 8000, Some(50), true, released(6000)),
-            (10_000, 0.8, 8001, Some(50), true, released(6001)),
-            (10_000, 0.8, 9000, Some(50), true, released(7000)),
-            (10_000, 0.8, 10_000, Some(50), true, released(8000)),
-            (10_000, 0.8, 12_000, Some(50), true, released(8000)),
-            (10_000, 0.8, u64::MAX, Some(50), true, released(8000)),
-            // No expired entry is unread.
-            (10_000, 0.8, 12_000, None, true, FREE),
-            (10_000, 0.8, 12_000, Some(100), true, FREE),
-            (10_000, 0.8, 12_000, Some(101), true, FREE),
-            (10_000, 0.8, 12_000, Some(50), false, FREE),
-            (10_000, 0.8, 12_000, Some(99), true, released(8000)),
-            (10_000, 0.8, 0, Some(0), true, HELD),
+            (10_000, 0.8, 7999, HELD),
+            (10_000, 0.8, 8000, released(6000)),
+            (10_000, 0.8, 8001, released(6001)),
+            (10_000, 0.8, 9000, released(7000)),
+            (10_000, 0.8, 10_000, released(8000)),
+            (10_000, 0.8, 12_000, released(8000)),
+            (10_000, 0.8, u64::MAX, released(8000)),
+            (10_000, 0.8, 0, HELD),
             // A threshold of 1 or more protects entries until max_len.
-            (10_000, 1.0, 9999, Some(50), true, HELD),
-            (10_000, 1.0, 10_000, Some(50), true, released(9999)),
-            (10_000, 7.0, 9999, Some(50), true, HELD),
+            (10_000, 1.0, 9999, HELD),
+            (10_000, 1.0, 10_000, released(9999)),
+            (10_000, 7.0, 9999, HELD),
             // The threshold is rounded down.
-            (9, 0.5, 3, Some(50), true, HELD),
-            (9, 0.5, 4, Some(50), true, released(1)),
-            (9, 0.5, 6, Some(50), true, released(1)),
-            (9, 0.5, 8, Some(50), true, released(3)),
-            (9, 0.5, 9, Some(50), true, released(4)),
+            (9, 0.5, 3, HELD),
+            (9, 0.5, 4, released(1)),
+            (9, 0.5, 6, released(1)),
+            (9, 0.5, 8, released(3)),
+            (9, 0.5, 9, released(4)),
             // At least one entry remains.
-            (1, 0.8, 1, Some(50), true, released(1)),
-            (1, 0.8, 5, Some(50), true, released(1)),
-            (1, 0.0001, 0, Some(50), true, HELD),
-            (100, 0.0001, 1, Some(50), true, released(1)),
+            (1, 0.8, 1, released(1)),
+            (1, 0.8, 5, released(1)),
+            (1, 0.0001, 0, HELD),
+            (100, 0.0001, 1, released(1)),
             // A threshold of 0 or less disables the protection.
-            (
-                10_000,
-                0.0,
-                1,
-                Some(50),
-                true,
-                TrimDecision::ForceTrim(None),
-            ),
-            (
-                10_000,
-                -1.0,
-                9000,
-                Some(50),
-                true,
-                TrimDecision::ForceTrim(None),
-            ),
-            (
-                10_000,
-                f64::NAN,
-                1,
-                Some(50),
-                true,
-                TrimDecision::ForceTrim(None),
-            ),
-            (10_000, 0.0, 1, Some(50), false, FREE),
+            (10_000, 0.0, 1, TrimDecision::ForceTrim(None)),
+            (10_000, -1.0, 9000, TrimDecision::ForceTrim(None)),
+            (10_000, f64::NAN, 1, TrimDecision::ForceTrim(None)),
         ];
-        for (i, (max_len, threshold, length, low, unread, want)) in rows.into_iter().enumerate() {
-            let stats = PartitionStats {
-                cutoff: id(100),
-                length,
-                low: low.map(id),
-                unread,
-            };
+        for (i, (max_len, threshold, length, want)) in rows.into_iter().enumerate() {
             let limits = TrimLimits {
                 max_len,
                 threshold: Some(threshold),
             };
-            assert_eq!(decide(&stats, &limits), want, "row {i}");
+            assert_eq!(limits.decide(length), want, "row {i}");
         }
     }
 
@@ -197,14 +143,10 @@ mod tests {
             // Remove the expired entries that all readers have processed.
             let rest: Vec<u64> =
                 stream.iter().filter(|e| !(finished(e) && **e < cutoff)).copied().collect();
-            let stats = PartitionStats {
-                cutoff: id(cutoff),
-                length: rest.len() as u64,
-                low: low.map(id),
-                unread: rest.iter().any(|e| *e < cutoff && !finished(&e)),
-            };
+            let length = rest.len() as u64;
+            let is_held = rest.iter().any(|e| *e < cutoff && !finished(&e));
             let limits = TrimLimits { max_len, threshold: Some(threshold) };
-            let decision = decide(&stats, &limits);
+            let decision = if is_held { limits.decide(length) } else { TrimDecision::TrimExpired };
             let young = rest.iter().filter(|e| **e >= cutoff).count() as u64;
             let left: Vec<u64> = match decision {
                 TrimDecision::KeepUnread => rest.clone(),
@@ -223,15 +165,15 @@ mod tests {
                 TrimDecision::KeepUnread => {
                     prop_assert_eq!(unread_gone, 0);
                     prop_assert!((rest.len() as u64) < limits.release_at());
-                    prop_assert!(young < stats.length, "an expired entry must be kept");
+                    prop_assert!(young < length, "an expired entry must be kept");
                 }
                 TrimDecision::ForceTrim(target) => {
                     prop_assert!(unread_gone > 0, "a forced trim must delete an unread entry");
-                    prop_assert!(stats.length >= limits.release_at());
+                    prop_assert!(length >= limits.release_at());
                     if let Some(target) = target {
                         prop_assert!(left.len() as u64 <= target && 1 <= target);
                         prop_assert!(target <= limits.release_at().max(1));
-                        prop_assert!(target < stats.length || stats.length == 1);
+                        prop_assert!(target < length || length == 1);
                         prop_assert!(left.len() as u64 <= limits.max_len);
                     } else {
                         prop_assert_eq!(left.len() as u64, young);

@@ -17,7 +17,7 @@ use crate::{
     runtime::Deadline,
     scripts::MEASURE_RANGE,
     topic::{RetentionLimits, Size, Topic},
-    wire::{PartitionStream, StreamId},
+    wire::StreamId,
 };
 
 /// More than a stream node of the default size, which trimming can leave behind.
@@ -176,11 +176,7 @@ impl Usage {
 /// Measures the backlog that `readers` have in one of a topic's `partitions`.
 pub(crate) fn measure(
     c: &mut Connection,
-    PartitionStream {
-        topic,
-        partition,
-        key,
-    }: PartitionStream<'_>,
+    (topic, partition, key): (&str, u32, &[u8]),
     readers: &[PartitionReader],
     limits: &RetentionLimits,
     partitions: u64,

@@ -6,10 +6,9 @@ use serde_json::{Value, json};
 
 use super::{Streams, WeakStreams};
 use crate::{
-    assignment::{Member, Ownership},
+    assignment::Ownership,
     error::Result,
-    health::{Health, HttpResponse, HttpServer, PartitionStatus, Routes, evaluate_partition},
-    metrics::PublishStats,
+    health::{Health, HttpResponse, HttpServer, PartitionStatus, evaluate_partition},
     runtime::escape::escape_json,
     wire::StreamId,
 };
@@ -63,26 +62,25 @@ impl Streams {
     ///
     /// Fails if the address cannot be bound or the thread cannot be spawned.
     pub fn serve_http(&self, addr: impl ToSocketAddrs) -> Result<HttpServer> {
-        HttpServer::start(addr, Arc::new(self.downgrade()))
+        let weak = self.downgrade();
+        HttpServer::start(addr, Arc::new(move |path| route(&weak, path)))
     }
 }
 
-impl Routes for WeakStreams {
-    fn route(&self, path: &str) -> HttpResponse {
-        let render = match path {
-            "/" => |_: &Streams| HttpResponse::text(HttpResponse::OK, INDEX),
-            "/metrics" => |s: &Streams| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
-            "/healthz" => |s: &Streams| liveness(&s.health()),
-            "/readyz" => |s: &Streams| readiness(&s.health()),
-            "/status" => {
-                |s: &Streams| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s))))
-            }
-            _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
-        };
-        match self.upgrade() {
-            Some(streams) => render(&streams),
-            None => HttpResponse::text(HttpResponse::UNAVAILABLE, "stopped\n"),
+fn route(weak: &WeakStreams, path: &str) -> HttpResponse {
+    let render = match path {
+        "/" => |_: &Streams| HttpResponse::text(HttpResponse::OK, INDEX),
+        "/metrics" => |s: &Streams| HttpResponse::ok(METRICS, s.metrics().to_prometheus()),
+        "/healthz" => |s: &Streams| liveness(&s.health()),
+        "/readyz" => |s: &Streams| readiness(&s.health()),
+        "/status" => {
+            |s: &Streams| HttpResponse::ok(JSON, escape_json(&format!("{:#}\n", status(s))))
         }
+        _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
+    };
+    match weak.upgrade() {
+        Some(streams) => render(&streams),
+        None => HttpResponse::text(HttpResponse::UNAVAILABLE, "stopped\n"),
     }
 }
 
@@ -113,7 +111,7 @@ fn status(streams: &Streams) -> Value {
         },
         "partitions": streams.partitions().iter().map(partition).collect::<Vec<_>>(),
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
-        "published": streams.publish_stats().iter().map(published).collect::<Vec<_>>(),
+        "published": streams.publish_stats(),
     });
     // The order would otherwise depend on the feature `serde_json/preserve_order`.
     status.sort_all_objects();
@@ -155,39 +153,18 @@ fn partition(p: &PartitionStatus) -> Value {
     })
 }
 
-fn member(m: &Member) -> Value {
-    json!({ "instance": m.instance, "pod": m.pod, "epoch": m.epoch })
-}
-
 fn ownership(o: &Ownership) -> Value {
     let owners = o.owners.iter().enumerate();
-    let owners = owners.map(|(p, m)| json!({ "partition": p, "owner": m.as_ref().map(member) }));
+    let owners = owners.map(|(p, m)| json!({ "partition": p, "owner": m }));
     json!({
         "topic": &*o.topic,
         "consumer": &*o.consumer,
         "mode": o.mode.to_string(),
         "lease_state": format!("{:?}", o.lease_state),
-        "member": o.me.as_ref().map(member),
+        "member": o.me,
         "owned": o.owned,
         "partitions": owners.collect::<Vec<_>>(),
-        "members": o.members.iter().map(member).collect::<Value>(),
+        "members": o.members,
         "unowned_for_ms": ms(o.unowned_for),
-    })
-}
-
-fn published(p: &PublishStats) -> Value {
-    json!({
-        "topic": p.topic,
-        "stored": p.stored,
-        "refused": p.refused,
-        "unknown": p.unknown,
-        "possible_duplicates": p.possible_duplicates,
-        "repeated": p.repeated,
-        "dropped": p.dropped,
-        "returned": p.returned,
-        "queued": p.queued,
-        "scheduled": p.scheduled,
-        "moved": p.moved,
-        "postponed": p.postponed,
     })
 }

@@ -164,12 +164,7 @@ impl Streams {
     /// Fails if the topic name is invalid or the topic has `stream_keys`. In a cluster, also fails if
     /// the topic has `co_locate_partitions = false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
-        let publish = PublishContext::new(
-            &self.context,
-            "streams-outbox",
-            AclRole::Outbox,
-            &topic.into(),
-        )?;
+        let publish = self.outbox_context(&topic.into())?;
         publish.check_transactions()?;
         Ok(Outbox::new(publish))
     }
@@ -182,12 +177,11 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(PublishContext::new(
-            &self.context,
-            "streams-outbox",
-            AclRole::Outbox,
-            &topic.into(),
-        )?)
+        StateStore::new(self.outbox_context(&topic.into())?)
+    }
+
+    fn outbox_context(&self, topic: &str) -> Result<PublishContext> {
+        PublishContext::new(&self.context, "streams-outbox", AclRole::Outbox, topic)
     }
 
     /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`

@@ -5,12 +5,12 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use super::{Streams, WeakStreams};
+use super::Streams;
 use crate::{
     assignment::Ownership,
     context::ConsumerStatus,
     health::{Cause, Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
-    metrics::{Metrics, MetricsSnapshot, MetricsSource, PublishStats, TopicSnapshot, TrimStats},
+    metrics::{Metrics, MetricsSnapshot, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
     topic::Measurement,
 };
@@ -45,7 +45,8 @@ impl Streams {
 
     /// Returns a handle to this client's metrics. Reading them never contacts Redis.
     pub fn metrics(&self) -> Metrics {
-        Metrics::new(Arc::new(self.downgrade()))
+        let weak = self.downgrade();
+        Metrics::new(Arc::new(move || Some(weak.upgrade()?.snapshot())))
     }
 
     /// Evaluates the health of this client's consumers and publishers.
@@ -60,7 +61,7 @@ impl Streams {
         let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
         let mut publish_failures = Vec::new();
         for (topic, counts) in &*self.context.counters.published.lock() {
-            targets.push(self.context.topic_target(topic));
+            targets.push(self.context.topics.server(topic));
             if !self.context.settings.topic(topic).co_locate_partitions {
                 targets.extend(self.context.target.nodes());
             }
@@ -119,26 +120,23 @@ impl Streams {
         let consumers = self.context.consumers.all();
         consumers.iter().map(|c| f(c.status())).collect()
     }
-}
 
-impl MetricsSource for WeakStreams {
-    fn snapshot(&self) -> Option<MetricsSnapshot> {
-        let streams = self.upgrade()?;
+    fn snapshot(&self) -> MetricsSnapshot {
         let buffered: Vec<String> = {
-            let open = streams.publishers.buffered.lock();
+            let open = self.publishers.buffered.lock();
             let open = open.iter().filter(|(_, q)| Weak::strong_count(q) > 0);
             open.map(|(topic, _)| topic.clone()).collect()
         };
-        let topics = streams.publish_stats().into_iter();
+        let topics = self.publish_stats().into_iter();
         // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
-        for snapshot in streams.map_consumers(|c| c.metrics()) {
+        for snapshot in self.map_consumers(|c| c.metrics()) {
             consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
-        let reasons = streams.health().reasons;
+        let reasons = self.health().reasons;
         let count = |cause: &Cause| (*cause, reasons.iter().filter(|r| r.cause == *cause).count());
         let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Healthy);
-        Some(MetricsSnapshot {
+        MetricsSnapshot {
             problems: causes.map(count).collect(),
             topics: topics
                 .map(|published| TopicSnapshot {
@@ -147,9 +145,9 @@ impl MetricsSource for WeakStreams {
                 })
                 .collect(),
             consumers: consumers.into_values().collect(),
-            dead_letters: streams.context.counters.dead_letters.snapshot(),
-            trimmed: streams.trim_stats(),
-            backlogs: streams.backlogs().map(|m| m.backlog).collect(),
-        })
+            dead_letters: self.context.counters.dead_letters.snapshot(),
+            trimmed: self.trim_stats(),
+            backlogs: self.backlogs().map(|m| m.backlog).collect(),
+        }
     }
 }

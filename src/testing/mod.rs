@@ -32,7 +32,7 @@ pub(crate) mod stub;
 mod tests;
 mod transactions;
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 pub use self::{
     consumer::{DeliveryReport, Disposition, TestConsumer},
@@ -74,8 +74,4 @@ pub fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool) -> boo
 /// Sleeps uninterruptibly.
 fn sleep(d: Duration) {
     let _ = crossbeam_channel::never::<()>().recv_timeout(d);
-}
-
-fn io_error(message: impl Into<String>) -> io::Error {
-    io::Error::other(message.into())
 }

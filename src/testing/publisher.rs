@@ -231,10 +231,7 @@ impl Publish for MemoryPublisher {
                 topic
                     .markers
                     .extend(key.zip(Some(MemoryMarker::Stored(id))));
-                Ok(PublishAck {
-                    id,
-                    repeated: false,
-                })
+                Ok(PublishAck::new(id))
             }
         })
     }
@@ -307,12 +304,9 @@ impl Enqueue for MemoryPublisher {
         let queued = topic.queued.len() as u64;
         FlushReport {
             stored: before - queued,
-            refused: 0,
-            unknown: 0,
-            dropped: 0,
-            returned: 0,
             queued,
             error,
+            ..FlushReport::default()
         }
     }
 }

@@ -9,8 +9,6 @@ use std::{
 
 use socket2::{SockAddr, Socket, Type};
 
-use super::io_error;
-
 /// A RESP reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
@@ -87,7 +85,7 @@ impl Reply {
         let (mark, text) = line.split_at_checked(1).unwrap_or_default();
         let number = || {
             text.parse::<i64>()
-                .map_err(|_| io_error(format!("not a reply: {line:?}")))
+                .map_err(|_| io::Error::other(format!("not a reply: {line:?}")))
         };
         Ok(match mark {
             "+" | "," | "#" | "(" => Self::Status(text.to_owned()),
@@ -106,7 +104,7 @@ impl Reply {
                 let items = (0..n).map(|_| Self::read(from));
                 Self::Array(items.collect::<io::Result<_>>()?)
             }
-            _ => return Err(io_error(format!("not a reply: {line:?}"))),
+            _ => return Err(io::Error::other(format!("not a reply: {line:?}"))),
         })
     }
 }
@@ -168,7 +166,7 @@ impl Client {
     pub fn command<A: AsRef<[u8]>>(&mut self, args: &[A]) -> io::Result<Reply> {
         self.send(args)?;
         match self.receive()? {
-            Reply::Error(text) => Err(io_error(text)),
+            Reply::Error(text) => Err(io::Error::other(text)),
             reply => Ok(reply),
         }
     }

@@ -18,7 +18,6 @@ use socket2::SockAddr;
 use tempfile::TempDir;
 
 use super::{
-    io_error,
     listener::Port,
     resp::{Client, Reply},
     sleep,
@@ -134,7 +133,7 @@ impl ServerBuilder {
             running: Mutex::new(None),
         };
         if server.socket_path().as_os_str().len() > MAX_SOCKET_PATH {
-            return Err(io_error(format!(
+            return Err(io::Error::other(format!(
                 "{} is too long for a socket: set TMPDIR to something shorter",
                 server.socket_path().display()
             )));
@@ -312,7 +311,7 @@ impl PrivateServer {
         if checked.status.success() {
             return Ok(());
         }
-        Err(io_error(String::from_utf8_lossy(&checked.stdout)))
+        Err(io::Error::other(String::from_utf8_lossy(&checked.stdout)))
     }
 
     /// Returns the process ID, or `None` while the server is down.
@@ -366,7 +365,7 @@ impl PrivateServer {
     fn signal(&self, signal: Signal) -> io::Result<()> {
         match &*self.running.lock() {
             Some(r) => r.signal(signal),
-            None => Err(io_error("the server is down")),
+            None => Err(io::Error::other("the server is down")),
         }
     }
 
@@ -482,12 +481,12 @@ impl PrivateServer {
     fn spawn_error(&self, e: &io::Error) -> io::Error {
         let binary = self.binary.display();
         if e.kind() == ErrorKind::NotFound {
-            io_error(format!(
+            io::Error::other(format!(
                 "{binary} not found; install it (apt-get install redis-server) or set \
                  STREAMLANE_TEST_SERVER to a server executable"
             ))
         } else {
-            io_error(format!("{binary}: {e}"))
+            io::Error::other(format!("{binary}: {e}"))
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     existing::{check_streams, record_streams},
-    extra_partitions::count_streams,
+    extra_partitions::{count_streams, probe_streams},
     limits::RetentionRecord,
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
@@ -16,14 +16,11 @@ use crate::{
     wire::{
         InstanceId, XXH3,
         topic::{
-            MAX_PARTITIONS, PartitionDecision, TopicRecord, check_partitioner,
-            excess_partitions_error, field, parse_partition, resolve_partitions,
+            TopicRecord, check_partitioner, excess_partitions_error, field, parse_partition,
+            resolve_partitions,
         },
     },
 };
-
-/// Partitions are probed in windows of this size until a window is empty.
-const PROBE_WINDOW: u32 = 64;
 
 /// The values of [`field::PARTITIONER_OPEN`]: a consumer created the topic or rebuilt its metadata,
 /// so the first publisher records the partitioner.
@@ -73,7 +70,7 @@ pub(crate) fn ensure_topic(
             .known
             .partitions
             .filter(|_| record.partitions.is_none());
-        let wanted = resolve_partitions(name, settings.partitions.or(known), &record)?.partitions();
+        let wanted = resolve_partitions(name, settings.partitions.or(known), &record)?;
         let mut inferred = match record.partitions {
             Some(_) => None,
             None => infer_partition_count(connection, topic, role, deadline)?
@@ -132,15 +129,15 @@ pub(crate) fn ensure_topic(
         }
         check_partitioner(name, &settings.partitioner_name, &record)?;
     }
-    let decision = resolve_partitions(name, settings.partitions, &record)?;
+    let to = resolve_partitions(name, settings.partitions, &record)?;
     check_format(topic, &record)?;
-    let streams = topic.streams(0..decision.partitions());
+    let streams = topic.streams(0..to);
     match create_streams(connection, &streams, deadline) {
         // The other partitions must stay usable. The first write creates a missing stream.
         Err(e) if e.is_node_failure() && role != ClientRole::Operator => {}
         created => created?,
     }
-    if let PartitionDecision::Grow { from, to } = decision {
+    if let Some(from) = record.partitions.filter(|from| *from < to) {
         log::warn!(
             "partition count increased, so keys that change partition may be reordered \
              (event=partitions_increased topic={name} from={from} to={to}); streamlane clients \
@@ -175,9 +172,8 @@ pub(crate) fn inspect_topic(
     check_layout(connection, topic, &record, deadline)?;
     // A reader follows the recorded count, even if the topic has outgrown its settings.
     let configured = settings.partitions.filter(|_| record.partitions.is_none());
-    let recorded = resolve_partitions(name, configured, &record)?.partitions();
-    let key = |p| keys.stream(name, p, settings.co_locate_partitions);
-    let count = count_streams(connection, key, recorded, deadline)?;
+    let recorded = resolve_partitions(name, configured, &record)?;
+    let count = count_streams(connection, |p| topic.stream(p), recorded, deadline)?;
     Ok((count, record.partitions.is_some()))
 }
 
@@ -336,16 +332,8 @@ pub(crate) fn infer_partition_count(
     role: ClientRole<'_>,
     deadline: Deadline,
 ) -> Result<Option<u32>> {
-    let mut found = None;
-    for first in (0..MAX_PARTITIONS).step_by(PROBE_WINDOW as usize) {
-        let window = topic.streams(first..(first + PROBE_WINDOW).min(MAX_PARTITIONS));
-        let probes = window.iter().map(|key| commands::exists(&**key));
-        let exists = commands::run_all(connection, probes, deadline)?;
-        let Some(highest) = exists.iter().rposition(|exists| *exists) else {
-            break;
-        };
-        found = Some(first + highest as u32 + 1);
-    }
+    let key = |p| topic.stream(p);
+    let mut found = Some(probe_streams(connection, key, 0, deadline)?).filter(|n| *n > 0);
     if let ClientRole::Consumer(consumer) = role {
         let hash_keys = [
             topic.keys.positions(topic.name, consumer),

@@ -4,8 +4,6 @@
 //! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
 //! and stop services with a lower `partitions` setting from starting.
 
-use std::ops::Range;
-
 use crate::{
     commands::{self, Request},
     error::Result,
@@ -14,12 +12,8 @@ use crate::{
     wire::{slot_of, topic::MAX_PARTITIONS},
 };
 
-/// The search ends after this many consecutive missing streams.
+/// The search ends at the first window of this many partitions that has no stream.
 const WINDOW: u32 = 64;
-
-fn window(first: u32) -> Range<u32> {
-    first..first.saturating_add(WINDOW)
-}
 
 /// Returns one more than the highest partition that has a stream, and at least `known`.
 ///
@@ -27,44 +21,44 @@ fn window(first: u32) -> Range<u32> {
 pub(crate) fn count_streams(
     connection: &mut Connection,
     key: impl Fn(u32) -> String,
-    mut known: u32,
+    known: u32,
     by: Deadline,
 ) -> Result<u32> {
     // The outbox cannot write to partitions that are spread over a cluster.
     if connection.is_in_cluster() && slot_of(key(0).as_bytes()) != slot_of(key(1).as_bytes()) {
         return Ok(known);
     }
-    let mut any_exists = |partitions: Range<u32>| {
-        let keys: Vec<_> = partitions.map(&key).collect();
-        match commands::exists(&keys).run(connection, by) {
-            // A migrating slot accepts only single-key commands.
-            Err(e) if e.server_code() == Some("TRYAGAIN") => {
-                Ok(
-                    commands::run_all(connection, keys.iter().map(commands::exists), by)?
-                        .contains(&true),
-                )
-            }
-            Err(e) if e.is_permanent_rejection() => Ok(false),
-            exists => exists,
-        }
+    let count = match has_more_streams(&key, known).run(connection, by) {
+        Ok(false) => Ok(known),
+        // A migrating slot accepts only single-key commands.
+        Err(e) if e.server_code() != Some("TRYAGAIN") => Err(e),
+        _ => probe_streams(connection, key, known, by),
     };
-    while known < MAX_PARTITIONS && any_exists(window(known))? {
-        // Binary search for the highest stream in the window.
-        let Range { mut start, mut end } = window(known);
-        while end - start > 1 {
-            let middle = start.midpoint(end);
-            if any_exists(middle..end)? {
-                start = middle;
-            } else {
-                end = middle;
-            }
-        }
-        known = end.min(MAX_PARTITIONS);
+    match count {
+        Err(e) if e.is_permanent_rejection() => Ok(known),
+        count => count,
+    }
+}
+
+/// Like [`count_streams`], but sends one command per key and returns every error.
+pub(super) fn probe_streams(
+    connection: &mut Connection,
+    key: impl Fn(u32) -> String,
+    mut known: u32,
+    by: Deadline,
+) -> Result<u32> {
+    for first in (known..MAX_PARTITIONS).step_by(WINDOW as usize) {
+        let probes = (first..MAX_PARTITIONS.min(first + WINDOW)).map(|p| commands::exists(key(p)));
+        let exists = commands::run_all(connection, probes, by)?;
+        let Some(highest) = exists.iter().rposition(|exists| *exists) else {
+            break;
+        };
+        known = first + highest as u32 + 1;
     }
     Ok(known)
 }
 
 /// Returns the first request of [`count_streams`], for checking many topics in one round trip.
 pub(crate) fn has_more_streams(key: impl Fn(u32) -> String, known: u32) -> Request<bool> {
-    commands::exists(window(known).map(key).collect::<Vec<_>>())
+    commands::exists((known..known + WINDOW).map(key).collect::<Vec<_>>())
 }

@@ -47,13 +47,14 @@ impl<'a> TopicRef<'a> {
     }
 
     pub(crate) fn streams(&self, partitions: Range<u32>) -> StreamKeys {
-        let co_located = self.settings.co_locate_partitions;
         partitions
-            .map(|p| {
-                let key = self.keys.stream(self.name, p, co_located);
-                key.into_bytes().into()
-            })
+            .map(|p| self.stream(p).into_bytes().into())
             .collect()
+    }
+
+    pub(super) fn stream(&self, partition: u32) -> String {
+        let co_located = self.settings.co_locate_partitions;
+        self.keys.stream(self.name, partition, co_located)
     }
 }
 

@@ -19,6 +19,7 @@
 //! | `!omitted` | Optional. Number of original fields dropped because of the field limit |
 
 use super::id::StreamId;
+use crate::error::Error;
 
 /// The header that holds a replayed message's original ID.
 pub(crate) const FIRST_ID: &str = "streamlane-first-id";
@@ -72,6 +73,15 @@ impl DeadLetterReason {
     fn parse(text: &[u8]) -> Option<Self> {
         let found = Self::ALL.iter().find(|(_, t)| t.as_bytes() == text);
         found.map(|(reason, _)| *reason)
+    }
+}
+
+impl std::str::FromStr for DeadLetterReason {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let names = Self::ALL.map(|(_, name)| name).join(", ");
+        Self::parse(text.as_bytes()).ok_or(Error::config(format!("expected one of {names}")))
     }
 }
 

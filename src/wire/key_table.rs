@@ -30,7 +30,7 @@ pub(crate) struct KeyRow {
     pub(crate) kind: KeyKind,
     /// The name after the prefix. Placeholders: `T` (topic), `T*` (topic or whole stream key),
     /// `p` (partition), `C` (consumer), and `TAG`, `SCOPE`, `STATE`, `ID` and `NAME`.
-    pattern: &'static str,
+    pub(crate) pattern: &'static str,
     /// The Redis `TYPE`, or `any` if the application chooses it.
     pub(crate) redis_type: &'static str,
     pub(crate) lifetime: Lifetime,
@@ -155,11 +155,6 @@ pub(crate) struct KeyName<'a> {
 }
 
 impl KeyRow {
-    /// Returns the key pattern shown in the documentation.
-    pub(crate) fn pattern(&self) -> String {
-        self.pattern.into()
-    }
-
     pub(crate) fn for_kind(kind: KeyKind) -> &'static Self {
         &KEY_TABLE[kind as usize]
     }
@@ -280,7 +275,7 @@ pub fn keys_of(prefix: &str, key: &[u8]) -> Vec<DocumentedKey> {
         .map(|name| {
             let row = KeyRow::for_kind(name.kind);
             DocumentedKey {
-                pattern: row.pattern(),
+                pattern: row.pattern.into(),
                 redis_type: row.redis_type,
                 expires: row.lifetime == Lifetime::Expires,
             }

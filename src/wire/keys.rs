@@ -32,10 +32,12 @@ impl Default for Keys {
 /// The keys of one consumer that are in its topic's slot. The methods of [`Keys`] describe them.
 #[derive(Debug)]
 pub(crate) struct ConsumerKeys {
+    pub(crate) positions: String,
     pub(crate) meta: String,
     pub(crate) ownership: String,
     pub(crate) expiries: String,
     pub(crate) dead_letters: String,
+    pub(crate) dead_letters_meta: String,
     pub(crate) retries: String,
     pub(crate) retry_queue: String,
     pub(crate) retry_items: String,
@@ -123,10 +125,12 @@ impl Keys {
 
     pub(crate) fn consumer(&self, topic: &str, consumer: &str) -> ConsumerKeys {
         ConsumerKeys {
+            positions: self.positions(topic, consumer),
             meta: self.positions_meta(topic, consumer),
             ownership: self.ownership(topic, consumer),
             expiries: self.expiries(topic, consumer),
             dead_letters: self.dead_letters(topic, consumer),
+            dead_letters_meta: self.dead_letters_meta(topic, consumer),
             retries: self.retries(topic, consumer),
             retry_queue: self.retry_queue(topic, consumer),
             retry_items: self.retry_items(topic, consumer),
@@ -384,14 +388,6 @@ fn check_name(label: &str, name: &str) -> Result<(), Error> {
         return Ok(());
     };
     Err(Error::config(reason).with_details(InvalidName))
-}
-
-/// A partition of a topic, and the key of its stream.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PartitionStream<'a> {
-    pub(crate) topic: &'a str,
-    pub(crate) partition: u32,
-    pub(crate) key: &'a [u8],
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ impl LeaseHolder {
 
     /// Returns the name of this instance's heartbeat field.
     pub(crate) fn presence(&self) -> String {
-        presence_of(self.instance())
+        format!("{PRESENCE}{}", self.instance())
     }
 
     /// Returns `process:<incarnation>,<TTL>`, the name of the field that shows other members how long
@@ -72,11 +72,6 @@ impl LeaseHolder {
     pub(crate) fn process_field(&self, ttl_ms: u64) -> String {
         format!("{PROCESS}{},{ttl_ms}", self.incarnation())
     }
-}
-
-/// Returns the name of an instance's heartbeat field.
-pub(crate) fn presence_of(instance: InstanceId) -> String {
-    format!("{PRESENCE}{instance}")
 }
 
 /// Prefix of heartbeat fields.

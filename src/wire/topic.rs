@@ -108,25 +108,6 @@ pub fn excess_partitions_error(topic: &str) -> Error {
     ))
 }
 
-/// The result of reconciling the configured and stored partition counts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PartitionDecision {
-    /// No count is stored.
-    Create(u32),
-    /// Use the stored count.
-    Keep(u32),
-    /// Raise the stored count. This remaps keys and can reorder them, so the caller logs a warning.
-    Grow { from: u32, to: u32 },
-}
-
-impl PartitionDecision {
-    pub(crate) fn partitions(self) -> u32 {
-        match self {
-            Self::Create(n) | Self::Keep(n) | Self::Grow { to: n, .. } => n,
-        }
-    }
-}
-
 /// Chooses the partition count: configured, else stored, else [`DEFAULT_PARTITIONS`].
 ///
 /// Fails if the count would be 0 or decrease, or if the topic uses another format version.
@@ -134,7 +115,7 @@ pub(crate) fn resolve_partitions(
     topic: &str,
     configured: Option<u32>,
     record: &TopicRecord,
-) -> Result<PartitionDecision, Error> {
+) -> Result<u32, Error> {
     if record.version == Some(EXISTING_VERSION) {
         return Err(read_only_error(topic));
     }
@@ -152,11 +133,7 @@ pub(crate) fn resolve_partitions(
             "topic {topic:?} has {recorded} partitions and is set to {configured}, which \
              would leave messages unread; set {recorded} or more, or remove the setting"
         ))),
-        (Some(to), Some(from)) if to > from => Ok(PartitionDecision::Grow { from, to }),
-        (_, Some(recorded)) => Ok(PartitionDecision::Keep(recorded)),
-        (configured, None) => Ok(PartitionDecision::Create(
-            configured.unwrap_or(DEFAULT_PARTITIONS),
-        )),
+        (configured, recorded) => Ok(configured.or(recorded).unwrap_or(DEFAULT_PARTITIONS)),
     }
 }
 
@@ -212,27 +189,22 @@ mod tests {
 
     #[test]
     fn configured_count_can_grow_but_not_shrink_topic() {
-        use PartitionDecision::{Create, Grow, Keep};
         for (configured, recorded, expected) in [
-            (None, None, Some(Create(2))),
-            (Some(8), None, Some(Create(8))),
-            (Some(1), None, Some(Create(1))),
-            (None, Some("5"), Some(Keep(5))),
-            (Some(5), Some("5"), Some(Keep(5))),
-            (Some(8), Some("5"), Some(Grow { from: 5, to: 8 })),
+            (None, None, Some(2)),
+            (Some(8), None, Some(8)),
+            (Some(1), None, Some(1)),
+            (None, Some("5"), Some(5)),
+            (Some(5), Some("5"), Some(5)),
+            (Some(8), Some("5"), Some(8)),
             (Some(4), Some("5"), None),
             (Some(0), Some("5"), None),
             (Some(0), None, None),
-            (Some(3), Some("0"), Some(Create(3))),
-            (None, Some("many"), Some(Create(2))),
+            (Some(3), Some("0"), Some(3)),
+            (None, Some("many"), Some(2)),
         ] {
             let decision = resolve_partitions("orders", configured, &record(recorded, Some("1")));
             assert_eq!(decision.ok(), expected, "{configured:?} {recorded:?}");
-            if let (Some(d), Some(n)) = (expected, configured) {
-                assert_eq!(d.partitions(), n);
-            }
         }
-        assert_eq!(Keep(5).partitions(), 5);
     }
 
     #[test]
@@ -261,7 +233,7 @@ mod tests {
         assert!(e.to_string().contains("stream_keys"), "{e}");
         for version in [Some("1"), Some("01"), Some(""), Some("one"), None] {
             let decision = resolve_partitions("orders", None, &record(Some("2"), version));
-            assert_eq!(decision.unwrap(), PartitionDecision::Keep(2), "{version:?}");
+            assert_eq!(decision.unwrap(), 2, "{version:?}");
         }
     }
 

@@ -7,7 +7,7 @@ use crate::{
     admin::{client::TopicClient, unprocessed},
     commands,
     consumer::RetryMetadata,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     resp,
     runtime::clock,
@@ -246,17 +246,15 @@ impl DeadLetters {
             REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout())
         };
         let reply: Vec<u8> = reply.map_err(|e| e.with_key(&stream))?;
-        let result = match reply.split_first() {
-            Some((b'd', _)) => Some(ReplayResult::Replayed),
-            Some((b'a' | b'g', _)) => Some(ReplayResult::AlreadyReplayed),
-            Some((b'n', _)) => {
+        match reply.first() {
+            Some(b'd') => Ok(ReplayResult::Replayed),
+            Some(b'a' | b'g') => Ok(ReplayResult::AlreadyReplayed),
+            Some(b'n') => {
                 let message = "the partition has no stream under this key";
-                return Err(Error::config(message).with_key(&*stream));
+                Err(Error::config(message).with_key(&*stream))
             }
-            _ => None,
-        };
-        let message = "unexpected script reply";
-        result.ok_or_else(|| Error::new(ErrorKind::Protocol, "replay a dead letter", message))
+            _ => Err(Error::script_reply("replay a dead letter")),
+        }
     }
 }
 

@@ -11,10 +11,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     message::{Scratch, Text},
     runtime::{Escaped, clock::DisplayTime},
-    wire::{
-        DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
-        StreamId,
-    },
+    wire::{DecodeError, Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, StreamId},
 };
 
 /// How much of a binary or text value `Display` prints.
@@ -35,11 +32,7 @@ pub struct StoredEntry {
 
 pub(in crate::admin) fn parse_entry(
     keys: &Keys,
-    PartitionStream {
-        topic,
-        partition,
-        key,
-    }: PartitionStream<'_>,
+    (topic, partition, key): (&str, u32, &[u8]),
     field_map: Option<&FieldMap>,
     (id, fields): StreamEntry,
 ) -> StoredEntry {
@@ -306,11 +299,7 @@ mod tests {
             StreamId::new(1_700_000_000_000, 7),
             fields.iter().map(owned).collect(),
         );
-        let of = PartitionStream {
-            topic: "orders",
-            partition: 3,
-            key: b"re:s:{orders}:3",
-        };
+        let of = ("orders", 3, &b"re:s:{orders}:3"[..]);
         parse_entry(&Keys::default(), of, None, raw)
     }
 

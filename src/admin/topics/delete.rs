@@ -5,7 +5,6 @@ use std::{
     fmt,
 };
 
-use super::partition_list::PartitionList;
 use crate::{
     admin::{
         Admin,
@@ -14,6 +13,7 @@ use crate::{
         operation::{Operation, write_warnings},
         unprocessed,
     },
+    assignment::Ranges,
     commands::{self, StreamInfo},
     error::{Result, ServerErrorKind},
     net::Connection,
@@ -229,7 +229,7 @@ impl DeleteTopic {
                 .iter()
                 .filter(|(kind, _)| self.deletes(**kind) == deleted);
             kinds
-                .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern(), *n))
+                .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern.into(), *n))
                 .collect()
         };
         let existing = layout
@@ -309,8 +309,8 @@ impl DeleteTopic {
         if preview.entries > 0 {
             let unread = unprocessed::partitions(client, layout, 0)?;
             if !unread.is_empty() {
-                let list = PartitionList(&unread);
-                discarded.push(format!("unprocessed messages in {list}"));
+                let list = Ranges(&unread);
+                discarded.push(format!("unprocessed messages in partitions {list}"));
             }
         }
         let delayed = unprocessed::delayed(client, layout)?;

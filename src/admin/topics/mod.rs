@@ -5,11 +5,9 @@
 
 mod alter;
 mod delete;
-mod partition_list;
 
 use std::{collections::BTreeSet, time::SystemTime};
 
-use self::partition_list::PartitionList;
 pub use self::{
     alter::{AlterPreview, AlterTopic},
     delete::{DeletePreview, DeleteTopic},
@@ -19,6 +17,7 @@ use super::{
 };
 pub use crate::topic::RetentionLimits;
 use crate::{
+    assignment::Ranges,
     commands::{self, Request},
     config::{EntryFormat, TopicSettings},
     error::{Error, ErrorKind, Result},
@@ -237,7 +236,7 @@ impl Admin {
                 let unread = unprocessed::partitions(client, &layout, partitions)?;
                 let detail = match &unread[..] {
                     [] => "the excess partitions currently have no unprocessed entries".to_owned(),
-                    unread => format!("unprocessed entries are in {}", PartitionList(unread)),
+                    unread => format!("unprocessed entries are in partitions {}", Ranges(unread)),
                 };
                 let message = format!(
                     "cannot shrink topic {topic:?} from {previous} to {partitions} partitions \

@@ -1,14 +1,23 @@
 //! Lease state shared by a consumer's threads. Only the assignment task writes leases.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use crate::{
-    assignment::{context::AssignmentContext, instance_slot::InstanceSlot, mailbox::Mailbox},
+    assignment::{instance_slot::InstanceSlot, mailbox::Mailbox},
+    background::TaskPool,
+    commands,
+    consumer_env::ConsumerEnv,
+    error::{Error, Result, ServerErrorKind},
+    net::Connection,
     runtime::fence::Fence,
-    wire::LeaseHolder,
+    wire::{LeaseHolder, PRESENCE},
 };
 
 /// The partition leases of one consumer instance.
@@ -16,10 +25,11 @@ use crate::{
 /// A live reader needs no leases. Its fence never expires, and it starts no assignment task.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    context: AssignmentContext,
+    pub(crate) env: Arc<ConsumerEnv>,
+    pub(crate) tasks: Arc<TaskPool>,
     token: LeaseHolder,
     /// Set under static assignment.
-    slot: Option<InstanceSlot>,
+    pub(super) slot: Option<InstanceSlot>,
     fence: Arc<Fence>,
     /// Whether the server supports hash field expiry.
     has_field_ttl: AtomicBool,
@@ -28,19 +38,21 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(crate) fn new(
-        context: AssignmentContext,
+        env: &Arc<ConsumerEnv>,
+        tasks: &Arc<TaskPool>,
         token: LeaseHolder,
         slot: Option<InstanceSlot>,
     ) -> Self {
-        let fence = if context.env.is_live() {
+        let fence = if env.is_live() {
             Fence::never_expiring()
         } else {
             Fence::expired()
         };
         Self {
-            mailbox: Mailbox::new(&context, &token),
+            mailbox: Mailbox::new(env, &token),
             fence: Arc::new(fence),
-            context,
+            env: Arc::clone(env),
+            tasks: Arc::clone(tasks),
             token,
             slot,
             has_field_ttl: AtomicBool::new(false),
@@ -51,12 +63,8 @@ impl Lease {
     pub(crate) fn is_eligible(&self, partition: u32, count: u32) -> bool {
         match &self.slot {
             Some(slot) => slot.range(count).contains(&partition),
-            None => self.context.env.settings.is_eligible(partition),
+            None => self.env.settings.is_eligible(partition),
         }
-    }
-
-    pub(super) fn slot(&self) -> Option<InstanceSlot> {
-        self.slot
     }
 
     pub(crate) fn fence(&self) -> &Arc<Fence> {
@@ -86,7 +94,70 @@ impl Lease {
         self.has_field_ttl.store(has_field_ttl, Relaxed);
     }
 
-    pub(crate) fn context(&self) -> &AssignmentContext {
-        &self.context
+    #[cfg(test)]
+    pub(crate) fn for_test(
+        url: &str,
+        ttl: Duration,
+        renew: Duration,
+        token: LeaseHolder,
+    ) -> Arc<Self> {
+        let settings = crate::config::ConsumerSettings::new("t")
+            .lease_ttl(ttl)
+            .lease_renew(renew);
+        let env = Arc::new(ConsumerEnv::for_test(url, settings));
+        Arc::new(Self::new(
+            &env,
+            &TaskPool::new("leases", "leases"),
+            token,
+            None,
+        ))
+    }
+
+    pub(crate) fn ttl(&self) -> Duration {
+        self.env.settings.lease_ttl
+    }
+
+    pub(crate) fn renew(&self) -> Duration {
+        self.env.settings.lease_renew
+    }
+
+    /// Returns the timeout of one request.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.env.timeout.min(self.ttl() / 3)
+    }
+
+    /// Probes whether the server supports hash field expiry.
+    pub(crate) fn probe_field_ttl(
+        &self,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let probe = commands::hpttl(&self.env.keys.ownership, PRESENCE);
+        match connection.call(&probe, timeout) {
+            Ok(_) => Ok(true),
+            Err(e) if e.server_error_kind() == Some(ServerErrorKind::UnknownCommand) => Ok(false),
+            // The command exists. The next request reports the missing permissions.
+            Err(e) if e.is_denied() => Ok(true),
+            Err(e) => Err(self.with_context(e)),
+        }
+    }
+
+    /// Returns the server time in ms. Blocks for one round trip.
+    pub(crate) fn time(&self, connection: &mut Connection, timeout: Duration) -> Result<u64> {
+        let time = commands::time().run(connection, timeout);
+        time.map_err(|e| self.with_context(e))
+    }
+
+    pub(crate) fn with_context(&self, e: Error) -> Error {
+        self.env
+            .target
+            .add_context(e.with_key(&self.env.keys.ownership))
+    }
+}
+
+/// Displays the log fields that identify the consumer.
+impl fmt::Display for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.env.fmt(f)
     }
 }

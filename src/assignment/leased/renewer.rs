@@ -21,7 +21,6 @@ use super::{
 };
 use crate::{
     assignment::{
-        context::AssignmentContext,
         mailbox::{Mailbox, RebalanceListener},
         ownership::{LeaseState, Member, Ranges},
     },
@@ -88,16 +87,16 @@ impl Drop for Renewer {
 
 impl Renewer {
     pub(crate) fn new(lease: &Arc<Lease>, lanes: &Arc<dyn RebalanceListener>) -> Self {
-        let (context, mailbox) = (lease.context(), lease.mailbox());
+        let mailbox = lease.mailbox();
         Self {
             lease: Arc::clone(lease),
             lanes: Arc::clone(lanes),
             rebalancer: Rebalancer::default(),
             takeover_delay: TakeoverDelay::default(),
             local_members: LocalMembers::default(),
-            connection: context
+            connection: lease
                 .tasks
-                .connection(&context.env.target, mailbox.interrupt()),
+                .connection(&lease.env.target, mailbox.interrupt()),
             probed: None,
             unreleased: BTreeSet::new(),
             server: ServerClock::default(),
@@ -114,8 +113,8 @@ impl Renewer {
         }
     }
 
-    pub(crate) fn context(&self) -> &AssignmentContext {
-        self.lease.context()
+    pub(crate) fn lease(&self) -> &Lease {
+        &self.lease
     }
 
     pub(crate) fn mailbox(&self) -> &Mailbox {
@@ -144,11 +143,11 @@ impl Renewer {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence().extend(sent, self.context().ttl());
+        self.lease.fence().extend(sent, self.lease.ttl());
         if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
-            return Err(self.context().with_context(e));
+            return Err(self.lease.with_context(e));
         }
         (self.first, self.superseded) = (false, false);
         let outage = self.outage.end();
@@ -157,7 +156,7 @@ impl Renewer {
             log::log!(
                 outage.recovery_level(),
                 "lease renewal resumed after {outage} ({})",
-                self.lease.context()
+                self.lease
             );
         }
         Ok(next)
@@ -173,7 +172,7 @@ impl Renewer {
                 self.outage,
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
                  expires_in={left:.1}s){suppressed}",
-                self.lease.context()
+                self.lease
             );
         }
         Rebalancer::retry_delay(self.timing())
@@ -182,7 +181,7 @@ impl Renewer {
     /// Releases the partitions when the consumer stops.
     pub(crate) fn shut_down(&mut self, on_released: impl FnOnce()) {
         let lease = Arc::clone(&self.lease);
-        let context = lease.context();
+
         let running = self.lanes.running();
         let held = self.rebalancer.held();
         let (free, stuck) = (held - &running, held & &running);
@@ -196,13 +195,13 @@ impl Renewer {
         on_released();
         match result {
             Ok(()) => log::debug!(
-                "released partitions at shutdown ({context} partitions={})",
+                "released partitions at shutdown ({lease} partitions={})",
                 ranges(&free)
             ),
             Err(e) => log::warn!(
                 "cannot release leases, they expire within {:?}: {e} (event=release_failed \
-                 {context})",
-                self.context().ttl()
+                 {lease})",
+                self.lease.ttl()
             ),
         }
     }
@@ -233,20 +232,20 @@ impl Renewer {
     pub(crate) fn poll(&mut self) -> bool {
         self.release_stalled();
         let (faults, now) = (self.lanes.faults(), clock::now());
-        self.faults.update(&faults, now, self.context().ttl())
+        self.faults.update(&faults, now, self.lease.ttl())
             || now >= self.next_poll && self.has_changed()
     }
 
     fn timing(&self) -> LeaseTiming {
         LeaseTiming {
-            renew: self.context().renew(),
-            ttl: self.context().ttl(),
+            renew: self.lease.renew(),
+            ttl: self.lease.ttl(),
         }
     }
 
     /// Returns the request timeout, capped so that lease expiry is handled on time.
     fn timeout(&self) -> Duration {
-        let max = self.context().timeout();
+        let max = self.lease.timeout();
         if self.rebalancer.held().is_empty() {
             return max;
         }
@@ -256,7 +255,7 @@ impl Renewer {
     /// Starts and stops lanes according to a renewal's result.
     fn apply(&mut self, view: &RenewalView) -> Duration {
         let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
-        let (context, partitions, now) = (lease.context(), lanes.partitions(), clock::now());
+        let (partitions, now) = (lanes.partitions(), clock::now());
         self.length = Some(view.length);
         self.takeover_delay.update(view, partitions, now);
         self.next_poll = clock::now() + self.timing().poll_interval();
@@ -286,7 +285,7 @@ impl Renewer {
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
                 "leases were deleted on the server and restored from memory \
-                 (event=leases_deleted {context} partitions={})",
+                 (event=leases_deleted {lease} partitions={})",
                 ranges(&view.restored)
             );
         }
@@ -295,19 +294,19 @@ impl Renewer {
             let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
             log::error!(
                 "partition lease lost, stopping its lane and discarding in-flight results \
-                 (event=partition_lost {context} partition={p} owner={to} epoch={:?})",
+                 (event=partition_lost {lease} partition={p} owner={to} epoch={:?})",
                 lease.token().incarnation()
             );
         }
         if !actions.revoked.is_empty() {
             let to = ranges(&actions.revoked);
             log::info!(
-                "revoking partitions to rebalance ({context} \
+                "revoking partitions to rebalance ({lease} \
              partitions={to})"
             );
         }
         if let Some(ownership) = changed {
-            log::info!("{ownership} ({context})");
+            log::info!("{ownership} ({lease})");
         }
         self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
@@ -320,7 +319,7 @@ impl Renewer {
         let ownership = self.mailbox().ownership();
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
-            ownership.unowned_for > Some(2 * self.context().renew().max(Duration::from_secs(1)));
+            ownership.unowned_for > Some(2 * self.lease.renew().max(Duration::from_secs(1)));
         let accepts = |p: &u32| {
             let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
@@ -333,19 +332,19 @@ impl Renewer {
 
     /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
     fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
-        let (unreadable, context) = (releasing & self.faults.unreadable(), self.lease.context());
+        let (unreadable, lease) = (releasing & self.faults.unreadable(), &self.lease);
         if unreadable.is_empty() {
             return;
         }
-        self.faults.start_cooldown(clock::now(), context.ttl());
+        self.faults.start_cooldown(clock::now(), lease.ttl());
         log::warn_throttled!(
             self.fault_throttle,
             "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
                  topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
                  limit, maxclients and ACL permissions{suppressed}",
-            context.env.topic,
+            lease.env.topic,
             ranges(&unreadable),
-            context.env.name
+            lease.env.name
         );
     }
 
@@ -356,16 +355,16 @@ impl Renewer {
             return;
         };
         let remaining = self.remaining_lease(*p, view.now_ms);
-        let context = self.lease.context();
-        let remaining = remaining.unwrap_or(context.ttl());
+        let lease = &self.lease;
+        let remaining = remaining.unwrap_or(lease.ttl());
         log::warn_throttled!(
             self.orphan_throttle,
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
              topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
              exiting, or lower the lease TTL{suppressed}",
-            context.env.topic,
+            lease.env.topic,
             Ranges(&orphaned),
-            context.env.name,
+            lease.env.name,
             owner.pod(),
             owner.incarnation(),
             remaining.as_millis()
@@ -375,13 +374,12 @@ impl Renewer {
     /// Logs an error while the range of another static instance is unassigned.
     fn warn_of_missing_instances(&mut self) {
         let ownership = self.mailbox().ownership();
-        if self.lease.slot().is_some() && ownership.unowned_for > Some(ownership.unowned_threshold)
-        {
+        if self.lease.slot.is_some() && ownership.unowned_for > Some(ownership.unowned_threshold) {
             log::error_throttled!(
                 self.unassigned_throttle,
                 "partitions are unassigned and not consumed (event=partitions_unassigned {} partitions={}); run \
                  one instance for each index of `assignment`{suppressed}",
-                self.lease.context(),
+                self.lease,
                 Ranges(&ownership.unowned())
             );
         }
@@ -391,9 +389,9 @@ impl Renewer {
     #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
     fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
         let request = if self.lease.has_field_ttl() {
-            commands::hpttl(&self.context().env.keys.ownership, partition)
+            commands::hpttl(&self.lease.env.keys.ownership, partition)
         } else {
-            commands::zscore(&self.context().env.keys.expiries, partition)
+            commands::zscore(&self.lease.env.keys.expiries, partition)
                 .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
         self.query(&request).map(Duration::from_millis)
@@ -408,19 +406,18 @@ impl Renewer {
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
         self.expire_all();
-        let (lease, context, successor) =
-            (&self.lease, self.lease.context(), Member::from(successor));
+        let (lease, successor) = (&self.lease, Member::from(successor));
         self.mailbox().set_state(LeaseState::Superseded, Vec::new());
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
-                 (event=instance_superseded {context} other={successor} other_epoch={} epoch={}); \
+                 (event=instance_superseded {lease} other={successor} other_epoch={} epoch={}); \
                  give each process a unique POD_NAME",
                 successor.epoch,
                 lease.token().incarnation()
             );
         }
-        self.context().renew()
+        self.lease.renew()
     }
 
     /// Polls the size of the ownership hash and the local members. A change, including a newly
@@ -433,7 +430,7 @@ impl Renewer {
         if self.connection.get().is_none() {
             return true; // The renewal connects.
         }
-        let length = self.query(&commands::hlen(&self.context().env.keys.ownership));
+        let length = self.query(&commands::hlen(&self.lease.env.keys.ownership));
         std::mem::replace(&mut self.length, length) != length
             || self.local_members.find_exited().is_some()
     }
@@ -458,7 +455,7 @@ impl Renewer {
             "releasing partitions to another instance until their stalled handlers return, \
              as set by release_stalled (event=handler_stalled {} \
              partitions={})",
-            self.lease.context(),
+            self.lease,
             ranges(&own)
         );
     }
@@ -470,7 +467,7 @@ impl Renewer {
             log::error!(
                 "leases expired without renewal, delivery is suspended until they are \
                  reacquired (event=leases_expired {})",
-                self.lease.context()
+                self.lease
             );
         }
     }
@@ -509,7 +506,7 @@ impl Renewer {
                 .retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(
                 "released partitions ({} partitions={})",
-                self.lease.context(),
+                self.lease,
                 ranges(&released)
             );
         }
@@ -527,7 +524,7 @@ impl Renewer {
                 log::info!(
                     "released the leases of a process that has exited ({} \
                      owner={} pid={})",
-                    self.lease.context(),
+                    self.lease,
                     Member::from(&token),
                     member.pid
                 );
@@ -569,16 +566,16 @@ impl Renewer {
         if self.probed.take().is_none() || open.is_none() {
             self.faults.reset();
         }
-        let (context, timeout) = (self.lease.context(), self.timeout());
+        let (lease, timeout) = (&self.lease, self.timeout());
         let connection = self.connection.get_or_connect(timeout)?;
         let id = connection.id();
-        let has_field_ttl = context.has_field_ttl(connection, timeout)?;
+        let has_field_ttl = lease.probe_field_ttl(connection, timeout)?;
         let requested_ms = clock::boot_ms();
-        let ms = context
+        let ms = lease
             .time(connection, timeout)
             .map_err(|e| e.with_operation("renew leases"))?;
         self.server = ServerClock { ms, requested_ms };
-        let ttl_ms = clock::ceil_ms(context.ttl());
+        let ttl_ms = clock::ceil_ms(lease.ttl());
         self.local_members
             .on_connect(self.lease.token(), ttl_ms, ms);
         self.lease.set_has_field_ttl(has_field_ttl);
@@ -588,20 +585,20 @@ impl Renewer {
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
         let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
-        let (context, me) = (lease.context(), lease.token());
+        let me = lease.token();
         let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures
-            .retain(|_, then| now.duration_since(*then) < context.renew());
+            .retain(|_, then| now.duration_since(*then) < lease.renew());
         let mut excluded: BTreeSet<u32> = (0..n).filter(|p| !lease.is_eligible(*p, n)).collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());
         // A static instance does not wait for the plan or for foreign members, which ignore its range.
-        let (adoptable, deferred) = match lease.slot() {
+        let (adoptable, deferred) = match lease.slot {
             Some(slot) => (slot.range(n).collect(), BTreeSet::new()),
             None => (
                 self.rebalancer.adoptable(now, timing),
-                (self.takeover_delay).deferred(n, now, context.env.settings.shutdown_timeout),
+                (self.takeover_delay).deferred(n, now, lease.env.settings.shutdown_timeout),
             ),
         };
         let adoptable = &adoptable - self.faults.unreadable();
@@ -616,12 +613,12 @@ impl Renewer {
         };
         let args = (
             lease.expiry_mode(),
-            clock::ceil_ms(context.ttl()),
+            clock::ceil_ms(lease.ttl()),
             n,
             me.presence(),
             me.as_str(),
             phase,
-            context.env.settings.max_partitions.unwrap_or(n),
+            lease.env.settings.max_partitions.unwrap_or(n),
             may_acquire,
             valid,
             space_separated(&adoptable),
@@ -631,10 +628,8 @@ impl Renewer {
         let args = (args, self.local_members.own_field().to_owned());
         let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
-        let renewal = parse_renewal(reply).ok_or_else(|| {
-            let description = "unexpected script reply";
-            context.with_context(Error::new(ErrorKind::Protocol, "renew leases", description))
-        })?;
+        let invalid = || lease.with_context(Error::script_reply("renew leases"));
+        let renewal = parse_renewal(reply).ok_or_else(invalid)?;
         if let Renewal::Renewed(view) = &renewal {
             self.server = ServerClock {
                 ms: view.now_ms,
@@ -653,24 +648,20 @@ impl Renewer {
         args: impl ToRedisArgs,
         operation: &'static str,
     ) -> Result<Value> {
-        let (context, timeout, server) = (self.lease.context(), self.timeout(), self.server);
+        let (lease, timeout, server) = (&self.lease, self.timeout(), self.server);
         let Some(connection) = self.connection.current() else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
-        let keys = (&context.env.keys.ownership, &context.env.keys.expiries);
+        let keys = (&lease.env.keys.ownership, &lease.env.keys.expiries);
         let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
         reply.map_err(|e| {
             if e.server_code() == Some("LATE") {
                 // Clock drift also causes this. Reconnecting reads the server time again.
                 let description = "the request reached the server after its deadline";
-                return context.with_context(Error::new(
-                    ErrorKind::Timeout,
-                    operation,
-                    description,
-                ));
+                return lease.with_context(Error::new(ErrorKind::Timeout, operation, description));
             }
 
-            context.with_context(e.with_operation(operation))
+            lease.with_context(e.with_operation(operation))
         })
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use super::context::{GroupContext, UnackedIds};
 use crate::{
     consumer::lane::{Control, LaneId, LaneIo},
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, Outcome, Result},
     metrics::{LaneCounter, PartitionTrims, TrimReason},
     net::Connection,
     resp,
@@ -122,8 +122,7 @@ impl AckBuffer {
         let late = reply.iter().filter(|code| **code != b'd').count() as u64;
         let codes = if late == 0 { &[] } else { reply };
         if reply.len() != self.in_flight || codes.iter().any(|b| !b"dxy".contains(b)) {
-            let description = "unexpected script reply";
-            return Err(Error::new(ErrorKind::Protocol, "acknowledge", description));
+            return Err(Error::script_reply("acknowledge"));
         }
         let first_late = codes.iter().position(|code| *code == b'x');
         let mut found = AckResult {

@@ -54,14 +54,11 @@ impl GroupCheckpoint {
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let blank = text.iter().position(|b| *b == b' ')?;
         let (pending, delivered) = (&text[..blank], &text[blank + 1..]);
-        Some(Self {
-            pending_count: 0,
-            first_pending: match pending {
-                b"" => None,
-                id => Some(StreamId::parse(id)?),
-            },
-            delivered: StreamId::parse(delivered)?,
-        })
+        let first_pending = match pending {
+            b"" => None,
+            id => Some(StreamId::parse(id)?),
+        };
+        Some(Self::new(first_pending, StreamId::parse(delivered)?))
     }
 
     pub(crate) fn new(first_pending: Option<StreamId>, delivered: StreamId) -> Self {

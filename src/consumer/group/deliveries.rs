@@ -59,13 +59,7 @@ impl DeliveryInfo {
     fn first(lane: LaneId, record: &IndexEntry) -> Self {
         Self {
             entry: record.id,
-            origin: RetryMetadata {
-                partition: lane.partition().unwrap_or(0),
-                first: record.id,
-                since_ms: 0,
-                attempts: 0,
-                deliveries: 0,
-            },
+            origin: RetryMetadata::new(lane.partition().unwrap_or(0), record.id),
             prior_deliveries: 0,
         }
     }

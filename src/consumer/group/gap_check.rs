@@ -7,7 +7,7 @@
 use super::{checkpoint::GroupCheckpoint, context::GroupContext, in_flight::InFlight};
 use crate::{
     consumer::lane::{Control, Gap, GapCause, LaneId},
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     net::Connection,
     resp,
     runtime::clock,
@@ -135,10 +135,7 @@ pub(super) fn apply_check(group: &GroupContext, in_flight: &InFlight, reply: &[u
     if reply.is_empty() || ahead.is_some() {
         return Ok(());
     }
-    let invalid_reply = || {
-        let description = "unexpected script reply";
-        Error::new(ErrorKind::Protocol, "check the group", description)
-    };
+    let invalid_reply = || Error::script_reply("check the group");
     let CheckpointReply {
         checkpoint,
         missed,

@@ -83,11 +83,8 @@ fn wait_until_durable(
         return Ok(());
     }
     let connection = io.connection(OPERATION)?;
-    let mut wait = DurableWait {
-        settings,
-        connection,
-    };
-    wait.run(Deadline::after(group.env.timeout))
+    DurableWait::new(settings, connection)
+        .run(Deadline::after(group.env.timeout))
         .map_err(|e| match e.kind() {
             ErrorKind::NotDurable => e.with_operation(OPERATION).into_node_failure(),
             _ => e.with_operation(OPERATION),
@@ -126,7 +123,7 @@ fn run_script(
         b"d" => Ok(RejectResult::Done(None)),
         text => StoredDeadLetter::parse(text)
             .map(|stored| RejectResult::Done(Some(stored)))
-            .ok_or_else(|| Error::new(ErrorKind::Protocol, OPERATION, "unexpected script reply")),
+            .ok_or_else(|| Error::script_reply(OPERATION)),
     });
     result.or_else(|e| {
         group.check_lease_error(&e);

@@ -3,7 +3,7 @@
 use super::context::GroupContext;
 use crate::{
     consumer::lane::LaneId,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     net::Connection,
     scripts::{CLAIM, with_eval_fallback},
     wire::StreamId,
@@ -31,55 +31,27 @@ pub(super) struct ClaimedEntries {
 pub(super) fn claim_pending(
     connection: &mut Connection,
     group: &GroupContext,
-    source_key: (LaneId, &[u8]),
+    (lane, stream): (LaneId, &[u8]),
     (other, rounds): (&str, usize),
     claimed: &mut ClaimedEntries,
 ) -> Result<()> {
+    const OPERATION: &str = "claim pending messages";
+    let args = [other, &MAX_CLAIMS_PER_REQUEST.to_string()];
     for _ in 0..rounds {
-        let chunk = claim_chunk(connection, group, source_key, other)?;
-        claimed.entries += chunk.entries;
-        claimed.deleted.extend(chunk.deleted);
-        claimed.more = chunk.more;
+        let reply: Vec<String> = with_eval_fallback(|eval| {
+            let cmd = group.command((&CLAIM, eval), (lane, stream), &args);
+            connection.query(&cmd, group.env.timeout)
+        })
+        .map_err(|e| e.with_operation(OPERATION).with_key(stream))?;
+        let found = reply.first().and_then(|n| n.parse::<u64>().ok());
+        let found = found.ok_or_else(|| Error::script_reply(OPERATION))?;
+        let deleted = reply[1..].iter().map(String::as_bytes);
+        claimed.entries += found.saturating_sub(deleted.len() as u64);
+        claimed.deleted.extend(deleted.filter_map(StreamId::parse));
+        claimed.more = found >= MAX_CLAIMS_PER_REQUEST;
         if !claimed.more {
             break;
         }
     }
     Ok(())
-}
-
-fn claim_chunk(
-    connection: &mut Connection,
-    group: &GroupContext,
-    (lane, stream): (LaneId, &[u8]),
-    other: &str,
-) -> Result<ClaimedEntries> {
-    let reply: redis::Value = with_eval_fallback(|eval| {
-        let cmd = group.command(
-            (&CLAIM, eval),
-            (lane, stream),
-            &[other, &MAX_CLAIMS_PER_REQUEST.to_string()],
-        );
-        connection.query(&cmd, group.env.timeout)
-    })
-    .map_err(|e| e.with_operation("claim pending messages").with_key(stream))?;
-    let invalid_reply = || {
-        let description = "unexpected script reply";
-        Error::new(ErrorKind::Protocol, "claim pending messages", description)
-    };
-    let redis::Value::Array(reply) = reply else {
-        return Err(invalid_reply());
-    };
-    let Some((redis::Value::Int(found), deleted)) = reply.split_first() else {
-        return Err(invalid_reply());
-    };
-    let id = |value: &redis::Value| match value {
-        redis::Value::BulkString(text) => StreamId::parse(text),
-        _ => None,
-    };
-    let found = u64::try_from(*found).unwrap_or_default();
-    Ok(ClaimedEntries {
-        entries: found.saturating_sub(deleted.len() as u64),
-        deleted: deleted.iter().filter_map(id).collect(),
-        more: found >= MAX_CLAIMS_PER_REQUEST,
-    })
 }

@@ -882,7 +882,7 @@ impl Dispatcher {
     fn max_attempts(&self, control: &Control, (bytes, records): (&[u8], &[IndexEntry])) -> u32 {
         let limit = |record| Message::new(bytes, record, &self.context).max_attempts();
         let limits = records.iter().filter_map(limit);
-        limits.fold(control.env().max_retries(), u32::min)
+        limits.fold(control.settings().retries, u32::min)
     }
 
     #[cold]

@@ -3,7 +3,7 @@
 //! A failover of the stream's node rolls back this checkpoint, but not the position. The history ID
 //! stored beside the position shows a new owner that it must resume from the checkpoint.
 
-use super::store::{CommittedPosition, PositionStore};
+use super::{gap_check::ReadPosition, store::PositionStore};
 use crate::{
     commands::{Presence, find_entry, hget, history_id, hset},
     consumer::lane::Control,
@@ -38,7 +38,7 @@ impl PositionCheckpoint {
         c: &mut Connection,
         control: &Control,
         store: &PositionStore,
-        stored: CommittedPosition,
+        stored: ReadPosition,
     ) -> Result<Option<StreamId>> {
         let timeout = control.settings().read_timeout;
         let current = encode_history(history_id(c, timeout)?);

@@ -7,7 +7,7 @@ use super::{
     gap_check::ReadPosition,
     processed::ProcessedRanges,
     resets::LaneResets,
-    store::{LoadedPosition, PositionCommit, PositionStore, StoredMarker},
+    store::{LoadedPosition, MARK_FIELD, PositionCommit, PositionStore, StoredMarker},
 };
 use crate::{
     commands::was_demoted,
@@ -20,6 +20,7 @@ use crate::{
     position::{Position, PositionWriter},
     producer::wait_for_replica,
     runtime::log,
+    scripts::EvalMode,
     wire::StreamId,
 };
 
@@ -288,9 +289,12 @@ impl Committer {
         has_mark: bool,
     ) -> Result<()> {
         let (c, timeout) = (io.connection("load position")?, control.env().timeout);
-        let result = self
-            .store
-            .store_has_mark(c, control.partition(), has_mark, timeout)?;
+        let result = self.store.store_as_owner(
+            c,
+            control.partition(),
+            (MARK_FIELD, if has_mark { "1" } else { "0" }),
+            timeout,
+        )?;
         self.check_result(control, result)?;
         self.has_mark = has_mark;
         Ok(())
@@ -409,7 +413,7 @@ impl Committer {
         if !fetcher.io.is_outstanding() {
             fetcher.request(!control.has_just_caught_up(), |out| {
                 if let Some(position) = self.pending_commit {
-                    before = store.encode_commit(out, &[(partition, position)]);
+                    before = store.encode_commit(EvalMode::EvalSha, out, &[(partition, position)]);
                 }
             })?;
         }

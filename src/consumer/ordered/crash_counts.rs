@@ -18,7 +18,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::store::{PositionCommit, PositionStore};
+use super::store::{CRASH_FIELD, PositionCommit, PositionStore};
 use crate::{
     config::ResolvedSettings,
     consumer::lane::{Control, suspicion_threshold},
@@ -268,7 +268,8 @@ impl CrashCounts {
         }
         let text = record.to_string();
         state.written[1] = Some(record);
-        let result = (self.store).store_crash_record(c, control.partition(), text, timeout)?;
+        let result =
+            (self.store).store_as_owner(c, control.partition(), (CRASH_FIELD, &text), timeout)?;
         if result == PositionCommit::Stored {
             state.written[0] = state.written[1].take();
         }

@@ -13,9 +13,9 @@ use crate::{
     consumer::lane::{Control, Fetcher, Gap, GapCause, Interruption, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::Loss,
-    resp::{self, Cursor, Head},
+    resp,
     runtime::{CheckBackoff, LogThrottle, clock, log},
-    wire::StreamId,
+    wire::{StreamId, decimal},
 };
 
 /// The interval between checks. A check also runs after connecting.
@@ -211,14 +211,14 @@ impl GapDetector {
         // `XINFO STREAM` includes entries, which can be large.
         connection
             .exchange_without_long_strings(settings.read_timeout, encode, |i, reply| {
-                let reply = reply.bytes();
+                let (text, reply) = (reply.contents(), reply.bytes());
                 match i {
                     0 => {
                         results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default);
                     }
-                    1 => results.ttl = number(reply), // PTTL is negative without a TTL.
-                    2 => results.is_stored = number(reply).map(|n| n != 0),
-                    _ => results.saved_info = text(reply).and_then(StreamInfo::parse),
+                    1 => results.ttl = decimal::parse(text), // PTTL is negative without a TTL.
+                    2 => results.is_stored = decimal::parse(text).map(|n| n != 0),
+                    _ => results.saved_info = StreamInfo::parse(text),
                 }
                 Ok(())
             })
@@ -246,7 +246,7 @@ impl GapDetector {
             position_lost: is_stored == Some(false),
             has_new_history: mem::take(&mut self.has_new_history),
         };
-        let gap = match check_gap(position, now, &observed) {
+        match check_gap(position, now, &observed) {
             GapCheck::NoGap(ordinal) => {
                 let learned = committer.base().is_none() && ordinal.is_some();
                 let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
@@ -272,51 +272,49 @@ impl GapDetector {
                     // The flusher commits the ordinal later; delivery need not wait.
                     committer.set(position.id, ordinal);
                 }
-                None
             }
             GapCheck::Gap {
                 cause,
                 lost,
                 first,
                 at,
-            } => Some((cause, lost, first, at)),
+            } => {
+                // This is the only backward move other than a reset, and it is committed first.
+                if at.id < committer.position().id {
+                    committer.rewind(&mut fetcher.io, control, at)?;
+                }
+                if at.id < position.id && has_unprocessed {
+                    control.spec().history.truncate(at.id);
+                    control.interrupt(Interruption::StreamReplaced);
+                }
+                self.checks_until_save = 0;
+                let gap = Gap {
+                    topic: control.spec().topic.clone(),
+                    consumer: control.spec().consumer.clone(),
+                    partition: control.partition(),
+                    position: position.id,
+                    first,
+                    lost,
+                    cause,
+                    resumes_after: at.id,
+                };
+                control.report_loss(Loss::Gap(&gap));
+                control.call_gap_hook(&gap);
+                if cause == GapCause::Recreated {
+                    control.spec().history.truncate(StreamId::MIN);
+                }
+                committer.set_base(control, at.ordinal);
+                if at.id != position.id {
+                    fetcher.move_to(at.id);
+                    if !has_unprocessed {
+                        committer.advance(at.id, at.ordinal);
+                    }
+                }
+            }
             GapCheck::Ahead => {
                 self.validity = PositionValidity::Ahead;
                 self.due_ms = 0;
                 return Err(control.position_ahead_error(position.id, now.last));
-            }
-        };
-        if let Some((cause, lost, first, at)) = gap {
-            // This is the only backward move other than a reset, and it is committed first.
-            if at.id < committer.position().id {
-                committer.rewind(&mut fetcher.io, control, at)?;
-            }
-            if at.id < position.id && has_unprocessed {
-                control.spec().history.truncate(at.id);
-                control.interrupt(Interruption::StreamReplaced);
-            }
-            self.checks_until_save = 0;
-            let gap = Gap {
-                topic: control.spec().topic.clone(),
-                consumer: control.spec().consumer.clone(),
-                partition: control.partition(),
-                position: position.id,
-                first,
-                lost,
-                cause,
-                resumes_after: at.id,
-            };
-            control.report_loss(Loss::Gap(&gap));
-            control.call_gap_hook(&gap);
-            if cause == GapCause::Recreated {
-                control.spec().history.truncate(StreamId::MIN);
-            }
-            committer.set_base(control, at.ordinal);
-            if at.id != position.id {
-                fetcher.move_to(at.id);
-                if !has_unprocessed {
-                    committer.advance(at.id, at.ordinal);
-                }
             }
         }
         self.validity = PositionValidity::Valid;
@@ -387,20 +385,5 @@ impl GapDetector {
                  {e} (event=gap_detection_unavailable {control})"
             );
         }
-    }
-}
-
-fn text(reply: &[u8]) -> Option<&[u8]> {
-    match Cursor::new(reply, 0).head() {
-        Ok(Head::Text(text)) => Some(text.of(reply)),
-        _ => None,
-    }
-}
-
-/// Parses a non-negative integer reply.
-fn number(reply: &[u8]) -> Option<u64> {
-    match Cursor::new(reply, 0).head() {
-        Ok(Head::Scalar(n)) => std::str::from_utf8(n.of(reply)).ok()?.parse().ok(),
-        _ => None,
     }
 }

@@ -30,9 +30,10 @@ mod window;
 
 pub(crate) use self::{
     flusher::{FLUSH, Flusher},
+    gap_check::ReadPosition,
     processed::ProcessedRanges,
     replays::has_replay,
     start::Positions,
-    store::{CommittedPosition, KNOWN_PARTITIONS_FIELD},
+    store::KNOWN_PARTITIONS_FIELD,
     tracker::PositionTracker,
 };

@@ -242,15 +242,9 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
         if let ("remove", Some(transactions)) = (operation, self.lane.transactions()) {
             transactions.marks.confirm(control, None)?;
         }
-        let (env, k) = (control.env(), &control.env().keys);
-        let records = env.key_names.dead_letters_meta(&env.topic, &env.name);
-        let keys = (
-            &k.retries,
-            &k.ownership,
-            &k.expiries,
-            &k.dead_letters,
-            records,
-        );
+        let k = &control.env().keys;
+        let leases = (&k.ownership, &k.expiries);
+        let keys = (&k.retries, leases, &k.dead_letters, &k.dead_letters_meta);
         let args = (self.lease_args, control.partition(), operation, args);
         (UPDATE_REPLAY.invoke(connection, keys, args, timeout))
             .map_err(|e| control.error_at(k.retries.as_bytes(), e.with_operation(OPERATION)))

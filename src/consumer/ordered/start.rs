@@ -5,14 +5,14 @@ use std::{iter, ops::Range, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 
 use super::{
+    gap_check::ReadPosition,
     replays::ReplaySignal,
     resets::Resets,
-    store::{CommittedPosition, LoadedPosition, LoadedPositions, PositionStore},
+    store::{LoadedPosition, LoadedPositions, PositionStore},
 };
 use crate::{
     assignment::Lease,
-    commands,
-    commands::StreamInfo,
+    commands::{self, StreamInfo},
     config::{Commit, StartFrom},
     consumer_env::ConsumerEnv,
     error::{Error, Result},
@@ -29,7 +29,7 @@ pub(crate) struct Positions {
     pub(crate) resets: Arc<Resets>,
     pub(crate) replays: ReplaySignal,
     /// The start position of each partition.
-    starts: Mutex<Vec<CommittedPosition>>,
+    starts: Mutex<Vec<ReadPosition>>,
 }
 
 impl Positions {
@@ -58,15 +58,18 @@ impl Positions {
         added: Range<u32>,
         timeout: Duration,
     ) -> Result<()> {
-        let starts = match env.settings.commit {
-            Commit::Never => vec![CommittedPosition::default(); added.len()],
-            _ => extend(connection, &self.store, added, timeout)?,
-        };
-        self.starts.lock().extend(starts);
+        let mut starts: Vec<_> = added.clone().map(|p| (p, ADDED)).collect();
+        if env.settings.commit == Commit::Never {
+            starts.fill((0, ReadPosition::default()));
+        } else {
+            store_initial(connection, &self.store, &mut starts, timeout)?;
+            (self.store).store_partition_count(connection, added.end, timeout)?;
+        }
+        self.starts.lock().extend(starts.iter().map(|s| s.1));
         Ok(())
     }
 
-    pub(crate) fn start_of(&self, partition: u32) -> CommittedPosition {
+    pub(crate) fn start_of(&self, partition: u32) -> ReadPosition {
         let start = self.starts.lock().get(partition as usize).copied();
         start.unwrap_or_default()
     }
@@ -74,7 +77,7 @@ impl Positions {
 
 /// Partitions added after a consumer's first start are read from the beginning, so that no message
 /// is missed.
-const ADDED: CommittedPosition = CommittedPosition {
+const ADDED: ReadPosition = ReadPosition {
     id: StreamId::MIN,
     ordinal: Some(0),
 };
@@ -88,7 +91,7 @@ fn resolve(
     env: &ConsumerEnv,
     streams: &[Box<[u8]>],
     store: Option<&mut PositionStore>,
-) -> Result<Vec<CommittedPosition>> {
+) -> Result<Vec<ReadPosition>> {
     let Some(store) = store else {
         return initial_positions(connection, env, streams);
     };
@@ -125,8 +128,9 @@ fn resolve(
             env.settings.start_from,
         );
     }
-    for (p, existing) in store_initial(connection, store, &missing, env.timeout)? {
-        starts[p as usize] = existing;
+    store_initial(connection, store, &mut missing, env.timeout)?;
+    for (p, start) in missing {
+        starts[p as usize] = start;
     }
     if known != Some(partitions) {
         store.store_partition_count(connection, partitions, env.timeout)?;
@@ -134,44 +138,24 @@ fn resolve(
     Ok(starts)
 }
 
-/// Initializes the positions of new partitions, unless another instance already did. Returns their
-/// start positions.
-fn extend(
-    connection: &mut Connection,
-    store: &PositionStore,
-    added: Range<u32>,
-    timeout: Duration,
-) -> Result<Vec<CommittedPosition>> {
-    let end = added.end;
-    let missing: Vec<_> = added.map(|p| (p, ADDED)).collect();
-    let existing = store_initial(connection, store, &missing, timeout)?;
-    store.store_partition_count(connection, end, timeout)?;
-    let mut starts = vec![ADDED; missing.len()];
-    for (p, start) in existing {
-        let first = missing.first().map_or(0, |(p, _)| *p);
-        starts[(p - first) as usize] = start;
-    }
-    Ok(starts)
-}
-
-/// Stores initial positions. If another instance stored one first, keeps and returns that position.
+/// Stores initial positions. If another instance stored one first, keeps that position and puts it into `missing`.
 fn store_initial(
     connection: &mut Connection,
     store: &PositionStore,
-    missing: &[(u32, CommittedPosition)],
+    missing: &mut [(u32, ReadPosition)],
     timeout: Duration,
-) -> Result<Vec<(u32, CommittedPosition)>> {
-    let pair = |p: u32, start: &CommittedPosition| (p, store.value_of(start.id));
+) -> Result<()> {
+    let pair = |p: u32, start: &ReadPosition| (p, store.value_of(start.id));
     let set_new = |(p, start): &_| commands::hsetnx(store.key(), pair(*p, start)).into_cmd();
     let commands: Vec<_> = missing.iter().map(set_new).collect();
-    let (mut follow_up, mut others) = (Vec::new(), Vec::new());
+    let mut follow_up = Vec::new();
     let replies = write_despite_oom(connection, store.key(), &commands, timeout)?;
-    for ((p, start), new) in missing.iter().zip(replies) {
+    for ((p, start), new) in missing.iter_mut().zip(replies) {
         let mut is_new = matches!(new, redis::Value::Int(1));
         if !is_new {
             let loaded = store.load(connection, *p..*p + 1, timeout)?.positions[0];
             if let LoadedPosition::At(stored) = loaded {
-                others.push((*p, stored));
+                *start = stored;
             } else {
                 // Overwrite the corrupt value.
                 follow_up.push(commands::hset(store.key(), pair(*p, start)).into_cmd());
@@ -188,7 +172,7 @@ fn store_initial(
     if !follow_up.is_empty() {
         write_despite_oom(connection, store.meta_key(), &follow_up, timeout)?;
     }
-    Ok(others)
+    Ok(())
 }
 
 /// Computes the start position of every partition, ignoring stored positions.
@@ -196,7 +180,7 @@ fn initial_positions(
     connection: &mut Connection,
     env: &ConsumerEnv,
     streams: &[Box<[u8]>],
-) -> Result<Vec<CommittedPosition>> {
+) -> Result<Vec<ReadPosition>> {
     if let Some(ids) = &env.settings.start_after {
         // A reader that started before its topic existed can have surplus partitions, which stay empty.
         let unused = ids.iter().rev().take_while(|id| **id == StreamId::MIN);
@@ -207,9 +191,7 @@ fn initial_positions(
                 format!("start_after has {given} IDs, but topic {topic:?} has {count} partitions");
             return Err(Error::config(message));
         }
-        let given = ids
-            .iter()
-            .map(|&id| CommittedPosition { id, ordinal: None });
+        let given = ids.iter().map(|&id| ReadPosition { id, ordinal: None });
         return Ok(given.chain(iter::repeat(ADDED)).take(count).collect());
     }
     let each = (0..).zip(streams);
@@ -223,7 +205,7 @@ fn initial_position(
     env: &ConsumerEnv,
     partition: u32,
     key: &[u8],
-) -> Result<CommittedPosition> {
+) -> Result<ReadPosition> {
     Ok(match env.settings.start_from {
         StartFrom::Beginning => {
             let ordinal = removed_baseline(connection, key, env.timeout)?;
@@ -231,7 +213,7 @@ fn initial_position(
                 env.trims
                     .report_trimmed_before_start(&env.topic, partition, &env.name, count);
             }
-            CommittedPosition {
+            ReadPosition {
                 id: StreamId::MIN,
                 ordinal,
             }
@@ -241,7 +223,7 @@ fn initial_position(
                 Err(e) if e.is_wrong_type() => StreamInfo::default(), // The lane reports it.
                 now => now?,
             };
-            CommittedPosition {
+            ReadPosition {
                 id: now.last,
                 ordinal: Some(now.added),
             }
@@ -252,7 +234,7 @@ fn initial_position(
                 let info = StreamInfo::without_bodies(connection, key, env.timeout)?;
                 id = date_position(&env.key_names, key, &info, id)?;
             }
-            CommittedPosition { id, ordinal: None }
+            ReadPosition { id, ordinal: None }
         }
     })
 }

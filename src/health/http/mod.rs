@@ -31,11 +31,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after `accept` fails, for example with `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Maps request paths to responses.
-pub(crate) trait Routes: Send + Sync {
-    /// Returns the response for a path. Must not contact Redis.
-    fn route(&self, path: &str) -> HttpResponse;
-}
+/// Returns the response for a path. Must not contact Redis.
+type Routes = dyn Fn(&str) -> HttpResponse + Send + Sync;
 
 /// An HTTP server for metrics and health, created by
 /// [`Streams::serve_http`](crate::Streams::serve_http).
@@ -54,7 +51,7 @@ pub struct HttpServer {
 
 impl HttpServer {
     /// Listens on the first address that can be bound.
-    pub(crate) fn start(addr: impl ToSocketAddrs, routes: Arc<dyn Routes>) -> Result<Self> {
+    pub(crate) fn start(addr: impl ToSocketAddrs, routes: Arc<Routes>) -> Result<Self> {
         let failed = |e| Error::io("listen for HTTP", e);
         let listener = TcpListener::bind(addr).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
@@ -97,7 +94,7 @@ impl Drop for HttpServer {
 struct HttpLoop {
     listener: TcpListener,
     stopped: UnixStream,
-    routes: Arc<dyn Routes>,
+    routes: Arc<Routes>,
     /// Oldest first.
     clients: Vec<HttpConnection>,
 }
@@ -185,8 +182,8 @@ impl Drop for HttpLoop {
 }
 
 /// Renders a response, turning a panic into a 503.
-fn route(routes: &dyn Routes, path: &str) -> HttpResponse {
-    unwind::catch(|| routes.route(path)).unwrap_or_else(|_| {
+fn route(routes: &Routes, path: &str) -> HttpResponse {
+    unwind::catch(|| routes(path)).unwrap_or_else(|_| {
         let body = "internal error: panic while rendering the response\n";
         HttpResponse::text(HttpResponse::UNAVAILABLE, body)
     })

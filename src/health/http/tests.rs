@@ -6,22 +6,18 @@ use std::{
 
 use super::{connection::respond, *};
 
-struct TestRoutes;
-
-impl Routes for TestRoutes {
-    fn route(&self, path: &str) -> HttpResponse {
-        match path {
-            "/fine" => HttpResponse::text(HttpResponse::OK, "fine\n"),
-            "/unavailable" => HttpResponse::text(HttpResponse::UNAVAILABLE, ""),
-            "/large" => HttpResponse::text(HttpResponse::OK, "x".repeat(4 << 20)),
-            "/panics" => panic!("intentional panic"),
-            _ => HttpResponse::text(HttpResponse::NOT_FOUND, ""),
-        }
+fn test_routes(path: &str) -> HttpResponse {
+    match path {
+        "/fine" => HttpResponse::text(HttpResponse::OK, "fine\n"),
+        "/unavailable" => HttpResponse::text(HttpResponse::UNAVAILABLE, ""),
+        "/large" => HttpResponse::text(HttpResponse::OK, "x".repeat(4 << 20)),
+        "/panics" => panic!("intentional panic"),
+        _ => HttpResponse::text(HttpResponse::NOT_FOUND, ""),
     }
 }
 
 fn status(request: &str) -> Option<String> {
-    let response = respond(request.as_bytes(), &|path| route(&TestRoutes, path))?;
+    let response = respond(request.as_bytes(), &|path| route(&test_routes, path))?;
     let text = String::from_utf8(response).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let length = head.split("Content-Length: ").nth(1).unwrap();
@@ -58,7 +54,7 @@ fn requests_get_expected_status_codes() {
     for (request, expected) in table {
         assert_eq!(status(request).as_deref(), expected, "{request:.60}");
     }
-    let junk = respond(b"\xff\xfe\n\n", &|path| route(&TestRoutes, path)).unwrap();
+    let junk = respond(b"\xff\xfe\n\n", &|path| route(&test_routes, path)).unwrap();
     assert!(junk.starts_with(b"HTTP/1.1 400"));
 }
 
@@ -75,9 +71,9 @@ fn get(addr: SocketAddr, path: &str) -> String {
 
 #[test]
 fn slow_clients_do_not_block_others_or_shutdown() {
-    let server = HttpServer::start("127.0.0.1:0", Arc::new(TestRoutes)).unwrap();
+    let server = HttpServer::start("127.0.0.1:0", Arc::new(test_routes)).unwrap();
     let addr = server.addr();
-    let taken = HttpServer::start(addr, Arc::new(TestRoutes)).unwrap_err();
+    let taken = HttpServer::start(addr, Arc::new(test_routes)).unwrap_err();
     assert!(taken.to_string().contains("listen for HTTP"), "{taken}");
     // Slow clients send nothing, send a partial request, or never read the response.
     let mut slow = Vec::new();
@@ -113,7 +109,7 @@ fn slow_clients_do_not_block_others_or_shutdown() {
 
 #[test]
 fn incomplete_request_times_out() {
-    let server = HttpServer::start("127.0.0.1:0", Arc::new(TestRoutes)).unwrap();
+    let server = HttpServer::start("127.0.0.1:0", Arc::new(test_routes)).unwrap();
     let mut stream = TcpStream::connect(server.addr()).unwrap();
     stream.write_all(b"GET /fine HTTP/1.1\r\n").unwrap();
     stream
@@ -135,7 +131,7 @@ fn port_is_released_while_a_child_process_has_the_descriptor() {
     HttpLoop {
         listener,
         stopped,
-        routes: Arc::new(TestRoutes),
+        routes: Arc::new(test_routes),
         clients: Vec::new(),
     }
     .run();

@@ -42,9 +42,6 @@ impl DeadLetterStats {
     }
 
     pub(crate) fn snapshot(&self) -> Vec<((String, String), DeadLetterCounts)> {
-        let all = self.0.lock();
-        all.iter()
-            .map(|(key, counts)| (key.clone(), *counts))
-            .collect()
+        self.0.lock().clone().into_iter().collect()
     }
 }

@@ -16,10 +16,8 @@ use crate::{
     error::{Error, ErrorKind, Result, ServerErrorKind},
     resp::{self, Cursor, Head, ReplyReader, error_text},
     runtime::{clock, log},
+    wire,
 };
-
-/// Longer client names are truncated.
-const MAX_CLIENT_NAME_LEN: usize = 256;
 
 /// Server properties from the `HELLO` reply.
 #[derive(Debug, Default)]
@@ -75,7 +73,7 @@ impl Handshake<'_> {
     /// the peer is not a Redis server, and otherwise [`ErrorKind::Connect`].
     pub(super) fn run(mut self, client_name: &str) -> Result<HelloReply> {
         let mut common = Vec::new();
-        let (db, name) = (self.options.db, sanitized(client_name));
+        let (db, name) = (self.options.db, wire::client_name(&[client_name]));
         if db != 0 {
             resp::encode_command(&mut common, &[b"SELECT", db.to_string().as_bytes()]);
         }
@@ -365,13 +363,6 @@ fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
     server.version.is_some().then_some(server)
 }
 
-/// Replaces characters that `CLIENT SETNAME` or monitoring tools cannot handle.
-fn sanitized(name: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
-    let name = name.chars().map(|c| if plain(c) { c } else { '-' });
-    name.take(MAX_CLIENT_NAME_LEN).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::thread;
@@ -582,11 +573,5 @@ mod tests {
             e.message().contains("before the reply to CLIENT SETNAME"),
             "{e}"
         );
-    }
-
-    #[test]
-    fn client_name_is_sanitized() {
-        assert_eq!(sanitized("streams:a b:pod-1_ü"), "streams:a-b:pod-1_-");
-        assert_eq!(sanitized(&"x".repeat(300)).len(), MAX_CLIENT_NAME_LEN);
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redis::{FromRedisValue, InfoDict};
+
 use super::slot_map::SlotMap;
 use crate::{
     config::Address,
@@ -45,13 +47,9 @@ impl View {
         };
         let [info, slots] = <[_; 2]>::try_from(replies).map_err(|_| invalid())?;
         // `CLUSTER INFO` is optional, because the ACL may deny it.
-        let info = info.ok().map(redis::from_redis_value::<String>);
-        let info = info.and_then(std::result::Result::ok).unwrap_or_default();
-        let field = |name| {
-            let mut fields = info.lines().filter_map(|line| line.split_once(':'));
-            fields.find_map(|(key, value)| (key == name).then_some(value))
-        };
-        let is_alone = field("cluster_known_nodes") == Some("1");
+        let info = info.ok().and_then(|v| InfoDict::from_redis_value(v).ok());
+        let field = |name| info.as_ref()?.get::<String>(name);
+        let is_alone = field("cluster_known_nodes").as_deref() == Some("1");
         let queried = match c.address() {
             Address::Resolved { host, socket } => format!("{host}:{}", socket.port()),
             address => address.to_string(),
@@ -67,7 +65,7 @@ impl View {
                 return Err(e.with_message(description));
             }
         };
-        if is_alone && field("cluster_slots_assigned") != Some("0") {
+        if is_alone && field("cluster_slots_assigned").as_deref() != Some("0") {
             map = map.into_single_node(c.address());
         }
         if map.nodes().is_empty() {
@@ -79,7 +77,7 @@ impl View {
             map,
             epoch: epoch.unwrap_or(0),
             is_cluster: true,
-            is_down: field("cluster_state") == Some("fail"),
+            is_down: field("cluster_state").as_deref() == Some("fail"),
             is_alone,
         })
     }

@@ -430,12 +430,9 @@ impl DialPermit<'_> {
         };
         match permit {
             None => log::debug!("connection failed: {reason}"),
-            Some(0) => log::error!(
-                "connection failed, retrying at most once per second: {reason} \
-                 (event=connect_failed)"
-            ),
             Some(suppressed) => log::error!(
-                "connection failed: {reason} (event=connect_failed){}",
+                "connection failed, retrying at most once per second: {reason} \
+                 (event=connect_failed){}",
                 Suppressed(suppressed)
             ),
         }

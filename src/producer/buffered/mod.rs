@@ -91,7 +91,7 @@ pub struct BufferedPublisher {
 /// handles.
 ///
 /// Each completed message is counted exactly once across the reports of a handle.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[must_use = "messages may have been lost or may still be queued"]
 #[non_exhaustive]
 pub struct FlushReport {
@@ -326,13 +326,9 @@ impl BufferedPublisher {
     fn report_after_fork(&self) -> Option<FlushReport> {
         let error = self.context().target.process().check().err()?;
         Some(FlushReport {
-            stored: 0,
-            refused: 0,
-            unknown: 0,
-            dropped: 0,
-            returned: 0,
             queued: self.context().counts.get(PublishCounter::Queued),
             error: Some(error),
+            ..FlushReport::default()
         })
     }
 

@@ -43,9 +43,6 @@ impl Receipt {
                 }
             };
         }
-        match self.cached.as_ref()? {
-            Ok(id) => Some(Ok(*id)),
-            Err(e) => Some(Err(e.clone())),
-        }
+        self.cached.clone()
     }
 }

@@ -262,9 +262,9 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     publish_to(&streams, "grown-up", 1, &["y"]);
     publish_to(&streams, "grown-up", 3, &["z"]);
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
-    assert!(e.contains("are in partitions 1, 3)"), "{e}");
+    assert!(e.contains("are in partitions [1,3])"), "{e}");
     let e = admin.grow("grown-up", 2).unwrap_err().to_string();
-    assert!(e.contains("are in partition 3)"), "{e}");
+    assert!(e.contains("are in partitions [3])"), "{e}");
     // Pending entries also count as unread.
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
     again.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
@@ -281,7 +281,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
         .command(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", key, ">"])
         .unwrap();
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
-    assert!(e.contains("are in partition 2)"), "{e}");
+    assert!(e.contains("are in partitions [2])"), "{e}");
     assert_eq!(
         command_text(&server, &["HGET", "re:m:{grown-up}", "partitions"]),
         "4"

@@ -13,9 +13,7 @@ use std::{
 
 use super::*;
 use crate::{
-    assignment::{
-        AssignmentCallbacks, context::AssignmentContext, mailbox::ReadFault, spawn_renewer,
-    },
+    assignment::{AssignmentCallbacks, mailbox::ReadFault, spawn_renewer},
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::InstanceId,
 };
@@ -78,12 +76,12 @@ impl RebalanceListener for FakeLanes {
 }
 
 fn lease(url: &str, pod: &str, ttl: Duration, renew: Duration) -> Arc<Lease> {
-    let context = AssignmentContext::for_test(url, ttl, renew);
-    Arc::new(Lease::new(
-        context,
+    Lease::for_test(
+        url,
+        ttl,
+        renew,
         LeaseHolder::new(InstanceId::derive(pod), pod),
-        None,
-    ))
+    )
 }
 
 fn run(lease: &Arc<Lease>, lanes: &Arc<FakeLanes>) {
@@ -94,7 +92,7 @@ fn run(lease: &Arc<Lease>, lanes: &Arc<FakeLanes>) {
     };
     spawn_renewer(lease, callbacks)
         .unwrap()
-        .join(clock::now() + 3 * TIMEOUT);
+        .wait_until(clock::now() + 3 * TIMEOUT);
 }
 
 /// Stops the renewers on drop, even if the test fails.

@@ -136,7 +136,7 @@ fn to_json(c: &ConsumerProgress) -> serde_json::Value {
         "kind": kind_name(c.kind),
         "registered": c.registered,
         "members": c.members.len(),
-        "committed": json::id(c.committed()),
+        "committed": c.committed(),
         "behind_ms": c.time_lag().map(json::millis),
         "lag": c.lag(),
         "pending": c.pending(),

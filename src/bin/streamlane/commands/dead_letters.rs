@@ -77,7 +77,7 @@ struct FilterArgs {
     error: Option<String>,
 
     /// Filter by failure reason
-    #[arg(long, value_name = "REASON", value_parser = parse_reason)]
+    #[arg(long, value_name = "REASON")]
     reason: Option<DeadLetterReason>,
 
     /// Filter by partition
@@ -525,23 +525,4 @@ fn to_json(letter: &DeadLetter) -> serde_json::Value {
     json::insert(&mut object, "key", letter.key());
     json::insert(&mut object, "body", letter.body());
     object
-}
-
-fn parse_reason(text: &str) -> std::result::Result<DeadLetterReason, String> {
-    use DeadLetterReason::{Deliveries, Handler, Malformed, Operator, PayloadMissing, Retries};
-    let all = [
-        Retries,
-        Deliveries,
-        Handler,
-        Malformed,
-        PayloadMissing,
-        Operator,
-    ];
-    let found = all.into_iter().find(|r| r.as_str() == text);
-    found.ok_or_else(|| {
-        format!(
-            "expected one of: {}",
-            all.map(DeadLetterReason::as_str).join(", ")
-        )
-    })
 }

@@ -1,6 +1,7 @@
 //! `streamlane pause` and `streamlane resume`.
 
 use serde_json::json;
+use streamlane::admin::Admin;
 
 use crate::{
     args::GlobalArgs,
@@ -23,7 +24,7 @@ use crate::{
 #[command(verbatim_doc_comment)]
 pub(crate) struct Pause {
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
 }
 
 /// Resume a paused consumer or partition
@@ -37,11 +38,11 @@ pub(crate) struct Pause {
 #[command(verbatim_doc_comment)]
 pub(crate) struct Resume {
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
 }
 
 #[derive(Debug, clap::Args)]
-struct Target {
+pub(super) struct Target {
     /// Topic name
     topic: String,
     /// Consumer name
@@ -51,28 +52,15 @@ struct Target {
     partition: Option<u32>,
 }
 
-impl Pause {
-    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let target = &self.target;
-        global
-            .admin()?
-            .pause(&target.topic, &target.consumer, target.partition)?;
-        target.report(true, out)
-    }
-}
-
-impl Resume {
-    pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let target = &self.target;
-        global
-            .admin()?
-            .resume(&target.topic, &target.consumer, target.partition)?;
-        target.report(false, out)
-    }
-}
-
 impl Target {
-    fn report(&self, paused: bool, out: &mut Output) -> Result {
+    pub(super) fn run(&self, paused: bool, global: &GlobalArgs, out: &mut Output) -> Result {
+        let change = if paused { Admin::pause } else { Admin::resume };
+        change(
+            &global.admin()?,
+            &self.topic,
+            &self.consumer,
+            self.partition,
+        )?;
         let object = json!({ "topic": self.topic, "consumer": self.consumer, "partition": self.partition, "paused": paused });
         out.show(&object, if paused { "paused" } else { "resumed" })?;
         Ok(Exit::Success)

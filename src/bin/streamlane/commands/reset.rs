@@ -15,7 +15,7 @@ use crate::{
     args::{AllowArgs, BuilderExt, ConfirmArgs, GlobalArgs, time::parse_position},
     exit::{Exit, Result},
     output::{
-        Output, json,
+        Output,
         progress::{self, Job},
     },
 };
@@ -88,8 +88,8 @@ enum WhenMissing {
 fn to_json(p: &PartitionPreview, applied: bool) -> Value {
     json!({
         "partition": p.partition,
-        "position": json::id(p.current),
-        "assumed": json::id(p.current.is_none().then_some(p.from)),
+        "position": p.current,
+        "assumed": p.current.is_none().then_some(p.from),
         "target": p.target.to_string(),
         "direction": match p.target.cmp(&p.from) {
             Ordering::Less => "rewind",
@@ -98,8 +98,8 @@ fn to_json(p: &PartitionPreview, applied: bool) -> Value {
         },
         "entries": p.entries,
         "exact": p.exact,
-        "first": json::id(p.oldest),
-        "tail": json::id(p.newest),
+        "first": p.oldest,
+        "tail": p.newest,
         "length": p.length,
         "trimmed_away": p.target_trimmed,
         "pending": p.pending,

@@ -11,7 +11,6 @@ use crate::{
     output::{
         Output,
         format::with_commas,
-        json,
         progress::{self, Job},
     },
 };
@@ -121,7 +120,7 @@ fn to_json(p: &PartitionTrim, applied: bool) -> serde_json::Value {
         "length": p.length,
         "trimmed": p.trimmed,
         "exact": p.exact,
-        "committed": json::id(p.committed),
+        "committed": p.committed,
         "held_by": p.held_by,
         "applied": applied,
     })

@@ -2,19 +2,10 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
-use streamlane::{StreamId, consumer::Member};
-
-pub(crate) fn id(id: Option<StreamId>) -> Option<String> {
-    id.map(|id| id.to_string())
-}
+use serde_json::Value;
 
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-pub(crate) fn member(member: &Member) -> Value {
-    json!({ "instance": member.instance, "pod": member.pod, "epoch": member.epoch })
 }
 
 /// Inserts UTF-8 bytes as a string under `name`, other bytes as hex under `<name>_hex`, and `None`

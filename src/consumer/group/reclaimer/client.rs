@@ -2,42 +2,24 @@
 
 use std::{fmt, sync::Arc};
 
-use redis::Value;
-
 use crate::{
     commands::{self, is_group_missing},
     config::ResolvedSettings,
     consumer::{group::context::GroupContext, lane::LaneId},
     error::Result,
-    net::{Connection, Interrupt, PooledConnection},
+    net::{Connection, PooledConnection},
     scripts::Script,
 };
 
 /// Sends the reclaimer's requests. Displays as the consumer's `key=value` log context.
 pub(super) struct ReclaimerClient {
-    group: Arc<GroupContext>,
-    connection: PooledConnection,
+    pub(super) group: Arc<GroupContext>,
+    pub(super) connection: PooledConnection,
 }
 
 impl ReclaimerClient {
-    pub(super) fn new(group: Arc<GroupContext>, connection: PooledConnection) -> Self {
-        Self { group, connection }
-    }
-
-    pub(super) fn group(&self) -> &Arc<GroupContext> {
-        &self.group
-    }
-
     pub(super) fn settings(&self) -> &ResolvedSettings {
         &self.group.env.settings
-    }
-
-    pub(super) fn shared_connection(&mut self) -> &mut PooledConnection {
-        &mut self.connection
-    }
-
-    pub(super) fn interrupt(&self) -> &Arc<Interrupt> {
-        self.connection.interrupt()
     }
 
     pub(super) fn connection(&mut self) -> Result<&mut Connection> {
@@ -52,12 +34,12 @@ impl ReclaimerClient {
 
     /// Runs a script. Returns `None` if the stream or group is missing or the key has the wrong
     /// type.
-    pub(super) fn run_script(
+    pub(super) fn run_script<T: redis::FromRedisValue>(
         &mut self,
         script: &Script,
         keys: &[&[u8]],
         args: &[&str],
-    ) -> Result<Option<Value>> {
+    ) -> Result<Option<T>> {
         let timeout = self.group.env.timeout;
         ignore_missing(script.invoke(self.connection()?, keys, args, timeout))
     }

@@ -64,7 +64,7 @@ impl Reclaimer {
         is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
         Self {
-            client: ReclaimerClient::new(group, connection),
+            client: ReclaimerClient { group, connection },
             lease,
             workers,
             is_done: Box::new(is_done),
@@ -75,7 +75,7 @@ impl Reclaimer {
     }
 
     fn run_once(&mut self) -> Result<()> {
-        let lanes = self.client.group().lanes.all();
+        let lanes = self.client.group.lanes.all();
         for in_flight in &lanes {
             if self.lease.mailbox().is_closing()
                 && let Err(e) = acknowledge_buffered(&mut self.client, in_flight)
@@ -116,7 +116,7 @@ impl Reclaimer {
         } else {
             CheckScope::Gaps
         };
-        let (group, connection) = (Arc::clone(self.client.group()), self.client.connection()?);
+        let (group, connection) = (Arc::clone(&self.client.group), self.client.connection()?);
         ignore_missing(check_group(&group, connection, in_flight, scope))?;
         if scope == CheckScope::All {
             in_flight.mark_checkpointed();
@@ -127,19 +127,19 @@ impl Reclaimer {
 
 impl Task for Reclaimer {
     fn step(&mut self) -> Option<NextStep> {
-        if (self.is_done)() || self.client.interrupt().is_aborted() {
+        if (self.is_done)() || self.connection().interrupt().is_aborted() {
             return None;
         }
         // A member whose own lease may have expired must neither claim entries nor wait for new ones.
         let is_valid = self.lease.fence().is_valid_strict();
         if !is_valid || self.should_leave_jobs() {
-            for lane in self.client.group().lanes.all() {
+            for lane in self.client.group.lanes.all() {
                 lane.wake();
             }
         }
         if is_valid && let Err(e) = self.run_once() {
             self.connection().on_error(&e);
-            if !self.client.interrupt().is_aborted() {
+            if !self.connection().interrupt().is_aborted() {
                 log::warn_throttled!(
                     self.log_throttle,
                     "cannot manage pending entries, retrying: {e} (event=background_task_failed \
@@ -157,7 +157,7 @@ impl Task for Reclaimer {
     }
 
     fn connection(&mut self) -> &mut PooledConnection {
-        self.client.shared_connection()
+        &mut self.client.connection
     }
 }
 
@@ -170,13 +170,13 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
     }
     let at_ms = clock::coarse_ms();
     let texts: Vec<String> = ids.iter().map(StreamId::to_string).collect();
-    let env = Arc::clone(&client.group().env);
+    let env = Arc::clone(&client.group.env);
     for texts in texts.chunks(MAX_KEEP_ALIVE_IDS) {
         let mut args: Vec<&str> = vec![&env.name, &env.member];
         args.extend(texts.iter().map(String::as_str));
         // The stream or group is gone. The lane detects that itself.
         if client
-            .run_script(&KEEP_ALIVE, &[in_flight.stream()], &args)?
+            .run_script::<()>(&KEEP_ALIVE, &[in_flight.stream()], &args)?
             .is_none()
         {
             return Ok(());
@@ -188,7 +188,7 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
 
 /// Acknowledges the processed entries of a lane and its workers, without waiting for their running calls.
 fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
-    let (group, lane) = (Arc::clone(client.group()), in_flight.lane());
+    let (group, lane) = (Arc::clone(&client.group), in_flight.lane());
     let ids: Vec<_> = group
         .unacked(lane)
         .iter()

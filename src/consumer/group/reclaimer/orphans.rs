@@ -7,8 +7,6 @@ use std::{
     time::Instant,
 };
 
-use redis::Value;
-
 use super::client::ReclaimerClient;
 use crate::{
     commands::{self, StreamInfo},
@@ -100,19 +98,16 @@ impl OrphanClaimer {
 
     /// Refreshes the live members. Returns `true` if they changed.
     fn refresh_members(&mut self, client: &mut ReclaimerClient) -> Result<bool> {
-        let group = Arc::clone(client.group());
+        let group = Arc::clone(&client.group);
         let keys = [
             group.env.keys.ownership.as_bytes(),
             group.env.keys.expiries.as_bytes(),
         ];
-        let Some(Value::Array(values)) = client.run_script(&LIVE_MEMBERS, &keys, &[])? else {
+        let Some(tokens) = client.run_script::<Vec<Vec<u8>>>(&LIVE_MEMBERS, &keys, &[])? else {
             return Ok(false);
         };
-        let live = values.iter().filter_map(|value| match value {
-            Value::BulkString(text) => Some(LeaseHolder::read(text).member_name()),
-            _ => None,
-        });
-        let live: BTreeSet<String> = live.collect();
+        let name = |token: &Vec<u8>| LeaseHolder::read(token).member_name();
+        let live: BTreeSet<String> = tokens.iter().map(name).collect();
         let changed = live != self.live;
         self.live = live;
         Ok(changed)
@@ -126,7 +121,7 @@ impl OrphanClaimer {
         connected: &mut Option<String>,
     ) -> Result<()> {
         let (lane, stream) = (in_flight.lane(), in_flight.stream());
-        let group = Arc::clone(client.group());
+        let group = Arc::clone(&client.group);
         let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
         for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
             let is_own = *name == *group.env.member;
@@ -159,7 +154,7 @@ impl OrphanClaimer {
                     let missed = missed_field(lane, &name);
                     let args = [&*group.env.name, &name, &missed];
                     let keys = [stream, in_flight.checkpoints_key().as_bytes()];
-                    client.run_script(&REMOVE_MEMBER, &keys, &args)?;
+                    client.run_script::<()>(&REMOVE_MEMBER, &keys, &args)?;
                     log::debug!(
                         "removed dead group member ({} partition={} member={name:?})",
                         client,
@@ -219,7 +214,7 @@ impl OrphanClaimer {
 
     /// Returns `true` if this member's oldest pending entry has been idle for a claim interval.
     fn has_idle_entry(client: &mut ReclaimerClient, stream: &[u8]) -> Result<bool> {
-        let (env, all) = (&client.group().env, (StreamId::MIN, StreamId::MAX));
+        let (env, all) = (&client.group.env, (StreamId::MIN, StreamId::MAX));
         let request = commands::xpending(stream, &env.name, all, 1, Some(&env.member));
         let oldest = client.query(&request)?.unwrap_or_default().pop();
         Ok(oldest.is_some_and(|entry| entry.idle >= client.settings().claim_interval))
@@ -229,7 +224,7 @@ impl OrphanClaimer {
     /// incomplete, so a long scan continues on the next turn.
     pub(super) fn scan_pending(&mut self, client: &mut ReclaimerClient) -> Result<()> {
         let now = clock::now();
-        for in_flight in client.group().lanes.all() {
+        for in_flight in client.group.lanes.all() {
             let lane = in_flight.lane();
             if !client.is_shared(lane) || !in_flight.can_take_more() {
                 continue;
@@ -286,7 +281,7 @@ impl OrphanClaimer {
         min_live: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
         let (lane, stream) = (in_flight.lane(), in_flight.stream());
-        let group = Arc::clone(client.group());
+        let group = Arc::clone(&client.group);
         let args = [
             &*group.env.name,
             &group.env.member,
@@ -296,15 +291,13 @@ impl OrphanClaimer {
             &min_live.to_string(),
         ];
         // Entries may have been claimed even if the reply is lost.
-        let reply = client
+        let reply: Option<(String, Vec<String>, Vec<String>)> = client
             .run_script(&CLAIM_IDLE, &[stream], &args)
             .inspect_err(|_| in_flight.signal_claimed())?;
-        let Some(Value::Array(reply)) = reply else {
+        let Some((next, claimed, gone)) = reply else {
             return Ok(None);
         };
-        if let Some(Value::Array(claimed)) =
-            reply.get(1).filter(|c| **c != Value::Array(Vec::new()))
-        {
+        if !claimed.is_empty() {
             log::info!(
                 "claimed idle messages ({} partition={} count={} \
                  min_idle={:?})",
@@ -315,30 +308,19 @@ impl OrphanClaimer {
             );
             in_flight.signal_claimed();
         }
-        if let Some(Value::Array(gone)) = reply.get(2) {
-            let ids: Vec<_> = gone
-                .iter()
-                .filter_map(|id| StreamId::parse(text(id)?.as_bytes()))
-                .collect();
-            in_flight.report_loss(Loss::Pending(&ids));
-        }
-        let next = reply.first().and_then(text);
-        let next = next.and_then(|id| StreamId::parse(id.as_bytes()));
-        let claimed = reply
-            .get(1)
-            .and_then(Value::as_sequence)
-            .map_or(0, <[Value]>::len);
-        Ok(next
-            .filter(|id| *id != StreamId::MIN)
-            .map(|id| (id, claimed)))
+        let parse = |id: &String| StreamId::parse(id.as_bytes());
+        let gone: Vec<_> = gone.iter().filter_map(parse).collect();
+        in_flight.report_loss(Loss::Pending(&gone));
+        let next = parse(&next).filter(|id| *id != StreamId::MIN);
+        Ok(next.map(|id| (id, claimed.len())))
     }
 
     /// Returns a lower bound for the IDs that live members own. Trimmed entries below it are lost.
     fn min_live_id(&mut self, client: &mut ReclaimerClient, stream: &[u8]) -> Result<StreamId> {
-        let timeout = client.group().env.timeout;
+        let timeout = client.group.env.timeout;
         let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
         let first = info.first.unwrap_or(info.last.next());
-        let (group, range) = (&client.group().env.name, (StreamId::MIN, first.before()));
+        let (group, range) = (&client.group.env.name, (StreamId::MIN, first.before()));
         let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
         let gone = client.query(&gone)?.unwrap_or_default();
         if !gone.is_empty() {
@@ -346,7 +328,7 @@ impl OrphanClaimer {
             self.has_changed |= self.refresh_members(client)?;
         }
         let has_live_owner = |entry: &commands::PendingEntry| {
-            *entry.member == *client.group().env.member || self.live.contains(&entry.member)
+            *entry.member == *client.group.env.member || self.live.contains(&entry.member)
         };
         let is_in_flight = gone.iter().any(has_live_owner);
         Ok(if is_in_flight { StreamId::MIN } else { first })
@@ -375,24 +357,11 @@ impl OrphanClaimer {
             };
         }
         // If the client names of our lanes were truncated, the other member's may be too.
-        let (_, own) = client
-            .group()
-            .env
-            .member
-            .rsplit_once('#')
-            .unwrap_or_default();
+        let (_, own) = client.group.env.member.rsplit_once('#').unwrap_or_default();
         let is_listed = |id| {
             list.as_ref()
                 .is_some_and(|list| list.contains(&format!("-{id} ")))
         };
         Ok(is_listed(incarnation) || !is_listed(own))
-    }
-}
-
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::BulkString(text) => Some(String::from_utf8_lossy(text).into_owned()),
-        Value::SimpleString(text) => Some(text.clone()),
-        _ => None,
     }
 }

@@ -17,9 +17,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::reply::{invalid_script_reply, parse_dead_letter_reply, parse_single_result};
 pub(crate) use self::{
     reply::PositionCommit,
-    values::{CommittedPosition, LoadedPosition, LoadedPositions, StoredMarker},
+    values::{LoadedPosition, LoadedPositions, StoredMarker},
 };
-use super::processed::ProcessedRanges;
+use super::{gap_check::ReadPosition, processed::ProcessedRanges};
 use crate::{
     assignment::Lease,
     commands::{self, StreamInfo},
@@ -52,15 +52,14 @@ pub(crate) const MAX_PARTITIONS_PER_COMMIT: usize = 8;
 /// are read from the beginning, regardless of `start_from`.
 pub(crate) const KNOWN_PARTITIONS_FIELD: &str = "partitions";
 
+/// The name of a partition's field for [`LoadedPositions::has_mark`].
+pub(super) const MARK_FIELD: &str = "mark";
+/// The name of a partition's field for its crash record.
+pub(super) const CRASH_FIELD: &str = "deliveries";
+
 /// The position hashes of one consumer.
 #[derive(Clone, Debug)]
 pub(crate) struct PositionStore {
-    positions_key: Box<[u8]>,
-    meta_key: Box<[u8]>,
-    ownership_key: Box<[u8]>,
-    expiries_key: Box<[u8]>,
-    dead_letters_key: Box<[u8]>,
-    dead_letters_meta_key: Box<[u8]>,
     instance: InstanceId,
     /// Fences the writes.
     lease: Arc<Lease>,
@@ -72,15 +71,7 @@ pub(crate) struct PositionStore {
 
 impl PositionStore {
     pub(crate) fn new(lease: &Arc<Lease>) -> Self {
-        let env = &lease.context().env;
-        let (keys, topic, consumer) = (&env.key_names, &*env.topic, &*env.name);
         Self {
-            positions_key: keys.positions(topic, consumer).into_bytes().into(),
-            meta_key: keys.positions_meta(topic, consumer).into_bytes().into(),
-            ownership_key: keys.ownership(topic, consumer).into_bytes().into(),
-            expiries_key: keys.expiries(topic, consumer).into_bytes().into(),
-            dead_letters_key: keys.dead_letters(topic, consumer).into_bytes().into(),
-            dead_letters_meta_key: keys.dead_letters_meta(topic, consumer).into_bytes().into(),
             instance: lease.token().instance(),
             lease: Arc::clone(lease),
             processed: Arc::default(),
@@ -106,15 +97,15 @@ impl PositionStore {
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        &self.positions_key
+        self.lease.env.keys.positions.as_bytes()
     }
 
     pub(crate) fn dead_letters_key(&self) -> &[u8] {
-        &self.dead_letters_key
+        self.lease.env.keys.dead_letters.as_bytes()
     }
 
     pub(crate) fn meta_key(&self) -> &[u8] {
-        &self.meta_key
+        self.lease.env.keys.meta.as_bytes()
     }
 
     /// Reads the stored positions of partitions. Blocks for two round trips.
@@ -127,12 +118,12 @@ impl PositionStore {
         let fields = partitions.clone().map(|p| format!("{p}:ordinal"));
         let fields = fields.chain([
             KNOWN_PARTITIONS_FIELD.into(),
-            has_mark_field(partitions.start),
+            format!("{}:{MARK_FIELD}", partitions.start),
             format!("{}:processed", partitions.start),
         ]);
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
-        let mut ordinals = commands::hmget(&self.meta_key, fields).run(connection, timeout)?;
+        let mut ordinals = commands::hmget(self.meta_key(), fields).run(connection, timeout)?;
         let positions = commands::hmget(self.key(), partitions).run(connection, timeout)?;
         let processed = ordinals.pop().flatten();
         let processed = processed.and_then(|p| ProcessedRanges::parse(&p, positions[0].as_ref()?));
@@ -148,7 +139,7 @@ impl PositionStore {
                         // An ordinal is valid for one ID only. Other implementations move the
                         // position without updating it.
                         let ordinal = counted.filter(|o| o.id == id).map(|o| o.entries);
-                        LoadedPosition::At(CommittedPosition { id, ordinal })
+                        LoadedPosition::At(ReadPosition { id, ordinal })
                     }
                     None if counted.is_some() => LoadedPosition::Lost,
                     None => LoadedPosition::Never,
@@ -170,15 +161,15 @@ impl PositionStore {
         partitions: u32,
         timeout: Duration,
     ) -> Result<()> {
-        let cmd = commands::hset(&self.meta_key, (KNOWN_PARTITIONS_FIELD, partitions)).into_cmd();
-        write_despite_oom(connection, &self.meta_key, &[cmd], timeout).map(drop)
+        let cmd = commands::hset(self.meta_key(), (KNOWN_PARTITIONS_FIELD, partitions)).into_cmd();
+        write_despite_oom(connection, self.meta_key(), &[cmd], timeout).map(drop)
     }
 
     /// Encodes an `HMGET` of these partitions' reset markers.
     pub(crate) fn encode_marker_poll(&mut self, out: &mut Vec<u8>, partitions: &[u32]) {
         resp::command(out, 2 + partitions.len());
         resp::arg(out, b"HMGET");
-        resp::arg(out, &self.positions_key);
+        resp::arg(out, self.key());
         for p in partitions {
             self.arg(out, format_args!("{}{p}", ResetMarker::FIELD));
         }
@@ -201,7 +192,7 @@ impl PositionStore {
     pub(crate) fn encode_position_exists(&self, out: &mut Vec<u8>, partition: u32) {
         resp::command(out, 3);
         resp::arg(out, b"HEXISTS");
-        resp::arg(out, &self.positions_key);
+        resp::arg(out, self.key());
         resp::arg_number(out, u64::from(partition));
     }
 
@@ -226,7 +217,7 @@ impl PositionStore {
     }
 
     fn stream_field(&mut self, out: &mut Vec<u8>, partition: u32) {
-        resp::arg(out, &self.meta_key);
+        resp::arg(out, self.meta_key());
         self.arg(out, format_args!("{partition}:stream"));
     }
 
@@ -262,12 +253,8 @@ impl PositionStore {
         let value = &self.value_of(position)[..];
         let (token, mode) = self.lease_args();
         let marker = marker.map_or(&b""[..], |m| &m.value);
-        let keys = (
-            self.key(),
-            &*self.ownership_key,
-            &*self.expiries_key,
-            self.meta_key(),
-        );
+        let k = &self.lease.env.keys;
+        let keys = (&k.positions, &k.ownership, &k.expiries, &k.meta);
         let args = (token, mode, partition, value, marker);
         let moved = SET_POSITION.invoke::<String>(connection, keys, args, timeout);
         moved
@@ -291,7 +278,7 @@ impl PositionStore {
         with_eval_fallback(|mode| {
             let deadline = Deadline::after(timeout);
             let count = connection
-                .send_commands(deadline, |out| self.encode_commit_as(mode, out, positions))?;
+                .send_commands(deadline, |out| self.encode_commit(mode, out, positions))?;
             connection.read_each(deadline, count, |i, reply| {
                 let reply = reply.text()?;
                 match i {
@@ -300,17 +287,6 @@ impl PositionStore {
                 }
             })
         })
-    }
-
-    /// Encodes a commit, assuming that the script is cached, and returns the number of replies.
-    ///
-    /// Pass the first reply to [`parse_results`](Self::parse_results).
-    pub(crate) fn encode_commit(
-        &mut self,
-        out: &mut Vec<u8>,
-        positions: &[(u32, Position)],
-    ) -> usize {
-        self.encode_commit_as(EvalMode::EvalSha, out, positions)
     }
 
     /// Parses the results of `n` positions from the first reply.
@@ -331,7 +307,8 @@ impl PositionStore {
         Ok(())
     }
 
-    fn encode_commit_as(
+    /// Encodes a commit and returns the number of replies. Pass the first to [`parse_results`](Self::parse_results).
+    pub(crate) fn encode_commit(
         &mut self,
         eval: EvalMode,
         out: &mut Vec<u8>,
@@ -339,36 +316,9 @@ impl PositionStore {
     ) -> usize {
         let diagnostics = self.flushes.is_multiple_of(DIAGNOSTICS_EVERY);
         self.flushes = self.flushes.wrapping_add(1);
-        self.encode_commit_script(eval, out, positions);
-        if !diagnostics {
-            return 1;
-        }
-        resp::command(out, 2 + 4 * positions.len());
-        resp::arg(out, b"HSET");
-        resp::arg(out, &self.meta_key);
-        for (p, _) in positions {
-            self.arg(out, format_args!("{p}:updatedUtc"));
-            self.arg(out, format_args!("{}", IsoTimestamp(clock::wall())));
-            self.arg(out, format_args!("{p}:instanceId"));
-            resp::arg(out, &self.instance.encode());
-        }
-        2
-    }
-
-    fn encode_commit_script(
-        &mut self,
-        eval: EvalMode,
-        out: &mut Vec<u8>,
-        positions: &[(u32, Position)],
-    ) {
         COMMIT_POSITIONS.begin(out, eval, 4, 2 + 4 * positions.len());
-        resp::arg(out, &self.positions_key);
-        resp::arg(out, &self.meta_key);
-        resp::arg(out, &self.ownership_key);
-        resp::arg(out, &self.expiries_key);
-        let (token, mode) = self.lease_args();
-        resp::arg(out, token.as_bytes());
-        resp::arg(out, mode.as_bytes());
+        self.encode_keys(out);
+        self.encode_lease(out);
         for (p, s) in positions {
             resp::arg_number(out, u64::from(*p));
             self.value(out, *s);
@@ -379,6 +329,19 @@ impl PositionStore {
             }
             resp::arg(out, self.text.as_bytes());
         }
+        if !diagnostics {
+            return 1;
+        }
+        resp::command(out, 2 + 4 * positions.len());
+        resp::arg(out, b"HSET");
+        resp::arg(out, self.meta_key());
+        for (p, _) in positions {
+            self.arg(out, format_args!("{p}:updatedUtc"));
+            self.arg(out, format_args!("{}", IsoTimestamp(clock::wall())));
+            self.arg(out, format_args!("{p}:instanceId"));
+            resp::arg(out, &self.instance.encode());
+        }
+        2
     }
 
     fn value(&self, out: &mut Vec<u8>, position: Position) {
@@ -387,6 +350,19 @@ impl PositionStore {
             writer: self.instance,
         };
         resp::arg(out, value.encode(&mut [0; MAX_POSITION_BYTES]));
+    }
+
+    /// Appends the keys that the commit scripts start with.
+    fn encode_keys(&self, out: &mut Vec<u8>) {
+        let k = &self.lease.env.keys;
+        for key in [&k.positions, &k.meta, &k.ownership, &k.expiries] {
+            resp::arg(out, key.as_bytes());
+        }
+    }
+
+    fn encode_lease(&self, out: &mut Vec<u8>) {
+        resp::arg(out, self.lease.token().as_str().as_bytes());
+        resp::arg(out, self.lease.expiry_mode().as_bytes());
     }
 
     /// Returns the lease token and the expiry mode, as script arguments.
@@ -423,19 +399,10 @@ impl PositionStore {
     ) {
         let args = letter.script_args();
         DEAD_LETTER_AND_COMMIT.begin(out, eval, 6, 6 + args.len());
-        for key in [
-            &self.positions_key,
-            &self.meta_key,
-            &self.ownership_key,
-            &self.expiries_key,
-            &self.dead_letters_key,
-            &self.dead_letters_meta_key,
-        ] {
-            resp::arg(out, key);
-        }
-        let (token, mode) = self.lease_args();
-        resp::arg(out, token.as_bytes());
-        resp::arg(out, mode.as_bytes());
+        self.encode_keys(out);
+        resp::arg(out, self.dead_letters_key());
+        resp::arg(out, self.lease.env.keys.dead_letters_meta.as_bytes());
+        self.encode_lease(out);
         resp::arg_number(out, u64::from(letter.metadata.partition));
         if let Some(position) = position {
             resp::arg(out, &self.value_of(position.id));
@@ -462,45 +429,23 @@ impl PositionStore {
         timeout: Duration,
     ) -> Result<Option<Vec<u8>>> {
         // HMGET needs the same ACL permission as loading positions.
-        let get = commands::hmget(self.meta_key(), [delivery_count_field(partition)]);
+        let get = commands::hmget(self.meta_key(), [format!("{partition}:{CRASH_FIELD}")]);
         Ok(get.run(connection, timeout)?.pop().flatten())
     }
 
-    /// Stores the record. Blocks for one round trip, or two if the script is not cached.
-    pub(crate) fn store_crash_record(
+    /// Sets a partition's metadata field, unless its lease is lost. Blocks for one round trip, or two if the script is not
+    /// cached.
+    pub(crate) fn store_as_owner(
         &self,
         connection: &mut Connection,
         partition: u32,
-        record: String,
-        timeout: Duration,
-    ) -> Result<PositionCommit> {
-        let pair = (delivery_count_field(partition), record);
-        self.store_as_owner(connection, partition, pair, timeout)
-    }
-
-    /// Stores [`LoadedPositions::has_mark`]. Blocks like [`store_crash_record`](Self::store_crash_record).
-    pub(crate) fn store_has_mark(
-        &self,
-        connection: &mut Connection,
-        partition: u32,
-        has_mark: bool,
-        timeout: Duration,
-    ) -> Result<PositionCommit> {
-        let pair = (has_mark_field(partition), u8::from(has_mark).to_string());
-        self.store_as_owner(connection, partition, pair, timeout)
-    }
-
-    /// Sets a metadata field, unless the partition's lease is lost.
-    fn store_as_owner(
-        &self,
-        connection: &mut Connection,
-        partition: u32,
-        (field, value): (String, String),
+        (name, value): (&str, &str),
         timeout: Duration,
     ) -> Result<PositionCommit> {
         let (token, mode) = self.lease_args();
-        let keys = (self.meta_key(), &*self.ownership_key, &*self.expiries_key);
-        let args = (token, mode, partition, field, value);
+        let k = &self.lease.env.keys;
+        let keys = (&k.meta, &k.ownership, &k.expiries);
+        let args = (token, mode, partition, format!("{partition}:{name}"), value);
         let code: String = STORE_AS_OWNER.invoke(connection, keys, args, timeout)?;
         parse_single_result(code.as_bytes())
     }
@@ -518,14 +463,6 @@ fn ordinal(out: &mut Vec<u8>, position: Position) {
         }
         None => resp::arg(out, b""),
     }
-}
-
-fn has_mark_field(partition: u32) -> String {
-    format!("{partition}:mark")
-}
-
-fn delivery_count_field(partition: u32) -> String {
-    format!("{partition}:deliveries")
 }
 
 #[cfg(test)]

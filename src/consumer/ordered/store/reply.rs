@@ -2,7 +2,7 @@
 
 use crate::{
     consumer::lane::StoredDeadLetter,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
 };
 
 /// The result of committing one position.
@@ -52,8 +52,7 @@ pub(super) fn parse_single_result(reply: &[u8]) -> Result<PositionCommit> {
 }
 
 pub(super) fn invalid_script_reply() -> Error {
-    let description = "unexpected script reply";
-    Error::new(ErrorKind::Protocol, "store positions", description)
+    Error::script_reply("store positions")
 }
 
 pub(super) fn parse_dead_letter_reply(
@@ -62,10 +61,9 @@ pub(super) fn parse_dead_letter_reply(
     let (code, written) = reply.split_first().ok_or_else(invalid_script_reply)?;
     let commit = PositionCommit::from_code(*code).ok_or_else(invalid_script_reply)?;
     let written = match commit {
-        PositionCommit::Stored => Some(StoredDeadLetter::parse(written).ok_or_else(|| {
-            let description = "the reply has no dead letter ID";
-            Error::new(ErrorKind::Protocol, "store a dead letter", description)
-        })?),
+        PositionCommit::Stored => {
+            Some(StoredDeadLetter::parse(written).ok_or_else(invalid_script_reply)?)
+        }
         _ => None,
     };
     Ok((commit, written))

@@ -3,7 +3,6 @@
 
 use super::*;
 use crate::{
-    assignment::AssignmentContext,
     net::Target,
     position::Position,
     testing::{
@@ -72,8 +71,7 @@ impl Fixture {
 /// Creates a lease that uses the expiry set. The test writes the lease entries itself.
 fn lease(url: &str) -> Arc<Lease> {
     let me = InstanceId::derive("me");
-    let config = AssignmentContext::for_test(url, LONG, LONG);
-    Arc::new(Lease::new(config, LeaseHolder::new(me, "me"), None))
+    Lease::for_test(url, LONG, LONG, LeaseHolder::new(me, "me"))
 }
 
 fn at(ms: u64) -> Position {
@@ -553,7 +551,7 @@ fn concurrent_start_is_not_mistaken_for_lost_position() {
     let mut connection = target.connect("store", None, LONG).unwrap();
     let store = PositionStore::new(&lease(&stub.url()));
     let LoadedPositions { positions, .. } = store.load(&mut connection, 0..1, LONG).unwrap();
-    let began = CommittedPosition {
+    let began = ReadPosition {
         id: StreamId::MIN,
         ordinal: None,
     };

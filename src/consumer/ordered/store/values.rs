@@ -1,21 +1,14 @@
 //! The positions and reset markers that the store loads.
 
 use crate::{
-    consumer::ordered::processed::ProcessedRanges,
-    wire::{ResetMarker, StreamId},
+    consumer::ordered::{gap_check::ReadPosition, processed::ProcessedRanges},
+    wire::ResetMarker,
 };
-
-/// A stored position. The default is the start of the stream with an unknown ordinal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct CommittedPosition {
-    pub(crate) id: StreamId,
-    pub(crate) ordinal: Option<u64>,
-}
 
 /// The result of loading one partition's position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LoadedPosition {
-    At(CommittedPosition),
+    At(ReadPosition),
     /// A position was stored before, but is now missing or corrupt.
     Lost,
     /// No position was ever stored.
@@ -50,8 +43,8 @@ impl StoredMarker {
     }
 
     /// Returns the target position.
-    pub(crate) fn start(&self) -> CommittedPosition {
-        CommittedPosition {
+    pub(crate) fn start(&self) -> ReadPosition {
+        ReadPosition {
             id: self.reset.target,
             // The ordinal is unknown. This also keeps a reset to the start from reporting trimmed
             // entries as a gap.

@@ -20,7 +20,6 @@ use crate::{
     output::{
         Output,
         format::{escape, format_bytes, format_count, format_id, format_time, with_commas},
-        json,
         progress::{self, Job},
         table::Table,
     },
@@ -339,8 +338,8 @@ fn to_json(t: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::
             "key": p.key,
             "exists": p.exists,
             "length": p.length,
-            "first": json::id(p.first),
-            "tail": json::id(p.last),
+            "first": p.first,
+            "tail": p.last,
             "added": p.added,
             "groups": p.groups,
             "memory": p.memory,
