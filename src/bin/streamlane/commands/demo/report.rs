@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn stored_position_must_equal_last_handled_id() {
-        let at = |stored: &str| PositionCheck::of(0, &Log::new(), Some(stored.into())).matches;
+        let at = |stored: &str| PositionCheck::of(0, &Log::new(), stored.parse().ok()).matches;
         assert!(at("0-0"));
         assert!(!at("0-1"));
         assert!(!PositionCheck::of(0, &Log::new(), None).matches);
