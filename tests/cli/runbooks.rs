@@ -101,6 +101,14 @@ impl Runbook {
         assert!(prompted, "line {n} must require confirmation: {output:?}");
         output.stdout(0)
     }
+
+    /// Runs a dry run, and then the same command with `flags` instead.
+    #[track_caller]
+    fn preview_and_apply(&mut self, server: &PrivateServer, n: usize, flags: &str) {
+        assert!(n > 0 && self.run_unconfirmed(server, n, 0).contains("Dry run"));
+        self.lines[n].0 = self.lines[n].0.replace("--dry-run", flags);
+        self.run_confirmed(server, n);
+    }
 }
 
 fn section() -> &'static str {
@@ -125,6 +133,10 @@ fn runbooks() -> Vec<Runbook> {
             assert_eq!(line, "```");
             inside = false;
         } else if inside {
+            let is_harmful = ["--discard", "--repeat", "--force"]
+                .iter()
+                .any(|flag| line.contains(flag));
+            assert!(!is_harmful, "not safe to paste: {line}");
             all.last_mut().unwrap().lines.push((line.to_owned(), false));
         }
     }
@@ -239,13 +251,18 @@ fn replay(runbook: &mut Runbook) {
     let positions = || [0, 1].map(|p| position(&server, "billing", p));
     assert_eq!(positions(), ends);
 
-    let shown = runbook.run_unconfirmed(&server, 0, 0);
+    assert!(
+        runbook
+            .run_unconfirmed(&server, 0, 1)
+            .contains("0 member(s)")
+    );
+    let shown = runbook.run_unconfirmed(&server, 1, 0);
     assert!(
         shown.contains("rewind") && shown.contains("Dry run"),
         "{shown}"
     );
     assert_eq!(positions(), ends);
-    runbook.run_confirmed(&server, 1);
+    runbook.preview_and_apply(&server, 1, "--repeat");
     assert_eq!(query(&server, "XLEN re:s:{orders}:0").int(), Some(3));
 
     let (consumer, handled) = consume(&streams, "billing");
@@ -367,7 +384,7 @@ fn move_topic(runbook: &mut Runbook) {
             .run_unconfirmed(&old, 3, 1)
             .contains("1726000000003-0")
     );
-    runbook.run_confirmed(&old, 4);
+    runbook.preview_and_apply(&old, 4, "--discard");
     assert_eq!(
         run(&old, &["topics", "list", "--json"]).object(0)["topic"],
         "orders2"
@@ -468,7 +485,7 @@ fn full(runbook: &mut Runbook) {
             .run_unconfirmed(&server, 3, 0)
             .contains("old-billing")
     );
-    runbook.run_confirmed(&server, 4);
+    runbook.preview_and_apply(&server, 4, "--discard --repeat");
     assert_eq!(number(&server, "EXISTS re:p:{orders}:old-billing"), 0);
     assert_eq!(number(&server, "HEXISTS re:c:{orders} old-billing"), 0);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:billing"), 1);
@@ -516,7 +533,7 @@ fn dead_letters(runbook: &mut Runbook) {
         shown.contains("first") && !shown.contains("second"),
         "{shown}"
     );
-    runbook.run_confirmed(&server, 2);
+    runbook.preview_and_apply(&server, 2, "");
     assert_eq!(number(&server, "XLEN re:s:{orders}:0"), 2);
     let replays = ids(&server, "re:rt:{orders}:billing");
     assert_eq!(replays.len(), 1);
@@ -526,7 +543,7 @@ fn dead_letters(runbook: &mut Runbook) {
     let recorded = meta.items().iter().map(Reply::text);
     assert_eq!(recorded.filter(|v| v.ends_with(&replays[0])).count(), 1);
     assert_eq!(ids(&server, LETTERS), names);
-    runbook.run_confirmed(&server, 3);
+    runbook.preview_and_apply(&server, 3, "--discard");
     assert_eq!(number(&server, &format!("XLEN {LETTERS}")), 0);
     assert_eq!(ids(&server, "re:rt:{orders}:billing"), replays);
 }
