@@ -80,11 +80,7 @@ fn doctor_reports_settings_that_lose_data() {
         .start()
         .unwrap();
     drop(seed_topic(&server, "fading", 2, 10));
-    for setting in [
-        "maxmemory 100mb",
-        "maxmemory-policy allkeys-lru",
-        "timeout 500",
-    ] {
+    for setting in ["maxmemory 100mb", "maxmemory-policy allkeys-lru"] {
         query(&server, &format!("CONFIG SET {setting}"));
     }
     query(&server, "PEXPIRE re:s:{fading}:1 3600000");
@@ -111,7 +107,6 @@ fn doctor_reports_settings_that_lose_data() {
             .iter()
             .any(|f| f["message"] == "topic \"nowhere\" does not exist")
     );
-    assert_eq!(findings_for(&findings, "idle")[0]["status"], "warn");
     let text = run(&server, &["doctor", "fading"]).stdout(1);
     assert!(
         text.contains("error   persistence") && text.contains("3 error(s)"),

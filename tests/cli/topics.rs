@@ -427,9 +427,6 @@ fn full_backlog_is_reported_and_can_be_raised() {
     publish().stdout(0);
     assert!(publish().stderr(2).contains("streamlane status"));
     assert!(cli("status t").stdout(1).contains("100% full"));
-    let findings = cli("doctor t --json").objects(1);
-    let finding = findings.iter().find(|f| f["check"] == "backlog").unwrap();
-    assert_eq!(finding["status"], "error");
 
     let altered = cli("topics alter t --max-backlog 10 --yes --json").object(0);
     assert_eq!(altered["after"]["when_full"], "reject");

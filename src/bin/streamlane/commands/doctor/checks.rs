@@ -184,10 +184,11 @@ fn memory(facts: &ServerFacts) -> Finding {
             .with_fix("set maxmemory below the machine's available memory");
     }
     let usage = format!("{used_mb} MB of {limit_mb} MB are in use");
-    if used < limit / 4 * 3 {
+    let percent = used.saturating_mul(100) / limit;
+    if percent < Backlog::HIGH_MEMORY_PERCENT {
         return CheckStatus::Ok.finding("memory", usage);
     }
-    let status = if used < limit / 5 * 4 {
+    let status = if percent < Backlog::FULL_MEMORY_PERCENT {
         CheckStatus::Warn
     } else {
         CheckStatus::Error
@@ -233,30 +234,17 @@ fn eviction(facts: &ServerFacts) -> Finding {
     }
 }
 
-fn connections(facts: &ServerFacts) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let max = facts.number("maxclients");
-    if let (Some(now), Some(max)) = (facts.number("connected_clients"), max) {
-        let message = format!("{now} of {max} connections are in use");
-        found.push(if now * 10 >= max * 8 {
-            CheckStatus::Error
-                .finding("connections", message)
-                .with_fix("raise maxclients: each consumed partition uses one connection")
-        } else {
-            CheckStatus::Ok.finding("connections", message)
-        });
+fn connections(facts: &ServerFacts) -> Option<Finding> {
+    let (now, max) = (
+        facts.number("connected_clients")?,
+        facts.number("maxclients")?,
+    );
+    let message = format!("{now} of {max} connections are in use");
+    if now * 10 < max * 8 {
+        return Some(CheckStatus::Ok.finding("connections", message));
     }
-    if let Some(seconds) = facts.config("timeout").filter(|t| *t != "0") {
-        let message = format!(
-            "the server closes connections that are idle for {seconds} s, forcing reconnects"
-        );
-        found.push(
-            CheckStatus::Warn
-                .finding("idle", message)
-                .with_fix("timeout 0"),
-        );
-    }
-    found
+    let finding = CheckStatus::Error.finding("connections", message);
+    Some(finding.with_fix("raise maxclients: each consumed partition uses one connection"))
 }
 
 fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
@@ -387,25 +375,6 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
             ))
     });
     expiring.collect()
-}
-
-/// Reports the backlogs of a topic that are nearly full.
-pub(super) fn check_backlogs(
-    topic: &str,
-    backlogs: streamlane::Result<Vec<Backlog>>,
-) -> Vec<Finding> {
-    let finding = |backlog: &Backlog| {
-        let status = if backlog.is_full() {
-            CheckStatus::Error
-        } else {
-            CheckStatus::Warn
-        };
-        status.finding("backlog", backlog.to_string())
-    };
-    match backlogs {
-        Ok(all) => all.iter().filter(|b| b.is_high()).map(finding).collect(),
-        Err(e) => vec![CheckStatus::Unknown.finding("backlog", format!("{topic}: {e}"))],
-    }
 }
 
 #[cfg(test)]

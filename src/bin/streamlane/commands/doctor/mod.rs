@@ -11,7 +11,7 @@ mod scope;
 use serde::Serialize;
 
 use self::{
-    checks::{check_backlogs, run_checks},
+    checks::run_checks,
     finding::{CheckStatus, Finding},
     probe::ServerFacts,
     scope::DoctorScope,
@@ -82,11 +82,7 @@ impl Doctor {
             scope.has_packed_topic |= probe::has_packed_topic(session, &scope)?;
             let gather = || ServerFacts::gather(session, &scope);
             let facts = progress::with_spinner("checking the server", gather)?;
-            let backlogs = scope
-                .topics
-                .iter()
-                .flat_map(|t| check_backlogs(t, admin.backlogs(t)));
-            for finding in run_checks(&facts).into_iter().chain(backlogs) {
+            for finding in run_checks(&facts) {
                 errors += usize::from(finding.status == CheckStatus::Error);
                 let (server, text) = (session.endpoint(), finding.text());
                 out.show(&NodeFinding { server, finding }, text)?;

@@ -147,13 +147,8 @@ fn checks_role_and_connection_limits() {
             &[("connected_clients", clients), ("maxclients", "100")],
             &[],
         ));
-        assert_eq!(status(&found, "connections"), expected);
+        assert_eq!(found.unwrap().status, expected);
     }
-    assert_eq!(
-        status(&connections(&facts(&[], &[("timeout", "300")])), "idle"),
-        Warn
-    );
-    assert!(connections(&facts(&[], &[("timeout", "0")])).is_empty());
 }
 
 #[test]
