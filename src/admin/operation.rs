@@ -11,6 +11,7 @@ use crate::{
 
 /// The subject and options of an admin call.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent options")]
 pub(super) struct Operation {
     pub(super) admin: Admin,
     pub(super) topic: String,

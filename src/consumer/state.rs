@@ -85,6 +85,7 @@ impl ConsumerState {
             reason: fault.reason,
             reported_cause: fault.cause,
             message_id: fault.message_id,
+            message_partition: fault.partition,
             in_state: Duration::from_millis(reported.in_state_ms()),
             position: self.position(spec.id),
             held_by: stats.held_by(),

@@ -32,7 +32,7 @@ use crate::{
     config::Commit,
     context::{ConsumerStatus, Context, RunningConsumer},
     error::{Error, ErrorKind, Result},
-    health::ThreadStatus,
+    health::liveness_failure,
     metrics::LaneState,
     net::{Connection, Interrupt, PooledConnection, STOP},
     position::Position,
@@ -583,43 +583,30 @@ impl RunningConsumer for Supervisor {
         &self.state
     }
 
-    fn liveness(&self) -> Vec<ThreadStatus> {
-        let lanes = self.state.lanes.all();
-        let mut liveness: Vec<ThreadStatus> = lanes
-            .iter()
-            .map(|lane| {
-                // Check this first: a lane sets its final state before it exits.
-                let has_exited = lane.has_exited();
-                let status = self.state.status(lane);
-                ThreadStatus {
-                    name: status.to_string(),
-                    has_exited,
-                    state: Some(status.state),
-                    handler_elapsed: status.handler_elapsed,
-                    degraded_stalled: status.thresholds.degraded_stalled,
-                    ..ThreadStatus::default()
-                }
-            })
-            .collect();
+    fn liveness_failures(&self) -> Vec<String> {
+        let (env, mut failures) = (&self.state.env, Vec::new());
+        let name = format!("{}/{}", env.topic, env.name);
+        for lane in self.state.lanes.all() {
+            // Check this first: a lane sets its final state before it exits.
+            let has_exited = lane.has_exited();
+            failures.extend(liveness_failure(&self.state.status(&lane), has_exited));
+        }
         for (thread, ended) in [
             ("positions", &self.flusher_exit),
             ("leases", &self.assignor_exit),
         ] {
             let ended = ended.get().is_some_and(|e| e.wait_until(clock::now()));
-            liveness.push(ThreadStatus {
-                name: format!("{}/{}: {thread}", self.state.env.topic, self.state.env.name),
-                has_exited: ended && self.state.lanes.resources().is_some(),
-                ..ThreadStatus::default()
-            });
+            if ended && self.state.lanes.resources().is_some() {
+                failures.push(format!("{name}: {thread}: thread exited unexpectedly"));
+            }
         }
-        let env = &self.state.env;
-        let abandoned = env.counters.abandoned_calls.load(Ordering::Relaxed);
-        liveness.push(ThreadStatus {
-            name: format!("{}/{}", env.topic, env.name),
-            hung_calls: (abandoned >= env.max_abandoned_calls()).then_some(abandoned),
-            ..ThreadStatus::default()
-        });
-        liveness
+        let calls = env.counters.abandoned_calls.load(Ordering::Relaxed);
+        if calls >= env.max_abandoned_calls() {
+            failures.push(format!(
+                "{name}: {calls} calls have exceeded handler_timeout and not returned"
+            ));
+        }
+        failures
     }
 
     fn has_new_partitions(&self) -> bool {

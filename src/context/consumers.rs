@@ -13,7 +13,7 @@ use crate::{
     background::WAKE,
     consumer_env::ConsumerEnv,
     error::{Error, Result},
-    health::{HealthContext, PartitionStatus, SampleTarget, ThreadStatus},
+    health::{HealthContext, PartitionStatus, SampleTarget},
     metrics::ConsumerSnapshot,
     net::{Connection, Interrupt, Target},
     runtime::{clock, fork::Condvar, log},
@@ -23,8 +23,8 @@ use crate::{
 /// Controls the threads of a started consumer.
 pub(crate) trait RunningConsumer: Send + Sync {
     fn status(&self) -> &dyn ConsumerStatus;
-    /// Returns the liveness of each thread.
-    fn liveness(&self) -> Vec<ThreadStatus>;
+    /// Describes the failures of threads that require a process restart.
+    fn liveness_failures(&self) -> Vec<String>;
     fn has_new_partitions(&self) -> bool;
     /// Adds the topic's new partitions, which are read from the beginning. Blocks for a few round
     /// trips. The caller should retry after an error.

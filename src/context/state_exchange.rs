@@ -174,7 +174,9 @@ impl Participant {
             let history = previous.remove(&p.partition);
             let mut history = history.unwrap_or_else(|| LaneHistory::new(me.clone()));
             let lane = history.update(&p);
-            lanes.extend((!lane.is_empty()).then(|| (p.partition, lane.clone())));
+            // Operators need the partition of a blocked retry to inspect or skip it.
+            let partition = p.message_partition.unwrap_or(p.partition);
+            lanes.extend((!lane.is_empty()).then(|| (partition, lane.clone())));
             report.histories.insert(p.partition, history);
         }
         // A consumer that has failed reports the cause once.

@@ -53,8 +53,6 @@ struct LagState {
     position_since_ms: u64,
     /// When the current position was first seen to be behind the tail.
     behind_ms: Option<u64>,
-    /// The newest entry ID and when it was first seen.
-    tail: Option<(StreamId, u64)>,
     /// An earlier tail that is not processed yet, and when it was sampled. Its age stands in for the
     /// lag if the IDs are not times.
     waiting: Option<(StreamId, u64)>,
@@ -152,7 +150,6 @@ impl LagTracker {
         let mut state = self.state.lock();
         state.sample = None;
         state.anchor = None;
-        state.tail = None;
         state.behind_ms = None;
         state.due_ms = due_ms;
         !std::mem::replace(&mut state.error_logged, true)
@@ -248,11 +245,6 @@ impl LagState {
             lag,
             oldest_age,
         };
-        let tail = sample.tail();
-        let seen = self.tail.map(|(id, _)| id);
-        if seen.is_none() || tail > StreamId::MIN && seen != Some(tail) {
-            self.tail = Some((tail, now_ms));
-        }
         self.sample = Some((sample, now_ms));
         // The tail may have changed, so recheck whether the position is behind it.
         let position = group.map(|g| g.delivered).or(self.position);
@@ -275,7 +267,6 @@ impl LagState {
         status.position_unchanged = self.position.map(|_| since(self.position_since_ms));
         status.sample_is_fresh = fresh.is_some();
         status.behind_for = self.behind_ms.filter(|_| fresh.is_some()).map(since);
-        status.tail_unchanged = self.tail.map(|(_, at)| since(at));
         if let Some((s, at)) = sample {
             status.sample_age = Some(since(*at));
             status.stream_exists = Some(s.reply.stream.is_some());

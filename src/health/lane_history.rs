@@ -27,6 +27,7 @@ const MIN_FAILURES: u64 = 10;
 const LONG_CALL: Duration = Duration::from_secs(5);
 /// Longer reasons and errors are truncated.
 const MAX_TEXT_CHARS: usize = 500;
+const HUNG: &str = "a handler call has not returned";
 
 #[derive(Clone, Copy)]
 struct Sample {
@@ -97,8 +98,6 @@ impl LaneHistory {
     }
 
     /// Returns the lane's first problem, and how long it is known to have lasted.
-    ///
-    /// [`Cause::Lagging`] only explains why messages could wait. The reader of the report checks whether they do.
     fn classify(&self, p: &PartitionStatus) -> Option<(Fault, Duration)> {
         let found = |cause, id, reason: &str, age| Some((Fault::new(cause, id, reason), age));
         let (call, zero) = (p.handler_elapsed.unwrap_or_default(), Duration::ZERO);
@@ -106,31 +105,17 @@ impl LaneHistory {
         match lane_problem(p) {
             _ if p.was_stopped_on_request() => return None,
             Some((_, cause, _)) if cause <= Cause::Stalled || !is_stalled(p) => {
-                let age = if is_running || cause == Cause::Paused {
-                    zero
-                } else {
-                    p.in_state
-                };
+                let has_age = !is_running && cause != Cause::Paused;
+                let age = if has_age { p.in_state } else { zero };
                 return found(cause, p.message_id, &p.reason, age);
             }
-            _ if is_stalled(p) => {
-                return found(
-                    Cause::Stalled,
-                    None,
-                    "a handler call has not returned",
-                    call,
-                );
-            }
+            _ if is_stalled(p) => return found(Cause::Stalled, None, HUNG, call),
             _ if !is_running => return found(Cause::Paused, None, "", zero),
             _ => {}
         }
         if let Some(error) = &p.commit_error {
-            return found(
-                Cause::Refused,
-                None,
-                &format!("cannot commit: {error}"),
-                zero,
-            );
+            let reason = format!("cannot commit: {error}");
+            return found(Cause::Refused, None, &reason, zero);
         }
         let first = self.samples[0];
         let (handled, failures) = (p.handled - first.handled, p.failures - first.failures);
@@ -140,38 +125,22 @@ impl LaneHistory {
         let is_held =
             self.samples.len() == WINDOW && self.samples.iter().all(|s| s.held_by == p.held_by);
         let held_by = p.held_by.filter(|_| is_held);
-        if let Some(id) = held_by.filter(|_| {
-            handled == 0 && self.busy_samples == 0 && !p.is_rate_limited && p.failures > 0
-        }) {
-            let reason = format!("message {id} waits for its next attempt: {}", p.last_error);
-            return found(Cause::Blocked, held_by, &reason, first.at.elapsed());
-        }
-        if let Some(id) = held_by {
-            return found(
-                Cause::Lagging,
-                held_by,
-                &format!("message {id} holds the position"),
-                call,
-            );
-        }
-        if call >= LONG_CALL {
-            return found(
-                Cause::Lagging,
-                None,
-                "a handler call has not returned",
-                call,
-            );
-        }
-        if p.is_rate_limited {
-            return found(
-                Cause::Lagging,
-                None,
-                "messages wait for the rate_limit",
-                zero,
-            );
-        }
-        let is_busy = self.busy_samples >= BUSY_SAMPLES;
-        found(Cause::Lagging, None, "the handler is always busy", call).filter(|_| is_busy)
+        let is_waiting = handled == 0 && self.busy_samples == 0 && !p.is_rate_limited;
+        // `Lagging` only explains why messages could wait. The reader of the report checks whether they do.
+        let (reason, age) = match held_by {
+            Some(id) if is_waiting && p.failures > 0 => {
+                let reason = format!("message {id} waits for its next attempt: {}", p.last_error);
+                return found(Cause::Blocked, held_by, &reason, first.at.elapsed());
+            }
+            Some(id) => (format!("message {id} holds the position"), call),
+            None if call >= LONG_CALL => (HUNG.into(), call),
+            None if p.is_rate_limited => ("messages wait for the rate_limit".into(), zero),
+            None if self.busy_samples >= BUSY_SAMPLES => {
+                ("the handler is always busy".into(), call)
+            }
+            None => return None,
+        };
+        found(Cause::Lagging, held_by, &reason, age)
     }
 }
 

@@ -8,7 +8,7 @@
 //! [`evaluate_partition`] apply the rules to statuses that you supply.
 
 // Measuring: the `sampler` thread feeds each lane's `lag_tracker`, which uses `group_lag` for queues.
-// Evaluating: `rules` and `liveness` produce the types in `report`, and `http` serves them.
+// Evaluating: `rules` produces the types in `report`, and `http` serves them.
 // For operators: `lane_history` derives the `lane_report` that an instance stores in Redis.
 
 mod group_lag;
@@ -17,7 +17,6 @@ mod http;
 mod lag_tracker;
 mod lane_history;
 pub(crate) mod lane_report;
-mod liveness;
 mod report;
 mod rules;
 mod sampler;
@@ -30,7 +29,7 @@ pub use self::http::HttpServer;
 pub(crate) use self::{
     lag_tracker::LagTracker,
     lane_history::LaneHistory,
-    liveness::{ThreadStatus, liveness_failure},
+    rules::liveness_failure,
     sampler::{SampleTarget, Sampler},
 };
 pub use self::{

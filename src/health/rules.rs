@@ -1,6 +1,6 @@
 //! Evaluates the health rules as pure functions of status snapshots.
 
-use std::{cmp::Reverse, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use super::{
     PartitionStatus,
@@ -39,57 +39,59 @@ fn seconds(time: Option<Duration>) -> String {
     format!("{:.1} s", time.unwrap_or_default().as_secs_f64())
 }
 
+/// Describes a `time` that exceeds the setting `name`.
+fn overrun(subject: &str, time: Option<Duration>, name: &str, limit: Duration) -> String {
+    let (time, limit) = (seconds(time), FormattedDuration(limit));
+    format!("{subject} {time}; {name} is {limit}")
+}
+
+fn describe_stall(p: &PartitionStatus) -> Option<String> {
+    let (subject, limit) = (
+        "the handler has not returned for",
+        p.thresholds.degraded_stalled,
+    );
+    is_stalled(p).then(|| overrun(subject, p.handler_elapsed, "degraded_stalled", limit))
+}
+
+/// Describes a lane that exited unexpectedly or is stuck in a handler. Outages, lag and blocked
+/// or stopped partitions are excluded, because a restart does not fix them.
+pub(crate) fn liveness_failure(p: &PartitionStatus, has_exited: bool) -> Option<String> {
+    if has_exited {
+        // A lane sets `Stopped` before any intentional exit.
+        return (p.state != LaneState::Stopped).then(|| format!("{p}: thread exited unexpectedly"));
+    }
+    Some(format!("{p}: {}", describe_stall(p)?))
+}
+
 /// Returns the problem that the lane itself has reported.
 pub(super) fn lane_problem(p: &PartitionStatus) -> Option<Finding> {
-    let in_state = |status, cause, state: &str| {
-        let time = seconds(Some(p.in_state));
-        (
-            status,
-            cause,
-            format!("{p} {state} for {time}: {}", p.reason),
-        )
-    };
     let reported = Some(p.reported_cause).filter(|cause| *cause != Cause::Healthy);
-    Some(match p.state {
-        LaneState::Disconnected => in_state(Unhealthy, Cause::Unreachable, "has been disconnected"),
-        LaneState::Refused => in_state(Unhealthy, Cause::Refused, "could not be read"),
-        LaneState::Ahead => in_state(
-            Unhealthy,
-            Cause::Stopped,
-            "has been beyond the end of its stream",
-        ),
-        LaneState::LeaseExpired => in_state(
-            Unhealthy,
-            Cause::Unassigned,
-            "has been without a valid lease",
-        ),
-        LaneState::Blocked => {
-            let (cause, limit) = (
-                reported.unwrap_or(Cause::Blocked),
-                p.thresholds.unhealthy_blocked,
-            );
-            let (_, _, text) = in_state(Degraded, cause, "has been blocked");
-            if p.in_state > limit {
-                let limit = FormattedDuration(limit);
-                (
-                    Unhealthy,
-                    cause,
-                    format!("{text}; unhealthy_blocked is {limit}"),
-                )
-            } else if cause == Cause::DeadLetters {
-                (Unhealthy, cause, text)
-            } else {
-                (Degraded, cause, text)
-            }
+    let (status, cause, state) = match p.state {
+        LaneState::Disconnected => (Unhealthy, Cause::Unreachable, "disconnected"),
+        LaneState::Refused => (Unhealthy, Cause::Refused, "unreadable"),
+        LaneState::Ahead => (Unhealthy, Cause::Stopped, "beyond the end of its stream"),
+        LaneState::LeaseExpired => (Unhealthy, Cause::Unassigned, "without a valid lease"),
+        LaneState::Blocked if reported == Some(Cause::DeadLetters) => {
+            (Unhealthy, Cause::DeadLetters, "blocked")
         }
+        LaneState::Blocked => (Degraded, reported.unwrap_or(Cause::Blocked), "blocked"),
         // The application's own pauses and stops have no reason.
         LaneState::Paused | LaneState::Stopped if p.reason.is_empty() => return None,
-        LaneState::Stopped => in_state(Degraded, Cause::Stopped, "has been stopped"),
-        LaneState::Paused => (Degraded, Cause::Paused, format!("{p} was {}", p.reason)),
-        LaneState::Starting | LaneState::Running => {
-            (Degraded, reported?, format!("{p}: {}", p.reason))
+        LaneState::Stopped => (Degraded, Cause::Stopped, "stopped"),
+        LaneState::Paused => {
+            return Some((Degraded, Cause::Paused, format!("{p} was {}", p.reason)));
         }
-    })
+        LaneState::Starting | LaneState::Running => {
+            return Some((Degraded, reported?, format!("{p}: {}", p.reason)));
+        }
+    };
+    let (time, limit) = (seconds(Some(p.in_state)), p.thresholds.unhealthy_blocked);
+    let text = format!("{p} has been {state} for {time}: {}", p.reason);
+    if p.state == LaneState::Blocked && p.in_state > limit {
+        let text = format!("{text}; unhealthy_blocked is {}", FormattedDuration(limit));
+        return Some((Unhealthy, cause, text));
+    }
+    Some((status, cause, text))
 }
 
 /// Returns the problems of a partition. It has none if it was stopped on request.
@@ -120,21 +122,13 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
             format!("cannot commit the position: {error}"),
         );
     }
-    if is_stalled(p) {
-        let (time, limit) = (
-            seconds(p.handler_elapsed),
-            FormattedDuration(limits.degraded_stalled),
-        );
-        let text = format!("the handler has not returned for {time}; degraded_stalled is {limit}");
+    if let Some(text) = describe_stall(p) {
         degrade(Cause::Stalled, text);
     }
     let is_paused = p.state == LaneState::Paused;
     if p.sample_is_fresh && !is_paused && exceeds(p.oldest_idle, limits.degraded_pending) {
-        let (time, limit) = (
-            seconds(p.oldest_idle),
-            FormattedDuration(limits.degraded_pending),
-        );
-        let text = format!("a pending message has been idle for {time}; the limit is {limit}");
+        let subject = "a pending message has been idle for";
+        let text = overrun(subject, p.oldest_idle, "the limit", limits.degraded_pending);
         degrade(Cause::Stalled, text);
     }
     let reached = |count: Option<u64>, limit| count.filter(|n| limit > 0 && *n >= limit);
@@ -151,10 +145,8 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         let count = p
             .lag_entries
             .map_or("an unknown number of".into(), |n| n.to_string());
-        let (time, limit) = (seconds(p.lag), FormattedDuration(limits.degraded_lag));
-        let text = format!(
-            "{count} messages waiting, the oldest for up to {time}; degraded_lag is {limit}"
-        );
+        let subject = format!("{count} messages waiting, the oldest for up to");
+        let text = overrun(&subject, p.lag, "degraded_lag", limits.degraded_lag);
         degrade(Cause::Lagging, text);
     }
     let is_recent = |since: Option<Duration>| since.is_some_and(|time| time <= EVENT_WINDOW);
@@ -211,49 +203,30 @@ pub fn evaluate_partition(partition: &PartitionStatus) -> (Status, Cause) {
     })
 }
 
-/// A caught-up consumer that has received no messages for longer than `limit`.
-#[derive(Debug)]
-struct IdleConsumer {
-    topic: Arc<str>,
-    consumer: Arc<str>,
-    /// The time since any of its partitions made progress.
-    idle_for: Duration,
-    limit: Duration,
-}
-
-/// Returns the consumers that have been idle for longer than `degraded_silence`.
+/// Returns the most recently active partition of each consumer that has been idle for longer than `degraded_silence`.
 ///
 /// A consumer is idle if each of its partitions in the slice is running, is caught up according to
-/// a fresh sample, and has not advanced for that long. Performs no I/O.
-fn find_idle(partitions: &[PartitionStatus]) -> Vec<IdleConsumer> {
-    let mut found: Vec<(IdleConsumer, bool)> = Vec::new();
+/// a fresh sample, and has not advanced for that long.
+fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
+    let mut consumers = BTreeMap::<_, Vec<_>>::new();
     for p in partitions {
-        if p.was_stopped_on_request() || p.partition == PartitionStatus::RETRIES {
-            continue;
+        if !p.was_stopped_on_request() && p.partition != PartitionStatus::RETRIES {
+            consumers
+                .entry((&p.topic, &p.consumer))
+                .or_default()
+                .push(p);
         }
-        let limit = p.thresholds.degraded_silence;
-        let unchanged = p.position_unchanged.unwrap_or_default();
-        let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
-        let caught_up = p.state == LaneState::Running && at_tail;
-        let is_idle = caught_up && exceeds(Some(unchanged), limit);
-        let known = found
-            .iter_mut()
-            .find(|(s, _)| s.topic == p.topic && s.consumer == p.consumer);
-        if let Some((consumer, all)) = known {
-            consumer.idle_for = consumer.idle_for.min(unchanged);
-            *all &= is_idle;
-            continue;
-        }
-        let consumer = IdleConsumer {
-            topic: p.topic.clone(),
-            consumer: p.consumer.clone(),
-            idle_for: unchanged,
-            limit,
-        };
-        found.push((consumer, is_idle));
     }
-    let idle = found.into_iter().filter(|(_, all)| *all);
-    idle.map(|(consumer, _)| consumer).collect()
+    let is_idle = |p: &&PartitionStatus| {
+        let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
+        let is_silent = exceeds(p.position_unchanged, p.thresholds.degraded_silence);
+        p.state == LaneState::Running && at_tail && is_silent
+    };
+    let idle = consumers
+        .into_values()
+        .filter(|all| all.iter().all(is_idle));
+    idle.filter_map(|all| all.into_iter().min_by_key(|p| p.position_unchanged))
+        .collect()
 }
 
 /// Evaluates the health of a process, without I/O.
@@ -319,11 +292,11 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     for (topic, loss) in &context.lost_tails {
         add(topic, (Degraded, Cause::Lost, loss.clone()));
     }
-    for s in find_idle(partitions) {
-        let subject = format!("{}/{}", s.topic, s.consumer);
-        let (time, limit) = (seconds(Some(s.idle_for)), FormattedDuration(s.limit));
-        let message =
-            format!("{subject} has received no messages for {time}; degraded_silence is {limit}");
+    for p in find_idle(partitions) {
+        let subject = format!("{}/{}", p.topic, p.consumer);
+        let text = format!("{subject} has received no messages for");
+        let limit = p.thresholds.degraded_silence;
+        let message = overrun(&text, p.position_unchanged, "degraded_silence", limit);
         add(&subject, (Degraded, Cause::Idle, message));
     }
     reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
@@ -372,17 +345,10 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
         found.push((Unhealthy, Cause::Stopped, message));
     }
     // Every instance has a retry lane, so it does not count as a running partition.
-    let mut partitions = active.iter();
-    let first = partitions.find(|p| p.partition != PartitionStatus::RETRIES);
-    let is_stopped = |p: &&&PartitionStatus| p.state == LaneState::Stopped;
-    if first.is_some_and(|p| is_stopped(&p))
-        && partitions.all(|p| is_stopped(&p) || p.partition == PartitionStatus::RETRIES)
-    {
-        found.push((
-            Unhealthy,
-            Cause::Stopped,
-            "all partitions are stopped".into(),
-        ));
+    let partitions = || (active.iter()).filter(|p| p.partition != PartitionStatus::RETRIES);
+    if partitions().count() > 0 && partitions().all(|p| p.state == LaneState::Stopped) {
+        let message = "all partitions are stopped".to_owned();
+        found.push((Unhealthy, Cause::Stopped, message));
     }
     let reads = |p: &&PartitionStatus| {
         matches!(

@@ -96,6 +96,8 @@ pub(crate) struct Fault {
     pub(crate) cause: Cause,
     /// The affected message.
     pub(crate) message_id: Option<StreamId>,
+    /// The partition of a message that holds up its lane.
+    pub(crate) partition: Option<u32>,
     /// Only for display.
     pub(crate) reason: String,
 }
@@ -109,7 +111,13 @@ impl Fault {
         Self {
             cause,
             message_id,
+            partition: None,
             reason: Escaped(reason).to_string(),
         }
+    }
+
+    pub(crate) fn in_partition(mut self, partition: u32) -> Self {
+        self.partition = Some(partition);
+        self
     }
 }

@@ -37,6 +37,8 @@ pub struct PartitionStatus {
     pub reported_cause: Cause,
     /// The message that the reason refers to.
     pub message_id: Option<StreamId>,
+    /// The partition of that message, if it holds up the lane. A retry lane has messages of all partitions.
+    pub message_partition: Option<u32>,
     /// The error of a recent failed handler call, or empty. It is updated at most ten times per second.
     pub last_error: String,
     /// The time spent in the current state.
@@ -77,8 +79,6 @@ pub struct PartitionStatus {
     /// Whether the sample is recent enough for health rules: at most one minute or four intervals
     /// old, whichever is longer.
     pub sample_is_fresh: bool,
-    /// The time since a new entry was last seen at the end of the stream.
-    pub tail_unchanged: Option<Duration>,
     /// How long the position has been behind the tail without changing. `None` if it is not behind
     /// or the sample is stale.
     pub behind_for: Option<Duration>,

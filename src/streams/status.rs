@@ -9,7 +9,7 @@ use super::Streams;
 use crate::{
     assignment::Ownership,
     context::ConsumerStatus,
-    health::{Cause, Health, HealthContext, PartitionStatus, evaluate, liveness_failure},
+    health::{Cause, Health, HealthContext, PartitionStatus, evaluate},
     metrics::{Metrics, MetricsSnapshot, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
     topic::Measurement,
@@ -70,7 +70,7 @@ impl Streams {
         if targets.is_empty() {
             targets.push(Arc::clone(&self.context.target));
         }
-        let threads = consumers.iter().flat_map(|c| c.liveness());
+        let threads = consumers.iter().flat_map(|c| c.liveness_failures());
         let (primary_conflict, sentinel_error) = match self.context.target.topology_problem() {
             Some(TopologyProblem::MultiplePrimaries(conflict)) => (Some(conflict), None),
             Some(TopologyProblem::SentinelsDown(error)) => (None, Some(error)),
@@ -102,7 +102,7 @@ impl Streams {
                 .collect(),
             consumers: consumers.len(),
             consumers_started: statuses().filter(|c| c.is_started()).count(),
-            liveness_failures: threads.filter_map(|t| liveness_failure(&t)).collect(),
+            liveness_failures: threads.collect(),
             ..starts
         };
         evaluate(&self.partitions(), &context)

@@ -22,7 +22,7 @@ pub(crate) struct Pauses {
     pub(crate) skips: BTreeSet<SkipRequest>,
 }
 
-/// A message that the consumer is to dead-letter. The lane that does so deletes the request.
+/// A message that the consumer is to dead-letter. The lane that finishes the message deletes the request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SkipRequest {
     pub(crate) partition: u32,

@@ -1,7 +1,8 @@
 //! Stages incidents, checks their diagnosis in `status` and the dashboard, and runs every suggested command.
 
 use std::{
-    env,
+    env, io,
+    net::{Shutdown, TcpListener, TcpStream},
     path::Path,
     process::{Command, Stdio},
     sync::{
@@ -14,10 +15,11 @@ use std::{
 
 use parking_lot::Mutex;
 use streamlane::{
-    Consumer, HandlerResult, Message, OrAction, Settings, Streams,
+    Consumer, HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{Delivery, OnError, TopicSettings},
     consumer::ConsumerBuilder,
     health::Cause,
+    outbox::{self, HandlerTransaction},
     testing::{PrivateServer, Relay, eventually},
 };
 
@@ -35,6 +37,7 @@ const REPORTS: &str = "re:st:{orders}:billing";
 struct Incident {
     name: &'static str,
     configure: fn(ConsumerBuilder) -> ConsumerBuilder,
+    is_transactional: bool,
     /// Runs before the handler's effect, until the incident is cleared.
     fault: fn(u32) -> HandlerResult,
     stage: fn(&mut Scene),
@@ -51,6 +54,7 @@ struct Incident {
 const ERROR: Incident = Incident {
     name: "",
     configure: |b| b,
+    is_transactional: false,
     fault: |_| Ok(()),
     stage: Scene::start,
     clear: |_| {},
@@ -79,6 +83,17 @@ const DEFERRED: Incident = Incident {
     fault: |n| fail_if(n == 1).or_retry_after(HOUR),
     ..BLOCKED
 };
+const BLOCKED_REPLAY: Incident = Incident {
+    name: "blocked replay",
+    fault: |n| fail_if(n == 1).or_dead_letter(),
+    stage: |s| {
+        s.finish_and_stop();
+        s.cli("dead-letters replay orders billing --all");
+        s.incident.fault = BLOCKED.fault;
+        s.start();
+    },
+    ..BLOCKED
+};
 
 const INCIDENTS: &[Incident] = &[
     BLOCKED,
@@ -86,6 +101,47 @@ const INCIDENTS: &[Incident] = &[
         name: "blocked pool",
         configure: |b| b.delivery(Delivery::WorkQueue).concurrency(2),
         ..BLOCKED
+    },
+    Incident {
+        name: "blocked transaction",
+        is_transactional: true,
+        ..BLOCKED
+    },
+    Incident {
+        name: "back pressure",
+        is_transactional: true,
+        stage: |s| {
+            s.cli("topics alter receipts --max-backlog 1");
+            s.redis("XADD re:s:{receipts}:0 * b x t T");
+            s.start();
+        },
+        clear: |s| s.cli("topics alter receipts --max-backlog 1000"),
+        first: "error: receipts[0]: full: the backlog is 100% full, so publishes are rejected",
+        words: &["effect: orders[0] / billing: full: "],
+        ..ERROR
+    },
+    BLOCKED_REPLAY,
+    Incident {
+        name: "blocked replay in a queue",
+        configure: |b| b.delivery(Delivery::WorkQueue),
+        ..BLOCKED_REPLAY
+    },
+    Incident {
+        name: "dependency is down",
+        configure: |b| b.retries(0),
+        fault: |_| Ok(fail_if(true)?),
+        clear: Scene::restart,
+        first: "error: orders[0] / billing: failing: slowed down",
+        words: &["the ledger is down", " dead-letters list orders billing"],
+        ..ERROR
+    },
+    Incident {
+        name: "handler timeout",
+        configure: |b| b.handler_timeout(Duration::from_secs(2)),
+        fault: |n| Ok(fail_if(n == 1).map_err(|_| Hang)?),
+        first: "error: orders[0] / billing: stalled: the call for message ",
+        words: &["handler_timeout", " tail orders --partition 0 --id "],
+        ..ERROR
     },
     DEFERRED,
     Incident {
@@ -259,6 +315,15 @@ const INCIDENTS: &[Incident] = &[
         ..WARNING
     },
     Incident {
+        name: "dead group of another client",
+        stage: |s| {
+            s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
+            s.start();
+        },
+        first: "error: orders[0] / python: unassigned: no instance is running",
+        ..ERROR
+    },
+    Incident {
         name: "pending entry of another client",
         stage: |s| {
             s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
@@ -344,6 +409,9 @@ impl Scene {
             scene.redis(&format!("ACL SETUSER {user} on >hunter2 ~* +@all"));
         }
         drop(fill_topic(&scene.server, "orders", 0));
+        if incident.is_transactional {
+            drop(fill_topic(&scene.server, "receipts", 0));
+        }
         scene.add(MESSAGES);
         scene
     }
@@ -377,21 +445,30 @@ impl Scene {
         let builder = Streams::open(settings).unwrap().consumer("orders");
         let (is_cleared, applied) = (Arc::clone(&self.is_cleared), Arc::clone(&self.applied));
         let fault = self.incident.fault;
-        let handler = move |m: &Message<'_>| {
+        let attempt = move |m: &Message<'_>| {
             let n = str::from_utf8(m.body())?.parse()?;
-            while !is_cleared.load(Relaxed) && !m.is_cancelled() {
+            while !is_cleared.load(Relaxed) {
                 match fault(n) {
                     Err(e) if e.downcast_ref::<Hang>().is_some() => thread::sleep(POLL_INTERVAL),
                     Err(e) => return Err(e),
                     Ok(()) => break,
                 }
             }
-            applied.lock().push(n);
-            Ok(())
+            Ok(n)
         };
         let builder = (self.incident.configure)(builder.name("billing"));
-        self.consumers
-            .push(builder.handler(handler).start().unwrap());
+        let builder = if self.incident.is_transactional {
+            builder.transactional_handler(
+                move |m: &Message<'_>, tx: &mut HandlerTransaction<'_>| {
+                    let push = outbox::Command::new("RPUSH").key("applied");
+                    tx.command(push.arg(u64::from(attempt(m)?)))?;
+                    Ok(tx.send("receipts", &Record::new("T", m.body()))?)
+                },
+            )
+        } else {
+            builder.handler(move |m: &Message<'_>| attempt(m).map(|n: u32| applied.lock().push(n)))
+        };
+        self.consumers.push(builder.start().unwrap());
     }
 
     /// Restarts with the default settings.
@@ -456,6 +533,7 @@ impl Scene {
         let admin = Streams::connect(self.server.url()).unwrap().admin();
         let letters = admin
             .dead_letters("orders", "billing")
+            .unreplayed()
             .page(None, 1000)
             .unwrap()
             .items;
@@ -464,6 +542,8 @@ impl Scene {
             .map(|letter| str::from_utf8(letter.body().unwrap()).unwrap());
         let mut all: Vec<u32> = bodies.map(|body| body.parse().unwrap()).collect();
         all.extend(self.applied.lock().iter().chain(self.incident.lost));
+        let effects = query(&self.server, "LRANGE applied 0 -1");
+        all.extend((effects.items().iter()).map(|n| n.text().parse::<u32>().unwrap()));
         all.sort_unstable();
         all
     }
@@ -508,10 +588,12 @@ fn check(incident: Incident) {
         "{text}"
     );
     assert_eq!(
-        text.contains(" delete "),
-        incident.name == "abandoned consumer",
+        text.contains(" consumers delete "),
+        ["abandoned consumer", "dead group of another client"].contains(&incident.name),
         "{text}"
     );
+    let blames_message = incident.first.contains(" blocked: ");
+    assert_eq!(text.contains(" skip "), blames_message, "{text}");
     let ui = Dashboard::start(&scene.server);
     scene.wait("the dashboard", || is_diagnosed(&ui.problems()));
     drop(ui);
@@ -539,7 +621,8 @@ fn check(incident: Incident) {
     // A restart applies a reset that is still pending.
     scene.start();
     scene.consumers.remove(0).drain(PATIENCE).unwrap();
-    assert_eq!(scene.accounted(), Vec::from_iter(1..=scene.total), "{text}");
+    let all: Vec<_> = (1..=scene.total).collect();
+    assert_eq!(scene.accounted(), all, "{text}");
 }
 
 #[test]
@@ -552,10 +635,33 @@ fn each_incident_is_diagnosed_and_its_suggestions_lose_and_repeat_nothing() {
     });
 }
 
+/// Starts a proxy that closes each connection on which the server has sent nothing for `idle`. Returns its URL.
+fn impatient_proxy(server: &PrivateServer, idle: Duration) -> String {
+    let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), server.port());
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let (client, server) = (
+                listener.accept()?.0,
+                TcpStream::connect(("127.0.0.1", port))?,
+            );
+            server.set_read_timeout(Some(idle))?;
+            let replies = (server.try_clone()?, client.try_clone()?);
+            for (mut from, mut to) in [replies, (client, server)] {
+                thread::spawn(move || {
+                    let _ = io::copy(&mut from, &mut to);
+                    to.shutdown(Shutdown::Both)
+                });
+            }
+        }
+    });
+    url
+}
+
 #[test]
 fn healthy_mixed_workload_shows_no_problem() {
     let seconds = env::var("STREAMLANE_HEALTHY_SECONDS").map_or(10, |n| n.parse().unwrap());
-    let server = server();
+    let server = PrivateServer::builder().tcp().start().unwrap();
     let streams = seed_topic(&server, "orders", 1, 0);
     let publisher = streams.publisher("orders").unwrap();
     let modes: [fn(ConsumerBuilder) -> ConsumerBuilder; 5] = [
@@ -576,12 +682,20 @@ fn healthy_mixed_workload_shows_no_problem() {
             .start()
             .unwrap()
     });
+    drop(seed_topic(&server, "quiet", 1, 1));
+    let proxied = Streams::connect(impatient_proxy(&server, Duration::from_secs(6))).unwrap();
+    let _idle = modes.map(|mode| {
+        mode(proxied.consumer("quiet"))
+            .handler(work)
+            .start()
+            .unwrap()
+    });
     query(
         &server,
         &format!("XGROUP CREATE {STREAM} python $ MKSTREAM"),
     );
     let read = format!("XREADGROUP GROUP python w NOACK STREAMS {STREAM} >");
-    let is_healthy = || streams.health().cause == Cause::Healthy;
+    let is_healthy = || [&streams, &proxied].map(|s| s.health().cause) == [Cause::Healthy; 2];
     assert!(eventually(TIMEOUT, || is_healthy()
         && run(&server, &["status"]).status == 0));
     let started = Instant::now();
@@ -595,7 +709,7 @@ fn healthy_mixed_workload_shows_no_problem() {
             text.starts_with("orders / ") && text.contains("server memory: "),
             "{text}"
         );
-        assert!(is_healthy(), "{}", streams.health());
+        assert!(is_healthy(), "{} {}", streams.health(), proxied.health());
         thread::sleep(POLL_INTERVAL);
     }
 }

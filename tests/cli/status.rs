@@ -241,7 +241,7 @@ fn status_distinguishes_unknown_from_stopped_consumer() {
     let known = |name: &str| {
         let text = run(&server, &["status", "names", name]).stdout(1);
         assert!(text.contains("unassigned"), "{text}");
-        !text.contains("consumers list names")
+        !text.contains("not found")
     };
     let consumer = streams.consumer("names").name("billing");
     let consumer = consumer.messages(|_| noop).start().unwrap();

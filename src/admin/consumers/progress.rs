@@ -73,7 +73,8 @@ pub struct ConsumerProgress {
     /// The instances that have stopped reporting their state, with the time of their last report. An instance
     /// without a heartbeat is listed only while the consumer has no live instance.
     pub silent: Vec<(Member, SystemTime)>,
-    /// The reports of a queue's retry lanes. See [`PartitionProgress::lanes`].
+    /// The reports of a queue's retry lanes. While one waits for a message, its report is in that message's
+    /// [partition](PartitionProgress::lanes).
     pub retry_lanes: Vec<LaneReport>,
     /// The number of messages awaiting retry, whether scheduled or due. Consumer groups only.
     pub retries: u64,
@@ -266,10 +267,7 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         let is_assigned = if !is_group || !leases.owners.is_empty() {
             owner.as_ref().is_some_and(|o| !o.is_gone(&members))
         } else {
-            // Other libraries have no heartbeats, and Redis 7.0 does not count an empty read as activity.
-            let is_active = last_seen.is_some_and(|at| at + MAX_MEMBER_IDLE > clock::wall());
-            let has_read_all = stored.position >= info.and_then(|info| info.newest);
-            !members.is_empty() || !state.is_registered && (is_active || has_read_all)
+            !members.is_empty() || !state.is_registered
         };
         let mut progress = progress_of(p, owner, stored, info.as_ref(), is_assigned);
         if let (None, Some(after), Some(info)) = (progress.lag, stored.position, info) {
@@ -282,9 +280,16 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         partitions.push(progress);
     }
     find_oldest(client, consumer, &mut partitions, &streams)?;
+    // Other libraries have no heartbeats, and Redis 7.0 does not count an empty read as activity.
+    let is_recent =
+        |at: Option<SystemTime>| at.is_some_and(|at| at + MAX_MEMBER_IDLE > clock::wall());
+    if is_group && members.is_empty() && !is_recent(last_seen) {
+        for p in partitions.iter_mut().filter(|p| p.position < p.tail) {
+            let is_new = is_recent(p.oldest.and_then(StreamId::checked_timestamp));
+            p.causes.extend((!is_new).then_some(Cause::Unassigned));
+        }
+    }
     let mut progress = ConsumerProgress {
-        silent: Vec::new(),
-        retry_lanes: Vec::new(),
         topic: topic.into(),
         consumer: consumer.into(),
         kind,
@@ -302,6 +307,7 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         overdue: first_due
             .map(|due| Duration::from_millis(now.saturating_sub(due)))
             .filter(|late| *late >= MIN_OVERDUE),
+        ..ConsumerProgress::default()
     };
     add_reports(client, &mut progress)?;
     Ok(progress)
@@ -479,13 +485,10 @@ fn progress_of(
         length: info.length(),
         added: info.added,
         lag: stored.position.and_then(|id| lag(&info, id, &stored)),
-        lag_above: None,
         pending: stored.pending,
-        oldest: None,
-        lanes: Vec::new(),
-        paused: None,
         causes: causes.into_iter().flatten().collect(),
         is_ahead,
+        ..PartitionProgress::default()
     }
 }
 

@@ -64,7 +64,8 @@ pub struct Skip {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SkipState {
-    /// The message is unprocessed. After [`Skip::apply`], it is dead-lettered when the consumer next reaches it.
+    /// The message is unprocessed. After [`Skip::apply`], it is dead-lettered when the consumer next reaches it,
+    /// unless a running call processes it.
     Waiting,
     /// The message is now a dead letter.
     DeadLettered,
@@ -105,10 +106,10 @@ impl Skip {
             let (keys, topic, consumer) = (client.keys, client.topic, operation.consumer());
             let key = keys.pauses(topic, consumer);
             let withdraw = commands::hdel(&key, &field).map(|()| SkipState::Passed);
-            let mut location = self.locate(client)?;
-            if location.is_none() {
+            if self.locate(client)?.is_none() {
                 return client.run(&withdraw);
             }
+            let last_letter = client.run(&commands::last_id(keys.dead_letters(topic, consumer)))?;
             let (write, timeout) = (commands::hset(&key, (&field, 1)), client.timeout());
             write_despite_oom(
                 client.connection,
@@ -121,24 +122,35 @@ impl Skip {
                 "skip requested (event=admin_change {operation} partition={partition} id={id})"
             );
             for _ in 0..ROUNDS {
-                let round = Deadline::after(ROUND);
-                while !round.remaining().is_zero() {
+                let (round, mut is_stored) = (Deadline::after(ROUND), true);
+                while is_stored && !round.remaining().is_zero() {
                     Interrupt::default().pause(POLL_INTERVAL);
-                    if !client.run(&self.request.is_stored(&key))? {
-                        return Ok(SkipState::DeadLettered);
+                    is_stored = client.run(&self.request.is_stored(&key))?;
+                }
+                match if is_stored {
+                    self.locate(client)?
+                } else {
+                    None
+                } {
+                    Some(Location::Stream) => {}
+                    Some(Location::Schedule(item)) => {
+                        let queue = keys.retry_queue(topic, consumer);
+                        client.run(&commands::zadd_lower(queue, 0, &item))?;
+                    }
+                    None => {
+                        // A running call can succeed before the request applies.
+                        let letters = operation.admin.dead_letters(topic, consumer);
+                        let from = last_letter.map(StreamId::next);
+                        let new = letters.partition(partition).page(from, usize::MAX)?.items;
+                        client.run(&withdraw)?;
+                        if new.iter().any(|letter| letter.first_id == id) {
+                            return Ok(SkipState::DeadLettered);
+                        }
+                        return Ok(SkipState::Passed);
                     }
                 }
-                // A lane deletes the request just after the dead letter, so a passed message gets one more round.
-                if location.is_none() {
-                    break;
-                }
-                location = self.locate(client)?;
-                if let Some(Location::Schedule(item)) = &location {
-                    let queue = keys.retry_queue(topic, consumer);
-                    client.run(&commands::zadd_lower(queue, 0, item))?;
-                }
             }
-            location.map_or_else(|| client.run(&withdraw), |_| Ok(SkipState::Waiting))
+            Ok(SkipState::Waiting)
         })
     }
 

@@ -31,11 +31,8 @@ pub(crate) fn set_server(settings: &Settings, files: &[(&str, &Option<PathBuf>)]
     let is_custom = settings.key_prefix != Settings::default().key_prefix;
     let prefix = is_custom.then(|| ("key-prefix", settings.key_prefix.clone()));
     let options = url.into_iter().chain(files).chain(prefix);
-    SERVER_OPTIONS.get_or_init(|| {
-        options
-            .map(|(name, value)| format!(" --{name}={}", quote(&value)))
-            .collect()
-    });
+    let options = options.map(|(name, value)| format!(" --{name}={}", quote(&value)));
+    SERVER_OPTIONS.get_or_init(|| options.collect::<Vec<_>>().concat());
 }
 
 /// Sets the URL. If it is from a suggestion, restores its password from the same URL in `known`, or from the environment.

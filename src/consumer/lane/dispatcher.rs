@@ -66,7 +66,7 @@ impl RetryState {
     fn note_wait(
         &mut self,
         control: &Control,
-        id: StreamId,
+        (partition, id): (u32, StreamId),
         failure: &Failure,
         delay: Duration,
     ) -> Duration {
@@ -75,7 +75,7 @@ impl RetryState {
         if waited.saturating_add(delay) >= MIN_WAIT && !control.is_worker() {
             let error = unwind::safe_to_string(failure);
             let reason = format!("message {id} waits for its next attempt: {error}");
-            let fault = Fault::new(Cause::Blocked, Some(id), reason);
+            let fault = Fault::new(Cause::Blocked, Some(id), reason).in_partition(partition);
             control.stats().note(fault, delay.saturating_add(MIN_WAIT));
             self.is_noted = true;
         }
@@ -358,7 +358,7 @@ impl Dispatcher {
                 self.on_retry_succeeded(control);
             }
             self.attempts.calls = 0;
-            advance(tracker, io, batch, control, start)?;
+            finish(tracker, io, batch, control, call.start..start)?;
         }
         Ok(())
     }
@@ -691,7 +691,7 @@ impl Dispatcher {
 
         let start = call.start + finished;
         if finished > 0 {
-            advance(tracker, io, batch, control, start)?;
+            finish(tracker, io, batch, control, call.start..start)?;
         }
         let (messages, retry_after) = match next {
             NextAction::DeadLetter(messages) => (messages, None),
@@ -749,18 +749,11 @@ impl Dispatcher {
                 log.report_dead_letter(control, batch.bytes(), &message, stored, attempt);
             }
         }
-        let is_skipped = failures.reason == DeadLetterReason::Operator;
         self.reset_attempts(control);
-        advance(tracker, io, batch, control, range.end)?;
-        if is_skipped {
-            // A remaining request would also apply to a replay of the dead letter.
-            let field = skip_request(tracker, batch, control, range.start).field();
-            let delete = commands::hdel(&control.env().keys.pauses, field);
-            retry(tracker, io, control, |_, io| {
-                delete.run(io.connection("skip")?, control.env().timeout)
-            })?;
+        match retry_after {
+            None => finish(tracker, io, batch, control, range),
+            Some(_) => advance(tracker, io, batch, control, range.end),
         }
-        Ok(())
     }
 
     /// Dead-letters the message at `index` if its skip request is still stored. Returns the number of skipped messages.
@@ -779,7 +772,6 @@ impl Dispatcher {
         let is_stored = retry(tracker, io, control, |_, io| {
             request.is_stored(key).run(io.connection("skip")?, timeout)
         })?;
-        control.resources().skips.remove(request);
         if is_stored {
             let failures = FailureSummary {
                 attempts: self.attempts.policy_retries,
@@ -792,6 +784,8 @@ impl Dispatcher {
             };
             let range = index..index + 1;
             self.reject(tracker, io, batch, control, range, (failures, None))?;
+        } else {
+            control.resources().skips.remove(request);
         }
         Ok(is_stored.into())
     }
@@ -835,23 +829,27 @@ impl Dispatcher {
     ) -> Step<Option<Duration>> {
         let (settings, attempts, after) =
             (control.settings(), &mut self.attempts, failure.type_name());
+        let at = (self.context.partition, id);
         match next {
             NextAction::Continue | NextAction::DeadLetter(_) | NextAction::ScheduleRetry(..) => {
                 control.stats().set_state(LaneState::Running, "");
                 self.reset_attempts(control);
                 Ok(None)
             }
-            NextAction::Defer(delay) => Ok(Some(attempts.note_wait(control, id, &failure, delay))),
+            NextAction::Defer(delay) => Ok(Some(attempts.note_wait(control, at, &failure, delay))),
             NextAction::RetryWithBackoff => {
                 attempts.policy_retries += 1;
                 let delay = retry_delay(control, attempts.policy_retries);
-                Ok(Some(attempts.note_wait(control, id, &failure, delay)))
+                Ok(Some(attempts.note_wait(control, at, &failure, delay)))
             }
             NextAction::Block => {
                 attempts.blocked_since.get_or_insert_with(clock::now);
                 let reason = format!("message {id}: {}", unwind::safe_to_string(&failure));
                 let cause = failure.blocking_error().map_or(Cause::Blocked, Cause::of);
-                control.stats().block(Fault::new(cause, Some(id), reason));
+                let fault = Fault::new(cause, Some(id), reason);
+                control
+                    .stats()
+                    .block(fault.in_partition(self.context.partition));
                 if attempts.skips_backoff {
                     return Ok(Some(RETRY_DELAY));
                 }
@@ -918,6 +916,27 @@ fn skip_request(
     }
 }
 
+/// Deletes the skip requests of finished messages. They would also apply to a replay, or after a reset.
+#[cold]
+fn delete_skips(
+    tracker: &mut impl Tracker,
+    io: &mut LaneIo,
+    batch: &FetchedBatch,
+    control: &Control,
+    range: Range<usize>,
+) -> Step {
+    for index in range {
+        let request = skip_request(tracker, batch, control, index);
+        if control.resources().skips.remove(request) {
+            let delete = commands::hdel(&control.env().keys.pauses, request.field());
+            retry(tracker, io, control, |_, io| {
+                delete.run(io.connection("skip")?, control.env().timeout)
+            })?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the index of the first of `records` that an operator has asked to skip.
 fn find_skipped(control: &Control, plan: CallPlan, records: &[IndexEntry]) -> Option<usize> {
     let partition = plan.partition.unwrap_or(control.partition());
@@ -972,6 +991,22 @@ fn advance(
     tracker.mark_processed(batch, end);
     if end < batch.records().len() {
         tracker.commit(io, control)?;
+    }
+    Ok(())
+}
+
+/// Like [`advance`], for messages that will not be retried.
+#[inline(always)]
+fn finish(
+    tracker: &mut impl Tracker,
+    io: &mut LaneIo,
+    batch: &FetchedBatch,
+    control: &Control,
+    range: Range<usize>,
+) -> Step {
+    advance(tracker, io, batch, control, range.end)?;
+    if control.resources().skips.has_any() {
+        delete_skips(tracker, io, batch, control, range)?;
     }
     Ok(())
 }

@@ -32,8 +32,9 @@ impl Skips {
         has_new
     }
 
-    pub(super) fn remove(&self, request: SkipRequest) {
-        self.requests.lock().remove(&request);
+    /// Returns `true` if the request was present.
+    pub(super) fn remove(&self, request: SkipRequest) -> bool {
+        self.requests.lock().remove(&request)
     }
 
     /// Returns the index of the first of `records` that is to be skipped.

@@ -108,7 +108,7 @@ fn sampled_fields_are_unknown_before_first_sample() {
     w.record_progress(0);
     let s = w.status(7 * S);
     assert_eq!((s.lag_entries, s.tail, s.stream_length), (None, None, None));
-    assert_eq!((s.sample_age, s.tail_unchanged), (None, None));
+    assert_eq!(s.sample_age, None);
     assert_eq!((s.stream_exists, s.behind_for), (None, None));
     assert!(!s.caught_up && !s.sample_is_fresh);
     assert_eq!(s.position_unchanged, seconds(7));
@@ -146,7 +146,6 @@ fn behind_timer_runs_while_position_is_stuck() {
     // Further entries do not restart the timer.
     w.sample(stream(5 * S, 119 * S, 3), 120 * S);
     assert_eq!(w.status(130 * S).behind_for, seconds(25));
-    assert_eq!(w.status(130 * S).tail_unchanged, seconds(10));
     assert_eq!(w.status(130 * S).lag_entries, Some(2));
     // Any position change restarts the timer.
     w.position = at(100 * S, 2);
@@ -177,7 +176,6 @@ fn stale_sample_is_ignored_without_resetting_timers() {
     assert_eq!(s.sample_age, Some(Duration::from_millis(60_001)));
     w.sample(stream(S, 2 * S, 2), 100 * S);
     assert_eq!(w.status(100 * S).behind_for, seconds(90));
-    assert_eq!(w.status(100 * S).tail_unchanged, seconds(90));
     // A longer interval keeps samples fresh for longer.
     w.tracker.fresh_ms = LagTracker::new(false, Duration::from_mins(10)).fresh_ms;
     assert!(w.status(100 * S + 40 * 60 * S).sample_is_fresh);
@@ -194,8 +192,6 @@ fn empty_or_missing_stream_has_no_lag() {
     let s = w.status(30 * S);
     assert_eq!((s.behind_for, s.lag_entries), (None, Some(0)));
     assert_eq!(s.tail, Some(StreamId::MIN));
-    // Emptying the stream does not count as a tail change.
-    assert_eq!(s.tail_unchanged, seconds(20));
     let reply = ServerSample::default();
     let position = Some((StreamId::MIN, None));
     w.tracker

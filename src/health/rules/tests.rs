@@ -174,7 +174,12 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
         let found = find_idle(partitions);
         found
             .iter()
-            .map(|s| (format!("{}/{}", s.topic, s.consumer), s.idle_for))
+            .map(|s| {
+                (
+                    format!("{}/{}", s.topic, s.consumer),
+                    s.position_unchanged.unwrap(),
+                )
+            })
             .collect::<Vec<_>>()
     };
     let of = |consumer: &str, p: PartitionStatus| PartitionStatus {
@@ -306,6 +311,35 @@ fn outage_and_idleness_do_not_fail_liveness() {
         live(&[stopped_on_request()], &consumers(1, 0)),
         (true, false)
     );
+}
+
+#[test]
+fn only_exited_or_stalled_lanes_fail_liveness() {
+    let (limit, second) = (Duration::from_mins(5), Duration::from_secs(1));
+    for state in [
+        Starting,
+        Running,
+        Blocked,
+        Disconnected,
+        Refused,
+        Ahead,
+        LeaseExpired,
+        Paused,
+        Stopped,
+    ] {
+        for (has_exited, call, limit, is_live) in [
+            (false, None, limit, true),
+            (true, None, limit, state == Stopped),
+            (false, Some(limit), limit, true),
+            (false, Some(limit + second), limit, false),
+            (false, Some(limit * 9), Duration::ZERO, true),
+        ] {
+            let mut p = in_state(state, 0);
+            (p.handler_elapsed, p.thresholds.degraded_stalled) = (call, limit);
+            let failure = liveness_failure(&p, has_exited);
+            assert_eq!(failure.is_none(), is_live, "{state:?} {call:?} {failure:?}");
+        }
+    }
 }
 
 /// Compares the names, order and default thresholds.

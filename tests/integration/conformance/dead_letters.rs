@@ -212,6 +212,45 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
     assert_eq!((case.dead_letters().len(), case.restart().len()), (3, 0));
 }
 
+/// A remaining request would dead-letter the message again after a replay or a reset.
+pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
+    for (body, caller_waits) in [("ok", false), ("no", false), ("ok", true)] {
+        let case = Case::for_replays(mode, 2);
+        let (id, key) = (
+            case.publish(1, &[body])[0],
+            format!("re:pa:{{{}}}:c", case.topic),
+        );
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let released = parking_lot::Mutex::new(released);
+        let handler = move |m: &Message<'_>| {
+            let _ = released.lock().recv();
+            (m.body() == b"ok")
+                .then_some(())
+                .ok_or(LedgerDown)
+                .or_dead_letter()
+        };
+        let instance = case.start_as("a", |b| b, handler).unwrap();
+        wait_until("the call", || !case.attempts(body).is_empty());
+        let skip = case.streams.admin().skip(&case.topic, "c", 1, id);
+        let caller = caller_waits.then(|| std::thread::spawn(move || skip.apply().unwrap()));
+        if !caller_waits {
+            case.redis(&format!("HSET {key} skip:1:{id} 1"));
+        }
+        let is_stored = || case.redis(&format!("HEXISTS {key} skip:1:{id}")).int() == Some(1);
+        wait_until("the request", is_stored);
+        // The instance reads a pause together with the request.
+        case.redis(&format!("HSET {key} 0 1"));
+        instance.wait_for_cause(Cause::Paused);
+        drop(release);
+        wait_until("the request to be deleted", || !is_stored());
+        assert_ne!(
+            caller.map(|c| c.join().unwrap()),
+            Some(SkipState::DeadLettered)
+        );
+        assert_eq!(case.dead_letters().len(), usize::from(body == "no"));
+    }
+}
+
 pub fn dead_letters_degrade_health_and_their_log_is_throttled(mode: Mode) {
     let mut case = Case::new(mode, 1);
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);

@@ -259,6 +259,13 @@ in_modes!(
     transactional,
     packed_batch
 );
+in_modes!(
+    skip_request_ends_with_the_call_that_it_came_too_late_for,
+    dead_letters::skip_request_ends_with_the_call_that_it_came_too_late_for,
+    ordered,
+    keyed,
+    pool
+);
 
 /// The promises that need no stored progress, dead letters or owners also hold for a live reader.
 mod live {

@@ -18,7 +18,8 @@ use crate::{
 /// if the consumer has already passed the message.
 ///
 /// Waits about 5 seconds for the consumer. If it is stopped, paused or in a
-/// handler call, it dead-letters the message when it next reaches it.
+/// handler call, it dead-letters the message when it next reaches it. A running
+/// call is not interrupted, and ends the request if it succeeds.
 ///
 /// JSON output: one object with "state" (dead-lettered, passed or waiting) and
 /// "applied".

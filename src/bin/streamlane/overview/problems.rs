@@ -7,7 +7,10 @@ use std::{
 };
 
 use streamlane::{
-    admin::consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+    admin::{
+        consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+        topics::ServerMemory,
+    },
     config::WhenFull,
     health::Cause,
     metrics::Backlog,
@@ -174,7 +177,10 @@ pub(super) fn find(overview: &Overview) -> Vec<Problem> {
 }
 
 fn memory_problem(overview: &Overview) -> Option<Problem> {
-    let percent = overview.server_memory()?.percent();
+    // The partitions of a spread topic are on further servers.
+    let backlogs = overview.topics.iter().flat_map(|topic| &topic.backlogs);
+    let first = overview.server_memory().and_then(ServerMemory::percent);
+    let percent = backlogs.map(|b| b.memory_percent).fold(first, Option::max);
     let used = percent.filter(|used| *used >= Backlog::HIGH_MEMORY_PERCENT)?;
     let full = Backlog::FULL_MEMORY_PERCENT;
     let summary = format!(
