@@ -15,7 +15,7 @@ use crate::{
 
 const MAX_LOGGED_IDS: usize = 10;
 
-const FAILOVER_REMEDY: &str = "republish them, and set wait_for_replicas or wait_for_fsync";
+const FAILOVER_REMEDY: &str = "republish them, and set wait_for_replicas or appendfsync always";
 
 /// Stored messages that were found to be missing.
 #[derive(Clone, Copy)]

@@ -28,6 +28,7 @@ pub(crate) struct FailureLog {
     dead_letter: LogThrottle,
     eviction: LogThrottle,
     slowed: LogThrottle,
+    recovery: LogThrottle,
 }
 
 impl FailureLog {
@@ -52,10 +53,7 @@ impl FailureLog {
             NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
             NextAction::ScheduleRetry(..) => ("retrying later", "event=message_retrying"),
             NextAction::DeadLetter(_) => ("dead-lettering", ""),
-            NextAction::Block => (
-                "blocking the partition until a retry succeeds",
-                "event=partition_blocked",
-            ),
+            NextAction::Block => ("blocked until a retry succeeds", "event=partition_blocked"),
             NextAction::StopPartition => (
                 "stopping the partition without advancing the position",
                 "event=handler_stops_partition",
@@ -140,13 +138,13 @@ impl FailureLog {
         );
     }
 
+    /// Allows the next failure to be logged at once. This is throttled too, because a flaky dependency recovers often.
     pub(super) fn report_unblocked(&mut self, control: &Control, attempts: u32, since: Instant) {
-        self.failure.reset();
-        log::info!(
-            "partition recovered after {attempts} attempts and {:.1} s \
-                 ({control})",
-            since.elapsed().as_secs_f64()
-        );
+        if self.recovery.permit().is_some() {
+            self.failure.reset();
+            let time = since.elapsed().as_secs_f64();
+            log::info!("partition recovered after {attempts} attempts and {time:.1} s ({control})");
+        }
     }
 
     /// Logs how many skips and dead letters the throttles have suppressed since their last record.

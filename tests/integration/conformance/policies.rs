@@ -367,11 +367,15 @@ pub fn blocked_partition_is_reported_and_retried_with_backoff(mode: Mode) {
     case.processed.wait_for(2);
     assert_eq!(case.attempts("fail 2"), [1, 2, 3]);
     case.assert_retry_delays("fail 2", &[SECOND, 2 * SECOND]);
+    // A flaky dependency blocks and recovers repeatedly, which must not bypass the log throttle.
+    case.publish(0, &["fail 1"]);
+    case.processed.wait_for(3);
     instance.wait_for_all(LaneState::Running);
     instance.wait_for_cause(Cause::Healthy);
     instance.finish();
-    assert_eq!(instance.total(|p| p.failures), 2);
-    case.only_line(&["INFO", "recovered after 3 attempts"]);
+    assert_eq!(instance.total(|p| p.failures), 3);
+    let recovery = case.only_line(&["INFO", "recovered after"]);
+    assert_contains(&recovery, &["3 attempts"]);
 }
 
 /// A crash during the block would otherwise repeat them.
