@@ -159,7 +159,7 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
     } else if is_recent(p.since_gap) {
         let time = seconds(p.since_gap);
         let text = format!(
-            "found a gap {time} ago; {lost} messages are known to be lost since start, in {gaps} gaps"
+            "found a gap {time} ago; {gaps} gaps since start lost {lost} messages, plus any that cannot be counted"
         );
         degrade(Cause::Lost, text);
     }

@@ -269,7 +269,7 @@ fn description_includes_partition_duration_and_reason() {
         description(&all),
         "orders[3]/billing has been blocked for 1.0 s: why (and 1 more); orders[3]/billing: an unknown number \
          of messages waiting, the oldest for up to 121.0 s; degraded_lag is 2m; orders[3]/billing: found a \
-         gap 1.0 s ago; 85 messages are known to be lost since start, in 2 gaps"
+         gap 1.0 s ago; 2 gaps since start lost 85 messages, plus any that cannot be counted"
     );
     let causes: Vec<_> = evaluate(&all, &one)
         .reasons
