@@ -14,7 +14,7 @@ use streamlane::{
 };
 
 use super::{
-    SHORT, SOON, pending_count, queue::xinfo_field, run_command, stored_position, stream_key,
+    HOUR, SHORT, SOON, pending_count, queue::xinfo_field, run_command, stored_position, stream_key,
 };
 
 /// Declares the module `$name`, with one test for each listed [`Mode`] that passes the mode to `$test`, or else
@@ -67,6 +67,8 @@ pub struct Mode {
     pub is_live: bool,
     /// Whether the topic is packed, and each call of `Case::publish` stores one entry.
     pub is_packed: bool,
+    /// Whether a `handler_timeout` is set, which no call reaches.
+    pub has_timeout: bool,
 }
 
 pub const WORKERS: u32 = 4;
@@ -89,6 +91,7 @@ impl Mode {
             is_double: has(&["double"]),
             is_live: has(&["live"]),
             is_packed: has(&["packed"]),
+            has_timeout: has(&["timed"]),
         }
     }
 
@@ -115,7 +118,10 @@ impl Mode {
     /// Selects this mode for consumer `c`, with short intervals.
     pub fn configure(self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let builder = builder.name("c").delivery(self.delivery);
-        let builder = builder.block_timeout(SHORT).commit_interval(SOON);
+        let mut builder = builder.block_timeout(SHORT).commit_interval(SOON);
+        if self.has_timeout {
+            builder = builder.handler_timeout(HOUR);
+        }
         if self.has_pool {
             return builder.concurrency(WORKERS);
         }

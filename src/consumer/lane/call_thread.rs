@@ -105,7 +105,9 @@ fn call(
             break (Err("the call has exceeded handler_timeout".into()), done);
         }
     };
-    done.into_iter().for_each(|n| batch.done(n));
+    if let Some(n) = done {
+        batch.done(n);
+    }
     result
 }
 

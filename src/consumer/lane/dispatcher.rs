@@ -443,7 +443,8 @@ impl Dispatcher {
         start: usize,
     ) -> Step<bool> {
         let (run, is_worker) = (&control.spec().failure_run, control.is_worker());
-        if run.is_empty() || tracker.plan_call(control.settings(), start).retries > 0 {
+        let plan = tracker.plan_call(control.settings(), start);
+        if run.is_empty() || !self.counts_in_run(control, plan) {
             return Ok(false);
         }
         // The pool has already delayed a worker's first message.
@@ -456,6 +457,12 @@ impl Dispatcher {
             control.leave_if_paused()?;
         }
         Ok(run.has_failed_batch())
+    }
+
+    /// Returns `false` for a retry or a replay, which neither counts nor waits in a run of failures.
+    fn counts_in_run(&self, control: &Control, plan: CallPlan) -> bool {
+        let is_queue_replay = control.spec().id == LaneId::Retry && plan.attempt_offset == 0;
+        plan.retries == 0 && self.context.replay_id.is_none() && !is_queue_replay
     }
 
     /// Applies the rule for [crashes] before the call for the message at `start`.
@@ -674,18 +681,19 @@ impl Dispatcher {
             .report_failure(control, &failure, failed, next, attempt);
 
         let is_permanent = is_poison || is_invalid || action == Some(Action::DeadLetter);
-        let may_be_outage = control.env().detects_outages && !is_permanent && plan.retries == 0;
+        let may_be_outage =
+            control.env().detects_outages && !is_permanent && !failure.is_invalid_message();
         let (is_first, is_batch) = (policy_retries == 0, failed.1.len() > 1);
-        if may_be_outage && !failure.is_invalid_message() && run.record(next, is_first, is_batch) {
+        if may_be_outage
+            && self.counts_in_run(control, plan)
+            && run.record(next, is_first, is_batch)
+        {
             self.log.lock().report_slowed(control);
         }
         if finished > done && control.env().is_live() {
             let id = failed.1[0].id;
-            let fault = Fault::new(
-                Cause::Lost,
-                Some(id),
-                format!("skipped failed message {id}"),
-            );
+            let reason = format!("skipped failed message {id}");
+            let fault = Fault::new(Cause::Lost, Some(id), reason);
             stats.note(fault, Duration::from_mins(10));
         }
 
@@ -1078,16 +1086,11 @@ fn on_cancelled(
 /// trigger the error policy.
 #[cold]
 fn discard_result(batch: &FetchedBatch, control: &Control, result: HandlerResult, call: CallRange) {
-    let Err(failure) = result else {
-        control
-            .stats()
-            .add(LaneCounter::Handled, call.delivered as u64);
-        return;
-    };
+    let done = call.done.unwrap_or(0);
+    let handled = if result.is_ok() { call.delivered } else { done };
+    control.stats().add(LaneCounter::Handled, handled as u64);
+    let Err(failure) = result else { return };
     count_failure(control, ErrorAction::Ignored, &failure);
-    control
-        .stats()
-        .add(LaneCounter::Handled, call.done.unwrap_or(0) as u64);
     let ids = Ids(call.records(batch));
     let cause = unwind::safe_to_string(&failure);
     log::warn!(

@@ -1,6 +1,7 @@
 //! Slows a lane down while one message after another fails, because the cause is then probably an outage.
 //!
-//! Only the first attempt of a message counts and waits. Its retries have their own backoff.
+//! Only the first attempt of a message counts and waits. Its retries have their own backoff. Replays are exempt,
+//! because a failure only returns them to the dead letters, and their waits would hold up all other messages.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
@@ -57,7 +58,7 @@ impl FailureRun {
         match next {
             NextAction::RetryWithBackoff => {} // The retry must have the same messages.
             NextAction::DeadLetter(_) | NextAction::ScheduleRetry(_, None) => {
-                state.has_failed_batch |= is_batch
+                state.has_failed_batch |= is_batch;
             }
             _ => return false,
         }

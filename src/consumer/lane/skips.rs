@@ -40,11 +40,7 @@ impl Skips {
     /// Returns the index of the first of `records` that is to be skipped.
     pub(crate) fn find(&self, partition: u32, records: &[IndexEntry]) -> Option<usize> {
         let requests = self.requests.lock();
-        (records.iter()).position(|r| {
-            requests.contains(&SkipRequest {
-                partition,
-                id: r.id,
-            })
-        })
+        let is_requested = |id| requests.contains(&SkipRequest { partition, id });
+        records.iter().position(|r| is_requested(r.id))
     }
 }

@@ -303,7 +303,7 @@ impl Task for KeyedTask {
         self.taken = None;
         shared.has_expired |= has_expired;
         if self.is_processed {
-            shared.window.finish(sequence);
+            (shared.window).finish(sequence, control.spec().failure_run.is_slowed());
             shared.set_blocked(sequence, None);
         } else if let Some(delay) = retry_delay {
             shared.window.put_back(sequence, retry, clock::after(delay));

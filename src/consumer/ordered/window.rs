@@ -13,7 +13,7 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{gap_check::ReadPosition, processed::ProcessedRanges};
-use crate::{consumer::lane::RetryState, message::IndexEntry, wire::StreamId};
+use crate::{consumer::lane::RetryState, message::IndexEntry, runtime::clock, wire::StreamId};
 
 #[derive(Default)]
 pub(super) struct Window {
@@ -185,14 +185,16 @@ impl Window {
         });
     }
 
-    /// Marks a message as processed, which releases its key.
-    pub(super) fn finish(&mut self, sequence: u64) {
+    /// Marks a message as processed, which releases its key. If the key `is_failing`, its next message takes turns
+    /// with newer ones, like a retry.
+    pub(super) fn finish(&mut self, sequence: u64, is_failing: bool) {
         let Some(slot) = self.slot(sequence) else {
             return;
         };
         (slot.is_taken, slot.is_processed) = (false, true);
         let len = slot.len;
         match (slot.next, slot.key) {
+            (Some(next), _) if is_failing => self.delayed.push(Reverse((clock::now(), next))),
             (Some(next), _) => self.ready.push(Reverse(next)),
             (None, Some(key)) => _ = self.newest.remove(&key),
             (None, None) => {}

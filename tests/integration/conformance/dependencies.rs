@@ -32,19 +32,39 @@ fn publish_with_own_keys(case: &Case, count: usize) {
     }
 }
 
+/// Replays never slow a lane down, so the retry modes first defer each message.
+fn fail_unless_replayed(mode: Mode, m: &Message<'_>) -> HandlerResult {
+    if mode.is_retry && m.attempt() == 1 {
+        return Err(LedgerDown).or_retry_after(SOON);
+    }
+    Err(LedgerDown)?
+}
+
+/// Waits until both health and the stored lane reports, which `streamlane status` shows, have this reason.
 #[track_caller]
-fn wait_for_reason(instance: &Instance, cause: Cause, text: &str) {
+fn wait_for_reason(case: &Case, instance: &Instance, cause: Cause, text: &str) {
     wait_until(&format!("{cause} with {text:?}"), || {
         let reasons = instance.streams.health().reasons;
         (reasons.iter()).any(|r| r.cause == cause && r.message.contains(text))
+    });
+    wait_until("the lane report", || {
+        let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
+        let mut lanes = progress.partitions[0]
+            .lanes
+            .iter()
+            .chain(&progress.retry_lanes);
+        lanes.any(|lane| lane.cause == cause && lane.reason.contains(text))
     });
 }
 
 pub fn run_of_failures_slows_the_consumer_down(mode: Mode) {
     let case = Case::new(mode, 1);
     publish_with_own_keys(&case, 40);
-    let instance = case.start(|b| slowest(b).retries(0));
-    wait_for_reason(&instance, Cause::Failing, "in a row");
+    let handler = move |m: &Message<'_>| fail_unless_replayed(mode, m);
+    let instance = case
+        .start_as("a", |b| slowest(b).retries(0), handler)
+        .unwrap();
+    wait_for_reason(&case, &instance, Cause::Failing, "in a row");
     thread::sleep(SHORT);
     assert!(instance.streams.health().is_live());
     assert_prompt("the stop", || instance.stop());
@@ -68,6 +88,15 @@ pub fn first_success_ends_the_slowdown(mode: Mode) {
     assert_eq!(case.dead_letters().len(), 12);
 }
 
+in_modes!(successful_retry_ends_the_slowdown: work_queue, pool, leased_queue);
+
+fn successful_retry_ends_the_slowdown(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["fail 1"; 40]);
+    let configure = |b| slowest(b).retry_backoff(SHORT);
+    case.expect(configure, &[Processed; 40]);
+}
+
 pub fn isolated_failures_retries_and_invalid_messages_cost_no_wait(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["fail", "a"].repeat(12));
@@ -83,6 +112,42 @@ pub fn isolated_failures_retries_and_invalid_messages_cost_no_wait(mode: Mode) {
         36
     );
     assert_eq!(case.logged(&["event=partition_slowed"]), [""; 0]);
+}
+
+pub fn replays_that_fail_again_cost_no_wait(mode: Mode) {
+    let case = Case::for_replays(mode, 1);
+    publish_with_own_keys(&case, 20);
+    case.consume(|b| b.retries(0).slow_down(Duration::ZERO), case.handler());
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    assert_eq!(admin.replay_all(100).unwrap().replayed, 20);
+    let instance = case.start(|b| slowest(b).retries(0));
+    case.calls.wait_for(40);
+    instance.finish();
+    assert_eq!(case.logged(&["event=partition_slowed"]), [""; 0]);
+}
+
+/// At 10 s for each message, the failing key takes minutes.
+#[test]
+fn other_keys_pass_a_key_that_keeps_failing() {
+    let case = Case::new(Mode::named("keyed"), 1);
+    case.publish(0, &["fail"; 50]);
+    let _instance = case.start(|b| b.slow_down(SOON));
+    case.calls.wait_for(10);
+    case.send(&Record::new("T", "a").key("other").partition(0));
+    case.processed.wait_for(1);
+}
+
+in_modes!(slowed_instance_leaves_jobs_to_others: work_queue, batch_queue);
+
+/// The reads from before the slowdown end within the first 19 jobs.
+fn slowed_instance_leaves_jobs_to_others(mode: Mode) {
+    let case = Case::new(mode, 1);
+    publish_with_own_keys(&case, 60);
+    let configure = |b: ConsumerBuilder| b.retries(0).batch_size(10);
+    let _instance = case.start(|b| configure(b).slow_down(Duration::from_micros(50)));
+    case.calls.wait_for(22);
+    let pending = pending_count(&case.server, &stream_key(&case.topic, 0));
+    assert!(pending <= 1, "{pending}");
 }
 
 pub fn skip_and_redis_events_defaults_never_slow_down(mode: Mode) {
@@ -109,8 +174,11 @@ pub fn failed_batch_is_followed_by_single_messages(mode: Mode) {
         let b = if mode.has_pool { b.concurrency(1) } else { b };
         let b = b.retries(0).batch_size(4).slow_down(Duration::ZERO);
         b.batch_handler(move |batch| {
-            record.push(batch.len());
-            Err(LedgerDown)?
+            let failure = fail_unless_replayed(mode, &batch.get(0).unwrap()).unwrap_err();
+            if failure.action().is_none() {
+                record.push(batch.len());
+            }
+            Err(failure)
         })
     });
     let batches = sizes.all().into_iter().filter(|size| *size > 1).count();
@@ -179,7 +247,7 @@ pub fn hung_call_is_reported_and_only_a_pool_ignores_its_result(mode: Mode) {
         b.retries(0).handler_timeout(SECOND)
     };
     let instance = case.start_as("a", configure, handler).unwrap();
-    wait_for_reason(&instance, Cause::Stalled, &id);
+    wait_for_reason(&case, &instance, Cause::Stalled, &id);
     wait_until("the log", || {
         !case.logged(&["event=handler_timed_out", &id]).is_empty()
     });

@@ -128,12 +128,21 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
         process::exit(0);
     }
     let case = Case::new(mode, 1);
-    case.publish(0, &numbers(0..20));
-    case.publish(0, &["hang"]);
+    // Workers also process the messages after the hung one.
+    let before = if mode.has_pool { 10 } else { 20 };
+    case.publish(0, &numbers(0..before));
+    case.send(&Record::new("T", "hang").key("other").partition(0));
+    case.publish(0, &numbers(before..20));
     let job = format!("{} {}", case.server.url(), case.topic);
     let mut child = Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
     assert!(child.0.wait().unwrap().success());
-    let calls = case.restart();
+    let calls = if mode.is_keyed() {
+        // Only an instance with `concurrency` skips the processed ranges.
+        case.consume(|b| b, |_| Ok(()));
+        case.calls.all()
+    } else {
+        case.restart()
+    };
     let repeated = bodies(&calls);
     // A transaction or a batch is unfinished as a whole.
     if mode.is_transactional || mode.is_polled || mode.has_batch_handler && mode.is_queue() {

@@ -181,6 +181,7 @@ promises! {
     dependencies::run_of_failures_slows_the_consumer_down except NEEDS_SERVER;
     dependencies::first_success_ends_the_slowdown except NEEDS_SERVER;
     dependencies::isolated_failures_retries_and_invalid_messages_cost_no_wait;
+    dependencies::replays_that_fail_again_cost_no_wait except NEEDS_SERVER;
     dependencies::skip_and_redis_events_defaults_never_slow_down;
     dependencies::failed_batch_is_followed_by_single_messages except NO_HANDLER, BATCHES_OF_ONE;
     dependencies::setup_fault_blocks_and_uses_no_attempt;
@@ -306,6 +307,25 @@ mod live {
         outages::closed_connections_repeat_no_message;
         outages::backlog_is_handled_on_a_full_server;
         outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit;
+    }
+}
+
+/// The rows that depend on the call, for a pool that runs each call on another thread because of `handler_timeout`.
+mod call_threads {
+    use super::{delivery, in_modes, lifecycle, policies};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident;)+) => {$(
+            in_modes!($row, $module::$row, pool_timed);
+        )+};
+    }
+
+    rows! {
+        delivery::external_payload_reaches_every_attempt_and_the_dead_letter;
+        policies::panic_affects_only_its_message;
+        policies::batch_without_progress_marks_fails_as_a_whole;
+        lifecycle::error_of_a_cancelled_call_is_not_a_failure;
+        lifecycle::handler_can_stop_its_own_consumer;
     }
 }
 

@@ -340,15 +340,27 @@ fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
 }
 
 #[test]
-fn transaction_above_the_servers_limit_blocks_only_from_its_message() {
+fn output_above_the_servers_limit_blocks_only_from_its_message() {
+    assert_blocks_above_the_limit(|tx| tx.send("large", &Record::new("T", &vec![0; 2 << 20])));
+}
+
+#[test]
+fn state_above_the_servers_limit_blocks_only_from_its_message() {
+    let state = streamlane::outbox::KeyedState::new("large");
+    assert_blocks_above_the_limit(move |tx| tx.set(state, "k", &"x".repeat(1 << 20)));
+}
+
+fn assert_blocks_above_the_limit(
+    write: impl Fn(&mut HandlerTransaction<'_>) -> streamlane::Result<()> + Send + Sync + 'static,
+) {
     let server = server();
     let bank = Bank::open(&server.url());
     let set_limit = |limit| run_command(&server, &["CONFIG", "SET", "proto-max-bulk-len", limit]);
     set_limit("1mb");
     let ids = bank.order(&["a", "b", "large", "c"]);
-    let consumer = bank.start(|m, tx| {
+    let consumer = bank.start(move |m, tx| {
         if m.body() == b"large" {
-            tx.send("large", &Record::new("T", &vec![0; 2 << 20]))?;
+            write(tx)?;
         }
         book(m, tx)
     });

@@ -1,5 +1,6 @@
 //! The reclaimer task: resets the idle time of in-flight entries and claims the pending entries
-//! of dead members. During a stop, it also sends the acknowledgements of threads that are still in a call. It never reads messages or calls handlers.
+//! of dead members. During a stop, it also sends the acknowledgements of threads that are still in a call.
+//! It never reads messages or calls handlers.
 //!
 //! `orphans` claims entries, and `client` is its connection.
 
@@ -189,11 +190,8 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
 /// Acknowledges the processed entries of a lane and its workers, without waiting for their running calls.
 fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
     let (group, lane) = (Arc::clone(&client.group), in_flight.lane());
-    let ids: Vec<_> = group
-        .unacked(lane)
-        .iter()
-        .map(StreamId::to_string)
-        .collect();
+    let unacked = group.unacked(lane);
+    let ids: Vec<_> = unacked.iter().map(StreamId::to_string).collect();
     for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
         group.has_reclaimer_acked.store(true, SeqCst);
         let ids: Vec<_> = ids.iter().map(String::as_str).collect();
