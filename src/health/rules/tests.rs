@@ -373,7 +373,7 @@ fn documented_causes_match_code() {
         let cells: Vec<_> = line.split('|').map(str::trim).collect();
         assert_eq!(cells[3], default, "{key}");
     }
-    assert_eq!(thresholds, 6);
+    assert_eq!(thresholds, 7);
 }
 
 fn any_state() -> impl Strategy<Value = LaneState> {
