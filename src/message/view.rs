@@ -73,13 +73,13 @@ impl MessageContext {
     }
 
     fn is_overdue(&self) -> bool {
-        (self.timeout.as_ref()).is_some_and(|(_, stats)| stats.overdue_call().is_some())
+        (self.timeout.as_ref()).is_some_and(|(_, stats)| stats.call_timer.overdue_call().is_some())
     }
 
     #[inline]
     pub(crate) fn start_timeout(&self, id: StreamId) {
         if let Some((timeout, stats)) = &self.timeout {
-            stats.start_timeout(id, *timeout);
+            stats.call_timer.start(id, *timeout);
         }
     }
 
@@ -210,7 +210,9 @@ impl<'a> Batch<'a> {
         }
         self.done.set(n + 1);
         if let Some((_, stats)) = &self.context.timeout {
-            stats.set_call_progress(n, self.entries().get(n).map(|next| next.id));
+            stats
+                .call_timer
+                .set_progress(n, self.entries().get(n).map(|next| next.id));
         }
         if let Some(last) = n.checked_sub(1) {
             (self.on_done)(&self.entries[last]);

@@ -1,16 +1,11 @@
 //! Builds the commands that the tool suggests. Each selects the same server and keys as this process.
 
-use std::{env, path::PathBuf, sync::OnceLock};
+use std::{path::PathBuf, sync::OnceLock};
 
-use streamlane::{Settings, config::ConnectionString};
-
-use crate::{
-    args::quote,
-    exit::{CliError, Result},
-};
+use streamlane::Settings;
 
 /// Stands for a secret in a suggested command.
-const MASK: &str = "***";
+pub(crate) const MASK: &str = "***";
 
 /// A process uses only one server, and any error or page can suggest a command.
 static SERVER_OPTIONS: OnceLock<String> = OnceLock::new();
@@ -35,23 +30,15 @@ pub(crate) fn set_server(settings: &Settings, files: &[(&str, &Option<PathBuf>)]
     SERVER_OPTIONS.get_or_init(|| options.collect::<Vec<_>>().concat());
 }
 
-/// Sets the URL. If it is from a suggestion, restores its password from the same URL in `known`, or from the environment.
-pub(crate) fn with_url(
-    settings: Settings,
-    url: &str,
-    known: &[ConnectionString],
-) -> Result<Settings> {
-    if let Some(same) = known.iter().find(|known| known.to_string() == url) {
-        return Ok(settings.url(same.reveal()));
-    } else if !url.contains(MASK) || ConnectionString::from(url).to_string() != url {
-        return Ok(settings.url(url));
+/// Quotes a word for a POSIX shell.
+fn quote(word: &str) -> String {
+    if word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
+    {
+        return word.into();
     }
-    let password = env::var("STREAMLANE_PASSWORD").map_err(|_| {
-        CliError::usage("the URL has *** for its password; set STREAMLANE_PASSWORD, or STREAMLANE_URL to the full URL")
-    })?;
-    Ok(settings
-        .url(url.replace("//***@", "//:***@"))
-        .password(password))
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Builds a shell command from a subcommand with the placeholders `{T}` and `{C}`. Options must come last.

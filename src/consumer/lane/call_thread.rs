@@ -70,7 +70,7 @@ fn call(
     let (bytes, records) = (batch.arena.to_vec(), batch.entries().to_vec());
     // Its own stats keep an abandoned call cancelled, and separate from the worker's next call.
     let (mut context, stats) = (batch.context.clone(), Arc::<LaneStats>::default());
-    stats.start_timeout(records[0].id, timeout);
+    stats.call_timer.start(records[0].id, timeout);
     context.timeout = Some((timeout, Arc::clone(&stats)));
     let ((sender, returned), consumer) = (bounded(1), Arc::clone(env));
     let _ = thread.send(Box::new(move || {
@@ -101,7 +101,7 @@ fn call(
             let counters = Arc::clone(&env.counters);
             let release = move || _ = counters.abandoned_calls.fetch_sub(1, Relaxed);
             let _ = thread.send(Box::new(release));
-            let done = stats.overdue_call().and_then(|call| call.done);
+            let done = stats.call_timer.overdue_call().and_then(|call| call.done);
             break (Err("the call has exceeded handler_timeout".into()), done);
         }
     };

@@ -23,15 +23,13 @@ use super::{
     dispatcher::Dispatcher,
     failure_log::SharedFailureLog,
     io::LaneIo,
+    signals::CHECK_INTERVAL,
     spec::{LaneId, LaneSpec},
 };
 use crate::{
     net::{Interrupt, STOP},
     runtime::{clock, fork::Condvar},
 };
-
-/// How often a lane that waits for workers checks for a pause or an expired lease.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Processes the messages of one lane on one worker.
 pub(crate) trait Task {

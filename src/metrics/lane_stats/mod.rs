@@ -163,8 +163,7 @@ pub(crate) struct LaneStats {
     read_ordinal: AtomicU64,
     /// Start of the current handler call on the coarse clock; 0 if none is running.
     call_since_ms: AtomicU64,
-    timed_call: Mutex<Option<timed_call::TimedCall>>,
-    timeout_throttle: Mutex<LogThrottle>,
+    pub(crate) call_timer: timed_call::CallTimer,
     /// Time of the last gap on the coarse clock; 0 if none.
     last_gap_ms: AtomicU64,
     pub(super) gap_throttle: Mutex<LogThrottle>,
@@ -268,6 +267,13 @@ impl LaneStats {
 
     /// Reports a problem of a running lane for `duration`, and replaces the previous one.
     #[cold]
+    /// Reports a call that has exceeded `handler_timeout`, until a minute after it `has_returned`.
+    pub(crate) fn check_timeout(&self, has_returned: bool, lane: impl std::fmt::Display) {
+        if let Some(fault) = self.call_timer.check(has_returned, lane) {
+            self.note(fault, Duration::from_mins(1));
+        }
+    }
+
     pub(crate) fn note(&self, fault: Fault, duration: Duration) {
         let until_ms = clock::coarse_ms().saturating_add(clock::ceil_ms(duration));
         *self.note.lock() = Some((fault, until_ms));

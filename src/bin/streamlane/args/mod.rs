@@ -14,7 +14,7 @@ use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 use crate::{
     args::time::parse_duration,
     exit::{CliError, Result},
-    suggestion,
+    suggestion::{self, MASK},
 };
 
 /// Caps the connect timeout regardless of `--timeout`.
@@ -127,7 +127,7 @@ impl GlobalArgs {
             .chain(file.url.clone())
             .collect();
         let settings = match url {
-            Some(url) => suggestion::with_url(file, &url, &known)?,
+            Some(url) => with_url(file, &url, &known)?,
             None => file,
         };
         let settings = settings
@@ -165,15 +165,19 @@ impl GlobalArgs {
     }
 }
 
-/// Quotes a word for a POSIX shell.
-pub(crate) fn quote(word: &str) -> String {
-    if word
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
-    {
-        return word.into();
+/// Sets the URL. If it is from a suggestion, restores its password from the same URL in `known`, or from the environment.
+fn with_url(settings: Settings, url: &str, known: &[ConnectionString]) -> Result<Settings> {
+    if let Some(same) = known.iter().find(|known| known.to_string() == url) {
+        return Ok(settings.url(same.reveal()));
+    } else if !url.contains(MASK) || ConnectionString::from(url).to_string() != url {
+        return Ok(settings.url(url));
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    let password = env::var("STREAMLANE_PASSWORD").map_err(|_| {
+        CliError::usage("the URL has *** for its password; set STREAMLANE_PASSWORD, or STREAMLANE_URL to the full URL")
+    })?;
+    Ok(settings
+        .url(url.replace("//***@", "//:***@"))
+        .password(password))
 }
 
 /// Reads a TOML file. Errors never quote its lines, which may contain a password.
