@@ -360,14 +360,14 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
         export.path[0] != "testing"
             && declaration.is_some_and(|item| {
                 (item.keyword == "enum" || item.has_only_public_fields)
-                    && !["non_exhaustive", "choices!", "rules!"]
+                    && !["non_exhaustive", "choices!", "causes!"]
                         .iter()
                         .any(|a| item.has_attribute(a))
             })
     });
     assert_eq!(paths(exhaustive), EXHAUSTIVE);
     // The two macros add the attribute.
-    for name in ["choices", "rules"] {
+    for name in ["choices", "causes"] {
         let declares = |source: &String| source.contains(&format!("macro_rules! {name} "));
         let source = library
             .modules
@@ -376,7 +376,7 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
             .find(declares)
             .unwrap();
         assert!(
-            source.contains("#[non_exhaustive]\n        pub enum $name"),
+            source.contains("#[non_exhaustive]\n        pub enum "),
             "{name}"
         );
     }

@@ -74,11 +74,9 @@ fn commands_are_routed_to_each_topics_node() {
         let bodies: Vec<_> = tail.iter().map(|e| e["body"].as_str().unwrap()).collect();
         assert_eq!(bodies, ["good", "bad", "good"]);
         let (id, partition) = (tail[1]["id"].as_str().unwrap(), &tail[1]["partition"]);
-        let letters = run(
-            &cluster,
-            &format!("dead-letters list {topic} billing --json"),
-        );
-        let letter = letters.object(0)["id"].as_str().unwrap().to_owned();
+        let list = format!("dead-letters list {topic} billing --json");
+        let letter = run(&cluster, &list).object(0);
+        let letter = letter["id"].as_str().unwrap();
         for (line, status, expected) in [
             (format!("topics describe {topic}"), 0, "3 entries"),
             (format!("status {topic} billing"), 1, "unassigned"),
@@ -95,25 +93,17 @@ fn commands_are_routed_to_each_topics_node() {
                 0,
                 "no such account",
             ),
-            (
-                format!("dead-letters replay {topic} billing {letter} --to everyone --yes"),
-                0,
-                "",
-            ),
-            (
-                format!("reset {topic} billing --to start --repeat --yes"),
-                0,
-                "",
-            ),
-            (
-                format!("consumers delete {topic} billing --discard --repeat --yes"),
-                0,
-                "",
-            ),
-            (format!("trim {topic} --max-len 1 --yes --discard"), 0, ""),
         ] {
             let output = run(&cluster, &line).stdout(status);
             assert!(output.contains(expected), "{line}: {output}");
+        }
+        for change in [
+            format!("dead-letters replay {topic} billing {letter} --to everyone --yes"),
+            format!("reset {topic} billing --to start --repeat --yes"),
+            format!("consumers delete {topic} billing --discard --repeat --yes"),
+            format!("trim {topic} --max-len 1 --yes --discard"),
+        ] {
+            run(&cluster, &change).stdout(0);
         }
         assert_eq!(
             query(&key, &format!("EXISTS re:p:{key}:billing")).int(),

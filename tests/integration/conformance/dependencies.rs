@@ -28,7 +28,7 @@ fn slowest(builder: ConsumerBuilder) -> ConsumerBuilder {
 
 fn publish_with_own_keys(case: &Case, count: usize) {
     for n in 0..count {
-        case.send(&Record::new("T", "fail").key(&n.to_string()).partition(0));
+        case.send(&Record::new("T", "fail").key(n.to_string()).partition(0));
     }
 }
 

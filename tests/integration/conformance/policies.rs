@@ -201,7 +201,7 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
     let instance = case.start(|b| limited(b).retry_backoff(HOUR).retry_backoff_max(HOUR));
     let lane = instance.wait_for_state(LaneState::Blocked);
     assert_contains(&lane.reason, &["retries are waiting", "the limit is 3"]);
-    instance.wait_for_cause(Cause::Blocked);
+    instance.wait_for_cause(Cause::Failing);
     thread::sleep(3 * SHORT);
     let in_flight = if mode.has_pool { WORKERS + 1 } else { 0 };
     let calls = case.calls.len() as u32;

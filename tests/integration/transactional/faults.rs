@@ -341,7 +341,7 @@ fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
 
 #[test]
 fn output_above_the_servers_limit_blocks_only_from_its_message() {
-    assert_blocks_above_the_limit(|tx| tx.send("large", &Record::new("T", &vec![0; 2 << 20])));
+    assert_blocks_above_the_limit(|tx| tx.send("large", &Record::new("T", vec![0; 2 << 20])));
 }
 
 #[test]

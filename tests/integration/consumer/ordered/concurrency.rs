@@ -188,7 +188,7 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
     fn reset_to_position(case: &Case) {
         let to = ResetTo::Id(position(case).unwrap());
         let reset = case.streams.admin().reset(&case.topic, "c", to);
-        reset.force().apply().unwrap();
+        reset.force().repeat().apply().unwrap();
     }
     fn replace_stream(case: &Case, last: &str) {
         let key = stream_key(&case.topic, 0);
