@@ -108,9 +108,17 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
+    let (mut filters, mut skipped, mut words) = (Vec::new(), Vec::new(), args.iter());
+    while let Some(word) = words.next() {
+        if word == "--skip" {
+            skipped.extend(words.next());
+        } else if !word.starts_with('-') {
+            filters.push(word);
+        }
+    }
     let wanted = |name: &str| {
-        let mut words = args.iter().filter(|a| !a.starts_with('-')).peekable();
-        words.peek().is_none() || words.any(|w| name.contains(w.as_str()))
+        let matches = |words: &[&String]| words.iter().any(|word| name.contains(*word));
+        (filters.is_empty() || matches(&filters)) && !matches(&skipped)
     };
     let started = Instant::now();
     let fixture = Fixture::new();

@@ -318,12 +318,11 @@ fn pause(runbook: &mut Runbook) {
     assert!(eventually(TIMEOUT, || is_paused(
         runbook.run_unconfirmed(&server, 1, 0)
     )));
+    // The status shows a stored pause before the instance has read it.
+    assert!(eventually(TIMEOUT, || streams.health().cause == Cause::Paused));
     let id = add(&server, 0, "*", "x");
     let health = streams.health();
-    assert!(
-        health.cause == Cause::Paused && health.is_ready() && health.is_live(),
-        "{health}"
-    );
+    assert!(health.is_ready() && health.is_live(), "{health}");
     run(
         &server,
         &["resume", "orders", "billing", "--partition", "0"],

@@ -201,10 +201,15 @@ fn queue_calls_on_gap_if_its_stream_was_deleted_but_not_only_its_group(mode: Mod
     let instance = case.start(|b| b.on_gap(move |gap| record.push(gap.cause)));
     case.processed.wait_for(1);
     case.redis(&format!("XGROUP DESTROY {key} c"));
-    case.publish(0, &["b"]);
+    let last = case.publish(0, &["b"])[0];
     instance.finish();
     assert_eq!(gaps.all(), []);
-    case.restart(); // Stores a checkpoint.
+    let instance = case.start(|b| b);
+    let checkpoint = format!("HGET re:p:{{{}}}:c:meta 0:group", case.topic);
+    wait_until("a checkpoint at the last message", || {
+        case.redis(&checkpoint).text() == format!(" {last}")
+    });
+    instance.finish();
 
     case.redis(&format!("DEL {key}"));
     case.publish(0, &["c"]);

@@ -576,7 +576,7 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
     };
     // The lanes, the flusher or reclaimer, the renewer and the publisher.
     wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
-    // Only the first disconnect is logged. It must interrupt a read.
+    // An idle read is replaced silently. Of the other requests that are interrupted, only the first is logged.
     seen.wait_for(1);
     wait_until_running(&consumer);
     wait_until_lanes_block(&server, topic, total_lanes(delivery, 4));
@@ -591,9 +591,11 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
     assert_resumes(&publisher, 4, &seen, "after", Instant::now());
     wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
     assert_eq!(lane_threads(topic).0, total_lanes(delivery, 4));
-    let read = &format!("read on re:s:{{{topic}}}:0 at 127.0.0.1:");
+    let requests =
+        ["read", "check the stream"].map(|r| format!("{r} on re:s:{{{topic}}}:0 at 127.0.0.1:"));
     for line in warned(&format!("topic={topic} partition=0 ")) {
-        assert!(line.contains(read) && !line.contains("applied"), "{line}");
+        let names_request = requests.iter().any(|request| line.contains(request));
+        assert!(names_request && !line.contains("applied"), "{line}");
     }
     wait_until("no dead socket", || close_wait_sockets(server.port()) == 0);
     for p in 0..4 {
