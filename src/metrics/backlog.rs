@@ -87,9 +87,12 @@ impl fmt::Display for Backlog {
             let full = Self::FULL_MEMORY_PERCENT;
             write!(
                 f,
-                "the server uses {memory}% of maxmemory, and publishing fails from {full}%; {topic}[{partition}] has \
-                 a backlog"
+                "the server uses {memory}% of maxmemory, and publishing fails from {full}%; {topic}[{partition}] has "
             )?;
+            if *messages == 0 {
+                return f.write_str("no backlog, so free other data or raise maxmemory");
+            }
+            f.write_str("a backlog")?;
             "maxmemory"
         } else {
             write!(f, "the backlog of {topic}[{partition}] is {percent}% full")?;
@@ -105,5 +108,24 @@ impl fmt::Display for Backlog {
             )?,
         }
         write!(f, ", or raise {limit} (see `streamlane status`)")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_server_blames_a_consumer_only_if_it_has_a_backlog() {
+        for (messages, blames) in [(0, false), (1, true)] {
+            let backlog = Backlog {
+                messages,
+                slowest: vec!["billing".into()],
+                memory_percent: Some(90),
+                exceeds_reserve: true,
+                ..Backlog::default()
+            };
+            assert_eq!(backlog.to_string().contains("billing"), blames, "{backlog}");
+        }
     }
 }

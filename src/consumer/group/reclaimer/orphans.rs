@@ -291,12 +291,12 @@ impl OrphanClaimer {
             &min_live.to_string(),
         ];
         // Entries may have been claimed even if the reply is lost.
-        let reply: Option<(String, Vec<String>, Vec<String>)> = client
+        let reply: Option<Vec<Vec<Option<String>>>> = client
             .run_script(&CLAIM_IDLE, &[stream], &args)
             .inspect_err(|_| in_flight.signal_claimed())?;
-        let Some((next, claimed, gone)) = reply else {
-            return Ok(None);
-        };
+        // The parts are the cursor, the claimed IDs and the deleted IDs. Any can be missing, and an ID can be nil.
+        let mut parts = reply.into_iter().flatten();
+        let [next, claimed, gone] = [(); 3].map(|()| parts.next().unwrap_or_default());
         if !claimed.is_empty() {
             log::info!(
                 "claimed idle messages ({} partition={} count={} \
@@ -308,10 +308,13 @@ impl OrphanClaimer {
             );
             in_flight.signal_claimed();
         }
-        let parse = |id: &String| StreamId::parse(id.as_bytes());
+        let parse = |id: &Option<String>| StreamId::parse(id.as_ref()?.as_bytes());
         let gone: Vec<_> = gone.iter().filter_map(parse).collect();
         in_flight.report_loss(Loss::Pending(&gone));
-        let next = parse(&next).filter(|id| *id != StreamId::MIN);
+        let next = next
+            .first()
+            .and_then(parse)
+            .filter(|id| *id != StreamId::MIN);
         Ok(next.map(|id| (id, claimed.len())))
     }
 
