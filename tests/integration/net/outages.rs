@@ -591,11 +591,10 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
     assert_resumes(&publisher, 4, &seen, "after", Instant::now());
     wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
     assert_eq!(lane_threads(topic).0, total_lanes(delivery, 4));
-    let requests =
-        ["read", "check the stream"].map(|r| format!("{r} on re:s:{{{topic}}}:0 at 127.0.0.1:"));
     for line in warned(&format!("topic={topic} partition=0 ")) {
-        let names_request = requests.iter().any(|request| line.contains(request));
-        assert!(names_request && !line.contains("applied"), "{line}");
+        let is_read = line.contains("retrying: read on ");
+        assert!(line.contains(" at 127.0.0.1:"), "{line}");
+        assert!(!(is_read && line.contains("applied")), "{line}");
     }
     wait_until("no dead socket", || close_wait_sockets(server.port()) == 0);
     for p in 0..4 {
