@@ -55,8 +55,8 @@ def draw(servers, nats):
             print(f'<rect x="{x}" y="{y}" width="{length:.1f}" height="18" fill="{color}"/>')
             text(x + length + 6, y + 14, f"{table[client] / 1000:.2f}")
     if nats:
-        text(16, height - 14, f"NATS JetStream reads from {nats[0]} with memory storage, "
-             "in the same rounds as each column. Its push consumer has no batch size.")
+        text(16, height - 14, f"NATS JetStream reads from {nats[0]} in memory, in the same rounds. "
+             "Its push consumer has no batch size.")
     print("</svg>")
 
 
