@@ -500,6 +500,8 @@ impl Scene {
 
     /// Fills the server with the data of another application.
     fn fill_memory(&mut self, percent: u64) {
+        // Otherwise the status can also name an old message, which the full server trims once it is processed.
+        self.finish_and_stop();
         self.start();
         self.redis("SETRANGE other 30000000 x");
         let description = Streams::connect(self.server.url())
