@@ -29,7 +29,7 @@ use crate::{
         count_streams, infer_partition_count, read_positions,
     },
     wire::{
-        ExistingStreams, FieldMap, Keys, StreamId, slot_of,
+        ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
         topic::{TopicRecord, excess_partitions_error, field},
     },
 };
@@ -312,7 +312,12 @@ impl<'a> TopicClient<'a> {
         stream: &str,
         scanned: &BTreeSet<String>,
     ) -> Result<Vec<PartitionReader>> {
-        let (timeout, location) = (self.timeout(), (self.topic, partition, stream.as_bytes()));
+        let location = PartitionStream {
+            topic: self.topic,
+            partition,
+            key: stream.as_bytes(),
+        };
+        let timeout = self.timeout();
         readers(self.connection, self.keys, location, scanned, timeout)
     }
 
@@ -325,9 +330,20 @@ impl<'a> TopicClient<'a> {
         limits: &RetentionLimits,
         partitions: usize,
     ) -> Result<Backlog> {
-        let (by, location) = (self.deadline(), (self.topic, partition, stream.as_bytes()));
-        let count = partitions as u64;
-        measure(self.connection, location, readers, limits, count, by)
+        let location = PartitionStream {
+            topic: self.topic,
+            partition,
+            key: stream.as_bytes(),
+        };
+        let by = self.deadline();
+        measure(
+            self.connection,
+            location,
+            readers,
+            limits,
+            partitions as u64,
+            by,
+        )
     }
 
     /// Returns a consumer's position in each partition.

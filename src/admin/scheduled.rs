@@ -17,7 +17,7 @@ use crate::{
     error::Result,
     runtime::log,
     scripts::CANCEL_SCHEDULED,
-    wire::{FieldMap, StreamId, decimal, topic::parse_partition},
+    wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
 };
 
 const MAX_PAGE_LEN: usize = 1000;
@@ -258,7 +258,11 @@ impl Schedule {
         let partition = get("!partition").and_then(parse_partition);
         let partition = partition.unwrap_or(queue.first_partition.saturating_add(target));
         let key = (layout.streams.get(partition as usize)).unwrap_or(&layout.streams[0]);
-        let stream = (client.topic, partition, key.as_bytes());
+        let stream = PartitionStream {
+            topic: client.topic,
+            partition,
+            key: key.as_bytes(),
+        };
         let entry = (
             get("!first").and_then(StreamId::parse).unwrap_or_default(),
             fields,

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use super::{Admin, client::TopicClient, operation::Operation};
 use crate::{
-    commands::{self, StreamInfo, TrimStrategy, trim_oldest},
+    commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     error::{Error, ErrorKind, Result},
     metrics::TrimReason,
     retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
@@ -288,9 +288,10 @@ impl TrimTopic {
                 !is_cancelled && !deadline.remaining().is_zero()
             };
             let (stream, timeout) = (plan.stream.as_bytes(), deadline.remaining());
-
+            let exact = true;
+            let options = TrimOptions { exact, timeout };
             let (c, proceed) = (&mut *client.connection, &mut should_continue);
-            let mut trim = |strategy| commands::trim(c, stream, strategy, true, timeout, proceed);
+            let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
             let keep = match self.to {
                 TrimTo::Length(n) => n.max(plan.info.length() - plan.limit),
                 TrimTo::Age(_) => 0,

@@ -51,5 +51,5 @@ pub(crate) use self::{
     },
     stream_info::{StreamInfo, has_reached},
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},
-    xtrim::{TrimStrategy, trim, trim_oldest},
+    xtrim::{TrimOptions, TrimStrategy, trim, trim_oldest},
 };

@@ -26,6 +26,14 @@ pub(crate) enum TrimStrategy {
     MaxLen(u64),
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TrimOptions {
+    /// If `false`, up to one node of extra entries may remain.
+    pub(crate) exact: bool,
+    /// The timeout of each step.
+    pub(crate) timeout: Duration,
+}
+
 /// `operator` is `~` or `=`.
 fn xtrim(stream: &[u8], strategy: TrimStrategy, operator: &str) -> Request<u64> {
     match strategy {
@@ -37,8 +45,6 @@ fn xtrim(stream: &[u8], strategy: TrimStrategy, operator: &str) -> Request<u64> 
 /// Trims a stream and returns the number of deleted entries, or 0 if it does not exist. Pending
 /// lists are not changed.
 ///
-/// Unless `exact` is set, up to one node of extra entries may remain. `timeout` applies to each step.
-///
 /// Between steps, the callback receives the running total and returns whether to continue. A step
 /// deletes about 1000 entries at most, unless nodes are larger. After an error, some entries may
 /// have been deleted.
@@ -46,8 +52,7 @@ pub(crate) fn trim(
     connection: &mut Connection,
     stream: &[u8],
     strategy: TrimStrategy,
-    exact: bool,
-    timeout: Duration,
+    TrimOptions { exact, timeout }: TrimOptions,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {
     if strategy == TrimStrategy::MinId(StreamId::MIN) {

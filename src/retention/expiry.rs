@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     background::RoundErrors,
-    commands::{self, StreamInfo, TrimStrategy, run_all, run_each, trim},
+    commands::{self, StreamInfo, TrimOptions, TrimStrategy, run_all, run_each, trim},
     config::AckDelete,
     error::Result,
     metrics::{DeadLetterStats, TrimReason},
@@ -145,8 +145,17 @@ fn load_policy(
 }
 
 fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration) -> Result<u64> {
-    let keep = TrimStrategy::MinId(id);
-    trim(c, key.as_bytes(), keep, true, timeout, &mut |_| true)
+    let options = TrimOptions {
+        exact: true,
+        timeout,
+    };
+    trim(
+        c,
+        key.as_bytes(),
+        TrimStrategy::MinId(id),
+        options,
+        &mut |_| true,
+    )
 }
 
 /// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if a short scan finds no other

@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     net::Connection,
     topic::{CommitMode, Registry, Topic, read_existing, stream_users},
-    wire::{Keys, Ordinal, PositionValue, StreamId},
+    wire::{Keys, Ordinal, PartitionStream, PositionValue, StreamId},
 };
 
 /// The progress of one reader of a partition.
@@ -37,7 +37,11 @@ pub(crate) struct PartitionReader {
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
-    (topic, partition, stream): (&str, u32, &[u8]),
+    PartitionStream {
+        topic,
+        partition,
+        key: stream,
+    }: PartitionStream<'_>,
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
@@ -177,7 +181,11 @@ pub(super) fn readers_of(
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
     let key = topic.stream(partition);
-    let location = (&*topic.name, partition, key.as_bytes());
+    let location = PartitionStream {
+        topic: &topic.name,
+        partition,
+        key: key.as_bytes(),
+    };
     readers(c, &topic.keys, location, &BTreeSet::new(), timeout)
 }
 

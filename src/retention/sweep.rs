@@ -7,13 +7,13 @@ use super::{
     trim_bound::{TrimDecision, TrimLimits},
 };
 use crate::{
-    commands::{self, StreamInfo, TrimStrategy, trim},
+    commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim},
     config::Trim,
     error::Result,
     metrics::{PartitionTrims, TrimReason},
     net::Connection,
     topic::{RetentionLimits, require_time_ids},
-    wire::{Keys, StreamId},
+    wire::{Keys, PartitionStream, StreamId},
 };
 
 /// A topic's retention policy.
@@ -54,7 +54,6 @@ pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
 pub(crate) struct RetentionReport {
     /// The partition.
     pub(crate) partition: u32,
-
     /// How many messages were deleted.
     pub(crate) trimmed: u64,
     /// How many of the deleted messages a consumer had not read.
@@ -96,7 +95,11 @@ pub(crate) fn sweep(
     if job.keys.is_existing(stream) {
         require_time_ids(job.keys, stream, &info)?;
     }
-    let location = (job.topic, job.partition, stream);
+    let location = PartitionStream {
+        topic: job.topic,
+        partition: job.partition,
+        key: stream,
+    };
     let readers = readers(c, job.keys, location, job.unregistered, timeout)?;
     let (length, mut trimmed) = (commands::length(stream, info.is_packed), 0);
     let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
@@ -107,7 +110,8 @@ pub(crate) fn sweep(
             };
             commands::trim_packed(c, stream, bounds, timeout, job.should_continue)?
         } else {
-            trim(c, stream, strategy, exact, timeout, job.should_continue)?
+            let options = TrimOptions { exact, timeout };
+            trim(c, stream, strategy, options, job.should_continue)?
         };
         job.counts.add(reason, n);
         trimmed += n;

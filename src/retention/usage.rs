@@ -17,7 +17,7 @@ use crate::{
     runtime::Deadline,
     scripts::MEASURE_RANGE,
     topic::{RetentionLimits, Size, Topic},
-    wire::StreamId,
+    wire::{PartitionStream, StreamId},
 };
 
 /// More than a stream node of the default size, which trimming can leave behind.
@@ -176,7 +176,11 @@ impl Usage {
 /// Measures the backlog that `readers` have in one of a topic's `partitions`.
 pub(crate) fn measure(
     c: &mut Connection,
-    (topic, partition, key): (&str, u32, &[u8]),
+    PartitionStream {
+        topic,
+        partition,
+        key,
+    }: PartitionStream<'_>,
     readers: &[PartitionReader],
     limits: &RetentionLimits,
     partitions: u64,

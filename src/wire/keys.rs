@@ -390,6 +390,14 @@ fn check_name(label: &str, name: &str) -> Result<(), Error> {
     Err(Error::config(reason).with_details(InvalidName))
 }
 
+/// A partition of a topic, and the key of its stream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PartitionStream<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) partition: u32,
+    pub(crate) key: &'a [u8],
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

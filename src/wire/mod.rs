@@ -39,8 +39,8 @@ pub(crate) use self::{
     identity::{InstanceId, client_name, host_name, pod_name},
     key_table::{KeyKind, KeyName, KeyOwner, KeyRow},
     keys::{
-        ConsumerKeys, DEFAULT_PREFIX, Keys, check_consumer, check_scope, check_topic, escape_glob,
-        hash_tag, position_owner, slot_of,
+        ConsumerKeys, DEFAULT_PREFIX, Keys, PartitionStream, check_consumer, check_scope,
+        check_topic, escape_glob, hash_tag, position_owner, slot_of,
     },
     lease::{LeaseHolder, PRESENCE, PROCESS},
     partitioner::{CustomPartitioner, RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},

@@ -20,7 +20,11 @@ use super::{
     operation::Operation,
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
-use crate::{commands, error::Result, wire::StreamId};
+use crate::{
+    commands,
+    error::Result,
+    wire::{PartitionStream, StreamId},
+};
 
 const MAX_PAGE_LEN: usize = 10_000;
 const MAX_RECENT: usize = 1000;
@@ -215,8 +219,18 @@ fn read_range(
         let next = next.filter(|next| (since..=until).contains(next));
         let reply_bytes: usize = reply.iter().map(|(_, fields)| fields_size(fields)).sum();
         bytes += reply_bytes;
-        let source = (client.topic, partition, key.as_bytes());
-        let parse = |entry| parse_entry(client.keys, source, field_map, entry);
+        let parse = |entry| {
+            parse_entry(
+                client.keys,
+                PartitionStream {
+                    topic: client.topic,
+                    partition,
+                    key: key.as_bytes(),
+                },
+                field_map,
+                entry,
+            )
+        };
         entries.extend(reply.into_iter().map(parse));
         match next.filter(|_| entries.len() < limit && bytes < MAX_PAGE_BYTES) {
             None => {

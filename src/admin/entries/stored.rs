@@ -11,7 +11,10 @@ use crate::{
     error::{Error, ErrorKind, Result},
     message::{Scratch, Text},
     runtime::{Escaped, clock::DisplayTime},
-    wire::{DecodeError, Entry, FieldMap, Headers, Keys, PayloadRef, REFERENCE, StreamId},
+    wire::{
+        DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
+        StreamId,
+    },
 };
 
 /// How much of a binary or text value `Display` prints.
@@ -32,7 +35,11 @@ pub struct StoredEntry {
 
 pub(in crate::admin) fn parse_entry(
     keys: &Keys,
-    (topic, partition, key): (&str, u32, &[u8]),
+    PartitionStream {
+        topic,
+        partition,
+        key,
+    }: PartitionStream<'_>,
     field_map: Option<&FieldMap>,
     (id, fields): StreamEntry,
 ) -> StoredEntry {
@@ -299,7 +306,11 @@ mod tests {
             StreamId::new(1_700_000_000_000, 7),
             fields.iter().map(owned).collect(),
         );
-        let of = ("orders", 3, &b"re:s:{orders}:3"[..]);
+        let of = PartitionStream {
+            topic: "orders",
+            partition: 3,
+            key: b"re:s:{orders}:3",
+        };
         parse_entry(&Keys::default(), of, None, raw)
     }
 

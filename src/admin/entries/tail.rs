@@ -16,7 +16,7 @@ use crate::{
     net::{Connection, Interrupt},
     runtime::Deadline,
     topic::date_position,
-    wire::{FieldMap, StreamId, check_topic, packed, slot_of},
+    wire::{FieldMap, PartitionStream, StreamId, check_topic, packed, slot_of},
 };
 
 const INITIAL_COUNT: usize = 4;
@@ -166,7 +166,11 @@ impl Tail {
                         .filter(|m| m.0 > self.positions[partition])
                         .collect();
                 }
-                let source = (&*self.topic, partition as u32, key.as_bytes());
+                let source = PartitionStream {
+                    topic: &self.topic,
+                    partition: partition as u32,
+                    key: key.as_bytes(),
+                };
                 let parse =
                     |entry| parse_entry(&self.context.keys, source, self.field_map.as_ref(), entry);
                 entries.extend(reply.into_iter().map(parse));

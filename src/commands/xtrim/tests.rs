@@ -25,16 +25,8 @@ fn fixture(server: PrivateServer, n: u64) -> Fixture {
 impl Fixture {
     fn trim(&mut self, strategy: TrimStrategy, exact: bool) -> u64 {
         let timeout = LONG;
-
-        trim(
-            &mut self.connection,
-            b"s",
-            strategy,
-            exact,
-            timeout,
-            &mut |_| true,
-        )
-        .unwrap()
+        let options = TrimOptions { exact, timeout };
+        trim(&mut self.connection, b"s", strategy, options, &mut |_| true).unwrap()
     }
 
     fn first(&self) -> String {
@@ -87,7 +79,10 @@ fn trim_oldest_respects_count_and_id_limits() {
 #[test]
 fn trim_stops_when_callback_returns_false() {
     let mut w = fixture(PrivateServer::start().unwrap(), 2500);
-
+    let options = TrimOptions {
+        exact: true,
+        timeout: LONG,
+    };
     let strategy = TrimStrategy::MaxLen(0);
     let mut progress = Vec::new();
     let mut should_continue = |deleted| {
@@ -98,8 +93,7 @@ fn trim_stops_when_callback_returns_false() {
         &mut w.connection,
         b"s",
         strategy,
-        true,
-        LONG,
+        options,
         &mut should_continue,
     )
     .unwrap();
