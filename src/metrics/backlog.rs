@@ -90,7 +90,7 @@ impl fmt::Display for Backlog {
                 "the server uses {memory}% of maxmemory, and publishing fails from {full}%; {topic}[{partition}] has "
             )?;
             if *messages == 0 {
-                return f.write_str("no backlog, so free other data or raise maxmemory");
+                return f.write_str("no backlog, so raise maxmemory");
             }
             f.write_str("a backlog")?;
             "maxmemory"
