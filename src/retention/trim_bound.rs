@@ -85,8 +85,8 @@ mod tests {
     }
 
     #[test]
-    fn decision_depends_on_length_threshold_and_watermark() {
-        // Columns: max_len, threshold, length,  decision.
+    fn decision_depends_on_length_and_threshold() {
+        // Columns: max_len, threshold, length, decision.
         let rows = [
             // As in RedisEvents: at 8000 of 10,000 entries, 2000 are trimmed.
             (10_000, 0.8, 7999, HELD),

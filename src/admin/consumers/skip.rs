@@ -127,11 +127,8 @@ impl Skip {
                     Interrupt::default().pause(POLL_INTERVAL);
                     is_stored = client.run(&self.request.is_stored(&key))?;
                 }
-                match if is_stored {
-                    self.locate(client)?
-                } else {
-                    None
-                } {
+                let location = is_stored.then(|| self.locate(client)).transpose()?;
+                match location.flatten() {
                     Some(Location::Stream) => {}
                     Some(Location::Schedule(item)) => {
                         let queue = keys.retry_queue(topic, consumer);

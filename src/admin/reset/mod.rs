@@ -18,6 +18,7 @@ use super::{
     operation::Operation,
 };
 use crate::{
+    assignment::Ranges,
     commands::{self, StreamInfo},
     config::StartFrom,
     error::{Error, ErrorKind, Result},
@@ -402,7 +403,7 @@ impl Reset {
         }
         let describe = |kind, partitions: Vec<u32>| {
             (!partitions.is_empty())
-                .then(|| format!("{kind} messages in partitions {partitions:?}"))
+                .then(|| format!("{kind} messages in partitions {}", Ranges(&partitions)))
         };
         let (discarded, repeated) = (
             describe("unprocessed", discarded),
