@@ -1,4 +1,4 @@
-//! `streamlane doctor`: checks a server's configuration and health.
+//! `streamlane doctor`: checks a server's configuration.
 //!
 //! `probe` and `acl` query the server, and `checks` turns the replies into findings.
 
