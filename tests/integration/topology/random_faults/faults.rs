@@ -175,6 +175,10 @@ impl PlannedFault {
         self.second.is_some()
     }
 
+    pub(super) fn fills_server(&self) -> bool {
+        self.kind == FaultKind::OutOfMemory
+    }
+
     /// Causes the faults and removes them. Calls `on_promotion` before a replaced primary returns.
     pub(super) fn inject<'a>(
         &self,

@@ -92,9 +92,13 @@ fn run(topology: Topology, tls: bool) {
         eprintln!("{name} {n}: {fault:?}");
         thread::sleep(fault.delay);
         let mut switch = Duration::ZERO;
+        let filled_at = fault.fills_server().then(|| workload.note_stored());
         let _dropped = fault.inject(&deployment, || switch = workload.wait_for_switch());
         deployment.wait_until_stable();
         let recovery = workload.wait_for_recovery();
+        if let Some(time_ns) = filled_at {
+            workload.note_trimmed(time_ns);
+        }
         eprintln!("{name} {n}: switched in {switch:.1?}, recovered in {recovery:.1?}");
         slowest = slowest.max(switch).max(recovery);
         if run_time.is_some() || !continues(n) {

@@ -110,6 +110,8 @@ struct Attempt {
     /// How long the round of this message took.
     took: Duration,
     deliveries: Vec<(Delivery, StreamId, u64)>,
+    /// The IDs of its copies, except those that a failover has lost.
+    stored: BTreeSet<StreamId>,
 }
 
 impl Attempt {
@@ -150,6 +152,7 @@ impl TopicRecord {
             result: None,
             took: Duration::ZERO,
             deliveries: Vec::new(),
+            stored: BTreeSet::new(),
         }));
         let bodies: Vec<_> = (first..attempts.len()).map(|n| n.to_string()).collect();
         drop(attempts);
@@ -262,37 +265,41 @@ impl TopicRecord {
         })
     }
 
-    /// Returns the IDs under which the servers now hold each message.
-    fn stored_ids(&self, streams: &Streams) -> Vec<Vec<StreamId>> {
-        let mut ids = vec![Vec::new(); self.len()];
+    /// Notes the IDs under which the servers now hold each message, and returns the numbers of those messages.
+    fn note_stored(&self, streams: &Streams) -> BTreeSet<usize> {
+        let mut numbers = BTreeSet::new();
         for partition in 0..self.partitions {
             for entry in retry(|| stored_messages(streams, &self.topic, partition)) {
                 let n: usize = str::from_utf8(entry.body()).unwrap().parse().unwrap();
-                ids[n].push(entry.id());
+                self.attempts.lock().unwrap()[n].stored.insert(entry.id());
+                numbers.insert(n);
             }
         }
-        ids
+        numbers
     }
 
     /// Describes a message that is stored twice, or whose publisher gave up before its `timeout`.
-    fn find_bad_resend(&self, stored: &[Vec<StreamId>], timeout: Duration) -> Option<String> {
+    fn find_bad_resend(&self, timeout: Duration) -> Option<String> {
         let attempts = self.attempts.lock().unwrap();
         let gave_up = |a: &Attempt| match (a.api, a.result.as_ref().unwrap()) {
             (_, Ok(())) => false,
             (Api::Buffered, Err(_)) => true,
             (api, Err(e)) => {
-                api.resends() && e.server_code() != Some("OOM") && a.took < timeout / 2
+                let is_full = e.kind() == ErrorKind::TopicFull || e.server_code() == Some("OOM");
+                api.resends() && !is_full && a.took < timeout / 2
             }
         };
-        let n = (0..attempts.len()).find(|n| stored[*n].len() > 1 || gave_up(&attempts[*n]))?;
+        let n = attempts
+            .iter()
+            .position(|a| a.stored.len() > 1 || gave_up(a))?;
         Some(format!(
-            "{} {n} is stored as {:?}: {:?}",
-            self.topic, stored[n], attempts[n]
+            "{} {n} is not resent correctly: {:?}",
+            self.topic, attempts[n]
         ))
     }
 
     /// Checks one consumer. A delivery after `NotApplied` is reported as an unexpected message.
-    fn check(&self, mode: Delivery, stored: &[Vec<StreamId>]) -> Report {
+    fn check(&self, mode: Delivery) -> Report {
         let mut checker = Checker::new(Rules {
             ordered: mode == Delivery::Ordered,
             // A failover can lose leases and commits.
@@ -315,7 +322,7 @@ impl TopicRecord {
                 checker.add(&event(kind));
             }
             // A consumer can receive a copy that a failover then loses, before the publisher finds out.
-            let is_copy_lost = |id| !stored[n as usize].contains(id) && attempt.api.resends();
+            let is_copy_lost = |id| !attempt.stored.contains(id) && attempt.api.resends();
             let deliveries = attempt.deliveries.iter();
             for &(_, _, time_ns) in deliveries.filter(|d| d.0 == mode && !is_copy_lost(&d.1)) {
                 checker.add(&Event {
@@ -540,6 +547,27 @@ impl Workload {
         });
     }
 
+    /// Notes the stored messages before a full server has the processed ones deleted. Returns the time.
+    pub(super) fn note_stored(&self) -> u64 {
+        let time_ns = now_ns();
+        for topic_record in &self.records {
+            topic_record.note_stored(&self.instances[0]);
+        }
+        time_ns
+    }
+
+    /// Notes the messages that have been added since [`Self::note_stored`], and may be deleted by now. There has been
+    /// no failover, so each delivery proves a stored copy.
+    pub(super) fn note_trimmed(&self, since_ns: u64) {
+        for topic_record in &self.records {
+            let mut attempts = topic_record.attempts.lock().unwrap();
+            for attempt in attempts.iter_mut().filter(|a| a.stored.is_empty()) {
+                let recent = attempt.deliveries.iter().filter(|d| d.2 >= since_ns);
+                attempt.stored.extend(recent.map(|d| d.1));
+            }
+        }
+    }
+
     fn wait_for_progress(&self, records: &[Arc<TopicRecord>]) -> Duration {
         let marks: Vec<_> = records.iter().map(|h| (h, h.len())).collect();
         self.wait_or_fail(|| {
@@ -582,11 +610,13 @@ impl Workload {
             publisher.join().unwrap();
         }
         let mut totals = Totals::default();
+        // A full server does not keep messages for a live reader.
+        let kept = self.records[0].note_stored(&self.instances[0]);
         let find_unread = || {
             let read = BTreeSet::from_iter(self.live.all());
             let attempts = self.records[0].attempts.lock().unwrap();
             let unread = |n: &usize| attempts[*n].is_acknowledged() && !read.contains(n);
-            let n = (0..attempts.len()).find(unread)?;
+            let n = kept.iter().copied().find(unread)?;
             Some(format!("the live reader missed {n}: {:?}", attempts[n]))
         };
         totals.violations.extend(wait_for_none(find_unread).err());
@@ -595,11 +625,10 @@ impl Workload {
                 .violations
                 .extend(wait_for_none(|| topic_record.find_unhandled(topic_record.len())).err());
             let (streams, violations) = (&self.instances[0], &mut totals.violations);
-            let stored = topic_record.stored_ids(streams);
-            violations
-                .extend(topic_record.find_bad_resend(&stored, streams.settings().publish_timeout));
+            topic_record.note_stored(streams);
+            violations.extend(topic_record.find_bad_resend(streams.settings().publish_timeout));
             for &mode in topic_record.modes {
-                let report = topic_record.check(mode, &stored);
+                let report = topic_record.check(mode);
                 if mode == Delivery::Ordered {
                     totals.messages += report.counts.published;
                 }
