@@ -363,7 +363,7 @@ impl BatchTransaction {
 
     /// Queues an unusually large transaction on a separate connection, and never executes it. Redis closes a
     /// connection that exceeds its limits, which would lose the mark and hide the cause.
-    fn check_size(&mut self, bytes: usize, writes: &[Command]) -> Result<()> {
+    pub(crate) fn check_size(&mut self, bytes: usize, writes: &[Command]) -> Result<()> {
         if bytes <= self.accepted_bytes {
             return Ok(());
         }

@@ -4,7 +4,7 @@
 //! consumer's *priority lock*, which blocks the commits of all other partitions. If that does not help, it commits fewer
 //! messages at a time.
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, slice, time::Duration};
 
 use super::{
     gap_check::ReadPosition,
@@ -294,6 +294,13 @@ impl TransactionBackend for Attempt<'_> {
     fn read(&mut self, command: &Command) -> Result<Reply> {
         if self.with_transaction(|t| Ok(t.has_buffered_write(command)))? {
             self.commit()?;
+        }
+        let bytes = command.args().map(<[u8]>::len).sum();
+        if let Err(e) = self.with_transaction(|t| t.check_size(bytes, slice::from_ref(command))) {
+            if self.end.is_none() && self.commit().is_ok() {
+                self.end = Some(End::Failed(block(self.control, e.clone())));
+            }
+            return Err(e);
         }
         self.with_transaction(|t| t.read(command))
     }

@@ -350,6 +350,13 @@ fn state_above_the_servers_limit_blocks_only_from_its_message() {
     assert_blocks_above_the_limit(move |tx| tx.set(state, "k", &"x".repeat(1 << 20)));
 }
 
+#[test]
+fn read_above_the_servers_limit_blocks_only_from_its_message() {
+    let large = "x".repeat(2 << 20);
+    let read = Command::new("HGET").key("h").arg(large);
+    assert_blocks_above_the_limit(move |tx| tx.read(&read).map(drop));
+}
+
 fn assert_blocks_above_the_limit(
     write: impl Fn(&mut HandlerTransaction<'_>) -> streamlane::Result<()> + Send + Sync + 'static,
 ) {
