@@ -33,6 +33,7 @@ mod reject;
 mod retry_router;
 mod retry_stream;
 mod tracker;
+mod waiting;
 mod xclaim;
 
 pub(crate) use self::{

@@ -16,11 +16,13 @@ use super::{
     in_flight::InFlight,
     read_limit::ReadLimit,
     tracker::AckTracker,
+    waiting::{WaitingJob, WaitingJobs},
 };
 use crate::{
     consumer::lane::{
         Control, Dispatcher, FetchedBatch, INTERRUPTS, Interruption, LaneIo, LaneSpec, PAUSE,
-        PoolSender, PooledLane, Step, Task, Tracker, WorkerPool, wait_until,
+        PoolSender, PooledLane, RetryState, Step, Task, Tracker, WorkerPool, set_counted,
+        wait_until,
     },
     message::IndexEntry,
     metrics::LaneState,
@@ -33,6 +35,20 @@ struct Jobs {
     in_flight: Arc<InFlight>,
     read_limit: Arc<ReadLimit>,
     batch: Mutex<OfferedBatch>,
+    /// Locked after `batch`.
+    waiting: Mutex<WaitingJobs>,
+}
+
+impl Jobs {
+    /// Updates the lane's offer, unless that is for `batch`.
+    fn offer_waiting(&self, lane: &Arc<PooledLane>, batch: &OfferedBatch) {
+        if !batch.is_offered {
+            lane.withdraw();
+            if let Some(at) = self.waiting.lock().next_try() {
+                lane.offer(Some(at));
+            }
+        }
+    }
 }
 
 /// A copy of a lane's last read.
@@ -69,6 +85,7 @@ impl JobSender {
             in_flight: Arc::clone(in_flight),
             read_limit: Arc::clone(read_limit),
             batch: Mutex::default(),
+            waiting: Mutex::new(WaitingJobs::new(&spec.stats)),
         });
         let (group, shared, lane) = (Arc::clone(group), Arc::clone(&jobs), spec.id);
         let new_task = move || JobTask {
@@ -76,6 +93,7 @@ impl JobSender {
             tracker: AckTracker::new(&group, lane),
             sequence: None,
             ids: Vec::new(),
+            last: None,
         };
         Self {
             workers: PoolSender::new(pool, spec, new_task),
@@ -117,9 +135,15 @@ impl JobSender {
         wait_until(control, || !self.jobs.batch.lock().is_offered);
         let mut batch = self.jobs.batch.lock();
         if mem::take(&mut batch.is_offered) {
-            self.workers.lane.withdraw();
+            self.jobs.offer_waiting(&self.workers.lane, &batch);
         }
         batch.next
+    }
+}
+
+impl Drop for JobSender {
+    fn drop(&mut self) {
+        self.jobs.waiting.lock().clear();
     }
 }
 
@@ -131,6 +155,8 @@ struct JobTask {
     sequence: Option<u64>,
     /// The taken entries, in ascending order.
     ids: Vec<StreamId>,
+    /// The last taken entry, without its external payload, and the history generation in which it was read.
+    last: Option<(IndexEntry, u64)>,
 }
 
 impl Task for JobTask {
@@ -142,7 +168,22 @@ impl Task for JobTask {
         batch: &mut FetchedBatch,
         control: &Control,
     ) {
-        let result = self.deliver(lane, dispatcher, io, batch, control);
+        let waiting = self.take_waiting(lane, batch, control);
+        let (has_waited, mut attempts) = (waiting.is_some(), waiting.unwrap_or_default());
+        let mut result = if has_waited {
+            dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control)
+        } else {
+            let result = self.deliver(lane, dispatcher, io, batch, control);
+            attempts = dispatcher.take_attempts();
+            result
+        };
+        if let Err(Interruption::RetryAfter(_)) = result {
+            self.put_waiting(lane, attempts, io, batch, control);
+            result = Ok(());
+        } else if has_waited {
+            self.jobs.waiting.lock().finish();
+            self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        }
         let is_delivered = result.is_ok();
         if let Err(Interruption::Exit(exit)) = result {
             lane.stop(exit);
@@ -184,6 +225,7 @@ impl JobTask {
             if calls > 0 {
                 self.tracker.commit(io, control)?;
             }
+            self.tracker.may_defer = !takes_batches && self.jobs.waiting.lock().has_room();
             let was_slowed = control.spec().failure_run.is_slowed();
             dispatcher.deliver(&mut self.tracker, io, batch, control)?;
             calls += 1;
@@ -213,11 +255,13 @@ impl JobTask {
             let range = batch.next..batch.records.len().min(batch.next.saturating_add(max));
             batch.next = range.end;
             let records = &batch.records[range.clone()];
+            // The lane cannot start a new generation while it offers a batch.
+            let generation = control.spec().history.generation();
             if is_first {
                 fetched.copy_reply(&batch.bytes);
-                // The lane cannot start a new generation while it offers a batch.
-                control.set_worker_generation(control.spec().history.generation());
+                control.set_worker_generation(generation);
             }
+            self.last = Some((records[0], generation));
             fetched.load_records(records);
             deliveries.load(
                 records.len(),
@@ -231,7 +275,7 @@ impl JobTask {
         }
         if is_signalled || batch.next == batch.records.len() {
             batch.is_offered = false;
-            lane.withdraw();
+            self.jobs.offer_waiting(lane, &batch);
             drop(batch);
             control.spec().interrupt.wake();
         }
@@ -240,6 +284,53 @@ impl JobTask {
             lane.wake_next_worker();
         }
         !is_signalled
+    }
+
+    /// Loads a job whose dead letter is to be tried again, and returns its failure.
+    fn take_waiting(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        fetched: &mut FetchedBatch,
+        control: &Control,
+    ) -> Option<RetryState> {
+        let job = self.jobs.waiting.lock().take()?;
+        self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        lane.wake_next_worker();
+        fetched.copy_reply(&job.bytes);
+        fetched.load_records(&[job.record]);
+        control.set_worker_generation(job.generation);
+        self.tracker.deliveries.load(1, &job.deliveries, true);
+        self.tracker.may_defer = true;
+        self.ids.push(job.id);
+        self.last = Some((job.record, job.generation));
+        Some(job.attempts)
+    }
+
+    /// Leaves the last taken job to wait for room in the dead letters.
+    #[cold]
+    fn put_waiting(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        attempts: RetryState,
+        io: &mut LaneIo,
+        fetched: &FetchedBatch,
+        control: &Control,
+    ) {
+        set_counted(&mut self.tracker, io, fetched, control, 0, false); // A stop must not count as its crash.
+        self.tracker.deliveries.mark_acked(1);
+        if let Some((id, (record, generation))) = self.ids.pop().zip(self.last) {
+            let (record, bytes) = record.extract(fetched.bytes());
+            let job = WaitingJob {
+                id,
+                bytes: bytes.to_vec(),
+                record,
+                deliveries: self.tracker.deliveries.batch_info().to_vec(),
+                generation,
+                attempts,
+            };
+            self.jobs.waiting.lock().push(job, control.stats().fault());
+            self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        }
     }
 
     /// Ends a run. Unless all taken messages are acknowledged, the lane rereads those that are still pending.

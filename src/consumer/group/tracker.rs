@@ -16,12 +16,12 @@ use crate::{
     commands::is_group_missing,
     config::ResolvedSettings,
     consumer::lane::{
-        CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, LaneId, LaneIo, PAUSE, Step,
-        StoredDeadLetter, Tracker, retry,
+        CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, Interruption, LaneId, LaneIo,
+        PAUSE, RETRY_DELAY, Step, StoredDeadLetter, Tracker, retry,
     },
     error::{Outcome, Result},
     message::IndexEntry,
-    metrics::LaneCounter,
+    metrics::{Cause, LaneCounter},
     net::STOP,
     runtime::log,
 };
@@ -35,6 +35,8 @@ pub(super) struct AckTracker {
     lane: LaneId,
     pub(super) acks: AckBuffer,
     pub(super) deliveries: Deliveries,
+    /// Whether a dead letter that does not fit interrupts the delivery, instead of blocking it.
+    pub(super) may_defer: bool,
     has_reconnected: bool,
 }
 
@@ -45,6 +47,7 @@ impl AckTracker {
             lane,
             acks: AckBuffer::new(Arc::clone(group), lane),
             deliveries: Deliveries::new(Arc::clone(group)),
+            may_defer: false,
             has_reconnected: false,
         }
     }
@@ -169,8 +172,16 @@ impl Tracker for AckTracker {
             {
                 return Err(e);
             }
-            send_reject(&tracker.group, io, control, message, &info)
-                .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied)
+            let result = send_reject(&tracker.group, io, control, message, &info)
+                .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied);
+            match result {
+                Err(e) if tracker.may_defer && Cause::of(&e) == Cause::DeadLetters => Ok(Err(e)),
+                result => result.map(Ok),
+            }
+        })?;
+        let result = result.map_err(|e| {
+            control.report_failure(&e, None);
+            Interruption::RetryAfter(RETRY_DELAY)
         })?;
         self.deliveries.mark_acked(message.index + 1);
         if !matches!(result, RejectResult::GroupMissing) {

@@ -245,8 +245,13 @@ impl Dispatcher {
                 self.reject(tracker, io, batch, control, 0..1, (*failures, None))
             })(),
         };
-        *attempts = mem::take(&mut self.attempts);
+        *attempts = self.take_attempts();
         result
+    }
+
+    /// Returns the attempts of an interrupted delivery, for [`resume`](Self::resume).
+    pub(crate) fn take_attempts(&mut self) -> RetryState {
+        mem::take(&mut self.attempts)
     }
 
     #[inline(always)]

@@ -71,7 +71,7 @@ struct PoolState {
 impl PoolState {
     fn available_workers(&self) -> usize {
         let offers = self.offers.iter();
-        let offers = offers.filter(|(lane, _)| !lane.spec.failure_run.is_slowed());
+        let offers = offers.filter(|(lane, at)| at.is_none() && !lane.spec.failure_run.is_slowed());
         (self.idle_workers).saturating_sub(self.reserved_workers + offers.count())
     }
 

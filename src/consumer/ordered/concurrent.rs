@@ -44,9 +44,6 @@ const LOOK_AHEAD_PER_WORKER: usize = 4;
 /// Spreads the retries of dead letters that do not fit, so that each waiting message adds up to this delay.
 const DEAD_LETTER_SPACING_MS: u64 = 5;
 
-/// The worker number under which a lane reports the messages that wait in its window.
-const WINDOW_STATS: u32 = u32::MAX;
-
 /// The state that a lane shares with the workers.
 #[derive(Default)]
 struct Shared {
@@ -118,7 +115,7 @@ impl WindowSender {
         crashes: &CrashCounts,
     ) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
-            stats: spec.stats.for_worker(WINDOW_STATS),
+            stats: spec.stats.for_waiting_messages(),
             ..Shared::default()
         }));
         let (of_task, store, crashes) = (Arc::clone(&shared), store.clone(), crashes.clone());

@@ -206,6 +206,11 @@ impl LaneStats {
         Arc::clone(self.workers.lock().entry(index).or_default())
     }
 
+    /// Returns the stats for the messages that workers have returned because they are blocked.
+    pub(crate) fn for_waiting_messages(&self) -> Arc<Self> {
+        self.for_worker(u32::MAX)
+    }
+
     /// Folds over the lane's own stats and those of its workers.
     pub(crate) fn fold<T>(&self, init: T, f: impl Fn(T, &Self) -> T) -> T {
         self.workers
@@ -265,8 +270,6 @@ impl LaneStats {
         *current = fault;
     }
 
-    /// Reports a problem of a running lane for `duration`, and replaces the previous one.
-    #[cold]
     /// Reports a call that has exceeded `handler_timeout`, until a minute after it `has_returned`.
     pub(crate) fn check_timeout(&self, has_returned: bool, lane: impl std::fmt::Display) {
         if let Some(fault) = self.call_timer.check(has_returned, lane) {
@@ -274,6 +277,8 @@ impl LaneStats {
         }
     }
 
+    /// Reports a problem of a running lane for `duration`, and replaces the previous one.
+    #[cold]
     pub(crate) fn note(&self, fault: Fault, duration: Duration) {
         let until_ms = clock::coarse_ms().saturating_add(clock::ceil_ms(duration));
         *self.note.lock() = Some((fault, until_ms));

@@ -98,8 +98,8 @@ exceptions! { $
         "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
     NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
         "docs/concurrency.md", "Without it, a partition has one handler call at a time, and a waiting message delays all later ones.";
-    QUEUE_WAITS_FOR_ROOM: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
-        "docs/concurrency.md", "In a work queue, a job that waits for room in a full dead-letter stream occupies its worker.";
+    NO_POOL: work_queue polling_queue batch_queue retry_lane,
+        "docs/work-queues.md", "Without a pool, an instance runs one call at a time per partition";
     BATCHES_OF_ONE: keyed double_keyed,
         "docs/concurrency.md", "A batch handler receives one message at a time.";
     BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
@@ -201,7 +201,7 @@ promises! {
     dead_letters::replay_stays_unprocessed_while_it_blocks_or_stops except NEEDS_SERVER;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
-    dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, QUEUE_WAITS_FOR_ROOM;
+    dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
     dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
     dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;

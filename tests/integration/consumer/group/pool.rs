@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeSet, thread};
 
-use streamlane::{config::Delivery, consumer::ConsumerBuilder, *};
+use streamlane::{
+    config::{Delivery, TopicSettings},
+    consumer::ConsumerBuilder,
+    *,
+};
 
 use super::child::ChildConfig;
 use crate::support::{queue::*, *};
@@ -291,4 +295,71 @@ fn lane_that_waits_for_a_worker_reports_its_backlog() {
         let p = partition_status(&streams, topic, 1).unwrap();
         !p.caught_up && p.unread > Some(0) && p.lag > Some(SECOND)
     });
+}
+
+/// Starts one worker, which dead-letters each job except `ok`.
+fn start_failing(builder: ConsumerBuilder, max_len: u64, calls: &Seen<String>) -> Consumer {
+    let calls = calls.clone();
+    let builder = builder.concurrency(1).dead_letters_max_len(max_len);
+    let builder = builder.handler(move |m| {
+        calls.push(body_text(m));
+        if m.body() == b"ok" {
+            return Ok(());
+        }
+        Err("invalid").or_dead_letter()
+    });
+    builder.start().unwrap()
+}
+
+#[test]
+fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
+    let (server, topic) = (server(), &*unique_topic());
+    let of_topic = TopicSettings::default()
+        .partitions(3)
+        .claim_check_above(1024);
+    let streams = open_with_topic(&server.url(), topic, of_topic);
+    let bodies: Vec<_> = (0..6).map(|n| n.to_string().repeat(1 + 600 * n)).collect();
+    for (body, n) in bodies.iter().zip(0..) {
+        publish_to(&streams, topic, n % 3, &[body]);
+    }
+    let calls = Seen::default();
+    let consumer = start_failing(worker(&streams, topic), 3, &calls);
+    calls.wait_for(6);
+    for partition in 0..3 {
+        publish_to(&streams, topic, partition, &["ok"]);
+    }
+    calls.wait_for(9);
+    consumer.stop();
+    let pending = (0..3).flat_map(|p| pending_entries(&server, &stream_key(topic, p)));
+    assert_eq!(pending.map(|entry| entry.2).collect::<Vec<_>>(), [0; 3]);
+
+    let consumer = start_failing(worker(&streams, topic), 3, &calls);
+    calls.wait_for(12);
+    let mut letters = wait_for_dead_letters(&streams, topic, 3);
+    dead_letter_admin(&streams, topic).delete_all().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    letters.extend(wait_for_dead_letters(&streams, topic, 3));
+    let stored = letters
+        .iter()
+        .map(|l| l.body().unwrap().escape_ascii().to_string());
+    assert_eq!(sorted(stored.collect()), bodies);
+    assert_eq!(calls.len(), 12);
+    assert_drained(&server, topic, 3);
+}
+
+#[test]
+fn jobs_that_wait_for_room_are_bounded() {
+    let (server, topic) = (server(), &*unique_topic());
+    let streams = open(&server.url(), topic, 1);
+    publish(&streams, topic, 0..2200);
+    let calls = Seen::default();
+    let consumer = start_failing(worker(&streams, topic), 1100, &calls);
+    // The dead letters, the waiting jobs, and one on the worker.
+    calls.wait_for(1100 + 1000 + 1);
+    thread::sleep(SHORT);
+    assert_eq!(calls.len(), 2101);
+    dead_letter_admin(&streams, topic).delete_all().unwrap();
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(sort_numeric(calls.all()), numbers(0..2200));
+    assert_drained(&server, topic, 1);
 }
