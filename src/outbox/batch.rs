@@ -352,7 +352,10 @@ impl BatchTransaction {
         let (unchanged, mut writes) = self.state.take_commit();
         (self.completed.reads).extend(conditions.into_iter().chain(unchanged));
         writes.extend_from_slice(before);
-        let result = (self.check_size(bytes, &writes)).and_then(|()| self.execute(&writes, after));
+        let result = self.check_size(bytes, &writes).and_then(|()| {
+            self.accepted_bytes = self.accepted_bytes.max(bytes);
+            self.execute(&writes, after)
+        });
         for (topic, partition, bytes) in self.completed.origins.iter().filter_map(|o| o.output) {
             self.topics[topic].debit(partition, bytes);
         }
@@ -363,7 +366,7 @@ impl BatchTransaction {
 
     /// Queues an unusually large transaction on a separate connection, and never executes it. Redis closes a
     /// connection that exceeds its limits, which would lose the mark and hide the cause.
-    pub(crate) fn check_size(&mut self, bytes: usize, writes: &[Command]) -> Result<()> {
+    pub(crate) fn check_size(&self, bytes: usize, writes: &[Command]) -> Result<()> {
         if bytes <= self.accepted_bytes {
             return Ok(());
         }
@@ -385,7 +388,7 @@ impl BatchTransaction {
                 );
                 Err(Error::new(ErrorKind::TooLarge, OPERATION, reason))
             }
-            queued => queued.map(|()| self.accepted_bytes = bytes),
+            queued => queued,
         }
     }
 

@@ -93,7 +93,6 @@ impl JobSender {
             tracker: AckTracker::new(&group, lane),
             sequence: None,
             ids: Vec::new(),
-            last: None,
         };
         Self {
             workers: PoolSender::new(pool, spec, new_task),
@@ -155,8 +154,6 @@ struct JobTask {
     sequence: Option<u64>,
     /// The taken entries, in ascending order.
     ids: Vec<StreamId>,
-    /// The last taken entry, without its external payload, and the history generation in which it was read.
-    last: Option<(IndexEntry, u64)>,
 }
 
 impl Task for JobTask {
@@ -168,22 +165,38 @@ impl Task for JobTask {
         batch: &mut FetchedBatch,
         control: &Control,
     ) {
-        let waiting = self.take_waiting(lane, batch, control);
-        let (has_waited, mut attempts) = (waiting.is_some(), waiting.unwrap_or_default());
-        let mut result = if has_waited {
-            dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control)
-        } else {
-            let result = self.deliver(lane, dispatcher, io, batch, control);
-            attempts = dispatcher.take_attempts();
-            result
-        };
-        if let Err(Interruption::RetryAfter(_)) = result {
-            self.put_waiting(lane, attempts, io, batch, control);
-            result = Ok(());
-        } else if has_waited {
+        // A slowed lane has few checkouts, so the waiting jobs must not use up one each.
+        while let Some(mut attempts) = self.take_waiting(lane, batch, control) {
+            let result = dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control);
+            if let Err(Interruption::RetryAfter(_)) = result {
+                self.put_waiting(lane, attempts, io, batch, control);
+                break;
+            }
             self.jobs.waiting.lock().finish();
             self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+            if !self.finish(lane, result, io, batch, control) {
+                return;
+            }
         }
+        let mut result = self.deliver(lane, dispatcher, io, batch, control);
+        if let Err(Interruption::RetryAfter(_)) = result {
+            self.put_waiting(lane, dispatcher.take_attempts(), io, batch, control);
+            result = Ok(());
+        }
+        self.finish(lane, result, io, batch, control);
+    }
+}
+
+impl JobTask {
+    /// Acknowledges and releases the taken messages. Returns `false` if any is unprocessed.
+    fn finish(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        result: Step,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> bool {
         let is_delivered = result.is_ok();
         if let Err(Interruption::Exit(exit)) = result {
             lane.stop(exit);
@@ -196,13 +209,12 @@ impl Task for JobTask {
                 self.tracker.on_stop(io, batch, control);
             }
             control.stats().set_state(LaneState::Running, "");
-            control.stats().set_failed_calls(0);
         }
+        control.stats().set_failed_calls(0);
         self.release(is_processed);
+        is_processed
     }
-}
 
-impl JobTask {
     fn deliver(
         &mut self,
         lane: &Arc<PooledLane>,
@@ -255,13 +267,11 @@ impl JobTask {
             let range = batch.next..batch.records.len().min(batch.next.saturating_add(max));
             batch.next = range.end;
             let records = &batch.records[range.clone()];
-            // The lane cannot start a new generation while it offers a batch.
-            let generation = control.spec().history.generation();
             if is_first {
                 fetched.copy_reply(&batch.bytes);
-                control.set_worker_generation(generation);
+                // The lane cannot start a new generation while it offers a batch.
+                control.set_worker_generation(control.spec().history.generation());
             }
-            self.last = Some((records[0], generation));
             fetched.load_records(records);
             deliveries.load(
                 records.len(),
@@ -302,7 +312,6 @@ impl JobTask {
         self.tracker.deliveries.load(1, &job.deliveries, true);
         self.tracker.may_defer = true;
         self.ids.push(job.id);
-        self.last = Some((job.record, job.generation));
         Some(job.attempts)
     }
 
@@ -318,19 +327,25 @@ impl JobTask {
     ) {
         set_counted(&mut self.tracker, io, fetched, control, 0, false); // A stop must not count as its crash.
         self.tracker.deliveries.mark_acked(1);
-        if let Some((id, (record, generation))) = self.ids.pop().zip(self.last) {
-            let (record, bytes) = record.extract(fetched.bytes());
-            let job = WaitingJob {
-                id,
-                bytes: bytes.to_vec(),
-                record,
-                deliveries: self.tracker.deliveries.batch_info().to_vec(),
-                generation,
-                attempts,
-            };
-            self.jobs.waiting.lock().push(job, control.stats().fault());
-            self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        let Some(id) = self.ids.pop() else { return };
+        let original = fetched.records()[0];
+        let (mut record, fields) = original.extract(fetched.bytes());
+        let mut bytes = fields.to_vec();
+        if record.body.at as usize >= fields.len() {
+            record.body.at = fields.len() as u32; // An external payload, which can expire in Redis.
+            bytes.extend_from_slice(original.body.of(fetched.bytes()));
         }
+        let job = WaitingJob {
+            id,
+            bytes,
+            record,
+            deliveries: self.tracker.deliveries.batch_info().to_vec(),
+            generation: control.worker_generation(),
+            attempts,
+        };
+        self.jobs.waiting.lock().push(job, control);
+        self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        control.stats().set_state(LaneState::Running, "");
     }
 
     /// Ends a run. Unless all taken messages are acknowledged, the lane rereads those that are still pending.

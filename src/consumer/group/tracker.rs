@@ -21,7 +21,7 @@ use crate::{
     },
     error::{Outcome, Result},
     message::IndexEntry,
-    metrics::{Cause, LaneCounter},
+    metrics::{Cause, Fault, LaneCounter},
     net::STOP,
     runtime::log,
 };
@@ -180,7 +180,7 @@ impl Tracker for AckTracker {
             }
         })?;
         let result = result.map_err(|e| {
-            control.report_failure(&e, None);
+            control.stats().block(Fault::new(Cause::of(&e), None, e));
             Interruption::RetryAfter(RETRY_DELAY)
         })?;
         self.deliveries.mark_acked(message.index + 1);

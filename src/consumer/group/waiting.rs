@@ -6,10 +6,10 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use super::deliveries::DeliveryInfo;
 use crate::{
-    consumer::lane::{RETRY_DELAY, RetryState},
+    consumer::lane::{Control, RETRY_DELAY, RetryState},
     message::IndexEntry,
-    metrics::{Fault, LaneState, LaneStats},
-    runtime::clock,
+    metrics::{LaneState, LaneStats},
+    runtime::{LogThrottle, clock, log},
     wire::StreamId,
 };
 
@@ -20,6 +20,7 @@ const MAX_BYTES: usize = 8 << 20;
 pub(super) struct WaitingJob {
     /// The job's ID in the pending list.
     pub(super) id: StreamId,
+    /// The entry's fields, and any external payload.
     pub(super) bytes: Vec<u8>,
     pub(super) record: IndexEntry,
     /// Empty for a first delivery.
@@ -35,6 +36,7 @@ pub(super) struct WaitingJobs {
     next_try: Instant,
     /// Reports the lane as blocked while a job waits.
     stats: Arc<LaneStats>,
+    throttle: LogThrottle,
 }
 
 impl WaitingJobs {
@@ -44,6 +46,7 @@ impl WaitingJobs {
             bytes: 0,
             next_try: clock::now(),
             stats: lane.for_waiting_messages(),
+            throttle: LogThrottle::default(),
         }
     }
 
@@ -56,7 +59,14 @@ impl WaitingJobs {
         (!self.jobs.is_empty()).then_some(self.next_try)
     }
 
-    pub(super) fn push(&mut self, job: WaitingJob, fault: Fault) {
+    /// Adds a job, and takes over the fault that its `worker` reports.
+    pub(super) fn push(&mut self, job: WaitingJob, worker: &Control) {
+        let fault = worker.stats().fault();
+        log::error_throttled!(
+            self.throttle,
+            "request failed, retrying: {} (event=read_failed {worker}){suppressed}",
+            fault.reason
+        );
         self.bytes += job.bytes.len();
         self.jobs.push_back(job);
         self.stats.block(fault);

@@ -167,6 +167,10 @@ impl Control {
         self.is_unreachable.set(false);
     }
 
+    pub(crate) fn worker_generation(&self) -> u64 {
+        self.worker_generation.get().unwrap_or_default()
+    }
+
     pub(super) fn is_worker(&self) -> bool {
         self.worker_generation.get().is_some()
     }

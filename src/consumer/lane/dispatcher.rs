@@ -241,7 +241,8 @@ impl Dispatcher {
                 if batch.needs_payload(0) {
                     fetch_payloads(tracker, io, batch, control, 0)?;
                 }
-                self.context.start_call(self.attempts.calls);
+                let earlier = tracker.plan_call(control.settings(), 0).attempt_offset;
+                (self.context).start_call(earlier.saturating_add(self.attempts.calls));
                 self.reject(tracker, io, batch, control, 0..1, (*failures, None))
             })(),
         };

@@ -19,7 +19,7 @@ use crate::{
         BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
         TransactionScope, conflict_backoff,
     },
-    producer::{Record, requires_reconnect},
+    producer::{MIN_SERVER_LIMIT, Record, requires_reconnect},
     runtime::{clock, random},
     wire::StreamId,
 };
@@ -254,6 +254,19 @@ impl Attempt<'_> {
         Err(conflict(ENDED))
     }
 
+    /// Blocks the message if the server would close the connection because of the size of `read`.
+    fn check_read(&mut self, read: &Command) -> Result<()> {
+        let bytes = read.args().map(<[u8]>::len).sum();
+        let result = self.with_transaction(|t| t.check_size(bytes, slice::from_ref(read)));
+        if let Err(e) = &result
+            && e.kind() == ErrorKind::TooLarge
+            && self.commit().is_ok()
+        {
+            self.end = Some(End::Failed(block(self.control, e.clone())));
+        }
+        result
+    }
+
     /// Runs a call of the handler. Ends the attempt after an error that is not specific to the message.
     fn with_transaction<T>(
         &mut self,
@@ -279,6 +292,9 @@ impl Attempt<'_> {
 
 impl TransactionBackend for Attempt<'_> {
     fn read_state(&mut self, key: &StateKey) -> Result<Option<&[u8]>> {
+        if key.bytes.len() > MIN_SERVER_LIMIT {
+            self.check_read(&Command::new("GET").key(&key.bytes))?;
+        }
         let (batch, remaining) = (self.batch, self.remaining.clone());
         let mut keys = (batch.records()[remaining].iter()).map(|r| r.key.of(batch.bytes()));
         // The following messages probably read this state for their own keys too.
@@ -295,13 +311,7 @@ impl TransactionBackend for Attempt<'_> {
         if self.with_transaction(|t| Ok(t.has_buffered_write(command)))? {
             self.commit()?;
         }
-        let bytes = command.args().map(<[u8]>::len).sum();
-        if let Err(e) = self.with_transaction(|t| t.check_size(bytes, slice::from_ref(command))) {
-            if self.end.is_none() && self.commit().is_ok() {
-                self.end = Some(End::Failed(block(self.control, e.clone())));
-            }
-            return Err(e);
-        }
+        self.check_read(command)?;
         self.with_transaction(|t| t.read(command))
     }
 

@@ -352,9 +352,34 @@ fn state_above_the_servers_limit_blocks_only_from_its_message() {
 
 #[test]
 fn read_above_the_servers_limit_blocks_only_from_its_message() {
-    let large = "x".repeat(2 << 20);
-    let read = Command::new("HGET").key("h").arg(large);
-    assert_blocks_above_the_limit(move |tx| tx.read(&read).map(drop));
+    let accepted = (0..3).fold(Command::new("HMGET").key("h"), |c, _| {
+        c.arg("x".repeat(900_000))
+    });
+    let refused = Command::new("HGET").key("h").arg("x".repeat(2 << 20));
+    assert_blocks_above_the_limit(move |tx| {
+        tx.read(&accepted).and_then(|_| tx.read(&refused)).map(drop)
+    });
+}
+
+#[test]
+fn state_key_above_the_servers_limit_blocks_only_from_its_message() {
+    let state = streamlane::outbox::KeyedState::<u32>::new("large");
+    assert_blocks_above_the_limit(move |tx| tx.get(state, &"k".repeat(2 << 20)).map(drop));
+}
+
+#[test]
+fn invalid_large_read_follows_the_error_policy() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&["large", "a"]);
+    let invalid = Command::new("GET").key("k").arg("x".repeat(2 << 20));
+    let _consumer = bank.start(move |m, tx| {
+        if m.body() == b"large" {
+            tx.read(&invalid).or_dead_letter()?;
+        }
+        book(m, tx)
+    });
+    bank.assert_booked(&["a"]);
 }
 
 fn assert_blocks_above_the_limit(

@@ -335,6 +335,11 @@ fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
 
     let consumer = start_failing(worker(&streams, topic), 3, &calls);
     calls.wait_for(12);
+    let payloads = run_command(&server, &["KEYS", "re:x:*"]);
+    assert!(!payloads.items().is_empty());
+    for key in payloads.items() {
+        run_command(&server, &["DEL", &key.text()]); // As if the payloads had expired.
+    }
     let mut letters = wait_for_dead_letters(&streams, topic, 3);
     dead_letter_admin(&streams, topic).delete_all().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -362,4 +367,34 @@ fn jobs_that_wait_for_room_are_bounded() {
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(sort_numeric(calls.all()), numbers(0..2200));
     assert_drained(&server, topic, 1);
+}
+
+#[test]
+fn jobs_that_wait_for_room_leave_a_slowed_lane_its_calls() {
+    let (server, topic, gate) = (server(), &*unique_topic(), HandlerGate::default());
+    let streams = open(&server.url(), topic, 1);
+    let (calls, entry) = (Seen::default(), gate.clone());
+    let record = calls.clone();
+    let builder = worker(&streams, topic)
+        .on_error(config::OnError::DeadLetter)
+        .retries(0);
+    let builder = builder
+        .concurrency(4)
+        .dead_letters_max_len(1)
+        .handler(move |m| {
+            if m.body() == b"long" {
+                return entry.enter(m);
+            }
+            record.push(body_text(m));
+            Err("down".into())
+        });
+    let consumer = builder.start().unwrap();
+    publish_to(&streams, topic, 0, &["long"]);
+    gate.wait_for(0);
+    publish(&streams, topic, 0..15);
+    calls.wait_for(15);
+    publish_to(&streams, topic, 0, &["later"]);
+    calls.wait_for(16);
+    gate.open();
+    wait_until("no failing call", || consumer.partitions()[0].attempt == 0);
 }
