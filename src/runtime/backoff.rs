@@ -2,18 +2,6 @@
 
 use std::{mem, time::Duration};
 
-/// Retry delays for a blocked message: 1, 2, 4, 8, 16, then 30 s indefinitely.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct BlockBackoff(u32);
-
-impl BlockBackoff {
-    pub(crate) fn next_delay(&mut self) -> Duration {
-        let wait = 1u64.checked_shl(self.0).map_or(30, |s| s.min(30));
-        self.0 = self.0.saturating_add(1);
-        Duration::from_secs(wait)
-    }
-}
-
 /// Limits a periodic check to about 1% of the server's time.
 #[derive(Debug, Default)]
 pub(crate) struct CheckBackoff {
@@ -80,16 +68,6 @@ pub(crate) fn jittered(base: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn block_backoff_doubles_up_to_30_seconds() {
-        let mut l = BlockBackoff::default();
-        let s: Vec<_> = (0..8).map(|_| l.next_delay().as_secs()).collect();
-        assert_eq!(s, [1, 2, 4, 8, 16, 30, 30, 30]);
-        let mut old = BlockBackoff(u32::MAX);
-        assert_eq!(old.next_delay().as_secs(), 30);
-        assert_eq!(old.next_delay().as_secs(), 30);
-    }
 
     #[test]
     fn idle_backoff_doubles_up_to_cap() {

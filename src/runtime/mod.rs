@@ -23,7 +23,7 @@ pub(crate) mod thread;
 pub(crate) mod unwind;
 
 pub(crate) use self::{
-    backoff::{BlockBackoff, CheckBackoff, IdleBackoff, exponential, jittered},
+    backoff::{CheckBackoff, IdleBackoff, exponential, jittered},
     deadline::Deadline,
     escape::Escaped,
     log_throttle::{LogThrottle, Suppressed},

@@ -36,10 +36,12 @@ use crate::{
     message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
     metrics::{Cause, DURATION_BOUNDS, ErrorAction, Fault, LaneCounter, LaneState},
     net::STOP,
-    runtime::{BlockBackoff, clock, log, unwind},
+    runtime::{clock, exponential, log, unwind},
     topic::SkipRequest,
     wire::{DeadLetterReason, MAX_FIELDS, StreamId},
 };
+
+const MAX_BLOCK_DELAY: Duration = Duration::from_secs(30);
 
 /// Retry state of the first unprocessed message.
 #[derive(Default)]
@@ -50,7 +52,8 @@ pub(crate) struct RetryState {
     policy_retries: u32,
     /// The time of the first failure.
     failed_since: Option<Instant>,
-    backoff: BlockBackoff,
+    /// Retries of a blocked message that have waited with backoff.
+    blocked_retries: u32,
     /// Whether a blocked message is retried at a fixed interval, to resume soon after back pressure ends.
     skips_backoff: bool,
     blocked_since: Option<Instant>,
@@ -866,7 +869,9 @@ impl Dispatcher {
                 if attempts.skips_backoff {
                     return Ok(Some(RETRY_DELAY));
                 }
-                Ok(Some(attempts.backoff.next_delay()))
+                attempts.blocked_retries += 1;
+                let delay = exponential(attempts.blocked_retries, RETRY_DELAY, MAX_BLOCK_DELAY, 0);
+                Ok(Some(delay))
             }
             NextAction::StopPartition => {
                 let origin = match (settings.on_error, failure.action()) {
