@@ -364,7 +364,7 @@ fn read_above_the_servers_limit_blocks_only_from_its_message() {
 #[test]
 fn state_key_above_the_servers_limit_blocks_only_from_its_message() {
     let state = streamlane::outbox::KeyedState::<u32>::new("large");
-    assert_blocks_above_the_limit(move |tx| tx.get(state, &"k".repeat(2 << 20)).map(drop));
+    assert_blocks_above_the_limit(move |tx| tx.get(state, "k".repeat(2 << 20)).map(drop));
 }
 
 #[test]
