@@ -21,7 +21,7 @@ use crate::{
     },
     error::{Outcome, Result},
     message::IndexEntry,
-    metrics::{Cause, Fault, LaneCounter},
+    metrics::{Cause, ErrorAction, Fault, LaneCounter},
     net::STOP,
     runtime::log,
 };
@@ -180,6 +180,8 @@ impl Tracker for AckTracker {
             }
         })?;
         let result = result.map_err(|e| {
+            let errors = &control.env().counters.errors;
+            errors.count(ErrorAction::Transport, e.kind().name());
             control.stats().block(Fault::new(Cause::of(&e), None, e));
             Interruption::RetryAfter(RETRY_DELAY)
         })?;

@@ -296,6 +296,9 @@ pub fn waiting_for_room_occupies_no_worker(mode: Mode) {
     instance.wait_for_cause(Cause::DeadLetters);
     send("a", "other");
     case.processed.wait_for(1);
+    wait_until("the refused dead letters to count as errors", || {
+        instance.metric("streams.errors") > instance.total(|p| p.failures)
+    });
 
     let first = wait_for_dead_letters(&case.streams, &case.topic, 5);
     let ids: Vec<_> = first.iter().map(|letter| letter.id).collect();
