@@ -40,7 +40,7 @@ struct Jobs {
 }
 
 impl Jobs {
-    /// Updates the lane's offer, unless that is for `batch`.
+    /// Offers the waiting jobs, if there are any. Does nothing while `batch` is offered.
     fn offer_waiting(&self, lane: &Arc<PooledLane>, batch: &OfferedBatch) {
         if !batch.is_offered {
             lane.withdraw();
@@ -237,7 +237,7 @@ impl JobTask {
             if calls > 0 {
                 self.tracker.commit(io, control)?;
             }
-            self.tracker.may_defer = !takes_batches && self.jobs.waiting.lock().has_room();
+            self.tracker.frees_worker = !takes_batches && self.jobs.waiting.lock().has_room();
             let was_slowed = control.spec().failure_run.is_slowed();
             dispatcher.deliver(&mut self.tracker, io, batch, control)?;
             calls += 1;
@@ -310,7 +310,7 @@ impl JobTask {
         fetched.load_records(&[job.record]);
         control.set_worker_generation(job.generation);
         self.tracker.deliveries.load(1, &job.deliveries, true);
-        self.tracker.may_defer = true;
+        self.tracker.frees_worker = true;
         self.ids.push(job.id);
         Some(job.attempts)
     }

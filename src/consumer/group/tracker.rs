@@ -36,7 +36,7 @@ pub(super) struct AckTracker {
     pub(super) acks: AckBuffer,
     pub(super) deliveries: Deliveries,
     /// Whether a dead letter that does not fit interrupts the delivery, instead of blocking it.
-    pub(super) may_defer: bool,
+    pub(super) frees_worker: bool,
     has_reconnected: bool,
 }
 
@@ -47,7 +47,7 @@ impl AckTracker {
             lane,
             acks: AckBuffer::new(Arc::clone(group), lane),
             deliveries: Deliveries::new(Arc::clone(group)),
-            may_defer: false,
+            frees_worker: false,
             has_reconnected: false,
         }
     }
@@ -175,7 +175,7 @@ impl Tracker for AckTracker {
             let result = send_reject(&tracker.group, io, control, message, &info)
                 .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied);
             match result {
-                Err(e) if tracker.may_defer && Cause::of(&e) == Cause::DeadLetters => Ok(Err(e)),
+                Err(e) if tracker.frees_worker && Cause::of(&e) == Cause::DeadLetters => Ok(Err(e)),
                 result => result.map(Ok),
             }
         })?;
