@@ -45,7 +45,7 @@ section! {
         max_len: Option<u64> = None, Opt(integer(1, i64::MAX as u64)),
             set(messages: u64) Some(messages);
         /// How partitions are trimmed to `max_len`. `approx` is cheap and may keep slightly more. `exact`
-        /// keeps exactly `max_len`. `none` keeps processed messages until the server is low on memory.
+        /// keeps exactly `max_len`. With `none`, only a `reject` topic is trimmed, from 70% of `maxmemory`.
         /// Recorded with the topic, like `max_len`. A new topic has `approx`.
         trim: Option<Trim> = None, Opt(Trim::CODEC),
             set(trim: Trim) Some(trim);

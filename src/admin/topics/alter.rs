@@ -99,7 +99,7 @@ impl AlterTopic {
         self
     }
 
-    /// Sets how partitions are trimmed. With [`Trim::None`] the topic grows until the server is low on memory.
+    /// Sets how partitions are trimmed. With [`Trim::None`], `max_len` does not apply.
     pub fn trim(mut self, trim: Trim) -> Self {
         self.changes.trim = Some(trim);
         self
