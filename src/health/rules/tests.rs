@@ -313,22 +313,10 @@ fn outage_and_idleness_do_not_fail_liveness() {
     );
 }
 
-const STATES: &[LaneState] = &[
-    Starting,
-    Running,
-    Blocked,
-    Disconnected,
-    Refused,
-    Ahead,
-    LeaseExpired,
-    Paused,
-    Stopped,
-];
-
 #[test]
 fn only_exited_or_stalled_lanes_fail_liveness() {
     let (limit, second) = (Duration::from_mins(5), Duration::from_secs(1));
-    for &state in STATES {
+    for state in LaneState::ALL {
         for (has_exited, call, limit, is_live) in [
             (false, None, limit, true),
             (true, None, limit, state == Stopped),
@@ -379,7 +367,7 @@ fn documented_causes_match_code() {
 }
 
 fn any_state() -> impl Strategy<Value = LaneState> {
-    prop::sample::select(STATES)
+    prop::sample::select(&LaneState::ALL[..])
 }
 
 /// Durations up to 8 s, plus the extremes.

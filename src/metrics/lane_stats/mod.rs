@@ -63,7 +63,7 @@ pub enum LaneState {
 }
 
 impl LaneState {
-    const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Starting,
         Self::Running,
         Self::Blocked,
