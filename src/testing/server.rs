@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use socket2::SockAddr;
 use tempfile::TempDir;
 
@@ -319,9 +319,15 @@ impl PrivateServer {
         self.running.lock().as_ref().map(|r| r.child.id())
     }
 
-    /// Simulates a crash with SIGKILL. Does nothing if the server is down.
+    /// Simulates a crash with SIGKILL, between two writes to the AOF. Does nothing if the server is down.
     pub fn kill(&self) {
-        *self.running.lock() = None;
+        // Unlike SIGKILL, SIGSTOP lets a running write finish. After a partial one, the server would apply half of a
+        // script at its second restart.
+        let mut running = self.running.lock();
+        if let Some(r) = running.take().filter(|r| r.signal(Signal::STOP).is_ok()) {
+            let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            let _ = waitid(WaitId::Pid(Pid::from_child(&r.child)), until);
+        }
     }
 
     /// Sends SIGTERM, then SIGKILL if the server has not exited after 30 s. Does nothing if it is

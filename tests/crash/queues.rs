@@ -572,7 +572,16 @@ impl Groups<'_> {
                 self.query(&["EXISTS", &bucket, &items]).int().unwrap(),
             ];
             if waits != [0; 3] {
-                open.push(format!("{retries} and its delay queue: {waits:?}"));
+                let read = self.xinfo_fields(
+                    &["XINFO", "GROUPS", &retries],
+                    ["name", "last-delivered-id"],
+                );
+                let first = self.query(&["XRANGE", &retries, "-", "+", "COUNT", "1"]);
+                let first = first.items().first().map(|e| e.items()[0].text());
+                open.push(format!(
+                    "{retries} starts at {first:?} and is read up to {read:?}; \
+                     pending entries, length, delay queue keys: {waits:?}"
+                ));
             }
             open
         };

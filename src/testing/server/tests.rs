@@ -42,6 +42,24 @@ fn aof_data_survives_kill() {
 }
 
 #[test]
+fn script_is_atomic_across_a_kill_during_its_write() {
+    let server = aof().start().unwrap();
+    let script = "redis.call('SET', 'first', 1) redis.call('SETRANGE', 'last', 0, ARGV[1])";
+    let (mut client, large) = (server.client().unwrap(), "x".repeat(32 << 20));
+    client.send(&["EVAL", script, "0", &large]).unwrap();
+    let file = server.dir().join("appendonlydir/appendonly.aof.1.incr.aof");
+    let is_writing = || fs::metadata(&file).unwrap().len() > 0;
+    assert!(eventually(TIMEOUT, is_writing));
+    server.restart().unwrap();
+    // The next transaction would complete one that the kill had cut short.
+    let next = "redis.call('SET', 'a', 1) redis.call('SET', 'b', 1)";
+    server.command(&["EVAL", next, "0"]).unwrap();
+    server.restart().unwrap();
+    let stored = server.command(&["EXISTS", "first", "last"]).unwrap();
+    assert_eq!(stored.int(), Some(2));
+}
+
+#[test]
 fn restart_with_returns_while_loading() {
     let server = aof().start().unwrap();
     let mut client = server.client().unwrap();
