@@ -346,7 +346,8 @@ impl Error {
         matches!(self.kind(), Connect | Io | Timeout | Stopped)
     }
 
-    /// Wraps an error reply, passed without the leading `-` and trailing CRLF.
+    /// Wraps an error reply, passed without the leading `-` and trailing CRLF. An `EXECABORT` that names its cause
+    /// becomes that cause.
     #[cold]
     pub(crate) fn server(operation: impl Into<Cow<'static, str>>, reply: &[u8]) -> Self {
         let text = String::from_utf8_lossy(reply);
@@ -355,7 +356,8 @@ impl Error {
             .split(", with args beginning with:")
             .next()
             .unwrap_or_default();
-        let text = text.trim_end();
+        let cause = text.strip_prefix("EXECABORT Transaction discarded because of: ");
+        let text = cause.unwrap_or(text).trim_end();
         let mut e = Self::new(ErrorKind::Server, operation, text.to_owned());
         e.0.reply = Some((ServerErrorKind::classify(text.as_bytes()), text.into()));
         e

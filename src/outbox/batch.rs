@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{
     command::{Command, Reply},
     condition::Condition,
-    exec_reply::{exec_error, protocol_error},
+    exec_reply::protocol_error,
     keyed_state::StateKey,
     state_cache::{StateCache, StateValue},
     transaction::{begin, discard},
@@ -418,10 +418,7 @@ impl BatchTransaction {
             queued + 1
         };
         // The error of a rejected command comes first, and is more specific than `EXECABORT`.
-        c.exchange(deadline, encode, |i, reply| match reply.check() {
-            Err(e) if i == queued => Err(exec_error(e)),
-            checked => checked,
-        })?;
+        c.exchange(deadline, encode, |_, reply| reply.check())?;
         let reply = self.connection.last_reply();
         match reply.head() {
             Head::Nil => Ok(BatchResult::Conflict),

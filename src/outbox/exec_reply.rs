@@ -78,26 +78,13 @@ pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
     match (exec, refused) {
         // The command's error is more specific than `EXECABORT`.
         (Err(_), Some((i, e))) => ExecResult::Failed(Some(i), e),
-        (Err(e), None) => ExecResult::Failed(None, in_step("EXEC", exec_error(e))),
+        (Err(e), None) => ExecResult::Failed(None, in_step("EXEC", e)),
         (Ok(Value::Nil), None) => ExecResult::WatchFailed,
         (Ok(Value::Array(values)), None) if values.len() == n => ExecResult::Done(values),
         _ => ExecResult::Failed(
             None,
             protocol_error("the EXEC reply does not match the transaction"),
         ),
-    }
-}
-
-/// Replaces an `EXECABORT` error with its cause, if it names one.
-#[cold]
-pub(super) fn exec_error(e: Error) -> Error {
-    const PREFIX: &str = "EXECABORT Transaction discarded because of: ";
-    match e
-        .server_reply()
-        .and_then(|reply| reply.strip_prefix(PREFIX))
-    {
-        Some(reason) => Error::server("outbox", reason.as_bytes()),
-        None => e,
     }
 }
 

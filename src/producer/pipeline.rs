@@ -630,9 +630,7 @@ fn parse_exec_reply(
     commands: &mut [Command],
 ) -> Result<()> {
     if let Head::Error(_) = reply.head() {
-        let text = reply.contents();
-        let cause = text.strip_prefix(b"EXECABORT Transaction discarded because of: ");
-        return Err(Error::server("publish", cause.unwrap_or(text)));
+        return Err(Error::server("publish", reply.contents()));
     }
     let invalid = || protocol_error("publish", "unexpected reply to EXEC");
     let mut cursor = Cursor::new(reply.bytes(), 0);
