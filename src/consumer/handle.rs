@@ -193,7 +193,10 @@ impl Drop for Consumer {
         if self.state().env.target.process().is_forked() {
             return fork::leak(Arc::clone(&self.supervisor));
         }
-        self.stop();
+        // Health must still report a handler that outlives the stop.
+        if self.stop().still_running.is_empty() {
+            self.context.consumers.remove(&*self.supervisor);
+        }
     }
 }
 
@@ -204,5 +207,26 @@ impl fmt::Debug for Consumer {
             .field("name", &self.state().env.name)
             .field("partitions", &self.state().lanes.len())
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use crate::{Message, Streams, config::Settings, testing::PrivateServer};
+
+    #[test]
+    fn dropped_consumer_is_not_reported_while_a_background_task_uses_it() {
+        let server = PrivateServer::start().unwrap();
+        let streams = Streams::open(Settings::default().url(server.url())).unwrap();
+        let start = |name| {
+            let consumer = streams.consumer("orders").name(name);
+            consumer.handler(|_: &Message<'_>| Ok(())).start().unwrap()
+        };
+        let (dropped, _running) = (start("dropped"), start("running"));
+        let _in_use = dropped.context.consumers.all();
+        drop(dropped);
+        let metrics = streams.metrics().to_prometheus();
+        assert!(!metrics.contains("consumer=\"dropped\""), "{metrics}");
+        assert!(metrics.contains("consumer=\"running\""), "{metrics}");
     }
 }

@@ -110,6 +110,12 @@ impl ConsumerSet {
         consumers.push(consumer);
     }
 
+    /// Removes a consumer at once, although a background task may keep it alive until its request ends.
+    pub(crate) fn remove(&self, consumer: &dyn RunningConsumer) {
+        let mut consumers = self.consumers.lock();
+        consumers.retain(|c| !std::ptr::addr_eq(c.as_ptr(), consumer));
+    }
+
     /// Calls `start`, and records its progress and failure for health reports.
     pub(crate) fn track_start<T>(
         &self,
