@@ -191,7 +191,8 @@ impl LaneSet {
     pub(super) fn stop_all(&self) {
         let resources = {
             let mut state = self.0.lock();
-            for lane in state.lanes.values() {
+            // The retry lane is first, because the signal of a partition also cancels the calls for its retries.
+            for lane in state.lanes.values().rev() {
                 lane.spec.interrupt.abort(STOP);
             }
             state.resources.take()
