@@ -115,8 +115,11 @@ pub mod __private {
         entry, header_block, json, packed_entry, resp_value, stream_id, xread_index,
     };
     pub use crate::{
-        config::{acl::acl_table, display::settings_table},
-        runtime::escape::{Escaped, escape_json},
+        config::{acl::acl_table, display::settings_table, suggestion::command_builder},
+        runtime::{
+            command_line::CommandBuilder,
+            escape::{Escaped, escape_json},
+        },
         wire::{
             DocumentedKey, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},

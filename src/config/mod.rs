@@ -11,6 +11,7 @@
 // Loading: `load` reads a `document`, and `redis_events` imports that library's files.
 // Security: `tls`, `credentials`, `secret` and `acl`.
 // Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
+// `suggestion` names the server in suggested commands.
 
 #[macro_use]
 mod section;
@@ -26,6 +27,7 @@ mod publisher;
 mod redis_events;
 pub(crate) mod root;
 mod secret;
+pub(crate) mod suggestion;
 mod tls;
 mod topic;
 mod url;
@@ -51,6 +53,7 @@ pub(crate) use self::{
     consumer::{PartitionFilter, ResolvedSettings},
     credentials::CredentialsProvider,
     root::Settings,
+    suggestion::command_builder,
     topic::expiry_interval,
     url::{Address, ConnectOptions},
 };

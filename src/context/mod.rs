@@ -32,7 +32,7 @@ use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher
 use crate::{
     background::{ServiceHandle, TaskPool},
     commands,
-    config::{AclRole, AclRules, ConsumerSettings, Settings, TopicSettings},
+    config::{AclRole, AclRules, ConsumerSettings, Settings, TopicSettings, command_builder},
     delay::DelayScheduler,
     error::{Error, ErrorKind, Result},
     health::Sampler,
@@ -97,11 +97,9 @@ impl Context {
             pod_name(name.as_deref()),
         );
         let topics = settings.topics.iter();
-        let keys = keys.with_existing(
-            topics
-                .map(|(name, t)| (name.clone(), t.stream_keys.clone()))
-                .collect(),
-        );
+        let existing = topics.map(|(name, t)| (name.clone(), t.stream_keys.clone()));
+        let mut keys = keys.with_existing(existing.collect());
+        keys.commands = command_builder(&settings, None);
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
         let service = |name, target| {
             ServiceHandle::new(name, &pod, target, settings.effective_connect_timeout())

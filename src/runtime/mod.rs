@@ -2,13 +2,14 @@
 //!
 //! - Time: `clock` reads all clocks, `deadline` bounds a call, `backoff` computes retry delays.
 //! - Logging: `log` has the macros, `log_throttle` limits recurring records, and `outage_log` pairs a
-//!   failure with its recovery. `escape` makes stored text safe to print.
+//!   failure with its recovery. `escape` makes stored text safe to print, and `command_line` safe to paste.
 //! - Threads: `thread` spawns them, `sync` has the locks that loom can model, `unwind` catches panics.
 //! - `fence` tracks the expiry of a lease, and `random` generates tokens.
 //! - Platform: `os` separates Linux from macOS, `fork` detects a forked child.
 
 mod backoff;
 pub(crate) mod clock;
+pub(crate) mod command_line;
 mod deadline;
 pub(crate) mod escape;
 pub(crate) mod fence;
@@ -24,6 +25,7 @@ pub(crate) mod unwind;
 
 pub(crate) use self::{
     backoff::{CheckBackoff, IdleBackoff, exponential, jittered},
+    command_line::CommandBuilder,
     deadline::Deadline,
     escape::Escaped,
     log_throttle::{LogThrottle, Suppressed},

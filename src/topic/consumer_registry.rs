@@ -14,7 +14,7 @@ use crate::{
     config::{AckDelete, Commit, Delivery},
     error::{Error, ErrorKind, Result},
     net::Connection,
-    runtime::clock,
+    runtime::{Escaped, clock},
     scripts::{REGISTER_CONSUMER, write_despite_oom},
     wire::Keys,
 };
@@ -99,21 +99,23 @@ pub(super) fn register(
             e.with_operation("register consumer")
                 .with_key(key.as_bytes())
         })?;
+    let delete = "consumers delete {T} {C} --dry-run";
+    let delete = |consumer| keys.commands.build(delete, topic, consumer);
     let description = match reply.split_at_checked(1) {
         None => return Ok(()),
         Some(("m", existing)) => format!(
             "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
              configured with {}, and progress does not carry over; use another consumer name \
-             or, if this one is no longer in use, preview `streamlane consumers delete {topic} {consumer} --dry-run`",
+             or, if this one is no longer in use, preview `{}`",
             CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
             mode.texts().1,
+            delete(consumer),
         ),
         Some((_, other)) => format!(
             "ack_delete immediate deletes messages before other consumers read them, so this \
              consumer and {other:?} cannot share topic {topic:?}; set ack_delete none and \
-             rely on trimming or, if that consumer is no longer in use, preview `streamlane consumers \
-             delete {topic} {} --dry-run`",
-            other.escape_debug()
+             rely on trimming or, if that consumer is no longer in use, preview `{}`",
+            Escaped(delete(other))
         ),
     };
     Err(Error::new(ErrorKind::Config, "start", description))

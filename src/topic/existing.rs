@@ -134,9 +134,9 @@ pub(super) fn record_streams(
             format!("the topic's positions refer to {keys}; begin the list with these keys,")
         }
     };
+    let delete = (topic.keys.commands).build("topics delete {T} --dry-run", name, "");
     Err(Error::config(format!(
-        "topics.{name}.stream_keys: {problem} choose another topic name, or preview \
-         `streamlane topics delete {name} --dry-run`"
+        "topics.{name}.stream_keys: {problem} choose another topic name, or preview `{delete}`"
     )))
 }
 

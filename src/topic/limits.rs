@@ -542,10 +542,11 @@ impl LimitsCache {
             let option = age.map_or_else(String::new, |age| {
                 format!(" --retention {}s", age.as_secs())
             });
+            let alter = format!("topics alter {{T}}{option} --dry-run");
             log::warn!(
                 "using the topic's recorded retention instead of the configured [{configured}] \
-                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or preview \
-                 `streamlane topics alter {topic}{option} --dry-run`"
+                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or preview `{}`",
+                self.keys.commands.build(&alter, topic, "")
             );
         }
         if record != stored && !self.read_only {

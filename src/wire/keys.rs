@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::key_table::{KeyKind, KeyName, parse_key};
-use crate::error::{Error, InvalidName};
+use crate::{
+    error::{Error, InvalidName},
+    runtime::CommandBuilder,
+};
 
 pub(crate) const DEFAULT_PREFIX: &str = "re:";
 
@@ -18,6 +21,8 @@ pub(crate) struct Keys {
     prefix: Box<str>,
     /// The `stream_keys` setting of each topic.
     existing: Arc<BTreeMap<String, Vec<String>>>,
+    /// Builds the suggested commands that act on these keys.
+    pub(crate) commands: CommandBuilder,
 }
 
 impl Default for Keys {
@@ -25,6 +30,7 @@ impl Default for Keys {
         Self {
             prefix: DEFAULT_PREFIX.into(),
             existing: Arc::default(),
+            commands: CommandBuilder::default(),
         }
     }
 }
@@ -63,7 +69,7 @@ impl Keys {
         }
         Ok(Self {
             prefix: prefix.into(),
-            existing: Arc::default(),
+            ..Self::default()
         })
     }
 

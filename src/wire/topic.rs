@@ -104,7 +104,7 @@ pub(crate) fn read_only_error(topic: &str) -> Error {
 pub fn excess_partitions_error(topic: &str) -> Error {
     Error::config(format!(
         "topic {topic:?} has corrupt metadata, which lists more than {MAX_PARTITIONS} partitions; restore the \
-         count with `streamlane topics grow {topic} <partitions>`, or delete the topic"
+         count with `streamlane topics grow`, or delete the topic"
     ))
 }
 

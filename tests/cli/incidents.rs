@@ -16,14 +16,14 @@ use std::{
 use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Record, Settings, Streams,
-    config::{Delivery, OnError, TopicSettings},
+    config::{AckDelete, Delivery, OnError, TopicSettings},
     consumer::ConsumerBuilder,
     health::Cause,
     outbox::{self, HandlerTransaction},
     testing::{PrivateServer, Relay, eventually},
 };
 
-use crate::{support::*, ui::Dashboard};
+use crate::{logs, support::*, ui::Dashboard};
 
 const HOUR: Duration = Duration::from_hours(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -558,7 +558,7 @@ fn paste(line: &str) {
         .unwrap();
     let mut shell = Command::new("/bin/sh");
     shell
-        .args(["-c", &format!("{line} --yes")])
+        .args(["-c", &line.replacen("streamlane", "streamlane --yes", 1)])
         .stdin(Stdio::null());
     shell
         .env("PATH", directory)
@@ -713,5 +713,61 @@ fn healthy_mixed_workload_shows_no_problem() {
         );
         assert!(is_healthy(), "{} {}", streams.health(), proxied.health());
         thread::sleep(POLL_INTERVAL);
+    }
+}
+
+#[test]
+fn commands_in_library_errors_and_logs_work_as_printed() {
+    // Unquoted, the first would turn `--dry-run` into a comment, and the second is an option.
+    const TOPIC: &str = "orders #1";
+    const CONSUMER: &str = "-it's; exit 3";
+    logs::capture_logs();
+    let server = PrivateServer::builder().tcp().password("hunter2");
+    let server = server.start().unwrap();
+    let address = format!("127.0.0.1:{}", server.port());
+    for (index, base) in [
+        Settings::default().url(server.tcp_url()),
+        Settings::default()
+            .url(format!("redis://{address}"))
+            .password("hunter2"),
+        Settings::default().url(address).password("hunter2"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let base = base.key_prefix(format!("pasted {index}:"));
+        let open = |topic| Streams::open(base.clone().with_topic(TOPIC, topic)).unwrap();
+        let start = |streams: &Streams, name, set: fn(ConsumerBuilder) -> ConsumerBuilder| {
+            let builder = set(streams.consumer(TOPIC).name(name));
+            builder.handler(|_: &Message<'_>| Ok(())).start().map(drop)
+        };
+        let refusal = |result: streamlane::Result<()>| result.unwrap_err().to_string();
+        let limited = |hours| {
+            TopicSettings::default()
+                .max_len(100)
+                .retention(hours * HOUR)
+        };
+        let streams = open(limited(2));
+        start(&streams, CONSUMER, |c| c).unwrap();
+        start(&open(limited(1)), CONSUMER, |c| c).unwrap();
+        let ignored = logs::wait_for_log(&["retention_setting_ignored", TOPIC]);
+        let existing = open(TopicSettings::default().stream_keys(["other"]));
+        let texts = [
+            refusal(start(&streams, CONSUMER, |c| {
+                c.delivery(Delivery::WorkQueue)
+            })),
+            refusal(start(&streams, "other", |c| {
+                c.delivery(Delivery::WorkQueue)
+                    .ack_delete(AckDelete::Immediate)
+            })),
+            refusal(start(&existing, "other", |c| c)),
+            ignored[index].clone(),
+        ];
+        for text in texts {
+            assert!(!text.contains("hunter2"), "{text}");
+            paste(text.split('`').nth(1).unwrap());
+        }
+        let consumers = streams.admin().consumers(TOPIC).unwrap();
+        assert_eq!(consumers.len(), 1, "a preview changes nothing");
     }
 }

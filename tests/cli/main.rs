@@ -29,5 +29,11 @@ mod untrusted;
 mod certificates;
 #[path = "../support/harness/mod.rs"]
 mod harness;
+#[allow(dead_code, unreachable_pub)]
+#[path = "../support/logs.rs"]
+mod logs;
 #[path = "../support/cli.rs"]
 mod support;
+#[allow(dead_code, unreachable_pub)]
+#[path = "../support/time.rs"]
+mod time;

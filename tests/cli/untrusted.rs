@@ -75,7 +75,7 @@ fn impossible_partition_count_is_reported_and_the_topic_can_be_deleted() {
         let output = run(&server, &command.split(' ').collect::<Vec<_>>());
         let text = output.out + &output.err;
         assert!(
-            text.contains("streamlane topics grow t"),
+            text.contains("`streamlane topics grow`"),
             "{command}: {text}"
         );
     }

@@ -77,7 +77,7 @@ pub fn logged(texts: &[&str]) -> Vec<String> {
 /// Waits for a matching line and returns all of them. A state change is often visible before it is logged.
 #[track_caller]
 pub fn wait_for_log(texts: &[&str]) -> Vec<String> {
-    super::wait_until(&format!("a log line with {texts:?}"), || {
+    super::time::wait_until(&format!("a log line with {texts:?}"), || {
         !logged(texts).is_empty()
     });
     logged(texts)

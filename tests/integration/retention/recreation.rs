@@ -119,9 +119,7 @@ fn name_cannot_change_its_kind_until_the_consumer_is_deleted() {
         for _ in 0..2 {
             let e = start(topic, second).unwrap_err().to_string();
             assert!(
-                e.contains(&format!(
-                    "`streamlane consumers delete {topic} c --dry-run`"
-                )),
+                e.contains(&format!(" consumers delete {topic} c --dry-run`")),
                 "{e}"
             );
             run_command(&server, &["DEL", &format!("re:c:{{{topic}}}")]);

@@ -215,7 +215,7 @@ fn impossible_partition_count_is_an_error_until_it_is_repaired() {
         }
         for e in errors {
             assert_eq!(e.kind(), ErrorKind::Config, "{e}");
-            assert!(e.to_string().contains("streamlane topics grow t"), "{e}");
+            assert!(e.to_string().contains("`streamlane topics grow`"), "{e}");
         }
         assert_eq!(admin.describe("t").unwrap().unwrap().partitions.len(), 3);
         admin.grow("t", 3).unwrap();

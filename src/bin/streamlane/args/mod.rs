@@ -14,9 +14,11 @@ use streamlane::{Settings, Streams, admin::Admin, config::ConnectionString};
 use crate::{
     args::time::parse_duration,
     exit::{CliError, Result},
-    suggestion::{self, MASK},
+    suggestion,
 };
 
+/// Stands for a secret in a suggested command.
+const MASK: &str = "***";
 /// Caps the connect timeout regardless of `--timeout`.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -142,13 +144,7 @@ impl GlobalArgs {
             ));
         }
         settings.check().map_err(usage_error)?;
-        let files = [
-            ("settings", &self.settings),
-            ("tls-ca", &self.tls_ca),
-            ("tls-certificate", &self.tls_certificate),
-            ("tls-key", &self.tls_key),
-        ];
-        suggestion::set_server(&settings, &files);
+        suggestion::set_server(&settings, self.settings.as_deref());
         // Fail immediately if the server is not ready, instead of waiting as a service would.
         Ok(settings
             .connect_timeout(self.timeout.min(MAX_CONNECT_TIMEOUT))

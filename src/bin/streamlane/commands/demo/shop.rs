@@ -24,7 +24,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
     let settings = Settings::default()
         .url(server.url())
         .instance_name("shop-1");
-    crate::suggestion::set_server(&settings, &[]);
+    crate::suggestion::set_server(&settings, None);
     let streams = Streams::open(settings.with_topic("orders", topic))?;
     let (orders, emails) = (streams.publisher("orders")?, streams.publisher("emails")?);
     let started_ns = clock::now_ns();

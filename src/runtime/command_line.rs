@@ -1,0 +1,77 @@
+//! Builds the `streamlane` commands that errors, logs and the tool itself suggest.
+
+use std::sync::Arc;
+
+/// Builds commands that select one server and key prefix.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct CommandBuilder {
+    /// Each option starts with a space.
+    options: Arc<str>,
+}
+
+impl CommandBuilder {
+    /// Takes the names of the global options, and the values of those that are set. They must not contain secrets.
+    pub(crate) fn new<const N: usize>(options: [(&str, Option<String>); N]) -> Self {
+        let option =
+            |(name, value): (_, Option<String>)| Some(format!(" --{name}={}", quote(&value?)));
+        let options = options
+            .map(|o| option(o).unwrap_or_default())
+            .concat()
+            .into();
+        Self { options }
+    }
+
+    /// Builds a shell command from a subcommand with the placeholders `{T}` and `{C}`. Options must come last.
+    pub fn build(&self, template: &str, topic: &str, consumer: &str) -> String {
+        let word = |word| match word {
+            "{T}" => quote(topic),
+            "{C}" => quote(consumer),
+            _ => word.to_owned(),
+        };
+        let mut words: Vec<_> = template.split(' ').collect();
+        // A name must not be read as an option.
+        if let Some(names) = words.iter().position(|word| *word == "{T}")
+            && (topic.starts_with('-') || consumer.starts_with('-'))
+        {
+            let options = words.iter().position(|word| word.starts_with("--"));
+            let count = options.unwrap_or(words.len()) - names;
+            words.insert(names, "--");
+            words[names..].rotate_left(count + 1);
+        }
+        let words: Vec<_> = words.into_iter().map(word).collect();
+        format!("streamlane{} {}", self.options, words.join(" "))
+    }
+}
+
+/// Quotes a word for a POSIX shell.
+fn quote(word: &str) -> String {
+    if word
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_.:/+".contains(c))
+    {
+        return word.into();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_in_commands_are_quoted_and_never_options() {
+        for (topic, consumer, expected) in [
+            (
+                "a.b",
+                "it's {T}; rm",
+                r"streamlane reset a.b 'it'\''s {T}; rm' --to end",
+            ),
+            ("t", "--yes", "streamlane reset --to end -- t --yes"),
+        ] {
+            assert_eq!(
+                CommandBuilder::default().build("reset {T} {C} --to end", topic, consumer),
+                expected
+            );
+        }
+    }
+}
