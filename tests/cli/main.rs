@@ -29,7 +29,7 @@ mod untrusted;
 mod certificates;
 #[path = "../support/harness/mod.rs"]
 mod harness;
-#[allow(dead_code, unreachable_pub)]
+#[allow(dead_code, unreachable_pub, clippy::disallowed_types)]
 #[path = "../support/logs.rs"]
 mod logs;
 #[path = "../support/cli.rs"]
