@@ -193,8 +193,9 @@ impl Drop for Consumer {
         if self.state().env.target.process().is_forked() {
             return fork::leak(Arc::clone(&self.supervisor));
         }
-        // Health must still report a handler that outlives the stop.
-        if self.stop().still_running.is_empty() {
+        self.supervisor.signal_stop();
+        // Otherwise health must still report it, and `Streams::stop` must wait for its final commit.
+        if self.supervisor.wait_stopped() {
             self.context.consumers.remove(&*self.supervisor);
         }
     }

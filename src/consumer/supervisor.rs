@@ -458,7 +458,8 @@ impl Supervisor {
         Ok(())
     }
 
-    fn join(&self, until: Instant) {
+    /// Returns `false` if a lane still runs at `until`.
+    fn join(&self, until: Instant) -> bool {
         let lanes_exited = self.state.lanes.wait_all_exited(until);
         let table = &self.state.table;
         let flush_until =
@@ -507,10 +508,10 @@ impl Supervisor {
                 task.wait_until(until.max(clock::now() + GRACE));
             }
             drop(self.name_guard.lock().take());
-            return;
+            return true;
         }
         if self.timeout_logged.swap(true, Ordering::Relaxed) {
-            return;
+            return false;
         }
         let threads = self.threads.lock();
         let stuck: Vec<_> = threads
@@ -523,6 +524,7 @@ impl Supervisor {
              redelivered (event=shutdown_timed_out {self} threads={stuck:?})",
             self.state.env.settings.shutdown_timeout.as_secs_f64()
         );
+        false
     }
 }
 
@@ -680,15 +682,16 @@ impl RunningConsumer for Supervisor {
         self.state.lease.mailbox().close();
     }
 
-    fn wait_stopped(&self) {
+    fn wait_stopped(&self) -> bool {
         let me = thread::current().id();
         let is_own_thread = TaskPool::is_pool_thread()
             || is_call_thread(&self.state.env)
             || self.threads.lock().iter().any(|t| t.thread().id() == me);
-        if !is_own_thread && !self.state.env.target.process().is_forked() {
-            let requested_at = *self.stop_requested_at.get_or_init(clock::now);
-            self.join(requested_at + self.state.env.settings.shutdown_timeout);
+        if is_own_thread || self.state.env.target.process().is_forked() {
+            return false;
         }
+        let requested_at = *self.stop_requested_at.get_or_init(clock::now);
+        self.join(requested_at + self.state.env.settings.shutdown_timeout)
     }
 }
 

@@ -42,8 +42,8 @@ pub(crate) trait RunningConsumer: Send + Sync {
     /// Signals all threads to stop. Does not block.
     fn signal_stop(&self);
     /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
-    /// from one of those threads.
-    fn wait_stopped(&self);
+    /// from one of those threads. Returns `true` if the lanes have exited and nothing is left to wait for.
+    fn wait_stopped(&self) -> bool;
 }
 
 /// Reports a consumer's state from memory, without I/O.

@@ -260,3 +260,42 @@ fn start_and_stop_consumers() {
         });
     }
 }
+
+#[test]
+fn stop_waits_for_a_consumer_that_was_dropped_on_its_own_thread() {
+    let server = server();
+    for site in ["handler", "on_fail"] {
+        let streams = open(&server.url(), site, 1);
+        let slot = Arc::new(parking_lot::Mutex::new(None::<Consumer>));
+        let (steps, handle) = (Seen::default(), Arc::clone(&slot));
+        let sink = steps.clone();
+        let at = move |here| {
+            if here == site {
+                drop(handle.lock().take());
+                sink.push("dropped");
+                std::thread::sleep(ms(300));
+                sink.push("returned");
+            }
+        };
+        let (hook, builder) = (at.clone(), streams.consumer(site).name("c"));
+        let builder = builder.on_error(OnError::Fail);
+        let handler = move |m: &Message<'_>| {
+            if m.body() == b"0" {
+                return Ok(());
+            }
+            at("handler");
+            Err("fails".into())
+        };
+        let builder = builder.on_fail(move |_| hook("on_fail"));
+        *slot.lock() = Some(builder.handler(handler).start().unwrap());
+        publish(&streams, site, 0..2);
+        steps.wait_for(1);
+        streams.stop().unwrap();
+        assert_eq!(steps.all(), ["dropped", "returned"], "{site}");
+        let (restarted, seen) = (open(&server.url(), site, 1), Seen::default());
+        let _consumer = recording(restarted.consumer(site).name("c"), &seen)
+            .start()
+            .unwrap();
+        assert_eq!(seen.wait_for(1), ["1"], "{site}");
+    }
+}
