@@ -191,8 +191,7 @@ impl LaneSet {
     pub(super) fn stop_all(&self) {
         let resources = {
             let mut state = self.0.lock();
-            // The retry lane is first, because the signal of a partition also cancels the calls for its retries.
-            for lane in state.lanes.values().rev() {
+            for lane in state.lanes.values() {
                 lane.spec.interrupt.abort(STOP);
             }
             state.resources.take()

@@ -344,7 +344,7 @@ impl Dispatcher {
             }
             if let Err(failure) = result {
                 if self.context.is_cancelled() {
-                    return on_cancelled(tracker, batch, control, failure, call);
+                    return on_cancelled(tracker, batch, control, &self.context, failure, call);
                 }
                 start = self.on_failure(tracker, io, batch, control, failure, call)?;
                 continue;
@@ -1073,18 +1073,24 @@ fn on_cancelled(
     tracker: &mut impl Tracker,
     batch: &FetchedBatch,
     control: &Control,
+    context: &MessageContext,
     failure: Failure,
     call: CallRange,
 ) -> Step {
     let done = call.done.unwrap_or(0);
     tracker.mark_processed(batch, call.start + done);
-    if control.has_signal(STOP) {
+    // For a retry in a leased queue, these are the signals of its partition's lane.
+    let is_released = context.interrupt.bits() & (STOP | LOST) == STOP;
+    if is_released || control.has_signal(STOP) {
         control.stats().add(LaneCounter::Handled, done as u64);
         let cause = unwind::safe_to_string(&failure);
         log::debug!("handler returned an error during shutdown: {cause} ({control})");
+    } else {
+        discard_result(batch, control, Err(failure), call);
+    }
+    if control.has_signal(STOP) {
         return Err(Interruption::Exit(LaneExit::Stopped));
     }
-    discard_result(batch, control, Err(failure), call);
     if control.spec().id == LaneId::Retry && control.resources().partition_locks.is_some() {
         return Ok(()); // The message goes to its partition's next owner.
     }

@@ -89,6 +89,34 @@ fn leased_queue_rebalances_on_join() {
 }
 
 #[test]
+fn retry_cancelled_by_a_rebalance_is_not_a_failure() {
+    let (server, topic) = (server(), "revoked-retry");
+    let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
+    let member = |streams| {
+        let builder = retrying(streams, topic).delivery(Delivery::LeasedQueue);
+        builder.lease_renew(SHORT)
+    };
+    let (begun, seen) = (Seen::default(), Seen::<String>::default());
+    let sink = begun.clone();
+    let handler = move |m: &Message<'_>| {
+        if m.attempt() > 1 {
+            sink.push(());
+            wait_until("the rebalance", || m.is_cancelled());
+        }
+        Err("not finished".into())
+    };
+    let first = member(&pods[0]).handler(handler).start().unwrap();
+    // An owner gives up its highest partitions.
+    publish_to(&pods[0], topic, 1, &["job"]);
+    begun.wait_for(1);
+    let _second = recording(member(&pods[1]), &seen).start().unwrap();
+    assert_eq!(seen.wait_for(1), ["job"]);
+    let retries = first.partitions().into_iter();
+    let mut retries = retries.filter(|p| p.partition == health::PartitionStatus::RETRIES);
+    assert_eq!(retries.next().unwrap().failures, 0);
+}
+
+#[test]
 fn entries_read_by_former_owner_are_reclaimed() {
     let server = server();
     let topic = "late-read";
