@@ -40,7 +40,8 @@ impl Access {
     pub(super) fn check<B>(&self, request: &Request<B>) -> std::result::Result<(), Rejection> {
         // The server copies the `Host` header into the URI.
         if !request.uri().host().is_some_and(|host| self.allows(host)) {
-            return Err((StatusCode::FORBIDDEN, "Unknown host. See --allow-host."));
+            let text = "Unknown Host header. Add it with --allow-host; a proxy must forward it.";
+            return Err((StatusCode::FORBIDDEN, text));
         }
         if self.token_digest.is_some() && self.token_digest != password_digest(request) {
             return Err((StatusCode::UNAUTHORIZED, "Enter the token as the password."));
