@@ -4,6 +4,8 @@
 //! that readers ignore, then alternating field names and values. The encoding
 //! matches `cmsgpack.pack`, so scripts can also create and modify items.
 
+use rmp::{decode, encode};
+
 use crate::wire::decimal;
 
 /// A name and a value.
@@ -12,7 +14,7 @@ type OwnedField = (Vec<u8>, Vec<u8>);
 /// Writes the item header for stream `target` (0-based). Call [`write_string`] twice for each of the
 /// `pairs` fields afterwards.
 pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, pairs: usize) {
-    write_array_header(out, 3 + 2 * pairs);
+    let _ = encode::write_array_len(out, 3 + 2 * pairs as u32); // Writing to a `Vec` cannot fail.
     write_string(out, (u64::from(target) + 1).to_string().as_bytes());
     write_string(out, b"");
     write_string(out, b"~");
@@ -20,40 +22,15 @@ pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, pairs: usize) {
 
 /// Appends a binary-safe string.
 pub(crate) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
-    let n = bytes.len();
-    match n {
-        0..32 => out.push(0xa0 | n as u8),
-        32..0x100 => out.extend([0xd9, n as u8]),
-        0x100..0x1_0000 => {
-            out.push(0xda);
-            out.extend((n as u16).to_be_bytes());
-        }
-        _ => {
-            out.push(0xdb);
-            out.extend((n as u32).to_be_bytes());
-        }
-    }
+    let _ = encode::write_str_len(out, bytes.len() as u32);
     out.extend_from_slice(bytes);
 }
 
 /// Returns the 0-based target and the fields of an item, or `None` if it is corrupt.
 pub(crate) fn parse(mut bytes: &[u8]) -> Option<(u32, Vec<OwnedField>)> {
-    let read_len = |bytes: &mut &[u8], size| {
-        let digits = bytes.split_off(..size)?;
-        Some(digits.iter().fold(0, |n, b| n << 8 | usize::from(*b)))
-    };
-    let count = match bytes.split_off_first()? {
-        head @ 0x90..=0x9f => usize::from(head & 0x0f),
-        0xdc => read_len(&mut bytes, 2)?,
-        0xdd => read_len(&mut bytes, 4)?,
-        _ => return None,
-    };
+    let count = decode::read_array_len(&mut bytes).ok()?;
     let mut read_string = || {
-        let len = match bytes.split_off_first()? {
-            head @ 0xa0..=0xbf => usize::from(head & 0x1f),
-            head @ 0xd9..=0xdb => read_len(&mut bytes, 1 << (head - 0xd9))?,
-            _ => return None,
-        };
+        let len = decode::read_str_len(&mut bytes).ok()? as usize;
         bytes.split_off(..len).map(<[u8]>::to_vec)
     };
     let (target, _, _) = (read_string()?, read_string()?, read_string()?);
@@ -62,20 +39,6 @@ pub(crate) fn parse(mut bytes: &[u8]) -> Option<(u32, Vec<OwnedField>)> {
         .checked_sub(1)?;
     let fields = (0..count.checked_sub(3)? / 2).map(|_| Some((read_string()?, read_string()?)));
     Some((target, fields.collect::<Option<_>>()?))
-}
-
-fn write_array_header(out: &mut Vec<u8>, n: usize) {
-    match n {
-        0..16 => out.push(0x90 | n as u8),
-        16..0x1_0000 => {
-            out.push(0xdc);
-            out.extend((n as u16).to_be_bytes());
-        }
-        _ => {
-            out.push(0xdd);
-            out.extend((n as u32).to_be_bytes());
-        }
-    }
 }
 
 #[cfg(all(test, not(loom)))]
