@@ -23,7 +23,7 @@ pub fn command_builder(settings: &Settings, file: Option<&Path>) -> CommandBuild
         None => file.is_none().then(|| MASK.into()),
     };
     let prefix = Some(settings.key_prefix.clone()).filter(|prefix| prefix != DEFAULT_PREFIX);
-    CommandBuilder::new([
+    CommandBuilder::new(&[
         ("url", url),
         ("settings", file.and_then(absolute)),
         ("tls-ca", pem(&settings.tls_ca)),

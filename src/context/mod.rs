@@ -92,13 +92,10 @@ impl Context {
         }
         settings.apply_connect_timeout(target.options().connect_timeout);
         let name = instance_name(&settings);
-        let (keys, pod) = (
-            Keys::with_prefix(&settings.key_prefix)?,
-            pod_name(name.as_deref()),
-        );
+        let pod = pod_name(name.as_deref());
         let topics = settings.topics.iter();
         let existing = topics.map(|(name, t)| (name.clone(), t.stream_keys.clone()));
-        let mut keys = keys.with_existing(existing.collect());
+        let mut keys = Keys::with_prefix(&settings.key_prefix)?.with_existing(existing.collect());
         keys.commands = command_builder(&settings, None);
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
         let service = |name, target| {

@@ -2,23 +2,18 @@
 
 use std::sync::Arc;
 
-/// Builds commands that select one server and key prefix.
+/// Builds commands that select one server and key prefix. Holds those options, each after a space.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct CommandBuilder {
-    /// Each option starts with a space.
-    options: Arc<str>,
-}
+pub struct CommandBuilder(Arc<str>);
 
 impl CommandBuilder {
     /// Takes the names of the global options, and the values of those that are set. They must not contain secrets.
-    pub(crate) fn new<const N: usize>(options: [(&str, Option<String>); N]) -> Self {
-        let option =
-            |(name, value): (_, Option<String>)| Some(format!(" --{name}={}", quote(&value?)));
-        let options = options
-            .map(|o| option(o).unwrap_or_default())
-            .concat()
-            .into();
-        Self { options }
+    pub(crate) fn new(options: &[(&str, Option<String>)]) -> Self {
+        let mut text = String::new();
+        for (name, value) in options {
+            text.extend(value.as_ref().map(|v| format!(" --{name}={}", quote(v))));
+        }
+        Self(text.into())
     }
 
     /// Builds a shell command from a subcommand with the placeholders `{T}` and `{C}`. Options must come last.
@@ -39,7 +34,7 @@ impl CommandBuilder {
             words[names..].rotate_left(count + 1);
         }
         let words: Vec<_> = words.into_iter().map(word).collect();
-        format!("streamlane{} {}", self.options, words.join(" "))
+        format!("streamlane{} {}", self.0, words.join(" "))
     }
 }
 

@@ -372,12 +372,9 @@ impl Tracker for KeyedTask {
         index: usize,
         is_counted: bool,
     ) -> Result<()> {
-        let (c, id) = (
-            io.connection("count a delivery")?,
-            batch.records()[index].id,
-        );
+        let id = batch.records()[index].id;
         self.is_counted = is_counted;
-        self.crashes.count_call(c, control, id, is_counted)
+        self.crashes.count_call(io, control, id, is_counted)
     }
 
     fn plan_call(&self, _: &ResolvedSettings, _: usize) -> CallPlan {

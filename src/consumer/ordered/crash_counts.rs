@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use super::store::{CRASH_FIELD, PositionCommit, PositionStore};
 use crate::{
     config::ResolvedSettings,
-    consumer::lane::{Control, suspicion_threshold},
+    consumer::lane::{Control, LaneIo, suspicion_threshold},
     error::Result,
     net::Connection,
     runtime::{clock, log},
@@ -208,11 +208,12 @@ impl CrashCounts {
     /// Counts or uncounts the call of one message.
     pub(super) fn count_call(
         &self,
-        c: &mut Connection,
+        io: &mut LaneIo,
         control: &Control,
         id: StreamId,
         is_counted: bool,
     ) -> Result<()> {
+        let c = io.connection("count a delivery")?;
         let state = &mut *self.state.lock();
         state.running.retain(|other| *other != id);
         state.running.extend(is_counted.then_some(id));

@@ -481,11 +481,8 @@ impl Tracker for PositionTracker {
         index: usize,
         is_counted: bool,
     ) -> Result<()> {
-        let (c, id) = (
-            io.connection("count a delivery")?,
-            batch.records()[index].id,
-        );
-        self.crashes.count_call(c, control, id, is_counted)
+        let id = batch.records()[index].id;
+        self.crashes.count_call(io, control, id, is_counted)
     }
 
     #[inline]
