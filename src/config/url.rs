@@ -778,6 +778,10 @@ mod tests {
             ("h:6379,ssl=true", "h:6379,ssl=true"),
             ("h:1,Password = p,w,ssl=true", "h:1,Password =***,ssl=true"),
             ("h:1,password=p@w", "h:1,password=***"),
+            ("h,password=p;w=x&y=z,ssl=true", "h,password=***,ssl=true"),
+            ("h,password=p://w&y=z", "h,password=***"),
+            ("unix:///r?pass=p,w=x;y=z&db=1", "unix:///r?pass=***&db=1"),
+            ("redis://h?pass=p@w;x=y&db=1", "redis://***&db=1"),
             ("", ""),
         ] {
             assert_eq!(ConnectionString::from(text).to_string(), shown, "{text}");
@@ -787,7 +791,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_password_is_never_shown(pw in "[A-Z@:/?#!. ]{1,12}", user in "[a-z]{0,4}") {
+        fn a_password_is_never_shown(pw in "[A-Z@:/?#!. ;=]{1,12}", user in "[a-z]{0,4}") {
             for text in [
                 format!("redis://{user}:{pw}Q@h:6379/0"),
                 format!("redis://{}Q@h", pw.replace(':', "")),

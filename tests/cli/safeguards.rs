@@ -188,6 +188,22 @@ fn repeating_processed_messages_needs_its_flag() {
 }
 
 #[test]
+fn preview_of_deleting_a_consumer_counts_unread_and_processed_messages() {
+    for progress in ["HSET re:p:{t}:c 0 2-0", "XGROUP CREATE re:s:{t}:0 c 2-0"] {
+        let server = server();
+        topic(&server, "t", 1);
+        for n in 1..=5 {
+            query(&server, &format!("XADD re:s:{{t}}:0 {n}-0 b x"));
+        }
+        query(&server, progress);
+        let preview = refused(&server, "consumers delete t c --dry-run", 0).out;
+        for text in [" 3 unread messages", " 2 processed messages"] {
+            assert!(preview.contains(text), "{progress}: {preview}");
+        }
+    }
+}
+
+#[test]
 fn messages_that_workers_finished_after_the_position_count_as_processed() {
     let server = with_dead_letters(1);
     let position = query(&server, "HGET re:p:{lost}:billing 0").text();

@@ -295,6 +295,30 @@ fn processed_messages_survive_an_owner_that_has_not_reached_them() {
     assert_eq!(bodies(&case.processed.all()[10..]), ["later"; 40]);
 }
 
+/// A lane that loses its lease ends without a commit, as in a crash.
+#[test]
+fn committed_messages_after_a_waiting_one_do_not_run_again_after_a_crash() {
+    let case = keyed();
+    publish_keys(&case, ["later"]);
+    let last = publish_keys(&case, numbers(0..100))[99].to_string();
+    let first = case.start(|b| b);
+    case.processed.wait_for(100);
+    let ranges = format!("HGET {}:meta 0:processed", positions_key(&case.topic));
+    wait_until("the commit of one range", || {
+        let value = case.redis(&ranges).text();
+        value.ends_with(&last) && value.split(' ').count() == 5
+    });
+    let owners = format!("re:o:{{{}}}:c", case.topic);
+    case.redis(&format!("HSET {owners} 0 thief"));
+    wait_until("the loss of the lease", || {
+        first.with(Consumer::owned).is_empty()
+    });
+    first.stop();
+    case.redis(&format!("HDEL {owners} 0"));
+    case.consume(|b| b, |_| Ok(()));
+    assert_eq!(bodies(&case.processed.all()[100..]), ["later"]);
+}
+
 /// Instances join and stop at random, which also causes rebalances. In the second half, lanes also lose their leases.
 #[test]
 fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease() {
