@@ -42,9 +42,9 @@ pub enum ErrorKind {
     /// A handler failed and the error policy stopped the consumer.
     Handler,
     /// The primary executed the write, but the wait for replicas (`wait_for_replicas`) or disk
-    /// (`wait_for_fsync`) failed. [`Unconfirmed::of`](crate::producer::Unconfirmed::of) returns the IDs.
+    /// (`wait_for_fsync`) failed. [`Unconfirmed::of`](crate::publisher::Unconfirmed::of) returns the IDs.
     NotDurable,
-    /// Other writers kept changing the state that [`Outbox::update`](crate::outbox::Outbox::update)
+    /// Other writers kept changing the state that [`Outbox::update`](crate::state::Outbox::update)
     /// read. Nothing was applied.
     Conflict,
 }

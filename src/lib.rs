@@ -58,20 +58,15 @@
 //! | `cli` | The [`streamlane` command-line tool](guide::tool) |
 
 pub mod admin;
-mod assignment;
 mod background;
-mod commands;
+mod base;
 pub mod config;
 pub mod consumer;
-mod consumer_env;
-mod context;
-mod delay;
 mod error;
 #[cfg(feature = "event-sourcing")]
 pub mod event_sourcing;
-#[cfg(fuzzing)]
-mod fuzzing;
 #[cfg(any(doc, doctest))]
+#[path = "docs/guide.rs"]
 pub mod guide;
 pub mod handler;
 pub mod health;
@@ -79,13 +74,9 @@ pub mod idempotency;
 pub mod message;
 pub mod metrics;
 mod net;
-pub mod outbox;
-mod position;
-pub mod producer;
-mod resp;
-mod retention;
-mod runtime;
-mod scripts;
+pub mod publisher;
+mod services;
+pub mod state;
 mod streams;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -102,7 +93,7 @@ pub use crate::{
         message_type::MessageType,
         view::{Batch, Message},
     },
-    producer::{publisher::Publisher, record::Record},
+    publisher::{record::Record, shared::Publisher},
     streams::Streams,
     wire::StreamId,
 };
@@ -111,15 +102,15 @@ pub use crate::{
 #[doc(hidden)]
 pub mod __private {
     #[cfg(fuzzing)]
-    pub use crate::fuzzing::{
+    pub use crate::message::fuzzing::{
         entry, header_block, json, packed_entry, resp_value, stream_id, xread_index,
     };
     pub use crate::{
-        config::{acl::acl_table, display::settings_table, suggestion::command_builder},
-        runtime::{
+        base::{
             command_line::CommandBuilder,
             escape::{Escaped, escape_json},
         },
+        config::{acl::acl_table, display::settings_table, suggestion::command_builder},
         wire::{
             DocumentedKey, keys_of, keys_table,
             topic::{MAX_PARTITIONS, excess_partitions_error},

@@ -25,13 +25,13 @@ use streamlane::{
     health::{Health, PartitionStatus},
     idempotency::{Claim, ForwardResult, Forwarder, Idempotency, SourcePosition},
     message::{DecodeError, HeaderIter, Headers, Json, OwnedBatch, OwnedMessage, Scratch, Text},
-    outbox::{
-        AppendResult, Command, CommitResult, Condition, Outbox, PartialFailure, Reply, StateEvent,
-        StateStore, Transaction,
-    },
-    producer::{
+    publisher::{
         BufferedPublisher, CloseReport, DedicatedPublisher, FlushReport, Publish, PublishAck,
         Receipt, ScheduledMessage,
+    },
+    state::{
+        AppendResult, Command, CommitResult, Condition, EventStore, Outbox, PartialFailure, Reply,
+        StoredEvent, Transaction,
     },
     testing::{MemoryPublisher, TestConsumer, TestMessage},
     *,
@@ -52,11 +52,11 @@ fn public_types_implement_expected_traits() {
     owned::<Publisher>();
     owned::<BufferedPublisher>();
     owned::<Outbox>();
-    owned::<StateStore>();
+    owned::<EventStore>();
     owned::<outbox::KeyedState<std::rc::Rc<u8>>>();
     owned::<outbox::StateReader<std::rc::Rc<u8>>>();
     owned::<AppendResult>();
-    owned::<StateEvent>();
+    owned::<StoredEvent>();
     owned::<Command>();
     owned::<CommitResult>();
     owned::<Reply>();

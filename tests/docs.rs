@@ -261,8 +261,8 @@ fn tutorial_shows_the_files_of_its_example() {
         let parts = include_str!("../src/docs/tutorial.md").split("```");
         parts.filter_map(|p| p.strip_prefix(language)).collect()
     };
-    let program = include_str!("../src/docs/examples/tutorial/main.rs");
+    let program = include_str!("../src/examples/tutorial/main.rs");
     assert_eq!(blocks("rust\n").join("\n"), program);
-    let settings = include_str!("../src/docs/examples/tutorial/meter.toml");
+    let settings = include_str!("../src/examples/tutorial/meter.toml");
     assert_eq!(blocks("toml\n").last(), Some(&settings));
 }

@@ -9,8 +9,8 @@ use std::{
 
 use streamlane::{
     health::{HttpServer, Status},
-    outbox::Outbox,
-    producer::{BufferedPublisher, DedicatedPublisher},
+    publisher::{BufferedPublisher, DedicatedPublisher},
+    state::Outbox,
     testing::{PrivateServer, eventually},
     *,
 };

@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use hdrhistogram::Histogram;
-use streamlane::{Record, Streams, config::PublisherSettings, producer::BufferedPublisher};
+use streamlane::{Record, Streams, config::PublisherSettings, publisher::BufferedPublisher};
 
 use crate::{
     Bench, BenchResult, KEY, TYPE, drain,

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use streamlane::{
     MessageType, Record, StreamId,
     idempotency::SourcePosition,
-    outbox::{Command, Condition},
+    state::{Command, Condition},
 };
 
 use crate::{
@@ -102,9 +102,9 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             conditional().commit().map(drop)
         }));
 
-        let store = bench.streams.state_store(TOPIC)?;
+        let store = bench.streams.event_store(TOPIC)?;
         let event = [Record::new(TYPE, body).key(KEY)];
-        cases.push(many(bench, "state store".into(), 1, move || {
+        cases.push(many(bench, "event store".into(), 1, move || {
             store.append_always("events", &event).map(drop)
         }));
 

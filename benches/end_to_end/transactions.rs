@@ -13,7 +13,7 @@ use streamlane::{
     HandlerResult, Message, Record, Settings, Streams,
     config::{TopicSettings, WhenFull},
     consumer::ConsumerBuilder,
-    outbox::{Command, HandlerTransaction, KeyedState},
+    state::{Command, HandlerTransaction, KeyedState},
     testing::{Direction, Fault, Relay},
 };
 

@@ -1,7 +1,7 @@
 #![no_main]
 
 use serde::{Deserialize, de::IgnoredAny};
-use streamlane::{handler::Codec, message::MessagePack, producer::Encode};
+use streamlane::{handler::Codec, message::MessagePack, publisher::Encode};
 
 const LIMIT: usize = 1 << 14;
 

@@ -12,21 +12,23 @@ use super::{
     paging::{INITIAL_COUNT, fields_size, next_count},
 };
 use crate::{
-    commands::{self, GroupInfo, Request, StreamInfo},
-    config::{EntryFormat, TopicSettings},
-    consumer::ProcessedRanges,
-    error::{Error, ErrorKind, Result, ServerErrorKind},
-    metrics::Backlog,
-    net::{Connection, Interrupt},
-    retention::{PartitionReader, measure, readers},
-    runtime::{
+    base::{
         Deadline,
         clock::{self, parse_timestamp},
         log,
     },
+    config::{EntryFormat, TopicSettings},
+    consumer::ProcessedRanges,
+    error::{Error, ErrorKind, Result, ServerErrorKind},
+    metrics::Backlog,
+    net::{
+        Connection, Interrupt,
+        commands::{self, GroupInfo, Request, StreamInfo},
+    },
     topic::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord, TopicRef,
         count_streams, infer_partition_count, read_positions,
+        retention::{PartitionReader, measure, readers},
     },
     wire::{
         ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,

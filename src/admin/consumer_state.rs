@@ -4,8 +4,8 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 
 use super::{client::TopicClient, members::Leases};
 use crate::{
-    commands::{self, GroupInfo},
     error::Result,
+    net::commands::{self, GroupInfo},
     topic::CommitMode,
     wire::{Ordinal, StreamId},
 };

@@ -9,12 +9,11 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    commands,
+    base::{Deadline, clock},
     config::{AclRole, AclRules, Settings},
     error::Result,
     metrics::{DeadLetterStats, TrimCounters},
-    net::{Connection, Pool, Target, follow_redirects},
-    runtime::{Deadline, clock},
+    net::{Connection, Pool, Target, commands, follow_redirects},
     wire::{Keys, slot_of},
 };
 

@@ -5,7 +5,7 @@
 use std::{fmt, time::Duration};
 
 use super::{Admin, Page, client::TopicClient, operation::Operation};
-use crate::{commands, error::Result, health::PartitionStatus, runtime::Escaped, wire::StreamId};
+use crate::{base::Escaped, error::Result, health::PartitionStatus, net::commands, wire::StreamId};
 
 const RETRIES: u32 = PartitionStatus::RETRIES;
 

@@ -7,11 +7,10 @@ use std::{
 
 use super::{client::TopicClient, operation::Operation};
 use crate::{
-    assignment::OwnerEntries,
-    commands,
     consumer::is_streamlane_member,
     error::{Error, ErrorKind, Result},
-    topic::stream_users,
+    net::commands,
+    topic::{OwnerEntries, stream_users},
     wire::{LeaseHolder, PROCESS},
 };
 

@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 
 use self::context::{AdminContext, DEFAULT_TIMEOUT, MonitoringCache};
 pub use self::{paging::Page, session::Session};
-use crate::{context::Context, net::Pool, wire::client_name};
+use crate::{net::Pool, services::Context, wire::client_name};
 
 /// Inspects and manages topics and consumers, whether or not they are running.
 ///

@@ -4,8 +4,8 @@ use std::{fmt, time::Duration};
 
 use super::{Admin, client::TopicClient};
 use crate::{
+    base::Escaped,
     error::{Error, ErrorKind, Result},
-    runtime::Escaped,
     wire::check_consumer,
 };
 

@@ -12,11 +12,10 @@ use super::{
     paging::MAX_PAGE_BYTES,
 };
 use crate::{
-    commands,
-    delay::item,
+    base::log,
     error::Result,
-    runtime::log,
-    scripts::CANCEL_SCHEDULED,
+    net::{commands, scripts::CANCEL_SCHEDULED},
+    topic::delay::item,
     wire::{FieldMap, PartitionStream, StreamId, decimal, topic::parse_partition},
 };
 

@@ -4,10 +4,10 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use super::{Admin, context::AdminContext};
 use crate::{
+    base::Deadline,
     error::{Error, Outcome, Result},
     net::{PooledConnection, RedirectState, Routing, Target, is_redirect},
-    outbox::{Command, Reply},
-    runtime::Deadline,
+    state::{Command, Reply},
     wire::slot_of,
 };
 
@@ -20,7 +20,7 @@ impl Admin {
     /// ```no_run
     /// use std::time::Duration;
     /// use streamlane::Streams;
-    /// use streamlane::outbox::Command;
+    /// use streamlane::state::Command;
     ///
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let streams = Streams::connect("redis://127.0.0.1:6379")?;

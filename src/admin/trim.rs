@@ -7,12 +7,14 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use super::{Admin, client::TopicClient, operation::Operation};
 use crate::{
-    commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
+    base::{Deadline, Escaped, log},
     error::{Error, ErrorKind, Result},
     metrics::TrimReason,
-    retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
-    runtime::{Deadline, Escaped, log},
-    topic::{LimitsCache, require_time_ids},
+    net::commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
+    topic::{
+        LimitsCache, require_time_ids,
+        retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
+    },
     wire::StreamId,
 };
 

@@ -9,11 +9,11 @@ use super::{
     client::{MAX_SCAN_AGE, StoredLayout, TopicClient},
 };
 use crate::{
-    commands,
+    base::clock,
     config::Trim,
     error::{Error, ErrorKind, Result},
-    retention::slowest,
-    runtime::clock,
+    net::commands,
+    topic::retention::slowest,
     wire::StreamId,
 };
 

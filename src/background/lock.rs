@@ -4,10 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use super::round::Round;
 use crate::{
-    commands::{Request, lock, run_each},
+    base::log,
     error::Result,
-    net::{Connection, Target},
-    runtime::log,
+    net::{
+        Connection, Target,
+        commands::{Request, lock, run_each},
+    },
 };
 
 /// An expiring lock. Two processes can briefly hold it at once, so the work must tolerate that.

@@ -10,9 +10,9 @@ use super::{
     task_pool::{ExitSignal, NextStep, Task, TaskPool},
 };
 use crate::{
+    base::{OutageLog, clock, fork, log},
     error::Error,
     net::{Interrupt, PooledConnection, STOP, Target},
-    runtime::{OutageLog, clock, fork, log},
     wire::client_name,
 };
 
@@ -205,7 +205,7 @@ mod tests {
     use crossbeam_channel::{Sender, unbounded};
 
     use super::*;
-    use crate::{runtime::thread::RESTART_DELAY, testing::PrivateServer};
+    use crate::{base::thread::RESTART_DELAY, testing::PrivateServer};
 
     const LONG: Duration = Duration::from_secs(30);
 

@@ -16,13 +16,13 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
-    error::{Error, Result},
-    net::{Interrupt, Pool, PooledConnection, STOP, SURPLUS_TIMEOUT, Target},
-    runtime::{
+    base::{
         LogThrottle, clock, log,
         thread::{RESTART_DELAY, log_panic, spawn_consumer},
         unwind,
     },
+    error::{Error, Result},
+    net::{Interrupt, Pool, PooledConnection, STOP, SURPLUS_TIMEOUT, Target},
 };
 
 /// A step that takes longer no longer holds up the next task.

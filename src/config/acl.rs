@@ -61,7 +61,7 @@ roles! {
     Markers, "Dedupe IDs, `Idempotency`, and publishing with `claim_check_above`": "del eval evalsha get set";
     Delay, "Every client of a topic with delayed messages":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
-    Outbox, "Outbox and state store, in addition to your own commands":
+    Outbox, "Outbox and event store, in addition to your own commands":
         "discard exec get hexists multi unwatch watch";
     TransactionalHandler, "Transactional handler, in addition to a publisher's and your own commands":
         "del discard exec get hdel mget mset multi pexpire set unwatch watch";

@@ -15,7 +15,7 @@ use super::codec::{
     TEN_YEARS, duration, integer, size,
 };
 use crate::{
-    runtime::{
+    base::{
         clock::{self, IsoTimestamp},
         unwind,
     },

@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::secret::Secret;
-use crate::runtime::{clock, unwind};
+use crate::base::{clock, unwind};
 
 /// A user name with a password or token, returned by a
 /// [credentials provider](crate::Settings::credentials_provider). `Debug` masks the password.

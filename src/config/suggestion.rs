@@ -3,7 +3,7 @@
 use std::path::{self, Path};
 
 use super::{PemSource, Settings, secret::MASK};
-use crate::{runtime::CommandBuilder, wire::DEFAULT_PREFIX};
+use crate::{base::CommandBuilder, wire::DEFAULT_PREFIX};
 
 /// Returns a builder for the server and keys of `settings`. Secrets come from the settings' `file`, if there is one.
 pub fn command_builder(settings: &Settings, file: Option<&Path>) -> CommandBuilder {

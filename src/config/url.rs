@@ -11,8 +11,8 @@ use super::{
     tls::TlsOptions,
 };
 use crate::{
+    base::{log, os::MAX_SOCKET_PATH},
     error::{Error, Result},
-    runtime::{log, os::MAX_SOCKET_PATH},
 };
 
 const DEFAULT_PORT: u16 = 6379;

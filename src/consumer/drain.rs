@@ -17,14 +17,16 @@ use super::{
     state::ConsumerState,
 };
 use crate::{
-    assignment::{LeaseState, Member, Ownership},
-    commands::{self, has_reached, last_id},
-    context::{ConsumerStatus, Context},
+    base::{Deadline, log},
     error::{Error, ErrorKind, Result},
     metrics::{LaneCounter, LaneState},
-    net::{Connection, Interrupt, PooledConnection, STOP, follow_redirects},
-    runtime::{Deadline, log},
-    topic::{count_streams, read_metadata, read_positions},
+    net::{
+        Connection, Interrupt, PooledConnection, STOP,
+        commands::{self, has_reached, last_id},
+        follow_redirects,
+    },
+    services::{ConsumerStatus, Context},
+    topic::{LeaseState, Member, Ownership, count_streams, read_metadata, read_positions},
     wire::{PRESENCE, StreamId, client_name},
 };
 

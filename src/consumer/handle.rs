@@ -7,15 +7,13 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
-    assignment::Ownership,
-    context::{ConsumerStatus, Context, RunningConsumer},
+    base::{Deadline, fork},
     error::Result,
     health::PartitionStatus,
     metrics::LaneState,
-    position::Position,
-    runtime::{Deadline, fork},
-    topic::TopicId,
-    wire::StreamId,
+    services::{ConsumerStatus, Context, RunningConsumer},
+    topic::{Ownership, TopicId},
+    wire::{Position, StreamId},
 };
 
 /// A handle to a running consumer.

@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use super::lane::{LOCAL_PAUSE, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
 use crate::{
     background::ExitSignal,
+    base::{clock, unwind},
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
     net::STOP,
-    runtime::{clock, unwind},
     topic::Pauses,
 };
 

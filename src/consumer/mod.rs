@@ -15,14 +15,16 @@
 
 mod builder;
 mod drain;
-mod group;
 pub(crate) mod handle;
 pub(crate) mod lane;
 mod lane_set;
+mod leases;
 mod name_guard;
 mod ordered;
 mod polling;
+mod position_table;
 mod progress;
+mod queue;
 mod startup;
 mod state;
 mod supervisor;
@@ -34,12 +36,12 @@ pub use self::{
     polling::{PolledBatch, PollingConsumer},
 };
 pub(crate) use self::{
-    group::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
     lane::{LaneId, RetryMetadata},
     ordered::ProcessedRanges,
+    queue::{GroupCheckpoint, GroupStart, checkpoint_fields, create_group, is_streamlane_member},
 };
 pub use crate::{
-    assignment::{LeaseState, Member, Ownership},
     metrics::lane_stats::LaneState,
-    position::Position,
+    topic::{LeaseState, Member, Ownership},
+    wire::Position,
 };

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 
 use crate::{
-    context::Context,
+    base::fork::PerProcess,
     error::{Error, ErrorKind, Result},
-    runtime::fork::PerProcess,
+    services::Context,
 };
 
 /// Reserves a consumer instance's name in this process until dropped.

@@ -7,10 +7,10 @@ use super::{
     lane::{Handler, HandlerFactory, Lender, Loan, LoanQueue},
 };
 use crate::{
+    base::{Deadline, fork::Process},
     error::{Error, ErrorKind, Result},
     handler::{Failure, HandlerResult},
     message::{Batch, Message, Messages},
-    runtime::{Deadline, fork::Process},
     topic::{HandlerScope, TopicId},
 };
 

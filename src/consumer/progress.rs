@@ -3,10 +3,10 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use super::{
-    group::{GroupContext, create_groups, create_groups_for_added},
     ordered::Positions,
+    queue::{GroupContext, create_groups, create_groups_for_added},
 };
-use crate::{assignment::Lease, consumer_env::ConsumerEnv, error::Result, net::Connection};
+use crate::{consumer::leases::Lease, error::Result, net::Connection, services::ConsumerEnv};
 
 /// The state that all lanes of a consumer share in order to commit.
 pub(super) enum Progress {

@@ -3,28 +3,28 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    group::{check_shared_group, reject_other_groups},
     handle::Consumer,
     lane::{HandlerFactory, Hooks, LaneResources, ReadHistories},
     lane_set::LaneSet,
     name_guard::NameGuard,
     progress::Progress,
+    queue::{check_shared_group, reject_other_groups},
     state::ConsumerState,
     supervisor::Supervisor,
 };
 use crate::{
-    assignment::{InstanceSlot, Lease},
+    base::{Deadline, log},
     config::{AckDelete, Assignment, Commit, ConsumerSettings, Delivery, Settings},
-    consumer_env::ConsumerEnv,
-    context::{Context, instance_name},
+    consumer::{
+        leases::{InstanceSlot, Lease},
+        position_table::PositionTable,
+    },
     error::{Error, ErrorKind, Result},
     net::Connection,
-    position::PositionTable,
-    retention,
-    runtime::{Deadline, log},
+    services::{ConsumerEnv, Context, instance_name},
     topic::{
         ClientRole, Pauses, Topic, count_streams, ensure_topic, inspect_topic, register_consumer,
-        warn_of_stream_with_topic_name,
+        retention, warn_of_stream_with_topic_name,
     },
     wire::LeaseHolder,
 };
@@ -68,7 +68,7 @@ pub(super) fn offline_resources(
         entry,
         &LeaseHolder::new(context.instance, &context.pod),
     );
-    let fence = Arc::new(crate::runtime::fence::Fence::never_expiring());
+    let fence = Arc::new(crate::base::fence::Fence::never_expiring());
     Ok(LaneResources {
         rate_limit: None,
         partition_locks: None, // All calls run on the caller's thread.

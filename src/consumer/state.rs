@@ -12,16 +12,15 @@ use super::{
     progress::Progress,
 };
 use crate::{
-    assignment::{Lease, LeaseState, Ownership},
-    consumer_env::ConsumerEnv,
-    context::ConsumerStatus,
+    base::{Escaped, log},
+    consumer::{leases::Lease, position_table::PositionTable},
     error::{Error, ErrorKind},
     health::{PartitionStatus, SampleTarget, Thresholds},
     metrics::{Cause, ConsumerSnapshot, Fault, LaneCounter, LaneSnapshot, LaneState},
     net::Target,
-    position::{Position, PositionTable},
-    runtime::{Escaped, log},
-    topic::Topic,
+    services::{ConsumerEnv, ConsumerStatus},
+    topic::{LeaseState, Ownership, Topic},
+    wire::Position,
 };
 
 /// The parts that a consumer's threads and its handle share. Each part synchronizes itself.

@@ -15,7 +15,6 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    group::{GroupContext, GroupReader, Reclaimer},
     lane::{
         LOST, Lane, LaneExit, LaneId, LaneResources, LaneSpec, PAUSE, STORED_PAUSE, WorkerPool,
         is_call_thread, run_worker,
@@ -24,20 +23,21 @@ use super::{
     name_guard::NameGuard,
     ordered::{FLUSH, Flusher, PositionTracker, Positions, ReadPosition},
     progress::Progress,
+    queue::{GroupContext, GroupReader, Reclaimer},
     state::ConsumerState,
 };
 use crate::{
-    assignment::{AssignmentCallbacks, ReadFault, RebalanceListener, spawn_renewer},
     background::{ExitGuard, ExitSignal, NextStep, Task, TaskPool, exit_signal},
+    base::{clock, log, thread::spawn_consumer, unwind},
     config::Commit,
-    context::{ConsumerStatus, Context, RunningConsumer},
+    consumer::leases::{AssignmentCallbacks, ReadFault, RebalanceListener, spawn_renewer},
     error::{Error, ErrorKind, Result},
     health::liveness_failure,
     metrics::LaneState,
     net::{Connection, Interrupt, PooledConnection, STOP},
-    position::Position,
-    runtime::{clock, log, thread::spawn_consumer, unwind},
+    services::{ConsumerStatus, Context, RunningConsumer},
     topic::Pauses,
+    wire::Position,
 };
 
 /// Signals the flusher or reclaimer that the lanes are shutting down.

@@ -7,8 +7,8 @@ use super::{
     event::Event,
 };
 use crate::{
-    outbox::{AppendResult, StateStore},
-    producer::Record,
+    publisher::Record,
+    state::{AppendResult, EventStore},
     wire::StreamId,
 };
 
@@ -154,16 +154,16 @@ impl<A: Aggregate> fmt::Debug for Entity<A> {
 /// Loads and saves the entities of one aggregate, with optimistic concurrency control.
 ///
 /// Each request blocks for at most `publish_timeout` (default 5 s). Clones share the connection of
-/// the [`StateStore`].
+/// the [`EventStore`].
 pub struct Repository<A> {
-    store: StateStore,
+    store: EventStore,
     max_retries: u32,
     aggregate: PhantomData<fn() -> A>,
 }
 
 impl<A: Aggregate> Repository<A> {
     /// Creates a repository that publishes to the topic of `store`.
-    pub fn new(store: StateStore) -> Self {
+    pub fn new(store: EventStore) -> Self {
         Self {
             store,
             max_retries: DEFAULT_MAX_RETRIES,
@@ -189,12 +189,12 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// Stores and publishes the unsaved events in one transaction, and returns the new version.
-    /// If there are none, only [waits](StateStore::wait_until_durable) until the loaded events are durable.
+    /// If there are none, only [waits](EventStore::wait_until_durable) until the loaded events are durable.
     ///
     /// # Errors
     ///
     /// Returns [`StoreError::Conflict`] if the stored version has changed. Also fails like
-    /// [`StateStore::append`], or if the ID is blank or an event cannot be encoded and decoded
+    /// [`EventStore::append`], or if the ID is blank or an event cannot be encoded and decoded
     /// again. The entity is then unchanged, and saving it again cannot duplicate its events.
     pub fn save(&self, entity: &mut Entity<A>) -> Result<u64, StoreError> {
         let events = entity.encode_unsaved()?;

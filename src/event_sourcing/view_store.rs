@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::error::{StoreError, check_id};
 use crate::{
     message::{Message, Scratch, encode::JsonEncoder},
-    outbox::{Command, Condition, Outbox},
+    state::{Command, Condition, Outbox},
 };
 
 /// A collection of views (read models) by ID.

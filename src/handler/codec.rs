@@ -35,7 +35,7 @@ use crate::message::MessagePack;
 /// ```
 ///
 /// For a serde format, use the bound `V: Deserialize<'a>`. To publish in the same format, also
-/// implement [`Encode`](crate::producer::Encode).
+/// implement [`Encode`](crate::publisher::Encode).
 pub trait Codec<'a, V> {
     /// Decodes one body. Each lane has its own clone of the codec, so `self` can hold reusable
     /// state.

@@ -6,9 +6,9 @@ use std::{
 
 use super::report::{BoxError, ErrorReport, boxed};
 use crate::{
+    base::unwind,
     error::{Error, ErrorKind},
     message::Message,
-    runtime::unwind,
     wire::DecodeError,
 };
 

@@ -9,8 +9,8 @@ use super::{
     traits::{BatchHandler, MessageHandler},
 };
 use crate::{
+    base::unwind,
     message::{Batch, Message, recycle_vec},
-    runtime::unwind,
 };
 
 /// Names a decoded type that can borrow from the lane's buffers, for [`typed`] and [`typed_batch`].

@@ -5,8 +5,8 @@ use std::time::Duration;
 use redis::{FromRedisValue, Value};
 
 use crate::{
-    commands::{self, StreamInfo},
-    runtime::clock,
+    base::clock,
+    net::commands::{self, StreamInfo},
     wire::StreamId,
 };
 

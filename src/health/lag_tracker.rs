@@ -10,11 +10,10 @@ use super::{
     group_lag::{self, GroupSample, LagAnchor, PendingSample},
 };
 use crate::{
-    commands::StreamInfo,
+    base::{CheckBackoff, clock},
     metrics::{LaneState, LaneStats},
-    position::Position,
-    runtime::{CheckBackoff, clock},
-    wire::StreamId,
+    net::commands::StreamInfo,
+    wire::{Position, StreamId},
 };
 
 /// A sample is fresh for this long or for four intervals, whichever is longer.

@@ -11,9 +11,9 @@ use super::{
     rules::{is_stalled, lane_problem},
 };
 use crate::{
-    assignment::Member,
+    base::clock,
     metrics::{Cause, Fault, LaneState},
-    runtime::clock,
+    topic::Member,
     wire::StreamId,
 };
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::{assignment::Member, metrics::Cause, runtime::clock, wire::StreamId};
+use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 
 /// An instance rewrites an unchanged report at this interval.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);

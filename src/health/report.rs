@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use serde::Serialize;
 
 use crate::{
-    assignment::Ownership,
     metrics::{Backlog, Cause},
+    topic::Ownership,
 };
 
 /// The health of a process or a partition.

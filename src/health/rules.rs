@@ -10,10 +10,10 @@ use super::{
     },
 };
 use crate::{
-    assignment::{LeaseState, Ownership},
+    base::Escaped,
     config::FormattedDuration,
     metrics::{Backlog, Cause, LaneState},
-    runtime::Escaped,
+    topic::{LeaseState, Ownership},
 };
 
 /// How long a gap, a missing payload or a failed start degrades health.

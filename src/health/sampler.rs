@@ -10,14 +10,17 @@ use super::{
 };
 use crate::{
     background::{Round, Service},
-    commands::{StreamInfo, is_group_missing},
+    base::{LogThrottle, OutageLog, clock, log},
     error::{Error, ErrorKind, Result},
     metrics::{LaneStats, Loss, report_loss},
-    net::{Connection, Target},
-    position::Position,
-    resp,
-    resp::{Cursor, Head},
-    runtime::{LogThrottle, OutageLog, clock, log},
+    net::{
+        Connection, Target,
+        commands::{StreamInfo, is_group_missing},
+    },
+    wire::{
+        Position,
+        resp::{self, Cursor, Head},
+    },
 };
 
 /// How often to record local progress and check for due samples.

@@ -6,18 +6,19 @@ use parking_lot::Mutex;
 use redis::Value;
 
 use crate::{
+    base::{Deadline, LogThrottle, clock, log},
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
-    net::follow_redirects,
-    outbox::Reply,
-    producer::{
+    net::{
+        follow_redirects,
+        scripts::{EvalMode, FORWARD, with_eval_fallback},
+    },
+    publisher::{
         EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, check_marker, check_ttl,
         lock_until, not_durable, protocol_error, release_if_large, requires_reconnect,
     },
-    resp,
-    runtime::{Deadline, LogThrottle, clock, log},
-    scripts::{EvalMode, FORWARD, with_eval_fallback},
-    wire::StreamId,
+    state::Reply,
+    wire::{StreamId, resp},
 };
 
 /// Forwards messages from ordered sources to a topic without duplicates.

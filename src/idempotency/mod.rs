@@ -16,14 +16,16 @@ use redis::Value;
 
 pub use self::forwarder::{ForwardResult, Forwarder, SourcePosition};
 use crate::{
-    commands,
+    base::{clock, log},
     config::AclRole,
-    context::Context,
     error::Result,
-    outbox::PrefixClient,
-    producer::{check_marker, check_ttl},
-    runtime::{clock, log},
-    scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
+    net::{
+        commands,
+        scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
+    },
+    publisher::{check_marker, check_ttl},
+    services::Context,
+    state::PrefixClient,
     wire::InstanceId,
 };
 

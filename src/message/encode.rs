@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// ```
 /// struct LittleEndian;
 ///
-/// impl streamlane::producer::Encode<u64> for LittleEndian {
+/// impl streamlane::publisher::Encode<u64> for LittleEndian {
 ///     fn encode(&self, value: &u64, out: &mut Vec<u8>) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 ///         out.extend(value.to_le_bytes());
 ///         Ok(())

@@ -12,9 +12,16 @@ pub(crate) use self::packed::UnpackOptions;
 use self::packed::Unpacker;
 use super::arena::Arena;
 use crate::{
-    resp::{ByteRange, Cursor, Head, ParseError, ParseError::Invalid, ParseResult},
-    runtime::log,
-    wire::{DecodeError, Field, FieldMap, Headers, PayloadRef, REFERENCE, StreamId, packed::COUNT},
+    base::log,
+    wire::{
+        DecodeError, Field, FieldMap, Headers, PayloadRef, REFERENCE, StreamId,
+        packed::COUNT,
+        resp::{
+            ByteRange, Cursor, Head,
+            ParseError::{self, Invalid},
+            ParseResult,
+        },
+    },
 };
 
 /// A message's ID and the offsets of its fields in the arena.

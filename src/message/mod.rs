@@ -15,6 +15,8 @@ mod arena;
 mod decode_error;
 pub(crate) mod encode;
 mod finite;
+#[cfg(fuzzing)]
+pub(crate) mod fuzzing;
 mod index;
 pub(crate) mod message_type;
 #[cfg(feature = "msgpack")]

@@ -1,12 +1,10 @@
 //! Checks that the index and [`unpack`] decode every packed entry to the same messages, including corrupt ones.
 
 use super::{Arena, Filter, Index, ParseProgress, UnpackOptions};
-use crate::{
+use crate::wire::{
+    DecodeError, StreamId,
+    packed::{COUNT, LZ4, MAX_BLOCK_BYTES, MESSAGES, first_id, unpack},
     resp::{self, Cursor},
-    wire::{
-        DecodeError, StreamId,
-        packed::{COUNT, LZ4, MAX_BLOCK_BYTES, MESSAGES, first_id, unpack},
-    },
 };
 
 /// The first bytes select the encoding, a corruption, the cursor and the limit. The lines of the rest are bodies.

@@ -15,12 +15,11 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch};
 use crate::{
+    base::fence::Fence,
     error::{Error, ErrorKind, Result},
     metrics::LaneStats,
     net::{Interrupt, STOP},
-    resp::Cursor,
-    runtime::fence::Fence,
-    wire::{DecodeError, Field, Headers, StreamId},
+    wire::{DecodeError, Field, Headers, StreamId, resp::Cursor},
 };
 
 /// State shared by all messages of a lane.

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use crate::{
+    base::Escaped,
     error::{Error, ErrorKind},
-    runtime::Escaped,
 };
 
 /// The backlog of one partition of a topic that [rejects](crate::config::WhenFull::Reject) messages when it is full.

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 use crate::{
+    base::Escaped,
     error::{Error, ErrorKind},
-    runtime::Escaped,
     wire::StreamId,
 };
 

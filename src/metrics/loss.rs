@@ -9,7 +9,7 @@ use super::{
     lane_stats::LaneStats,
 };
 use crate::{
-    runtime::{LogThrottle, log},
+    base::{LogThrottle, log},
     wire::StreamId,
 };
 

@@ -5,8 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use super::{Cause, LaneState};
 use crate::{
     config::{ConsumerSettings, Delivery},
-    position::Position,
-    wire::StreamId,
+    wire::{Position, StreamId},
 };
 
 /// A snapshot of one partition of a consumer.

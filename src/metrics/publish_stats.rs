@@ -12,8 +12,8 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
+    base::{LogThrottle, clock},
     error::{Error, ErrorKind, Outcome},
-    runtime::{LogThrottle, clock},
     wire::RoundRobin,
 };
 

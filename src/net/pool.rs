@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use super::{connection::Connection, routing::Target, transport::Interrupt};
 use crate::{
+    base::clock,
     error::{Error, Result},
-    runtime::clock,
 };
 
 /// How long the additional connections and threads of a busy period stay unused before they are released.

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::{Streams, WeakStreams};
 use crate::{
-    assignment::Ownership,
+    base::escape::escape_json,
     error::Result,
     health::{Health, HttpResponse, HttpServer, PartitionStatus, evaluate_partition},
-    runtime::escape::escape_json,
+    topic::Ownership,
     wire::StreamId,
 };
 

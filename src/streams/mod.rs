@@ -20,14 +20,14 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     admin::Admin,
+    base::clock,
     config::{AclRole, Settings},
     consumer::ConsumerBuilder,
-    context::Context,
     error::Result,
     idempotency::{Forwarder, Idempotency},
-    outbox::{KeyedState, Outbox, StateReader, StateStore},
-    producer::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
-    runtime::clock,
+    publisher::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
+    services::Context,
+    state::{EventStore, KeyedState, Outbox, StateReader},
     wire::{check_scope, client_name},
 };
 
@@ -169,15 +169,15 @@ impl Streams {
         Ok(Outbox::new(publish))
     }
 
-    /// Creates a state store for a topic.
+    /// Creates an event store for a topic.
     ///
     /// Uses the topic's entry in `topics`, or defaults. Opens its own connection on first use.
     ///
     /// # Errors
     ///
     /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
-    pub fn state_store(&self, topic: impl Into<String>) -> Result<StateStore> {
-        StateStore::new(self.outbox_context(&topic.into())?)
+    pub fn event_store(&self, topic: impl Into<String>) -> Result<EventStore> {
+        EventStore::new(self.outbox_context(&topic.into())?)
     }
 
     fn outbox_context(&self, topic: &str) -> Result<PublishContext> {

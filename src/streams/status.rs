@@ -7,12 +7,11 @@ use std::{
 
 use super::Streams;
 use crate::{
-    assignment::Ownership,
-    context::ConsumerStatus,
     health::{Cause, Health, HealthContext, PartitionStatus, evaluate},
     metrics::{Metrics, MetricsSnapshot, PublishStats, TopicSnapshot, TrimStats},
     net::TopologyProblem,
-    topic::Measurement,
+    services::ConsumerStatus,
+    topic::{Measurement, Ownership},
 };
 
 impl Streams {

@@ -17,6 +17,7 @@ use super::{
     transactions::{MemoryTransactions, text_of},
 };
 use crate::{
+    base::unwind,
     config::{ResolvedSettings, Settings},
     consumer::{
         ConsumerBuilder,
@@ -25,13 +26,12 @@ use crate::{
             OfflineLane, Step, StoredDeadLetter, Tracker, TransactionCall,
         },
     },
-    context::Context,
     error::Result,
     handler::{Failure, HandlerResult, NextAction},
     message::IndexEntry,
     net::STOP,
-    outbox::{Command, HandlerTransaction, KeyedState, Reply},
-    runtime::unwind,
+    services::Context,
+    state::{Command, HandlerTransaction, KeyedState, Reply},
 };
 
 /// A message that still blocks after this many failures is reported as blocked.

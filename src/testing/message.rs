@@ -9,11 +9,10 @@ use std::{
 };
 
 use crate::{
+    base::fence::Fence,
     message::{Batch, Filter, Index, Message, MessageContext},
-    producer::Record,
-    resp,
-    runtime::fence::Fence,
-    wire::{Entry, StreamId},
+    publisher::Record,
+    wire::{Entry, StreamId, resp},
 };
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);

@@ -43,8 +43,8 @@ pub use self::{
     server::{Aof, PrivateServer, ServerBuilder},
 };
 use crate::{
+    base::clock,
     error::{Error, ErrorKind, Outcome},
-    runtime::clock,
 };
 
 /// Creates an error of the given kind and outcome.

@@ -13,7 +13,7 @@ use super::message::TestMessage;
 use crate::{
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Outcome, Result},
-    producer::{
+    publisher::{
         DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Record, ScheduledMessage,
         check_marker,
         routing::{check_partition, check_routing, route},

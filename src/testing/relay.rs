@@ -18,7 +18,7 @@ use super::{
     listener::{Listener, Port},
     resp::connect,
 };
-use crate::runtime::{clock, fork::Condvar};
+use crate::base::{clock, fork::Condvar};
 
 /// One of the two directions through a [`Relay`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -23,8 +23,8 @@ use super::{
     sleep,
 };
 use crate::{
+    base::{clock, os::MAX_SOCKET_PATH},
     config::Secret,
-    runtime::{clock, os::MAX_SOCKET_PATH},
 };
 
 /// The timeout for starting or stopping, which can take seconds on a busy machine.

@@ -6,8 +6,8 @@ use super::{message::TestMessage, publisher::MemoryPublisher};
 use crate::{
     config::Settings,
     error::{Error, ErrorKind, Result},
-    outbox::{Command, Reply, StateKey, StateValue, TransactionBackend},
-    producer::Record,
+    publisher::Record,
+    state::{Command, Reply, StateKey, StateValue, TransactionBackend},
 };
 
 #[derive(Default)]

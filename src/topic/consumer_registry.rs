@@ -10,12 +10,13 @@ use std::{
 };
 
 use crate::{
-    commands,
+    base::{Escaped, clock},
     config::{AckDelete, Commit, Delivery},
     error::{Error, ErrorKind, Result},
-    net::Connection,
-    runtime::{Escaped, clock},
-    scripts::{REGISTER_CONSUMER, write_despite_oom},
+    net::{
+        Connection, commands,
+        scripts::{REGISTER_CONSUMER, write_despite_oom},
+    },
     wire::Keys,
 };
 

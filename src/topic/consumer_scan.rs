@@ -4,10 +4,9 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    commands,
+    base::clock,
     error::Result,
-    net::Connection,
-    runtime::clock,
+    net::{Connection, commands},
     wire::{Keys, position_owner},
 };
 

@@ -7,12 +7,18 @@ use super::{
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata},
 };
 use crate::{
-    commands::{self, StreamInfo},
+    base::{
+        Deadline,
+        clock::{self, IsoTimestamp},
+        log,
+    },
     config::{EntryFormat, TopicSettings, WhenFull},
     error::{Error, Result},
-    net::Connection,
-    runtime::{Deadline, clock, clock::IsoTimestamp, log},
-    scripts::RAISE_PARTITIONS,
+    net::{
+        Connection,
+        commands::{self, StreamInfo},
+        scripts::RAISE_PARTITIONS,
+    },
     wire::{
         InstanceId, XXH3,
         topic::{

@@ -15,9 +15,9 @@ use smallvec::SmallVec;
 use super::limits::RetentionLimits;
 use crate::{
     background::WAKE,
+    base::clock,
     metrics::Backlog,
     net::{Interrupt, Target},
-    runtime::clock,
     wire::{Keys, hash_of},
 };
 

@@ -2,15 +2,17 @@
 
 use super::metadata::TopicRef;
 use crate::{
-    commands::{self, Request, StreamInfo},
-    error::{Error, Result},
-    net::Connection,
-    runtime::{
+    base::{
         Deadline, Escaped,
         clock::{self, IsoTimestamp},
         log,
     },
-    scripts::{IS_STREAM, RECORD_STREAMS},
+    error::{Error, Result},
+    net::{
+        Connection,
+        commands::{self, Request, StreamInfo},
+        scripts::{IS_STREAM, RECORD_STREAMS},
+    },
     wire::{ExistingStreams, KeyKind, Keys, StreamId},
 };
 

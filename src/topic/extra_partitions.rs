@@ -5,10 +5,12 @@
 //! and stop services with a lower `partitions` setting from starting.
 
 use crate::{
-    commands::{self, Request},
+    base::Deadline,
     error::Result,
-    net::Connection,
-    runtime::Deadline,
+    net::{
+        Connection,
+        commands::{self, Request},
+    },
     wire::{slot_of, topic::MAX_PARTITIONS},
 };
 

@@ -13,12 +13,14 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    commands::{self, Request},
+    base::{Deadline, LogThrottle, log},
     config::{EntryFormat, FormattedDuration, FormattedSize, TopicSettings, Trim, WhenFull},
     error::Result,
-    net::Connection,
-    runtime::{Deadline, LogThrottle, log},
-    scripts::RAISE_LIMITS,
+    net::{
+        Connection,
+        commands::{self, Request},
+        scripts::RAISE_LIMITS,
+    },
     wire::{
         Keys,
         topic::{TopicRecord, field},

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use super::limits::KnownMetadata;
 use crate::{
-    commands::{self, Request},
     config::{EntryFormat, TopicSettings},
+    net::commands::{self, Request},
     wire::{Keys, PositionValue, StreamId, topic::TopicRecord},
 };
 

@@ -16,18 +16,19 @@ mod consumer_registry;
 mod consumer_scan;
 mod create;
 mod credit;
+pub(crate) mod delay;
 mod existing;
 mod extra_partitions;
 mod limits;
 mod metadata;
+mod ownership;
 mod pauses;
 mod registry;
-
+pub(crate) mod retention;
 mod state;
 mod stream_users;
 mod tail;
 
-pub use self::limits::RetentionLimits;
 pub(crate) use self::{
     active::{ActiveTopics, ServedTopic, TopicStates},
     cleanup::Cleanup,
@@ -39,8 +40,13 @@ pub(crate) use self::{
     extra_partitions::{count_streams, has_more_streams},
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
+    ownership::{OwnerEntries, Ranges},
     pauses::{Pauses, SkipRequest},
     state::{Topic, read_partition_count},
     stream_users::{leave_streams, register_consumer, stream_users},
     tail::{PartitionTail, Stamp, TopicTails},
+};
+pub use self::{
+    limits::RetentionLimits,
+    ownership::{LeaseState, Member, Ownership},
 };

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    commands::{self, Request},
+    net::commands::{self, Request},
     wire::{StreamId, decimal, topic::parse_partition},
 };
 

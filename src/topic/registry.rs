@@ -9,10 +9,9 @@ use std::{
 };
 
 use crate::{
-    commands,
+    base::{Deadline, log},
     error::Result,
-    net::{Connection, Target},
-    runtime::{Deadline, log},
+    net::{Connection, Target, commands},
     wire::{Keys, slot_of},
 };
 

@@ -20,12 +20,14 @@ use super::{
 };
 use crate::{
     background::WAKE,
-    commands::{self, Request},
+    base::{Deadline, LogThrottle},
     config::TopicSettings,
     error::Result,
     metrics::{PartitionTrims, TrimCounters},
-    net::{Connection, Interrupt, Target},
-    runtime::{Deadline, LogThrottle},
+    net::{
+        Connection, Interrupt, Target,
+        commands::{self, Request},
+    },
     wire::{
         Keys,
         topic::{TopicRecord, field},

@@ -9,10 +9,8 @@ use serde_json::json;
 
 use super::consumer_registry::{CommitMode, register};
 use crate::{
-    commands,
     error::{Error, Result},
-    net::Connection,
-    scripts::write_despite_oom,
+    net::{Connection, commands, scripts::write_despite_oom},
     wire::Keys,
 };
 

@@ -14,11 +14,13 @@ use parking_lot::Mutex;
 
 use crate::{
     background::Round,
-    commands::{Presence, find_entry, history_id},
+    base::{clock, random},
     error::Result,
     metrics::{Loss, report_loss},
-    net::{ClientId, Connection, HistoryId, Target},
-    runtime::{clock, random},
+    net::{
+        ClientId, Connection, HistoryId, Target,
+        commands::{Presence, find_entry, history_id},
+    },
     wire::StreamId,
 };
 

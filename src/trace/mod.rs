@@ -21,8 +21,8 @@ use smallvec::SmallVec;
 pub use self::tracing_hooks::TracingHooks;
 pub use crate::wire::Traceparent;
 use crate::{
+    base::{LogThrottle, clock, log, unwind},
     message::{Message, Text},
-    runtime::{LogThrottle, clock, log, unwind},
     wire::StreamId,
 };
 
@@ -48,7 +48,7 @@ pub enum SpanKind {
     /// Publishing one message, batch or transaction, from before the first write until the last
     /// reply.
     ///
-    /// A [`BufferedPublisher`](crate::producer::BufferedPublisher) creates a span on its sender thread for
+    /// A [`BufferedPublisher`](crate::publisher::BufferedPublisher) creates a span on its sender thread for
     /// each batch and each retry.
     Publish,
     /// A handler call, with one message or a batch.
@@ -77,13 +77,13 @@ pub struct Span<'a> {
     ///
     /// For a process span, this is the message's `traceparent`. A batch has a parent only if all
     /// its traced messages belong to one trace. The same rule applies to the batches of a
-    /// [`BufferedPublisher`](crate::producer::BufferedPublisher).
+    /// [`BufferedPublisher`](crate::publisher::BufferedPublisher).
     ///
     /// For other publish spans, it comes from [`trace_with`](crate::Streams::trace_with). The
     /// message carries the same context, so its publish and process spans are siblings.
     pub parent: Option<Traceparent>,
     /// The contexts of the first 16 messages of a batch, excluding the parent. Set for handler
-    /// batches and [`BufferedPublisher`](crate::producer::BufferedPublisher) batches.
+    /// batches and [`BufferedPublisher`](crate::publisher::BufferedPublisher) batches.
     pub links: &'a [Traceparent],
     /// The age of the last message when the handler was called. Includes any clock skew between
     /// server and client.

@@ -11,7 +11,7 @@ use tracing::{
 };
 
 use super::{Span, SpanEnd, SpanHooks, SpanKind, SpanValue, Traceparent};
-use crate::runtime::Escaped;
+use crate::base::Escaped;
 
 thread_local! {
     static CONTEXT: Cell<Option<Traceparent>> = const { Cell::new(None) };

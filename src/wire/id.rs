@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::{decimal, decimal::MAX_DIGITS};
 use crate::{
+    base::clock,
     error::{Error, ErrorKind},
-    runtime::clock,
 };
 
 pub(crate) const MAX_ID_BYTES: usize = 2 * MAX_DIGITS + 1;

@@ -5,7 +5,7 @@ use std::{fmt, ops::Range};
 use sha2::{Digest, Sha256};
 
 use super::write_hex;
-use crate::runtime::{fork::PerProcess, random};
+use crate::base::{fork::PerProcess, random};
 
 pub(crate) const GUID_LEN: usize = 36;
 

@@ -133,7 +133,7 @@ key_table! {
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
          Written by transactional handlers.";
     State: "{T}:state:NAME", "any", Persistent, User,
-        "Outbox state, state store streams, and forwarder high-water marks (if `NAME` \
+        "Outbox state, event store streams, and forwarder high-water marks (if `NAME` \
          ends in `:high-water`).";
     View: "{T}:view:NAME", "hash", Persistent, User,
         "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With \

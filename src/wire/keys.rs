@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::key_table::{KeyKind, KeyName, parse_key};
 use crate::{
+    base::CommandBuilder,
     error::{Error, InvalidName},
-    runtime::CommandBuilder,
 };
 
 pub(crate) const DEFAULT_PREFIX: &str = "re:";

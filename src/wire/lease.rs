@@ -1,7 +1,7 @@
 //! The fields and values of the partition ownership hash.
 
 use super::identity::InstanceId;
-use crate::runtime::random;
+use crate::base::random;
 
 /// The value of a lease or heartbeat: `<instance id>|<pod>`.
 ///

@@ -17,7 +17,9 @@ mod lease;
 pub(crate) mod packed;
 mod partitioner;
 mod payload;
+mod position;
 mod position_value;
+pub(crate) mod resp;
 pub(crate) mod topic;
 mod trace;
 
@@ -28,6 +30,7 @@ pub use self::{
     id::StreamId,
     key_table::{DocumentedKey, keys_of, keys_table},
     partitioner::Partitioner,
+    position::Position,
     trace::Traceparent,
 };
 pub(crate) use self::{

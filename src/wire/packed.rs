@@ -8,7 +8,7 @@
 //! has the ID of its last message. All messages of an entry have the same millisecond part.
 
 use super::{decimal, id::StreamId};
-use crate::resp::{Cursor, Head};
+use crate::wire::resp::{Cursor, Head};
 
 pub(crate) const COUNT: &[u8] = b"packed";
 pub(crate) const MESSAGES: &[u8] = b"messages";

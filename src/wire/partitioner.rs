@@ -12,8 +12,8 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    base::{random, unwind},
     error::{Error, ErrorKind, Result},
-    runtime::{random, unwind},
 };
 
 /// Maps message keys to partitions, instead of the default XXH3 hash.

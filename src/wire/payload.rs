@@ -10,7 +10,7 @@
 //! keys. Field `x` is ignored if the body is not empty.
 
 use super::{decimal, write_hex};
-use crate::runtime::random;
+use crate::base::random;
 
 const ID_DIGITS: usize = 32;
 

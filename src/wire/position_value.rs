@@ -8,7 +8,7 @@ use super::{
     id::{MAX_ID_BYTES, StreamId},
     identity::{GUID_LEN, InstanceId},
 };
-use crate::runtime::clock::{IsoTimestamp, parse_timestamp};
+use crate::base::clock::{IsoTimestamp, parse_timestamp};
 
 pub(crate) const MAX_POSITION_BYTES: usize = MAX_ID_BYTES + 1 + GUID_LEN;
 

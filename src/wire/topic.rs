@@ -28,7 +28,7 @@ pub(crate) mod field {
     pub(crate) const PARTITIONS: &str = "partitions";
     /// The version of the entry format, decimal.
     pub(crate) const VERSION: &str = "v";
-    /// Creation time in [`IsoTimestamp`](crate::runtime::clock::IsoTimestamp) format. Informational only.
+    /// Creation time in [`IsoTimestamp`](crate::base::clock::IsoTimestamp) format. Informational only.
     pub(crate) const CREATED: &str = "createdUtc";
     /// The number of messages each partition keeps. Other implementations write it only at creation.
     pub(crate) const MAX_LEN: &str = "maxLen";

@@ -37,7 +37,7 @@ use streamlane::{
     handler::{BatchHandler, Codec, Schema, typed, typed_batch},
     message::Json,
     message::Scratch,
-    producer::{BufferedPublisher, DedicatedPublisher, PublishAck},
+    publisher::{BufferedPublisher, DedicatedPublisher, PublishAck},
     testing::{PrivateServer, Reply},
 };
 use window::{Pacer, Window};

@@ -19,7 +19,7 @@ use streamlane::{
     config::{AckDelete, Delivery, OnError, TopicSettings},
     consumer::ConsumerBuilder,
     health::Cause,
-    outbox::{self, HandlerTransaction},
+    state::{self, HandlerTransaction},
     testing::{PrivateServer, Relay, eventually},
 };
 

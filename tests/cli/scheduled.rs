@@ -5,7 +5,7 @@ use std::{sync::mpsc, time::Duration};
 use streamlane::{
     Message, Record, Settings, Streams,
     config::{Delivery, OnError, TopicSettings},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::eventually,
 };
 

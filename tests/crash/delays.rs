@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::{
     Record, StreamId,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{PrivateServer, eventually},
 };
 

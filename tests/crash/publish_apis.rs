@@ -5,8 +5,8 @@ use std::time::Duration;
 use streamlane::{
     MessageType, Record, Result, StreamId, Streams,
     idempotency::{ForwardResult, SourcePosition},
-    outbox::{AppendResult, Command, Condition},
-    producer::{PublishAck, Receipt},
+    publisher::{PublishAck, Receipt},
+    state::{AppendResult, Command, Condition},
     testing::{PrivateServer, Reply},
 };
 
@@ -26,7 +26,7 @@ pub enum PublishApi {
     Dedupe,
     DedupeBatch,
     Outbox,
-    StateStore,
+    EventStore,
     Forwarder,
 }
 
@@ -64,7 +64,7 @@ impl PublishApi {
         Self::Dedupe,
         Self::DedupeBatch,
         Self::Outbox,
-        Self::StateStore,
+        Self::EventStore,
         Self::Forwarder,
     ];
 
@@ -79,13 +79,13 @@ impl PublishApi {
 
     /// Returns whether an unknown outcome can be retried without creating a duplicate.
     pub fn is_idempotent(self) -> bool {
-        use PublishApi::{Dedupe, DedupeBatch, Forwarder, Outbox, StateStore};
-        matches!(self, Dedupe | DedupeBatch | Outbox | StateStore | Forwarder)
+        use PublishApi::{Dedupe, DedupeBatch, EventStore, Forwarder, Outbox};
+        matches!(self, Dedupe | DedupeBatch | Outbox | EventStore | Forwarder)
     }
 
     /// Returns whether the API finds out by itself whether a message was stored.
     pub fn resends(self) -> bool {
-        !matches!(self, Self::Outbox | Self::StateStore | Self::Forwarder)
+        !matches!(self, Self::Outbox | Self::EventStore | Self::Forwarder)
     }
 
     pub fn batch_size(self) -> u64 {
@@ -197,8 +197,8 @@ impl PublishApi {
                         .map_or(DUPLICATE, |done| newly_stored(done.ids[0])))
                 })
             }
-            Self::StateStore => {
-                let store = streams.state_store(topic).unwrap();
+            Self::EventStore => {
+                let store = streams.event_store(topic).unwrap();
                 // The returned IDs belong to the state stream, not the topic.
                 one_by_one(move |n, body| {
                     match store.append(NAME, n, &[Record::new("T", body)])? {
@@ -238,7 +238,7 @@ impl PublishApi {
                 kept.sort_unstable();
                 kept
             }
-            Self::StateStore => {
+            Self::EventStore => {
                 let all = query(&["XRANGE", &state(NAME), "-", "+"]);
                 let body = |e: &Reply| number(&e.items()[1].items()[1]);
                 all.items().iter().map(body).collect()

@@ -19,7 +19,7 @@ use streamlane::{
     event_sourcing::{Event, RedisViewStore, ViewStore},
     handler::{Codec, typed_owned},
     message::{Json, MessagePack, Scratch},
-    outbox::{Command, Reply},
+    state::{Command, Reply},
     testing::PrivateServer,
 };
 

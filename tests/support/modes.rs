@@ -9,7 +9,7 @@ use streamlane::{
         StartFrom,
     },
     consumer::ConsumerBuilder,
-    outbox::Command,
+    state::Command,
     testing::PrivateServer,
 };
 

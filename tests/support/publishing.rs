@@ -100,7 +100,7 @@ impl<'a> TestMessage<'a> {
     }
 }
 
-/// Publishes a message and returns its ID. The state store returns the ID in the state stream.
+/// Publishes a message and returns its ID. The event store returns the ID in the state stream.
 pub type PublishFn = Box<dyn Fn(TestMessage<'_>) -> Result<StreamId>>;
 
 /// Source of unique dedupe IDs and positions.
@@ -175,7 +175,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
     }
     let outbox = streams.outbox(topic).unwrap();
     let (store, forwarder) = (
-        streams.state_store(topic).unwrap(),
+        streams.event_store(topic).unwrap(),
         streams.forwarder(topic).unwrap(),
     );
     apis.extend::<[(_, PublishFn); 3]>([
@@ -187,7 +187,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
             }),
         ),
         (
-            "state store",
+            "event store",
             Box::new(move |m| Ok(store.append_always("s", &[m.outgoing()])?[0])),
         ),
         (

@@ -11,9 +11,9 @@ use crate::{
         operation::{Operation, write_warnings},
         unprocessed,
     },
-    commands,
+    base::{Deadline, Escaped, log},
     error::Result,
-    runtime::{Deadline, Escaped, log},
+    net::commands,
     topic::{CommitMode, leave_streams},
     wire::StreamId,
 };

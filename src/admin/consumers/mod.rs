@@ -22,7 +22,7 @@ use super::{
     operation::Operation,
 };
 pub use crate::health::lane_report::LaneReport;
-use crate::{commands, error::Result};
+use crate::{error::Result, net::commands};
 
 impl Admin {
     /// Returns the sorted names of a topic's registered consumers, consumer groups and `RedisEvents` consumers.

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use crate::{
     admin::{Admin, members::Leases, operation::Operation},
-    assignment::{LeaseState, Member, Ownership},
     config::Assignment,
     error::Result,
-    topic::read_metadata,
+    topic::{LeaseState, Member, Ownership, read_metadata},
 };
 
 impl Admin {

@@ -2,10 +2,9 @@
 
 use crate::{
     admin::{Admin, client::TopicClient, operation::Operation},
-    commands,
+    base::log,
     error::{Error, ErrorKind, Result},
-    runtime::log,
-    scripts::write_despite_oom,
+    net::{commands, scripts::write_despite_oom},
     topic::Pauses,
 };
 

@@ -14,18 +14,17 @@ use crate::{
         operation::Operation,
         unprocessed,
     },
-    assignment::Member,
-    commands::{self, StreamInfo},
+    base::{
+        Deadline,
+        clock::{self, parse_timestamp},
+    },
     error::Result,
     health::{
         Cause, PartitionStatus, Thresholds,
         lane_report::{LaneReport, MAX_REPORT_AGE, parse_report},
     },
-    runtime::{
-        Deadline,
-        clock::{self, parse_timestamp},
-    },
-    topic::{CommitMode, Pauses},
+    net::commands::{self, StreamInfo},
+    topic::{CommitMode, Member, Pauses},
     wire::{LeaseHolder, StreamId},
 };
 

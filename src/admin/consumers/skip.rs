@@ -4,13 +4,10 @@ use std::time::Duration;
 
 use crate::{
     admin::{Admin, client::TopicClient, consumer_state::ConsumerLoader, operation::Operation},
-    commands,
-    delay::item,
+    base::{Deadline, log},
     error::{Error, ErrorKind, Result},
-    net::Interrupt,
-    runtime::{Deadline, log},
-    scripts::write_despite_oom,
-    topic::SkipRequest,
+    net::{Interrupt, commands, scripts::write_despite_oom},
+    topic::{SkipRequest, delay::item},
     wire::{FieldMap, StreamId},
 };
 

@@ -21,12 +21,14 @@ use super::{
 };
 pub use crate::wire::DeadLetterReason;
 use crate::{
-    commands::{self, StreamEntry},
-    error::{Error, ErrorKind, Result},
-    net::Interrupt,
-    runtime::{
+    base::{
         Escaped,
         clock::{self, DisplayTime},
+    },
+    error::{Error, ErrorKind, Result},
+    net::{
+        Interrupt,
+        commands::{self, StreamEntry},
     },
     topic::read_existing,
     wire::{ExistingStreams, FieldMap, ParsedDeadLetter, StreamId},

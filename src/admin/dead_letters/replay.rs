@@ -5,17 +5,18 @@ use std::{borrow::Cow, collections::BTreeMap};
 use super::{DeadLetter, DeadLetters};
 use crate::{
     admin::{client::TopicClient, unprocessed},
-    commands,
+    base::clock,
     consumer::RetryMetadata,
     error::{Error, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
-    resp,
-    runtime::clock,
-    scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
+    net::{
+        commands,
+        scripts::{PUBLISH_DEDUPED, REPLAY_DEAD_LETTER},
+    },
     topic::require_time_ids,
     wire::{
         FIRST_ID, Headers, MAX_REFERENCE_BYTES, PAYLOAD_MISSING, PayloadRef, REFERENCE, StreamId,
-        TOKEN, hash_tag, pack_one, packed, slot_of,
+        TOKEN, hash_tag, pack_one, packed, resp, slot_of,
     },
 };
 

@@ -21,8 +21,8 @@ use super::{
     paging::{INITIAL_COUNT, MAX_PAGE_BYTES, fields_size, next_count},
 };
 use crate::{
-    commands,
     error::Result,
+    net::commands,
     wire::{PartitionStream, StreamId},
 };
 

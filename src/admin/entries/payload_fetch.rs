@@ -3,9 +3,11 @@
 use std::{fmt, time::Duration};
 
 use crate::{
-    commands::{self, Request},
     error::Result,
-    net::Connection,
+    net::{
+        Connection,
+        commands::{self, Request},
+    },
     wire::PayloadRef,
 };
 

@@ -7,10 +7,10 @@ use serde::de::DeserializeOwned;
 use super::{PayloadState, payload_fetch::PayloadFetch};
 use crate::{
     admin::paging::fields_size,
-    commands::StreamEntry,
+    base::{Escaped, clock::DisplayTime},
     error::{Error, ErrorKind, Result},
     message::{Scratch, Text},
-    runtime::{Escaped, clock::DisplayTime},
+    net::commands::StreamEntry,
     wire::{
         DecodeError, Entry, FieldMap, Headers, Keys, PartitionStream, PayloadRef, REFERENCE,
         StreamId,

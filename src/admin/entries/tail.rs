@@ -11,10 +11,9 @@ use crate::{
         paging::next_count,
         reset::ResetTo,
     },
-    commands,
+    base::Deadline,
     error::Result,
-    net::{Connection, Interrupt},
-    runtime::Deadline,
+    net::{Connection, Interrupt, commands},
     topic::date_position,
     wire::{FieldMap, PartitionStream, StreamId, check_topic, packed, slot_of},
 };

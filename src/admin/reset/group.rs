@@ -2,11 +2,13 @@
 
 use crate::{
     admin::client::TopicClient,
-    commands::{self, is_group_missing},
+    base::Deadline,
     consumer::{GroupCheckpoint, GroupStart, LaneId, checkpoint_fields, create_group},
     error::Result,
-    runtime::Deadline,
-    scripts::DROP_PENDING,
+    net::{
+        commands::{self, is_group_missing},
+        scripts::DROP_PENDING,
+    },
 };
 
 /// How a reset treats the delivered but unacknowledged messages of a consumer group.

@@ -18,16 +18,15 @@ use super::{
     operation::Operation,
 };
 use crate::{
-    assignment::Ranges,
-    commands::{self, StreamInfo},
-    config::StartFrom,
-    error::{Error, ErrorKind, Result},
-    runtime::{
+    base::{
         Deadline,
         clock::{self, IsoTimestamp},
         log,
     },
-    topic::{CommitMode, register_consumer, require_time_ids},
+    config::StartFrom,
+    error::{Error, ErrorKind, Result},
+    net::commands::{self, StreamInfo},
+    topic::{CommitMode, Ranges, register_consumer, require_time_ids},
     wire::{InstanceId, MAX_POSITION_BYTES, PositionValue, ResetMarker, StreamId},
 };
 

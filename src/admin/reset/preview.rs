@@ -3,7 +3,10 @@
 use std::{cmp::Ordering, fmt};
 
 use super::ResetTo;
-use crate::{runtime::Escaped, runtime::clock::DisplayTime, wire::StreamId};
+use crate::{
+    base::{Escaped, clock::DisplayTime},
+    wire::StreamId,
+};
 
 /// The expected effect of a [`Reset`](crate::admin::reset::Reset). Displays as one line per partition.
 #[derive(Clone, PartialEq, Debug)]
@@ -135,7 +138,7 @@ impl fmt::Display for PartitionPreview {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::clock::parse_timestamp;
+    use crate::base::clock::parse_timestamp;
 
     #[test]
     fn preview_displays_one_line_per_partition() {

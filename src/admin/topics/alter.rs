@@ -4,13 +4,14 @@ use std::{fmt, time::Duration};
 
 use crate::{
     admin::{Admin, client::TopicClient, operation::Operation, trim::TrimTo},
-    commands,
+    base::{Deadline, log},
     config::{Settings, TopicSettings, Trim, WhenFull},
     error::{Error, ErrorKind, Result},
-    retention::{RetentionPolicy, trim_processed},
-    runtime::{Deadline, log},
-    scripts::write_despite_oom,
-    topic::{RetentionLimits, RetentionRecord, require_time_ids},
+    net::{commands, scripts::write_despite_oom},
+    topic::{
+        RetentionLimits, RetentionRecord, require_time_ids,
+        retention::{RetentionPolicy, trim_processed},
+    },
     wire::{StreamId, check_topic, topic::read_only_error},
 };
 

@@ -13,12 +13,13 @@ use crate::{
         operation::{Operation, write_warnings},
         unprocessed,
     },
-    assignment::Ranges,
-    commands::{self, StreamInfo},
+    base::{Escaped, log},
     error::{Result, ServerErrorKind},
-    net::Connection,
-    runtime::{Escaped, log},
-    topic::leave_streams,
+    net::{
+        Connection,
+        commands::{self, StreamInfo},
+    },
+    topic::{Ranges, leave_streams},
     wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, escape_glob},
 };
 

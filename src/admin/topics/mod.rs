@@ -17,14 +17,15 @@ use super::{
 };
 pub use crate::topic::RetentionLimits;
 use crate::{
-    assignment::Ranges,
-    commands::{self, Request},
+    base::log,
     config::{EntryFormat, TopicSettings},
     error::{Error, ErrorKind, Result},
     metrics::Backlog,
-    net::Connection,
-    runtime::log,
-    topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic},
+    net::{
+        Connection,
+        commands::{self, Request},
+    },
+    topic::{ClientRole, Ranges, RetentionRecord, TopicRef, ensure_topic},
     wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
 };
 

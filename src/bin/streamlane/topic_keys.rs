@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::{Streams, outbox::Command};
+use streamlane::{Streams, state::Command};
 
 use crate::exit::Result;
 

@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
+    base::clock::parse_timestamp,
     config::{Assignment, Commit, Delivery, OnError, StartFrom, Trim, WhenFull},
-    runtime::clock::parse_timestamp,
 };
 
 fn import(json: &str, variables: &[(&str, &str)]) -> Result<Settings> {

@@ -16,11 +16,11 @@ use super::{
 };
 use crate::{
     config::ConsumerSettings,
-    context::Context,
     error::{Error, ErrorKind, Result},
     handler::{Action, BatchHandler, Failure, HandlerResult, MessageHandler, typed_owned},
     message::{Batch, Json, Message},
-    outbox::{HandlerTransaction, TransactionScope},
+    services::Context,
+    state::{HandlerTransaction, TransactionScope},
 };
 
 /// Configures and starts a consumer.

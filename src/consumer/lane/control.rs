@@ -8,23 +8,22 @@ use std::{
 };
 
 use super::{
-    io::LaneIo,
+    read::io::LaneIo,
     resources::LaneResources,
     signals::{INTERRUPTS, PAUSE, RESET},
     spec::LaneSpec,
 };
 use crate::{
-    commands,
+    base::{IdleBackoff, OutageLog, clock, jittered, log, unwind},
     config::ResolvedSettings,
-    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Result},
     metrics::{
         Cause, ErrorAction, Fault, LaneCounter, LaneState, LaneStats, Loss,
         gap::{Gap, GapCause},
         report_loss,
     },
-    net::{Connection, STOP},
-    runtime::{IdleBackoff, OutageLog, clock, jittered, log, unwind},
+    net::{Connection, STOP, commands},
+    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
     wire::StreamId,
 };
 

@@ -16,65 +16,48 @@
 //! `rebalance_hooks` reports assignments. `pool` and `worker` run the dispatcher on other threads. `offline` serves the
 //! test consumer. `retry_metadata` parses the entries of the retry stream.
 
-mod backoff;
-mod batch;
-mod call_thread;
 mod control;
-mod crashes;
-mod dead_letter;
-mod dispatcher;
-mod failure_log;
-mod failure_run;
-mod fetch_size;
+mod deliver;
 mod fetcher;
-mod handler_timer;
+mod gates;
 mod handlers;
-mod history;
-mod io;
-mod loan;
-#[cfg(feature = "testing")]
-mod offline;
-mod partition_lock;
-mod payloads;
-mod pool;
+mod read;
 mod reader;
-mod rebalance_hooks;
 mod resources;
-mod retry_metadata;
 mod run_loop;
-mod semaphore;
 mod signals;
-mod skips;
-mod span;
 mod spec;
-mod tokens;
-mod tracker;
-mod worker;
+mod workers;
 
 #[cfg(feature = "testing")]
-pub(crate) use self::offline::OfflineLane;
-pub use self::rebalance_hooks::RevokeCause;
+pub(crate) use self::deliver::offline::OfflineLane;
+pub use self::handlers::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
-    batch::FetchedBatch,
-    call_thread::is_call_thread,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
-    crashes::{set_counted, suspicion_threshold},
-    dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
-    dispatcher::{Dispatcher, RetryState},
+    deliver::{
+        crashes::{set_counted, suspicion_threshold},
+        dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
+        dispatcher::{Dispatcher, RetryState},
+        tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
+    },
     fetcher::{FetchResult, Fetcher},
-    handlers::{Handler, HandlerFactory},
-    history::ReadHistories,
-    io::LaneIo,
-    loan::{Lender, Loan, LoanQueue},
-    partition_lock::PartitionLocks,
-    pool::{PoolSender, PooledLane, Task, WorkerPool, wait_until},
+    gates::partition_lock::PartitionLocks,
+    handlers::{
+        call_thread::is_call_thread,
+        kinds::{Handler, HandlerFactory},
+        loan::{Lender, Loan, LoanQueue},
+    },
+    read::{
+        batch::FetchedBatch, history::ReadHistories, io::LaneIo, retry_metadata::RetryMetadata,
+    },
     reader::{Fetched, Reader},
     resources::{Hooks, LaneResources},
-    retry_metadata::RetryMetadata,
     run_loop::Lane,
     signals::{CHECK_INTERVAL, INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE, WAKE},
     spec::{LaneId, LaneSpec},
-    tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
-    worker::run_worker,
+    workers::{
+        pool::{PoolSender, PooledLane, Task, WorkerPool, wait_until},
+        worker::run_worker,
+    },
 };
 pub use crate::metrics::gap::{Gap, GapCause};

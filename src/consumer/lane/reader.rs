@@ -1,12 +1,10 @@
 //! The interface through which the lane loop reads a stream, after a position or as a member of a consumer group.
 
 use super::{
-    batch::FetchedBatch,
     control::{Control, Interruption, Step},
-    dispatcher::Dispatcher,
+    deliver::{dispatcher::Dispatcher, tracker::Tracker},
     fetcher::Fetcher,
-    io::LaneIo,
-    tracker::Tracker,
+    read::{batch::FetchedBatch, io::LaneIo},
 };
 use crate::{error::Result, metrics::LaneState, wire::StreamId};
 

@@ -5,26 +5,26 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 
 use super::{
-    call_thread::on_call_threads,
-    failure_run::FailureRun,
-    handlers::HandlerFactory,
-    history::ReadHistories,
-    partition_lock::PartitionLocks,
-    rebalance_hooks::{RebalanceHooks, RebalanceNotifier},
-    semaphore::Semaphore,
-    skips::Skips,
-    span::traced,
+    gates::{
+        failure_run::FailureRun, partition_lock::PartitionLocks, semaphore::Semaphore, skips::Skips,
+    },
+    handlers::{
+        call_thread::on_call_threads,
+        kinds::HandlerFactory,
+        rebalance_hooks::{RebalanceHooks, RebalanceNotifier},
+        span::traced,
+    },
+    read::history::ReadHistories,
 };
 use crate::{
+    base::fence::Fence,
     config::Delivery,
-    consumer_env::ConsumerEnv,
-    context::{ConsumerSet, Context, IsolationLock},
     error::Error,
     handler::{Action, Failure},
     message::ArenaPool,
     metrics::gap::Gap,
-    outbox::TransactionScope,
-    runtime::fence::Fence,
+    services::{ConsumerEnv, ConsumerSet, Context, IsolationLock},
+    state::TransactionScope,
 };
 
 /// The user's callbacks, other than the handler. `ConsumerBuilder` describes them.

@@ -3,22 +3,21 @@
 use std::sync::Arc;
 
 use super::{
-    batch::FetchedBatch,
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
-    dispatcher::{Dispatcher, fetch_payloads},
+    deliver::dispatcher::{Dispatcher, fetch_payloads},
     fetcher::Fetcher,
-    io::LaneIo,
+    handlers::rebalance_hooks::{RebalanceNotifier, RevokeCause},
+    read::{batch::FetchedBatch, io::LaneIo},
     reader::{Fetched, Reader},
-    rebalance_hooks::{RebalanceNotifier, RevokeCause},
     resources::LaneResources,
     signals::LOST,
     spec::{LaneId, LaneSpec},
 };
 use crate::{
+    base::{LogThrottle, clock, log, unwind},
     error::{Error, ErrorKind},
     metrics::{LaneCounter, LaneState},
     net::STOP,
-    runtime::{LogThrottle, clock, log, unwind},
 };
 
 /// Reads one stream. `R` decides what to read, and commits the progress.

@@ -3,11 +3,11 @@
 use std::{fmt, sync::Arc};
 
 use super::{
-    failure_run::FailureRun,
-    history::{ReadHistories, ReadHistory},
+    gates::failure_run::FailureRun,
+    read::history::{ReadHistories, ReadHistory},
 };
 use crate::{
-    consumer_env::ConsumerEnv, health::PartitionStatus, metrics::LaneStats, net::Interrupt,
+    health::PartitionStatus, metrics::LaneStats, net::Interrupt, services::ConsumerEnv,
     wire::client_name,
 };
 

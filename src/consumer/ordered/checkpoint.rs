@@ -5,13 +5,14 @@
 
 use super::{gap_check::ReadPosition, store::PositionStore};
 use crate::{
-    commands::{Presence, find_entry, hget, history_id, hset},
     consumer::lane::Control,
     error::Result,
-    net::{Connection, HistoryId},
-    resp,
-    scripts::write_despite_oom,
-    wire::{MAX_ID_BYTES, StreamId},
+    net::{
+        Connection, HistoryId,
+        commands::{Presence, find_entry, hget, history_id, hset},
+        scripts::write_despite_oom,
+    },
+    wire::{MAX_ID_BYTES, StreamId, resp},
 };
 
 /// The stored history ID if `INFO` is unavailable.

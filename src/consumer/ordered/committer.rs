@@ -10,18 +10,20 @@ use super::{
     store::{LoadedPosition, MARK_FIELD, PositionCommit, PositionStore, StoredMarker},
 };
 use crate::{
-    commands::was_demoted,
+    base::log,
     config::Commit,
-    consumer::lane::{
-        Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter, StoredDeadLetter,
+    consumer::{
+        lane::{
+            Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter,
+            StoredDeadLetter,
+        },
+        position_table::PositionWriter,
     },
     error::{Error, ErrorKind, Outcome, Result},
     message::IndexEntry,
-    position::{Position, PositionWriter},
-    producer::wait_for_replica,
-    runtime::log,
-    scripts::EvalMode,
-    wire::StreamId,
+    net::{commands::was_demoted, scripts::EvalMode},
+    publisher::wait_for_replica,
+    wire::{Position, StreamId},
 };
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.

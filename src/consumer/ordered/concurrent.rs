@@ -21,7 +21,7 @@ use super::{
     window::Window,
 };
 use crate::{
-    commands::{Presence, find_entry, fingerprint},
+    base::clock,
     config::ResolvedSettings,
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption,
@@ -31,7 +31,7 @@ use crate::{
     error::Result,
     message::IndexEntry,
     metrics::{Fault, LaneState, LaneStats},
-    runtime::clock,
+    net::commands::{Presence, find_entry, fingerprint},
     wire::StreamId,
 };
 

@@ -20,11 +20,11 @@ use parking_lot::Mutex;
 
 use super::store::{CRASH_FIELD, PositionCommit, PositionStore};
 use crate::{
+    base::{clock, log},
     config::ResolvedSettings,
     consumer::lane::{Control, LaneIo, suspicion_threshold},
     error::Result,
     net::Connection,
-    runtime::{clock, log},
     wire::StreamId,
 };
 

@@ -10,12 +10,12 @@ use super::{
 };
 use crate::{
     background::NextStep,
-    consumer::lane::ReadHistories,
-    consumer_env::ConsumerEnv,
+    base::{LogThrottle, OutageLog, clock, log},
+    consumer::{lane::ReadHistories, position_table::PositionTable},
     error::{Error, ErrorKind, Result},
     net::{Connection, Interrupt, PooledConnection},
-    position::{Position, PositionTable},
-    runtime::{LogThrottle, OutageLog, clock, log},
+    services::ConsumerEnv,
+    wire::Position,
 };
 
 /// Requests an immediate commit of all positions.

@@ -1,6 +1,6 @@
 //! Gap detection: compares a read position with the stream's counters to find lost messages.
 
-use crate::{commands::StreamInfo, consumer::lane::GapCause, wire::StreamId};
+use crate::{consumer::lane::GapCause, net::commands::StreamInfo, wire::StreamId};
 
 /// A read position and its ordinal.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -8,14 +8,13 @@ use super::{
     gap_check::{GapCheck, Observations, ReadPosition, check_gap},
 };
 use crate::{
-    commands::StreamInfo,
+    base::{CheckBackoff, LogThrottle, clock, log},
     config::Commit,
     consumer::lane::{Control, Fetcher, Gap, GapCause, Interruption, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::Loss,
-    resp,
-    runtime::{CheckBackoff, LogThrottle, clock, log},
-    wire::{StreamId, decimal},
+    net::commands::StreamInfo,
+    wire::{StreamId, decimal, resp},
 };
 
 /// The interval between checks. A check also runs after connecting.

@@ -11,13 +11,12 @@ use std::{fmt, sync::Arc};
 
 use super::{committer::Committer, gap_check::ReadPosition};
 use crate::{
-    commands::history_id,
+    base::{Escaped, clock, log, random},
     consumer::lane::{Control, Fetcher, Interruption, LaneExit, LaneIo},
     error::{Error, ErrorKind, Result},
-    outbox::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
-    producer::Encoder,
-    runtime::{Escaped, clock, log, random},
-    scripts::DETECT_ERRORS,
+    net::{commands::history_id, scripts::DETECT_ERRORS},
+    publisher::Encoder,
+    state::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
     wire::{StreamId, hash_of},
 };
 

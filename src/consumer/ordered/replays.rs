@@ -14,19 +14,17 @@ use std::{
 
 use super::transactions::{Source, Transactions};
 use crate::{
-    commands,
+    base::log,
     config::ResolvedSettings,
     consumer::lane::{
         CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, LaneIo, RetryMetadata,
         Step, StoredDeadLetter, Tracker, TransactionCall, retry,
     },
-    consumer_env::ConsumerEnv,
     error::Result,
     handler::HandlerResult,
     message::{Filter, Index, IndexEntry},
-    net::Connection,
-    runtime::log,
-    scripts::UPDATE_REPLAY,
+    net::{Connection, commands, scripts::UPDATE_REPLAY},
+    services::ConsumerEnv,
     wire::{StreamId, decimal, topic::parse_partition},
 };
 

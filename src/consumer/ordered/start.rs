@@ -11,14 +11,16 @@ use super::{
     store::{LoadedPosition, LoadedPositions, PositionStore},
 };
 use crate::{
-    assignment::Lease,
-    commands::{self, StreamInfo},
+    base::log,
     config::{Commit, StartFrom},
-    consumer_env::ConsumerEnv,
+    consumer::leases::Lease,
     error::{Error, Result},
-    net::Connection,
-    runtime::log,
-    scripts::write_despite_oom,
+    net::{
+        Connection,
+        commands::{self, StreamInfo},
+        scripts::write_despite_oom,
+    },
+    services::ConsumerEnv,
     topic::date_position,
     wire::{MAX_ORDINAL_BYTES, Ordinal, StreamId},
 };

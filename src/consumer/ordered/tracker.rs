@@ -15,20 +15,22 @@ use super::{
     transactions::{Source, Transactions},
 };
 use crate::{
+    base::{clock, log},
     config::{Commit, ResolvedSettings},
-    consumer::lane::{
-        CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
-        FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneIo, LaneSpec, PAUSE, Reader,
-        Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool, poll_signals, retry,
+    consumer::{
+        lane::{
+            CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
+            FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneIo, LaneSpec, PAUSE, Reader,
+            Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool, poll_signals, retry,
+        },
+        position_table::PositionWriter,
     },
-    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::Result,
     handler::HandlerResult,
     message::IndexEntry,
     metrics::LaneState,
     net::Connection,
-    position::PositionWriter,
-    runtime::{clock, log},
+    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
     wire::StreamId,
 };
 

@@ -11,16 +11,16 @@ use super::{
     mark::{Mark, MarkStore},
 };
 use crate::{
-    commands,
+    base::{clock, random},
     consumer::lane::{Control, FetchedBatch, TransactionCall},
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
-    outbox::{
+    net::commands,
+    publisher::{MIN_SERVER_LIMIT, Record, requires_reconnect},
+    state::{
         BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
         TransactionScope, conflict_backoff,
     },
-    producer::{MIN_SERVER_LIMIT, Record, requires_reconnect},
-    runtime::{clock, random},
     wire::StreamId,
 };
 

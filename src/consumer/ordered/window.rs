@@ -13,7 +13,7 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{gap_check::ReadPosition, processed::ProcessedRanges};
-use crate::{consumer::lane::RetryState, message::IndexEntry, runtime::clock, wire::StreamId};
+use crate::{base::clock, consumer::lane::RetryState, message::IndexEntry, wire::StreamId};
 
 #[derive(Default)]
 pub(super) struct Window {

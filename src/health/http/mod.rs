@@ -20,8 +20,14 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use self::connection::HttpConnection;
 pub(crate) use self::response::HttpResponse;
 use crate::{
+    base::{
+        clock,
+        fork::{self, Process},
+        log,
+        thread::spawn,
+        unwind,
+    },
     error::{Error, Result},
-    runtime::{clock, fork, fork::Process, log, thread::spawn, unwind},
 };
 
 /// Above this limit, a new connection evicts the oldest one.

@@ -12,8 +12,7 @@ use self::table::*;
 use super::*;
 use crate::{
     config::{Assignment, settings_table},
-    position::Position,
-    wire::StreamId,
+    wire::{Position, StreamId},
 };
 
 /// Cases in which several rules match.

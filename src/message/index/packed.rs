@@ -5,10 +5,10 @@ use std::mem;
 use super::{BodyLocation, Filter, Index, IndexEntry};
 use crate::{
     message::arena::Arena,
-    resp::{ByteRange, Cursor},
     wire::{
         DecodeError, StreamId,
         packed::{self, LZ4, MAX_BLOCK_BYTES, MESSAGES},
+        resp::{ByteRange, Cursor},
     },
 };
 

@@ -5,7 +5,7 @@ pub(super) const AFTER: StreamId = StreamId::MIN;
 
 pub(super) fn bulk(bytes: impl AsRef<[u8]>) -> Vec<u8> {
     let mut out = Vec::new();
-    crate::resp::arg(&mut out, bytes.as_ref());
+    crate::wire::resp::arg(&mut out, bytes.as_ref());
     out
 }
 

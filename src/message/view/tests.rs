@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     message::index::{Filter, Index},
-    resp,
+    wire::resp,
 };
 
 fn reply(entries: &[(&str, &[&[u8]])]) -> Vec<u8> {

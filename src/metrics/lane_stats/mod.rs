@@ -25,8 +25,8 @@ pub(crate) use self::{
 };
 use super::{Cause, Fault};
 use crate::{
+    base::{Escaped, LogThrottle, clock},
     error::Error,
-    runtime::{Escaped, LogThrottle, clock},
     wire::StreamId,
 };
 

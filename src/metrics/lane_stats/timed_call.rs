@@ -10,8 +10,8 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
+    base::{LogThrottle, clock, log},
     metrics::{Cause, Fault},
-    runtime::{LogThrottle, clock, log},
     wire::StreamId,
 };
 

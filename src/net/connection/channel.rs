@@ -4,9 +4,9 @@ use std::{io, sync::Arc, time::Duration};
 
 use super::node::NodeConnection;
 use crate::{
+    base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
     net::transport::Interrupt,
-    runtime::Deadline,
 };
 
 /// Selects the commands that a cluster connection sends to its home node: the node it was opened to.

@@ -10,14 +10,14 @@ use super::{
     node::{ErrorListener, NodeConnection},
 };
 use crate::{
+    base::{clock, fork::Process},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{
         handshake::{CredentialsCache, Handshake, RequiredRole},
         transport::{CircuitBreaker, Interrupt, circuit_breaker, dial},
     },
-    resp::ReplyReader,
-    runtime::{clock, fork::Process},
+    wire::resp::ReplyReader,
 };
 
 /// The timeout divided by this is reserved for connecting after waiting at the circuit breaker.

@@ -4,7 +4,7 @@ use redis::{Arg, Cmd};
 
 use crate::{
     error::Error,
-    resp::{Cursor, Head},
+    wire::resp::{Cursor, Head},
 };
 
 /// Adds the command name and key to an error.

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::runtime::random;
+use crate::base::random;
 
 /// Equal for two connections only if no failover or restart lies between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

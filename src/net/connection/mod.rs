@@ -39,10 +39,10 @@ pub(crate) use self::{
 };
 use super::transport::Interrupt;
 use crate::{
+    base::Deadline,
     config::{AclRules, Address},
     error::{Error, ErrorKind, Outcome, Result},
-    resp::{self, Head, ReadError, Reply, ReplyReader},
-    runtime::Deadline,
+    wire::resp::{self, Head, ReadError, Reply, ReplyReader},
 };
 
 /// A connection idle for longer is checked before writing, because writing to a closed socket gives

@@ -10,14 +10,14 @@ use std::{
 };
 
 use crate::{
+    base::{Deadline, clock, fork::Process},
     config::Address,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
         handshake::{HelloReply, Login},
         transport::{CircuitBreaker, Interrupt, SendError, Socket},
     },
-    resp::{self, Head, ReplyReader},
-    runtime::{Deadline, clock, fork::Process},
+    wire::resp::{self, Head, ReplyReader},
 };
 
 /// The maximum wait for the reply to a repeated `AUTH`.

@@ -12,13 +12,13 @@ use redis::cmd;
 
 use super::{error_context::key_of, *};
 use crate::{
+    base::clock,
     config::Settings,
     error::ServerErrorKind,
     net::{
         Target,
         transport::{CircuitBreaker, Interrupt, STOP},
     },
-    runtime::clock,
 };
 
 const LONG: Duration = Duration::from_secs(20);

@@ -14,10 +14,10 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
+    base::{LogThrottle, clock, fork::Process, log, thread::spawn},
     config::{Credentials, CredentialsProvider},
     error::{Error, ErrorKind, Result},
     net::transport::{Interrupt, STOP},
-    runtime::{LogThrottle, clock, fork::Process, log, thread::spawn},
 };
 
 /// Set when a connection attempt needs credentials.

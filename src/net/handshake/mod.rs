@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 pub(super) use self::credentials::{CredentialsCache, Login};
 use super::transport::Socket;
 use crate::{
+    base::{clock, log},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result, ServerErrorKind},
-    resp::{self, Cursor, Head, ReplyReader, error_text},
-    runtime::{clock, log},
-    wire,
+    wire::{
+        self,
+        resp::{self, Cursor, Head, ReplyReader, error_text},
+    },
 };
 
 /// Server properties from the `HELLO` reply.

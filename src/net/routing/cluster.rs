@@ -16,6 +16,7 @@ use super::{
     view::View,
 };
 use crate::{
+    base::{Deadline, clock},
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
@@ -23,7 +24,6 @@ use crate::{
         handshake::RequiredRole,
         transport::{Interrupt, STOP, circuit_breaker},
     },
-    runtime::{Deadline, clock},
 };
 
 /// Connecting to one node may use the timeout divided by this, leaving time to try its successor.

@@ -13,13 +13,13 @@ use super::{
     worker::Worker,
 };
 use crate::{
+    base::{Deadline, clock, log},
     config::{Address, ConnectOptions},
     net::{
         connection::{Connection, Connector},
         handshake::{CredentialsCache, RequiredRole::AnyNode},
         transport::{CircuitBreaker, Interrupt},
     },
-    runtime::{Deadline, clock, log},
 };
 
 /// A node that does not reply for this long is treated as silent. That is not reported as an outage.

@@ -20,15 +20,18 @@ use super::{
     slot_map::redirect_target,
 };
 use crate::{
+    base::Deadline,
     config::Address,
     error::{Error, ErrorKind, Result},
     net::{
         connection::{CommandRouter, ErrorListener, NodeConnection, Routing, key_of},
         transport::Interrupt,
     },
-    resp::{Cursor, Head, error_text},
-    runtime::Deadline,
-    wire::{decimal, slot_of},
+    wire::{
+        decimal,
+        resp::{Cursor, Head, error_text},
+        slot_of,
+    },
 };
 
 /// The index of the link to the home node.

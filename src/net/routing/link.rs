@@ -3,14 +3,14 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use crate::{
+    base::{Deadline, clock},
     config::Address,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         connection::{Connection, IDLE_CHECK_MS, NodeConnection},
         transport::Interrupt,
     },
-    resp::{ReadError, ReplyReader, invalid_reply},
-    runtime::{Deadline, clock},
+    wire::resp::{ReadError, ReplyReader, invalid_reply},
 };
 
 /// Larger buffers are shrunk once empty.

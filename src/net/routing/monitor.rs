@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::{primary::Primary, worker::Worker};
 use crate::{
+    base::{LogThrottle, clock, log},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind, Result},
     net::{
@@ -16,7 +17,6 @@ use crate::{
         handshake::{CredentialsCache, RequiredRole},
         transport::{Interrupt, resolver},
     },
-    runtime::{LogThrottle, clock, log},
 };
 
 /// Signals a thread to poll its host immediately.

@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 
 use crate::{
+    base::{Deadline, clock},
     config::Address,
     error::{Error, ErrorKind, Result, ServerErrorKind},
     net::{
@@ -15,7 +16,6 @@ use crate::{
         handshake::RequiredRole,
         transport::{Interrupt, REROUTE, circuit_breaker},
     },
-    runtime::{Deadline, clock},
 };
 
 /// Delay after a failed attempt, so that retrying callers do not spin.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::target::Target;
 use crate::{
+    base::{Deadline, exponential},
     error::{Error, Outcome, Result},
     net::transport::Interrupt,
-    runtime::{Deadline, exponential},
 };
 
 /// Backoff while a slot is migrating or has no primary.

@@ -21,6 +21,7 @@ use super::{
     worker::Worker,
 };
 use crate::{
+    base::{Deadline, clock, log},
     config::{Address, ConnectOptions},
     error::Result,
     net::{
@@ -28,7 +29,6 @@ use crate::{
         handshake::{CredentialsCache, RequiredRole},
         transport::{CircuitBreaker, Interrupt, resolver},
     },
-    runtime::{Deadline, clock, log},
 };
 
 /// The known servers behind one connection string.

@@ -4,6 +4,7 @@ use std::{thread, time::Duration};
 
 use super::view::View;
 use crate::{
+    base::{Deadline, clock, thread::spawn_scoped},
     config::Address,
     error::{Error, ErrorKind, Result},
     net::{
@@ -11,7 +12,6 @@ use crate::{
         handshake::RequiredRole,
         transport::{STOP, resolver},
     },
-    runtime::{Deadline, clock, thread::spawn_scoped},
 };
 
 /// How long a survey waits for the other servers after a sufficient reply.

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use super::{key_router::KeyRouter, monitor::TopologyProblem, router::Router};
 use crate::{
+    base::fork::Process,
     config::{AclRole, AclRules, Address, ConnectOptions},
     error::{Error, Result},
     net::{
         connection::{Connection, ErrorListener},
         transport::Interrupt,
     },
-    runtime::fork::Process,
     wire::slot_of,
 };
 

@@ -6,14 +6,14 @@ use std::{
 };
 
 use crate::{
-    net::transport::{Interrupt, STOP},
-    runtime::{
-        LogThrottle, fork,
-        fork::Process,
+    base::{
+        LogThrottle,
+        fork::{self, Process},
         log,
         thread::{RESTART_DELAY, log_panic, spawn},
         unwind,
     },
+    net::transport::{Interrupt, STOP},
 };
 
 const THREAD_NAME: &str = "monitor";
@@ -79,7 +79,7 @@ mod tests {
     use crossbeam_channel::unbounded;
 
     use super::*;
-    use crate::runtime::clock;
+    use crate::base::clock;
 
     #[test]
     fn worker_restarts_after_panic_with_delay() {

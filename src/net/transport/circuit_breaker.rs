@@ -16,9 +16,9 @@ use std::{
 
 use super::interrupt::Interrupt;
 use crate::{
+    base::{OutageLog, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
     config::{Address, ConnectOptions},
     error::{Error, ErrorKind},
-    runtime::{OutageLog, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
 };
 
 /// Minimum interval between attempts without a recent success. Jitter is added.

@@ -16,9 +16,9 @@ use super::{
     socket::{Socket, poll_for},
 };
 use crate::{
+    base::{clock, os},
     config::Address,
     error::{Error, ErrorKind, Result},
-    runtime::{clock, os},
 };
 
 /// How often a pending connect checks for interruption.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::socket::Socket;
-use crate::runtime::{
+use crate::base::{
     clock,
     sync::{AtomicU32, Condvar, Mutex, Ordering},
 };

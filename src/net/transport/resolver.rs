@@ -10,13 +10,13 @@ use std::{
 
 use super::interrupt::Interrupt;
 use crate::{
-    config::Address,
-    runtime::{
+    base::{
         clock,
         fork::PerProcess,
         sync::{Mutex, OnceLock},
         thread::spawn,
     },
+    config::Address,
 };
 
 /// How long a result is reused, so that the steps of one connection attempt need one lookup.
@@ -193,7 +193,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{net::transport::STOP, runtime::sync::Condvar};
+    use crate::{base::sync::Condvar, net::transport::STOP};
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);

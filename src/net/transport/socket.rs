@@ -18,7 +18,7 @@ use rustix::{
 
 #[cfg(feature = "tls")]
 use super::tls::TlsSession;
-use crate::runtime::{Deadline, clock, fork::Process, os};
+use crate::base::{Deadline, clock, fork::Process, os};
 
 /// A connected stream socket. Reading and writing take `&self`: one thread may read while another
 /// writes, and any thread may shut it down.

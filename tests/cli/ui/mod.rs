@@ -14,7 +14,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use streamlane::{
     Consumer, OrAction, Record, Settings, Streams,
     config::{Delivery, TopicSettings},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{PrivateServer, eventually},
 };
 

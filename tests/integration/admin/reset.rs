@@ -8,7 +8,7 @@ use std::{
 use streamlane::{
     admin::reset::{PartitionPreview, ResetPreview, ResetTo},
     config::{Commit, StartFrom},
-    outbox::Command,
+    state::Command,
     testing::PrivateServer,
     *,
 };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use streamlane::{
     config::{Delivery, TopicSettings, Trim},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::PrivateServer,
     *,
 };

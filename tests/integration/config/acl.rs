@@ -6,7 +6,7 @@ use streamlane::{
     __private::acl_table,
     admin::{reset::ResetTo, trim::TrimTo},
     config::{AckDelete, AclRole, Assignment, Delivery, OnError, TopicSettings},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{PrivateServer, Reply},
     *,
 };
@@ -208,7 +208,7 @@ fn documented_rules_suffice_for_each_publishing_feature() {
             &["shared", "dedicated", "batch", "buffered"][..],
         ),
         (AclRole::Markers, &["once"]),
-        (AclRole::Outbox, &["outbox", "state store"]),
+        (AclRole::Outbox, &["outbox", "event store"]),
         (AclRole::Forwarder, &["forwarder"]),
     ] {
         let all = publish_apis(&Streams::open(user("t", role)).unwrap(), "t");

@@ -6,7 +6,7 @@ use streamlane::{
     admin::dead_letters::DeadLetter,
     config::{EntryFormat, OnError, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
-    producer::Publish,
+    publisher::Publish,
     testing::{
         DeliveryReport, Disposition, MemoryPublisher, PrivateServer, Reply, TestConsumer,
         TestMessage,

@@ -9,8 +9,8 @@ use std::{
 use streamlane::{
     config::{TopicSettings, Trim},
     metrics::PublishStats,
-    producer::DeliveryTime,
-    producer::ScheduledMessage,
+    publisher::DeliveryTime,
+    publisher::ScheduledMessage,
     testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };

@@ -10,7 +10,7 @@ use streamlane::{
     consumer::LaneState,
     event_sourcing::*,
     handler::Action,
-    outbox::Command,
+    state::Command,
     testing::{Direction, Fault, PrivateServer, Relay, Reply, TestBatch, TestMessage},
 };
 
@@ -77,7 +77,7 @@ fn order_next(cart: &mut Entity<Cart>) -> Result<usize, StoreError> {
 fn setup() -> (PrivateServer, Streams, Repository<Cart>) {
     let server = server();
     let streams = open(&server.url(), "plain", 1);
-    let carts = Repository::new(streams.state_store("plain").unwrap());
+    let carts = Repository::new(streams.event_store("plain").unwrap());
     (server, streams, carts)
 }
 
@@ -93,7 +93,7 @@ fn stored_events_and_views_match_redisevents_vectors() {
             .partitions(1)
             .state_metadata(topic == "meta");
         let store = open_with_topic(&server.url(), topic, settings)
-            .state_store(topic)
+            .event_store(topic)
             .unwrap();
         let mut cart = cart([ordered(7)]);
         cart.set_correlation_id("c1");
@@ -182,7 +182,7 @@ fn concurrent_commands_each_see_all_earlier_events() {
     let (_server, streams, carts) = setup();
     thread::scope(|scope| {
         for _ in 0..4 {
-            let carts = Repository::new(streams.state_store("plain").unwrap());
+            let carts = Repository::new(streams.event_store("plain").unwrap());
             scope.spawn(move || (0..10).for_each(|_| _ = carts.execute("42", order_next).unwrap()));
         }
     });
@@ -315,7 +315,7 @@ fn repeated_command_that_changes_nothing_waits_for_the_replica() {
     let topic = TopicSettings::default().wait_for_replicas(1);
     let settings = settings(&pair.primary.url(), "t", 1).with_topic("t", topic);
     let streams = Streams::open(settings.publish_timeout(ms(1500))).unwrap();
-    let carts = Repository::<Cart>::new(streams.state_store("t").unwrap());
+    let carts = Repository::<Cart>::new(streams.event_store("t").unwrap());
     let order_once = || {
         carts.execute("42", |cart| {
             if cart.version() == 0 {

@@ -14,7 +14,7 @@ use streamlane::{
     config::{Assignment, OnError, PublisherSettings, TopicSettings, Trim},
     consumer::LaneState,
     metrics::{Metrics, Value},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

@@ -339,7 +339,7 @@ fn password_and_private_key_appear_in_no_output() {
             publisher.publish("k", "T", "x"),
             (publisher, dedicated, consumer, streams.consumer("secrecy")),
             (streams.buffered("secrecy"), streams.outbox("secrecy")),
-            (streams.state_store("secrecy"), streams.forwarder("secrecy")),
+            (streams.event_store("secrecy"), streams.forwarder("secrecy")),
             (
                 streams.idempotency("secrecy"),
                 streams.admin(),

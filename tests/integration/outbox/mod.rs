@@ -1,5 +1,5 @@
 //! Tests of the `outbox` module.
 
-mod state_store;
+mod event_store;
 mod transactions;
 mod update;

@@ -13,7 +13,7 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    outbox::{Command, CommitResult, Committed, Condition, Outbox, Reply, Transaction},
+    state::{Command, CommitResult, Committed, Condition, Outbox, Reply, Transaction},
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use streamlane::{
-    outbox::{Command, Outbox, Reply},
+    state::{Command, Outbox, Reply},
     testing::{Direction, Fault, Relay},
     *,
 };

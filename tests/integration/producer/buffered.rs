@@ -13,7 +13,7 @@ use std::{
 
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
-    producer::{FlushReport, Receipt},
+    publisher::{FlushReport, Receipt},
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

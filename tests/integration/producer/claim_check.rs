@@ -18,8 +18,8 @@ use streamlane::{
     handler::{Action, Schema, typed},
     idempotency::SourcePosition,
     message::Json,
-    outbox::Condition,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
+    state::Condition,
     testing::{Direction, Fault, PrivateServer, Relay, Reply},
     *,
 };
@@ -134,7 +134,7 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
         assert!(bodies == expected, "{kind}: wrong bodies or order");
     }
     // State events do not expire, so their bodies stay inline.
-    let events = streams.state_store("ways").unwrap();
+    let events = streams.event_store("ways").unwrap();
     let events = events.read("s", StreamId::MIN, 100).unwrap();
     let lengths: Vec<_> = events.iter().map(|e| e.body.len()).collect();
     assert_eq!(lengths, SIZES);

@@ -6,7 +6,7 @@ use serde::Serialize;
 use streamlane::{
     ErrorKind, MessageType, Record,
     message::{Json, Scratch},
-    producer::Encode,
+    publisher::Encode,
 };
 
 use crate::support::*;

@@ -9,8 +9,8 @@ use std::{
 
 use streamlane::{
     config::TopicSettings,
-    producer::DeliveryTime,
-    producer::PublishAck,
+    publisher::DeliveryTime,
+    publisher::PublishAck,
     testing::{Aof, PrivateServer, Reply},
     *,
 };
@@ -313,7 +313,7 @@ fn buffered_and_transactional_apis_reject_dedupe_id() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
-    let state = streams.state_store("orders").unwrap();
+    let state = streams.event_store("orders").unwrap();
     let mut transaction = outbox.transaction();
     transaction = transaction.send(&Record::new("T", "B").dedupe("id", HOUR));
     let event = Record::new("T", "B").dedupe("id", HOUR);

@@ -5,8 +5,8 @@ use std::{thread, time::Duration};
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
     idempotency::SourcePosition,
-    producer::DeliveryTime,
-    producer::Unconfirmed,
+    publisher::DeliveryTime,
+    publisher::Unconfirmed,
     testing::{Aof, PrivateServer},
     *,
 };
@@ -122,7 +122,7 @@ fn retry_that_writes_nothing_waits_for_the_original() {
         },
         &|| {
             connect()
-                .state_store("t")?
+                .event_store("t")?
                 .append("s", 0, &[record()])
                 .map(drop)
         },

@@ -78,7 +78,7 @@ fn ids_continue_from_future_last_id() {
     add_with_id(&server, "9999999999999-5");
     for (api, result) in publish_with_each_api(&streams) {
         let id = result.unwrap();
-        assert!(id > StreamId::new(9_999_999_999_999, 0) || api == "state store");
+        assert!(id > StreamId::new(9_999_999_999_999, 0) || api == "event store");
     }
     let all = entries(&server, "orders", 0);
     let first = all.iter().position(|(id, _)| id == "9999999999999-5");
@@ -107,7 +107,7 @@ fn exhausted_ids_fail_with_non_retryable_error() {
         assert!(e.to_string().contains("exhausted"), "{api}: {e}");
         // The state write precedes the failing XADD, and MULTI/EXEC does not roll back.
         let applied = e.partial_failure().is_some();
-        assert_eq!(applied, api == "state store", "{api}: {e}");
+        assert_eq!(applied, api == "event store", "{api}: {e}");
         let outcome = if applied {
             Outcome::Applied
         } else {

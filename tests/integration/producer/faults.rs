@@ -10,7 +10,7 @@ use std::{
 use streamlane::{
     config::{PublisherSettings, TopicSettings},
     health::{Cause, Status},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

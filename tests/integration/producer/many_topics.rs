@@ -4,7 +4,7 @@ use std::{mem, thread};
 
 use streamlane::{
     config::{TopicSettings, Trim},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{PrivateServer, Reply},
     *,
 };

@@ -12,7 +12,7 @@ use streamlane::{
     handler::Codec,
     handler::typed_owned,
     message::{MessagePack, Scratch},
-    producer::Encode,
+    publisher::Encode,
 };
 
 use crate::support::*;

@@ -1,8 +1,8 @@
 //! Partitioner selection and compatibility between publishers.
 
 use streamlane::{
-    config::TopicSettings, idempotency::SourcePosition, producer::DeliveryTime,
-    producer::Partitioner, *,
+    config::TopicSettings, idempotency::SourcePosition, publisher::DeliveryTime,
+    publisher::Partitioner, *,
 };
 
 use crate::support::*;

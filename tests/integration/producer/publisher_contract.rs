@@ -201,7 +201,7 @@ fn timeout_waiting_for_connection_is_counted() {
 fn invalid_state_append_is_counted_as_refused() {
     let server = server();
     let streams = open(&server.url(), "orders", 1);
-    let store = streams.state_store("orders").unwrap();
+    let store = streams.event_store("orders").unwrap();
     let event = [Record::new("T", "b")];
     assert!(store.append(" ", 0, &event).is_err());
     assert_eq!(counted(&streams), [0, 1, 0]);

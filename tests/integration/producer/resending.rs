@@ -8,7 +8,7 @@ use std::{
 
 use streamlane::{
     config::{EntryFormat, PublisherSettings, TopicSettings},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
     *,
 };

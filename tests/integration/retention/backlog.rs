@@ -6,7 +6,7 @@ use streamlane::{
     config::{Commit, StartFrom, TopicSettings, Trim, WhenFull},
     health::{Cause, Status},
     metrics::Value,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };

@@ -13,7 +13,7 @@ use streamlane::{
     config::{EntryFormat, OnError, TopicSettings},
     consumer::LaneState,
     health::Cause,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::PrivateServer,
     *,
 };

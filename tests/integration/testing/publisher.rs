@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex};
 
 use streamlane::{
     config::TopicSettings,
-    producer::DeliveryTime,
-    producer::{Enqueue, Partitioner, Publish},
+    publisher::DeliveryTime,
+    publisher::{Enqueue, Partitioner, Publish},
     testing::{MemoryPublisher, TestMessage, error, server_error},
     *,
 };

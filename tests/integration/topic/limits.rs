@@ -9,7 +9,7 @@ use streamlane::{
     },
     config::{Delivery, TopicSettings, Trim, WhenFull},
     idempotency::SourcePosition,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::PrivateServer,
     *,
 };
@@ -76,7 +76,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
     );
     let (outbox, store) = (
         streams.outbox(topic).unwrap(),
-        streams.state_store(topic).unwrap(),
+        streams.event_store(topic).unwrap(),
     );
     let (forwarder, mut dedicated) = (streams.forwarder(topic).unwrap(), publisher.dedicated());
     let message = || Record::new("T", "x").key("k");
@@ -119,7 +119,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
             ("outbox", &mut || {
                 outbox.transaction().send(&message()).commit().is_ok()
             }),
-            ("state store", &mut || {
+            ("event store", &mut || {
                 store.append_always("a", &[Record::new("T", "x")]).is_ok()
             }),
             ("forwarder", &mut || {

@@ -12,7 +12,7 @@ use streamlane::{
     consumer::{ConsumerBuilder, GapCause},
     health::Cause,
     idempotency::SourcePosition,
-    producer::{DeliveryTime, Publish},
+    publisher::{DeliveryTime, Publish},
     testing::{MemoryPublisher, PrivateServer},
     *,
 };
@@ -530,7 +530,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
         publish_with(of_format(Packed).claim_check_above(1024)).err(),
         publish_with(of_format(Plain)).err(),
     ];
-    let (outbox, store) = (streams.outbox(topic), streams.state_store(topic));
+    let (outbox, store) = (streams.outbox(topic), streams.event_store(topic));
     // The format is either recorded or configured.
     let fresh = Streams::connect(f.server.url()).unwrap();
     let unused = open_with_topic(&f.server.url(), "unused", of_format(Packed));

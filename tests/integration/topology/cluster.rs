@@ -6,7 +6,7 @@ use streamlane::{
     ErrorKind, Outcome, Record, Settings, Streams,
     config::TopicSettings,
     health::Status,
-    outbox::Command,
+    state::Command,
     testing::{PrivateServer, eventually},
 };
 
@@ -168,7 +168,7 @@ fn cross_slot_settings_and_transactions_are_rejected() {
     let streams = Streams::open(settings.with_topic("apart", not_colocated)).unwrap();
     let refused = [
         streams.outbox("apart").unwrap_err(),
-        streams.state_store("apart").unwrap_err(),
+        streams.event_store("apart").unwrap_err(),
         streams.forwarder("apart").unwrap_err(),
     ];
     for e in refused {

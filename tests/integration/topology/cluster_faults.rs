@@ -7,8 +7,8 @@ use std::{
 
 use streamlane::{
     Outcome, Record, Settings, Streams,
-    outbox::Command,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
+    state::Command,
     testing::{Direction, Fault, PrivateServer, Relay},
 };
 

@@ -5,7 +5,7 @@ use streamlane::{
     admin::reset::ResetTo,
     config::{Commit, Delivery, OnError, TopicSettings, WhenFull},
     health::Status,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{PrivateServer, eventually},
 };
 

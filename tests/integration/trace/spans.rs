@@ -10,7 +10,7 @@ use std::{
 
 use streamlane::{
     config::PublisherSettings,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::PrivateServer,
     trace::{Span, SpanEnd, SpanHooks, Traceparent},
     *,

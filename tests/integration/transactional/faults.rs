@@ -346,7 +346,7 @@ fn output_above_the_servers_limit_blocks_only_from_its_message() {
 
 #[test]
 fn state_above_the_servers_limit_blocks_only_from_its_message() {
-    let state = streamlane::outbox::KeyedState::new("large");
+    let state = streamlane::state::KeyedState::new("large");
     assert_blocks_above_the_limit(move |tx| tx.set(state, "k", &"x".repeat(1 << 20)));
 }
 
@@ -363,7 +363,7 @@ fn read_above_the_servers_limit_blocks_only_from_its_message() {
 
 #[test]
 fn state_key_above_the_servers_limit_blocks_only_from_its_message() {
-    let state = streamlane::outbox::KeyedState::<u32>::new("large");
+    let state = streamlane::state::KeyedState::<u32>::new("large");
     assert_blocks_above_the_limit(move |tx| tx.get(state, "k".repeat(2 << 20)).map(drop));
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use streamlane::{
     config::TopicSettings,
     consumer::{ConsumerBuilder, LaneState},
-    outbox::{Command, HandlerTransaction, KeyedState, Reply},
+    state::{Command, HandlerTransaction, KeyedState, Reply},
     *,
 };
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use streamlane::{
     config::{AckDelete, Delivery, OnError, TopicSettings},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     *,
 };
 

@@ -12,8 +12,8 @@ use streamlane::{
     admin::reset::ResetTo,
     config::{Delivery, OnError, TopicSettings},
     idempotency::{ForwardResult, SourcePosition},
-    outbox::{AppendResult, Command},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
+    state::{AppendResult, Command},
     testing::PrivateServer,
     *,
 };
@@ -196,7 +196,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .command(view.arg("o1").arg("{}"));
     let done = draft.send(&Record::new("T", "B").key("o1")).commit();
     assert!(done.unwrap().committed().is_some());
-    let store = streams.state_store("used").unwrap();
+    let store = streams.event_store("used").unwrap();
     let event = [Record::new("Deposited", "1")];
     let appended = store.append("a1", 0, &event).unwrap();
     assert!(matches!(appended, AppendResult::Appended(_)));

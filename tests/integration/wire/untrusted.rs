@@ -10,8 +10,8 @@ use streamlane::{
     consumer::LaneState,
     handler::Codec,
     message::{Json, MessagePack, Scratch},
-    outbox::Command,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
+    state::Command,
     testing::{PrivateServer, Reply},
 };
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use streamlane::config::{StartFrom, TopicSettings, WhenFull};
-use streamlane::producer::{DedicatedPublisher, PublishAck};
+use streamlane::publisher::{DedicatedPublisher, PublishAck};
 use streamlane::{Batch, Consumer, Message, Publisher, Record, Settings, Streams};
 
 use super::Peer;

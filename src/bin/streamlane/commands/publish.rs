@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::json;
-use streamlane::{Outcome, Publisher, Record, Streams, producer::DeliveryTime};
+use streamlane::{Outcome, Publisher, Record, Streams, publisher::DeliveryTime};
 
 use crate::{
     args::{BuilderExt, GlobalArgs, parse_header, time::parse_duration},

@@ -10,15 +10,20 @@ use std::{
 use smallvec::SmallVec;
 
 use self::request::RequestPrefix;
-use super::{batch::FetchedBatch, control::Control, fetch_size::FetchSize, io::LaneIo};
+use super::{
+    control::Control,
+    read::{batch::FetchedBatch, fetch_size::FetchSize, io::LaneIo},
+};
 use crate::{
+    base::{clock, log},
     config::Commit,
-    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     error::{Error, ErrorKind, Outcome, Result},
     message::{ParseProgress, UnpackOptions},
-    resp::{self, ByteRange},
-    runtime::{clock, log},
-    wire::{MAX_ID_BYTES, StreamId},
+    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    wire::{
+        MAX_ID_BYTES, StreamId,
+        resp::{self, ByteRange},
+    },
 };
 
 /// Replies to the commands pipelined before a read.

@@ -1,6 +1,6 @@
 //! Encodes `XREAD` and `XREADGROUP`.
 
-use crate::{consumer_env::ConsumerEnv, resp};
+use crate::{services::ConsumerEnv, wire::resp};
 
 /// A cached read request without its last argument, the stream ID.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::{
     config::ConsumerSettings,
-    consumer::lane::batch::SHRINK_AFTER_REPLIES,
+    consumer::lane::read::batch::SHRINK_AFTER_REPLIES,
     message::{Arena, ArenaPool, BodyLocation},
     testing::{
         Reply,

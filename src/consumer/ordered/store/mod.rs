@@ -21,24 +21,26 @@ pub(crate) use self::{
 };
 use super::{gap_check::ReadPosition, processed::ProcessedRanges};
 use crate::{
-    assignment::Lease,
-    commands::{self, StreamInfo},
-    consumer::lane::{PendingDeadLetter, StoredDeadLetter},
-    error::Result,
-    net::{Connection, Target},
-    position::Position,
-    resp,
-    runtime::{
+    base::{
         Deadline,
         clock::{self, IsoTimestamp},
     },
-    scripts::{
-        COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_AS_OWNER, eval,
-        with_eval_fallback, write_despite_oom,
+    consumer::{
+        lane::{PendingDeadLetter, StoredDeadLetter},
+        leases::Lease,
+    },
+    error::Result,
+    net::{
+        Connection, Target,
+        commands::{self, StreamInfo},
+        scripts::{
+            COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_AS_OWNER, eval,
+            with_eval_fallback, write_despite_oom,
+        },
     },
     wire::{
-        InstanceId, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker,
-        StreamId, slot_of,
+        InstanceId, MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, Position, PositionValue,
+        ResetMarker, StreamId, resp, slot_of,
     },
 };
 

@@ -4,12 +4,11 @@
 use super::*;
 use crate::{
     net::Target,
-    position::Position,
     testing::{
         PrivateServer, Reply,
         stub::{Stub, StubResponse},
     },
-    wire::{DeadLetterMetadata, DeadLetterReason, LeaseHolder, ParsedDeadLetter},
+    wire::{DeadLetterMetadata, DeadLetterReason, LeaseHolder, ParsedDeadLetter, Position},
 };
 
 const LONG: Duration = Duration::from_secs(20);

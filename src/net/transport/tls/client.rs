@@ -11,9 +11,9 @@ use rustls::{
 
 use super::verifier::Verifier;
 use crate::{
+    base::{clock, fork::PerProcess},
     config::{PemSource, TlsOptions},
     error::{Error, ErrorKind, Result},
-    runtime::{clock, fork::PerProcess},
 };
 
 const PLAINTEXT_HINT: &str = "this may be a plaintext port; use the server's tls-port";

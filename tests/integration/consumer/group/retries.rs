@@ -9,7 +9,7 @@ use std::{
 use streamlane::{
     config::{Delivery, OnError, Trim},
     health::PartitionStatus,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{Aof, PrivateServer, Reply, eventually},
     *,
 };

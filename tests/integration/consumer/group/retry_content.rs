@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, thread, time::Instant};
 use streamlane::{
     admin::dead_letters::{DeadLetter, DeadLetterReason},
     config::OnError,
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::{PrivateServer, Reply},
     *,
 };

@@ -16,7 +16,7 @@ use std::{
 use serde::de::DeserializeOwned;
 use streamlane::{
     config::{TopicSettings, WhenFull},
-    outbox::{Command, HandlerTransaction, KeyedState},
+    state::{Command, HandlerTransaction, KeyedState},
     testing::PrivateServer,
     *,
 };

@@ -46,7 +46,7 @@ enum Api {
     Deduplicated,
     Buffered,
     Outbox,
-    StateStore,
+    EventStore,
     Forwarder,
 }
 
@@ -54,7 +54,7 @@ type SendRound = Box<dyn FnMut(&[Record<'_>]) -> Vec<Result<()>>>;
 
 impl Api {
     fn resends(self) -> bool {
-        !matches!(self, Self::Outbox | Self::StateStore | Self::Forwarder)
+        !matches!(self, Self::Outbox | Self::EventStore | Self::Forwarder)
     }
 
     fn open(self, streams: &Streams, topic: &str) -> Result<SendRound> {
@@ -85,8 +85,8 @@ impl Api {
                 let outbox = streams.outbox(topic)?;
                 each(move |m| outbox.transaction().send(m).commit())
             }
-            Self::StateStore => {
-                let store = streams.state_store(topic)?;
+            Self::EventStore => {
+                let store = streams.event_store(topic)?;
                 each(move |m| store.append_always("s", std::slice::from_ref(m)))
             }
             Self::Forwarder => {
@@ -394,7 +394,7 @@ impl Workload {
                 "ledger",
                 1,
                 true,
-                &[Api::Outbox, Api::StateStore, Api::Forwarder],
+                &[Api::Outbox, Api::EventStore, Api::Forwarder],
                 ALL_MODES,
             ),
             topic_record(

@@ -6,7 +6,7 @@ use std::{
 };
 
 use indicatif::ProgressBar;
-use streamlane::{Error, Publisher, Record, Result, StreamId, producer::DedicatedPublisher};
+use streamlane::{Error, Publisher, Record, Result, StreamId, publisher::DedicatedPublisher};
 
 use super::workload::{
     BATCH, BODY_BYTES, KEYS, MessageTag, PUBLISHERS, Phase, Workload, key_text, write_body,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use streamlane::{Result, Streams, outbox::Command};
+use streamlane::{Result, Streams, state::Command};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -7,7 +7,7 @@ use serde_json::json;
 use streamlane::{
     OrAction, Publisher, Record, Settings, Streams,
     config::{Commit, Delivery, TopicSettings},
-    producer::DeliveryTime,
+    publisher::DeliveryTime,
     testing::PrivateServer,
 };
 

@@ -8,7 +8,7 @@ use std::{
 use streamlane::__private::MAX_PARTITIONS;
 use streamlane::{
     admin::Session,
-    outbox::{Command, Reply},
+    state::{Command, Reply},
 };
 
 use super::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 use streamlane::{
     ErrorKind,
     admin::Session,
-    outbox::{Command, Reply},
+    state::{Command, Reply},
 };
 
 use crate::exit::Result;

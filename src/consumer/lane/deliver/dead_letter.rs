@@ -1,0 +1,198 @@
+//! Builds dead letters. `ordered/store`, `ordered/replays` and `group/reject` write them, each with its own
+//! script. The `XADD` is in `scripts/prelude/dead_letter.lua`.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    base::clock,
+    consumer::lane::{control::Control, read::batch::FetchedBatch},
+    message::{BodyLocation, IndexEntry, Message, MessageContext},
+    wire::{DeadLetterMetadata, DeadLetterReason, FIRST_ID, MAX_FIELDS, REFERENCE, StreamId},
+};
+
+/// The result of writing a dead letter.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct StoredDeadLetter {
+    pub(crate) id: StreamId,
+    /// The number of older dead letters trimmed to make room.
+    pub(crate) trimmed: u64,
+}
+
+impl StoredDeadLetter {
+    /// Parses a script reply: `<id>` or `<id> <trimmed>`.
+    pub(crate) fn parse(reply: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(reply).ok()?;
+        let (id, trimmed) = text.split_once(' ').unwrap_or((text, "0"));
+        Some(Self {
+            id: StreamId::parse(id.as_bytes())?,
+            trimmed: trimmed.parse().ok()?,
+        })
+    }
+}
+
+/// A message's failures so far, as stored in its dead letter.
+pub(crate) struct FailureSummary {
+    /// Retries made by the error policy.
+    pub(crate) attempts: u32,
+    /// Whether the handler requested the retry, which then uses no attempt.
+    pub(crate) is_deferred: bool,
+    /// Total deliveries.
+    pub(crate) deliveries: u32,
+    pub(crate) since: Instant,
+    pub(crate) until: Instant,
+    pub(crate) error: String,
+    /// The reason to store, unless the entry is malformed or lacks its payload.
+    pub(crate) reason: DeadLetterReason,
+}
+
+impl FailureSummary {
+    /// Returns the attempts that a scheduled retry adds to those of earlier ones.
+    pub(crate) fn used_attempts(&self) -> u32 {
+        self.attempts.saturating_add((!self.is_deferred).into())
+    }
+}
+
+/// Name and value.
+pub(crate) type Field = (Vec<u8>, Vec<u8>);
+
+/// A message to dead-letter or to retry later, copied out of the arena.
+pub(crate) struct FailedMessage<'a> {
+    /// The message's index in the fetched batch.
+    pub(crate) index: usize,
+    pub(crate) record: IndexEntry,
+    /// The message's fields in order, up to the field limit.
+    pub(crate) fields: Vec<Field>,
+    pub(crate) failures: &'a FailureSummary,
+    /// The delay of an out-of-order retry; `None` to dead-letter the message.
+    pub(crate) retry_after: Option<Duration>,
+    /// The message's ID before any replay.
+    first_id: StreamId,
+    /// The reference of an external payload that was copied into `fields`.
+    payload: Option<Vec<u8>>,
+}
+
+impl<'a> FailedMessage<'a> {
+    pub(crate) fn new(
+        batch: &FetchedBatch,
+        control: &Control,
+        context: &MessageContext,
+        index: usize,
+        failures: &'a FailureSummary,
+        retry_after: Option<Duration>,
+    ) -> Self {
+        let record = batch.records()[index];
+        let message = Message::new(batch.bytes(), &record, context);
+        // A retry must keep all fields, whereas a dead letter can record that some were omitted.
+        let can_retry = !context.in_order && record.pairs as usize <= MAX_FIELDS;
+        let retry_after = retry_after.filter(|_| can_retry);
+        let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
+        let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
+        // The retry lane can only fetch payloads in the topic's own slot.
+        let keeps_reference = retry_after.is_some()
+            && (control.env().key_names)
+                .has_topic_tag(&control.spec().payload_prefix, &context.topic);
+        let payload = match (keeps_reference, record.location) {
+            (false, BodyLocation::InArena) if !record.is_mapped => {
+                inline_payload(&message, &mut fields)
+            }
+            _ => None,
+        };
+        let header = message.headers().get(FIRST_ID).ok().flatten();
+        let first_id = header.and_then(StreamId::parse).unwrap_or(record.id);
+        Self {
+            index,
+            record,
+            fields,
+            failures,
+            retry_after,
+            first_id,
+            payload,
+        }
+    }
+
+    pub(crate) fn reason(&self) -> DeadLetterReason {
+        match self.record.malformed {
+            Some(_) => DeadLetterReason::Malformed,
+            None if self.record.location == BodyLocation::Missing => {
+                DeadLetterReason::PayloadMissing
+            }
+            None => self.failures.reason,
+        }
+    }
+
+    /// Builds the dead letter from the failures in this lane. The tracker adds any earlier failures.
+    pub(crate) fn dead_letter(&'a self, control: &'a Control) -> PendingDeadLetter<'a> {
+        let (failures, settings) = (self.failures, control.settings());
+        PendingDeadLetter {
+            metadata: DeadLetterMetadata {
+                topic: &control.spec().topic,
+                partition: control.partition(),
+                first: self.first_id,
+                last: self.record.id,
+                attempts: failures.attempts,
+                deliveries: failures.deliveries,
+                error: &failures.error,
+                consumer: &control.spec().consumer,
+                reason: self.reason(),
+                omitted: (self.record.pairs as usize).saturating_sub(MAX_FIELDS),
+                payload: self.payload.as_deref(),
+            },
+            fields: &self.fields,
+            ago: [failures.since, failures.until].map(|t| clock::now().duration_since(t)),
+            retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
+            evicts: settings.dead_letters_evict,
+        }
+    }
+}
+
+/// A dead letter that is ready to be stored.
+pub(crate) struct PendingDeadLetter<'a> {
+    pub(crate) metadata: DeadLetterMetadata<'a>,
+    pub(crate) fields: &'a [Field],
+    /// The time since the first and since the last failure.
+    pub(crate) ago: [Duration; 2],
+    /// Maximum number and age of dead letters. A zero age means no age limit.
+    pub(crate) retention: (u64, Duration),
+    /// Whether a full stream deletes its oldest dead letters instead of rejecting this one.
+    pub(crate) evicts: bool,
+}
+
+impl PendingDeadLetter<'_> {
+    /// Adds the earlier deliveries that ended without a result.
+    pub(crate) fn after_crashes(mut self, unfinished: u32) -> Self {
+        self.metadata.deliveries = self.metadata.deliveries.saturating_add(unfinished);
+        self
+    }
+
+    /// Returns the arguments with which each dead-letter script ends.
+    pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
+        let (max_len, max_age) = self.retention;
+        let mut args = vec![self.metadata.last.to_string(), max_len.to_string()];
+        args.push(u8::from(self.evicts).to_string());
+        args.extend([max_age, self.ago[0], self.ago[1]].map(|d| d.as_millis().to_string()));
+        args.push(self.metadata.metadata_count().to_string());
+        for (name, value) in self.metadata.pairs() {
+            args.extend([name.into(), value]);
+        }
+        let args = args.into_iter().map(String::into_bytes);
+        let fields = self.fields.iter().cloned().flat_map(<[_; 2]>::from);
+        args.chain(fields).collect()
+    }
+}
+
+/// Copies a fetched external payload into `fields`, because a dead letter can outlive it. Returns its reference.
+fn inline_payload(message: &Message<'_>, fields: &mut Vec<Field>) -> Option<Vec<u8>> {
+    let (_, body) = fields.iter_mut().rfind(|(name, _)| name == b"b")?;
+    if !body.is_empty() || message.body().is_empty() {
+        return None;
+    }
+    *body = message.body().to_vec();
+    fields.retain(|(name, _)| name != REFERENCE);
+    payload_reference(message).map(<[u8]>::to_vec)
+}
+
+/// Returns the message's last payload reference field, without validating it.
+pub(crate) fn payload_reference<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    let found = message.fields().filter(|(name, _)| name == REFERENCE);
+    found.last().map(|(_, value)| value)
+}

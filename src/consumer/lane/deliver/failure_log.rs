@@ -1,0 +1,183 @@
+//! Logs handler failures and dead letters, with one throttle per kind of record.
+
+use std::{fmt, slice::EscapeAscii, sync::Arc, time::Instant};
+
+use parking_lot::Mutex;
+
+use super::dead_letter::{FailedMessage, StoredDeadLetter};
+use crate::consumer::lane::{control::Control, gates::failure_run::MIN_FAILURES};
+use crate::{
+    base::{LogThrottle, Suppressed, log, unwind},
+    handler::{Failure, NextAction},
+    message::IndexEntry,
+    metrics::LaneCounter,
+};
+
+const MAX_LOGGED_TYPE_BYTES: usize = 200;
+
+/// The workers of a lane share its throttles.
+pub(crate) type SharedFailureLog = Arc<Mutex<FailureLog>>;
+
+#[derive(Default)]
+pub(crate) struct FailureLog {
+    failure: LogThrottle,
+    skip: LogThrottle,
+    dead_letter: LogThrottle,
+    eviction: LogThrottle,
+    slowed: LogThrottle,
+    recovery: LogThrottle,
+}
+
+impl FailureLog {
+    /// Logs a handler failure and the action taken. Throttled records are logged at debug level.
+    pub(crate) fn report_failure(
+        &mut self,
+        control: &Control,
+        failure: &Failure,
+        (bytes, records): (&[u8], &[IndexEntry]),
+        next: NextAction,
+        attempt: u32,
+    ) {
+        let (action_text, event) = match next {
+            NextAction::Continue => (
+                "skipped (on_error skip does not retry)",
+                "event=message_skipped",
+            ),
+            NextAction::Defer(_) | NextAction::ScheduleRetry(_, Some(_)) => (
+                "retrying after the requested delay",
+                "event=message_deferred",
+            ),
+            NextAction::RetryWithBackoff => ("retrying with backoff", "event=message_retrying"),
+            NextAction::ScheduleRetry(..) => ("retrying later", "event=message_retrying"),
+            NextAction::DeadLetter(_) => ("dead-lettering", ""),
+            NextAction::Block => ("blocked until a retry succeeds", "event=partition_blocked"),
+            NextAction::StopPartition => (
+                "stopping the partition without advancing the position",
+                "event=handler_stops_partition",
+            ),
+            NextAction::Fail => (
+                "stopping the consumer (on_error fail) without advancing the position",
+                "event=handler_stops_consumer",
+            ),
+        };
+        // Throttle skips separately so that a retry cannot hide a skipped message.
+        let suppressed = match next {
+            NextAction::Continue => self.skip.permit(),
+            NextAction::DeadLetter(_) => None, // Logged once the dead letter is stored.
+            _ => self.failure.permit(),
+        };
+        let level = match next {
+            NextAction::StopPartition | NextAction::Fail => log::Level::Error,
+            _ if suppressed.is_none() => log::Level::Debug,
+            NextAction::Continue | NextAction::Block => log::Level::Error,
+            _ => log::Level::Warn,
+        };
+        let message_type = logged_type(&records[0], bytes);
+        log::log!(
+            level,
+            "handler failed, {action_text}: {}: {} \
+             ({event} {control} id={} type={message_type} attempt={attempt}){}",
+            failure.type_name(),
+            unwind::safe_to_string(failure),
+            Ids(records),
+            Suppressed(suppressed.unwrap_or(0)),
+        );
+    }
+
+    /// Counts and logs a stored dead letter. Throttled records are logged at debug level.
+    pub(crate) fn report_dead_letter(
+        &mut self,
+        control: &Control,
+        bytes: &[u8],
+        message: &FailedMessage<'_>,
+        stored: StoredDeadLetter,
+        attempt: u32,
+    ) {
+        let (letter, trimmed) = (stored.id, stored.trimmed);
+        let (record, failures, reason) = (message.record, message.failures, message.reason());
+        control.stats().add(LaneCounter::DeadLettered, 1);
+        control
+            .stats()
+            .add(LaneCounter::DeadLettersEvicted, trimmed);
+        if trimmed > 0
+            && let Some(suppressed) = self.eviction.permit_weighted(trimmed)
+        {
+            log::error!(
+                "oldest dead letters were permanently deleted to make room \
+                 (event=dead_letters_evicted {control} count={}); replay or delete the \
+                 remaining ones, or raise dead_letters_max_len",
+                trimmed + suppressed
+            );
+        }
+        let permit = self.dead_letter.permit();
+        let level = match permit {
+            Some(_) => log::Level::Error,
+            None => log::Level::Debug,
+        };
+        let message_type = logged_type(&record, bytes);
+        let (topic, consumer) = (&control.spec().topic, &control.spec().consumer);
+        log::log!(
+            level,
+            "message dead-lettered: {} (event=message_dead_lettered {control} id={} type={message_type} \
+             dead_letter={letter} reason={reason} attempt={attempt}){}; inspect it with streamlane \
+             dead-letters show {topic} {consumer} {letter}, then replay or delete it",
+            failures.error,
+            record.id,
+            Suppressed(permit.unwrap_or(0)),
+        );
+    }
+
+    pub(crate) fn report_slowed(&mut self, control: &Control) {
+        log::warn_throttled!(
+            self.slowed,
+            "{MIN_FAILURES} messages failed in a row, slowing down until a call succeeds \
+             (event=partition_slowed {control}){suppressed}"
+        );
+    }
+
+    /// Allows the next failure to be logged at once. This is throttled too, because a flaky dependency recovers often.
+    pub(crate) fn report_unblocked(&mut self, control: &Control, attempts: u32, since: Instant) {
+        if self.recovery.permit().is_some() {
+            self.failure.reset();
+            let time = since.elapsed().as_secs_f64();
+            log::info!("partition recovered after {attempts} attempts and {time:.1} s ({control})");
+        }
+    }
+
+    /// Logs how many skips and dead letters the throttles have suppressed since their last record.
+    pub(crate) fn flush(&mut self, control: &Control) {
+        let suppressed = self.skip.take_suppressed();
+        if suppressed > 0 {
+            log::warn!(
+                "more failed handler calls were skipped since the last report \
+             (event=skips_suppressed {control} count={suppressed})"
+            );
+        }
+        let suppressed = self.dead_letter.take_suppressed();
+        if suppressed > 0 {
+            log::warn!(
+                "more messages were dead-lettered since the last report \
+             (event=dead_letters_suppressed {control} count={suppressed})"
+            );
+        }
+    }
+}
+
+/// Returns the message type, shortened because a publisher can make it any length.
+fn logged_type<'a>(record: &IndexEntry, bytes: &'a [u8]) -> EscapeAscii<'a> {
+    let name = record.message_type.of(bytes);
+    name[..name.len().min(MAX_LOGGED_TYPE_BYTES)].escape_ascii()
+}
+
+/// Displays a message ID, or `first..last` for several.
+pub(crate) struct Ids<'a>(pub(crate) &'a [IndexEntry]);
+
+impl fmt::Display for Ids<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            [only] => write!(f, "{}", only.id),
+            [first, .., last] => write!(f, "{}..{}", first.id, last.id),
+            [] => Ok(()),
+        }
+    }
+}

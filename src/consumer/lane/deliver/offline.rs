@@ -1,0 +1,66 @@
+//! Delivers batches that do not come from Redis, for the test consumer.
+
+use std::sync::Arc;
+
+use super::{dispatcher::Dispatcher, failure_log::SharedFailureLog, tracker::Tracker};
+use crate::consumer::lane::{
+    control::Control,
+    read::{batch::FetchedBatch, io::LaneIo},
+    resources::LaneResources,
+    spec::{LaneId, LaneSpec},
+};
+use crate::{message::IndexEntry, net::STOP, wire::StreamId};
+
+/// A dispatcher and a batch, which run on the caller's thread.
+pub(crate) struct OfflineLane {
+    control: Control,
+    /// Never connects.
+    io: LaneIo,
+    batch: FetchedBatch,
+    dispatcher: Dispatcher,
+}
+
+impl OfflineLane {
+    /// Calls the hooks and the handler factory, as a starting lane does.
+    pub(crate) fn new(resources: &Arc<LaneResources>, id: LaneId) -> Self {
+        if let (Some(on_start), Some(partition)) = (&resources.hooks.on_lane_start, id.partition())
+        {
+            on_start(partition);
+        }
+        let env = &resources.env;
+        let control = Control::new(resources, LaneSpec::new(env, &resources.histories, id));
+        let dispatcher = Dispatcher::for_worker(&control, SharedFailureLog::default());
+        resources.rebalance_notifier().assign(control.spec());
+        let mut batch = FetchedBatch::new(env, &resources.arenas);
+        batch.payloads.is_offline = true;
+        Self {
+            io: LaneIo::new(env, Arc::clone(&env.target), String::new(), Arc::default()),
+            batch,
+            dispatcher,
+            control,
+        }
+    }
+
+    pub(crate) fn takes_batches(&mut self) -> bool {
+        self.dispatcher.takes_batches()
+    }
+
+    /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
+    pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
+        let (batch, filter) = (&mut self.batch, &self.control.env().filter);
+        batch.copy_reply(reply);
+        (batch.index.advance(reply, key, StreamId::MIN, filter))
+            .expect("the caller encodes a valid reply");
+        batch.finish_reply();
+        self.batch.records()
+    }
+
+    /// Delivers the loaded messages. Returns `false` if the lane has stopped.
+    pub(crate) fn deliver(&mut self, tracker: &mut impl Tracker) -> bool {
+        self.control.spec().interrupt.clear(STOP);
+        let (io, batch) = (&mut self.io, &mut self.batch);
+        self.dispatcher
+            .deliver(tracker, io, batch, &self.control)
+            .is_ok()
+    }
+}

@@ -1,0 +1,130 @@
+//! Applies `rate_limit`: each handler call needs a token, which is a time slot that Redis has reserved.
+//!
+//! Each dispatcher requests its own tokens, on its own connection. Slots are granted in the order of the requests.
+
+use std::time::{Duration, Instant};
+
+use super::tracker::{Tracker, poll_signals, retry};
+use crate::consumer::lane::{
+    control::{Control, Step},
+    read::io::LaneIo,
+    signals::{INTERRUPTS, PAUSE},
+};
+use crate::{
+    base::clock,
+    error::{Error, ErrorKind, Result},
+    net::scripts::{TAKE_TOKENS, eval},
+    wire::{decimal, resp},
+};
+
+const OPERATION: &str = "apply the rate limit";
+
+/// Slots are reserved at most this far ahead, which limits those that a stop leaves unused.
+const MAX_RESERVATION: Duration = Duration::from_secs(1);
+
+/// One request takes at most the tokens of this time, and at least one.
+const MAX_GRANT: Duration = Duration::from_millis(10);
+
+/// Unused tokens expire, so that they cannot add up to a burst.
+const LIFETIME: Duration = Duration::from_millis(100);
+
+/// The tokens of one dispatcher.
+pub(crate) struct Tokens {
+    /// The length of a slot in seconds.
+    slot: f64,
+    /// The size of the last grant.
+    granted: u32,
+    left: u32,
+    valid_from: Instant,
+}
+
+impl Tokens {
+    pub(crate) fn new((calls, period): (u32, Duration)) -> Self {
+        Self {
+            slot: period.as_secs_f64() / f64::from(calls),
+            granted: 0,
+            left: 0,
+            valid_from: clock::now(),
+        }
+    }
+
+    /// Blocks until a token is valid, and uses it. The caller must then check the signals and the fence.
+    #[inline(never)]
+    pub(crate) fn take(
+        &mut self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        control: &Control,
+    ) -> Step {
+        loop {
+            poll_signals(tracker, io, control)?; // A token can expire during a pause.
+            control.leave_if_paused()?;
+            let (now, from) = (clock::now(), self.valid_from);
+            let delay = if self.left == 0 || now >= from + LIFETIME {
+                self.request(tracker, io, control)?
+            } else if now < from {
+                clock::until(from)
+            } else {
+                self.left -= 1;
+                return Ok(());
+            };
+            if !delay.is_zero() {
+                (control.stats()).record_rate_limit_wait(clock::ceil_ms(delay));
+                tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
+                control.spec().interrupt.sleep(delay, INTERRUPTS | PAUSE);
+            }
+        }
+    }
+
+    /// Requests tokens. Returns the delay before the next request if none were granted.
+    fn request(
+        &mut self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        control: &Control,
+    ) -> Step<Duration> {
+        // Request more only if they will be used, because other instances cannot have them.
+        let is_busy = self.left == 0 && self.valid_from.elapsed() < LIFETIME / 4;
+        let count = if is_busy {
+            self.granted * 2
+        } else {
+            self.granted / 2
+        };
+        #[expect(clippy::cast_sign_loss, reason = "both are positive")]
+        let count = count
+            .min((MAX_GRANT.as_secs_f64() / self.slot) as u32)
+            .max(1);
+        let wait = retry(tracker, io, control, |_, io| {
+            let key = control.env().keys.rate_limit.as_bytes();
+            (self.reserve(io, control, count))
+                .map_err(|e| control.error_at(key, e.with_operation(OPERATION)))
+        })?;
+        if control.has_outage() {
+            control.mark_recovered();
+        }
+        if let Some(excess) = wait.checked_sub(MAX_RESERVATION).filter(|d| !d.is_zero()) {
+            self.left = 0;
+            // The jitter gives each waiting thread the same chance.
+            let jitter = MAX_RESERVATION.mul_f64(fastrand::f64() / 2.0);
+            return Ok(excess.min(MAX_RESERVATION) + jitter);
+        }
+        (self.granted, self.left, self.valid_from) = (count, count, clock::after(wait));
+        Ok(Duration::ZERO)
+    }
+
+    /// Runs the script, and returns the time until the first free slot.
+    fn reserve(&self, io: &mut LaneIo, control: &Control, count: u32) -> Result<Duration> {
+        let length = |count| Duration::from_secs_f64(self.slot * f64::from(count));
+        let max_wait = MAX_RESERVATION + length(1).max(MAX_GRANT);
+        let (env, connection) = (control.env(), io.connection(OPERATION)?);
+        let reply = eval(connection, env.timeout, |out, mode| {
+            TAKE_TOKENS.begin(out, mode, 1, 3);
+            resp::arg(out, env.keys.rate_limit.as_bytes());
+            for time in [length(count), MAX_RESERVATION, max_wait] {
+                resp::arg_number(out, time.as_nanos().div_ceil(1000) as u64);
+            }
+        })?;
+        let wait = decimal::parse(reply.text()?).map(Duration::from_micros);
+        wait.ok_or_else(|| Error::new(ErrorKind::Protocol, OPERATION, "unexpected script reply"))
+    }
+}

@@ -1,0 +1,167 @@
+//! The interface through which the dispatcher commits messages, as positions or as consumer group acknowledgements.
+
+use std::{ops::Range, time::Duration};
+
+use super::dead_letter::{FailedMessage, StoredDeadLetter};
+use crate::consumer::lane::{
+    control::{Control, Step},
+    read::{batch::FetchedBatch, io::LaneIo},
+    signals::INTERRUPTS,
+};
+use crate::{
+    base::clock,
+    config::ResolvedSettings,
+    error::Result,
+    handler::{Action, Failure, HandlerResult, NextAction},
+    message::IndexEntry,
+    metrics::LaneState,
+    state::TransactionBackend,
+};
+
+/// How often a wait for a retry checks for a skip request.
+const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Calls a transactional handler for one message.
+pub(crate) type TransactionCall<'a> =
+    dyn FnMut(&IndexEntry, &mut dyn TransactionBackend) -> HandlerResult + 'a;
+
+/// Tracks and commits processed messages. Indexes refer to [`FetchedBatch::records`].
+pub(crate) trait Tracker {
+    /// Connects if needed, and then discards state that belongs to the previous connection.
+    fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()>;
+
+    /// Returns the earlier deliveries of the message at `index` that ended without a result. Returns `None` if the
+    /// message is no [suspect](super::crashes) and this delivery needs no counting.
+    fn unfinished(&self, _: &FetchedBatch, _index: usize) -> Option<u32> {
+        None
+    }
+
+    /// Stores whether the current delivery of the message at `index` is unfinished.
+    fn set_counted(
+        &mut self,
+        _: &mut LaneIo,
+        _: &FetchedBatch,
+        _: &Control,
+        _index: usize,
+        _is_counted: bool,
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    /// Describes the handler call that starts with the message at `index`.
+    fn plan_call(&self, settings: &ResolvedSettings, index: usize) -> CallPlan;
+
+    /// Records that a running batch handler has marked all messages up to `record` as done.
+    fn mark_done(&mut self, record: &IndexEntry);
+
+    /// Runs a transactional handler for the leading messages of `range`, and commits their effects. Returns their
+    /// number, which can be 0, and the failure of the next message.
+    fn transact(
+        &mut self,
+        _: &FetchedBatch,
+        _range: Range<usize>,
+        _: &Control,
+        _: &mut TransactionCall<'_>,
+    ) -> (usize, HandlerResult) {
+        (
+            0,
+            Err(Failure::new(
+                Action::Stop,
+                "this consumer does not support transactions",
+            )),
+        )
+    }
+
+    /// Marks the messages before `end` as processed, in memory. The end of the batch includes filtered entries.
+    fn mark_processed(&mut self, batch: &FetchedBatch, end: usize);
+
+    /// Commits between two handler calls of one batch, if a commit is due.
+    fn commit(&mut self, io: &mut LaneIo, control: &Control) -> Step;
+
+    /// Observes the error policy's decision for the `failed` messages, before it is applied.
+    fn on_failure(&mut self, _failed: &[IndexEntry], _: &Failure, _: NextAction) {}
+
+    /// Waits before an in-place retry or until `is_skipped`, or interrupts the delivery to resume it later.
+    fn wait_for_retry(
+        &mut self,
+        control: &Control,
+        delay: Duration,
+        is_skipped: &dyn Fn() -> bool,
+    ) -> Step {
+        let end = clock::after(delay);
+        loop {
+            control.sleep(clock::until(end).min(SKIP_POLL_INTERVAL));
+            if clock::now() >= end || control.has_signal(INTERRUPTS) || is_skipped() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Atomically commits a failed message and stores its dead letter or delayed retry. Retries until it succeeds or
+    /// is interrupted. Returns the dead letter, if this lane stored one.
+    fn reject(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        message: &FailedMessage<'_>,
+    ) -> Step<Option<StoredDeadLetter>>;
+
+    /// Called before the lane blocks in a pause.
+    fn on_pause(&mut self, _: &mut LaneIo, _: &Control) {}
+
+    /// Returns the state to report after a failed request, if it does not follow from the error.
+    fn error_state(&self) -> Option<LaneState> {
+        None
+    }
+}
+
+/// The size limit of a handler call and the delivery counts of its first message.
+#[derive(Clone, Copy)]
+pub(crate) struct CallPlan {
+    pub(crate) max_messages: usize,
+    /// The partition that the messages were published to, if it can differ from the lane's.
+    pub(crate) partition: Option<u32>,
+    /// Added to the attempt number that the handler sees.
+    pub(crate) attempt_offset: u32,
+    /// Out-of-order retries made by the error policy.
+    pub(crate) retries: u32,
+}
+
+impl CallPlan {
+    /// A first delivery, with no size limit.
+    pub(crate) const FIRST: Self = Self {
+        max_messages: usize::MAX,
+        partition: None,
+        attempt_offset: 0,
+        retries: 0,
+    };
+}
+
+/// Checks the signals and the fence, and blocks while the lane is paused. Call after every wait.
+pub(crate) fn poll_signals(tracker: &mut impl Tracker, io: &mut LaneIo, control: &Control) -> Step {
+    control.poll(|| tracker.on_pause(io, control))
+}
+
+/// Repeats `request` until it succeeds or the lane is interrupted. Each attempt follows a fence check and has a
+/// connection with no outstanding read.
+pub(crate) fn retry<T: Tracker, R>(
+    tracker: &mut T,
+    io: &mut LaneIo,
+    control: &Control,
+    mut request: impl FnMut(&mut T, &mut LaneIo) -> Result<R>,
+) -> Step<R> {
+    loop {
+        poll_signals(tracker, io, control)?;
+        io.cancel_read();
+        if control.is_worker() {
+            io.disconnect_if_closed(); // A worker may have been idle for longer than the server allows.
+        }
+        let connected = tracker.connect(io, control);
+        match connected.and_then(|()| request(tracker, io)) {
+            Ok(reply) => return Ok(reply),
+            Err(e) => control.back_off(io, &e, tracker.error_state()),
+        }
+    }
+}

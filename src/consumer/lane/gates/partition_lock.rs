@@ -1,0 +1,77 @@
+//! Lets the retry lane of a leased queue call the handler for the partitions that this instance owns.
+//!
+//! A partition has a lock from its `on_assigned` hook until its `on_revoked` hook. Its own lane and the retry lane hold
+//! the lock during each handler call, so the partition has one call at a time.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::{
+    consumer::lane::signals::{INTERRUPTS, PAUSE},
+    net::Interrupt,
+};
+
+/// Limits how long a slow call in one partition delays the retries of the others.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The locks of the assigned partitions.
+#[derive(Default)]
+pub(crate) struct PartitionLocks(Mutex<BTreeMap<u32, Arc<PartitionLock>>>);
+
+pub(crate) struct PartitionLock {
+    /// The signals of the partition's lane, which also apply to its retries.
+    interrupt: Arc<Interrupt>,
+    is_assigned: Mutex<bool>,
+}
+
+/// Allows one handler call.
+pub(crate) type PartitionGuard<'a> = MutexGuard<'a, bool>;
+
+impl PartitionLocks {
+    pub(crate) fn assign(&self, partition: u32, interrupt: &Arc<Interrupt>) {
+        let lock = PartitionLock {
+            interrupt: Arc::clone(interrupt),
+            is_assigned: Mutex::new(true),
+        };
+        self.0.lock().insert(partition, Arc::new(lock));
+    }
+
+    /// Blocks while a retry of the partition is running. The supervisor applies the shutdown timeout.
+    pub(crate) fn revoke(&self, partition: u32) {
+        let lock = self.0.lock().remove(&partition);
+        if let Some(lock) = lock {
+            *lock.is_assigned.lock() = false;
+        }
+    }
+
+    /// Returns `None` if the partition is not assigned.
+    pub(crate) fn get(&self, partition: u32) -> Option<Arc<PartitionLock>> {
+        self.0.lock().get(&partition).cloned()
+    }
+
+    /// Returns `true` if the partition is assigned, and is neither paused nor stopping.
+    pub(crate) fn is_available(&self, partition: u32) -> bool {
+        self.get(partition).is_some_and(|lock| lock.is_available())
+    }
+}
+
+impl PartitionLock {
+    pub(crate) fn interrupt(&self) -> &Arc<Interrupt> {
+        &self.interrupt
+    }
+
+    pub(crate) fn is_available(&self) -> bool {
+        self.interrupt.bits() & (INTERRUPTS | PAUSE) == 0
+    }
+
+    /// Calls `before_wait` if the lock is held. Returns `None` after a timeout, or if the partition has become
+    /// unavailable.
+    pub(crate) fn acquire(&self, before_wait: impl FnOnce()) -> Option<PartitionGuard<'_>> {
+        let guard = self.is_assigned.try_lock().or_else(|| {
+            before_wait();
+            self.is_assigned.try_lock_for(LOCK_TIMEOUT)
+        });
+        guard.filter(|is_assigned| **is_assigned && self.is_available())
+    }
+}

@@ -1,0 +1,120 @@
+//! Lets a worker of a work queue continue after `handler_timeout`, although Rust cannot stop a thread.
+//!
+//! The worker runs each call on its *call thread*, with a copy of the messages, and abandons that thread after the
+//! timeout. Other modes cannot do this, because the call would overlap with the next one of its key or partition.
+
+use std::{
+    cell::Cell,
+    ptr,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use crossbeam_channel::{Sender, bounded, unbounded};
+
+use super::kinds::{Handler, HandlerFactory, factory_failure, handle_batch};
+use crate::{
+    base::{thread::spawn_consumer, unwind},
+    handler::{Action, Failure, HandlerResult},
+    message::{Batch, Message},
+    metrics::LaneStats,
+    services::ConsumerEnv,
+};
+
+type CallThread = Sender<Box<dyn FnOnce() + Send>>;
+
+thread_local! {
+    /// On a worker. The call thread exits when this is dropped.
+    static CALL_THREAD: Cell<Option<CallThread>> = const { Cell::new(None) };
+    /// On a call thread: its consumer.
+    static CONSUMER: Cell<*const ConsumerEnv> = const { Cell::new(ptr::null()) };
+}
+
+/// Returns `true` on a thread that runs a call for a worker of this consumer.
+pub(crate) fn is_call_thread(env: &ConsumerEnv) -> bool {
+    ptr::eq(CONSUMER.get(), env)
+}
+
+/// Wraps each handler from `factory`, if the consumer is a work queue with a pool and a timeout.
+pub(crate) fn on_call_threads(factory: HandlerFactory, env: &Arc<ConsumerEnv>) -> HandlerFactory {
+    let has_pool = env.is_work_queue() && env.settings.concurrency.is_some();
+    let Some(timeout) = env.settings.handler_timeout.filter(|_| has_pool) else {
+        return factory;
+    };
+    let env = Arc::clone(env);
+    Arc::new(move |partition| {
+        let (handler, factory, env) = (factory(partition), Arc::clone(&factory), Arc::clone(&env));
+        let takes_batches = matches!(handler, Handler::Batches(_));
+        let mut idle = Some(handler);
+        let mut handle = move |batch: &Batch<'_>| {
+            let handler = (idle.take()).map_or_else(|| unwind::catch(|| factory(partition)), Ok);
+            let handler = handler.map_err(|cause| factory_failure(partition, &cause))?;
+            call(handler, &mut idle, batch, &env, timeout)
+        };
+        if takes_batches {
+            return Handler::Batches(Box::new(handle));
+        }
+        Handler::Messages(Box::new(move |m: &Message<'_>| handle(&m.as_batch())))
+    })
+}
+
+/// Blocks until the call has returned or is abandoned. Moves the handler to `idle` if it can be used again.
+fn call(
+    mut handler: Handler,
+    idle: &mut Option<Handler>,
+    batch: &Batch<'_>,
+    env: &Arc<ConsumerEnv>,
+    timeout: Duration,
+) -> HandlerResult {
+    let thread = CALL_THREAD.take().map_or_else(|| spawn(env), Ok)?;
+    let (bytes, records) = (batch.arena.to_vec(), batch.entries().to_vec());
+    // Its own stats keep an abandoned call cancelled, and separate from the worker's next call.
+    let (mut context, stats) = (batch.context.clone(), Arc::<LaneStats>::default());
+    stats.call_timer.start(records[0].id, timeout);
+    context.timeout = Some((timeout, Arc::clone(&stats)));
+    let ((sender, returned), consumer) = (bounded(1), Arc::clone(env));
+    let _ = thread.send(Box::new(move || {
+        CONSUMER.set(Arc::as_ptr(&consumer));
+        let _scope = consumer.topic_id.enter_handler();
+        let copy = Batch::new(&bytes, &records, &context, &|_| {});
+        let result = unwind::catch(|| match &mut handler {
+            Handler::Batches(h) => handle_batch(&mut **h, &copy),
+            Handler::Messages(h) => copy.messages().try_for_each(|m| h.handle(&m)),
+            _ => unreachable!("a work queue's pool has no other handlers"),
+        });
+        let (len, done) = (copy.len(), copy.progress());
+        let _ = sender.send((handler, result, len, done, context.was_cancelled));
+    }));
+    let (abandoned, max) = (&env.counters.abandoned_calls, env.max_abandoned_calls());
+    let reserve = || abandoned.fetch_update(Relaxed, Relaxed, |n| (n < max).then_some(n + 1));
+    let (result, done) = loop {
+        if let Ok((handler, result, len, done, was_cancelled)) = returned.recv_timeout(timeout) {
+            CALL_THREAD.set(Some(thread));
+            batch.truncate(len);
+            (batch.context.was_cancelled).store(was_cancelled.into_inner(), Relaxed);
+            *idle = result.is_ok().then_some(handler);
+            let panicked = |cause| Err(Failure::panicked("handler", cause));
+            break (result.unwrap_or_else(panicked), done);
+        }
+        // At the limit, the worker keeps waiting.
+        if reserve().is_ok() {
+            let counters = Arc::clone(&env.counters);
+            let release = move || _ = counters.abandoned_calls.fetch_sub(1, Relaxed);
+            let _ = thread.send(Box::new(release));
+            let done = stats.call_timer.overdue_call().and_then(|call| call.done);
+            break (Err("the call has exceeded handler_timeout".into()), done);
+        }
+    };
+    if let Some(n) = done {
+        batch.done(n);
+    }
+    result
+}
+
+fn spawn(env: &ConsumerEnv) -> HandlerResult<CallThread> {
+    let (sender, calls): (CallThread, _) = unbounded();
+    // Dropping the result of an abandoned call runs user code.
+    let run = move || calls.into_iter().for_each(|call| _ = unwind::catch(call));
+    let spawned = spawn_consumer(format!("call-{}", env.topic), run);
+    (spawned.map(|_| sender)).map_err(|e| Failure::new(Action::Block, e))
+}

@@ -1,0 +1,77 @@
+//! Calls the `on_assigned` and `on_revoked` hooks.
+
+use std::sync::Arc;
+
+use crate::{
+    base::{clock, log, unwind},
+    consumer::lane::{gates::partition_lock::PartitionLocks, spec::LaneSpec},
+};
+
+/// Why an instance stopped reading a partition. See
+/// [`on_revoked`](crate::consumer::ConsumerBuilder::on_revoked).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum RevokeCause {
+    /// A rebalance, a shutdown or the error policy stopped the lane. The instance still owns the partition.
+    Released,
+    /// The lease expired or was taken over. Another instance may already be reading the partition.
+    Lost,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct RebalanceHooks {
+    pub(crate) on_assigned: Option<Arc<dyn Fn(u32) + Send + Sync>>,
+    pub(crate) on_revoked: Option<Arc<dyn Fn(u32, RevokeCause) + Send + Sync>>,
+}
+
+/// Calls a lane's hooks alternately, starting with `on_assigned`. A running hook counts as a handler call, so that
+/// health checks report a hook that hangs.
+pub(crate) struct RebalanceNotifier {
+    hooks: RebalanceHooks,
+    /// Keeps retries between the two hooks.
+    partition_locks: Option<Arc<PartitionLocks>>,
+    is_assigned: bool,
+}
+
+impl RebalanceNotifier {
+    pub(crate) fn new(hooks: RebalanceHooks, partition_locks: Option<Arc<PartitionLocks>>) -> Self {
+        Self {
+            hooks,
+            partition_locks,
+            is_assigned: false,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_assigned(&self) -> bool {
+        self.is_assigned
+    }
+
+    /// A panic restarts the lane, so that no message is delivered without the state that the hook loads.
+    pub(crate) fn assign(&mut self, spec: &LaneSpec) {
+        if let (Some(hook), Some(partition)) = (&self.hooks.on_assigned, spec.id.partition()) {
+            spec.stats.start_call(clock::coarse_ms());
+            hook(partition);
+            spec.stats.end_call();
+        }
+        if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
+            locks.assign(partition, &spec.interrupt);
+        }
+        self.is_assigned = true;
+    }
+
+    pub(crate) fn revoke(&mut self, spec: &LaneSpec, cause: RevokeCause) {
+        if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
+            locks.revoke(partition);
+        }
+        if std::mem::take(&mut self.is_assigned)
+            && let (Some(hook), Some(partition)) = (&self.hooks.on_revoked, spec.id.partition())
+        {
+            spec.stats.start_call(clock::coarse_ms());
+            if let Err(reason) = unwind::catch(|| hook(partition, cause)) {
+                log::error!("on_revoked hook panicked: {reason} (event=panicked {spec})");
+            }
+        }
+        spec.stats.end_call(); // Also after a panic in `assign`.
+    }
+}

@@ -1,0 +1,404 @@
+//! Checks that a lane's progress is valid on the server behind a new connection.
+//!
+//! After a failover, the new primary may lack entries that the lane has read, and may have unread
+//! entries below its cursor. Progress held in memory is discarded unless the new server provably has
+//! the same entries. The check looks up *anchors*, a sample of the entries that the lane has read.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use super::batch::FetchedBatch;
+use crate::{
+    error::Result,
+    net::{
+        Connection, HistoryId, Target,
+        commands::{
+            Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
+            xinfo_groups,
+        },
+    },
+    topic::{PartitionTail, TopicTails},
+    wire::StreamId,
+};
+
+/// When this many anchors exist, every other one is dropped, so older anchors are further apart.
+const MAX_ANCHORS: usize = 64;
+/// The minimum distance between anchors, by entry ID.
+const ANCHOR_INTERVAL_MS: u64 = 250;
+/// Without `INFO`, every reconnect needs a check, so it covers fewer anchors.
+const ANCHORS_WITHOUT_INFO: usize = 8;
+
+/// The histories of a consumer's lanes. Like in-memory positions, they outlive the lanes.
+#[derive(Debug, Default)]
+pub(crate) struct ReadHistories {
+    tails: Arc<TopicTails>,
+    lanes: Mutex<BTreeMap<u32, Arc<ReadHistory>>>,
+}
+
+impl ReadHistories {
+    pub(crate) fn new(tails: Arc<TopicTails>) -> Self {
+        Self {
+            tails,
+            lanes: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn get_or_create(&self, lane: u32, key: &[u8]) -> Arc<ReadHistory> {
+        let create = || {
+            Arc::new(ReadHistory {
+                key: key.into(),
+                tails: Arc::clone(&self.tails),
+                must_reconnect: AtomicBool::new(false),
+                generation: AtomicU64::new(0),
+                has_effects: AtomicBool::new(false),
+                state: Mutex::new(HistoryState {
+                    older: Vec::with_capacity(MAX_ANCHORS),
+                    ..HistoryState::default()
+                }),
+            })
+        };
+        Arc::clone(self.lanes.lock().entry(lane).or_insert_with(create))
+    }
+
+    pub(crate) fn get(&self, lane: u32) -> Option<Arc<ReadHistory>> {
+        self.lanes.lock().get(&lane).cloned()
+    }
+}
+
+/// The server that a lane's progress came from, and a sample of the entries read from it.
+#[derive(Debug)]
+pub(crate) struct ReadHistory {
+    key: Box<[u8]>,
+    tails: Arc<TopicTails>,
+    /// The flusher has reached a different server.
+    must_reconnect: AtomicBool,
+    generation: AtomicU64,
+    /// The position in memory may have passed a dead letter or a transaction, which another server can lack despite the same entries.
+    has_effects: AtomicBool,
+    /// Never held across a round trip.
+    state: Mutex<HistoryState>,
+}
+
+#[derive(Debug, Default)]
+struct HistoryState {
+    server: Option<HistoryId>,
+    /// The furthest point that the lane has reached.
+    last: Option<Anchor>,
+    /// Ascending.
+    older: Vec<Anchor>,
+    /// Detected but not applied yet.
+    divergence: Option<Divergence>,
+    /// Without `INFO`: the flusher connection that was last checked.
+    flusher: Option<HistoryId>,
+    /// Keeps the topic watcher checking while the partition has no lane.
+    watched: Option<Arc<PartitionTail>>,
+    /// The server and the position at which this process created the high-water mark.
+    mark_origin: Option<(HistoryId, StreamId)>,
+}
+
+/// An entry that can be looked up on another server.
+#[derive(Clone, Copy, Debug)]
+struct Anchor {
+    id: StreamId,
+    fingerprint: Option<u64>,
+    /// `false` for a loaded or reset position, which need not be the ID of an entry.
+    was_read: bool,
+}
+
+/// A change to a server on which the lane's progress may be invalid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Divergence {
+    server: HistoryId,
+    /// The newest entry read that the new server never had.
+    pub(crate) lost: Option<StreamId>,
+    /// The newest ID up to which no difference was found.
+    pub(crate) common: StreamId,
+}
+
+impl HistoryState {
+    /// Returns all anchors, newest first.
+    fn anchors(&self) -> Vec<Anchor> {
+        self.older.iter().copied().chain(self.last).rev().collect()
+    }
+
+    #[inline]
+    fn advance(&mut self, anchor: Anchor) {
+        match self.last {
+            Some(last) if last.was_read && last.id >= anchor.id => return,
+            Some(last) if last.id < anchor.id => {
+                let is_close =
+                    |older: &Anchor| anchor.id.ms().abs_diff(older.id.ms()) < ANCHOR_INTERVAL_MS;
+                if !self.older.last().is_some_and(is_close) {
+                    self.keep(last);
+                }
+            }
+            _ => {}
+        }
+        self.last = Some(anchor);
+    }
+
+    #[cold]
+    fn keep(&mut self, anchor: Anchor) {
+        self.older.retain(|older| older.id < anchor.id);
+        if self.older.len() == MAX_ANCHORS {
+            let mut keep = false;
+            self.older.retain(|_| {
+                keep = !keep;
+                keep
+            });
+        }
+        self.older.push(anchor);
+    }
+
+    fn truncate(&mut self, id: StreamId) {
+        self.older.retain(|anchor| anchor.id <= id);
+        self.last = self
+            .last
+            .filter(|last| last.id <= id)
+            .or_else(|| self.older.pop());
+    }
+}
+
+impl ReadHistory {
+    pub(crate) fn key(&self) -> &[u8] {
+        &self.key
+    }
+
+    pub(crate) fn tails(&self) -> &TopicTails {
+        &self.tails
+    }
+
+    /// Returns how often the lane has discarded its progress.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Relaxed)
+    }
+
+    /// Records the last entry of a read.
+    #[inline]
+    pub(crate) fn record_read(&self, batch: &FetchedBatch) {
+        let Some(id) = batch.index().last() else {
+            return;
+        };
+        let fields = batch.index().last_fields(batch.bytes());
+        self.record_entry((id, fields.map(fingerprint)));
+    }
+
+    /// Records an entry on which the lane's progress depends.
+    #[inline]
+    pub(crate) fn record_entry(&self, (id, fingerprint): (StreamId, Option<u64>)) {
+        self.state.lock().advance(Anchor {
+            id,
+            fingerprint,
+            was_read: true,
+        });
+    }
+
+    /// Records a position that the lane did not reach by reading.
+    pub(crate) fn record_seek(&self, id: StreamId) {
+        self.state.lock().advance(Anchor {
+            id,
+            fingerprint: None,
+            was_read: false,
+        });
+    }
+
+    /// Call before an ordered lane stores a dead letter or claims a high-water mark.
+    pub(crate) fn record_effects(&self) {
+        self.has_effects.store(true, Relaxed);
+    }
+
+    /// Returns where a missing high-water mark starts, if this process created it and a failover has lost it.
+    pub(crate) fn lost_mark_origin(&self, server: HistoryId) -> Option<StreamId> {
+        let (earlier, start) = self.state.lock().mark_origin?;
+        server.has_changed_from(earlier).then_some(start)
+    }
+
+    pub(crate) fn set_mark_origin(&self, server: HistoryId, start: StreamId) {
+        self.state.lock().mark_origin = Some((server, start));
+    }
+
+    /// Returns the furthest ID that the lane has reached.
+    pub(crate) fn last_id(&self) -> Option<StreamId> {
+        self.state.lock().last.map(|anchor| anchor.id)
+    }
+
+    /// Forgets the entries after `id`, once their loss has been reported.
+    pub(crate) fn truncate(&self, id: StreamId) {
+        self.state.lock().truncate(id);
+    }
+
+    #[inline]
+    pub(crate) fn must_reconnect(&self) -> bool {
+        self.must_reconnect.load(Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn take_reconnect_request(&self) -> bool {
+        self.must_reconnect() && self.must_reconnect.swap(false, Relaxed)
+    }
+
+    /// Checks a lane's new connection. After `false`, the lane must [`accept`](Self::accept) the
+    /// divergence before it uses any connection.
+    pub(crate) fn verify(
+        &self,
+        c: &mut Connection,
+        group: Option<&str>,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let server = history_id(c, timeout)?;
+        let mut state = self.state.lock();
+        if state.divergence.is_some() {
+            return Ok(false);
+        }
+        let (earlier, anchors) = (*state.server.get_or_insert(server), state.anchors());
+        drop(state);
+        let divergence = self.compare(c, earlier, &anchors, group, timeout)?;
+        let mut state = self.state.lock();
+        if divergence.is_some() {
+            state.divergence = divergence;
+        } else {
+            (state.server, state.flusher) = (Some(server), None);
+        }
+        Ok(divergence.is_none())
+    }
+
+    /// Lets the topic watcher check the last entry read, because no other owner can detect its loss.
+    pub(crate) fn on_lane_exit(&self, partition: u32, target: &Target) {
+        let mut state = self.state.lock();
+        let last = state.anchors().into_iter().find(|anchor| anchor.was_read);
+        state.watched = last.map(|last| {
+            self.tails
+                .watch(partition, &self.key, target, state.server, last.id)
+        });
+    }
+
+    pub(crate) fn on_lane_start(&self) {
+        self.state.lock().watched = None;
+    }
+
+    /// Returns the change of server that a new connection has revealed, until it is accepted.
+    pub(crate) fn divergence(&self) -> Option<Divergence> {
+        self.state.lock().divergence
+    }
+
+    /// Accepts the new server. The lane must have discarded its progress, or the flusher could commit it there.
+    pub(crate) fn accept(&self, divergence: Divergence) {
+        let mut state = self.state.lock();
+        state.truncate(divergence.common);
+        (state.server, state.flusher) = (Some(divergence.server), None);
+        self.generation.fetch_add(1, Relaxed);
+        self.has_effects.store(false, Relaxed);
+        state.divergence = None;
+    }
+
+    /// Returns the result of `load`, or `None` if that position may be invalid on the flusher's
+    /// connection. Takes no round trip in steady state.
+    pub(crate) fn load_if_valid<T>(
+        &self,
+        c: &mut Connection,
+        timeout: Duration,
+        load: impl FnOnce() -> T,
+    ) -> Result<Option<T>> {
+        let server = history_id(c, timeout)?;
+        let state = self.state.lock();
+        let (position, earlier) = (load(), state.server.unwrap_or(server));
+        if server == earlier || state.flusher == Some(server) {
+            return Ok(Some(position));
+        }
+        let anchors = state.anchors();
+        drop(state);
+        let is_valid = self.compare(c, earlier, &anchors, None, timeout)?.is_none();
+        if !is_valid || server.has_changed_from(earlier) {
+            self.must_reconnect.store(true, Relaxed);
+        } else {
+            self.state.lock().flusher = Some(server);
+        }
+        Ok(is_valid.then_some(position))
+    }
+
+    /// Looks up `anchors`, newest first. Progress is valid on a changed server only with proof. Without
+    /// `INFO`, it is valid unless an entry is missing.
+    fn compare(
+        &self,
+        c: &mut Connection,
+        earlier: HistoryId,
+        anchors: &[Anchor],
+        group: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Option<Divergence>> {
+        let server = history_id(c, timeout)?;
+        if server == earlier {
+            return Ok(None);
+        }
+        let changed = server.has_changed_from(earlier);
+        let may_keep = !(changed && self.has_effects.load(Relaxed));
+        let (mut common, mut lost) = (anchors.first().map(|last| last.id), None);
+        for (i, anchor) in anchors.iter().enumerate() {
+            if !changed && lost.is_none() && i == ANCHORS_WITHOUT_INFO {
+                break;
+            }
+            let Anchor {
+                id,
+                fingerprint,
+                was_read,
+            } = *anchor;
+            // These positions have the same meaning in every history.
+            let presence = if id == StreamId::MIN || id.is_time_boundary() {
+                Presence::Exists
+            } else {
+                find_entry(c, &self.key, (id, fingerprint), changed, timeout)?
+            };
+            match presence {
+                Presence::Identical
+                    if i == 0 && may_keep && !may_have_resynced_replica(c, timeout)? =>
+                {
+                    return Ok(None);
+                }
+                Presence::Trimmed
+                    if !(changed && self.is_undelivered(c, group, id, timeout)?) =>
+                {
+                    if i == 0 && may_keep {
+                        return Ok(None); // No entry remains that could be skipped.
+                    }
+                    common.get_or_insert(id);
+                    break;
+                }
+                Presence::Missing | Presence::Trimmed if was_read || i == 0 => {
+                    common = None;
+                    lost = lost.or(was_read.then_some(id));
+                }
+                Presence::Identical | Presence::Exists => common = common.or(Some(id)),
+                _ => {}
+            }
+        }
+        let common = common.unwrap_or(StreamId::MIN);
+        Ok((changed || lost.is_some()).then_some(Divergence {
+            server,
+            lost,
+            common,
+        }))
+    }
+
+    /// `ack_delete` makes every absent entry look trimmed, but cannot have deleted an undelivered one.
+    fn is_undelivered(
+        &self,
+        c: &mut Connection,
+        group: Option<&str>,
+        id: StreamId,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let Some(group) = group else { return Ok(false) };
+        let groups = if_available(xinfo_groups(&self.key).run(c, timeout))?.unwrap_or_default();
+        Ok(groups
+            .iter()
+            .any(|g| *g.name == *group.as_bytes() && g.delivered < id))
+    }
+}

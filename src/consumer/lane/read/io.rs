@@ -1,0 +1,187 @@
+//! The connection of a lane or a pool worker.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    base::clock,
+    consumer::lane::signals::{PAUSE, WAKE},
+    error::{Error, ErrorKind, Result},
+    message::Arena,
+    net::{Connection, Interrupt, Target},
+    services::ConsumerEnv,
+};
+
+/// A partial reply must complete within this multiple of the read slack. Otherwise the rest is requested again.
+const PARTIAL_REPLY_SLACKS: u32 = 10;
+
+/// A connection that can be closed and reopened, and that may have one read outstanding.
+#[derive(Debug)]
+pub(crate) struct LaneIo {
+    env: Arc<ConsumerEnv>,
+    target: Arc<Target>,
+    client_name: String,
+    interrupt: Arc<Interrupt>,
+    connection: Option<Connection>,
+    is_outstanding: bool,
+    is_idle: bool,
+}
+
+impl LaneIo {
+    /// Does not connect. `interrupt` ends the connection's waits.
+    pub(crate) fn new(
+        env: &Arc<ConsumerEnv>,
+        target: Arc<Target>,
+        client_name: String,
+        interrupt: Arc<Interrupt>,
+    ) -> Self {
+        Self {
+            env: Arc::clone(env),
+            target,
+            client_name,
+            interrupt,
+            connection: None,
+            is_outstanding: false,
+            is_idle: false,
+        }
+    }
+
+    /// Moves the connection to a new value.
+    pub(crate) fn take(&mut self) -> Self {
+        let (target, interrupt) = (Arc::clone(&self.target), Arc::clone(&self.interrupt));
+        let unconnected = Self::new(&self.env, target, self.client_name.clone(), interrupt);
+        std::mem::replace(self, unconnected)
+    }
+
+    pub(crate) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        self.connection.is_some()
+    }
+
+    /// Returns `true` if a read was sent and its reply has not been received.
+    pub(crate) fn is_outstanding(&self) -> bool {
+        self.is_outstanding
+    }
+
+    pub(crate) fn set_outstanding(&mut self, is_outstanding: bool) {
+        self.is_outstanding = is_outstanding;
+    }
+
+    /// Makes the next read an idle read, which a pause or [`WAKE`] cancels by closing the connection.
+    /// Returns `false` if one of them came first.
+    pub(crate) fn begin_idle(&mut self) -> bool {
+        self.is_idle = self.interrupt.begin_idle(PAUSE | WAKE);
+        if !self.is_idle {
+            self.interrupt.clear(WAKE);
+        }
+        self.is_idle
+    }
+
+    /// Returns `true` during an idle read.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// Ends an idle read. If it was cancelled, disconnects and returns `true`.
+    pub(crate) fn end_idle(&mut self) -> bool {
+        let is_cancelled = std::mem::take(&mut self.is_idle) && self.interrupt.end_idle();
+        if is_cancelled {
+            self.disconnect();
+        }
+        is_cancelled
+    }
+
+    /// Returns the connection, or an error that names `operation`.
+    #[inline]
+    pub(crate) fn connection(&mut self, operation: &'static str) -> Result<&mut Connection> {
+        let not_connected = || Error::new(ErrorKind::Io, operation, "not connected");
+        self.connection.as_mut().ok_or_else(not_connected)
+    }
+
+    pub(crate) fn connect(&mut self) -> Result<()> {
+        let (name, timeout) = (&self.client_name, self.env.timeout);
+        self.connection = Some(self.target.connect(name, Some(&self.interrupt), timeout)?);
+        Ok(())
+    }
+
+    /// Opens a separate connection that the lane's signals do not interrupt.
+    pub(crate) fn dial_separate(&self, timeout: Duration) -> Result<Connection> {
+        self.target.connect(&self.client_name, None, timeout)
+    }
+
+    /// Closes the connection, so that a late reply cannot be matched to a later request.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
+        self.is_outstanding = false;
+    }
+
+    /// Disconnects if `e` has left the connection unusable.
+    pub(crate) fn disconnect_if_broken(&mut self, e: &Error) {
+        if !e.is_connection_reusable() {
+            self.disconnect();
+        }
+    }
+
+    /// Disconnects if the server has closed the connection. Does not block.
+    pub(crate) fn disconnect_if_closed(&mut self) {
+        self.connection.take_if(|c| c.check_idle().is_err());
+    }
+
+    /// Disconnects if the server has become a replica, because it would keep serving reads without an error.
+    pub(crate) fn disconnect_if_replica(&mut self) {
+        if self
+            .connection
+            .as_ref()
+            .is_some_and(Connection::is_outdated)
+        {
+            self.disconnect();
+        }
+    }
+
+    /// Abandons an outstanding read, whose reply would arrive before that of any other request.
+    pub(crate) fn cancel_read(&mut self) {
+        if self.is_outstanding {
+            self.disconnect();
+        }
+    }
+
+    /// Returns `true` if a reply that started arriving at `began` is overdue.
+    pub(crate) fn is_late(&self, began: Option<Instant>) -> bool {
+        let limit = self.env.settings.read_timeout * PARTIAL_REPLY_SLACKS;
+        began.is_some_and(|since| since.elapsed() > limit)
+    }
+
+    /// Reads from the socket once. `partial` means that part of the reply has already arrived.
+    #[inline]
+    pub(crate) fn receive(
+        &mut self,
+        arena: &mut Arena,
+        partial: bool,
+        began: &mut Option<Instant>,
+        timeout: Duration,
+    ) -> Result<()> {
+        if partial {
+            began.get_or_insert_with(clock::now);
+            if self.is_late(*began) {
+                let reason = "the reply arrived too slowly";
+                return Err(Error::new(ErrorKind::Timeout, "read", reason));
+            }
+        }
+        // Only spin for the first bytes of a reply.
+        let spin = if partial {
+            Duration::ZERO
+        } else {
+            self.env.settings.spin
+        };
+        let n = self
+            .connection("read")?
+            .recv(arena.unfilled(), spin, timeout)?;
+        arena.advance(n);
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! Fetches the external payloads of a read (claim check).
+//!
+//! One pipeline fetches up to `batch_bytes` of payloads. They are stored in the arena after the read reply.
+
+use std::sync::Arc;
+
+use super::io::LaneIo;
+use crate::{
+    error::{Error, ErrorKind, Result},
+    message::{Arena, Index},
+    net::Connection,
+    services::ConsumerEnv,
+    wire::{
+        PayloadRef,
+        resp::{self, ByteRange, Cursor, Head, ParseError},
+    },
+};
+
+/// The maximum number of payloads per pipeline.
+const MAX_PER_FETCH: usize = 512;
+
+/// Extra bytes reserved per payload, for RESP framing or an error reply.
+const REPLY_OVERHEAD: usize = 512;
+
+/// Payload fetch state for the last read.
+#[derive(Debug)]
+pub(crate) struct Payloads {
+    env: Arc<ConsumerEnv>,
+    /// The encoded commands.
+    out: Vec<u8>,
+    /// Messages before this index can be delivered. May exceed the number of messages.
+    ready: usize,
+    /// The arena offset where the read reply ends and payloads start.
+    reply_end: usize,
+    requested: Vec<PayloadRequest>,
+    /// Without a server, every payload is missing.
+    pub(crate) is_offline: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PayloadRequest {
+    /// The index of the message that references the payload.
+    nth: usize,
+    reference: PayloadRef,
+    found: Option<ByteRange>,
+}
+
+impl Payloads {
+    pub(crate) fn new(env: Arc<ConsumerEnv>) -> Self {
+        Self {
+            env,
+            out: Vec::new(),
+            ready: 0,
+            reply_end: 0,
+            requested: Vec::new(),
+            is_offline: false,
+        }
+    }
+
+    /// Returns the index of the first message that cannot be delivered yet.
+    #[inline]
+    pub(crate) fn ready(&self) -> usize {
+        self.ready
+    }
+
+    pub(crate) fn reply_end(&self) -> usize {
+        self.reply_end
+    }
+
+    /// Resets the payload state after a read.
+    #[inline]
+    pub(crate) fn reset(&mut self, index: &Index, arena: &Arena) {
+        self.ready = if index.has_external_payloads() {
+            0
+        } else {
+            usize::MAX
+        };
+        self.reply_end = arena.received().len();
+    }
+
+    /// Fetches the next payloads from message `start`, and records their locations in `index`.
+    pub(crate) fn fetch(
+        &mut self,
+        start: usize,
+        prefix: &[u8],
+        io: &mut LaneIo,
+        arena: &mut Arena,
+        index: &mut Index,
+    ) -> Result<()> {
+        self.ready = start;
+        arena.truncate(self.reply_end);
+        let end = self.encode_requests(start, prefix, arena, index);
+        if !self.requested.is_empty() && !self.is_offline {
+            self.exchange(io, arena, index)?;
+        }
+        let mut ready = end;
+        for requested in &self.requested {
+            index.set_payload(requested.nth, requested.found);
+            if requested.found.is_none() {
+                // Deliver this message alone. Later payloads are fetched again.
+                ready = requested.nth.max(start + 1);
+                break;
+            }
+        }
+        self.ready = ready;
+        Ok(())
+    }
+
+    /// Encodes the fetch commands. Returns the index of the first message they do not cover.
+    fn encode_requests(
+        &mut self,
+        start: usize,
+        prefix: &[u8],
+        arena: &Arena,
+        index: &Index,
+    ) -> usize {
+        self.out.clear();
+        self.requested.clear();
+        let (n, mut bytes) = (index.records().len(), 0);
+        for nth in start..n {
+            let Some(reference) = index.reference(nth, arena.received()) else {
+                continue;
+            };
+            let len = reference.len();
+            let (first, large) = (self.requested.is_empty(), self.is_too_large(reference));
+            let full = self.requested.len() == MAX_PER_FETCH;
+            // An oversized payload must not block the messages before it.
+            if full
+                || !first && bytes + len > self.env.settings.batch_bytes as usize
+                || large && nth > start
+            {
+                return nth;
+            }
+            let out = &mut self.out;
+            resp::command(out, if large { 2 } else { 4 });
+            resp::arg(out, if large { b"STRLEN" } else { b"GETRANGE" });
+            resp::arg_joined(out, prefix, reference.id());
+            if !large {
+                // Request one extra byte to detect a value that is too long.
+                resp::arg(out, b"0");
+                resp::arg_number(out, len as u64);
+            }
+            bytes += len;
+            self.requested.push(PayloadRequest {
+                nth,
+                reference,
+                found: None,
+            });
+            if large {
+                return nth + 1;
+            }
+        }
+        n
+    }
+
+    fn is_too_large(&self, reference: PayloadRef) -> bool {
+        reference.len() > self.env.max_entry_bytes
+    }
+
+    fn exchange(&mut self, io: &mut LaneIo, arena: &mut Arena, index: &Index) -> Result<()> {
+        let reply_end = self.reply_end;
+        let room = |w: &PayloadRequest| {
+            let is_sent = !self.is_too_large(w.reference);
+            REPLY_OVERHEAD + if is_sent { w.reference.len() } else { 0 }
+        };
+        let limit = reply_end + self.requested.iter().map(room).sum::<usize>();
+        if !arena.grow_to(limit) {
+            let reason = "the payloads exceed 4 GiB";
+            return Err(Error::new(ErrorKind::TooLarge, "fetch", reason));
+        }
+        let timeout = self.env.settings.read_timeout;
+        io.connection("fetch")?.send(&self.out, timeout)?;
+        let (mut at, mut began, mut rejected) = (reply_end, None, None);
+        for i in 0..self.requested.len() {
+            let head = loop {
+                let mut c = Cursor::new(arena.received(), at);
+                match c.head() {
+                    Ok(head) => {
+                        at = c.at();
+                        break head;
+                    }
+                    Err(ParseError::Incomplete(need)) if need <= limit => {
+                        let partial = arena.received().len() > reply_end;
+                        io.receive(arena, partial, &mut began, timeout)?;
+                    }
+                    Err(ParseError::Incomplete(_)) => {
+                        return Err(invalid_reply("excess data"));
+                    }
+                    Err(ParseError::Invalid(reason)) => {
+                        return Err(invalid_reply(reason));
+                    }
+                }
+            };
+            match self.parse_payload(i, head, io.connection("fetch")?, arena.received(), index) {
+                Ok(found) => self.requested[i].found = found,
+                Err(e) => {
+                    rejected.get_or_insert(e);
+                }
+            }
+        }
+        if at != arena.received().len() {
+            return Err(invalid_reply("excess data"));
+        }
+        rejected.map_or(Ok(()), Err)
+    }
+
+    /// Returns the payload's location in the arena, or `None` if it is missing.
+    fn parse_payload(
+        &self,
+        i: usize,
+        head: Head,
+        connection: &Connection,
+        received: &[u8],
+        index: &Index,
+    ) -> Result<Option<ByteRange>> {
+        let PayloadRequest { nth, reference, .. } = self.requested[i];
+        match head {
+            Head::Text(body) if body.len as usize == reference.len() => Ok(Some(body)),
+            Head::Scalar(n) if n.of(received) == reference.len().to_string().as_bytes() => {
+                let id = index.records()[nth].id;
+                let description = format!(
+                    "the body of message {id} is {} bytes, over the limit of {} (raise max_message_bytes, or \
+                     delete the entry)",
+                    reference.len(),
+                    self.env.max_entry_bytes
+                );
+                Err(Error::new(ErrorKind::TooLarge, "fetch", description))
+            }
+            // The payload is missing or has the wrong length.
+            Head::Text(_) | Head::Nil | Head::Scalar(_) => Ok(None),
+            Head::Error(text) => {
+                let e = Error::server("fetch", text.of(received));
+                if e.server_code() == Some("WRONGTYPE") {
+                    return Ok(None);
+                }
+                connection.on_error_reply(text.of(received));
+
+                Err(e)
+            }
+            _ => Err(invalid_reply("an aggregate")),
+        }
+    }
+}
+
+#[cold]
+fn invalid_reply(reason: &'static str) -> Error {
+    let description = format!("the reply has {reason} where a payload was expected");
+    Error::new(ErrorKind::Protocol, "fetch", description)
+}

@@ -1,0 +1,96 @@
+//! Metadata fields that precede the message's own fields in a retry stream entry.
+//!
+//! The first field gives the number of metadata fields, so message fields can have any name.
+//! Unknown metadata fields are ignored.
+//!
+//! | Field | Value |
+//! |---|---|
+//! | `!` | Number of metadata fields, including this one |
+//! | `!partition` | Original partition |
+//! | `!first` | Original stream ID |
+//! | `!since` | Time of the first failure in Unix ms (client clock), or 0 |
+//! | `!attempts` | Retries by the error policy, including this one |
+//! | `!deliveries` | Deliveries so far; defaults to `!attempts` |
+
+use crate::{
+    message::IndexEntry,
+    wire::{StreamId, decimal, resp::Cursor, topic::parse_partition},
+};
+
+/// A retried message's original location and earlier failures.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RetryMetadata {
+    pub(crate) partition: u32,
+    pub(crate) first: StreamId,
+    pub(crate) since_ms: u64,
+    pub(crate) attempts: u32,
+    /// Includes deliveries under earlier entry IDs.
+    pub(crate) deliveries: u32,
+}
+
+const FIELD_COUNT: usize = 6;
+
+impl RetryMetadata {
+    /// Creates metadata with no failures, as for a replayed message.
+    pub(crate) fn new(partition: u32, first: StreamId) -> Self {
+        Self {
+            partition,
+            first,
+            since_ms: 0,
+            attempts: 0,
+            deliveries: 0,
+        }
+    }
+
+    /// Returns the metadata fields in stored form.
+    pub(crate) fn pairs(&self) -> [(&'static str, String); FIELD_COUNT] {
+        [
+            ("!", FIELD_COUNT.to_string()),
+            ("!partition", self.partition.to_string()),
+            ("!first", self.first.to_string()),
+            ("!since", self.since_ms.to_string()),
+            ("!attempts", self.attempts.to_string()),
+            ("!deliveries", self.deliveries.to_string()),
+        ]
+    }
+
+    /// Parses and strips the metadata fields from `record`. Returns `None` and leaves it unchanged
+    /// if they are missing or invalid.
+    pub(crate) fn strip(bytes: &[u8], record: &mut IndexEntry) -> Option<Self> {
+        let mut c = Cursor::new(bytes, record.fields as usize);
+        let mut pair = || {
+            let name = c.text().ok()??;
+            let value = c.text().ok()??;
+            Some((name.of(bytes), value.of(bytes), c.at()))
+        };
+        let (name, count, _) = pair().filter(|_| record.pairs > 0)?;
+        let count = u32::try_from(decimal::parse(count)?).ok()?;
+        if name != b"!" || count == 0 || count > record.pairs {
+            return None;
+        }
+        let (mut partition, mut first, mut at) = (None, None, 0);
+        let (mut since_ms, mut attempts, mut deliveries) = (0, 0, None);
+        for _ in 1..count {
+            let (name, value, end) = pair()?;
+            at = end;
+            match name {
+                b"!partition" => partition = parse_partition(value),
+                b"!first" => first = StreamId::parse(value),
+                b"!since" => since_ms = decimal::parse(value)?,
+                b"!attempts" => attempts = u32::try_from(decimal::parse(value)?).ok()?,
+                b"!deliveries" => deliveries = Some(u32::try_from(decimal::parse(value)?).ok()?),
+                _ => {}
+            }
+        }
+        let origin = Self {
+            partition: partition?,
+            first: first?,
+            since_ms,
+            attempts,
+            deliveries: deliveries.unwrap_or(attempts),
+        };
+        record.fields = at as u32;
+        record.pairs -= count;
+        Some(origin)
+    }
+}

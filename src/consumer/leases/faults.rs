@@ -1,0 +1,85 @@
+//! Decides which partitions to offer to other instances because this instance cannot read them.
+//!
+//! The renewal script moves a declined partition only if another member accepts it. Otherwise this instance keeps
+//! the lease, keeps retrying and stays unhealthy.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use crate::consumer::leases::mailbox::ReadFault;
+
+/// After a handover, the instance accepts no further partitions for this many lease TTLs.
+const COOLDOWN_TTLS: u32 = 10;
+
+/// Tracks lanes that fail while lease renewal works.
+#[derive(Debug, Default)]
+pub(super) struct FaultTracker {
+    since: BTreeMap<u32, Instant>,
+    unreadable: BTreeSet<u32>,
+    cooldown_until: Option<Instant>,
+}
+
+impl FaultTracker {
+    /// Records the current faults. Returns true if the set of unreadable partitions changed.
+    pub(super) fn update(
+        &mut self,
+        faults: &BTreeMap<u32, ReadFault>,
+        now: Instant,
+        ttl: Duration,
+    ) -> bool {
+        self.since.retain(|p, _| faults.contains_key(p));
+        let previous = std::mem::take(&mut self.unreadable);
+        for (p, fault) in faults {
+            if now >= *self.since.entry(*p).or_insert(now) + fault.grace(ttl) {
+                self.unreadable.insert(*p);
+            }
+        }
+        self.unreadable != previous
+    }
+
+    /// Restarts the grace periods. An outage that also affects renewal is not specific to a lane.
+    pub(super) fn reset(&mut self) {
+        self.since.clear();
+        self.unreadable.clear();
+    }
+
+    /// Partitions whose fault has outlasted the grace period.
+    pub(super) fn unreadable(&self) -> &BTreeSet<u32> {
+        &self.unreadable
+    }
+
+    pub(super) fn start_cooldown(&mut self, now: Instant, ttl: Duration) {
+        self.cooldown_until = Some(now + COOLDOWN_TTLS * ttl);
+    }
+
+    /// Whether to decline further partitions. Rebalancing would otherwise replace each released partition with
+    /// another one that fails in the same way.
+    pub(super) fn declines_more(&self, now: Instant) -> bool {
+        !self.unreadable.is_empty() || self.cooldown_until.is_some_and(|until| now < until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::clock;
+
+    #[test]
+    fn only_uninterrupted_faults_count_and_the_cooldown_ends() {
+        let (start, ttl) = (clock::now(), Duration::from_secs(30));
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let faults = BTreeMap::from([(3, ReadFault::Connect)]);
+        let mut tracker = FaultTracker::default();
+        assert!(!tracker.update(&faults, at(0), ttl));
+        tracker.reset();
+        for (seconds, changed) in [(10, false), (19, false), (20, true), (21, false)] {
+            assert_eq!(tracker.update(&faults, at(seconds), ttl), changed);
+        }
+        tracker.start_cooldown(at(21), ttl);
+        assert!(tracker.update(&BTreeMap::new(), at(22), ttl));
+        assert!(tracker.declines_more(at(320)));
+        assert!(!tracker.declines_more(at(321)));
+    }
+}

@@ -1,0 +1,183 @@
+//! Communication between a consumer's lanes and its assignment task. The task calls [`RebalanceListener`],
+//! and other threads post events to its [`Mailbox`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    base::clock,
+    net::{Interrupt, STOP},
+    services::ConsumerEnv,
+    topic::{LeaseState, Ownership},
+    wire::LeaseHolder,
+};
+
+/// Why a lane cannot read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadFault {
+    /// It cannot open a connection.
+    Connect,
+    /// Its reads fail, or its handler factory panics.
+    Other,
+}
+
+impl ReadFault {
+    /// How long the fault must last. The minimum leaves time for an ordinary retry.
+    pub(super) fn grace(self, ttl: Duration) -> Duration {
+        let min_seconds = match self {
+            Self::Connect => 1,
+            Self::Other => 3,
+        };
+        (ttl / 3).max(Duration::from_secs(min_seconds))
+    }
+}
+
+/// Callbacks from the assignment task to the consumer. They must not wait for Redis or a handler.
+pub(crate) trait RebalanceListener: Send + Sync {
+    /// Returns the number of partitions to assign.
+    fn partitions(&self) -> u32;
+    /// Starts the lane of a newly assigned partition. Returns `false` on failure.
+    fn on_assigned(&self, partition: u32) -> bool;
+    /// Asks the lane to finish and commit, which is then reported through [`Mailbox::mark_releasable`]. Returns
+    /// `false` if there is no lane to wait for.
+    fn on_revoked(&self, partition: u32) -> bool;
+    /// Stops the lane of a lost partition without further deliveries or commits.
+    fn on_lost(&self, partition: u32);
+    /// Returns the partitions to release because their handler is stalled.
+    fn stalled(&self) -> BTreeSet<u32>;
+
+    /// Partitions whose lane cannot read, and why.
+    fn faults(&self) -> BTreeMap<u32, ReadFault>;
+    /// Returns the partitions whose lane has not exited.
+    fn running(&self) -> BTreeSet<u32>;
+    /// Returns the lost partitions whose lane has not exited.
+    fn lost_but_running(&self) -> BTreeSet<u32>;
+    /// Returns `true` once all lanes have exited and the final commit was attempted.
+    fn all_done(&self) -> bool;
+}
+
+/// Requests an immediate renewal.
+pub(super) const RENEW_NOW: u32 = 1 << 1;
+/// The mailbox has new events.
+pub(super) const NOTIFY: u32 = 1 << 2;
+/// The consumer is stopping.
+pub(super) const CLOSE: u32 = 1 << 3;
+
+/// Events for the assignment task, and the ownership map it publishes. No method blocks.
+#[derive(Debug)]
+pub(crate) struct Mailbox {
+    /// Wakes or stops the task.
+    interrupt: Arc<Interrupt>,
+    /// Revoked partitions that are ready to be released.
+    releasable: Mutex<BTreeSet<u32>>,
+    /// Partitions whose deferred lane start failed.
+    start_failed: Mutex<BTreeSet<u32>>,
+    /// The latest ownership, and since when partitions have been unassigned.
+    ownership: Mutex<(Ownership, Option<Instant>)>,
+}
+
+impl Mailbox {
+    pub(super) fn new(env: &ConsumerEnv, me: &LeaseHolder) -> Self {
+        let (mode, renew) = (env.settings.assignment, env.settings.lease_renew);
+        let ownership = Ownership::initial(&env.topic, &env.name, mode, Some(me), renew);
+        Self {
+            interrupt: Arc::default(),
+            releasable: Mutex::default(),
+            start_failed: Mutex::default(),
+            ownership: Mutex::new((ownership, None)),
+        }
+    }
+
+    /// Requests an immediate renewal, after a lease was found missing or the topic grew.
+    pub(crate) fn request_renewal(&self) {
+        self.interrupt.set(RENEW_NOW);
+    }
+
+    /// Reports that a revoked partition's lane has exited and committed.
+    pub(crate) fn mark_releasable(&self, partition: u32) {
+        self.releasable.lock().insert(partition);
+        self.interrupt.set(NOTIFY);
+    }
+
+    /// Reports that the lane of an [assigned](RebalanceListener::on_assigned) partition failed to start.
+    pub(crate) fn mark_start_failed(&self, partition: u32) {
+        self.start_failed.lock().insert(partition);
+        self.interrupt.set(NOTIFY);
+    }
+
+    pub(super) fn has_events(&self) -> bool {
+        !self.releasable.lock().is_empty() || !self.start_failed.lock().is_empty()
+    }
+
+    /// Wakes the task after a change in the lanes.
+    pub(crate) fn notify(&self) {
+        self.interrupt.set(NOTIFY);
+    }
+
+    /// Makes the task release all partitions once the lanes have exited.
+    pub(crate) fn close(&self) {
+        self.interrupt.set(CLOSE);
+    }
+
+    /// Stops the task immediately, interrupting any request.
+    pub(crate) fn abort(&self) {
+        self.interrupt.abort(STOP);
+    }
+
+    /// Returns the ownership as of the last renewal.
+    pub(crate) fn ownership(&self) -> Ownership {
+        let (mut ownership, unowned_since) = self.ownership.lock().clone();
+        ownership.unowned_for = unowned_since.map(|since| since.elapsed());
+        ownership
+    }
+
+    /// Returns whether the last renewal found no other instance.
+    pub(crate) fn is_only_member(&self) -> bool {
+        self.ownership.lock().0.members.len() == 1
+    }
+
+    /// Modifies the ownership, and returns it if it changed.
+    pub(super) fn update_ownership(
+        &self,
+        update: impl FnOnce(&mut Ownership),
+    ) -> Option<Ownership> {
+        let (ownership, unowned_since) = &mut *self.ownership.lock();
+        let previous = ownership.clone();
+        update(ownership);
+        let has_unowned = ownership.owners.contains(&None);
+        *unowned_since = has_unowned.then(|| unowned_since.unwrap_or_else(clock::now));
+        (*ownership != previous).then(|| ownership.clone())
+    }
+
+    pub(super) fn set_state(&self, state: LeaseState, owned: Vec<u32>) {
+        self.update_ownership(|o| (o.lease_state, o.owned) = (state, owned));
+    }
+
+    /// Drops the release events that are not `is_current`, and returns the others.
+    pub(super) fn retain_releasable(&self, is_current: impl Fn(u32) -> bool) -> BTreeSet<u32> {
+        let mut releasable = self.releasable.lock();
+        releasable.retain(|p| is_current(*p));
+        releasable.clone()
+    }
+
+    pub(super) fn take_start_failures(&self) -> BTreeSet<u32> {
+        std::mem::take(&mut self.start_failed.lock())
+    }
+
+    pub(super) fn interrupt(&self) -> &Arc<Interrupt> {
+        &self.interrupt
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.interrupt.bits() & CLOSE != 0
+    }
+
+    pub(super) fn is_aborted(&self) -> bool {
+        self.interrupt.bits() & STOP != 0
+    }
+}

@@ -1,0 +1,33 @@
+//! Assigns a consumer's partitions to its instances, with leases that expire.
+//!
+//! `net/scripts/renew_leases.lua` decides which instance gets which partition.
+//!
+//! - `lease`: the state that lanes use to fence their writes.
+//! - `driver`: the background task that runs the renewer.
+//! - `renewer`: renews and releases leases. `renewal_reply` parses the reply.
+//! - `rebalance`: turns a renewal into lane starts and stops.
+//! - `mailbox`: callbacks to the consumer, and events from it.
+//! - `instance_slot`: the range of partitions that a static instance leases.
+//! - `faults`: gives up partitions that this instance cannot read.
+//! - `local_members`: detects members on this host whose process has exited.
+//! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
+
+mod driver;
+mod faults;
+mod instance_slot;
+mod lease;
+mod local_members;
+mod mailbox;
+mod rebalance;
+mod renewal_reply;
+mod renewer;
+mod takeover_delay;
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+pub(crate) use self::{
+    driver::{AssignmentCallbacks, spawn_renewer},
+    instance_slot::InstanceSlot,
+    lease::Lease,
+    mailbox::{ReadFault, RebalanceListener},
+};

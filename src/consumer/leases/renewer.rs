@@ -1,0 +1,680 @@
+//! Renews, acquires and releases leases.
+//!
+//! Mailbox events are handled between renewals, because a concurrent renewal would reacquire a
+//! partition that was just released.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use redis::{ToRedisArgs, Value};
+
+use super::{
+    faults::FaultTracker,
+    lease::Lease,
+    local_members::LocalMembers,
+    rebalance::{LeaseTiming, Rebalancer, RenewalView},
+    renewal_reply::{Renewal, parse_renewal},
+    takeover_delay::TakeoverDelay,
+};
+use crate::{
+    base::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
+    consumer::leases::mailbox::{Mailbox, RebalanceListener},
+    error::{Error, ErrorKind, Result},
+    net::{
+        PooledConnection,
+        commands::{self, Request},
+        scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+    },
+    topic::{LeaseState, Member, Ranges},
+    wire::LeaseHolder,
+};
+
+/// The minimum request timeout.
+const MIN_TIMEOUT: Duration = Duration::from_millis(10);
+
+/// The last observed server time.
+#[derive(Clone, Copy, Default)]
+struct ServerClock {
+    ms: u64,
+    /// When the request was sent, on the local boot clock.
+    requested_ms: u64,
+}
+
+impl ServerClock {
+    /// Estimates the server time after `time` has passed. Errs on the late side.
+    fn after(self, time: Duration) -> u64 {
+        let since = clock::boot_ms().saturating_sub(self.requested_ms);
+        self.ms + since + clock::ceil_ms(time)
+    }
+}
+
+pub(crate) struct Renewer {
+    lease: Arc<Lease>,
+    lanes: Arc<dyn RebalanceListener>,
+    rebalancer: Rebalancer,
+    takeover_delay: TakeoverDelay,
+    local_members: LocalMembers,
+    connection: PooledConnection,
+    /// The ID of the connection on which the server was probed; `None` after a connection failure.
+    probed: Option<u64>,
+    /// The partitions whose lanes were still running at shutdown.
+    unreleased: BTreeSet<u32>,
+    server: ServerClock,
+    /// No renewal has succeeded yet.
+    first: bool,
+    superseded: bool,
+    /// When each partition's lane failed to start. Such a partition is not acquired for one
+    /// interval.
+    start_failures: BTreeMap<u32, Instant>,
+    /// The size of the ownership hash at the last poll.
+    length: Option<u64>,
+    next_poll: Instant,
+    outage: OutageLog,
+    orphan_throttle: LogThrottle,
+    unassigned_throttle: LogThrottle,
+    fault_throttle: LogThrottle,
+    faults: FaultTracker,
+}
+
+impl Drop for Renewer {
+    fn drop(&mut self) {
+        self.lease.fence().expire();
+    }
+}
+
+impl Renewer {
+    pub(crate) fn new(lease: &Arc<Lease>, lanes: &Arc<dyn RebalanceListener>) -> Self {
+        let mailbox = lease.mailbox();
+        Self {
+            lease: Arc::clone(lease),
+            lanes: Arc::clone(lanes),
+            rebalancer: Rebalancer::default(),
+            takeover_delay: TakeoverDelay::default(),
+            local_members: LocalMembers::default(),
+            connection: lease
+                .tasks
+                .connection(&lease.env.target, mailbox.interrupt()),
+            probed: None,
+            unreleased: BTreeSet::new(),
+            server: ServerClock::default(),
+            first: true,
+            superseded: false,
+            start_failures: BTreeMap::new(),
+            length: None,
+            next_poll: clock::now(),
+            outage: OutageLog::default(),
+            orphan_throttle: LogThrottle::default(),
+            unassigned_throttle: LogThrottle::default(),
+            fault_throttle: LogThrottle::default(),
+            faults: FaultTracker::default(),
+        }
+    }
+
+    pub(crate) fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    pub(crate) fn mailbox(&self) -> &Mailbox {
+        self.lease.mailbox()
+    }
+
+    pub(crate) fn connection(&mut self) -> &mut PooledConnection {
+        &mut self.connection
+    }
+
+    /// Renews the leases, and starts or stops lanes. Returns the delay until the next renewal.
+    pub(crate) fn renew(&mut self) -> Result<Duration> {
+        self.check_expiry();
+        self.connect()?;
+        self.release()?;
+        self.release_exited()?;
+        let (mut sent, mut renewal) = self.send_renewal()?;
+        // The first reply lists the previous process. Take over before the consumer reports its start.
+        if self.first && self.release_exited()? {
+            (sent, renewal) = self.send_renewal()?;
+        }
+        // If the fence expired during the request, the lanes have already abandoned their
+        // partitions.
+        self.check_expiry();
+        let view = match renewal {
+            Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
+            Renewal::Renewed(view) => view,
+        };
+        self.lease.fence().extend(sent, self.lease.ttl());
+        if !self.lease.fence().is_valid_strict() {
+            let description = "the reply arrived after the renewed leases may have expired";
+            let e = Error::new(ErrorKind::Timeout, "renew", description);
+            return Err(self.lease.with_context(e));
+        }
+        (self.first, self.superseded) = (false, false);
+        let outage = self.outage.end();
+        let next = self.apply(&view);
+        if let Some(outage) = outage {
+            log::log!(
+                outage.recovery_level(),
+                "lease renewal resumed after {outage} ({})",
+                self.lease
+            );
+        }
+        Ok(next)
+    }
+
+    /// Handles a failed renewal and returns the retry delay.
+    pub(crate) fn on_failure(&mut self, e: &Error) -> Duration {
+        self.faults.reset();
+        self.on_connection_error(e);
+        if !self.mailbox().is_aborted() {
+            let left = self.lease.fence().remaining().as_secs_f64();
+            log::warn_throttled!(
+                self.outage,
+                "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
+                 expires_in={left:.1}s){suppressed}",
+                self.lease
+            );
+        }
+        Rebalancer::retry_delay(self.timing())
+    }
+
+    /// Releases the partitions when the consumer stops.
+    pub(crate) fn shut_down(&mut self, on_released: impl FnOnce()) {
+        let lease = Arc::clone(&self.lease);
+
+        let running = self.lanes.running();
+        let held = self.rebalancer.held();
+        let (free, stuck) = (held - &running, held & &running);
+        self.unreleased = stuck;
+        let result = self
+            .connect()
+            .and_then(|()| self.delete_leases(&free, true));
+        lease.fence().expire();
+        self.rebalancer.clear();
+        self.mailbox().set_state(LeaseState::Joining, Vec::new());
+        on_released();
+        match result {
+            Ok(()) => log::debug!(
+                "released partitions at shutdown ({lease} partitions={})",
+                ranges(&free)
+            ),
+            Err(e) => log::warn!(
+                "cannot release leases, they expire within {:?}: {e} (event=release_failed \
+                 {lease})",
+                self.lease.ttl()
+            ),
+        }
+    }
+
+    /// Releases the partitions whose lanes have exited since the shutdown. Returns `true` if others remain.
+    pub(crate) fn release_late(&mut self) -> bool {
+        let exited = &self.unreleased - &self.lanes.running();
+        self.unreleased.retain(|p| !exited.contains(p));
+        let is_released = exited.is_empty()
+            || self
+                .connect()
+                .and_then(|()| self.delete_leases(&exited, true))
+                .is_ok();
+        is_released && !self.unreleased.is_empty()
+    }
+
+    /// Runs before each sleep between renewals, and returns its maximum duration.
+    pub(crate) fn before_sleep(&mut self) -> Duration {
+        self.check_expiry();
+        let until_poll = clock::until(self.next_poll);
+        if self.rebalancer.held().is_empty() {
+            return until_poll;
+        }
+        until_poll.min(self.lease.fence().remaining())
+    }
+
+    /// Runs after each sleep. Returns `true` to renew early.
+    pub(crate) fn poll(&mut self) -> bool {
+        self.release_stalled();
+        let (faults, now) = (self.lanes.faults(), clock::now());
+        self.faults.update(&faults, now, self.lease.ttl())
+            || now >= self.next_poll && self.has_changed()
+    }
+
+    fn timing(&self) -> LeaseTiming {
+        LeaseTiming {
+            renew: self.lease.renew(),
+            ttl: self.lease.ttl(),
+        }
+    }
+
+    /// Returns the request timeout, capped so that lease expiry is handled on time.
+    fn timeout(&self) -> Duration {
+        let max = self.lease.timeout();
+        if self.rebalancer.held().is_empty() {
+            return max;
+        }
+        max.min(self.lease.fence().remaining().max(MIN_TIMEOUT))
+    }
+
+    /// Starts and stops lanes according to a renewal's result.
+    fn apply(&mut self, view: &RenewalView) -> Duration {
+        let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
+        let (partitions, now) = (lanes.partitions(), clock::now());
+        self.length = Some(view.length);
+        self.takeover_delay.update(view, partitions, now);
+        self.next_poll = clock::now() + self.timing().poll_interval();
+        let timing = self.timing();
+        let actions = self.rebalancer.on_renewed(view, partitions, now, timing);
+        // Act before logging, because the logger is user code and may block.
+        actions.lost.iter().for_each(|p| lanes.on_lost(*p));
+        for p in &actions.revoked {
+            if !lanes.on_revoked(*p) {
+                self.mailbox().mark_releasable(*p);
+            }
+        }
+        // Start no lanes during shutdown. The final release covers these partitions.
+        // If the previous reply was not applied, a partition can be both assigned and revoked.
+        for &p in actions.assigned.difference(&actions.revoked) {
+            if !self.mailbox().is_closing() && !lanes.on_assigned(p) {
+                self.on_start_failed(p);
+            }
+        }
+        let changed = self.mailbox().update_ownership(|ownership| {
+            let owner = |p| view.owners.get(&p).map(Member::from);
+            ownership.owners = (0..partitions).map(owner).collect();
+            ownership.members = view.members.iter().map(Member::from).collect();
+            ownership.owned = view.held.iter().copied().collect();
+            ownership.lease_state = LeaseState::Held;
+        });
+        if !view.restored.is_empty() || view.presence_gone {
+            log::error!(
+                "leases were deleted on the server and restored from memory \
+                 (event=leases_deleted {lease} partitions={})",
+                ranges(&view.restored)
+            );
+        }
+        for p in &actions.lost {
+            let owner = view.owners.get(p).map(Member::from);
+            let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
+            log::error!(
+                "partition lease lost, stopping its lane and discarding in-flight results \
+                 (event=partition_lost {lease} partition={p} owner={to} epoch={:?})",
+                lease.token().incarnation()
+            );
+        }
+        if !actions.revoked.is_empty() {
+            let to = ranges(&actions.revoked);
+            log::info!(
+                "revoking partitions to rebalance ({lease} \
+             partitions={to})"
+            );
+        }
+        if let Some(ownership) = changed {
+            log::info!("{ownership} ({lease})");
+        }
+        self.record_fault_handover(&actions.revoked);
+        self.warn_of_orphans(view);
+        self.warn_of_missing_instances();
+        actions.next
+    }
+
+    /// The partitions to leave to other instances because of read faults: all but those that are read here.
+    fn declined(&self, adoptable: &BTreeSet<u32>) -> Vec<u32> {
+        let ownership = self.mailbox().ownership();
+        // Partitions that no other instance takes are still worth a try.
+        let is_needed =
+            ownership.unowned_for > Some(2 * self.lease.renew().max(Duration::from_secs(1)));
+        let accepts = |p: &u32| {
+            let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
+            let reads = keeps && !self.faults.unreadable().contains(p);
+            reads || ownership.members.len() <= 1 || is_needed && adoptable.contains(p)
+        };
+        (0..self.lanes.partitions())
+            .filter(|p| !accepts(p))
+            .collect()
+    }
+
+    /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
+    fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
+        let (unreadable, lease) = (releasing & self.faults.unreadable(), &self.lease);
+        if unreadable.is_empty() {
+            return;
+        }
+        self.faults.start_cooldown(clock::now(), lease.ttl());
+        log::warn_throttled!(
+            self.fault_throttle,
+            "releasing partitions that this instance cannot read (event=unreadable_partitions_released \
+                 topic={} partitions={} consumer={}); see the preceding read errors, and check the open file \
+                 limit, maxclients and ACL permissions{suppressed}",
+            lease.env.topic,
+            ranges(&unreadable),
+            lease.env.name
+        );
+    }
+
+    /// Logs a warning while partitions are leased to a process that is gone.
+    fn warn_of_orphans(&mut self, view: &RenewalView) {
+        let orphaned = self.mailbox().ownership().orphaned();
+        let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
+            return;
+        };
+        let remaining = self.remaining_lease(*p, view.now_ms);
+        let lease = &self.lease;
+        let remaining = remaining.unwrap_or(lease.ttl());
+        log::warn_throttled!(
+            self.orphan_throttle,
+            "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
+             topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
+             exiting, or lower the lease TTL{suppressed}",
+            lease.env.topic,
+            Ranges(&orphaned),
+            lease.env.name,
+            owner.pod(),
+            owner.incarnation(),
+            remaining.as_millis()
+        );
+    }
+
+    /// Logs an error while the range of another static instance is unassigned.
+    fn warn_of_missing_instances(&mut self) {
+        let ownership = self.mailbox().ownership();
+        if self.lease.slot.is_some() && ownership.unowned_for > Some(ownership.unowned_threshold) {
+            log::error_throttled!(
+                self.unassigned_throttle,
+                "partitions are unassigned and not consumed (event=partitions_unassigned {} partitions={}); run \
+                 one instance for each index of `assignment`{suppressed}",
+                self.lease,
+                Ranges(&ownership.unowned())
+            );
+        }
+    }
+
+    /// Queries the remaining lifetime of a partition's lease. `now_ms` is the server's time.
+    #[expect(clippy::cast_sign_loss, reason = "negative scores have expired")]
+    fn remaining_lease(&mut self, partition: u32, now_ms: u64) -> Option<Duration> {
+        let request = if self.lease.has_field_ttl() {
+            commands::hpttl(&self.lease.env.keys.ownership, partition)
+        } else {
+            commands::zscore(&self.lease.env.keys.expiries, partition)
+                .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
+        };
+        self.query(&request).map(Duration::from_millis)
+    }
+
+    /// Runs a request if connected. Returns `None` on failure.
+    fn query(&mut self, request: &Request<u64>) -> Option<u64> {
+        let timeout = self.timeout();
+        let reply = request.run(self.connection.current()?, timeout);
+        reply.inspect_err(|e| self.on_connection_error(e)).ok()
+    }
+
+    fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
+        self.expire_all();
+        let (lease, successor) = (&self.lease, Member::from(successor));
+        self.mailbox().set_state(LeaseState::Superseded, Vec::new());
+        if !std::mem::replace(&mut self.superseded, true) {
+            log::error!(
+                "a newer process has the same instance ID, so this one stops consuming \
+                 (event=instance_superseded {lease} other={successor} other_epoch={} epoch={}); \
+                 give each process a unique POD_NAME",
+                successor.epoch,
+                lease.token().incarnation()
+            );
+        }
+        self.lease.renew()
+    }
+
+    /// Polls the size of the ownership hash and the local members. A change, including a newly
+    /// failing poll, returns `true`.
+    fn has_changed(&mut self) -> bool {
+        self.next_poll = clock::now() + self.timing().poll_interval();
+        if self.probed.is_none() {
+            return false; // Reconnect at the next scheduled renewal.
+        }
+        if self.connection.get().is_none() {
+            return true; // The renewal connects.
+        }
+        let length = self.query(&commands::hlen(&self.lease.env.keys.ownership));
+        std::mem::replace(&mut self.length, length) != length
+            || self.local_members.find_exited().is_some()
+    }
+
+    /// Releases the partitions of stalled lanes, if another instance exists.
+    fn release_stalled(&mut self) {
+        let stalled = &self.lanes.stalled() & self.rebalancer.held();
+        // Skip those already being released.
+        let own = &stalled - &self.mailbox().retain_releasable(|_| true);
+        if own.is_empty()
+            || self.mailbox().is_closing()
+            || self.mailbox().ownership().members.len() <= 1
+        {
+            return;
+        }
+        for p in &own {
+            self.lanes.on_lost(*p);
+            self.rebalancer.begin_release(*p);
+            self.mailbox().mark_releasable(*p);
+        }
+        log::error!(
+            "releasing partitions to another instance until their stalled handlers return, \
+             as set by release_stalled (event=handler_stalled {} \
+             partitions={})",
+            self.lease,
+            ranges(&own)
+        );
+    }
+
+    /// Stops all lanes if the leases may have expired.
+    fn check_expiry(&mut self) {
+        if !self.rebalancer.held().is_empty() && !self.lease.fence().is_valid_strict() {
+            self.expire_all();
+            log::error!(
+                "leases expired without renewal, delivery is suspended until they are \
+                 reacquired (event=leases_expired {})",
+                self.lease
+            );
+        }
+    }
+
+    fn expire_all(&mut self) {
+        self.lease.fence().expire();
+        self.mailbox()
+            .set_state(LeaseState::LeaseExpired, Vec::new());
+        self.takeover_delay = TakeoverDelay::default();
+        self.mailbox().retain_releasable(|_| false);
+        for p in self.rebalancer.clear() {
+            self.lanes.on_lost(p);
+        }
+    }
+
+    /// Releases a partition whose lane failed to start, so that another instance can take it.
+    fn on_start_failed(&mut self, partition: u32) {
+        self.rebalancer.begin_release(partition);
+        self.mailbox().mark_releasable(partition);
+        self.start_failures.insert(partition, clock::now());
+    }
+
+    /// Releases the partitions whose lanes have exited.
+    fn release(&mut self) -> Result<()> {
+        for p in self.mailbox().take_start_failures() {
+            self.on_start_failed(p);
+        }
+        // Ignore stale events for partitions that were reacquired since.
+        let released = self
+            .mailbox()
+            .retain_releasable(|p| self.rebalancer.is_releasing(p));
+        if !released.is_empty() {
+            self.delete_leases(&released, false)?;
+            self.rebalancer.mark_released(&released);
+            self.mailbox()
+                .retain_releasable(|p| self.rebalancer.is_releasing(p));
+            log::info!(
+                "released partitions ({} partitions={})",
+                self.lease,
+                ranges(&released)
+            );
+        }
+        Ok(())
+    }
+
+    /// Releases the leases of local members whose process has exited. Returns `true` if there were any.
+    fn release_exited(&mut self) -> Result<bool> {
+        let mut found = false;
+        while let Some(member) = self.local_members.find_exited() {
+            let token = member.token;
+            let partitions: Vec<_> = (0..self.lanes.partitions()).collect();
+            let args = (token.as_str(), partitions, token.presence(), member.field);
+            if self.call(&RELEASE_LEASES, args, "release leases")? != Value::Int(0) {
+                log::info!(
+                    "released the leases of a process that has exited ({} \
+                     owner={} pid={})",
+                    self.lease,
+                    Member::from(&token),
+                    member.pid
+                );
+            }
+            self.local_members.mark_released(token);
+            found = true;
+        }
+        Ok(found)
+    }
+
+    /// Deletes the leases that this instance still owns. If it `leaves`, also deletes its heartbeat. The process field
+    /// stays until the last lease, so that another process on this host can release that when this one has exited.
+    fn delete_leases(&mut self, partitions: &BTreeSet<u32>, leaves: bool) -> Result<()> {
+        let token = self.lease.token().clone();
+        let is_last = leaves && self.unreleased.is_empty();
+        let process = is_last.then(|| self.local_members.own_field().to_owned());
+        let presence = leaves.then(|| token.presence());
+        let args = (token.as_str(), partitions, presence, process);
+        let result = self.call(&RELEASE_LEASES, args, "release leases");
+        // `on_failure` does not run at shutdown, and other tasks must not inherit a failed connection.
+        result
+            .map(drop)
+            .inspect_err(|e| self.on_connection_error(e))
+    }
+
+    fn on_connection_error(&mut self, e: &Error) {
+        self.connection.on_error(e);
+        if self.connection.current().is_none() {
+            self.probed = None;
+        }
+    }
+
+    /// Connects if needed. Reads the server's time and capabilities if the connection has changed.
+    fn connect(&mut self) -> Result<()> {
+        let open = self.connection.get().map(|c| c.id());
+        if open.is_some() && self.probed == open {
+            return Ok(());
+        }
+        if self.probed.take().is_none() || open.is_none() {
+            self.faults.reset();
+        }
+        let (lease, timeout) = (&self.lease, self.timeout());
+        let connection = self.connection.get_or_connect(timeout)?;
+        let id = connection.id();
+        let has_field_ttl = lease.probe_field_ttl(connection, timeout)?;
+        let requested_ms = clock::boot_ms();
+        let ms = lease
+            .time(connection, timeout)
+            .map_err(|e| e.with_operation("renew leases"))?;
+        self.server = ServerClock { ms, requested_ms };
+        let ttl_ms = clock::ceil_ms(lease.ttl());
+        self.local_members
+            .on_connect(self.lease.token(), ttl_ms, ms);
+        self.lease.set_has_field_ttl(has_field_ttl);
+        self.probed = Some(id);
+        Ok(())
+    }
+
+    fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
+        let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
+        let me = lease.token();
+        let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
+        let is_valid = lease.fence().is_valid_strict();
+        self.start_failures
+            .retain(|_, then| now.duration_since(*then) < lease.renew());
+        let mut excluded: BTreeSet<u32> = (0..n).filter(|p| !lease.is_eligible(*p, n)).collect();
+        excluded.extend(lanes.lost_but_running());
+        excluded.extend(self.start_failures.keys());
+        // A static instance does not wait for the plan or for foreign members, which ignore its range.
+        let (adoptable, deferred) = match lease.slot {
+            Some(slot) => (slot.range(n).collect(), BTreeSet::new()),
+            None => (
+                self.rebalancer.adoptable(now, timing),
+                (self.takeover_delay).deferred(n, now, lease.env.settings.shutdown_timeout),
+            ),
+        };
+        let adoptable = &adoptable - self.faults.unreadable();
+        if self.faults.declines_more(now) {
+            excluded.extend(self.declined(&adoptable));
+        }
+        let may_acquire = !self.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing);
+        let (phase, valid) = match (self.first, is_valid) {
+            (true, _) => ("first", String::new()),
+            (false, true) => ("again", space_separated(self.rebalancer.held())),
+            (false, false) => ("back", String::new()),
+        };
+        let args = (
+            lease.expiry_mode(),
+            clock::ceil_ms(lease.ttl()),
+            n,
+            me.presence(),
+            me.as_str(),
+            phase,
+            lease.env.settings.max_partitions.unwrap_or(n),
+            may_acquire,
+            valid,
+            space_separated(&adoptable),
+            space_separated(&excluded),
+            space_separated(&deferred),
+        );
+        let args = (args, self.local_members.own_field().to_owned());
+        let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
+        let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
+        let invalid = || lease.with_context(Error::script_reply("renew leases"));
+        let renewal = parse_renewal(reply).ok_or_else(invalid)?;
+        if let Renewal::Renewed(view) = &renewal {
+            self.server = ServerClock {
+                ms: view.now_ms,
+                requested_ms,
+            };
+            self.local_members.update(&view.processes);
+        }
+        Ok((sent, renewal))
+    }
+
+    /// Runs a lease script with a deadline, so that it has no effect if it arrives after the
+    /// timeout.
+    fn call(
+        &mut self,
+        script: &Script,
+        args: impl ToRedisArgs,
+        operation: &'static str,
+    ) -> Result<Value> {
+        let (lease, timeout, server) = (&self.lease, self.timeout(), self.server);
+        let Some(connection) = self.connection.current() else {
+            return Err(Error::new(ErrorKind::Io, operation, "not connected"));
+        };
+        let keys = (&lease.env.keys.ownership, &lease.env.keys.expiries);
+        let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
+        reply.map_err(|e| {
+            if e.server_code() == Some("LATE") {
+                // Clock drift also causes this. Reconnecting reads the server time again.
+                let description = "the request reached the server after its deadline";
+                return lease.with_context(Error::new(ErrorKind::Timeout, operation, description));
+            }
+
+            lease.with_context(e.with_operation(operation))
+        })
+    }
+}
+
+fn ranges(partitions: &BTreeSet<u32>) -> String {
+    let partitions: Vec<u32> = partitions.iter().copied().collect();
+    Ranges(&partitions).to_string()
+}
+
+fn space_separated(partitions: &BTreeSet<u32>) -> String {
+    let partitions: Vec<String> = partitions.iter().map(u32::to_string).collect();
+    partitions.join(" ")
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests;

@@ -1,0 +1,115 @@
+//! Model-based tests of the lease scripts. Members join, leave and crash on a real server with
+//! simulated time, and each field's value and expiry is compared with a model.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod checks;
+mod plan;
+mod world;
+
+use std::sync::OnceLock;
+
+use proptest::{collection::btree_set, prelude::*};
+
+use self::world::{Event, MemberProfile, N, Tampering, World};
+use crate::{
+    net::scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+    testing::PrivateServer,
+};
+
+fn profiles() -> impl Strategy<Value = MemberProfile> {
+    let foreign = MemberProfile {
+        foreign: true,
+        ..MemberProfile::plain()
+    };
+    let narrow = (0..=N, btree_set(0..N, 0..6)).prop_map(|(max, rejected)| MemberProfile {
+        max,
+        excluded: rejected,
+        foreign: false,
+    });
+    prop_oneof![5 => Just(MemberProfile::plain()), 2 => narrow, 2 => Just(foreign)]
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let tampering = prop_oneof![
+        4 => (0..N).prop_map(Tampering::Lease),
+        2 => (0..5u32).prop_map(Tampering::Presence),
+        2 => (0..N).prop_map(Tampering::Expiry),
+        1 => Just(Tampering::Hash),
+        1 => Just(Tampering::Set),
+    ];
+    let event = prop_oneof![
+        4 => (0..5u32, profiles()).prop_map(|(id, profile)| Event::Join(id, profile)),
+        16 => (0..8usize).prop_map(Event::Renew),
+        6 => (0..8usize).prop_map(Event::Release),
+        1 => (0..8usize).prop_map(Event::Leave),
+        1 => (0..8usize).prop_map(Event::Die),
+        6 => (1..60u32).prop_map(Event::Wait),
+        3 => tampering.prop_map(Event::Tamper),
+    ];
+    prop::collection::vec(event, 1..60)
+}
+
+#[test]
+fn script_after_deadline_has_no_effect() {
+    let server = PrivateServer::start().unwrap();
+    let run = |script: &Script, args: &[&str], by: u64| {
+        let (hash, set, by) = ("re:o:{t}:c", "re:e:{t}:c", by.to_string());
+        let command = [&["EVAL", script.text, "2", hash, set], args, &[&by]];
+        server.command(&command.concat())
+    };
+    let fields = || {
+        let all = server.command(&["HKEYS", "re:o:{t}:c"]).unwrap();
+        all.items().len()
+    };
+    let now = crate::base::clock::unix_ms(crate::base::clock::wall());
+    let renewal = [
+        "s",
+        "60000",
+        "4",
+        "i:x",
+        "x|a#0badcafe",
+        "first",
+        "4",
+        "1",
+        "",
+        "",
+        "",
+        "",
+        "process:0badcafe,60000,1",
+    ];
+    let release = ["x|a#0badcafe", "0", "1", "i:x"];
+    for (script, args, before, after) in [
+        (&RENEW_LEASES, &renewal[..], 0, 6),
+        (&RELEASE_LEASES, &release[..], 6, 3),
+    ] {
+        let late = run(script, args, now - 60_000).unwrap_err();
+        assert!(late.to_string().contains("LATE"), "{late}");
+        assert_eq!(fields(), before);
+        run(script, args, now + 60_000).unwrap();
+        assert_eq!(fields(), after);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
+
+    #[test]
+    fn members_never_share_a_partition_and_settle_evenly(events in events()) {
+        static SERVER: OnceLock<PrivateServer> = OnceLock::new();
+        let server = SERVER.get_or_init(|| PrivateServer::start().unwrap());
+        let mut world = World::new(server);
+        for event in events {
+            world.apply(event);
+        }
+        // Other implementations never repair a field without an expiry, so add a streamlane member.
+        if world
+            .alive()
+            .iter()
+            .all(|i| world.members[*i].profile.foreign)
+        {
+            world.join(9, MemberProfile::plain());
+        }
+        world.converge();
+        world.assert_converged();
+    }
+}

@@ -1,0 +1,616 @@
+//! Simulated members, their shared server and a model of the ownership hash.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use super::plan::{FOREIGN_FULL, plan};
+use crate::{
+    base::clock,
+    consumer::leases::{
+        rebalance::{LeaseTiming, Rebalancer},
+        renewal_reply::{Renewal, parse_renewal},
+    },
+    net::scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+    testing::{Client, PrivateServer, Reply},
+    wire::{InstanceId, LeaseHolder, PRESENCE},
+};
+
+pub(super) const N: u32 = 8;
+/// The unit of simulated time, long enough that real elapsed time is negligible.
+pub(super) const TICK: Duration = Duration::from_secs(1000);
+pub(super) const TIMING: LeaseTiming = LeaseTiming {
+    renew: Duration::from_mins(500),
+    ttl: Duration::from_hours(25),
+};
+/// The tolerance for real time that passes during a test case.
+pub(super) const SLACK: Duration = Duration::from_secs(500);
+
+/// A member's partition limits and implementation.
+#[derive(Clone, Debug)]
+pub(super) struct MemberProfile {
+    pub(super) max: u32,
+    pub(super) excluded: BTreeSet<u32>,
+    /// The member is another RedisEvents implementation, without incarnations.
+    pub(super) foreign: bool,
+}
+
+impl MemberProfile {
+    pub(super) fn plain() -> Self {
+        Self {
+            max: N,
+            excluded: BTreeSet::new(),
+            foreign: false,
+        }
+    }
+
+    pub(super) fn is_restricted(&self) -> bool {
+        self.max < N || !self.excluded.is_empty()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) token: LeaseHolder,
+    pub(super) profile: MemberProfile,
+    pub(super) rebalancer: Rebalancer,
+    pub(super) first: bool,
+    /// The name of the process field. Its start time is the member's index.
+    process: String,
+    /// When the member considers its leases expired.
+    pub(super) until: Instant,
+    pub(super) alive: bool,
+    pub(super) superseded: bool,
+}
+
+impl Member {
+    pub(super) fn value(&self) -> String {
+        self.token.as_str().to_owned()
+    }
+
+    pub(super) fn takes(&self) -> String {
+        format!("takes:{}", self.token.instance())
+    }
+
+    /// Returns the partitions the member believes it holds.
+    pub(super) fn valid(&self, now: Instant) -> BTreeSet<u32> {
+        let held = self.rebalancer.held().iter().copied();
+        held.filter(|_| now < self.until).collect()
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Field {
+    pub(super) value: String,
+    /// `None` if the expiry was removed.
+    pub(super) expiry: Option<Instant>,
+}
+
+pub(super) type Fields = BTreeMap<String, Field>;
+
+/// The model's prediction for a renewal.
+pub(super) struct Expected {
+    pub(super) held: BTreeSet<u32>,
+    pub(super) surplus: BTreeSet<u32>,
+    pub(super) restored: BTreeSet<u32>,
+    pub(super) presence_gone: bool,
+    pub(super) acquired: BTreeSet<u32>,
+}
+
+pub(super) struct World {
+    pub(super) client: Client,
+    pub(super) has_field_ttl: bool,
+    pub(super) hash: String,
+    pub(super) set: String,
+    pub(super) now: Instant,
+    pub(super) members: Vec<Member>,
+    /// Without hash field expiry, expired fields remain until the next renewal.
+    pub(super) fields: Fields,
+    /// Externally deleted leases, which two members may hold temporarily.
+    pub(super) tampered: BTreeSet<u32>,
+}
+
+/// The renewal script used by other RedisEvents implementations.
+pub(super) const FOREIGN: &str = r"
+local o, me, ttl, n, presence = KEYS[1], ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+redis.call('HSET', o, presence, me)
+redis.call('HEXPIRE', o, ttl, 'FIELDS', 1, presence)
+local members = 0
+for _, name in ipairs(redis.call('HKEYS', o)) do
+  if string.sub(name, 1, 2) == 'i:' then members = members + 1 end
+end
+local cap = math.ceil(n / math.max(members, 1))
+local held = {}
+for p = 0, n - 1 do
+  if redis.call('HGET', o, p) == me then held[#held + 1] = p end
+end
+while #held > cap do redis.call('HDEL', o, table.remove(held)) end
+for _, p in ipairs(held) do redis.call('HEXPIRE', o, ttl, 'FIELDS', 1, p) end
+for p = 0, n - 1 do
+  if #held < cap and redis.call('HSETNX', o, p, me) == 1 then
+    redis.call('HEXPIRE', o, ttl, 'FIELDS', 1, p)
+    held[#held + 1] = p
+  end
+end
+return held";
+
+/// Simulates elapsed time by shortening all expiries by `ARGV[1]` ms.
+pub(super) const SKIP: &str = r"
+local ms = tonumber(ARGV[1])
+for _, name in ipairs(redis.call('ZRANGE', KEYS[2], 0, -1)) do
+  redis.call('ZINCRBY', KEYS[2], -ms, name)
+end
+if ARGV[2] == 's' then return end
+for _, name in ipairs(redis.call('HKEYS', KEYS[1])) do
+  local left = redis.call('HPTTL', KEYS[1], 'FIELDS', 1, name)[1]
+  if left > ms then
+    redis.call('HPEXPIRE', KEYS[1], left - ms, 'FIELDS', 1, name)
+  elseif left >= 0 then
+    redis.call('HDEL', KEYS[1], name)
+  end
+end";
+
+/// Returns each field's name, value and remaining TTL in ms (empty if none).
+pub(super) const DUMP: &str = r"
+local t, found = redis.call('TIME'), {}
+local all = redis.call('HGETALL', KEYS[1])
+for i = 1, #all, 2 do
+  local left
+  if ARGV[1] == 'f' then
+    left = redis.call('HPTTL', KEYS[1], 'FIELDS', 1, all[i])[1]
+    left = left ~= -1 and left
+  else
+    left = redis.call('ZSCORE', KEYS[2], all[i])
+    left = left and string.format('%.0f', left - t[1] * 1000 - math.floor(t[2] / 1000))
+  end
+  found[#found + 1] = {all[i], all[i + 1], tostring(left or '')}
+end
+return found";
+
+impl World {
+    pub(super) fn new(server: &PrivateServer) -> Self {
+        static WORLDS: AtomicU32 = AtomicU32::new(0);
+        let world = WORLDS.fetch_add(1, Relaxed);
+        let mut client = server.client().unwrap();
+        let probe = ["HPTTL", "none", "FIELDS", "1", "x"];
+        Self {
+            has_field_ttl: client.command(&probe).is_ok(),
+            client,
+            hash: format!("re:o:{{t{world}}}:c"),
+            set: format!("re:e:{{t{world}}}:c"),
+            now: clock::now(),
+            members: Vec::new(),
+            fields: Fields::new(),
+            tampered: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn mode(&self) -> &'static str {
+        if self.has_field_ttl { "f" } else { "s" }
+    }
+
+    pub(super) fn run(&mut self, text: &str, args: &[&str]) -> Reply {
+        let mut all = vec!["EVAL", text, "2", &self.hash, &self.set];
+        all.extend(args);
+        self.client.command(&all).unwrap()
+    }
+
+    pub(super) fn script(&mut self, script: &Script, args: &[String]) -> Reply {
+        let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
+        let always = u64::MAX.to_string();
+        args.push(&always);
+        self.run(script.text, &args)
+    }
+
+    pub(super) fn join(&mut self, id: u32, profile: MemberProfile) {
+        let (pod, id) = (format!("pod{id}"), InstanceId::derive(&id.to_string()));
+        let token = if profile.foreign {
+            LeaseHolder::read(format!("{id}|{pod}").as_bytes())
+        } else {
+            LeaseHolder::new(id, &pod)
+        };
+        let process = token.process_field(clock::ceil_ms(TIMING.ttl));
+        self.members.push(Member {
+            process: format!("{process},{}", self.members.len()),
+            token,
+            profile,
+            rebalancer: Rebalancer::default(),
+            first: true,
+            until: self.now,
+            alive: true,
+            superseded: false,
+        });
+    }
+
+    /// Advances time in the model and on the server.
+    pub(super) fn wait(&mut self, ticks: u32) {
+        let time = TICK * ticks;
+        self.now += time;
+        if self.has_field_ttl {
+            self.purge();
+        }
+        let ms = time.as_millis().to_string();
+        self.run(SKIP, &[&ms, self.mode()]);
+        self.compare();
+    }
+
+    pub(super) fn purge(&mut self) {
+        let now = self.now;
+        self.fields
+            .retain(|_, field| field.expiry.is_none_or(|expiry| expiry > now));
+    }
+
+    pub(super) fn extend(&mut self, name: String, value: &str) {
+        let field = Field {
+            value: value.to_owned(),
+            expiry: Some(self.now + TIMING.ttl),
+        };
+        self.fields.insert(name, field);
+    }
+
+    pub(super) fn value(&self, name: &str) -> Option<&str> {
+        self.fields.get(name).map(|field| field.value.as_str())
+    }
+
+    pub(super) fn owner(&self, p: u32) -> Option<&str> {
+        self.value(&p.to_string())
+    }
+
+    pub(super) fn owned_by(&self, value: &str) -> BTreeSet<u32> {
+        let all = self.fields.iter().filter(|(_, f)| f.value == value);
+        all.filter_map(|(name, _)| name.parse().ok()).collect()
+    }
+
+    /// Runs one renewal and checks its result.
+    pub(super) fn renew(&mut self, i: usize) {
+        if self.members[i].profile.foreign {
+            return self.foreign_renew(i);
+        }
+        self.purge();
+        let (now, m) = (self.now, &mut self.members[i]);
+        let holds = !m.first && now < m.until;
+        if !holds {
+            m.rebalancer.clear();
+        }
+        let state = match (m.first, holds) {
+            (true, _) => "first",
+            (false, true) => "again",
+            (false, false) => "back",
+        };
+        let valid = m.rebalancer.held().clone();
+        let adopted = m.rebalancer.adoptable(now, TIMING);
+        let may_acquire = m.rebalancer.may_acquire(now, TIMING);
+        let args = [
+            self.mode().to_owned(),
+            TIMING.ttl.as_millis().to_string(),
+            N.to_string(),
+            self.members[i].token.presence(),
+            self.members[i].value(),
+            state.to_owned(),
+            self.members[i].profile.max.to_string(),
+            u8::from(may_acquire).to_string(),
+            numbers(&valid),
+            numbers(&adopted),
+            numbers(&self.members[i].profile.excluded),
+            String::new(),
+            self.members[i].process.clone(),
+        ];
+        let response = self.script(&RENEW_LEASES, &args);
+        let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
+
+        let (me, presence) = (&args[4], &args[3]);
+        let live = self.value(presence).filter(|value| value != me);
+        let is_predecessor = |m: &Member| live.is_some() && self.value(&m.process) == live;
+        let replaces = state == "first" || self.members[..i].iter().any(is_predecessor);
+        if let Some(later) = live.filter(|_| !replaces) {
+            let matches_successor = matches!(&renewal, Renewal::Superseded(matches_successor) if matches_successor.as_str() == later);
+            assert!(matches_successor, "{renewal:?} instead of {later}");
+            let m = &mut self.members[i];
+            m.superseded = true;
+            m.rebalancer.clear();
+            let expiry = now + TIMING.ttl;
+            for field in self.fields.values_mut() {
+                field.expiry.get_or_insert(expiry);
+            }
+            return self.compare();
+        }
+        let Renewal::Renewed(view) = renewal else {
+            panic!("{renewal:?} without a newer process");
+        };
+        if replaces {
+            self.fence_earlier_processes(&LeaseHolder::read(me.as_bytes()));
+        }
+        let before = view.held.intersection(&self.owned_by(me)).count();
+        let expected = self.expect(
+            i,
+            (state == "again", replaces),
+            may_acquire,
+            &valid,
+            &adopted,
+        );
+        assert_eq!(view.restored, expected.restored);
+        assert_eq!(view.presence_gone, expected.presence_gone);
+        assert_eq!(view.held, expected.held, "held");
+        assert_eq!(view.surplus, expected.surplus, "surplus");
+        self.compare();
+        self.compare_view(&view, me);
+
+        // Invariants that do not depend on the model.
+        let m = &mut self.members[i];
+        let (acquired, profile) = (&expected.acquired, &m.profile);
+        assert!(acquired.is_empty() || may_acquire && expected.restored.is_empty());
+        assert!(acquired.is_disjoint(&profile.excluded));
+        assert!(acquired.is_empty() || before + acquired.len() <= profile.max as usize);
+        assert!(
+            acquired.is_disjoint(&view.surplus),
+            "acquired a surplus partition"
+        );
+
+        (m.first, m.superseded, m.until) = (false, false, now + TIMING.ttl.saturating_sub(SLACK));
+        let step = m.rebalancer.on_renewed(&view, N, now, TIMING);
+        assert!(step.assigned.is_disjoint(&valid) && step.lost.is_subset(&valid));
+        assert!(
+            step.assigned.is_disjoint(&view.restored),
+            "a restored lease must not restart its lane"
+        );
+        assert_eq!(m.rebalancer.held(), &view.held);
+        self.assert_one_holder();
+    }
+
+    /// Deletes the leases of other processes with the same instance ID.
+    fn fence_earlier_processes(&mut self, me: &LeaseHolder) {
+        for p in 0..N {
+            let owner = LeaseHolder::read(self.owner(p).unwrap_or_default().as_bytes());
+            if owner != *me && owner.instance() == me.instance() && !owner.is_foreign() {
+                self.fields.remove(&p.to_string());
+                self.tampered.insert(p);
+            }
+        }
+    }
+
+    /// Applies a successful renewal to the model and returns the expected reply.
+    pub(super) fn expect(
+        &mut self,
+        i: usize,
+        (again, replaces): (bool, bool),
+        may_acquire: bool,
+        valid: &BTreeSet<u32>,
+        adopted: &BTreeSet<u32>,
+    ) -> Expected {
+        let m = &self.members[i];
+        let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
+        let (profile, process) = (m.profile.clone(), m.process.clone());
+        self.extend(process, &me);
+        let presence_gone = again && !self.fields.contains_key(&presence);
+        self.extend(presence, &me);
+        let mut restored = valid.clone();
+        restored.retain(|p| again && self.owner(*p).is_none());
+        for p in &restored {
+            self.extend(p.to_string(), &me);
+        }
+        restored.retain(|_| !replaces); // A failover has restored an earlier process, so nothing was deleted.
+        let may_acquire = may_acquire && !presence_gone && restored.is_empty();
+        if profile.is_restricted() {
+            let text = format!("{} {}", profile.max, numbers(&profile.excluded));
+            self.extend(takes, &text);
+        } else {
+            self.fields.remove(&takes);
+        }
+        let expiry = self.now + TIMING.ttl;
+        for field in self.fields.values_mut() {
+            field.expiry.get_or_insert(expiry);
+        }
+
+        self.update_foreign_full(adopted);
+        let plan = plan(&self.fields, &me, adopted);
+        let mut held = self.owned_by(&me);
+        let mut acquired: BTreeSet<u32> = (0..N).collect();
+        acquired.retain(|p| may_acquire && self.owner(*p).is_none() && plan.get(p) == Some(&me));
+        held.extend(&acquired);
+        for p in &held {
+            self.extend(p.to_string(), &me);
+        }
+        let mut surplus = held.clone();
+        surplus.retain(|p| may_acquire && plan[p] != me);
+        Expected {
+            held,
+            surplus,
+            restored,
+            presence_gone,
+            acquired,
+        }
+    }
+
+    /// Sets the field when a partition is adopted, and keeps it while the members stay the same.
+    fn update_foreign_full(&mut self, adopted: &BTreeSet<u32>) {
+        let present = self.fields.iter().filter(|f| f.0.starts_with(PRESENCE));
+        let members: BTreeSet<_> = present.map(|f| f.1.value.as_str()).collect();
+        let has_foreign = members
+            .iter()
+            .any(|m| LeaseHolder::read(m.as_bytes()).is_foreign());
+        let layout = format!("{N} {}", Vec::from_iter(members).join(" "));
+        let layout = hex::encode(sha1_smol::Sha1::from(layout).digest().bytes());
+        let adopts = has_foreign && adopted.iter().any(|p| self.owner(*p).is_none());
+        if adopts || self.value(FOREIGN_FULL) == Some(&layout) {
+            self.extend(FOREIGN_FULL.to_owned(), &layout);
+        } else {
+            self.fields.remove(FOREIGN_FULL);
+        }
+    }
+
+    pub(super) fn foreign_renew(&mut self, i: usize) {
+        let (me, presence) = (self.members[i].value(), self.members[i].token.presence());
+        let (seconds, n) = (TIMING.ttl.as_secs().to_string(), N.to_string());
+        let response = self.run(FOREIGN, &[&me, &seconds, &n, &presence]);
+        let held = response.items().iter().map(|r| r.text().parse().unwrap());
+        let held: BTreeSet<u32> = held.collect();
+        for p in self.owned_by(&me).difference(&held) {
+            self.fields.remove(&p.to_string());
+        }
+        self.extend(presence, &me);
+        for p in &held {
+            assert!(self.owner(*p).is_none_or(|value| value == me));
+            self.extend(p.to_string(), &me);
+        }
+        self.compare();
+    }
+
+    /// Releases the revoked partitions, or only one of them if `some` is set.
+    pub(super) fn release(&mut self, i: usize, some: bool) {
+        let m = &mut self.members[i];
+        let leaving = (0..N).filter(|p| m.rebalancer.is_releasing(*p));
+        let leaving: BTreeSet<u32> = leaving.take(if some { 1 } else { N as usize }).collect();
+        if leaving.is_empty() {
+            return;
+        }
+        m.rebalancer.mark_released(&leaving);
+        let me = m.value();
+        let names: BTreeSet<String> = leaving.iter().map(u32::to_string).collect();
+        self.delete_fields(&me, &names);
+    }
+
+    /// Shuts a member down cleanly, releasing its leases and heartbeat.
+    pub(super) fn leave(&mut self, i: usize) {
+        let m = &mut self.members[i];
+        m.alive = false;
+        m.rebalancer.clear();
+        let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
+        let mut names: BTreeSet<String> = (0..N).map(|p| p.to_string()).collect();
+        names.extend([presence.clone(), m.process.clone()]);
+        if self.value(&presence) == Some(&me) {
+            self.fields.remove(&takes);
+        }
+        self.delete_fields(&me, &names);
+    }
+
+    pub(super) fn delete_fields(&mut self, me: &str, names: &BTreeSet<String>) {
+        let mut args = vec![me.to_owned()];
+        args.extend(names.iter().cloned());
+        let gone = self.script(&RELEASE_LEASES, &args).int();
+        let before = self.fields.len();
+        self.fields
+            .retain(|name, field| field.value != me || !names.contains(name));
+        assert_eq!(gone, i64::try_from(before - self.fields.len()).ok());
+        self.compare();
+    }
+
+    /// Modifies the keys externally.
+    pub(super) fn tamper(&mut self, how: &Tampering) {
+        let (hash, set) = (self.hash.clone(), self.set.clone());
+        let delete = |name: &str| vec!["HDEL".to_owned(), hash.clone(), name.to_owned()];
+        let command = match how {
+            Tampering::Lease(p) => {
+                self.fields.remove(&p.to_string());
+                self.tampered.insert(*p);
+                delete(&p.to_string())
+            }
+            Tampering::Presence(id) => {
+                let id = InstanceId::derive(&id.to_string());
+                let presence = format!("{PRESENCE}{id}");
+                self.fields.remove(&presence);
+                delete(&presence)
+            }
+            Tampering::Expiry(p) => {
+                let name = p.to_string();
+                if let Some(field) = self.fields.get_mut(&name) {
+                    field.expiry = None;
+                }
+                if self.has_field_ttl {
+                    ["HPERSIST", &hash, "FIELDS", "1", &name]
+                        .map(str::to_owned)
+                        .to_vec()
+                } else {
+                    ["ZREM", &set, &name].map(str::to_owned).to_vec()
+                }
+            }
+            Tampering::Hash => {
+                self.fields.clear();
+                self.tampered.extend(0..N);
+                vec!["DEL".to_owned(), hash]
+            }
+            Tampering::Set => {
+                if self.has_field_ttl {
+                    // Simulates an expiry set left by an older server version.
+                    ["ZADD", &set, "1", "0"].map(str::to_owned).to_vec()
+                } else {
+                    self.fields
+                        .values_mut()
+                        .for_each(|field| field.expiry = None);
+                    vec!["DEL".to_owned(), set]
+                }
+            }
+        };
+        self.client.command(&command).unwrap();
+        self.compare();
+    }
+
+    pub(super) fn alive(&self) -> Vec<usize> {
+        let all = 0..self.members.len();
+        all.filter(|i| self.members[*i].alive).collect()
+    }
+
+    pub(super) fn pick(&self, i: usize) -> Option<usize> {
+        let alive = self.alive();
+        alive.get(i % alive.len().max(1)).copied()
+    }
+
+    pub(super) fn apply(&mut self, event: Event) {
+        match event {
+            Event::Join(id, mut profile) => {
+                // Other implementations require hash field expiry.
+                profile.foreign &= self.has_field_ttl;
+                // Other implementations cannot detect a duplicate instance ID, so do not create
+                // one.
+                let instance = InstanceId::derive(&id.to_string());
+                let same = |m: &&Member| m.alive && m.token.instance() == instance;
+                let mut same = self.members.iter().filter(same);
+                if self.alive().len() < 5 && same.all(|m| !m.profile.foreign && !profile.foreign) {
+                    self.join(id, profile);
+                }
+            }
+            Event::Wait(ticks) => self.wait(ticks),
+            Event::Tamper(how) => self.tamper(&how),
+            Event::Renew(i) => _ = self.pick(i).map(|i| self.renew(i)),
+            Event::Release(i) => _ = self.pick(i).map(|i| self.release(i, true)),
+            Event::Leave(i) => _ = self.pick(i).map(|i| self.leave(i)),
+            Event::Die(i) => _ = self.pick(i).map(|i| self.members[i].alive = false),
+        }
+    }
+}
+
+fn numbers(set: &BTreeSet<u32>) -> String {
+    let all: Vec<_> = set.iter().map(u32::to_string).collect();
+    all.join(" ")
+}
+
+/// Converts a reply to the type that the library parses.
+fn value_of(reply: &Reply) -> redis::Value {
+    match reply {
+        Reply::Array(items) => redis::Value::Array(items.iter().map(value_of).collect()),
+        other => redis::Value::BulkString(other.text().into_bytes()),
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    Join(u32, MemberProfile),
+    Renew(usize),
+    Release(usize),
+    Leave(usize),
+    Die(usize),
+    Wait(u32),
+    Tamper(Tampering),
+}
+
+/// The item to delete externally.
+#[derive(Clone, Debug)]
+pub(super) enum Tampering {
+    Lease(u32),
+    Presence(u32),
+    /// The expiry of a lease.
+    Expiry(u32),
+    Hash,
+    Set,
+}

@@ -1,0 +1,143 @@
+//! Where a group starts, and the checkpoints from which a lost group is restored.
+
+use std::fmt;
+
+use crate::{
+    config::{ResolvedSettings, StartFrom},
+    consumer::lane::LaneId,
+    wire::StreamId,
+};
+
+/// Where a new group starts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum GroupStart {
+    /// After the stream's last entry.
+    Tail,
+    /// After this ID.
+    After(StreamId),
+    /// At the very beginning. Entries already trimmed count as lost.
+    Beginning,
+}
+
+impl GroupStart {
+    /// Returns the start that `start_from` selects.
+    pub(super) fn from_settings(settings: &ResolvedSettings) -> Self {
+        match settings.start_from {
+            StartFrom::Now => Self::Tail,
+            StartFrom::Timestamp(date) => Self::After(StreamId::starting_at(date).before()),
+            StartFrom::Beginning => Self::After(StreamId::MIN),
+        }
+    }
+
+    pub(super) fn text(self) -> String {
+        match self {
+            Self::Tail => "$".into(),
+            Self::After(id) => id.to_string(),
+            Self::Beginning => StreamId::MIN.to_string(),
+        }
+    }
+}
+
+/// A checkpoint of a group's progress on one stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct GroupCheckpoint {
+    /// The number of pending entries. Not persisted.
+    pub(super) pending_count: u64,
+    /// The oldest pending entry.
+    pub(super) first_pending: Option<StreamId>,
+    /// The group's last delivered ID.
+    pub(super) delivered: StreamId,
+}
+
+impl GroupCheckpoint {
+    /// Parses the format written by [`CHECKPOINT`](crate::net::scripts::CHECKPOINT).
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
+        let blank = text.iter().position(|b| *b == b' ')?;
+        let (pending, delivered) = (&text[..blank], &text[blank + 1..]);
+        let first_pending = match pending {
+            b"" => None,
+            id => Some(StreamId::parse(id)?),
+        };
+        Some(Self::new(first_pending, StreamId::parse(delivered)?))
+    }
+
+    pub(crate) fn new(first_pending: Option<StreamId>, delivered: StreamId) -> Self {
+        Self {
+            pending_count: 0,
+            first_pending,
+            delivered,
+        }
+    }
+
+    /// Returns the stored form.
+    pub(crate) fn encode(self) -> String {
+        let pending = self.first_pending.map(|id| id.to_string());
+        format!("{} {}", pending.unwrap_or_default(), self.delivered)
+    }
+
+    /// Returns the ID up to which all entries are acknowledged.
+    pub(super) fn acked_up_to(self) -> StreamId {
+        match self.first_pending {
+            Some(first) if first <= self.delivered => first.before(),
+            _ => self.delivered,
+        }
+    }
+}
+
+impl fmt::Display for GroupCheckpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.first_pending {
+            Some(first) => write!(f, "first_pending={first} last_delivered={}", self.delivered),
+            None => write!(f, "first_pending=none last_delivered={}", self.delivered),
+        }
+    }
+}
+
+/// Returns the metadata fields for a lane's [checkpoint](GroupCheckpoint) and for the
+/// [ordinal](crate::wire::position_value::Ordinal) of its last delivered entry.
+pub(crate) fn checkpoint_fields(lane: LaneId) -> [String; 2] {
+    ["group", "ordinal"].map(|name| field(lane, name))
+}
+
+/// Returns the metadata field that counts the lost messages a member has detected on a lane's
+/// stream.
+pub(super) fn missed_field(lane: LaneId, member: &str) -> String {
+    field(lane, &format!("missed:{member}"))
+}
+
+fn field(lane: LaneId, name: &str) -> String {
+    match lane {
+        LaneId::Retry => format!("retries:{name}"),
+        LaneId::Partition(partition) => format!("{partition}:{name}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoint_gives_last_fully_acknowledged_id() {
+        let id = StreamId::new;
+        for (text, finished) in [
+            (&b" 0-0"[..], Some(id(0, 0))),
+            (b" 5-3", Some(id(5, 3))),
+            (b"4-0 5-3", Some(id(4, 0).before())),
+            (b"5-3 5-3", Some(id(5, 2))),
+            // A group that was moved back can have pending entries after its last delivered ID.
+            (b"9-0 5-3", Some(id(5, 3))),
+            (b"5-3", None),
+            (b"x 5-3", None),
+            (b"4-0 ", None),
+            (b"", None),
+        ] {
+            let checkpoint = GroupCheckpoint::parse(text);
+            assert_eq!(
+                checkpoint.map(GroupCheckpoint::acked_up_to),
+                finished,
+                "{}",
+                text.escape_ascii()
+            );
+        }
+    }
+}

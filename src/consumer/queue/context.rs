@@ -1,0 +1,351 @@
+//! State shared by the lanes of a queue consumer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use redis::Cmd;
+
+use super::{checkpoint::GroupCheckpoint, in_flight::InFlight, member::is_streamlane_member};
+use crate::{
+    config::AckDelete,
+    consumer::{
+        lane::{Gap, GapCause, LaneId, LaneSpec},
+        leases::Lease,
+    },
+    error::{Error, Result},
+    metrics::PartitionTrims,
+    net::{
+        Connection, commands,
+        scripts::{COUNT_RETRIES, EvalMode, NO_ARGS, Script},
+    },
+    services::ConsumerEnv,
+    wire::{StreamId, resp, slot_of},
+};
+
+/// The script arguments that skip the lease check.
+const NO_LEASE: (&str, &str, u32) = ("", "s", 0);
+
+/// The IDs of processed entries. During a stop, the reclaimer reads them, because their thread may hang in a later call.
+pub(super) type UnackedIds = Mutex<Vec<StreamId>>;
+
+/// The state that the lanes and the reclaimer of a queue consumer share.
+#[derive(Debug)]
+pub(crate) struct GroupContext {
+    pub(super) env: Arc<ConsumerEnv>,
+    /// The lease that fences writes; `None` if every member reads every partition.
+    pub(super) lease: Option<Arc<Lease>>,
+    pub(super) lanes: GroupLanes,
+    /// Set if a stream is outside the topic's slot in a cluster.
+    crosses_slots: AtomicBool,
+    /// The number of retries that this instance has scheduled.
+    pub(super) scheduled_retries: AtomicU64,
+    /// The buffer of each lane and worker.
+    ack_buffers: Mutex<Vec<(LaneId, Weak<UnackedIds>)>>,
+    /// Set once the reclaimer has acknowledged buffered IDs.
+    pub(super) has_reclaimer_acked: AtomicBool,
+    /// The latest checkpoint of each lane.
+    checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
+    /// The number of lost messages already reported for each lane.
+    reported_losses: Mutex<BTreeMap<LaneId, u64>>,
+    /// The deleted streams that were logged and not passed to the `on_gap` hook yet.
+    deletions: Mutex<BTreeMap<LaneId, Gap>>,
+}
+
+/// The running lanes, as seen by the reclaimer.
+#[derive(Debug, Default)]
+pub(super) struct GroupLanes(Mutex<BTreeMap<LaneId, Arc<InFlight>>>);
+
+impl GroupLanes {
+    /// Registers a started or restarted lane.
+    pub(super) fn join(&self, spec: &LaneSpec, member: &str) -> Arc<InFlight> {
+        let in_flight = Arc::new(InFlight::new(spec, member));
+        self.0.lock().insert(spec.id, Arc::clone(&in_flight));
+        in_flight
+    }
+
+    /// Unregisters a lane, unless it has been replaced.
+    pub(super) fn leave(&self, in_flight: &Arc<InFlight>) {
+        self.0
+            .lock()
+            .retain(|_, joined| !Arc::ptr_eq(joined, in_flight));
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<InFlight>> {
+        self.0.lock().values().cloned().collect()
+    }
+}
+
+impl GroupContext {
+    pub(crate) fn new(env: &Arc<ConsumerEnv>, lease: &Arc<Lease>) -> Self {
+        Self {
+            env: Arc::clone(env),
+            lease: (!env.is_work_queue()).then(|| Arc::clone(lease)),
+            lanes: GroupLanes::default(),
+            crosses_slots: AtomicBool::default(),
+            scheduled_retries: AtomicU64::default(),
+            ack_buffers: Mutex::default(),
+            has_reclaimer_acked: AtomicBool::default(),
+            checkpoints: Mutex::default(),
+            reported_losses: Mutex::default(),
+            deletions: Mutex::default(),
+        }
+    }
+
+    /// Returns a new buffer, which [`unacked`](Self::unacked) includes until it is dropped.
+    pub(super) fn register_ack_buffer(&self, lane: LaneId) -> Arc<UnackedIds> {
+        let (ids, mut buffers) = (Arc::default(), self.ack_buffers.lock());
+        buffers.retain(|(_, ids)| ids.strong_count() > 0);
+        buffers.push((lane, Arc::downgrade(&ids)));
+        ids
+    }
+
+    /// Returns the buffered IDs of a lane and its workers.
+    pub(super) fn unacked(&self, lane: LaneId) -> BTreeSet<StreamId> {
+        let buffers = self.ack_buffers.lock();
+        let own = (buffers.iter()).filter_map(|(of, ids)| ids.upgrade().filter(|_| *of == lane));
+        own.flat_map(|ids| ids.lock().clone()).collect()
+    }
+
+    /// Returns whether acknowledging an entry of a partition also deletes it.
+    pub(super) fn deletes_on_ack(&self) -> bool {
+        self.env.cleanup.deletes_on_ack()
+    }
+
+    pub(super) fn checkpoint(&self, lane: LaneId) -> Option<GroupCheckpoint> {
+        self.checkpoints.lock().get(&lane).copied()
+    }
+
+    /// Records a checkpoint and the total number of lost messages. Returns the number of new losses.
+    pub(super) fn record_checkpoint(
+        &self,
+        lane: LaneId,
+        checkpoint: GroupCheckpoint,
+        total_lost: u64,
+    ) -> u64 {
+        self.checkpoints.lock().insert(lane, checkpoint);
+        let mut reported = self.reported_losses.lock();
+        let reported = reported.entry(lane).or_default();
+        let lost = total_lost.saturating_sub(*reported);
+        *reported += lost;
+        lost
+    }
+
+    /// Moves the in-memory checkpoint back to `id`, so that a recreated group does not start later.
+    pub(super) fn limit_checkpoint(&self, lane: LaneId, id: StreamId) {
+        if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
+            checkpoint.delivered = checkpoint.delivered.min(id);
+        }
+    }
+
+    /// Records that a partition's stream was deleted after it had been read up to `position`.
+    pub(super) fn record_deletion(
+        &self,
+        partition: u32,
+        position: StreamId,
+        first: Option<StreamId>,
+    ) {
+        let gap = Gap {
+            topic: Arc::clone(&self.env.topic),
+            consumer: Arc::clone(&self.env.name),
+            partition,
+            position,
+            first,
+            lost: None,
+            cause: GapCause::Recreated,
+            resumes_after: StreamId::MIN,
+        };
+        (self.deletions.lock()).insert(LaneId::Partition(partition), gap);
+    }
+
+    pub(super) fn take_deletion(&self, lane: LaneId) -> Option<Gap> {
+        self.deletions.lock().remove(&lane)
+    }
+
+    pub(super) fn reset_reported_losses(&self, lane: LaneId) {
+        self.reported_losses.lock().remove(&lane);
+    }
+
+    /// Returns the last known number of pending entries in a lane's stream.
+    pub(crate) fn pending(&self, lane: LaneId) -> Option<u64> {
+        self.checkpoint(lane)
+            .map(|checkpoint| checkpoint.pending_count)
+    }
+
+    /// Updates the pending count with a sampled value.
+    pub(crate) fn set_pending(&self, lane: LaneId, count: u64) {
+        if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {
+            checkpoint.pending_count = count;
+        }
+    }
+
+    /// Returns `true` if the group has read up to `tail` and this member has no pending entries.
+    /// Pending entries that it is about to take over count too; `members` are the live instances.
+    /// Blocks for two round trips.
+    pub(crate) fn is_drained(
+        &self,
+        connection: &mut Connection,
+        stream: &[u8],
+        tail: StreamId,
+        members: &[crate::topic::Member],
+        timeout: Duration,
+    ) -> Result<bool> {
+        let summary = commands::xpending_summary(stream, &*self.env.name);
+        // Query in this order, so that an entry delivered in between shows up as pending.
+        let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
+        let holders = summary.run(connection, timeout)?.members;
+        let is_exclusive = self.lease.is_some() && stream != self.env.keys.retries.as_bytes();
+        let is_live = |name: &str| {
+            members
+                .iter()
+                .any(|m| name.rsplit_once('#') == Some((&m.pod, &m.epoch)))
+        };
+        let has_pending = holders.iter().any(|name| {
+            is_exclusive
+                || **name == *self.env.member
+                || is_streamlane_member(name) && !is_live(name)
+        });
+        let own_group = groups.iter().find(|g| *g.name == *self.env.name.as_bytes());
+        let last = own_group.map_or(StreamId::MIN, |g| g.delivered);
+        Ok(!has_pending && commands::has_reached(connection, stream, last, tail, timeout)?)
+    }
+
+    /// Counts the retries that are scheduled, due or in flight. A script reads both keys atomically, because
+    /// retries move between them in both directions. Also returns whether they have used up their memory budget.
+    pub(crate) fn count_retries(
+        &self,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<(u64, bool)> {
+        let keys = &self.env.keys;
+        let keys = (&keys.retry_queue, &keys.retries, &keys.retry_items);
+        let cmd = COUNT_RETRIES.command(EvalMode::Eval, keys, NO_ARGS);
+        connection.query(&cmd, timeout)
+    }
+
+    /// Triggers a lease renewal if the error shows that the lease was lost.
+    pub(super) fn check_lease_error(&self, e: &Error) {
+        if let Some(lease) = &self.lease
+            && matches!(e.server_code(), Some("NOLEASE" | "NOTOWNER"))
+        {
+            lease.mailbox().request_renewal();
+        }
+    }
+
+    /// Returns `true` if the lane must leave retries to the owners of their partitions.
+    pub(super) fn routes_retries(&self, lane: LaneId) -> bool {
+        lane == LaneId::Retry && self.lease.is_some()
+    }
+
+    pub(super) fn ack_ms(&self) -> u64 {
+        self.env.settings.commit_interval.as_millis() as u64
+    }
+
+    /// Returns whether a lane's stream is outside the slot of the consumer's other keys.
+    pub(super) fn is_spread(&self, lane: LaneId) -> bool {
+        (!self.env.topic_settings.co_locate_partitions || self.crosses_slots.load(Relaxed))
+            && lane != LaneId::Retry
+    }
+
+    /// Checks the slots of the streams in a cluster. Existing streams can be in any slot.
+    pub(super) fn detect_spread(&self, streams: &[Box<[u8]>]) {
+        let slot = self.env.key_names.slot(&self.env.topic);
+        let crosses_slots = streams.iter().any(|key| slot_of(key) != slot);
+        self.crosses_slots.store(crosses_slots, Relaxed);
+    }
+
+    pub(super) fn checkpoints_key(&self, stream: &[u8]) -> String {
+        self.env
+            .key_names
+            .checkpoints(&self.env.topic, &self.env.name, stream)
+    }
+
+    /// Returns the common keys and lease arguments of a lane script; see `prelude/group.lua`.
+    #[inline]
+    fn script_scope<'a>(
+        &'a self,
+        (lane, stream): (LaneId, &'a [u8]),
+        stores_copy: bool,
+    ) -> ([&'a [u8]; 3], (&'a str, &'static str, u32)) {
+        let ownership = self.env.keys.ownership.as_bytes();
+        let expiries = self.env.keys.expiries.as_bytes();
+        match (self.is_spread(lane), stores_copy) {
+            (false, _) => ([stream, ownership, expiries], self.lease_args(lane)),
+            (true, true) => ([ownership, ownership, expiries], self.lease_args(lane)),
+            (true, false) => ([stream; 3], NO_LEASE),
+        }
+    }
+
+    /// Encodes a lane script call with the common arguments. The caller appends `more_args` more.
+    pub(super) fn begin_script(
+        &self,
+        (script, eval): (&Script, EvalMode),
+        out: &mut Vec<u8>,
+        (lane, stream): (LaneId, &[u8]),
+        more_keys: &[&str],
+        more_args: usize,
+    ) {
+        script.begin(out, eval, 3 + more_keys.len(), 6 + more_args);
+        let (keys, (token, mode, p)) = self.script_scope((lane, stream), !more_keys.is_empty());
+        for key in keys {
+            resp::arg(out, key);
+        }
+        for key in more_keys {
+            resp::arg(out, key.as_bytes());
+        }
+        resp::arg(out, self.env.name.as_bytes());
+        resp::arg(out, self.env.member.as_bytes());
+        resp::arg(out, token.as_bytes());
+        resp::arg(out, mode.as_bytes());
+        resp::arg_number(out, u64::from(p));
+        resp::arg(out, self.deletes(lane).as_bytes());
+    }
+
+    /// Builds a lane script call. Allocates, so avoid it on the hot path.
+    pub(super) fn command(
+        &self,
+        (script, eval): (&Script, EvalMode),
+        (lane, stream): (LaneId, &[u8]),
+        more_args: &[&str],
+    ) -> Cmd {
+        let (keys, lease) = self.script_scope((lane, stream), false);
+        let member = (&*self.env.name, &*self.env.member);
+        let args = (member, lease, self.deletes(lane));
+        script.command(eval, &keys[..], (args, more_args))
+    }
+
+    /// Returns the lease token, expiry mode and partition, as script arguments.
+    fn lease_args(&self, lane: LaneId) -> (&str, &'static str, u32) {
+        match (&self.lease, lane) {
+            (Some(lease), LaneId::Partition(p)) => (lease.token().as_str(), lease.expiry_mode(), p),
+            // Shared streams are not fenced.
+            _ => NO_LEASE,
+        }
+    }
+
+    /// Returns the script flag that selects whether acknowledged entries are deleted.
+    fn deletes(&self, lane: LaneId) -> &'static str {
+        if self.deletes_from(lane) { "x" } else { "k" }
+    }
+
+    /// Returns whether acknowledged entries are deleted from the lane's stream.
+    pub(super) fn deletes_from(&self, lane: LaneId) -> bool {
+        lane == LaneId::Retry || self.deletes_on_ack()
+    }
+
+    /// Returns the trim counters if acknowledging deletes entries. The retry stream is not counted.
+    pub(super) fn trim_counters(&self, lane: LaneId) -> Option<Arc<PartitionTrims>> {
+        match lane {
+            LaneId::Partition(p) if self.env.settings.ack_delete == AckDelete::Immediate => {
+                Some(self.env.trims.for_partition(&self.env.topic, p))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Passes the batches of a work queue's lane to the workers (`concurrency`), which acknowledge them.
+//!
+//! A lane waits for an idle worker, reads, and offers the batch. Workers take its messages one at a time, so a slow
+//! job does not delay the rest. The lane reads again when all messages are taken.
+//!
+//! A lane with a backlog reserves the worker and reads without `BLOCK`. A blocking read reserves nothing, because an
+//! empty partition must not keep a worker idle.
+
+use std::{mem, sync::Arc};
+
+use parking_lot::Mutex;
+
+use super::{
+    context::GroupContext,
+    deliveries::{Deliveries, DeliveryInfo},
+    in_flight::InFlight,
+    read_limit::ReadLimit,
+    tracker::AckTracker,
+    waiting::{WaitingJob, WaitingJobs},
+};
+use crate::{
+    base::clock,
+    consumer::lane::{
+        Control, Dispatcher, FetchedBatch, INTERRUPTS, Interruption, LaneIo, LaneSpec, PAUSE,
+        PoolSender, PooledLane, RetryState, Step, Task, Tracker, WorkerPool, set_counted,
+        wait_until,
+    },
+    message::IndexEntry,
+    metrics::LaneState,
+    wire::StreamId,
+};
+
+/// The state that a lane shares with the workers.
+struct Jobs {
+    in_flight: Arc<InFlight>,
+    read_limit: Arc<ReadLimit>,
+    batch: Mutex<OfferedBatch>,
+    /// Locked after `batch`.
+    waiting: Mutex<WaitingJobs>,
+}
+
+impl Jobs {
+    /// Offers the waiting jobs, if there are any. Does nothing while `batch` is offered.
+    fn offer_waiting(&self, lane: &Arc<PooledLane>, batch: &OfferedBatch) {
+        if !batch.is_offered {
+            lane.withdraw();
+            if let Some(at) = self.waiting.lock().next_try() {
+                lane.offer(Some(at));
+            }
+        }
+    }
+}
+
+/// A copy of a lane's last read.
+#[derive(Default)]
+struct OfferedBatch {
+    sequence: u64,
+    bytes: Vec<u8>,
+    records: Vec<IndexEntry>,
+    /// Empty for first deliveries.
+    deliveries: Vec<DeliveryInfo>,
+    is_reread: bool,
+    /// The index of the first message that no worker has taken.
+    next: usize,
+    /// Whether the lane is in the pool's offers.
+    is_offered: bool,
+}
+
+/// The lane's side. Dropping it waits for the lane's running handler calls.
+pub(super) struct JobSender {
+    pub(super) workers: PoolSender,
+    pub(super) has_backlog: bool,
+    jobs: Arc<Jobs>,
+}
+
+impl JobSender {
+    pub(super) fn new(
+        pool: &Arc<WorkerPool>,
+        group: &Arc<GroupContext>,
+        spec: &LaneSpec,
+        in_flight: &Arc<InFlight>,
+        read_limit: &Arc<ReadLimit>,
+    ) -> Self {
+        let jobs = Arc::new(Jobs {
+            in_flight: Arc::clone(in_flight),
+            read_limit: Arc::clone(read_limit),
+            batch: Mutex::default(),
+            waiting: Mutex::new(WaitingJobs::new(&spec.stats)),
+        });
+        let (group, shared, lane) = (Arc::clone(group), Arc::clone(&jobs), spec.id);
+        let new_task = move || JobTask {
+            jobs: Arc::clone(&shared),
+            tracker: AckTracker::new(&group, lane),
+            sequence: None,
+            ids: Vec::new(),
+        };
+        Self {
+            workers: PoolSender::new(pool, spec, new_task),
+            has_backlog: false,
+            jobs,
+        }
+    }
+
+    /// Blocks until a worker is idle. Returns `false` if the lane must check its signals first.
+    pub(super) fn wait_for_worker(&mut self, control: &Control) -> bool {
+        self.jobs.in_flight.set_waiting(true);
+        let is_ready = self.workers.wait_for_worker(control, self.has_backlog);
+        self.jobs.in_flight.set_waiting(false);
+        is_ready
+    }
+
+    /// Copies the fetched batch for [`offer`](Self::offer).
+    pub(super) fn load(&self, fetched: &FetchedBatch, deliveries: &Deliveries, control: &Control) {
+        let batch = &mut *self.jobs.batch.lock();
+        fetched.bytes().clone_into(&mut batch.bytes);
+        batch.bytes.shrink_to(2 * control.env().arena_bytes());
+        fetched.records().clone_into(&mut batch.records);
+        deliveries.batch_info().clone_into(&mut batch.deliveries);
+        batch.is_reread = deliveries.is_reread();
+        batch.sequence += 1;
+        batch.next = 0;
+    }
+
+    /// Blocks until workers have taken the whole batch, or the lane must check its signals. Returns the number of
+    /// messages taken so far.
+    pub(super) fn offer(&mut self, control: &Control) -> usize {
+        let mut batch = self.jobs.batch.lock();
+        batch.is_offered = batch.next < batch.records.len();
+        if batch.is_offered {
+            self.workers.lane.offer(None);
+        }
+        drop(batch);
+        self.workers.release_reservation();
+        wait_until(control, || !self.jobs.batch.lock().is_offered);
+        let mut batch = self.jobs.batch.lock();
+        if mem::take(&mut batch.is_offered) {
+            self.jobs.offer_waiting(&self.workers.lane, &batch);
+        }
+        batch.next
+    }
+}
+
+impl Drop for JobSender {
+    fn drop(&mut self) {
+        self.jobs.waiting.lock().clear();
+    }
+}
+
+/// A worker's side. Each run takes messages from one batch.
+struct JobTask {
+    jobs: Arc<Jobs>,
+    tracker: AckTracker,
+    /// The batch that the worker's arena holds.
+    sequence: Option<u64>,
+    /// The taken entries, in ascending order.
+    ids: Vec<StreamId>,
+}
+
+impl Task for JobTask {
+    fn run(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        dispatcher: &mut Dispatcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) {
+        // A slowed lane has few checkouts, so the waiting jobs must not use up one each.
+        while let Some(mut attempts) = self.take_waiting(lane, batch, control) {
+            let result = dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control);
+            if let Err(Interruption::RetryAfter(_)) = result {
+                self.put_waiting(lane, attempts, io, batch, control);
+                break;
+            }
+            self.jobs.waiting.lock().finish();
+            self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+            if !self.finish(lane, result, io, batch, control) {
+                return;
+            }
+        }
+        let mut result = self.deliver(lane, dispatcher, io, batch, control);
+        if let Err(Interruption::RetryAfter(_)) = result {
+            self.put_waiting(lane, dispatcher.take_attempts(), io, batch, control);
+            result = Ok(());
+        }
+        self.finish(lane, result, io, batch, control);
+    }
+}
+
+impl JobTask {
+    /// Acknowledges and releases the taken messages. Returns `false` if any is unprocessed.
+    fn finish(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        result: Step,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> bool {
+        let is_delivered = result.is_ok();
+        if let Err(Interruption::Exit(exit)) = result {
+            lane.stop(exit);
+        }
+        let is_processed = self.tracker.flush_until_stopped(io, control) && is_delivered;
+        if is_processed {
+            control.mark_recovered();
+        } else {
+            if !control.has_stale_ids() {
+                self.tracker.on_stop(io, batch, control);
+            }
+            control.stats().set_state(LaneState::Running, "");
+        }
+        control.stats().set_failed_calls(0);
+        self.release(is_processed);
+        is_processed
+    }
+
+    fn deliver(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        dispatcher: &mut Dispatcher,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Step {
+        let takes_batches = dispatcher.takes_batches();
+        if takes_batches {
+            self.jobs.read_limit.disable();
+        }
+        let max = if takes_batches { usize::MAX } else { 1 };
+        let (started, mut calls) = (clock::now(), 0);
+        while self.take(lane, max, batch, control) {
+            if calls == 1 {
+                // A commit between calls needs a connection. The final flush reports any failure.
+                let _ = self.tracker.connect(io, control);
+            }
+            if calls > 0 {
+                self.tracker.commit(io, control)?;
+            }
+            self.tracker.frees_worker = !takes_batches && self.jobs.waiting.lock().has_room();
+            let was_slowed = control.spec().failure_run.is_slowed();
+            dispatcher.deliver(&mut self.tracker, io, batch, control)?;
+            calls += 1;
+            if was_slowed || control.spec().failure_run.is_slowed() {
+                break; // The next checkout waits, or wakes the other workers after a success.
+            }
+        }
+        self.jobs.read_limit.record_work(calls, started.elapsed());
+        Ok(())
+    }
+
+    /// Loads up to `max` more messages into `fetched` and the tracker. Returns `false` if there are none.
+    fn take(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        max: usize,
+        fetched: &mut FetchedBatch,
+        control: &Control,
+    ) -> bool {
+        let (mut batch, deliveries) = (self.jobs.batch.lock(), &mut self.tracker.deliveries);
+        if !batch.is_offered || self.sequence.is_some_and(|held| held != batch.sequence) {
+            return false;
+        }
+        let is_first = self.sequence.replace(batch.sequence).is_none();
+        let is_signalled = control.has_signal(INTERRUPTS | PAUSE);
+        if !is_signalled {
+            let range = batch.next..batch.records.len().min(batch.next.saturating_add(max));
+            batch.next = range.end;
+            let records = &batch.records[range.clone()];
+            if is_first {
+                fetched.copy_reply(&batch.bytes);
+                // The lane cannot start a new generation while it offers a batch.
+                control.set_worker_generation(control.spec().history.generation());
+            }
+            fetched.load_records(records);
+            deliveries.load(
+                records.len(),
+                batch.deliveries.get(range).unwrap_or_default(),
+                batch.is_reread,
+            );
+            let taken = self.ids.len();
+            self.ids
+                .extend((0..records.len()).map(|i| deliveries.entry_id(records, i)));
+            self.jobs.in_flight.add_checked_out(&self.ids[taken..]);
+        }
+        if is_signalled || batch.next == batch.records.len() {
+            batch.is_offered = false;
+            self.jobs.offer_waiting(lane, &batch);
+            drop(batch);
+            control.spec().interrupt.wake();
+        }
+        // Each worker wakes one more. Fast jobs are processed before many workers have copied the batch.
+        if is_first {
+            lane.wake_next_worker();
+        }
+        !is_signalled
+    }
+
+    /// Loads a job whose dead letter is to be tried again, and returns its failure.
+    fn take_waiting(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        fetched: &mut FetchedBatch,
+        control: &Control,
+    ) -> Option<RetryState> {
+        let job = self.jobs.waiting.lock().take()?;
+        self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        lane.wake_next_worker();
+        fetched.copy_reply(&job.bytes);
+        fetched.load_records(&[job.record]);
+        control.set_worker_generation(job.generation);
+        self.tracker.deliveries.load(1, &job.deliveries, true);
+        self.tracker.frees_worker = true;
+        self.ids.push(job.id);
+        Some(job.attempts)
+    }
+
+    /// Leaves the last taken job to wait for room in the dead letters.
+    #[cold]
+    fn put_waiting(
+        &mut self,
+        lane: &Arc<PooledLane>,
+        attempts: RetryState,
+        io: &mut LaneIo,
+        fetched: &FetchedBatch,
+        control: &Control,
+    ) {
+        set_counted(&mut self.tracker, io, fetched, control, 0, false); // A stop must not count as its crash.
+        self.tracker.deliveries.mark_acked(1);
+        let Some(id) = self.ids.pop() else { return };
+        let original = fetched.records()[0];
+        let (mut record, fields) = original.extract(fetched.bytes());
+        let mut bytes = fields.to_vec();
+        if record.body.at as usize >= fields.len() {
+            record.body.at = fields.len() as u32; // An external payload, which can expire in Redis.
+            bytes.extend_from_slice(original.body.of(fetched.bytes()));
+        }
+        let job = WaitingJob {
+            id,
+            bytes,
+            record,
+            deliveries: self.tracker.deliveries.batch_info().to_vec(),
+            generation: control.worker_generation(),
+            attempts,
+        };
+        self.jobs.waiting.lock().push(job, control);
+        self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
+        control.stats().set_state(LaneState::Running, "");
+    }
+
+    /// Ends a run. Unless all taken messages are acknowledged, the lane rereads those that are still pending.
+    fn release(&mut self, is_processed: bool) {
+        self.jobs.in_flight.remove_checked_out(&self.ids);
+        if !is_processed && !self.ids.is_empty() {
+            self.jobs.in_flight.signal_claimed();
+        }
+        self.ids.clear();
+        self.sequence = None;
+    }
+}
+
+impl Drop for JobTask {
+    fn drop(&mut self) {
+        self.release(false); // The worker may have panicked.
+    }
+}

@@ -1,0 +1,602 @@
+//! Reads a stream as a member of a consumer group: first its pending entries, then new ones.
+
+use std::{
+    cell::RefCell,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use super::{
+    acks::AckResult,
+    context::GroupContext,
+    gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
+    in_flight::InFlight,
+    pool::JobSender,
+    processed_ids::ProcessedIds,
+    read_limit::ReadLimit,
+    recovery::{recover_group, resolve_ahead},
+    retry_router::RetryRouter,
+    retry_stream::move_due_retries,
+    tracker::AckTracker,
+    xclaim::{ClaimedEntries, claim_pending},
+};
+use crate::{
+    base::{LogThrottle, clock, log},
+    config::OnError,
+    consumer::lane::{
+        Control, FetchResult, Fetched, FetchedBatch, Fetcher, Interruption, LOST, LaneId, LaneIo,
+        LaneSpec, PartitionLocks, Reader, Step, Tracker, WorkerPool, poll_signals,
+    },
+    error::{Error, ErrorKind, Outcome, Result},
+    message::SkipReason,
+    metrics::{Cause, Fault, LaneState, Loss},
+    net::{
+        commands::{self, is_group_missing},
+        scripts::EvalMode,
+    },
+    wire::StreamId,
+};
+
+/// Limits how often an idle retry lane checks for retries that were scheduled during its read.
+const MIN_RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Limits how late a retry starts if it is scheduled during a read of the retry lane.
+const MAX_RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Decides what the lane of a queue reads, and registers the entries as in flight.
+pub(crate) struct GroupReader {
+    group: Arc<GroupContext>,
+    lane: LaneId,
+    tracker: AckTracker,
+    in_flight: Arc<InFlight>,
+    processed: Rc<RefCell<ProcessedIds>>,
+    /// Until this time, the server may still deliver entries to a read on a lost connection.
+    lost_read_end: Option<Instant>,
+    retry_move_throttle: LogThrottle,
+    read_limit: Arc<ReadLimit>,
+    batch_started: Instant,
+    /// Set for a lane whose messages are processed by workers. Their jobs continue during a rebuild.
+    pool: Option<JobSender>,
+    session: Session,
+}
+
+/// The state that an interruption invalidates. It starts with a new connection, and therefore with the pending entries.
+#[derive(Default)]
+struct Session {
+    gap_checks: GapCheckSchedule,
+    /// Whether this member's pending entries must be read before new ones.
+    must_read_pending: bool,
+    /// Under leases: whether the next new entries could overtake those of a lost read.
+    must_check_order: bool,
+    /// Under leases: whether the previous owners' pending entries have been claimed.
+    has_claimed: bool,
+    retry_router: RetryRouter,
+    /// The instance's number of scheduled retries when the waiting ones were last found to be below the limit.
+    checked_retries: u64,
+}
+
+impl GroupReader {
+    /// Returns a factory that creates the reader at lane start and after each panic.
+    pub(crate) fn factory(
+        group: &Arc<GroupContext>,
+        spec: &LaneSpec,
+        pool: Option<&Arc<WorkerPool>>,
+    ) -> impl FnMut() -> Option<Self> {
+        // Survives restarts, so that processed messages are not handled twice.
+        let processed = Rc::default();
+        move || {
+            let in_flight = group.lanes.join(spec, &group.env.member);
+            let read_limit = Arc::default();
+            Some(Self {
+                group: Arc::clone(group),
+                lane: spec.id,
+                tracker: AckTracker::new(group, spec.id),
+                pool: pool.map(|pool| JobSender::new(pool, group, spec, &in_flight, &read_limit)),
+                in_flight,
+                processed: Rc::clone(&processed),
+                lost_read_end: None,
+                retry_move_throttle: LogThrottle::default(),
+                read_limit,
+                batch_started: clock::now(),
+                session: Session::default(),
+            })
+        }
+    }
+
+    fn release_worker(&mut self) {
+        if let Some(pool) = &mut self.pool {
+            pool.workers.release_reservation();
+        }
+    }
+
+    /// Blocks while too many retries are waiting. If they cannot be counted, the next read reports the outage.
+    #[cold]
+    fn wait_for_retries(&mut self, io: &mut LaneIo, control: &Control, scheduled: u64) -> Step {
+        let (limit, timeout) = (control.settings().retry_max_waiting, control.env().timeout);
+        while io.is_connected() && !io.is_outstanding() {
+            let connection = io.connection("count retries");
+            match connection.and_then(|c| self.group.count_retries(c, timeout)) {
+                Ok((waiting, exceeds_budget)) if waiting >= limit || exceeds_budget => {
+                    let reason = format!(
+                        "{waiting} retries are waiting; the limit is {limit}, or a tenth of maxmemory"
+                    );
+                    control
+                        .stats()
+                        .block(Fault::new(Cause::Failing, None, reason));
+                    self.tracker.acks.try_flush(io, control);
+                    control.sleep(MIN_RETRY_CHECK_INTERVAL);
+                    poll_signals(&mut self.tracker, io, control)?;
+                }
+                Ok(_) => {
+                    self.session.checked_retries = scheduled;
+                    break;
+                }
+                Err(e) => {
+                    log::debug!("cannot count retries: {e} ({control})");
+                    io.disconnect_if_broken(&e);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads this member's pending entries if there may be any, otherwise new ones.
+    fn read(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Result<FetchResult> {
+        self.tracker.connect(&mut fetcher.io, control)?;
+        if self.tracker.take_reconnected() {
+            // Entries in a lost reply are pending for this member but were never received.
+            self.session.must_read_pending = true;
+            self.session.must_check_order =
+                self.group.lease.is_some() && self.lane != LaneId::Retry;
+            self.session.gap_checks = GapCheckSchedule::default();
+        }
+        if !fetcher.io.is_outstanding() {
+            self.prepare_read(fetcher, control)?;
+            self.ack_and_request(fetcher, batch, control)?;
+        }
+        let was_reading_pending = fetcher.is_reading_pending();
+        let (sent_acks, sent_check) = (
+            self.tracker.acks.is_in_flight(),
+            self.session.gap_checks.sent,
+        );
+        let before = usize::from(sent_acks) + usize::from(sent_check);
+        let (mut acked, acks) = (AckResult::default(), &mut self.tracker.acks);
+
+        let fetched = fetcher.receive(batch, before, None, |nth, reply| {
+            if !sent_acks || nth > 0 {
+                return apply_check(&self.group, &self.in_flight, reply);
+            }
+            acked = acks.apply_reply(reply)?;
+            Ok(())
+        });
+        self.tracker.acks.record(control, acked);
+        self.report_gap(control);
+        match fetched {
+            // The server rejected a command before the read.
+            Err(e)
+                if !fetcher.is_confirmed()
+                    && e.kind() == ErrorKind::Server
+                    && !e.is_node_failure() =>
+            {
+                // If the gap check was the command that failed, the acknowledgement may have
+                // succeeded.
+                let outcome = if sent_check {
+                    Outcome::Unknown
+                } else {
+                    e.outcome()
+                };
+                self.tracker.acks.abort_request(outcome);
+                Err(e)
+            }
+            // No pending entries remain, so read new ones.
+            Ok(FetchResult::Empty) if was_reading_pending => self.read(fetcher, batch, control),
+            fetched => fetched,
+        }
+    }
+
+    /// Makes the requests that need their own round trip before a read. Usually there are none.
+    fn prepare_read(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
+        self.session.has_claimed &= !self.in_flight.take_strays();
+        if self.tracker.deliveries.has_abandoned() {
+            let connection = fetcher.io.connection("set delivery counts")?;
+            self.tracker
+                .deliveries
+                .store_abandoned(connection, control)?;
+        }
+        if !self.session.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
+            self.initial_check(&mut fetcher.io, control)?;
+        }
+        let has_ended = self.lost_read_end.take_if(|end| *end <= clock::now());
+        let mut max_block = self.lost_read_end.map_or(Duration::MAX, clock::until);
+        if self.lane == LaneId::Retry {
+            let throttle = &mut self.retry_move_throttle;
+            let next_due = move_due_retries(&mut fetcher.io, control, throttle)?;
+            max_block = (next_due.unwrap_or(max_block))
+                .clamp(Duration::from_millis(1), MAX_RETRY_CHECK_INTERVAL);
+            if control.settings().on_error == OnError::Retry {
+                // A retry that is scheduled during the read is then not due before the read ends.
+                max_block = max_block.min(
+                    control
+                        .settings()
+                        .retry_backoff
+                        .max(MIN_RETRY_CHECK_INTERVAL),
+                );
+            }
+            if let Some(locks) = &control.resources().partition_locks {
+                max_block = max_block.min(self.claim_retries(fetcher, control, locks)?);
+                self.session.retry_router.set_next_due(next_due);
+            }
+        } else if !self.session.has_claimed && self.group.lease.is_some() {
+            self.claim_partition_pending(&mut fetcher.io, control)?;
+        }
+        if self
+            .pool
+            .as_ref()
+            .is_some_and(|pool| pool.workers.has_reservation())
+        {
+            max_block = Duration::ZERO;
+        }
+        fetcher.set_max_block(max_block);
+        self.session.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
+        if self.session.must_read_pending || !self.tracker.acks.can_pipeline() {
+            // Acknowledge first, so that processed entries are not reread as pending.
+            self.tracker.acks.flush(&mut fetcher.io, control)?;
+        }
+        if self.session.must_read_pending && !fetcher.is_reading_pending() {
+            self.session.must_read_pending = false;
+            fetcher.reread_pending();
+        }
+        if fetcher.is_reading_pending() {
+            return self.tracker.deliveries.prepare_reread(
+                fetcher,
+                control,
+                &self.in_flight.checked_out(),
+            );
+        }
+        let idle_workers = self.pool.as_ref().map_or(0, |pool| pool.workers.share());
+        // A slowed lane leaves the jobs to other instances, whose dependencies may work.
+        let is_slowed = control.spec().failure_run.is_slowed();
+        let max = self.read_limit.get().max(idle_workers);
+        fetcher.set_max_count(if is_slowed { 1 } else { max });
+        Ok(())
+    }
+
+    /// Sends the buffered acknowledgements, a gap check if one is due, and the read, in one write.
+    fn ack_and_request(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> Result<()> {
+        let average_size = batch.bytes().len() / batch.records().len().max(1);
+        self.session.gap_checks.next(control, average_size);
+        fetcher.request(!control.has_just_caught_up(), |out| {
+            if !self.tracker.acks.is_empty() {
+                self.tracker
+                    .acks
+                    .encode(EvalMode::EvalSha, out, control.key());
+            }
+            if self.session.gap_checks.sent {
+                encode_check(
+                    &self.group,
+                    EvalMode::EvalSha,
+                    out,
+                    &self.in_flight,
+                    CheckScope::Gaps,
+                );
+            }
+        })
+    }
+
+    /// Writes a checkpoint once per connection, which also caches the script for pipelined gap checks.
+    fn initial_check(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let connection = io.connection("check the group")?;
+        check_group(&self.group, connection, &self.in_flight, CheckScope::All)?;
+        self.session.gap_checks.has_checkpoint = true;
+        if let Some(gap) = self.group.take_deletion(self.lane) {
+            control.call_gap_hook(&gap);
+        }
+        if let Some(delivered) = self.in_flight.ahead() {
+            let connection = io.connection("check the group")?;
+            resolve_ahead(&self.group, connection, control, &self.in_flight, delivered)?;
+        }
+        Ok(())
+    }
+
+    /// After acquiring a partition's lease, claims all other members' pending entries in it.
+    fn claim_partition_pending(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
+        let source = (self.lane, control.key());
+        let connection = io.connection("claim pending messages")?;
+        let mut all = ClaimedEntries::default();
+        let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
+        if all.entries > 0 {
+            log::info!(
+                "claimed pending messages of previous owners ({control} \
+                 count={})",
+                all.entries
+            );
+        }
+        control.report_loss(Loss::Pending(&all.deleted));
+        self.session.must_read_pending = true;
+        taken?;
+        self.session.has_claimed = true;
+        Ok(())
+    }
+
+    /// Claims retries that wait for this instance. Returns how long the next read may block.
+    fn claim_retries(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        locks: &PartitionLocks,
+    ) -> Result<Duration> {
+        if self.session.must_read_pending || fetcher.is_reading_pending() {
+            return Ok(Duration::ZERO);
+        }
+        let (router, mut claimed) = (&mut self.session.retry_router, ClaimedEntries::default());
+        let max_block = router.claim(&self.group, &mut fetcher.io, control, locks, &mut claimed);
+        self.session.must_read_pending = router.has_claimed(); // Even a failed request may have claimed entries.
+        control.report_loss(Loss::Pending(&claimed.deleted));
+        max_block
+    }
+
+    /// Recreates the group after `e` showed that it is missing.
+    #[cold]
+    fn recover(&mut self, io: &mut LaneIo, control: &Control, e: &Error) -> Result<()> {
+        io.cancel_read();
+        io.disconnect_if_broken(e);
+        self.tracker.connect(io, control)?;
+        let connection = io.connection("recreate the consumer group")?;
+        recover_group(&self.group, connection, control, e, |stream| {
+            let mut processed = self.processed.borrow_mut();
+            processed.extend(self.tracker.acks.take_all());
+            processed.prune(stream);
+            control.spec().history.truncate(StreamId::MIN);
+            self.session.must_read_pending = true;
+            self.session.gap_checks = GapCheckSchedule::default();
+        })
+    }
+
+    /// Passes any detected gap to the `on_gap` hook.
+    fn report_gap(&self, control: &Control) {
+        if let Some(gap) = self.in_flight.take_gap() {
+            control.call_gap_hook(&gap);
+        }
+    }
+
+    /// Returns `false` if a lost read may have received older entries than `batch`. The lane then rereads both.
+    ///
+    /// Redis serves blocked reads in order, so the first new entries on a connection are checked. So are all entries until
+    /// the lost read would have timed out, because its request can arrive late.
+    #[cold]
+    fn check_order(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> bool {
+        let (Some(first), false) = (batch.records().first(), fetcher.is_reading_pending()) else {
+            return true;
+        };
+        let (env, io) = (control.env(), &mut fetcher.io);
+        let pending = (io.connection("list pending entries"))
+            .and_then(|c| commands::xpending_summary(control.key(), &*env.name).run(c, env.timeout))
+            .inspect_err(|e| io.disconnect_if_broken(e));
+        let is_oldest = pending.is_ok_and(|p| p.first.is_none_or(|oldest| oldest >= first.id));
+        self.session.has_claimed &= is_oldest;
+        self.session.must_check_order = self.lost_read_end.is_some();
+        is_oldest
+    }
+
+    fn release_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+        self.release_worker();
+        self.in_flight.clear();
+        self.tracker.deliveries.end_batch(batch.records(), control);
+    }
+}
+
+impl Reader for GroupReader {
+    fn tracker(&mut self) -> &mut impl Tracker {
+        &mut self.tracker
+    }
+
+    fn wait_for_capacity(
+        &mut self,
+        io: &mut LaneIo,
+        control: &Control,
+        takes_batches: bool,
+    ) -> Step {
+        // No other member can read a leased partition.
+        if takes_batches || self.group.lease.is_some() {
+            self.read_limit.disable();
+        }
+        let scheduled = self.group.scheduled_retries.load(Relaxed);
+        if scheduled != self.session.checked_retries && self.lane != LaneId::Retry {
+            self.wait_for_retries(io, control, scheduled)?;
+        }
+        // A starting or failing lane reads at once, because only a read can update its state.
+        while let Some(pool) = &mut self.pool
+            && control.stats().state() == LaneState::Running
+        {
+            self.tracker.acks.try_flush(io, control); // Filtered entries must not stay pending during the wait.
+            if pool.wait_for_worker(control) {
+                break;
+            }
+            poll_signals(&mut self.tracker, io, control)?;
+        }
+        Ok(())
+    }
+
+    fn fetch(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Result<Fetched> {
+        let result = self.read(fetcher, batch, control);
+
+        let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));
+        self.read_limit.record_read(batch.index().read(), is_full);
+        if let Some(pool) = &mut self.pool {
+            pool.has_backlog = is_full;
+        }
+        if !matches!(result, Ok(FetchResult::Entries { .. })) {
+            self.release_worker();
+        }
+        match result {
+            // Prefetched entries would accumulate idle time and could be claimed.
+            Ok(FetchResult::Entries { .. }) => return Ok(Fetched::Batch { prefetch: false }),
+            Ok(FetchResult::Empty) => {}
+            Err(e) if is_group_missing(&e) => self.recover(&mut fetcher.io, control, &e)?,
+            Err(e) => {
+                self.lost_read_end = Some(clock::after(control.env().idle_timeout()));
+                self.group.check_lease_error(&e);
+                return Err(e);
+            }
+        }
+        Ok(Fetched::Empty)
+    }
+
+    fn has_unprocessed(&self) -> bool {
+        self.session.must_read_pending || self.in_flight.ahead().is_some()
+    }
+
+    /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
+    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
+        let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
+        for (id, reason) in batch.index().skipped() {
+            self.tracker.acks.add(*id);
+            if *reason == SkipReason::Deleted {
+                deleted.push(*id);
+            }
+        }
+        self.processed
+            .borrow_mut()
+            .filter(batch.records_mut().1, |id| self.tracker.acks.add(id));
+        if fetcher.is_reading_pending()
+            && self
+                .tracker
+                .deliveries
+                .truncate_at_unknown_count(&mut fetcher.io, batch, control)
+        {
+            self.session.must_read_pending = true; // Flushes the acknowledgements before the next read.
+            fetcher.reread_pending();
+        }
+        self.tracker
+            .deliveries
+            .start_batch(batch, self.lane, fetcher.is_reading_pending());
+        // Forward the whole batch, so that the other instances do not wait for this one's handler.
+        let must_forward = self.lane == LaneId::Retry
+            && (control.resources().partition_locks.as_ref()).is_some_and(|locks| {
+                !(self.tracker.deliveries.batch_info().iter())
+                    .all(|i| locks.is_available(i.origin.partition))
+            });
+        if must_forward
+            || self.session.must_check_order && !self.check_order(fetcher, batch, control)
+        {
+            self.tracker.deliveries.end_batch(batch.records(), control);
+            batch.records_mut().1.clear();
+        }
+        let records = batch.records();
+        self.in_flight
+            .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
+        control.report_loss(Loss::Pending(&deleted));
+        self.batch_started = clock::now();
+    }
+
+    fn offer_to_workers(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+    ) -> Step<bool> {
+        let Some(pool) = &mut self.pool else {
+            return Ok(false);
+        };
+        pool.load(batch, &self.tracker.deliveries, control);
+        loop {
+            let taken = pool.offer(control);
+            self.tracker.deliveries.mark_acked(taken); // The workers track these entries.
+            if taken == batch.records().len() {
+                return Ok(true);
+            }
+            poll_signals(&mut self.tracker, io, control)?;
+        }
+    }
+
+    #[inline]
+    fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+        // Workers record their own time.
+        if self.pool.is_none() || batch.records().is_empty() {
+            self.read_limit
+                .record_work(batch.index().read(), self.batch_started.elapsed());
+        }
+        self.release_batch(batch, control);
+    }
+
+    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
+        self.release_worker();
+        self.tracker.on_pause(io, control);
+    }
+
+    fn close(
+        &mut self,
+        io: &mut LaneIo,
+        batch: &FetchedBatch,
+        control: &Control,
+        cause: &Interruption,
+    ) {
+        self.release_batch(batch, control);
+        // Shared streams are not fenced, so processed entries can still be acknowledged without a lease.
+        let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
+        match cause {
+            Interruption::Exit(_) if control.has_signal(LOST) => {
+                self.tracker.acks.take_all();
+                self.tracker.abandon_on_exit(io, batch, control);
+            }
+            Interruption::Exit(_) => {
+                self.report_gap(control);
+                self.tracker.on_stop(io, batch, control);
+            }
+            Interruption::LeaseExpired if is_shared => {
+                let tracker = &mut self.tracker;
+                if !tracker.acks.is_empty() && tracker.connect(io, control).is_ok() {
+                    tracker.acks.try_flush(io, control);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn rebuild(&mut self, _: &FetchedBatch, _: &Control, common: Option<StreamId>) {
+        self.session = Session::default();
+        if let Some(common) = common {
+            // The new server may have assigned the remembered IDs to other messages.
+            self.tracker = AckTracker::new(&self.group, self.lane);
+            self.processed.take();
+            self.group.limit_checkpoint(self.lane, common);
+        }
+    }
+
+    fn fetch_error_state(&self) -> Option<LaneState> {
+        self.in_flight.ahead().map(|_| LaneState::Ahead)
+    }
+}
+
+impl Drop for GroupReader {
+    fn drop(&mut self) {
+        // Waits for the workers, whose entries the reclaimer must keep refreshing.
+        drop(self.pool.take());
+        self.processed
+            .borrow_mut()
+            .extend(self.tracker.acks.take_all());
+        self.group.lanes.leave(&self.in_flight);
+    }
+}

@@ -1,0 +1,208 @@
+//! The reclaimer task: resets the idle time of in-flight entries and claims the pending entries
+//! of dead members. During a stop, it also sends the acknowledgements of threads that are still in a call.
+//! It never reads messages or calls handlers.
+//!
+//! `orphans` claims entries, and `client` is its connection.
+
+use std::{
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::{Duration, Instant},
+};
+
+use self::{
+    client::{ReclaimerClient, ignore_missing},
+    orphans::OrphanClaimer,
+};
+use super::{
+    acks::MAX_ACKS_PER_REQUEST,
+    context::GroupContext,
+    gap_check::{CheckScope, check_group},
+    in_flight::InFlight,
+};
+use crate::{
+    background::{NextStep, Task},
+    base::{LogThrottle, clock, log},
+    consumer::{lane::WorkerPool, leases::Lease},
+    error::Result,
+    net::{
+        PooledConnection, STOP,
+        scripts::{ACK, EvalMode, KEEP_ALIVE},
+    },
+    services::MAX_BRIEF_BLOCK,
+    wire::StreamId,
+};
+
+mod client;
+mod orphans;
+
+/// The interval for membership checks and checkpoints.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The maximum number of entries per keep-alive request, to avoid blocking the server.
+const MAX_KEEP_ALIVE_IDS: usize = 2000;
+
+/// In-flight entries are refreshed at least this often, because `RedisEvents` members claim any entry
+/// that has been idle for 30 s.
+const MAX_REFRESH_MS: u64 = 8000;
+
+/// Manages the pending entries of a consumer group.
+pub(crate) struct Reclaimer {
+    client: ReclaimerClient,
+    lease: Arc<Lease>,
+    workers: Option<Arc<WorkerPool>>,
+    /// Returns `true` once the consumer has stopped.
+    is_done: Box<dyn Fn() -> bool + Send>,
+    orphans: OrphanClaimer,
+    next_check: Instant,
+    log_throttle: LogThrottle,
+}
+
+impl Reclaimer {
+    pub(crate) fn new(
+        group: Arc<GroupContext>,
+        lease: Arc<Lease>,
+        workers: Option<Arc<WorkerPool>>,
+        connection: PooledConnection,
+        is_done: impl Fn() -> bool + Send + 'static,
+    ) -> Self {
+        Self {
+            client: ReclaimerClient { group, connection },
+            lease,
+            workers,
+            is_done: Box::new(is_done),
+            orphans: OrphanClaimer::default(),
+            next_check: clock::now(),
+            log_throttle: LogThrottle::default(),
+        }
+    }
+
+    fn run_once(&mut self) -> Result<()> {
+        let lanes = self.client.group.lanes.all();
+        for in_flight in &lanes {
+            if self.lease.mailbox().is_closing()
+                && let Err(e) = acknowledge_buffered(&mut self.client, in_flight)
+            {
+                log::debug!("acknowledgement deferred: {e} ({})", self.client);
+                self.connection().on_error(&e);
+            }
+            skip_node_failure(keep_alive(&mut self.client, in_flight))?;
+        }
+        let now = clock::now();
+        if now >= self.next_check {
+            self.next_check = now + CHECK_INTERVAL;
+            lanes
+                .iter()
+                .try_for_each(|lane| skip_node_failure(self.checkpoint(lane)))?;
+            self.orphans.check_members(
+                &mut self.client,
+                &lanes,
+                now,
+                self.lease.mailbox().is_only_member(),
+            )?;
+        }
+        self.orphans.scan_pending(&mut self.client)
+    }
+
+    /// Returns `true` if a new job would wait for a worker here, although another member could read it.
+    fn should_leave_jobs(&self) -> bool {
+        (self.workers.as_ref()).is_some_and(|workers| workers.is_busy_for(MAX_BRIEF_BLOCK))
+            && !self.lease.mailbox().is_only_member()
+    }
+
+    /// Writes a checkpoint if the lane has made progress, and checks for gaps unless it is idle.
+    fn checkpoint(&mut self, in_flight: &InFlight) -> Result<()> {
+        let scope = if in_flight.needs_checkpoint() {
+            CheckScope::All
+        } else if in_flight.is_idle() {
+            return Ok(());
+        } else {
+            CheckScope::Gaps
+        };
+        let (group, connection) = (Arc::clone(&self.client.group), self.client.connection()?);
+        ignore_missing(check_group(&group, connection, in_flight, scope))?;
+        if scope == CheckScope::All {
+            in_flight.mark_checkpointed();
+        }
+        Ok(())
+    }
+}
+
+impl Task for Reclaimer {
+    fn step(&mut self) -> Option<NextStep> {
+        if (self.is_done)() || self.connection().interrupt().is_aborted() {
+            return None;
+        }
+        // A member whose own lease may have expired must neither claim entries nor wait for new ones.
+        let is_valid = self.lease.fence().is_valid_strict();
+        if !is_valid || self.should_leave_jobs() {
+            for lane in self.client.group.lanes.all() {
+                lane.wake();
+            }
+        }
+        if is_valid && let Err(e) = self.run_once() {
+            self.connection().on_error(&e);
+            if !self.connection().interrupt().is_aborted() {
+                log::warn_throttled!(
+                    self.log_throttle,
+                    "cannot manage pending entries, retrying: {e} (event=background_task_failed \
+                     {}){suppressed}",
+                    self.client
+                );
+            }
+        }
+        let settings = self.client.settings();
+        let pause = (settings.claim_idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
+        Some(NextStep::at(
+            clock::now() + pause.min(settings.claim_interval),
+            STOP,
+        ))
+    }
+
+    fn connection(&mut self) -> &mut PooledConnection {
+        &mut self.client.connection
+    }
+}
+
+/// Resets the idle time of entries that have been in flight for a while.
+fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
+    let age = (client.settings().claim_idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS);
+    let ids = in_flight.older_than(age);
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let at_ms = clock::coarse_ms();
+    let texts: Vec<String> = ids.iter().map(StreamId::to_string).collect();
+    let env = Arc::clone(&client.group.env);
+    for texts in texts.chunks(MAX_KEEP_ALIVE_IDS) {
+        let mut args: Vec<&str> = vec![&env.name, &env.member];
+        args.extend(texts.iter().map(String::as_str));
+        // The stream or group is gone. The lane detects that itself.
+        if client
+            .run_script::<()>(&KEEP_ALIVE, &[in_flight.stream()], &args)?
+            .is_none()
+        {
+            return Ok(());
+        }
+    }
+    in_flight.mark_refreshed(at_ms);
+    Ok(())
+}
+
+/// Acknowledges the processed entries of a lane and its workers, without waiting for their running calls.
+fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
+    let (group, lane) = (Arc::clone(&client.group), in_flight.lane());
+    let unacked = group.unacked(lane);
+    let ids: Vec<_> = unacked.iter().map(StreamId::to_string).collect();
+    for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
+        group.has_reclaimer_acked.store(true, SeqCst);
+        let ids: Vec<_> = ids.iter().map(String::as_str).collect();
+        let ack = group.command((&ACK, EvalMode::Eval), (lane, in_flight.stream()), &ids);
+        client.connection()?.query::<()>(&ack, group.env.timeout)?;
+    }
+    Ok(())
+}
+
+/// Lets the work continue for the partitions on other cluster nodes. The lane reports the outage.
+fn skip_node_failure(result: Result<()>) -> Result<()> {
+    result.or_else(|e| if e.is_node_failure() { Ok(()) } else { Err(e) })
+}

@@ -1,0 +1,374 @@
+//! Claims the pending entries of dead members and entries that have been idle too long.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::Instant,
+};
+
+use super::client::ReclaimerClient;
+use crate::{
+    base::{LogThrottle, clock, log},
+    consumer::{
+        lane::LaneId,
+        queue::{
+            checkpoint::missed_field,
+            in_flight::InFlight,
+            member::is_streamlane_member,
+            xclaim::{ClaimedEntries, claim_pending},
+        },
+    },
+    error::Result,
+    metrics::Loss,
+    net::{
+        KnownServerBug,
+        commands::{self, StreamInfo},
+        scripts::{CLAIM_IDLE, LIVE_MEMBERS, REMOVE_MEMBER},
+    },
+    wire::{LeaseHolder, StreamId},
+};
+
+/// The maximum number of claim requests per member in one round.
+const MAX_CLAIM_ROUNDS: usize = 10;
+/// The `COUNT` of `XAUTOCLAIM`.
+const AUTOCLAIM_COUNT: usize = 100;
+/// `XAUTOCLAIM` calls per stream and turn. Each call inspects up to ten times [`AUTOCLAIM_COUNT`] pending entries.
+const MAX_SCAN_CALLS: usize = 20;
+/// The map of dead members is cleared when it reaches this size.
+const MAX_DEAD_MEMBERS: usize = 10_000;
+
+/// The maximum number of trimmed pending entries to inspect, to avoid blocking the server.
+const MAX_TRIMMED_IDS: usize = 2000;
+
+#[derive(Default)]
+pub(super) struct OrphanClaimer {
+    /// The live members at the last check.
+    live: BTreeSet<String>,
+    /// Whether membership changed during a round.
+    has_changed: bool,
+    /// When each dead member was first noticed.
+    dead: BTreeMap<String, Instant>,
+    /// Whether this round found a dead member.
+    saw_dead: bool,
+    /// Lanes scanned for dead members' entries since the last membership change.
+    scanned: BTreeSet<LaneId>,
+    /// The `XAUTOCLAIM` cursor of each lane.
+    cursors: BTreeMap<LaneId, StreamId>,
+    /// When the next scan for idle entries starts, by lane.
+    next_scans: BTreeMap<LaneId, Instant>,
+    /// When all lanes are next scanned for dead members' entries.
+    next_search: Option<Instant>,
+    claimed_throttle: LogThrottle,
+}
+
+impl OrphanClaimer {
+    /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them.
+    pub(super) fn check_members(
+        &mut self,
+        client: &mut ReclaimerClient,
+        lanes: &[Arc<InFlight>],
+        now: Instant,
+        is_only_member: bool,
+    ) -> Result<()> {
+        let due = Some(now) >= self.next_search;
+        // The assignment task detects a second member.
+        let may_have_changed = due || !is_only_member || self.live.len() != 1;
+        let changed =
+            (may_have_changed && self.refresh_members(client)?) | mem::take(&mut self.has_changed);
+        if due {
+            self.next_search = Some(now + client.settings().claim_interval);
+        }
+        if changed || due {
+            self.scanned.clear();
+        }
+        let (mut connected, was_dead) = (None, !self.dead.is_empty());
+        self.saw_dead = false;
+        for in_flight in lanes {
+            let lane = in_flight.lane();
+            if !in_flight.can_take_more() {
+                continue;
+            }
+            if was_dead || !self.scanned.contains(&lane) {
+                self.claim_from_dead_members(client, in_flight, &mut connected)?;
+                self.scanned.insert(lane);
+            }
+        }
+        if !self.saw_dead {
+            self.dead.clear();
+        }
+        Ok(())
+    }
+
+    /// Refreshes the live members. Returns `true` if they changed.
+    fn refresh_members(&mut self, client: &mut ReclaimerClient) -> Result<bool> {
+        let group = Arc::clone(&client.group);
+        let keys = [
+            group.env.keys.ownership.as_bytes(),
+            group.env.keys.expiries.as_bytes(),
+        ];
+        let Some(tokens) = client.run_script::<Vec<Vec<u8>>>(&LIVE_MEMBERS, &keys, &[])? else {
+            return Ok(false);
+        };
+        let name = |token: &Vec<u8>| LeaseHolder::read(token).member_name();
+        let live: BTreeSet<String> = tokens.iter().map(name).collect();
+        let changed = live != self.live;
+        self.live = live;
+        Ok(changed)
+    }
+
+    /// Claims the entries of dead members, and removes dead members that have none.
+    fn claim_from_dead_members(
+        &mut self,
+        client: &mut ReclaimerClient,
+        in_flight: &InFlight,
+        connected: &mut Option<String>,
+    ) -> Result<()> {
+        let (lane, stream) = (in_flight.lane(), in_flight.stream());
+        let group = Arc::clone(&client.group);
+        let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
+        for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
+            let is_own = *name == *group.env.member;
+            // A read on a lost connection, of a previous owner or of this member, can still receive entries.
+            if pending > 0
+                && !client.is_shared(lane)
+                && (!is_own || Self::has_idle_entry(client, stream)?)
+            {
+                in_flight.signal_strays();
+            }
+            if is_own || !is_streamlane_member(&name) || self.live.contains(&name) {
+                continue;
+            }
+            if !self.dead.contains_key(&name) {
+                // The member may have joined since the last check.
+                self.has_changed |= self.refresh_members(client)?;
+                if self.live.contains(&name) {
+                    continue;
+                }
+            }
+            self.saw_dead = true;
+            let now = clock::now();
+            if self.dead.len() >= MAX_DEAD_MEMBERS {
+                self.dead.clear();
+            }
+            let since = *self.dead.entry(name.clone()).or_insert(now);
+            let confirmed_dead = now.duration_since(since) >= client.settings().lease_ttl;
+            if pending == 0 {
+                if confirmed_dead {
+                    let missed = missed_field(lane, &name);
+                    let args = [&*group.env.name, &name, &missed];
+                    let keys = [stream, in_flight.checkpoints_key().as_bytes()];
+                    client.run_script::<()>(&REMOVE_MEMBER, &keys, &args)?;
+                    log::debug!(
+                        "removed dead group member ({} partition={} member={name:?})",
+                        client,
+                        lane
+                    );
+                }
+                continue;
+            }
+            if !client.is_shared(lane) {
+                continue;
+            }
+            // A process whose heartbeat was overwritten by another with the same pod name may still
+            // be running.
+            if !confirmed_dead
+                && self.has_same_pod_name(&name)
+                && Self::is_connected(client, &name, connected)?
+            {
+                continue;
+            }
+            let mut all = ClaimedEntries::default();
+            let source_key = (lane, stream);
+            let connection = client.connection()?;
+            let taken = claim_pending(
+                connection,
+                &group,
+                source_key,
+                (&name, MAX_CLAIM_ROUNDS),
+                &mut all,
+            );
+            // Even a failed request may have claimed entries.
+            in_flight.signal_claimed();
+            if all.entries > 0 {
+                log::throttled!(
+                    log::Level::Info,
+                    self.claimed_throttle,
+                    "claimed pending messages of a dead member ({} \
+                     partition={} count={} member={name:?}){}{suppressed}",
+                    client,
+                    lane,
+                    all.entries,
+                    if all.more { "; more remain" } else { "" }
+                );
+            }
+            in_flight.report_loss(Loss::Pending(&all.deleted));
+            match taken {
+                Err(e) if e.is_connection_reusable() => {
+                    log::debug!(
+                        "cannot claim pending messages: {e} ({} member={name:?})",
+                        client
+                    );
+                }
+                taken => taken?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if this member's oldest pending entry has been idle for a claim interval.
+    fn has_idle_entry(client: &mut ReclaimerClient, stream: &[u8]) -> Result<bool> {
+        let (env, all) = (&client.group.env, (StreamId::MIN, StreamId::MAX));
+        let request = commands::xpending(stream, &env.name, all, 1, Some(&env.member));
+        let oldest = client.query(&request)?.unwrap_or_default().pop();
+        Ok(oldest.is_some_and(|entry| entry.idle >= client.settings().claim_interval))
+    }
+
+    /// Scans each shared stream's whole pending list once per claim interval. A lane has a cursor while its scan is
+    /// incomplete, so a long scan continues on the next turn.
+    pub(super) fn scan_pending(&mut self, client: &mut ReclaimerClient) -> Result<()> {
+        let now = clock::now();
+        for in_flight in client.group.lanes.all() {
+            let lane = in_flight.lane();
+            if !client.is_shared(lane) || !in_flight.can_take_more() {
+                continue;
+            }
+            if let Some(cursor) = self.cursors.remove(&lane) {
+                self.claim_idle(client, &in_flight, cursor)?;
+            } else if self.next_scans.get(&lane).is_none_or(|next| now >= *next) {
+                self.next_scans
+                    .insert(lane, now + client.settings().claim_interval);
+                self.claim_idle(client, &in_flight, StreamId::MIN)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Claims entries that have exceeded the idle timeout.
+    fn claim_idle(
+        &mut self,
+        client: &mut ReclaimerClient,
+        in_flight: &InFlight,
+        mut cursor: StreamId,
+    ) -> Result<()> {
+        let (lane, stream) = (in_flight.lane(), in_flight.stream());
+        // A known XAUTOCLAIM bug was already logged at startup.
+        let bug = client
+            .connection()?
+            .server_version()
+            .and_then(KnownServerBug::for_version);
+        if bug.is_some_and(|t| t.no_autoclaim) {
+            return Ok(());
+        }
+        let min_live = self.min_live_id(client, stream)?;
+        let mut total = 0;
+        for _ in 0..MAX_SCAN_CALLS {
+            let Some((next, claimed)) = Self::claim_page(client, in_flight, cursor, min_live)?
+            else {
+                return Ok(());
+            };
+            cursor = next;
+            total += claimed;
+            if total >= AUTOCLAIM_COUNT {
+                break; // Give other members a chance to claim a share.
+            }
+        }
+        self.cursors.insert(lane, cursor);
+        Ok(())
+    }
+
+    /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
+    fn claim_page(
+        client: &mut ReclaimerClient,
+        in_flight: &InFlight,
+        cursor: StreamId,
+        min_live: StreamId,
+    ) -> Result<Option<(StreamId, usize)>> {
+        let (lane, stream) = (in_flight.lane(), in_flight.stream());
+        let group = Arc::clone(&client.group);
+        let args = [
+            &*group.env.name,
+            &group.env.member,
+            &client.settings().claim_idle.as_millis().to_string(),
+            &cursor.to_string(),
+            &AUTOCLAIM_COUNT.to_string(),
+            &min_live.to_string(),
+        ];
+        // Entries may have been claimed even if the reply is lost.
+        let reply: Option<Vec<Vec<Option<String>>>> = client
+            .run_script(&CLAIM_IDLE, &[stream], &args)
+            .inspect_err(|_| in_flight.signal_claimed())?;
+        // The parts are the cursor, the claimed IDs and the deleted IDs. Any can be missing, and an ID can be nil.
+        let mut parts = reply.into_iter().flatten();
+        let [next, claimed, gone] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        if !claimed.is_empty() {
+            log::info!(
+                "claimed idle messages ({} partition={} count={} \
+                 min_idle={:?})",
+                client,
+                lane,
+                claimed.len(),
+                client.settings().claim_idle
+            );
+            in_flight.signal_claimed();
+        }
+        let parse = |id: &Option<String>| StreamId::parse(id.as_ref()?.as_bytes());
+        let gone: Vec<_> = gone.iter().filter_map(parse).collect();
+        in_flight.report_loss(Loss::Pending(&gone));
+        let next = next
+            .first()
+            .and_then(parse)
+            .filter(|id| *id != StreamId::MIN);
+        Ok(next.map(|id| (id, claimed.len())))
+    }
+
+    /// Returns a lower bound for the IDs that live members own. Trimmed entries below it are lost.
+    fn min_live_id(&mut self, client: &mut ReclaimerClient, stream: &[u8]) -> Result<StreamId> {
+        let timeout = client.group.env.timeout;
+        let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
+        let first = info.first.unwrap_or(info.last.next());
+        let (group, range) = (&client.group.env.name, (StreamId::MIN, first.before()));
+        let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
+        let gone = client.query(&gone)?.unwrap_or_default();
+        if !gone.is_empty() {
+            // The owner may have joined since the last check.
+            self.has_changed |= self.refresh_members(client)?;
+        }
+        let has_live_owner = |entry: &commands::PendingEntry| {
+            *entry.member == *client.group.env.member || self.live.contains(&entry.member)
+        };
+        let is_in_flight = gone.iter().any(has_live_owner);
+        Ok(if is_in_flight { StreamId::MIN } else { first })
+    }
+
+    /// Returns `true` if a live member has the same pod name.
+    fn has_same_pod_name(&self, name: &str) -> bool {
+        let pod = |name: &str| name.rsplit_once('#').map(|(pod, _)| pod.to_owned());
+        self.live.iter().any(|l| pod(l) == pod(name))
+    }
+
+    /// Returns `false` only if `CLIENT LIST` shows that the member has no connection.
+    fn is_connected(
+        client: &mut ReclaimerClient,
+        name: &str,
+        list: &mut Option<String>,
+    ) -> Result<bool> {
+        let Some((_, incarnation)) = name.rsplit_once('#') else {
+            return Ok(true);
+        };
+        if list.is_none() {
+            *list = match client.query(&commands::client_list()) {
+                Err(e) if !e.is_connection_reusable() => return Err(e),
+                // Any error reply, including NOPERM, means unknown.
+                result => result.ok().flatten(),
+            };
+        }
+        // If the client names of our lanes were truncated, the other member's may be too.
+        let (_, own) = client.group.env.member.rsplit_once('#').unwrap_or_default();
+        let is_listed = |id| {
+            list.as_ref()
+                .is_some_and(|list| list.contains(&format!("-{id} ")))
+        };
+        Ok(is_listed(incarnation) || !is_listed(own))
+    }
+}

@@ -1,0 +1,182 @@
+//! Rejects a failed message: one script acknowledges it and writes a dead letter or a delayed
+//! retry.
+//!
+//! In a spread topic these keys are in different slots. The copy is stored first, so a crash before
+//! the acknowledgement causes a duplicate and no loss.
+
+use std::time::Duration;
+
+use super::{context::GroupContext, deliveries::DeliveryInfo};
+use crate::{
+    base::{Deadline, clock},
+    config::TopicSettings,
+    consumer::lane::{Control, FailedMessage, LaneId, LaneIo, RetryMetadata, StoredDeadLetter},
+    error::{Error, ErrorKind, Result},
+    net::{
+        Connection,
+        commands::{is_group_missing, xpending},
+        scripts::{DEAD_LETTER_AND_ACK, HAS_REPLICA, NO_ARGS, RETRY_AND_ACK, eval},
+    },
+    publisher::DurableWait,
+    wire::resp,
+};
+
+const OPERATION: &str = "store a retry or dead letter";
+
+/// The result of rejecting an entry.
+pub(super) enum RejectResult {
+    /// The retry or dead letter is stored. `Some` for a dead letter.
+    Done(Option<StoredDeadLetter>),
+    /// This member no longer owns the entry.
+    NotOwner,
+    /// The group was lost. The recreated group redelivers the entry.
+    GroupMissing,
+}
+
+/// Makes one attempt to reject a message. In a spread topic, the caller must then acknowledge it.
+pub(super) fn send_reject(
+    group: &GroupContext,
+    io: &mut LaneIo,
+    control: &Control,
+    message: &FailedMessage<'_>,
+    info: &DeliveryInfo,
+) -> Result<RejectResult> {
+    if !group.is_spread(control.spec().id) {
+        return run_script(group, io, control, message, info);
+    }
+    let (env, range) = (&group.env, (info.entry, info.entry));
+    let pending = xpending(control.key(), &env.name, range, 1, Some(&env.member));
+    match pending.run(io.connection(OPERATION)?, group.env.timeout) {
+        Ok(entries) if entries.is_empty() => return Ok(RejectResult::NotOwner),
+        Err(e) if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
+        entries => drop(entries?),
+    }
+    let settings = required_durability(group, io.connection(OPERATION)?)?;
+    // Do not store another copy on each attempt while the replicas are missing.
+    wait_until_durable(group, &settings, io)?;
+    let result = run_script(group, io, control, message, info)?;
+    // Otherwise a failover could lose the copy and keep the acknowledgement.
+    wait_until_durable(group, &settings, io)?;
+    Ok(result)
+}
+
+/// Returns the topic's durability, which defaults to one replica if the lease node has any. The next
+/// wait applies only to that node.
+fn required_durability(group: &GroupContext, c: &mut Connection) -> Result<TopicSettings> {
+    let mut settings = group.env.topic_settings.clone();
+    if c.is_in_cluster() {
+        c.forget_writes();
+        let has_replica: bool =
+            HAS_REPLICA.invoke(c, &group.env.keys.ownership, NO_ARGS, group.env.timeout)?;
+        if has_replica && !settings.is_durable() {
+            settings.wait_for_replicas = 1;
+        }
+    }
+    Ok(settings)
+}
+
+/// Waits for the lane's latest writes, if `settings` requires replicas or fsync.
+fn wait_until_durable(
+    group: &GroupContext,
+    settings: &TopicSettings,
+    io: &mut LaneIo,
+) -> Result<()> {
+    if !settings.is_durable() {
+        return Ok(());
+    }
+    let connection = io.connection(OPERATION)?;
+    DurableWait::new(settings, connection)
+        .run(Deadline::after(group.env.timeout))
+        .map_err(|e| match e.kind() {
+            ErrorKind::NotDurable => e.with_operation(OPERATION).into_node_failure(),
+            _ => e.with_operation(OPERATION),
+        })
+}
+
+fn run_script(
+    group: &GroupContext,
+    io: &mut LaneIo,
+    control: &Control,
+    message: &FailedMessage<'_>,
+    info: &DeliveryInfo,
+) -> Result<RejectResult> {
+    let (stream, lane) = (control.key(), control.spec().id);
+    let (script, keys, args) = match message.retry_after {
+        Some(delay) => (
+            &RETRY_AND_ACK,
+            vec![&*group.env.keys.retry_queue, &*group.env.keys.retry_items],
+            retry_args(lane, message, info, delay),
+        ),
+        None => (
+            &DEAD_LETTER_AND_ACK,
+            vec![&*group.env.keys.dead_letters],
+            dead_letter_args(control, message, info),
+        ),
+    };
+    let (connection, timeout) = (io.connection(OPERATION)?, control.settings().read_timeout);
+    let reply = eval(connection, timeout, |out, mode| {
+        group.begin_script((script, mode), out, (lane, stream), &keys, args.len());
+        for arg in &args {
+            resp::arg(out, arg);
+        }
+    });
+    let result = reply.and_then(|reply| match reply.text()? {
+        b"x" => Ok(RejectResult::NotOwner),
+        b"d" => Ok(RejectResult::Done(None)),
+        text => StoredDeadLetter::parse(text)
+            .map(|stored| RejectResult::Done(Some(stored)))
+            .ok_or_else(|| Error::script_reply(OPERATION)),
+    });
+    result.or_else(|e| {
+        group.check_lease_error(&e);
+        let key = match e.server_code() {
+            _ if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
+            Some("NOLEASE" | "NOTOWNER") => stream,
+            _ => keys[0].as_bytes(),
+        };
+        Err(control.error_at(key, e.with_operation(OPERATION)))
+    })
+}
+
+fn dead_letter_args(
+    control: &Control,
+    message: &FailedMessage<'_>,
+    info: &DeliveryInfo,
+) -> Vec<Vec<u8>> {
+    let (mut letter, failures) = (message.dead_letter(control), message.failures);
+    letter.metadata.partition = info.origin.partition;
+    letter.metadata.last = info.entry;
+    letter.metadata.attempts = info.origin.attempts.saturating_add(failures.attempts);
+    letter.metadata.deliveries = info.deliveries(failures);
+    let since_ms = clock::unix_ms(clock::wall()).saturating_sub(info.failed_since_ms(failures));
+    letter.ago[0] = Duration::from_millis(since_ms);
+    letter.script_args()
+}
+
+fn retry_args(
+    lane: LaneId,
+    message: &FailedMessage<'_>,
+    info: &DeliveryInfo,
+    delay: Duration,
+) -> Vec<Vec<u8>> {
+    let origin = RetryMetadata {
+        since_ms: info.failed_since_ms(message.failures),
+        attempts: (info.origin.attempts).saturating_add(message.failures.used_attempts()),
+        deliveries: info.deliveries(message.failures),
+        ..info.origin
+    };
+    // The prefix prevents collisions between IDs of the retry stream and of the partition.
+    let prefix = match lane {
+        LaneId::Retry => "r",
+        LaneId::Partition(_) => "",
+    };
+    let entry = info.entry.to_string();
+    let item = format!("{prefix}{}-{}-{entry}", origin.partition, origin.attempts);
+    let mut args = vec![entry, item, delay.as_millis().to_string()];
+    for (name, value) in origin.pairs() {
+        args.extend([name.into(), value]);
+    }
+    let args = args.into_iter().map(String::into_bytes);
+    let fields = message.fields.iter().cloned().flat_map(<[_; 2]>::from);
+    args.chain(fields).collect()
+}

@@ -1,0 +1,94 @@
+//! Keeps the failed jobs of a worker pool whose dead letters do not fit, so that their workers can take other jobs.
+//!
+//! They stay pending and checked out. Only one of them is tried each second, until there is room.
+
+use std::{collections::VecDeque, sync::Arc, time::Instant};
+
+use super::deliveries::DeliveryInfo;
+use crate::{
+    base::{LogThrottle, clock, log},
+    consumer::lane::{Control, RETRY_DELAY, RetryState},
+    message::IndexEntry,
+    metrics::{LaneState, LaneStats},
+    wire::StreamId,
+};
+
+/// Beyond these limits, a job waits on its worker.
+const MAX_JOBS: usize = 1000;
+const MAX_BYTES: usize = 8 << 20;
+
+pub(super) struct WaitingJob {
+    /// The job's ID in the pending list.
+    pub(super) id: StreamId,
+    /// The entry's fields, and any external payload.
+    pub(super) bytes: Vec<u8>,
+    pub(super) record: IndexEntry,
+    /// Empty for a first delivery.
+    pub(super) deliveries: Vec<DeliveryInfo>,
+    /// The history generation in which it was read.
+    pub(super) generation: u64,
+    pub(super) attempts: RetryState,
+}
+
+pub(super) struct WaitingJobs {
+    jobs: VecDeque<WaitingJob>,
+    bytes: usize,
+    next_try: Instant,
+    /// Reports the lane as blocked while a job waits.
+    stats: Arc<LaneStats>,
+    throttle: LogThrottle,
+}
+
+impl WaitingJobs {
+    pub(super) fn new(lane: &LaneStats) -> Self {
+        Self {
+            jobs: VecDeque::new(),
+            bytes: 0,
+            next_try: clock::now(),
+            stats: lane.for_waiting_messages(),
+            throttle: LogThrottle::default(),
+        }
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.jobs.len() < MAX_JOBS && self.bytes < MAX_BYTES
+    }
+
+    /// Returns when [`take`](Self::take) has a job.
+    pub(super) fn next_try(&self) -> Option<Instant> {
+        (!self.jobs.is_empty()).then_some(self.next_try)
+    }
+
+    /// Adds a job, and takes over the fault that its `worker` reports.
+    pub(super) fn push(&mut self, job: WaitingJob, worker: &Control) {
+        let fault = worker.stats().fault();
+        log::error_throttled!(
+            self.throttle,
+            "request failed, retrying: {} (event=read_failed {worker}){suppressed}",
+            fault.reason
+        );
+        self.bytes += job.bytes.len();
+        self.jobs.push_back(job);
+        self.stats.block(fault);
+    }
+
+    /// Takes the next job, if it is due. The caller must [`push`](Self::push) it again or call [`finish`](Self::finish).
+    pub(super) fn take(&mut self) -> Option<WaitingJob> {
+        self.next_try().filter(|at| *at <= clock::now())?;
+        self.next_try = clock::after(RETRY_DELAY);
+        (self.jobs.pop_front()).inspect(|job| self.bytes -= job.bytes.len())
+    }
+
+    /// Records that a taken job no longer waits.
+    pub(super) fn finish(&mut self) {
+        self.next_try = clock::now();
+        if self.jobs.is_empty() {
+            self.stats.set_state(LaneState::Running, "");
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        (self.jobs, self.bytes) = Default::default();
+        self.finish();
+    }
+}

@@ -1,0 +1,174 @@
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use signal_hook::{
+    consts::{SIGINT, SIGTERM},
+    iterator::Signals,
+};
+use streamlane::{
+    HandlerResult, Message, MessageType, OrAction, Record, Settings, Streams,
+    consumer::ConsumerBuilder,
+    state::{HandlerTransaction, KeyedState},
+    publisher::{Enqueue, Publish},
+};
+
+#[derive(Serialize, Deserialize)]
+struct CreditAdded {
+    units: i64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct RequestServed {
+    units: i64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct CreditExhausted {
+    account: String,
+}
+
+impl MessageType for CreditAdded {
+    const MESSAGE_TYPE: &'static str = "CreditAdded";
+}
+
+impl MessageType for RequestServed {
+    const MESSAGE_TYPE: &'static str = "RequestServed";
+}
+
+impl MessageType for CreditExhausted {
+    const MESSAGE_TYPE: &'static str = "CreditExhausted";
+}
+
+fn add_credit(usage: &impl Publish, account: &str, payment_id: &str) -> streamlane::Result<()> {
+    let record = Record::typed(&CreditAdded { units: 100 })?.key(account);
+    usage.send(&record.dedupe(payment_id, Duration::from_hours(24)))?;
+    Ok(())
+}
+
+fn record_request(usage: &impl Enqueue, account: &str) -> streamlane::Result<()> {
+    usage.try_enqueue(&Record::typed(&RequestServed { units: 1 })?.key(account))
+}
+
+/// A table in Redis. Any process can read it with `streams.state_reader(CREDIT).get(account)`.
+const CREDIT: KeyedState<i64> = KeyedState::new("credit");
+
+fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
+    let change = if let Some(added) = message.typed::<CreditAdded>()? {
+        added.units
+    } else if let Some(request) = message.typed::<RequestServed>()? {
+        -request.units
+    } else {
+        return Ok(());
+    };
+    let account = message.key().as_str()?;
+    let before = tx.get(CREDIT, account)?.unwrap_or(0);
+    tx.set(CREDIT, account, &(before + change))?;
+    if before > 0 && before + change <= 0 {
+        let alert = CreditExhausted {
+            account: account.into(),
+        };
+        tx.send("alerts", &Record::typed(&alert)?.key(account))?;
+    }
+    Ok(())
+}
+
+fn billing(consumer: ConsumerBuilder) -> ConsumerBuilder {
+    consumer.name("billing").transactional_handler(bill)
+}
+
+fn notifier(
+    consumer: ConsumerBuilder,
+    webhook: impl Fn(&str, &str) -> anyhow::Result<()> + Send + Sync + 'static,
+) -> ConsumerBuilder {
+    let consumer = consumer.name("notifier").concurrency(16);
+    consumer.handler(move |message| {
+        if let Some(alert) = message.typed::<CreditExhausted>()? {
+            let idempotency_key = format!("{}-{}", message.partition(), message.id());
+            webhook(&alert.account, &idempotency_key).or_block()?;
+        }
+        Ok(())
+    })
+}
+
+#[derive(Deserialize)]
+struct Config {
+    probes: String,
+    streamlane: Settings,
+}
+
+fn main() -> anyhow::Result<()> {
+    env_logger::init();
+    let config: Config = toml::from_str(&fs::read_to_string("meter.toml")?)?;
+    let streams = Streams::open(config.streamlane)?;
+    let http = streams.serve_http(&config.probes)?;
+
+    let _billing = billing(streams.consumer("usage")).start()?;
+    let _notifier = notifier(streams.consumer("alerts"), |account, idempotency_key| {
+        thread::sleep(Duration::from_millis(200)); // Your HTTP call, with a timeout.
+        println!("{account} has no credit left ({idempotency_key})");
+        Ok(())
+    })
+    .start()?;
+
+    let payments = streams.publisher("usage")?;
+    add_credit(&payments, "ann", "payment-1")?;
+    add_credit(&payments, "bob", "payment-2")?;
+
+    let usage = streams.buffered("usage")?;
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let is_stopping = AtomicBool::new(false);
+    let serve = |account| {
+        while !is_stopping.load(Ordering::Relaxed) {
+            thread::sleep(Duration::from_millis(10)); // Your server waits for a request.
+            if let Err(e) = record_request(&usage, account) {
+                eprintln!("rejecting a request: {e}");
+            }
+        }
+    };
+    println!("probes are at {}", http.addr());
+    thread::scope(|scope| {
+        scope.spawn(|| serve("ann"));
+        scope.spawn(|| serve("bob"));
+        signals.forever().next();
+        is_stopping.store(true, Ordering::Relaxed);
+    });
+    Ok(streams.stop()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use streamlane::testing::{Disposition, MemoryPublisher, TestConsumer, TestMessage};
+
+    use super::*;
+
+    #[test]
+    fn exhausted_credit_causes_one_alert_that_waits_for_the_webhook() -> anyhow::Result<()> {
+        let usage = MemoryPublisher::new(8);
+        add_credit(&usage, "ann", "payment-1")?;
+        add_credit(&usage, "ann", "payment-1")?;
+        for _ in 0..101 {
+            record_request(&usage, "ann")?;
+        }
+        usage.flush(Duration::ZERO).into_result()?;
+        let mut messages = usage.take_messages();
+        messages.push(TestMessage::new("ann", "UnknownType", "?"));
+
+        let mut consumer = TestConsumer::new("usage", billing)?;
+        for report in consumer.deliver_all(&messages) {
+            assert_eq!(report.disposition, Disposition::Processed, "{report:?}");
+        }
+        assert_eq!(consumer.state(CREDIT, "ann")?, Some(-1));
+        let alerts = consumer.published("alerts");
+        assert_eq!(alerts.len(), 1);
+
+        let offline = |consumer| notifier(consumer, |_, _| anyhow::bail!("connection refused"));
+        let report = TestConsumer::new("alerts", offline)?.deliver(&alerts[0]);
+        assert_eq!(report.disposition, Disposition::Blocked);
+        Ok(())
+    }
+}

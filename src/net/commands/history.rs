@@ -1,0 +1,131 @@
+//! Checks whether a server has entries that were seen before a failover or restart.
+
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{request::request, stream::first_entry, stream_info::StreamInfo};
+use crate::{
+    error::{ErrorKind, Result},
+    net::{Connection, HistoryId},
+    wire::{
+        StreamId,
+        resp::{self, Reply},
+    },
+};
+
+/// The number of bytes that a fingerprint covers at each end of a long entry.
+const FINGERPRINT_BYTES: usize = 128;
+
+/// Returns the server's history ID. Takes one round trip per connection.
+pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<HistoryId> {
+    if let Some(id) = c.history_id() {
+        return Ok(id);
+    }
+    let info = if_available(request::<String>("INFO", "replication").run(c, timeout))?;
+    let id = HistoryId::from_info(&info.unwrap_or_default());
+    c.set_history_id(id);
+    Ok(id)
+}
+
+/// Returns `true` if the server has been a replica since [`history_id`] queried it. Does not allocate.
+pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool> {
+    let Some(earlier @ HistoryId::Known(_)) = c.history_id() else {
+        return Ok(false);
+    };
+    let reply = c.request(timeout, |out| {
+        resp::encode_command(out, &[b"INFO", b"replication"]);
+    });
+    let Some(info) = if_available(reply.and_then(Reply::text))? else {
+        return Ok(false);
+    };
+    let info = str::from_utf8(info).unwrap_or_default();
+    // A primary also changes its ID for its first replica, but then has no previous ID.
+    Ok(HistoryId::from_info(info).has_changed_from(earlier)
+        && (info.contains("role:slave") || !info.contains("second_repl_offset:-1")))
+}
+
+/// Returns `true` if a reader may have received this server's entries from a demoted primary.
+///
+/// Outside a cluster, such a server keeps serving reads on open connections after a full
+/// synchronization has replaced its data. The reader may then have missed
+/// entries although its last entry matches.
+pub(crate) fn may_have_resynced_replica(c: &mut Connection, timeout: Duration) -> Result<bool> {
+    if c.is_in_cluster() {
+        return Ok(false);
+    }
+    let stats = if_available(request::<String>("INFO", "stats").run(c, timeout))?;
+    Ok(!stats.is_some_and(|stats| stats.lines().any(|line| line == "sync_full:0")))
+}
+
+/// Returns `None` if a command is denied or unsupported, or its reply has another format.
+pub(crate) fn if_available<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(e) if e.is_permanent_rejection() => Ok(None),
+        Err(e) if e.kind() == ErrorKind::Protocol => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Hashes an entry's encoded fields. Two primaries can assign the same ID to different entries.
+#[inline]
+pub(crate) fn fingerprint(fields: &[u8]) -> u64 {
+    match fields.len().checked_sub(FINGERPRINT_BYTES) {
+        Some(tail @ 1..) => {
+            xxh3_64(&fields[..FINGERPRINT_BYTES]).wrapping_add(xxh3_64(&fields[tail..]))
+        }
+        _ => xxh3_64(fields),
+    }
+}
+
+/// Whether a server has an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Presence {
+    /// The ID exists and its fingerprint matches.
+    Identical,
+    /// The ID exists. There is no fingerprint to compare.
+    Exists,
+    /// The ID is in the trimmed part of the stream, so the entry may have existed.
+    Trimmed,
+    /// The entry may have been deleted, or the commands are unavailable.
+    Unknown,
+    /// This stream never had the entry.
+    Missing,
+}
+
+/// Looks up the entry that contains a message. Takes one round trip, or two if the ID is absent.
+///
+/// Unless `server_changed`, a stream without older entries is assumed to have been recreated, which
+/// is not [`Presence::Missing`].
+pub(crate) fn find_entry(
+    c: &mut Connection,
+    key: &[u8],
+    (id, expected): (StreamId, Option<u64>),
+    server_changed: bool,
+    timeout: Duration,
+) -> Result<Presence> {
+    let found = if_available(first_entry(key, id, id).run(c, timeout))?;
+    if let Some(Some((_, (_, fields)))) = &found {
+        let mut encoded = Vec::new();
+        for (name, value) in fields {
+            resp::arg(&mut encoded, name);
+            resp::arg(&mut encoded, value);
+        }
+        return Ok(match expected {
+            None => Presence::Exists,
+            Some(expected) if expected == fingerprint(&encoded) => Presence::Identical,
+            Some(_) => Presence::Missing,
+        });
+    }
+    let Some(info) = if_available(StreamInfo::without_bodies(c, key, timeout))? else {
+        return Ok(Presence::Unknown);
+    };
+    let has_older = info.first.is_some_and(|first| first <= id);
+    Ok(match info.removed {
+        0 if !has_older && !server_changed => Presence::Unknown,
+        _ if id > info.last => Presence::Missing,
+        1.. if !has_older => Presence::Trimmed,
+        _ if found.is_none() || info.deleted >= Some(id) => Presence::Unknown,
+        _ => Presence::Missing,
+    })
+}

@@ -1,0 +1,46 @@
+//! A single-key lock that elects one process for background work. It expires unless renewed, so
+//! two processes can briefly overlap.
+
+use std::time::Duration;
+
+use super::request::{Request, request};
+use crate::{
+    base::clock,
+    net::scripts::{ACQUIRE_LOCK, RELEASE_LOCK},
+};
+
+/// Acquires or renews a lock, and returns whether `token` holds it. Uses `EVAL`, so that it can be
+/// pipelined.
+pub(crate) fn acquire(key: &str, token: &str, ttl: Duration) -> Request<bool> {
+    let ttl_ms = clock::ceil_ms(ttl);
+    request("EVAL", (ACQUIRE_LOCK.text, 1, key, token, ttl_ms))
+}
+
+/// Deletes a lock if `token` holds it.
+pub(crate) fn release(key: &str, token: &str) -> Request<()> {
+    request("EVAL", (RELEASE_LOCK.text, 1, key, token))
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::{net::Target, testing::PrivateServer};
+
+    #[test]
+    fn lock_is_exclusive_until_its_holder_releases_it() {
+        let (server, minute) = (PrivateServer::start().unwrap(), Duration::from_mins(1));
+        let target = Target::parse(&server.url()).unwrap();
+        let c = &mut target.connect("test", None, minute).unwrap();
+        let holds = |c: &mut _, token| acquire("lock", token, minute).run(c, minute).unwrap();
+        assert_eq!(["a", "a", "b"].map(|t| holds(c, t)), [true, true, false]);
+        // As if the server's clock was set back by an hour.
+        server.command(&["PEXPIRE", "lock", "3660000"]).unwrap();
+        assert!(!holds(c, "b"));
+        let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();
+        assert!((1..=60_000).contains(&ttl), "{ttl}");
+        for token in ["b", "a"] {
+            release("lock", token).run(c, minute).unwrap();
+            assert_eq!(holds(c, "b"), token == "a");
+        }
+    }
+}

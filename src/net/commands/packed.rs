@@ -1,0 +1,109 @@
+//! Reads, counts and trims the messages of a stream with [packed entries](crate::wire::packed).
+
+use std::time::Duration;
+
+use super::{
+    request::{Request, request},
+    stream::{StreamEntry, first_entry, first_packed_id, xlen, xrange, xrevrange},
+    stream_info::StreamInfo,
+};
+use crate::{
+    base::Deadline,
+    error::Result,
+    net::{
+        Connection,
+        scripts::{PACKED_LENGTH, TRIM_PACKED},
+    },
+    wire::{StreamId, packed},
+};
+
+/// The maximum number of entries per request, which is about 1 MiB.
+const MAX_PAGE_LEN: usize = 32;
+
+/// Returns the number of messages in a stream.
+pub(crate) fn length(key: impl AsRef<[u8]>, is_packed: bool) -> Request<u64> {
+    if is_packed {
+        request("EVAL", (PACKED_LENGTH.text, 1, key.as_ref()))
+    } else {
+        xlen(key)
+    }
+}
+
+/// Counts the messages in `(after, upto]`, as of `info`, in up to two round trips. Returns `None` if an entry at either
+/// end is not packed.
+pub(crate) fn count_packed(
+    c: &mut Connection,
+    key: &[u8],
+    (after, upto): (StreamId, StreamId),
+    info: &StreamInfo,
+    timeout: Duration,
+) -> Result<Option<u64>> {
+    let mut offset_at = |id: StreamId| -> Result<Option<u64>> {
+        if id >= info.last {
+            return Ok(Some(info.added));
+        }
+        let Some((next, entry)) = first_entry(key, id.next(), info.last).run(c, timeout)? else {
+            return Ok(Some(info.added));
+        };
+        Ok(first_packed_id(&entry).map(|_| next.seq() - 1))
+    };
+    let offsets = offset_at(after)?.zip(offset_at(upto)?);
+    Ok(offsets.map(|(after, upto)| upto.saturating_sub(after)))
+}
+
+/// Like `XRANGE` or `XREVRANGE`, but the bounds, `count` and the result refer to messages.
+pub(crate) fn read_packed(
+    c: &mut Connection,
+    key: &[u8],
+    (min, max): (StreamId, StreamId),
+    newest_first: bool,
+    count: usize,
+    by: Deadline,
+) -> Result<Vec<StreamEntry>> {
+    let containing = first_entry(key, max, max).run(c, by)?;
+    let (mut from, mut to) = (min, containing.map_or(max, |(_, (id, _))| id));
+    let (mut messages, mut page_len) = (Vec::new(), 1);
+    while messages.len() < count && from <= to {
+        let page = if newest_first {
+            xrevrange(key, to, from, page_len).run(c, by)?
+        } else {
+            xrange(key, from, to, page_len).run(c, by)?
+        };
+        let last = page.get(page_len - 1).map(|(id, _)| *id);
+        for entry in page {
+            let mut unpacked = packed::unpack(entry);
+            unpacked.retain(|(id, _)| (min..=max).contains(id));
+            if newest_first {
+                unpacked.reverse();
+            }
+            messages.append(&mut unpacked);
+        }
+        match last {
+            Some(last) if newest_first => to = last.before(),
+            Some(last) if last < to => from = last.next(),
+            _ => break,
+        }
+        page_len = MAX_PAGE_LEN.min(2 * page_len);
+    }
+    messages.truncate(count);
+    Ok(messages)
+}
+
+/// Like [`trim`](super::trim). Deletes the entries before `before`, but keeps at least `keep` messages. Returns the
+/// number of deleted messages.
+pub(crate) fn trim_packed(
+    c: &mut Connection,
+    key: &[u8],
+    (before, keep): (StreamId, u64),
+    timeout: Duration,
+    should_continue: &mut dyn FnMut(u64) -> bool,
+) -> Result<u64> {
+    let mut all = 0;
+    loop {
+        let done: u64 = TRIM_PACKED.invoke(c, key, (before.to_string(), keep), timeout)?;
+        all += done;
+        if done == 0 || !should_continue(all) {
+            return Ok(all);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! A command with a typed reply, and pipelines of them.
+
+use std::ops::Deref;
+
+use redis::{Cmd, FromRedisValue, ToRedisArgs, Value};
+
+use crate::{
+    base::Deadline,
+    error::{Error, Result},
+    net::Connection,
+};
+
+/// A parsed reply, or the message of a protocol error.
+pub(super) type Parsed<T> = Result<T, String>;
+
+/// A command and the parser of its reply.
+#[must_use]
+pub(crate) struct Request<T> {
+    cmd: Cmd,
+    parse: Box<dyn Fn(Value) -> Parsed<T>>,
+    if_missing: Option<fn() -> T>,
+}
+
+/// Builds a request. Tuples and slices in `args` are flattened, and `None` is omitted.
+pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> Request<T> {
+    Request {
+        cmd: redis::cmd(name).arg(args).take(),
+        parse: Box::new(|reply| redis::from_redis_value(reply).map_err(|e| e.to_string())),
+        if_missing: None,
+    }
+}
+
+impl<T: 'static> Request<T> {
+    /// Runs the command in one round trip. See [`Connection::call`] for errors.
+    pub(crate) fn run(&self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<T> {
+        let reply = c.call(&self.cmd, deadline);
+        self.parse_reply(c, reply)
+    }
+
+    /// Returns the default value instead of an error if the stream or group does not exist. Call
+    /// this after [`map`](Self::map).
+    pub(crate) fn allow_missing(mut self) -> Self
+    where
+        T: Default,
+    {
+        self.if_missing = Some(T::default);
+        self
+    }
+
+    /// Converts the reply.
+    pub(crate) fn map<U>(self, f: impl Fn(T) -> U + 'static) -> Request<U> {
+        self.try_map(move |reply| Ok(f(reply)))
+    }
+
+    pub(super) fn try_map<U>(self, f: impl Fn(T) -> Parsed<U> + 'static) -> Request<U> {
+        debug_assert!(self.if_missing.is_none());
+        Request {
+            cmd: self.cmd,
+            parse: Box::new(move |reply| f((self.parse)(reply)?)),
+            if_missing: None,
+        }
+    }
+
+    pub(super) fn arg(mut self, arg: impl ToRedisArgs) -> Self {
+        self.cmd.arg(arg);
+        self
+    }
+
+    /// Returns the command without its parser.
+    pub(crate) fn into_cmd(self) -> Cmd {
+        self.cmd
+    }
+
+    fn parse_reply(&self, c: &Connection, reply: Result<Value>) -> Result<T> {
+        match (reply, self.if_missing) {
+            (Err(e), Some(default)) if is_group_missing(&e) => Ok(default()),
+            (reply, _) => (self.parse)(reply?).map_err(|text| c.protocol_error(&self.cmd, text)),
+        }
+    }
+}
+
+impl<T> Deref for Request<T> {
+    type Target = Cmd;
+
+    fn deref(&self) -> &Cmd {
+        &self.cmd
+    }
+}
+
+/// Runs requests in one round trip and returns the result of each. The outer error is a connection
+/// failure.
+pub(crate) fn run_each<T: 'static>(
+    c: &mut Connection,
+    requests: impl IntoIterator<Item = Request<T>>,
+    deadline: impl Into<Deadline>,
+) -> Result<Vec<Result<T>>> {
+    let requests: Vec<_> = requests.into_iter().collect();
+    let cmds: Vec<_> = requests.iter().map(|r| r.cmd.clone()).collect();
+    let replies = requests.iter().zip(c.pipeline(&cmds, deadline)?);
+    Ok(replies.map(|(r, reply)| r.parse_reply(c, reply)).collect())
+}
+
+/// Like [`run_each`], but fails if any request fails.
+pub(crate) fn run_all<T: 'static>(
+    c: &mut Connection,
+    requests: impl IntoIterator<Item = Request<T>>,
+    deadline: impl Into<Deadline>,
+) -> Result<Vec<T>> {
+    run_each(c, requests, deadline)?.into_iter().collect()
+}
+
+/// A tuple of requests whose replies may have different types.
+pub(crate) trait Pipeline {
+    type Replies;
+
+    /// Runs the requests in one round trip. Fails if any of them fails.
+    fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies>;
+}
+
+macro_rules! impl_pipeline {
+    ($($T:ident $i:tt),+) => {
+        impl<$($T: 'static),+> Pipeline for ($(Request<$T>,)+) {
+            type Replies = ($($T,)+);
+
+            fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies> {
+                let cmds = [$(self.$i.cmd.clone()),+];
+                let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
+                Ok(($(self.$i.parse_reply(c, replies.next().unwrap_or(Ok(Value::Nil)))?,)+))
+            }
+        }
+    };
+}
+
+impl_pipeline!(A 0, B 1);
+impl_pipeline!(A 0, B 1, C 2);
+impl_pipeline!(A 0, B 1, C 2, D 3);
+
+/// Returns `true` if an error reply means that the group or its stream does not exist.
+pub(crate) fn is_group_missing(e: &Error) -> bool {
+    match e.server_code() {
+        Some("ERR") => e.reply_contains("no such key") || e.reply_contains("requires the key"),
+        code => matches!(code, Some("NOGROUP" | "UNBLOCKED")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_all_missing_group_errors() {
+        for (text, gone) in [
+            ("NOGROUP No such key 's' or consumer group 'g'", true),
+            ("UNBLOCKED the stream key no longer exists", true),
+            ("ERR no such key", true),
+            ("WRONGTYPE Operation against a key", false),
+            ("ERR syntax error", false),
+            ("LOADING", false),
+        ] {
+            assert_eq!(
+                is_group_missing(&Error::server("read", text.as_bytes())),
+                gone,
+                "{text}"
+            );
+        }
+    }
+}

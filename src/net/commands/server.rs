@@ -1,0 +1,56 @@
+//! Server and transaction commands.
+
+use std::collections::HashMap;
+
+use super::request::{Request, request};
+use crate::net::scripts::SERVER_MEMORY;
+
+const NO_ARGS: Option<&str> = None;
+
+pub(crate) fn ping() -> Request<()> {
+    request("PING", NO_ARGS)
+}
+
+/// Returns the server time in Unix milliseconds.
+pub(crate) fn time() -> Request<u64> {
+    request("TIME", NO_ARGS).map(|(seconds, micros): (u64, u64)| seconds * 1000 + micros / 1000)
+}
+
+/// Returns the fields of the default `INFO` sections.
+pub(crate) fn info() -> Request<HashMap<String, String>> {
+    request("INFO", NO_ARGS).map(|text: String| {
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        fields
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect()
+    })
+}
+
+/// Returns the used memory and `maxmemory` of the node that has `key`. The latter is 0 if it is unset or unknown.
+pub(crate) fn server_memory(key: &[u8]) -> Request<(u64, u64)> {
+    request("EVAL", (SERVER_MEMORY.text, 1, key))
+}
+
+pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {
+    request("CONFIG", ("GET", names))
+}
+
+pub(crate) fn client_list() -> Request<String> {
+    request("CLIENT", ("LIST", "TYPE", "normal"))
+}
+
+pub(crate) fn client_list_id(id: u64) -> Request<String> {
+    request("CLIENT", ("LIST", "ID", id))
+}
+
+pub(crate) fn client_kill(id: u64) -> Request<()> {
+    request("CLIENT", ("KILL", "ID", id))
+}
+
+pub(crate) fn unwatch() -> Request<()> {
+    request("UNWATCH", NO_ARGS)
+}
+
+pub(crate) fn discard() -> Request<()> {
+    request("DISCARD", NO_ARGS)
+}

@@ -1,0 +1,120 @@
+//! Commands that read and delete stream entries. All ID ranges are inclusive.
+
+use std::time::Duration;
+
+use super::request::{Parsed, Request, request};
+use crate::{
+    base::clock,
+    net::scripts::MEASURE_STREAM,
+    wire::{StreamId, packed},
+};
+
+type Fields = Vec<(Vec<u8>, Vec<u8>)>;
+type RawEntries = Vec<(Vec<u8>, Fields)>;
+
+/// The ID and the field-value pairs of an entry.
+pub(crate) type StreamEntry = (StreamId, Fields);
+
+pub(crate) fn xlen(key: impl AsRef<[u8]>) -> Request<u64> {
+    request("XLEN", key.as_ref())
+}
+
+pub(crate) fn xrange(
+    key: impl AsRef<[u8]>,
+    min: StreamId,
+    max: StreamId,
+    count: usize,
+) -> Request<Vec<StreamEntry>> {
+    let args = (key.as_ref(), bound(min), bound(max), "COUNT", count);
+    request("XRANGE", args).try_map(parse_entries)
+}
+
+pub(crate) fn xrevrange(
+    key: impl AsRef<[u8]>,
+    max: StreamId,
+    min: StreamId,
+    count: usize,
+) -> Request<Vec<StreamEntry>> {
+    let args = (key.as_ref(), bound(max), bound(min), "COUNT", count);
+    request("XREVRANGE", args).try_map(parse_entries)
+}
+
+/// Returns the ID of the oldest message in a range.
+pub(crate) fn first_id(
+    key: impl AsRef<[u8]>,
+    min: StreamId,
+    max: StreamId,
+) -> Request<Option<StreamId>> {
+    first_entry(key, min, max).map(|found| Some(found?.0))
+}
+
+/// Like [`first_id`], and also returns the entry that contains the message.
+pub(super) fn first_entry(
+    key: impl AsRef<[u8]>,
+    min: StreamId,
+    max: StreamId,
+) -> Request<Option<(StreamId, StreamEntry)>> {
+    // The ID of a packed entry can be above `max`, but has the same millisecond.
+    xrange(key, min, StreamId::new(max.ms(), u64::MAX), 1).map(move |mut entries| {
+        let entry = entries.pop()?;
+        let id = first_packed_id(&entry).map_or(entry.0, |first| first.max(min));
+        (id <= max).then_some((id, entry))
+    })
+}
+
+/// Returns the ID of the first message if the entry is packed.
+pub(super) fn first_packed_id((id, fields): &StreamEntry) -> Option<StreamId> {
+    let (name, value) = fields.first()?;
+    packed::first_id(*id, name, value)
+}
+
+/// Returns the approximate size of a stream in bytes, and the ID of its newest entry or 0-0.
+pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<(u64, StreamId)> {
+    request("EVAL", (MEASURE_STREAM.text, 1, key.as_ref()))
+        .try_map(|(bytes, id): (u64, Vec<u8>)| Ok((bytes, parse_id(&id)?)))
+}
+
+/// Returns the ID of the newest entry.
+pub(crate) fn last_id(key: impl AsRef<[u8]>) -> Request<Option<StreamId>> {
+    xrevrange(key, StreamId::MAX, StreamId::MIN, 1).map(|entries| Some(entries.first()?.0))
+}
+
+/// Returns the key and entries of each stream that has entries after its ID. Does not block if
+/// `wait` is zero.
+pub(crate) fn xread(
+    keys: &[String],
+    after: &[StreamId],
+    count: usize,
+    wait: Duration,
+) -> Request<Vec<(String, Vec<StreamEntry>)>> {
+    let block = (!wait.is_zero()).then(|| ("BLOCK", clock::ceil_ms(wait)));
+    let args = ("COUNT", count, block, "STREAMS", keys, id_args(after));
+    let parse = |(key, entries)| Ok((key, parse_entries(entries)?));
+    request("XREAD", args).try_map(move |streams: Vec<_>| streams.into_iter().map(parse).collect())
+}
+
+pub(crate) fn xdel(key: impl AsRef<[u8]>, ids: &[StreamId]) -> Request<u64> {
+    request("XDEL", (key.as_ref(), id_args(ids)))
+}
+
+pub(crate) fn id_args(ids: &[StreamId]) -> Vec<String> {
+    ids.iter().map(StreamId::to_string).collect()
+}
+
+/// Formats one end of an ID range.
+pub(super) fn bound(id: StreamId) -> String {
+    match id {
+        StreamId::MIN => "-".into(),
+        StreamId::MAX => "+".into(),
+        id => id.to_string(),
+    }
+}
+
+pub(super) fn parse_id(id: &[u8]) -> Parsed<StreamId> {
+    StreamId::parse(id).ok_or_else(|| "the reply contains an invalid entry ID".into())
+}
+
+fn parse_entries(entries: RawEntries) -> Parsed<Vec<StreamEntry>> {
+    let parse = |(id, fields): (Vec<u8>, _)| Ok((parse_id(&id)?, fields));
+    entries.into_iter().map(parse).collect()
+}

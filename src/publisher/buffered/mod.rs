@@ -1,0 +1,618 @@
+//! A publisher that queues messages in memory and sends them from a background thread.
+//!
+//! Callers encode a `queued_message` and push it to the `queue`. The `notifier` wakes the `sender`,
+//! which records each outcome in `accounting` and in the message's `receipt`.
+
+mod accounting;
+mod deferred;
+mod notifier;
+mod queue;
+mod queued_message;
+mod receipt;
+mod sender;
+
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    thread,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+pub use self::receipt::Receipt;
+use self::{
+    accounting::{FlushResult, Totals},
+    queue::{OverflowPolicy, SharedQueue},
+    queued_message::BoxedMessage,
+    sender::BatchSender,
+};
+use super::{context::PublishContext, record::Record};
+use crate::{
+    base::{fork, log, thread::spawn},
+    config::PublisherSettings,
+    error::{Error, ErrorKind, Result},
+    metrics::PublishCounter,
+};
+
+/// A publisher that queues messages in memory and sends them in batches from a background thread.
+///
+/// Use it for the highest throughput, or when callers must not wait for Redis. Each batch takes one
+/// round trip.
+///
+/// Created by [`Streams::buffered`](crate::Streams::buffered) and configured by the topic's entry
+/// in `publishers`. All handles for a topic share one queue, thread and connection.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// use std::time::Duration;
+/// use streamlane::Streams;
+/// use streamlane::Record;
+///
+/// let streams = Streams::connect("redis://127.0.0.1:6379")?;
+/// let ticks = streams.buffered("ticks")?;
+/// ticks.enqueue(&Record::new("Tick", "101.5").key("EURUSD"))?;
+/// ticks.flush(Duration::from_secs(5)).into_result()?;
+/// # Ok(()) }
+/// ```
+///
+/// # Delivery guarantees
+///
+/// Queued messages are lost if the process crashes. Messages with the same key go to the same
+/// partition, and are stored there in the order they were enqueued.
+///
+/// While the process runs, each message is stored once, also across restarts and failovers of Redis; see
+/// [reliable publishing](crate::guide::publishing#reliable-publishing).
+///
+/// - A message is retried ahead of later messages for its partition, until the publisher is closed or the message is
+///   `delivery_timeout` old. This covers outages, full topics and missing permissions.
+/// - After a lost reply, the message is resent only if Redis does not have it. If the publisher cannot find out, it
+///   resends the message and counts a [possible duplicate](crate::metrics::PublishStats::possible_duplicates).
+/// - An invalid message fails without affecting the others.
+///
+/// Every message has exactly one outcome. [`flush`](Self::flush) and [`close`](Self::close) report
+/// the counts.
+///
+/// # When the queue is full
+///
+/// [`enqueue`](Self::enqueue) blocks for up to `publish_timeout`, or drops the oldest queued
+/// message if `drop_oldest` is set. [`try_enqueue`](Self::try_enqueue) fails immediately.
+/// [`enqueue_timeout`](Self::enqueue_timeout) blocks for up to the given timeout.
+///
+/// [`Streams::stop`](crate::Streams::stop) flushes the publisher. Dropping the last handle closes the publisher, blocking for up to `shutdown_timeout`
+/// (default 5 s) plus 0.5 s.
+pub struct BufferedPublisher {
+    handle: Arc<SenderHandle>,
+    /// The totals at this handle's last report.
+    reported: Mutex<Totals>,
+}
+
+/// Message outcomes since this handle's last report, including messages enqueued through other
+/// handles.
+///
+/// Each completed message is counted exactly once across the reports of a handle.
+#[derive(Debug, Default)]
+#[must_use = "messages may have been lost or may still be queued"]
+#[non_exhaustive]
+pub struct FlushReport {
+    /// Number of messages stored.
+    pub stored: u64,
+    /// Number of messages that failed and were definitely not stored.
+    pub refused: u64,
+    /// Number of messages that may have been stored when `delivery_timeout` expired or the publisher was closed.
+    pub unknown: u64,
+    /// Number of messages dropped from a full queue because of `drop_oldest`.
+    pub dropped: u64,
+    /// Number of messages returned by [`reclaim`](BufferedPublisher::reclaim) or
+    /// [`close`](BufferedPublisher::close).
+    pub returned: u64,
+    /// Number of messages covered by the flush that are still queued. The publisher keeps retrying
+    /// them.
+    pub queued: u64,
+    /// The most recent error for a rejected, unknown or dropped message. If there are none, the
+    /// reason messages are still queued or were returned, if known.
+    pub error: Option<Error>,
+}
+
+impl FlushReport {
+    /// Returns `true` if all messages were stored.
+    pub fn is_clean(&self) -> bool {
+        self.lost() + self.returned + self.queued == 0
+    }
+
+    fn lost(&self) -> u64 {
+        self.refused + self.unknown + self.dropped
+    }
+
+    /// Returns `Ok` if all messages were stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns the most recent error if messages were lost. Otherwise returns
+    /// [`ErrorKind::Timeout`] if some are still queued, or [`ErrorKind::Stopped`] if some were
+    /// returned unsent.
+    pub fn into_result(self) -> Result<()> {
+        if self.is_clean() {
+            return Ok(());
+        }
+        let (kind, description) = match self.queued {
+            0 => {
+                let description = format!("{} message(s) returned unsent", self.returned);
+                (ErrorKind::Stopped, description)
+            }
+            n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
+        };
+        let incomplete = Error::new(kind, "flush", description);
+        let is_lost = self.lost() > 0;
+        Err(match self.error {
+            Some(e) if is_lost => e,
+            Some(retry_error) => incomplete.with_source(retry_error),
+            None => incomplete,
+        })
+    }
+}
+
+/// The result of [`BufferedPublisher::close`].
+#[derive(Debug)]
+#[must_use = "messages may have been lost or returned unsent"]
+#[non_exhaustive]
+pub struct CloseReport {
+    /// Message outcomes. Its `returned` count includes the `undelivered` messages, and `unknown` the others.
+    pub report: FlushReport,
+    /// Messages that were definitely not stored before the timeout, oldest first.
+    pub undelivered: Vec<Record<'static>>,
+    /// Messages that may have been stored, oldest first. They precede the `undelivered` messages of their partition.
+    /// Publishing them again can duplicate them.
+    pub unknown: Vec<Record<'static>>,
+}
+
+/// Owns the sender thread and closes the publisher on drop.
+pub(crate) struct SenderHandle {
+    shared: Arc<SharedQueue>,
+    thread: Mutex<Option<thread::JoinHandle<()>>>,
+}
+
+impl BufferedPublisher {
+    pub(crate) fn start(context: PublishContext, settings: PublisherSettings) -> Result<Self> {
+        let shared = Arc::new(SharedQueue::new(context, settings));
+        let sender = BatchSender::new(Arc::clone(&shared));
+        let name = format!("sender-{}", shared.context.topic.name);
+        let thread = spawn(&name, move || sender.run());
+        let thread = thread.map_err(|e| Error::io("start a thread", e))?;
+        Ok(Self::from_handle(Arc::new(SenderHandle {
+            shared,
+            thread: Mutex::new(Some(thread)),
+        })))
+    }
+
+    fn from_handle(handle: Arc<SenderHandle>) -> Self {
+        let reported = handle.shared.accounting.lock().snapshot(0).totals;
+        Self {
+            handle,
+            reported: Mutex::new(reported),
+        }
+    }
+
+    /// Returns another handle, or `None` if the publisher is closed.
+    pub(crate) fn upgrade(handle: &Weak<SenderHandle>) -> Option<Self> {
+        let handle = handle.upgrade().filter(|h| !h.shared.is_closing())?;
+        Some(Self::from_handle(handle))
+    }
+
+    pub(crate) fn downgrade(&self) -> Weak<SenderHandle> {
+        Arc::downgrade(&self.handle)
+    }
+
+    fn context(&self) -> &PublishContext {
+        &self.shared().context
+    }
+
+    /// Flushes until `shutdown_timeout` has passed since `start`.
+    pub(crate) fn flush_for_shutdown(&self, start: Instant) -> Result<()> {
+        let timeout = self.shared().settings.shutdown_timeout;
+        let result = self.flush(timeout.saturating_sub(start.elapsed()));
+        (result.into_result()).map_err(|e| self.context().add_context(e))
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.shared().context.topic.name
+    }
+
+    /// Returns the number of queued and in-flight messages.
+    pub fn queued(&self) -> u64 {
+        self.shared().accounting.lock().queued()
+    }
+
+    /// Copies a message into the queue. Does not allocate in steady state.
+    ///
+    /// If the queue is full, blocks for up to `publish_timeout`, or drops the oldest queued
+    /// message if `drop_oldest` is set.
+    ///
+    /// # Errors
+    ///
+    /// On error the message is not queued.
+    ///
+    /// - [`ErrorKind::TooLarge`]: the message exceeds the size limit.
+    /// - [`ErrorKind::Argument`]: the message is invalid. It must have a type and no dedupe ID.
+    /// - [`ErrorKind::Full`]: the queue stayed full until the timeout.
+    /// - [`ErrorKind::Stopped`]: the publisher is closed.
+    pub fn enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.shared()
+            .enqueue(record, None, self.shared().overflow_policy())
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but always fails immediately if the queue is full.
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue`](Self::enqueue).
+    pub fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.shared().enqueue(record, None, OverflowPolicy::Fail)
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but blocks for up to `timeout` if the queue is full,
+    /// regardless of the settings.
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue`](Self::enqueue).
+    pub fn enqueue_timeout(&self, record: &Record<'_>, timeout: Duration) -> Result<()> {
+        self.shared()
+            .enqueue(record, None, OverflowPolicy::Block(timeout))
+    }
+
+    /// Like [`enqueue`](Self::enqueue), but allocates and returns a [`Receipt`] for the message's
+    /// result.
+    ///
+    /// # Errors
+    ///
+    /// See [`enqueue`](Self::enqueue).
+    pub fn enqueue_tracked(&self, record: &Record<'_>) -> Result<Receipt> {
+        let (result_tx, receipt) = Receipt::new();
+        let policy = self.shared().overflow_policy();
+        self.shared().enqueue(record, Some(result_tx), policy)?;
+        Ok(receipt)
+    }
+
+    /// Sends queued messages immediately and blocks for up to `timeout` until each has been stored
+    /// or has failed.
+    ///
+    /// Messages that do not complete in time stay queued. The report covers everything since this
+    /// handle's last report, so give each flushing thread its own [clone](Clone).
+    pub fn flush(&self, timeout: Duration) -> FlushReport {
+        if let Some(report) = self.report_after_fork() {
+            return report;
+        }
+        self.report(self.shared().flush(timeout))
+    }
+
+    /// Removes and returns all queued messages, oldest first, without blocking.
+    ///
+    /// Use it to redirect messages during an outage. The batch being assembled or sent is not
+    /// included. The receipts of the returned messages report that they were not stored.
+    #[must_use = "the returned messages were not stored and are lost if dropped"]
+    pub fn reclaim(&self) -> Vec<Record<'static>> {
+        if self.context().target.process().is_forked() {
+            return Vec::new();
+        }
+        to_records(self.shared().drain())
+    }
+
+    /// Closes the publisher for all handles and returns every message that is not known to be stored.
+    ///
+    /// Rejects new messages and blocked `enqueue` calls, then waits for up to `timeout` for the
+    /// queue to drain. After `timeout` it closes the connection, and returns within 0.5 s.
+    ///
+    /// A second call reports only what the first did not.
+    pub fn close(&self, timeout: Duration) -> CloseReport {
+        if let Some(report) = self.report_after_fork() {
+            return CloseReport {
+                report,
+                undelivered: Vec::new(),
+                unknown: Vec::new(),
+            };
+        }
+        let (result, returned) = self.handle.close(timeout);
+        let (unknown, undelivered) = returned.into_iter().partition(|m| m.may_be_stored);
+        CloseReport {
+            report: self.report(result),
+            undelivered: to_records(undelivered),
+            unknown: to_records(unknown),
+        }
+    }
+
+    /// Returns the report for a forked child. The queued messages belong to the parent, which sends them.
+    fn report_after_fork(&self) -> Option<FlushReport> {
+        let error = self.context().target.process().check().err()?;
+        Some(FlushReport {
+            queued: self.context().counts.get(PublishCounter::Queued),
+            error: Some(error),
+            ..FlushReport::default()
+        })
+    }
+
+    fn shared(&self) -> &SharedQueue {
+        &self.handle.shared
+    }
+
+    /// Builds a report of the changes since this handle's last report.
+    fn report(&self, result: FlushResult) -> FlushReport {
+        let mut before = self.reported.lock();
+        // A concurrent flush on this handle may have reported newer totals.
+        let totals = result.totals.max(*before);
+        let new = totals - *before;
+        *before = totals;
+        drop(before);
+        let error = if new.refused + new.unknown > 0 {
+            result.error
+        } else if new.dropped > 0 {
+            Some(self.shared().dropped_error())
+        } else if result.queued + new.returned > 0 {
+            self.shared().reason(result.retry_error)
+        } else {
+            None
+        };
+        FlushReport {
+            stored: new.stored,
+            refused: new.refused,
+            unknown: new.unknown,
+            dropped: new.dropped,
+            returned: new.returned,
+            queued: result.queued,
+            error,
+        }
+    }
+}
+
+fn to_records(messages: Vec<BoxedMessage>) -> Vec<Record<'static>> {
+    messages.into_iter().map(|m| m.to_record()).collect()
+}
+
+/// Creates another handle to the same queue. Its first report starts from this handle's last
+/// report.
+impl Clone for BufferedPublisher {
+    fn clone(&self) -> Self {
+        Self {
+            handle: Arc::clone(&self.handle),
+            reported: Mutex::new(*self.reported.lock()),
+        }
+    }
+}
+
+impl fmt::Debug for BufferedPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BufferedPublisher")
+            .field("topic", &self.topic())
+            .field("endpoint", &self.shared().context.target.endpoint())
+            .field("queued", &self.queued())
+            .finish_non_exhaustive()
+    }
+}
+
+impl SenderHandle {
+    fn close(&self, timeout: Duration) -> (FlushResult, Vec<BoxedMessage>) {
+        self.shared.close(timeout);
+        let mut accounting = self.shared.accounting.lock();
+        let (unsent, sender_exited) = (accounting.take_unsent(), accounting.sender_exited);
+        let queued = accounting.queued();
+        let result = accounting.snapshot(queued);
+        drop(accounting);
+        let thread = self.thread.lock().take();
+        if let Some(thread) = thread.filter(|_| sender_exited) {
+            // A panic has already been logged.
+            let _ = thread.join();
+        }
+        (result, unsent)
+    }
+}
+
+impl Drop for SenderHandle {
+    fn drop(&mut self) {
+        if self.shared.context.target.process().is_forked() {
+            return fork::leak(self.thread.get_mut().take());
+        }
+        let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
+        if !unsent.is_empty() {
+            let reason = self
+                .shared
+                .reason(result.retry_error)
+                .map(|e| format!(": {e}"));
+            log::error!(
+                "buffered publisher was dropped with unsent messages{2} \
+                 (event=buffered_abandoned topic={0} count={1}); call `close` to recover \
+                 unsent messages",
+                self.shared.context.topic.name,
+                unsent.len(),
+                reason.unwrap_or_default()
+            );
+        }
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::{
+        background::ServiceHandle, config::TopicSettings, error::Outcome, metrics::PublishCounts,
+        net::Target, topic::ActiveTopics, trace::Tracing,
+    };
+
+    const LONG: Duration = Duration::from_secs(20);
+
+    fn shared(settings: PublisherSettings) -> Arc<SharedQueue> {
+        let target = Arc::new(Target::parse("redis://127.0.0.1:1").expect("a URL"));
+        let service = Arc::new(ServiceHandle::new("unused", "test", &target, LONG));
+        let topics = Arc::new(ActiveTopics::unreachable());
+        let context = PublishContext {
+            scheduler: Arc::clone(&service),
+            scheduler_token: "token".into(),
+            target,
+            client_name: "test".to_owned(),
+            connect_timeout: LONG,
+            timeout: LONG,
+            max_message_bytes: 1000,
+            min_writer_bytes: 1000,
+            counts: Arc::<PublishCounts>::default(),
+            topic: topics.open("orders", &TopicSettings::default()),
+            topics,
+            _watcher: service,
+            trace: Tracing::default(),
+        };
+        Arc::new(SharedQueue::new(context, settings))
+    }
+
+    /// Creates a handle without a sender thread.
+    fn handle(shared: &Arc<SharedQueue>) -> BufferedPublisher {
+        BufferedPublisher::from_handle(Arc::new(SenderHandle {
+            shared: Arc::clone(shared),
+            thread: Mutex::new(None),
+        }))
+    }
+
+    #[test]
+    fn sender_panic_unblocks_all_waiters() {
+        let shared = shared(PublisherSettings::new("orders"));
+        let publisher = handle(&shared);
+        let m = Record::new("T", "B");
+        let mut tracked: Vec<_> = (0..5)
+            .map(|_| publisher.enqueue_tracked(&m).unwrap())
+            .collect();
+        let others = publisher.clone();
+        thread::scope(|s| {
+            let flusher = s.spawn(move || others.flush(LONG));
+            while !shared.accounting.lock().has_pending_flush() {
+                thread::yield_now();
+            }
+            BatchSender::new(Arc::clone(&shared)).panics_with(2);
+            let flushed = flusher.join().unwrap();
+            assert_eq!((flushed.unknown, flushed.returned), (2, 3), "{flushed:?}");
+        });
+        for (i, receipt) in tracked.iter_mut().enumerate() {
+            let e = receipt
+                .wait(LONG)
+                .expect("receipt should have a result")
+                .unwrap_err();
+            let outcome = [Outcome::NotApplied, Outcome::Unknown][usize::from(i < 2)];
+            assert_eq!((e.kind(), e.outcome()), (ErrorKind::Stopped, outcome));
+        }
+        let e = publisher.enqueue(&m).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Stopped);
+        assert!(publisher.flush(LONG).error.is_some());
+        let closed = publisher.close(LONG);
+        assert_eq!((closed.unknown.len(), closed.undelivered.len()), (2, 3));
+        let status = shared.context.counts.status("orders");
+        assert_eq!((status.queued, status.unknown), (0, 2));
+    }
+
+    /// Formats every field of a message for comparison.
+    fn parts(m: &Record<'_>) -> String {
+        let texts = [&*m.key, &m.message_type, &m.body, &m.correlation_id];
+        let headers: Vec<_> = m.headers().collect();
+        let (trace, p) = (&m.traceparent, m.partition);
+        format!("{texts:?} {trace:?} {headers:?} {p:?}")
+    }
+
+    #[test]
+    fn reclaimed_message_is_unchanged() {
+        let shared = shared(PublisherSettings::new("orders"));
+        let publisher = handle(&shared);
+        let full = Record::new("T\0", "b\r\n$1")
+            .key("k")
+            .correlation_id("c")
+            .traceparent("")
+            .header("", "v")
+            .header("owned", String::from("x"))
+            .header("n", "1:2")
+            .partition(3);
+        let given = [full, Record::new("T", ""), Record::new("T", "x").key("k")];
+        for m in &given {
+            publisher.enqueue(m).unwrap();
+        }
+        let back = publisher.reclaim();
+        assert_eq!(back.len(), given.len());
+        for (m, back) in given.iter().zip(&back) {
+            assert_eq!(parts(m), parts(back));
+        }
+        let debug = format!("{:?}", back[0]);
+        assert!(
+            debug.contains("body_len: 5") && !debug.contains("$1") && !debug.contains('k'),
+            "{debug}"
+        );
+        shared.on_sender_exit([].into_iter());
+    }
+
+    #[test]
+    fn enqueue_during_close_never_removes_another_callers_message() {
+        let shared = shared(PublisherSettings::new("orders"));
+        let publisher = handle(&shared);
+        // The first half of `enqueue`; `reject_if_late` is the second.
+        let push = |body: &str| {
+            let mut message = shared.pool.take();
+            message
+                .fill(&shared.context, &Record::new("T", body), None)
+                .unwrap();
+            shared.context.counts.add(PublishCounter::Queued, 1);
+            shared.queue.try_send(message).unwrap();
+        };
+        let step = std::sync::Barrier::new(2);
+        thread::scope(|s| {
+            let early = s.spawn(|| {
+                push("early");
+                step.wait();
+                step.wait();
+                shared.reject_if_late()
+            });
+            step.wait();
+            shared.on_sender_exit([].into_iter());
+            push("late");
+            step.wait();
+            early.join().unwrap().unwrap();
+        });
+        assert_eq!(
+            shared.reject_if_late().unwrap_err().kind(),
+            ErrorKind::Stopped
+        );
+        let undelivered = publisher.close(LONG).undelivered;
+        let bodies: Vec<_> = undelivered.iter().map(Record::body).collect();
+        assert_eq!(bodies, [b"early"]);
+    }
+
+    #[test]
+    fn enqueue_after_final_drain_is_rejected() {
+        let shared = shared(PublisherSettings::new("orders").buffer_size(1));
+        let publisher = handle(&shared);
+        let m = Record::new("T", "B");
+        publisher.enqueue(&m).unwrap();
+        let late = thread::scope(|s| {
+            // These callers block on the full queue until the sender exits.
+            let wait = || s.spawn(|| publisher.enqueue_timeout(&m, LONG));
+            let late: Vec<_> = (0..4).map(|_| wait()).collect();
+            while shared.context.counts.status("orders").queued < 5 {
+                thread::yield_now();
+            }
+            shared.on_sender_exit([].into_iter());
+            late.into_iter()
+                .map(|t| t.join().unwrap())
+                .collect::<Vec<_>>()
+        });
+        // The final drain may have included some of the late messages.
+        let seen = 1 + late.iter().filter(|r| r.is_ok()).count();
+        let refused = late.iter().filter_map(|r| r.as_ref().err());
+        for e in refused {
+            assert_eq!(
+                (e.kind(), e.outcome()),
+                (ErrorKind::Stopped, Outcome::NotApplied)
+            );
+        }
+        let closed = publisher.close(LONG);
+        assert_eq!(
+            (closed.report.returned, closed.undelivered.len()),
+            (seen as u64, seen)
+        );
+        assert!(publisher.queued() == 0 && publisher.close(LONG).undelivered.is_empty());
+        let status = shared.context.counts.status("orders");
+        assert_eq!((status.queued, status.returned), (0, seen as u64));
+        assert_eq!(status.refused, 5 - seen as u64);
+    }
+}

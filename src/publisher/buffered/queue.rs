@@ -1,0 +1,347 @@
+//! The queue shared by callers and the sender thread, with overflow and shutdown handling.
+
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use crossbeam_channel::{SendTimeoutError, Sender, TrySendError, bounded};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    accounting::{Accounting, FlushResult, Totals},
+    notifier::Notifier,
+    queued_message::{BoxedMessage, BufferPool},
+};
+use crate::{
+    base::{LogThrottle, clock, fork::Condvar, log},
+    config::PublisherSettings,
+    error::{Error, ErrorKind, Outcome, Result},
+    metrics::PublishCounter,
+    net::{Interrupt, STOP},
+    publisher::{context::PublishContext, record::Record},
+    wire::StreamId,
+};
+
+/// Extra time `close` waits for the sender after interrupting it.
+const GRACE: Duration = Duration::from_millis(400);
+
+/// Extra pool capacity for buffers held by concurrent `enqueue` calls.
+const SPARE_BUFFERS: usize = 64;
+
+pub(super) struct SharedQueue {
+    pub(super) context: Arc<PublishContext>,
+    pub(super) settings: PublisherSettings,
+    /// The receiving end is owned by [`Accounting`].
+    pub(super) queue: Sender<BoxedMessage>,
+    pub(super) pool: BufferPool,
+    pub(super) notifier: Notifier,
+    pub(super) interrupt: Arc<Interrupt>,
+    pub(super) accounting: Mutex<Accounting>,
+    /// Notified when messages complete or the sender exits.
+    pub(super) completed: Condvar,
+    closing: AtomicBool,
+    /// When a handler of this topic last had to wait for the queue, on the coarse clock.
+    handler_wait_ms: AtomicU64,
+    drop_log: Mutex<LogThrottle>,
+}
+
+/// The action to take when the queue is full.
+#[derive(Clone, Copy)]
+pub(super) enum OverflowPolicy {
+    Fail,
+    Block(Duration),
+    DropOldest,
+}
+
+impl SharedQueue {
+    pub(super) fn new(context: PublishContext, settings: PublisherSettings) -> Self {
+        let (capacity, batch) = (settings.buffer_size as usize, settings.batch_size as usize);
+        let (queue, messages) = bounded(capacity);
+        let interrupt = Arc::<Interrupt>::default();
+        Self {
+            pool: BufferPool::new(capacity + batch + SPARE_BUFFERS),
+            notifier: Notifier::new(Arc::clone(&interrupt)),
+            accounting: Mutex::new(Accounting::new(messages)),
+            completed: Condvar::new(),
+            closing: AtomicBool::new(false),
+            handler_wait_ms: AtomicU64::new(0),
+            drop_log: Mutex::default(),
+            context: Arc::new(context),
+            queue,
+            interrupt,
+            settings,
+        }
+    }
+
+    pub(super) fn overflow_policy(&self) -> OverflowPolicy {
+        if self.settings.drop_oldest {
+            OverflowPolicy::DropOldest
+        } else {
+            OverflowPolicy::Block(self.context.timeout)
+        }
+    }
+
+    pub(super) fn enqueue(
+        &self,
+        m: &Record<'_>,
+        receipt: Option<Sender<Result<StreamId>>>,
+        policy: OverflowPolicy,
+    ) -> Result<()> {
+        let (mut queued, is_tracked) = (self.pool.take(), receipt.is_some());
+        let filled = self
+            .validate(m)
+            .and_then(|()| queued.fill(&self.context, m, receipt));
+        if let Err(e) = filled {
+            self.pool.put(queued);
+            return Err(self.record_rejection(e));
+        }
+        if is_tracked {
+            self.note_wait();
+        }
+        // Count first, because the sender may complete the message immediately.
+        self.context.counts.add(PublishCounter::Queued, 1);
+        if let Err((mut queued, e)) = self.push(queued, policy) {
+            self.context.counts.sub(PublishCounter::Queued, 1);
+            queued.complete(|| Err(e.clone()));
+            self.pool.put(queued);
+            return Err(self.record_rejection(e));
+        }
+        if self.notifier.on_enqueue(|| self.queue.len()) {
+            return self.reject_if_late();
+        }
+        Ok(())
+    }
+
+    /// Rejects the caller's message if it was enqueued after the sender's final drain.
+    #[cold]
+    pub(super) fn reject_if_late(&self) -> Result<()> {
+        let late = self.accounting.lock().withdraw();
+        let Some(mut queued) = late else {
+            return Ok(());
+        };
+        self.context.counts.sub(PublishCounter::Queued, 1);
+        queued.complete(|| Err(self.closed_error()));
+        self.pool.put(queued);
+        Err(self.record_rejection(self.closed_error()))
+    }
+
+    fn validate(&self, m: &Record<'_>) -> Result<()> {
+        if self.is_closing() {
+            return Err(self.closed_error());
+        }
+        if m.message_type.is_empty() {
+            let description = "a buffered message needs a type";
+            return Err(self.error(ErrorKind::Argument, description));
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn record_rejection(&self, e: Error) -> Error {
+        self.context.counts.count_failure(&e);
+        e.with_operation("enqueue")
+    }
+
+    fn push(
+        &self,
+        mut queued: BoxedMessage,
+        policy: OverflowPolicy,
+    ) -> Result<(), (BoxedMessage, Error)> {
+        loop {
+            queued = match self.queue.try_send(queued) {
+                Ok(()) => return Ok(()),
+                Err(TrySendError::Full(queued)) => queued,
+                Err(TrySendError::Disconnected(queued)) => {
+                    return Err((queued, self.closed_error()));
+                }
+            };
+            self.note_wait();
+            match policy {
+                OverflowPolicy::DropOldest => self.drop_oldest(),
+                OverflowPolicy::Fail => return Err((queued, self.full_error(Duration::ZERO))),
+                OverflowPolicy::Block(time) => {
+                    return self.queue.send_timeout(queued, time).map_err(|e| match e {
+                        SendTimeoutError::Timeout(queued) => (queued, self.full_error(time)),
+                        SendTimeoutError::Disconnected(queued) => (queued, self.closed_error()),
+                    });
+                }
+            }
+        }
+    }
+
+    #[cold]
+    fn drop_oldest(&self) {
+        let Some(mut oldest) = self.accounting.lock().drop_oldest() else {
+            return;
+        };
+        self.completed.notify_all();
+        oldest.complete(|| Err(self.dropped_error()));
+        self.pool.put(oldest);
+        self.context.counts.sub(PublishCounter::Queued, 1);
+        self.context.counts.add(PublishCounter::Dropped, 1);
+        log::error_throttled!(
+            self.drop_log.lock(),
+            "queue is full, dropping the oldest message (event=buffered_queue_overflow \
+             topic={} capacity={}){suppressed}",
+            self.context.topic.name,
+            self.settings.buffer_size
+        );
+    }
+
+    /// Call before waiting for the sender. If the caller handles messages of this topic, exempts the queued messages
+    /// from the backlog limits, because only the caller's progress can make room for them.
+    fn note_wait(&self) {
+        if self.context.topic.id.is_handled_by_this_thread() {
+            (self.handler_wait_ms).store(clock::coarse_ms(), Ordering::Relaxed);
+        }
+    }
+
+    /// See [`Self::note_wait`].
+    pub(super) fn exempt_until_ms(&self) -> u64 {
+        self.handler_wait_ms.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
+    }
+
+    /// Drains the queue and fails the receipts of the drained messages.
+    pub(super) fn drain(&self) -> Vec<BoxedMessage> {
+        let mut messages = self.accounting.lock().drain();
+        self.completed.notify_all();
+        self.mark_returned(&mut messages);
+        messages
+    }
+
+    /// Counts messages that the application gets back, and fails their receipts.
+    fn mark_returned(&self, messages: &mut [BoxedMessage]) -> Totals {
+        let mut totals = Totals::default();
+        for m in messages {
+            let (count, outcome) = if m.may_be_stored {
+                (&mut totals.unknown, Outcome::Unknown)
+            } else {
+                (&mut totals.returned, Outcome::NotApplied)
+            };
+            *count += 1;
+            m.complete(|| Err(self.returned_error().with_outcome(outcome)));
+        }
+        let counts = &self.context.counts;
+        counts.sub(PublishCounter::Queued, totals.sum());
+        counts.add(PublishCounter::Returned, totals.returned);
+        counts.add(PublishCounter::Unknown, totals.unknown);
+        totals
+    }
+
+    fn returned_error(&self) -> Error {
+        self.error(
+            ErrorKind::Stopped,
+            "the message was returned before it was known to be stored",
+        )
+    }
+
+    /// Drains the queue for the last time and stores the messages for `close` to return.
+    fn seal(&self, accounting: &mut Accounting) {
+        self.notifier.mark_exited();
+        let mut unsent = accounting.seal();
+        self.mark_returned(&mut unsent);
+        accounting.store_unsent(unsent);
+        self.completed.notify_all();
+    }
+
+    /// Records that the sender has exited, leaving the given messages unsent.
+    pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = BoxedMessage>) {
+        let mut unsent: Vec<_> = unsent.collect();
+        self.closing.store(true, Ordering::Relaxed);
+        let totals = self.mark_returned(&mut unsent);
+        let error =
+            (totals.unknown > 0).then(|| self.returned_error().with_outcome(Outcome::Unknown));
+        let mut accounting = self.accounting.lock();
+        accounting.complete(totals, error, None);
+        accounting.store_unsent(unsent);
+        accounting.sender_exited = true;
+        self.seal(&mut accounting);
+    }
+
+    /// Returns the last send error, or the current outage if the first attempt is still in
+    /// progress.
+    pub(super) fn reason(&self, retry_error: Option<Error>) -> Option<Error> {
+        retry_error.or_else(|| {
+            let down = self.context.target.outage()?;
+            Some(self.error(ErrorKind::Connect, down))
+        })
+    }
+
+    #[cold]
+    fn error(&self, kind: ErrorKind, reason: impl Into<Cow<'static, str>>) -> Error {
+        self.context
+            .add_context(Error::new(kind, "publish", reason))
+    }
+
+    #[cold]
+    fn closed_error(&self) -> Error {
+        self.error(ErrorKind::Stopped, "the publisher was closed")
+    }
+
+    #[cold]
+    fn full_error(&self, waited: Duration) -> Error {
+        let description = format!(
+            "the queue is full ({} messages) after waiting {} ms",
+            self.settings.buffer_size,
+            waited.as_millis()
+        );
+        self.error(ErrorKind::Full, description)
+    }
+
+    #[cold]
+    pub(super) fn dropped_error(&self) -> Error {
+        let description = format!(
+            "message dropped because the queue is full ({} messages) and drop_oldest is set",
+            self.settings.buffer_size
+        );
+        self.error(ErrorKind::Full, description)
+    }
+
+    /// Waits until the messages queued so far have completed.
+    pub(super) fn flush(&self, timeout: Duration) -> FlushResult {
+        self.note_wait();
+        let number = self.accounting.lock().flush();
+        self.notifier.wake();
+        self.wait_until(timeout, |a| a.is_flush_complete(number) || a.sender_exited)
+            .finish_flush(number)
+    }
+
+    /// Rejects new messages and waits for the sender to exit, interrupting it after `timeout`.
+    pub(super) fn close(&self, timeout: Duration) {
+        self.note_wait();
+        let exits_within = |timeout| self.wait_until(timeout, |a| a.sender_exited).sender_exited;
+        self.closing.store(true, Ordering::Relaxed);
+        self.notifier.wake();
+        if exits_within(timeout) {
+            return;
+        }
+        self.interrupt.abort(STOP);
+        if !exits_within(GRACE) {
+            log::error!(
+                "sender thread did not stop in time (event=buffered_stop_timeout topic={})",
+                self.context.topic.name
+            );
+            self.seal(&mut self.accounting.lock());
+        }
+    }
+
+    fn wait_until(
+        &self,
+        timeout: Duration,
+        is_done: impl Fn(&Accounting) -> bool,
+    ) -> MutexGuard<'_, Accounting> {
+        let until = clock::after(timeout);
+        let mut state = self.accounting.lock();
+        while !is_done(&state) && !self.completed.wait_until(&mut state, until).timed_out() {}
+        state
+    }
+}

@@ -1,0 +1,470 @@
+//! The sender thread. It completes each batch before taking the next, unless a partition is
+//! full or its cluster node is down.
+//!
+//! The [`Pipeline`] and [`resolve`] determine the result of each message. This module decides whether and when to retry.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use super::{
+    accounting::Totals,
+    deferred::DeferredMessages,
+    queue::SharedQueue,
+    queued_message::{BoxedMessage, QueuedMessage},
+};
+use crate::{
+    base::{Deadline, IdleBackoff, LogThrottle, clock, jittered, log, unwind},
+    error::{Error, ErrorKind, Outcome, ServerErrorKind},
+    metrics::PublishCounter,
+    net::STOP,
+    publisher::{
+        encoder::Encoder,
+        pipeline::Pipeline,
+        recovery::{SendResult, resolve},
+        topic_connection::{Timeouts, TopicConnection},
+    },
+};
+
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Each timeout doubles the time for the next attempt, at most this often, in case the link is only slow.
+const MAX_DOUBLINGS: u32 = 4;
+
+/// How long a lookup in a spread topic waits for a node before the sender continues with the others.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a chunk of a spread topic waits for replicas before the sender continues with the other nodes.
+const REPLICA_WAIT: Duration = Duration::from_millis(500);
+/// The same for `wait_for_fsync`, which normally takes up to a second.
+const FSYNC_WAIT: Duration = Duration::from_secs(2);
+
+/// How often an idle sender checks the queue while a cluster node is unreachable.
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+pub(super) struct BatchSender {
+    shared: Arc<SharedQueue>,
+    connection: TopicConnection,
+    /// The incomplete messages of the current batch, in queue order within each partition.
+    batch: Vec<BoxedMessage>,
+    deferred: DeferredMessages,
+    pipeline: Pipeline,
+    /// The partition and result of each message that was attempted. They are the first of the batch.
+    results: Vec<(u32, SendResult)>,
+    /// Scratch buffer, reused between attempts.
+    retries: Vec<BoxedMessage>,
+    /// The number of chunks in a row that have timed out.
+    timeouts: u32,
+    backoff: IdleBackoff,
+    retry_log: LogThrottle,
+    failure_log: LogThrottle,
+}
+
+impl BatchSender {
+    pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
+        let (context, interrupt) = (Arc::clone(&shared.context), Arc::clone(&shared.interrupt));
+        Self {
+            connection: TopicConnection::background(context, interrupt),
+            batch: Vec::with_capacity(shared.settings.batch_size as usize),
+            deferred: DeferredMessages::default(),
+            pipeline: Pipeline::default(),
+            results: Vec::new(),
+            retries: Vec::new(),
+            timeouts: 0,
+            backoff: IdleBackoff::new(MAX_BACKOFF),
+            retry_log: LogThrottle::default(),
+            failure_log: LogThrottle::default(),
+            shared,
+        }
+    }
+
+    pub(super) fn run(self) {
+        self.run_guarded(Self::run_loop);
+    }
+
+    /// Runs `work`, then releases all waiters, even after a panic.
+    fn run_guarded(mut self, work: impl FnOnce(&mut Self)) {
+        if unwind::catch(|| work(&mut self)).is_err() {
+            log::error!(
+                "sender thread panicked with messages in flight (event=panicked topic={})",
+                self.shared.context.topic.name
+            );
+            self.batch.iter_mut().for_each(|m| m.may_be_stored = true);
+        }
+        self.deferred.return_to(&mut self.batch);
+        for message in &mut self.batch {
+            message.may_be_stored |= message.doubt.is_some();
+        }
+        self.shared.on_sender_exit(self.batch.drain(..));
+    }
+
+    fn run_loop(&mut self) {
+        while self.collect() {
+            while !self.batch.is_empty() {
+                if self.is_stopped() {
+                    return;
+                }
+                self.send_chunk();
+            }
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.shared.interrupt.bits() & STOP != 0
+    }
+
+    /// Collects a batch until it is full, the oldest message reaches `linger`, or a flush is
+    /// pending. Returns `false` on shutdown.
+    fn collect(&mut self) -> bool {
+        let shared = Arc::clone(&self.shared);
+        let max = shared.settings.batch_size as usize;
+        while !self.is_stopped() {
+            if self.deferred.is_retry_due() {
+                self.deferred.return_to(&mut self.batch);
+                return true;
+            }
+            let closing = shared.is_closing();
+            let flush_now = {
+                let mut accounting = shared.accounting.lock();
+                if self.deferred.len() < shared.settings.buffer_size as usize {
+                    accounting.take_into(&mut self.batch, max);
+                }
+                accounting.has_pending_flush() || closing
+            };
+            let (more, wait) = match self.batch.first() {
+                None if self.deferred.is_active() => {
+                    shared.interrupt.sleep(OUTAGE_POLL_INTERVAL, STOP);
+                    continue;
+                }
+                None if closing => return false,
+                None => (1, Duration::MAX),
+                Some(oldest) => {
+                    let waited = Duration::from_millis(oldest.age_ms());
+                    let left = shared
+                        .settings
+                        .linger
+                        .unwrap_or_default()
+                        .saturating_sub(waited);
+                    (max - self.batch.len(), left)
+                }
+            };
+            if !self.batch.is_empty() && (flush_now || more == 0 || wait.is_zero()) {
+                return true;
+            }
+            shared.notifier.wait(more, wait, || shared.queue.len());
+        }
+        false
+    }
+
+    /// Makes one attempt for the next messages of the batch. Those in doubt come first, because they precede the
+    /// others of their partition.
+    fn send_chunk(&mut self) {
+        let deadline = Deadline::after(self.shared.context.timeout);
+        let is_connected = match self.connection.ensure_ready(deadline) {
+            Ok(encoder) => {
+                if self.deferred.is_active() {
+                    self.deferred.take_from(&mut self.batch, &encoder);
+                    if self.batch.is_empty() {
+                        return;
+                    }
+                }
+                if self.batch.iter().any(|message| message.doubt.is_some()) {
+                    self.resolve_doubts(&encoder);
+                } else {
+                    self.fill_pipeline(&encoder, deadline);
+                    if self.shared.context.trace.has_spans() {
+                        self.with_span(|sender| sender.exchange(&encoder));
+                    } else {
+                        self.exchange(&encoder);
+                    }
+                }
+                self.defer_failed_partitions(&encoder, deadline.started_ms());
+                true
+            }
+            Err(e) if e.kind() == ErrorKind::Stopped => return,
+            Err(e) => {
+                self.results.extend(self.batch.iter_mut().map(|message| {
+                    let unsent = || SendResult::Unsent(e.clone());
+                    let mut result = message
+                        .doubt
+                        .take()
+                        .map_or_else(unsent, SendResult::InDoubt);
+                    result.set_error(&e);
+                    (0, result)
+                }));
+                false
+            }
+        };
+        self.connection.mark_idle();
+        if let Some(e) = self.complete(is_connected)
+            && !self.is_stopped()
+        {
+            self.shared.context.counts.record_error(&e);
+            self.back_off(&e);
+        }
+    }
+
+    /// Moves the messages in doubt to the front of the batch, and looks them up.
+    #[cold]
+    fn resolve_doubts(&mut self, encoder: &Encoder) {
+        self.batch.sort_by_key(|message| message.doubt.is_none());
+        let doubts = self
+            .batch
+            .iter_mut()
+            .map_while(|message| message.doubt.take());
+        (self.results).extend(doubts.map(|d| (d.stamp.partition, SendResult::InDoubt(d))));
+        // A node that cannot be connected to already has its own, shorter limit.
+        let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
+        let timeout = if encoder.is_spread() && errors.all(|e| e.kind() != ErrorKind::Connect) {
+            NODE_TIMEOUT
+        } else {
+            self.shared.context.timeout.max(NODE_TIMEOUT)
+        };
+        let shared = &self.shared;
+        let timeouts = || timeouts(shared, encoder, timeout);
+        resolve(&mut self.connection, encoder, &mut self.results, &timeouts);
+    }
+
+    /// Encodes the commands of one chunk.
+    fn fill_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
+        let exempt_until_ms = self.shared.exempt_until_ms();
+        self.pipeline.begin_batch();
+        self.pipeline.begin(encoder);
+        for message in &self.batch {
+            if self.pipeline.is_full(message.len()) {
+                break;
+            }
+            let routed = if self.deferred.is_active() {
+                self.deferred.route(message, encoder)
+            } else {
+                message.partition(encoder)
+            };
+            let admitted = routed.map_err(|e| (0, e)).and_then(|p| {
+                if message.queued_ms > exempt_until_ms {
+                    let c = &mut self.connection;
+                    (self.pipeline.admit(c, encoder, p, deadline)).map_err(|e| (p, e))?;
+                }
+                Ok(p)
+            });
+            match admitted {
+                Ok(partition) => message.push_to(&mut self.pipeline, encoder, partition),
+                Err((partition, e)) => self.pipeline.push_rejected(partition, e),
+            }
+            if message.is_external(encoder) {
+                break; // Its script can fail alone, and must not be overtaken.
+            }
+        }
+    }
+
+    /// Runs `exchange` inside a trace span that records the chunk's results.
+    #[cold]
+    fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
+        let shared = Arc::clone(&self.shared);
+        let (topic, trace) = (&shared.context.topic.name, &shared.context.trace);
+        let chunk = self.batch[..self.pipeline.len()].iter();
+        let entries = chunk.map(|message| message.entry());
+        let message_type = entries.clone().next().unwrap_or_default().message_type;
+        let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
+        let span = trace.start_send(topic, message_type, &parents);
+        exchange(self);
+        let failed = self.results.iter().find_map(|(_, result)| result.error());
+        if let Some(span) = span {
+            span.end(failed.map(|e| e as _));
+        }
+    }
+
+    /// Sends the chunk and reads its replies.
+    fn exchange(&mut self, encoder: &Encoder) {
+        let timeout = self.shared.context.timeout * (1 << self.timeouts);
+        let timeouts = timeouts(&self.shared, encoder, timeout);
+        (self.pipeline).run(&mut self.connection, encoder, timeouts, &mut self.results);
+        let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
+        self.timeouts = if errors.any(|e| e.kind() == ErrorKind::Timeout) {
+            MAX_DOUBLINGS.min(self.timeouts + 1)
+        } else {
+            0
+        };
+    }
+
+    /// Defers the partitions that accept no messages while others do. The attempt began at `started_ms`.
+    fn defer_failed_partitions(&mut self, encoder: &Encoder, started_ms: u64) {
+        let mut failed = BTreeSet::new();
+        for (partition, result) in &self.results {
+            let Some(e) = result.error().filter(|_| !failed.contains(partition)) else {
+                continue;
+            };
+            if e.kind() == ErrorKind::TopicFull || e.is_wrong_type() {
+                failed.insert(*partition);
+            } else if e.is_node_failure()
+                || encoder.is_spread() && e.kind() == ErrorKind::NotDurable
+            {
+                let node = encoder.target(*partition);
+                failed.extend(
+                    (0..encoder.partitions()).filter(|p| encoder.target(*p).same_node(&node)),
+                );
+            }
+        }
+        for partition in failed {
+            let took = Duration::from_millis(clock::coarse_ms().saturating_sub(started_ms));
+            self.deferred.add_partition(partition, took);
+        }
+    }
+
+    /// Completes the attempted messages, keeping retryable ones in order. Returns the first
+    /// retryable error. Unless `is_connected`, all are retryable, because no error is specific to a message.
+    fn complete(&mut self, is_connected: bool) -> Option<Error> {
+        let shared = Arc::clone(&self.shared);
+        let retry_ms = shared
+            .settings
+            .delivery_timeout
+            .map_or(u64::MAX, clock::ceil_ms);
+        let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
+        let tried = self.batch.drain(..self.results.len());
+        for (mut message, (_, mut result)) in tried.zip(self.results.drain(..)) {
+            if let SendResult::Stored(ack) = result {
+                totals.stored += 1;
+                message.complete(|| Ok(ack.id));
+                shared.pool.put(message);
+                continue;
+            }
+            if is_connected {
+                result.limit_sends(message.len(), &mut message.failed_sends);
+            }
+            let is_refused =
+                matches!(&result, SendResult::Unsent(e) if is_connected && is_permanent(e));
+            if !is_refused && message.age_ms() < retry_ms {
+                retry_error = retry_error.or_else(|| result.error().cloned());
+                keep_for_retry(&shared, &mut message, result);
+                self.retries.push(message);
+                continue;
+            }
+            let Err(mut e) = result.into_result() else {
+                unreachable!("the message is not stored")
+            };
+            if message.may_be_stored {
+                e = e.with_outcome(Outcome::Unknown);
+            }
+            totals.count_failure(e.outcome());
+            shared.context.counts.count_failure(&e);
+            message.complete(|| Err(e.clone()));
+            shared.pool.put(message);
+            lost = Some(e);
+        }
+        if !self.retries.is_empty() {
+            self.batch.splice(0..0, self.retries.drain(..));
+        }
+        if totals.stored > 0 {
+            self.backoff.reset();
+        }
+        if let Some(e) = &lost {
+            log::error_throttled!(
+                self.failure_log,
+                "failed to publish buffered messages, not retrying: {e} \
+                 (event=buffered_publish_failed topic={} count={}){suppressed}",
+                shared.context.topic.name,
+                totals.lost()
+            );
+        }
+        shared
+            .context
+            .counts
+            .sub(PublishCounter::Queued, totals.sum());
+        // An interruption must not replace the error that delayed the messages.
+        let tried = retry_error
+            .as_ref()
+            .filter(|e| e.kind() != ErrorKind::Stopped);
+        let cause = tried.cloned();
+        shared.accounting.lock().complete(totals, lost, cause);
+        shared.completed.notify_all();
+        retry_error
+    }
+
+    fn back_off(&mut self, e: &Error) {
+        // Release the lock before logging: the logger may block or publish to this queue.
+        let queued = self.shared.accounting.lock().queued();
+        log::warn_throttled!(
+            self.retry_log,
+            "failed to publish buffered messages, retrying: {e} \
+             (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
+            self.shared.context.topic.name
+        );
+        if e.is_node_failure()
+            || e.is_wrong_type()
+            || matches!(e.kind(), ErrorKind::TopicFull | ErrorKind::NotDurable)
+        {
+            return; // Only the deferred partitions wait, or the attempt has already waited.
+        }
+        let delay = jittered(self.backoff.next_delay());
+        self.shared.interrupt.sleep(delay, STOP);
+    }
+}
+
+fn timeouts(shared: &SharedQueue, encoder: &Encoder, timeout: Duration) -> Timeouts {
+    let max_wait = match (
+        encoder.is_spread(),
+        shared.context.topic.settings.wait_for_fsync,
+    ) {
+        (false, _) => timeout,
+        (true, false) => REPLICA_WAIT,
+        (true, true) => FSYNC_WAIT,
+    };
+    let reply = Deadline::after(timeout);
+    Timeouts {
+        reply,
+        call: if max_wait > timeout {
+            Deadline::after(max_wait)
+        } else {
+            reply
+        },
+        max_wait,
+    }
+}
+
+/// Returns whether the server would refuse a message again, whatever an operator does.
+fn is_permanent(e: &Error) -> bool {
+    use ServerErrorKind::{Auth, NoPermission, UnknownCommand, WrongType};
+    // These errors are not specific to a message and can be fixed while it waits. Interrupted
+    // messages are kept so that `close` can return them.
+    let is_external = matches!(e.kind(), ErrorKind::Connect | ErrorKind::Stopped)
+        || matches!(
+            e.server_error_kind(),
+            Some(Auth | NoPermission | UnknownCommand | WrongType)
+        );
+    !e.is_retryable() && !is_external
+}
+
+/// Records in a message what its next attempt must know.
+#[cold]
+fn keep_for_retry(shared: &SharedQueue, message: &mut QueuedMessage, result: SendResult) {
+    match result {
+        SendResult::InDoubt(doubt) => message.doubt = Some(doubt),
+        SendResult::Undecided(e) => {
+            message.may_be_stored = true;
+            let (counts, topic) = (&shared.context.counts, &shared.context.topic.name);
+            counts.add(PublishCounter::PossibleDuplicates, 1);
+            log::warn_throttled!(
+                counts.resend_log.lock(),
+                "resending a buffered message, which can duplicate it: {e} \
+                 (event=possible_duplicate topic={topic}){suppressed}"
+            );
+        }
+        SendResult::Unsent(e) => message.may_be_stored |= e.outcome() != Outcome::NotApplied,
+        SendResult::Stored(_) => {}
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    impl BatchSender {
+        /// Takes `n` messages from the queue, then panics.
+        pub(in super::super) fn panics_with(self, n: usize) {
+            self.run_guarded(|sender| {
+                sender
+                    .shared
+                    .accounting
+                    .lock()
+                    .take_into(&mut sender.batch, n);
+                panic!("injected panic");
+            });
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The connections that all `Publisher`s of one client share.
+
+use std::{
+    array,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+use super::{
+    context::{PublishContext, lock_until},
+    encoder::{Encoder, parse_xadd_reply},
+    multiplexer::{Multiplexer, Transport},
+    topic_connection::requires_reconnect,
+};
+use crate::{
+    base::Deadline,
+    config::{Address, TopicSettings},
+    error::{Error, Result},
+    net::{Connection, Duplex, Pool, Target},
+    services::Context,
+    wire::{StreamId, resp::Head},
+};
+
+type SharedMultiplexer = Arc<Multiplexer<XaddTransport>>;
+
+/// One multiplexed connection per server, and a pool for the requests that are not multiplexed.
+pub(crate) struct PublisherConnections {
+    client_name: String,
+    /// By cluster node. The only key outside a cluster is `None`.
+    nodes: Mutex<Vec<(Option<Address>, Weak<MultiplexedNode>)>>,
+    /// For sockets that were checked for no wait command, for `WAIT` and for `WAITAOF`.
+    pools: [Arc<Pool>; 3],
+}
+
+impl PublisherConnections {
+    pub(crate) fn new(client_name: String, context: &Context) -> Self {
+        Self {
+            pools: array::from_fn(|_| context.new_publisher_pool(&client_name)),
+            client_name,
+            nodes: Mutex::default(),
+        }
+    }
+
+    pub(super) fn client_name(&self) -> &str {
+        &self.client_name
+    }
+
+    /// Returns the pool whose sockets support the topic's durability.
+    pub(super) fn pool(&self, settings: &TopicSettings) -> &Pool {
+        &self.pools[usize::from(settings.is_durable()) + usize::from(settings.wait_for_fsync)]
+    }
+
+    fn node(&self, address: Option<Address>) -> Arc<MultiplexedNode> {
+        let mut nodes = self.nodes.lock();
+        nodes.retain(|(_, node)| node.strong_count() > 0);
+        let known = nodes.iter().find(|(known, _)| *known == address);
+        known
+            .and_then(|(_, node)| node.upgrade())
+            .unwrap_or_else(|| {
+                let node = Arc::default();
+                nodes.push((address, Arc::downgrade(&node)));
+                node
+            })
+    }
+
+    /// Returns the node's multiplexer, connecting to `target` unless another caller just did.
+    #[cold]
+    pub(super) fn connect(
+        &self,
+        node: &MultiplexedNode,
+        context: &PublishContext,
+        target: &Target,
+        deadline: Deadline,
+    ) -> Result<SharedMultiplexer> {
+        let _connecting = lock_until(&node.connecting, deadline, "other callers to connect")
+            .map_err(|e| context.add_context(e))?;
+        match node.multiplexer() {
+            Some(multiplexer) => Ok(multiplexer),
+            None => Ok(self.multiplex(context.dial(target, &self.client_name, None, deadline)?)),
+        }
+    }
+
+    /// Makes `connection` the multiplexed connection to its server.
+    pub(super) fn multiplex(&self, connection: Connection) -> SharedMultiplexer {
+        let is_in_cluster = connection.is_in_cluster();
+        let node = self.node(is_in_cluster.then(|| connection.address().clone()));
+        let multiplexer = Arc::new(Multiplexer::new(XaddTransport {
+            connection: Duplex::new(connection),
+            is_in_cluster,
+        }));
+        let _previous = node.current.lock().replace(Arc::clone(&multiplexer));
+        multiplexer
+    }
+}
+
+/// The multiplexed connection to one server.
+#[derive(Default)]
+pub(super) struct MultiplexedNode {
+    current: Mutex<Option<SharedMultiplexer>>,
+    /// Serializes connection attempts.
+    connecting: Mutex<()>,
+}
+
+impl MultiplexedNode {
+    #[inline]
+    pub(super) fn multiplexer(&self) -> Option<SharedMultiplexer> {
+        let multiplexer = self.current.lock().clone();
+        multiplexer.filter(|m| !m.transport().connection.is_expiring())
+    }
+
+    /// Discards a closed multiplexer unless it was already replaced.
+    #[cold]
+    pub(super) fn discard(&self, multiplexer: &SharedMultiplexer) {
+        self.current.lock().take_if(|m| Arc::ptr_eq(m, multiplexer));
+    }
+}
+
+/// The encoder of a topic and the server of each partition. Immutable.
+pub(super) struct TopicRoutes {
+    encoder: Arc<Encoder>,
+    /// The generation of the slot map that `nodes` was built from.
+    generation: u64,
+    nodes: Vec<Arc<MultiplexedNode>>,
+}
+
+impl TopicRoutes {
+    pub(super) fn new(mut encoder: Arc<Encoder>, connections: &PublisherConnections) -> Self {
+        encoder.refresh();
+        let node = |p| connections.node(encoder.target(p).cluster_node());
+        Self {
+            generation: encoder.context().target.slot_map_generation(),
+            nodes: (0..encoder.partitions()).map(node).collect(),
+            encoder,
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_stale(&self) -> bool {
+        self.encoder.is_stale()
+            || self.generation != self.encoder.context().target.slot_map_generation()
+    }
+
+    pub(super) fn encoder(&self) -> &Arc<Encoder> {
+        &self.encoder
+    }
+
+    pub(super) fn node(&self, partition: u32) -> &MultiplexedNode {
+        &self.nodes[partition as usize]
+    }
+}
+
+/// Carries the `XADD` commands of all topics on one server.
+pub(super) struct XaddTransport {
+    connection: Duplex,
+    is_in_cluster: bool,
+}
+
+impl Transport for XaddTransport {
+    type Reply = StreamId;
+
+    fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
+        self.connection.send(bytes, timeout)
+    }
+
+    fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
+        self.connection.recv(buf, timeout)
+    }
+
+    fn check_idle(&self) -> Result<()> {
+        self.connection.check_idle()
+    }
+
+    fn close_on_timeout(&self, timeout: Duration) -> Error {
+        self.connection.close_on_timeout(timeout)
+    }
+
+    fn shutdown(&self) {
+        self.connection.shutdown();
+    }
+
+    #[inline]
+    fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<StreamId>, bool) {
+        let id = parse_xadd_reply(reply, text);
+        let should_close = id.as_ref().is_err_and(|e| {
+            // The node may still serve the slots of other topics.
+            let is_slot_error = matches!(e.server_code(), Some("MOVED" | "CLUSTERDOWN"));
+            requires_reconnect(e) && !(self.is_in_cluster && is_slot_error)
+        });
+        (id, should_close)
+    }
+}

@@ -1,0 +1,304 @@
+//! The state that every publisher needs, and client-side message validation.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    marker::{Dedupe, check_marker},
+    record::Record,
+    routing::{check_partition, check_routing},
+};
+use crate::{
+    background::ServiceHandle,
+    base::{Deadline, random},
+    config::{AclRole, AclRules, EntryFormat},
+    error::{Error, ErrorKind, Result},
+    metrics::PublishCounts,
+    net::{Connection, Interrupt, Target},
+    services::Context,
+    topic::{
+        ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, read_metadata,
+        retention::renew_small,
+    },
+    trace::Tracing,
+    wire::{Entry, Traceparent, client_name, topic::read_only_error},
+};
+
+/// Writing a larger message would delay other callers too long.
+const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
+
+/// The topic, limits and shared services of a publisher.
+#[derive(Clone, Debug)]
+pub(crate) struct PublishContext {
+    /// Shared by all publishers and consumers of the topic.
+    pub(crate) topic: Arc<Topic>,
+    /// The topic's server, with the ACL rules of this publisher.
+    pub(crate) target: Arc<Target>,
+    pub(crate) client_name: String,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) max_message_bytes: usize,
+    /// Messages of at least this size need more than one small command, so they are not multiplexed.
+    pub(super) min_writer_bytes: usize,
+    /// Shared by all publishers of the topic.
+    pub(crate) counts: Arc<PublishCounts>,
+    /// All topics of the client, because their publishers share connections.
+    pub(crate) topics: Arc<ActiveTopics>,
+    pub(crate) trace: Tracing,
+    /// Keeps the delay scheduler running for a publisher that outlives its `Streams`.
+    pub(crate) scheduler: Arc<ServiceHandle>,
+    pub(crate) scheduler_token: Arc<str>,
+    /// Does the same for the topic watcher.
+    pub(crate) _watcher: Arc<ServiceHandle>,
+}
+
+/// Reusable storage for an entry's encoded headers and captured trace context.
+#[derive(Debug, Default)]
+pub(crate) struct EncodeBuffers {
+    headers: Vec<u8>,
+    trace: Option<Traceparent>,
+}
+
+impl EncodeBuffers {
+    pub(super) fn capacity(&self) -> usize {
+        self.headers.capacity()
+    }
+}
+
+impl PublishContext {
+    /// Does not connect. `name` is the prefix of the Redis client name.
+    pub(crate) fn new(
+        context: &Context,
+        name: &str,
+        acl_role: AclRole,
+        topic: &str,
+    ) -> Result<Self> {
+        context.target.process().check()?;
+        context.settings.check_topic(topic)?;
+        let settings = &context.settings;
+        let topic_settings = settings.topic(topic);
+        if topic_settings.has_existing_streams() {
+            return Err(read_only_error(topic));
+        }
+        let published = &context.counters.published;
+        let counts = Arc::clone(published.lock().entry(topic.to_owned()).or_default());
+        let rules = AclRules::of(acl_role).publisher(&topic_settings).topic(
+            context.keys.prefix(),
+            topic,
+            &topic_settings,
+        );
+        // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
+        let min_writer_bytes = if topic_settings.is_durable() {
+            0
+        } else {
+            MAX_MULTIPLEXED_BYTES.min(topic_settings.max_inline()) + 1
+        };
+        Ok(Self {
+            target: context.topics.server(topic).with_acl(rules),
+            topic: context.watch_topic(topic, &topic_settings),
+            client_name: client_name(&[name, topic, &context.pod]),
+            connect_timeout: settings.effective_connect_timeout(),
+            timeout: settings.publish_timeout,
+            max_message_bytes: settings.max_message_bytes as usize,
+            min_writer_bytes,
+            counts,
+            trace: context.trace.clone(),
+            scheduler: Arc::clone(&context.delays),
+            scheduler_token: Arc::clone(&context.token),
+            topics: Arc::clone(&context.topics),
+            _watcher: Arc::clone(&context.watcher),
+        })
+    }
+
+    /// Runs `publish` inside a trace span; `error` extracts the failure from its result. Hot paths
+    /// skip this call when tracing is off.
+    #[cold]
+    pub(crate) fn with_span<R>(
+        self: &Arc<Self>,
+        messages: &[Record<'_>],
+        publish: impl FnOnce() -> R,
+        error: impl FnOnce(&R) -> Option<Error>,
+    ) -> R {
+        let first = messages.first();
+        let first = first.map_or((&[][..], None), |m| (&*m.message_type, m.partition));
+        let span = self
+            .trace
+            .start_publish(&self.topic.name, messages.len(), first);
+        let done = publish();
+        if let Some(span) = span {
+            span.end(error(&done).as_ref().map(|e| e as _));
+        }
+        done
+    }
+
+    /// Builds the entry for a publisher that does not support deduplication.
+    #[inline(always)]
+    pub(crate) fn entry<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<Entry<'a>> {
+        if m.dedupe_marker().is_none() {
+            return self.build_entry(m, encode_buffers);
+        }
+        let reason =
+            "a dedupe id is not supported here; publish the message directly or in a batch";
+        Err(self.add_context(Error::new(ErrorKind::Argument, "publish", reason)))
+    }
+
+    /// Builds the entry and validates its dedupe options.
+    #[inline(always)]
+    pub(super) fn entry_with_dedupe<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<(Entry<'a>, Option<Dedupe<'a>>)> {
+        if let Some(Dedupe { id, ttl }) = m.dedupe_marker() {
+            check_marker("publish", id, ttl).map_err(|e| self.add_context(e))?;
+        }
+        Ok((self.build_entry(m, encode_buffers)?, m.dedupe_marker()))
+    }
+
+    /// Builds the entry and runs every check that needs no server.
+    #[inline(always)]
+    fn build_entry<'a>(
+        &self,
+        m: &'a Record<'_>,
+        encode_buffers: &'a mut EncodeBuffers,
+    ) -> Result<Entry<'a>> {
+        self.target.process().check()?;
+        encode_buffers.trace = match m.traceparent {
+            Some(_) => None,
+            None => self.trace.current(),
+        };
+        let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);
+        let entry = m
+            .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
+            .map_err(|e| self.add_context(e))?;
+        match (m.partition, self.topic.settings.partitions) {
+            (Some(p), Some(set)) => self.check_partition(p, set.max(self.topic.count()))?,
+            (None, _) if !m.key.is_empty() => {
+                check_routing(&self.topic.settings).map_err(|e| self.add_context(e))?;
+            }
+            _ => {}
+        }
+        Ok(entry)
+    }
+
+    pub(super) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
+        check_partition(p, partitions).map_err(|e| self.add_context(e))
+    }
+
+    /// Connects to `target`. See [`dial`]. The client name gets a unique suffix, which identifies the connection
+    /// before it is killed.
+    pub(crate) fn dial(
+        &self,
+        target: &Target,
+        name: &str,
+        interrupt: Option<&Arc<Interrupt>>,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        let name = format!("{name}:{}", hex::encode(random::bytes::<6>()));
+        let c = dial(self.connect_timeout, deadline, |wait| {
+            target.connect(&name, interrupt, wait)
+        });
+        for topic in self.topics.all() {
+            topic.tails.on_connect();
+        }
+        c.map_err(|e| self.add_context(e))
+    }
+
+    /// Creates and registers the topic if necessary, and returns its streams.
+    pub(super) fn ensure_topic(
+        &self,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<StreamKeys> {
+        let streams = ensure_topic(c, self.topic.to_ref(), ClientRole::Publisher, deadline)?;
+        let count = streams.len() as u32;
+        self.topic.limits.load(c, count, deadline)?;
+        if self.topic.settings.claim_check_above.is_some() {
+            (self.topic.limits.format()).require_plain(&self.topic.name, "claim_check_above")?;
+        }
+        let without_credit = (0..count).filter(|p| !self.topic.credit(*p).is_available());
+        match renew_small(
+            c,
+            &self.topic,
+            &without_credit.collect::<Vec<_>>(),
+            deadline,
+        ) {
+            Err(e) if !e.is_connection_reusable() => return Err(e),
+            _ => {} // The first publish to each remaining partition measures it.
+        }
+        self.topic.register(c, deadline)?;
+        self.topic.tails.init(c, deadline.remaining())?;
+        self.topic.update_and_notify(count);
+        Ok(streams)
+    }
+
+    /// Fails if the topic is spread over a cluster, where a transaction cannot span its keys.
+    pub(crate) fn check_transactions(&self) -> Result<()> {
+        if self.topic.settings.co_locate_partitions || !self.target.is_in_cluster() {
+            return Ok(());
+        }
+        Err(Error::config(format!(
+            "topics.{}.co_locate_partitions: an outbox on a cluster needs all keys in one hash slot; use a \
+             topic with co_locate_partitions true",
+            self.topic.name
+        )))
+    }
+
+    /// Fails if the topic is packed, without creating it. Uses the settings if Redis is unreachable or has no format,
+    /// so each write must check again.
+    pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
+        let (topic, deadline) = (&self.topic, Deadline::after(self.connect_timeout));
+        let c = (self.target).connect(&self.client_name, None, self.connect_timeout);
+        let record =
+            c.and_then(|mut c| read_metadata(&topic.keys, &topic.name).run(&mut c, deadline));
+        let recorded = record.ok().as_ref().and_then(EntryFormat::recorded);
+        (recorded.unwrap_or_else(|| topic.limits.format())).require_plain(&topic.name, feature)
+    }
+
+    /// Adds the operation, topic and server to an error.
+    pub(crate) fn add_context(&self, e: Error) -> Error {
+        self.target
+            .add_context(e.with_operation("publish").with_key(&self.topic.name))
+    }
+}
+
+/// Connects, retrying until the deadline or an interrupt. The circuit breaker limits the retry
+/// rate.
+pub(crate) fn dial(
+    connect_timeout: Duration,
+    deadline: Deadline,
+    mut connect: impl FnMut(Duration) -> Result<Connection>,
+) -> Result<Connection> {
+    let mut last_error = None;
+    loop {
+        // The last attempt may be too short to find the cause.
+        let is_short = deadline.remaining() < deadline.timeout() / 8;
+        match connect(deadline.remaining().min(connect_timeout)) {
+            Err(e) if e.is_retryable() => {
+                let e = last_error.filter(|_| is_short).unwrap_or(e);
+                if deadline.remaining().is_zero() {
+                    return Err(e);
+                }
+                last_error = Some(e);
+            }
+            done => return done,
+        }
+    }
+}
+
+/// Locks a shared connection. On timeout, the error reports that the call waited for `holders`.
+pub(crate) fn lock_until<'a, T>(
+    mutex: &'a Mutex<T>,
+    deadline: Deadline,
+    holders: &str,
+) -> Result<MutexGuard<'a, T>> {
+    mutex.try_lock_for(deadline.remaining()).ok_or_else(|| {
+        let reason = format!("waited {} ms for {holders}", deadline.timeout().as_millis());
+        Error::new(ErrorKind::Timeout, "publish", reason)
+    })
+}

@@ -1,0 +1,101 @@
+//! Deduplicated publishing: a script appends the entry only if its dedupe marker is absent.
+
+use super::{
+    delayed::ScheduledMessage,
+    encoder::{Encoder, ScriptCall},
+    marker::{Dedupe, invalid_marker},
+};
+use crate::{
+    base::clock,
+    config::AclRole,
+    error::{Error, ErrorKind, Result},
+    net::scripts::PUBLISH_DEDUPED,
+    wire::{
+        Entry, StreamId,
+        resp::{self, Head},
+    },
+};
+
+/// The result of a publish that may have been deduplicated.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub struct PublishAck {
+    /// The stream ID of the message, or of the original if this was a duplicate.
+    pub id: StreamId,
+    /// Whether the message was a duplicate and was not stored. The original may since have been
+    /// trimmed. Always `false` without a dedupe ID.
+    pub repeated: bool,
+}
+
+impl PublishAck {
+    pub(crate) fn new(id: StreamId) -> Self {
+        Self {
+            id,
+            repeated: false,
+        }
+    }
+}
+
+impl From<PublishAck> for StreamId {
+    fn from(published: PublishAck) -> Self {
+        published.id
+    }
+}
+
+/// Marks a script reply as the ID of an earlier message.
+const DUPLICATE_PREFIX: &[u8] = b"=";
+
+/// Encodes the keys and arguments of the script that appends `entry` unless it is a duplicate.
+pub(super) fn encode(
+    encoder: &Encoder,
+    out: &mut Vec<u8>,
+    entry: &Entry<'_>,
+    dedupe: Dedupe<'_>,
+    partition: u32,
+) -> ScriptCall {
+    let payload = encoder.claim_check().payload(entry.body, partition);
+    let (keys, args) = if payload.is_some() { (3, 3) } else { (2, 1) };
+    resp::arg(out, encoder.stream(partition));
+    encoder.encode_marker_key(out, dedupe.id, partition);
+    if let Some(payload) = &payload {
+        payload.encode_key(out);
+    }
+    resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
+    if payload.is_some() {
+        resp::arg_number(out, encoder.claim_check().ttl_ms());
+        resp::arg(out, entry.body);
+    }
+    encoder.script_args(out, entry, payload.as_ref());
+    ScriptCall {
+        script: &PUBLISH_DEDUPED,
+        keys,
+        args: args + encoder.script_arg_count(entry) as u8,
+    }
+}
+
+/// Parses the reply to [`encode`] and counts the message.
+pub(super) fn parse_reply(
+    encoder: &Encoder,
+    head: Head,
+    text: &[u8],
+    partition: u32,
+) -> Result<PublishAck> {
+    let Some(marker) = text.strip_prefix(DUPLICATE_PREFIX) else {
+        let id = encoder
+            .parse_id(head, text, partition, 1)
+            .map(PublishAck::new);
+        return id.map_err(|e| encoder.context().target.advise_with(e, AclRole::Markers));
+    };
+    if let Some(id) = StreamId::parse(marker) {
+        encoder.count_repeated();
+        return Ok(PublishAck { id, repeated: true });
+    }
+    let e = if ScheduledMessage::parse_marker(marker, partition).is_some() {
+        let reason = "this dedupe id belongs to a delayed message; publish with a delay to get \
+                      its handle, or use another dedupe id";
+        Error::new(ErrorKind::Argument, "publish", reason)
+    } else {
+        invalid_marker()
+    };
+    Err(encoder.add_context(e, partition))
+}

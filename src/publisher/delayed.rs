@@ -1,0 +1,369 @@
+//! Scheduling and cancelling delayed messages.
+
+use std::{
+    fmt,
+    str::FromStr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use super::{
+    encoder::{Encoder, protocol_error},
+    marker::{Dedupe, invalid_marker},
+};
+use crate::{
+    base::clock,
+    config::AclRole,
+    error::{Error, ErrorKind, Result},
+    metrics::PublishCounter,
+    net::scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
+    topic::delay::{DelayQueueKeys, LOCK_TTL, item},
+    wire::{
+        Entry, StreamId, decimal,
+        resp::{self, Head, Reply},
+    },
+};
+
+/// When a delayed message is due, on the server clock. Times are rounded up to milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum DeliveryTime {
+    /// After a delay of up to 10 years.
+    After(Duration),
+    /// At a timestamp. A time in the past is due immediately.
+    At(SystemTime),
+}
+
+/// Ten years. The schedule script enforces the same limit.
+const MAX_DELAY: Duration = Duration::from_hours(87_660);
+
+impl DeliveryTime {
+    /// Returns the script arguments: `after` or `at`, and milliseconds.
+    pub(super) fn encode(self) -> Result<(&'static [u8], u64)> {
+        let (mode, time) = match self {
+            Self::After(delay) if delay > MAX_DELAY => return Err(delay_too_long()),
+            Self::After(delay) => (&b"after"[..], delay),
+            Self::At(time) => match time.duration_since(UNIX_EPOCH) {
+                // Keep the value within the range that the script can check.
+                Ok(time) if time > MAX_DELAY * 100 => return Err(delay_too_long()),
+                Ok(time) => (&b"at"[..], time),
+                Err(_) => {
+                    let reason = "delivery time is before 1970";
+                    return Err(Error::new(ErrorKind::Argument, "publish", reason));
+                }
+            },
+        };
+        Ok((mode, clock::ceil_ms(time)))
+    }
+}
+
+#[cold]
+fn delay_too_long() -> Error {
+    let reason = "delivery time is more than 10 years in the future";
+    Error::new(ErrorKind::Argument, "publish", reason)
+}
+
+/// A handle to a message scheduled for later delivery. See
+/// [`Publisher::schedule`](crate::Publisher::schedule).
+///
+/// Use it to [cancel](crate::Publisher::cancel) the message. To cancel from another process,
+/// convert it to a string and parse it there.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct ScheduledMessage {
+    partition: u32,
+    due_ms: u64,
+    /// Together with `token`, forms the item ID.
+    added_us: u64,
+    token: u64,
+    repeated: bool,
+}
+
+impl ScheduledMessage {
+    /// Returns the due time, on the server clock.
+    pub fn due(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.due_ms)
+    }
+
+    /// Returns the destination partition.
+    pub fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    /// Returns `true` if the dedupe ID was already used, so nothing was scheduled.
+    ///
+    /// The handle then refers to the original message, which may since have been published or
+    /// cancelled. If a reply was lost, the same call may have scheduled it. Always `false` without a dedupe ID.
+    pub fn repeated(&self) -> bool {
+        self.repeated
+    }
+
+    /// Creates the handle of the `nth` message that an in-memory publisher schedules.
+    #[cfg(feature = "testing")]
+    pub(crate) fn in_memory(partition: u32, when: DeliveryTime, nth: u64) -> Result<Self> {
+        let (_, ms) = when.encode()?;
+        let due_ms = match when {
+            DeliveryTime::After(_) => clock::unix_ms(clock::wall()) + ms,
+            DeliveryTime::At(_) => ms,
+        };
+        Ok(Self {
+            partition,
+            due_ms,
+            added_us: nth,
+            token: 0,
+            repeated: false,
+        })
+    }
+
+    pub(crate) fn into_repeated(self) -> Self {
+        Self {
+            repeated: true,
+            ..self
+        }
+    }
+
+    /// Parses the dedupe marker of a scheduled message.
+    pub(super) fn parse_marker(found: &[u8], partition: u32) -> Option<Self> {
+        Self::parse(found.strip_prefix(b"~")?, partition).map(Self::into_repeated)
+    }
+
+    /// Parses `<due> <id>`.
+    fn parse(text: &[u8], partition: u32) -> Option<Self> {
+        let (due, id) = str::from_utf8(text).ok()?.split_once(' ')?;
+        let (us, token) = id.split_once('-')?;
+        Some(Self {
+            partition,
+            due_ms: decimal::parse(due.as_bytes())?,
+            added_us: decimal::parse(us.as_bytes())?,
+            token: parse_hex(token)?,
+            repeated: false,
+        })
+    }
+
+    /// Returns the item ID in the delay queue.
+    pub(crate) fn id(&self) -> String {
+        format!("{:016}-{:016x}", self.added_us, self.token)
+    }
+}
+
+fn parse_hex(text: &str) -> Option<u64> {
+    let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    u64::from_str_radix(text, 16).ok().filter(|_| digits)
+}
+
+/// Formats the partition, the due time in Unix milliseconds and the item ID: `3 1764507600000 …`.
+impl fmt::Display for ScheduledMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.partition, self.due_ms, self.id())
+    }
+}
+
+/// Parses the [`Display`](fmt::Display) format, which omits [`repeated`](Self::repeated).
+impl FromStr for ScheduledMessage {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let read = || {
+            let (partition, rest) = text.split_once(' ')?;
+            let partition = u32::try_from(decimal::parse(partition.as_bytes())?).ok()?;
+            Self::parse(rest.as_bytes(), partition)
+        };
+        read().ok_or_else(|| {
+            let reason =
+                format!("invalid scheduled message {text:?}: expected `<partition> <due ms> <id>`");
+            Error::new(ErrorKind::Argument, "read", reason)
+        })
+    }
+}
+
+fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueKeys {
+    DelayQueueKeys::new(&encoder.context().topic.keys, &encoder.hash_tag(partition))
+}
+
+/// Replaces `out` with the delay queue item of `entry`.
+pub(super) fn encode_item(encoder: &Encoder, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+    // The partition's index among the delay queue's target streams.
+    let co_located = encoder.context().topic.settings.co_locate_partitions;
+    let target = if co_located { partition } else { 0 };
+    out.clear();
+    item::write_header(out, target, entry.pair_count());
+    entry.each_pair(|name, value| {
+        item::write_string(out, name);
+        item::write_string(out, value);
+    });
+}
+
+/// Encodes the schedule command. The time is the result of [`DeliveryTime::encode`].
+pub(super) fn encode_schedule(
+    encoder: &Encoder,
+    out: &mut Vec<u8>,
+    item: &[u8],
+    marker: Dedupe<'_>,
+    partition: u32,
+    (time_base, ms): (&[u8], u64),
+    mode: EvalMode,
+) {
+    let keys = delay_queue_keys(encoder, partition);
+    SCHEDULE.begin(out, mode, 4, 6);
+    resp::arg(out, keys.queue.as_bytes());
+    resp::arg(out, keys.items.as_bytes());
+    resp::arg(out, keys.lock.as_bytes());
+    encoder.encode_marker_key(out, marker.id, partition);
+    resp::arg(out, time_base);
+    resp::arg_number(out, ms);
+    resp::arg(out, item);
+    resp::arg(out, encoder.context().scheduler_token.as_bytes());
+    resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
+    resp::arg_number(out, clock::ceil_ms(marker.ttl));
+}
+
+/// Parses the reply to [`encode_schedule`], and wakes the scheduler if it took the lease.
+pub(super) fn parse_schedule_reply(
+    encoder: &Encoder,
+    reply: Reply<'_>,
+    partition: u32,
+) -> Result<ScheduledMessage> {
+    let (context, text) = (encoder.context(), reply.contents());
+    if let Head::Error(_) = reply.head() {
+        let e = Error::server("publish", text);
+        return Err(encoder.context().target.advise_with(e, AclRole::Delay));
+    }
+    if text == b"far" {
+        return Err(delay_too_long());
+    }
+    if let Some(marker) = text.strip_prefix(b"=") {
+        let from_published = |id: StreamId| ScheduledMessage {
+            partition,
+            due_ms: id.ms(),
+            added_us: 0,
+            token: 0,
+            repeated: true,
+        };
+        let marker = ScheduledMessage::parse_marker(marker, partition)
+            .or_else(|| StreamId::parse(marker).map(from_published));
+        return marker.ok_or_else(invalid_marker);
+    }
+    let (text, took_lease) = match text.strip_suffix(b" !") {
+        Some(text) => (text, true),
+        None => (text, false),
+    };
+    let delayed = ScheduledMessage::parse(text, partition)
+        .ok_or_else(|| protocol_error("publish", "unexpected reply from the schedule script"))?;
+    if took_lease {
+        context.scheduler.wake();
+    }
+    Ok(delayed)
+}
+
+/// Counts a message and returns its handle. Without a dedupe ID, only an attempt of the same call can be repeated.
+pub(super) fn count_scheduled(
+    encoder: &Encoder,
+    mut message: ScheduledMessage,
+    has_dedupe_id: bool,
+) -> ScheduledMessage {
+    message.repeated &= has_dedupe_id;
+    let counter = if message.repeated {
+        PublishCounter::Repeated
+    } else {
+        PublishCounter::Scheduled
+    };
+    encoder.context().counts.add(counter, 1);
+    message
+}
+
+pub(super) fn encode_cancel(
+    encoder: &Encoder,
+    out: &mut Vec<u8>,
+    delayed: &ScheduledMessage,
+    mode: EvalMode,
+) {
+    let keys = delay_queue_keys(encoder, delayed.partition);
+    CANCEL_SCHEDULED.begin(out, mode, 2, 1);
+    resp::arg(out, keys.queue.as_bytes());
+    resp::arg(out, keys.items.as_bytes());
+    resp::arg(out, delayed.id().as_bytes());
+}
+
+pub(super) fn parse_cancel_reply(encoder: &Encoder, head: Head, text: &[u8]) -> Result<bool> {
+    match (head, text) {
+        (Head::Scalar(_), b"0") => Ok(false),
+        (Head::Scalar(_), b"1") => Ok(true),
+        (Head::Error(_), _) => {
+            let e = Error::server("cancel", text);
+            Err(encoder.context().target.advise_with(e, AclRole::Delay))
+        }
+        _ => Err(protocol_error(
+            "cancel",
+            "unexpected reply from the cancel script",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Outcome;
+
+    #[test]
+    fn delivery_time_is_bounded_and_rounded_up() {
+        let ms = Duration::from_millis;
+        let at = |d| DeliveryTime::At(UNIX_EPOCH + d);
+        let day = Duration::from_hours(24);
+        for (when, mode, expected) in [
+            (DeliveryTime::After(Duration::ZERO), "after", 0),
+            (DeliveryTime::After(Duration::from_nanos(1)), "after", 1),
+            (DeliveryTime::After(MAX_DELAY), "after", 315_576_000_000),
+            (at(Duration::ZERO), "at", 0),
+            (at(Duration::from_micros(1001)), "at", 2),
+            (at(30_000 * day), "at", 30_000 * 86_400_000),
+        ] {
+            assert_eq!(when.encode().unwrap(), (mode.as_bytes(), expected));
+        }
+        for (when, named) in [
+            (DeliveryTime::After(MAX_DELAY + ms(1)), "10 years"),
+            (DeliveryTime::After(Duration::MAX), "10 years"),
+            (DeliveryTime::At(UNIX_EPOCH - ms(1)), "1970"),
+            (at(Duration::from_secs(1 << 50)), "10 years"),
+        ] {
+            let e = when.encode().unwrap_err();
+            assert_eq!(
+                (e.kind(), e.outcome()),
+                (ErrorKind::Argument, Outcome::NotApplied)
+            );
+            assert!(e.to_string().contains(named), "{e}");
+        }
+    }
+
+    #[test]
+    fn scheduled_message_round_trips_through_string() {
+        let delayed = ScheduledMessage {
+            partition: 3,
+            due_ms: 1_764_507_600_123,
+            added_us: 1_764_507_500_000_123,
+            token: 0xab,
+            repeated: false,
+        };
+        let text = "3 1764507600123 1764507500000123-00000000000000ab";
+        assert_eq!(delayed.to_string(), text);
+        assert_eq!(text.parse::<ScheduledMessage>().unwrap(), delayed);
+        let due = UNIX_EPOCH + Duration::from_millis(1_764_507_600_123);
+        assert_eq!((delayed.due(), delayed.partition()), (due, 3));
+        let marker = format!("~{}", &text[2..]);
+        let found = ScheduledMessage::parse_marker(marker.as_bytes(), 3).unwrap();
+        assert!(found.repeated() && found.id() == delayed.id());
+        for bad in [
+            "",
+            "3",
+            "3 1",
+            "3 1 1",
+            "3 1 1-ab",
+            "x 1 1-00000000000000ab",
+            "3 +1 1-00000000000000ab",
+            "3 1 1-+0000000000000ab",
+            "4294967296 1 1-00000000000000ab",
+        ] {
+            assert_eq!(
+                bad.parse::<ScheduledMessage>().unwrap_err().kind(),
+                ErrorKind::Argument
+            );
+        }
+    }
+}

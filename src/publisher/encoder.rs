@@ -1,0 +1,461 @@
+//! Encodes the commands that append to a topic.
+
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use super::{
+    claim_check::{ClaimCheck, ExternalPayload},
+    context::PublishContext,
+    record::Record,
+    routing::route,
+};
+use crate::{
+    base::Deadline,
+    config::{AclRole, EntryFormat, Trim},
+    error::{Error, ErrorKind, Outcome, Result},
+    metrics::PublishCounter,
+    net::{
+        Connection, Target,
+        scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED, Script},
+    },
+    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys},
+    wire::{
+        Entry, Keys, StreamId, TOKEN, packed,
+        resp::{self, Head},
+    },
+};
+
+/// A script that appends an entry, and the number of its keys and other arguments.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScriptCall {
+    pub(super) script: &'static Script,
+    pub(super) keys: u8,
+    pub(super) args: u8,
+}
+
+impl ScriptCall {
+    /// See [`Encoder::packed_args`].
+    pub(super) const PACKED: Self = Self {
+        script: &PUBLISH_PACKED,
+        keys: 1,
+        args: 4,
+    };
+}
+
+/// Encodes messages as commands. Immutable; replaced when the topic gains partitions.
+#[derive(Debug)]
+pub(crate) struct Encoder {
+    context: Arc<PublishContext>,
+    streams: StreamKeys,
+    is_spread: bool,
+    format: EntryFormat,
+    limits: RetentionLimits,
+    limits_generation: u32,
+    /// By partition.
+    credits: Vec<Arc<PartitionCredit>>,
+    /// The encoded `XADD` arguments after the key, up to and including `*`.
+    trim: Vec<u8>,
+    trim_args: usize,
+    /// The encoded `XADD <key> … *` prefix for each partition.
+    heads: Vec<Vec<u8>>,
+    /// Like `heads`, without `MAXLEN`.
+    untrimmed_heads: Vec<Vec<u8>>,
+    /// The dedupe marker key prefix for each partition.
+    markers: Vec<String>,
+    claim_check: ClaimCheck,
+    /// Stored-message counters and recent IDs, by partition.
+    stored: Vec<(Arc<AtomicU64>, Arc<PartitionTail>)>,
+}
+
+impl Encoder {
+    /// Creates the topic if necessary and returns an encoder for it.
+    pub(crate) fn load(
+        context: &Arc<PublishContext>,
+        c: &mut Connection,
+        deadline: Deadline,
+    ) -> Result<Arc<Self>> {
+        match context.ensure_topic(c, deadline) {
+            Ok(streams) => Ok(Arc::new(Self::new(context, streams))),
+            Err(e) => Err(context
+                .target
+                .add_context(e)
+                .with_outcome(Outcome::NotApplied)),
+        }
+    }
+
+    /// Returns whether the topic's partition count, retention limits or format have changed.
+    #[inline]
+    pub(super) fn is_stale(&self) -> bool {
+        let current = &self.context.topic;
+        self.partitions() < current.count() || self.limits_generation != current.limits.generation()
+    }
+
+    /// Replaces a stale encoder.
+    #[inline(always)]
+    pub(crate) fn refresh(self: &mut Arc<Self>) {
+        if self.is_stale() {
+            let context = &self.context;
+            let streams = context.topic.to_ref().streams(0..context.topic.count());
+            *self = Arc::new(Self::new(context, streams));
+        }
+    }
+
+    fn new(context: &Arc<PublishContext>, streams: StreamKeys) -> Self {
+        // Read first, so that a concurrent change causes another rebuild.
+        let limits_generation = context.topic.limits.generation();
+        let limits = context.topic.limits.current();
+        let mut trim = Vec::new();
+        let mut trim_args = 1;
+        if limits.append_trim() != Trim::None {
+            resp::arg(&mut trim, b"MAXLEN");
+            if limits.trim == Trim::Approx {
+                resp::arg(&mut trim, b"~");
+                trim_args += 1;
+            }
+            resp::arg_number(&mut trim, limits.max_len);
+            trim_args += 2;
+        }
+        resp::arg(&mut trim, b"*");
+        let head = |key: &[u8], trim: &[u8]| {
+            let mut head = Vec::new();
+            resp::arg(&mut head, b"XADD");
+            resp::arg(&mut head, key);
+            head.extend_from_slice(trim);
+            head
+        };
+        let prefixes = |prefix: fn(&Keys, &str) -> String| {
+            let tags = streams.iter().map(|key| hash_tag(context, key));
+            tags.map(|tag| prefix(&context.topic.keys, &tag)).collect()
+        };
+        let (format, settings) = (context.topic.limits.format(), &context.topic.settings);
+        // A running publisher can find that its topic was recreated as packed.
+        let max_inline = if format.is_packed() {
+            usize::MAX
+        } else {
+            settings.max_inline()
+        };
+        // An external body must not expire before its message does.
+        let ttl = settings
+            .claim_check_ttl
+            .max(limits.retention.unwrap_or_default());
+        let tails = context.topic.tails.for_streams(&streams, &context.target);
+        Self {
+            is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
+            format,
+            markers: prefixes(Keys::dedupe_marker_prefix),
+            claim_check: ClaimCheck::new(max_inline, ttl, prefixes(Keys::payload)),
+            heads: streams.iter().map(|key| head(key, &trim)).collect(),
+            untrimmed_heads: streams
+                .iter()
+                .map(|key| head(key, b"$1\r\n*\r\n"))
+                .collect(),
+            stored: context
+                .counts
+                .stored(streams.len())
+                .into_iter()
+                .zip(tails)
+                .collect(),
+            credits: (0..streams.len() as u32)
+                .map(|p| context.topic.credit(p))
+                .collect(),
+            context: Arc::clone(context),
+            streams,
+            limits,
+            limits_generation,
+            trim,
+            trim_args,
+        }
+    }
+
+    pub(crate) fn context(&self) -> &PublishContext {
+        &self.context
+    }
+
+    #[inline]
+    pub(super) fn format(&self) -> EntryFormat {
+        self.format
+    }
+
+    /// Fails if the topic is packed. `feature` names what needs one entry per message.
+    pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
+        let checked = self.format.require_plain(&self.context.topic.name, feature);
+        checked.map_err(|e| self.context.add_context(e))
+    }
+
+    /// Returns the hash tag that places a key in the same slot as the partition's stream.
+    pub(super) fn hash_tag(&self, partition: u32) -> Cow<'_, str> {
+        hash_tag(&self.context, self.stream(partition))
+    }
+
+    /// Returns whether the partitions can be on other cluster nodes than the topic's metadata.
+    #[inline]
+    pub(super) fn is_spread(&self) -> bool {
+        self.is_spread
+    }
+
+    pub(super) fn target(&self, partition: u32) -> Arc<Target> {
+        self.context.target.for_key(self.stream(partition))
+    }
+
+    pub(super) fn partitions(&self) -> u32 {
+        self.streams.len() as u32
+    }
+
+    pub(crate) fn stream(&self, partition: u32) -> &[u8] {
+        &self.streams[partition as usize]
+    }
+
+    pub(super) fn encode_marker_key(&self, out: &mut Vec<u8>, id: &[u8], partition: u32) {
+        resp::arg_joined(out, self.markers[partition as usize].as_bytes(), id);
+    }
+
+    /// Returns an unused key in the partition's slot: the marker of the invalid empty dedupe ID.
+    pub(super) fn barrier_key(&self, partition: u32) -> &[u8] {
+        self.markers[partition as usize].as_bytes()
+    }
+
+    pub(crate) fn claim_check(&self) -> &ClaimCheck {
+        &self.claim_check
+    }
+
+    /// Returns the next round-robin partition.
+    pub(crate) fn next_partition(&self) -> u32 {
+        self.context.counts.round_robin.next(self.partitions())
+    }
+
+    /// Selects the partition. Calls `keyless` if the message has no partition, key or dedupe ID.
+    #[inline]
+    pub(crate) fn route(&self, m: &Record<'_>, keyless: impl FnOnce() -> u32) -> Result<u32> {
+        if m.dedupe_marker().is_some() {
+            self.require_plain("dedupe ids")?;
+        }
+        route(m, &self.context.topic.settings, self.partitions(), keyless)
+            .map_err(|e| self.context.add_context(e))
+    }
+
+    pub(super) fn check_partition(&self, partition: u32) -> Result<u32> {
+        self.context.check_partition(partition, self.partitions())?;
+        Ok(partition)
+    }
+
+    /// Returns whether the partition has room, as far as that is known without a round trip. Otherwise, call
+    /// [`TopicConnection::admit`](super::topic_connection::TopicConnection::admit).
+    #[inline]
+    pub(crate) fn has_credit(&self, partition: u32) -> bool {
+        !self.limits.rejects() || self.credits[partition as usize].is_available()
+    }
+
+    /// Counts a message of `bytes` towards the partition's backlog. For a batch, use `debit_many`.
+    #[inline]
+    pub(crate) fn debit(&self, partition: u32, bytes: usize) {
+        self.debit_many(partition, 1, bytes);
+    }
+
+    /// Like [`Self::debit_many`], for the messages of a transaction. `partitions` has the partition of each.
+    pub(crate) fn debit_all(&self, partitions: &[u32], messages: &[Record<'_>]) {
+        for (partition, message) in partitions.iter().zip(messages) {
+            self.debit(*partition, message.size());
+        }
+    }
+
+    /// Counts messages of `bytes` in total. Call this after sending them: a debit starts a measurement, which would
+    /// otherwise miss them and renew the credit.
+    #[inline]
+    pub(crate) fn debit_many(&self, partition: u32, messages: u32, bytes: usize) {
+        if self.limits.rejects() {
+            self.credits[partition as usize].debit(Size::of_messages(messages, bytes));
+        }
+    }
+
+    /// Encodes the command for a message whose body is not stored externally.
+    #[inline(always)]
+    pub(super) fn append_inline(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        partition: u32,
+        token: Option<u64>,
+    ) {
+        let tokens = usize::from(token.is_some());
+        if self.format.is_packed() {
+            self.append_packed(out, entry, partition, tokens);
+        } else {
+            self.head(out, entry.pair_count() + tokens, partition);
+            encode_fields(out, entry);
+        }
+        if let Some(token) = token {
+            resp::number_pair(out, *TOKEN, token);
+        }
+    }
+
+    /// Encodes a packed entry of one message. Always uses `EVAL`, because a shared connection cannot retry.
+    #[inline(never)]
+    fn append_packed(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32, tokens: usize) {
+        let start = out.len();
+        resp::command(out, 2 * entry.pair_count());
+        encode_fields(out, entry);
+        resp::wrap_arg(out, start, |out| {
+            PUBLISH_PACKED.begin(out, EvalMode::Eval, 1, 4 + 2 * tokens);
+            self.packed_args(out, partition, 1, packed::MESSAGES);
+        });
+    }
+
+    /// Encodes the script arguments for a packed entry of `count` messages, up to and including the `name` of its
+    /// block.
+    pub(super) fn packed_args(&self, out: &mut Vec<u8>, partition: u32, count: u32, name: &[u8]) {
+        let trims = self.limits.append_trim() != Trim::None;
+        resp::arg(out, self.stream(partition));
+        resp::arg_number(out, if trims { self.limits.max_len } else { 0 });
+        resp::arg_number(out, count.into());
+        resp::arg(out, name);
+    }
+
+    /// Encodes the part of an `XADD` that precedes its `pairs` fields.
+    #[inline]
+    pub(super) fn head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
+        resp::command(out, 2 + self.trim_args + 2 * pairs);
+        out.extend_from_slice(&self.heads[partition as usize]);
+    }
+
+    /// Like [`head`](Self::head), without `MAXLEN`.
+    #[inline]
+    pub(super) fn untrimmed_head(&self, out: &mut Vec<u8>, pairs: usize, partition: u32) {
+        resp::command(out, 3 + 2 * pairs);
+        out.extend_from_slice(&self.untrimmed_heads[partition as usize]);
+    }
+
+    /// Encodes the command for a message without a token, which is the claim check script if the body is large.
+    #[inline(never)]
+    pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        if !self.claim_check.is_external(entry.body.len()) {
+            return self.append_inline(out, entry, partition, None);
+        }
+        let ScriptCall { script, keys, args } = self.external_call(entry);
+        script.begin(out, EvalMode::Eval, keys.into(), args.into());
+        self.external_args(out, entry, partition);
+    }
+
+    /// Returns the call that stores a body externally and appends its entry.
+    pub(super) fn external_call(&self, entry: &Entry<'_>) -> ScriptCall {
+        ScriptCall {
+            script: &PUBLISH_EXTERNAL,
+            keys: 2,
+            args: 2 + self.script_arg_count(entry) as u8,
+        }
+    }
+
+    /// Encodes the keys and arguments of [`Self::external_call`].
+    #[cold]
+    pub(super) fn external_args(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
+        let payload = self.claim_check.new_payload(entry.body, partition);
+        resp::arg(out, self.stream(partition));
+        payload.encode_key(out);
+        resp::arg_number(out, self.claim_check.ttl_ms());
+        resp::arg(out, entry.body);
+        self.script_args(out, entry, Some(&payload));
+    }
+
+    /// Returns the number of arguments that [`script_args`](Self::script_args) encodes.
+    pub(crate) fn script_arg_count(&self, entry: &Entry<'_>) -> usize {
+        let references = usize::from(self.claim_check.is_external(entry.body.len()));
+        self.trim_args + 2 * (entry.pair_count() + references)
+    }
+
+    /// Encodes the `XADD` arguments after the key, for passing to a script. `payload` must be the
+    /// result of [`ClaimCheck::payload`].
+    pub(crate) fn script_args(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        payload: Option<&ExternalPayload<'_>>,
+    ) {
+        out.extend_from_slice(&self.trim);
+        let body = if payload.is_some() { b"" } else { entry.body };
+        encode_fields(out, &Entry { body, ..*entry });
+        if let Some(payload) = payload {
+            payload.encode_reference(out);
+        }
+    }
+
+    /// Parses an `XADD` reply and counts the `messages` of the stored entry.
+    #[inline(always)]
+    pub(super) fn parse_id(
+        &self,
+        head: Head,
+        text: &[u8],
+        partition: u32,
+        messages: u32,
+    ) -> Result<StreamId> {
+        let id = parse_xadd_reply(head, text).map_err(|e| self.add_context(e, partition))?;
+        self.count_entry(partition, id, messages);
+        Ok(id)
+    }
+
+    #[inline]
+    pub(super) fn tail(&self, partition: u32) -> &PartitionTail {
+        &self.stored[partition as usize].1
+    }
+
+    #[inline]
+    pub(crate) fn count_stored(&self, partition: u32, id: StreamId) {
+        self.count_entry(partition, id, 1);
+    }
+
+    #[inline]
+    fn count_entry(&self, partition: u32, id: StreamId, messages: u32) {
+        let (count, tail) = &self.stored[partition as usize];
+        tail.record(id);
+        // Relaxed: the counter does not synchronize other memory.
+        count.fetch_add(messages.into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_repeated(&self) {
+        self.context.counts.add(PublishCounter::Repeated, 1);
+    }
+
+    pub(crate) fn add_context(&self, e: Error, partition: u32) -> Error {
+        let mut e = e.with_operation("publish").with_key(self.stream(partition));
+        if self.format.is_packed() {
+            e = self.context.target.advise_with(e, AclRole::Packed); // The settings need not name the format.
+        }
+        self.target(partition).add_context(e)
+    }
+}
+
+#[inline]
+pub(super) fn parse_xadd_reply(head: Head, text: &[u8]) -> Result<StreamId> {
+    let id = match head {
+        Head::Text(_) => StreamId::parse(text).ok_or("the reply is not a valid stream id"),
+        Head::Error(_) => return Err(Error::server("publish", text)),
+        _ => Err("unexpected reply type, expected a stream id"),
+    };
+    id.map_err(|reason| protocol_error("publish", reason))
+}
+
+/// Returns the hash tag that places a key in the same slot as `stream`.
+fn hash_tag<'a>(context: &'a PublishContext, stream: &'a [u8]) -> Cow<'a, str> {
+    if context.topic.settings.co_locate_partitions {
+        Cow::from(&context.topic.name)
+    } else {
+        String::from_utf8_lossy(stream)
+    }
+}
+
+#[inline]
+pub(super) fn encode_fields(out: &mut Vec<u8>, entry: &Entry<'_>) {
+    entry.each_pair(
+        #[inline(always)]
+        |name, value| resp::pair(out, *name, value),
+    );
+}
+
+/// Creates the error for an unexpected reply to a write, whose outcome is therefore unknown.
+#[cold]
+pub(crate) fn protocol_error(operation: &'static str, reason: &'static str) -> Error {
+    Error::new(ErrorKind::Protocol, operation, reason).with_outcome(Outcome::Unknown)
+}

@@ -1,0 +1,68 @@
+//! Publishers and the messages they send.
+//!
+//! | Publisher | Use it to |
+//! |---|---|
+//! | [`Publisher`] | Publish from any thread and wait for the stream ID |
+//! | [`DedicatedPublisher`] | Give one thread its own connection |
+//! | [`BufferedPublisher`] | Queue messages in memory and send them in batches |
+//!
+//! The blocking publishers have the same methods: `publish` for simple messages, and `send`, `send_batch` and
+//! `schedule` for a [`Record`], which can hold a [typed value](Record::typed). A buffered publisher has `enqueue`,
+//! which returns before the message is stored. See [publishing](crate::guide::publishing).
+//!
+//! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
+//! Redis](crate::guide::testing).
+
+// Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
+// the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
+// sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
+// Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
+// partition.
+// Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
+// `packer` and `durability`.
+
+mod body;
+mod buffered;
+mod claim_check;
+mod connections;
+mod context;
+mod dedicated;
+mod dedupe;
+mod delayed;
+mod durability;
+mod encoder;
+mod marker;
+mod multiplexer;
+mod packer;
+mod pipeline;
+pub(crate) mod record;
+mod recovery;
+pub(crate) mod routing;
+pub(crate) mod shared;
+mod topic_connection;
+mod topic_writer;
+mod traits;
+
+pub(crate) use self::{
+    buffered::SenderHandle,
+    connections::PublisherConnections,
+    context::{EncodeBuffers, PublishContext, dial, lock_until},
+    durability::{DurableWait, not_durable, wait_for_replica},
+    encoder::{Encoder, protocol_error},
+    marker::{check_marker, check_ttl},
+    record::Record,
+    recovery::MIN_SERVER_LIMIT,
+    shared::Publisher,
+    topic_connection::{TopicConnection, release_if_large, requires_reconnect},
+    topic_writer::error_of,
+};
+pub use self::{
+    buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
+    dedicated::DedicatedPublisher,
+    dedupe::PublishAck,
+    delayed::{DeliveryTime, ScheduledMessage},
+    durability::Unconfirmed,
+    record::IntoBytes,
+    traits::{Enqueue, Publish},
+};
+pub use crate::{message::encode::Encode, wire::Partitioner};

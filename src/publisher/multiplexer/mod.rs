@@ -1,0 +1,468 @@
+//! Multiplexes concurrent callers over one connection, without a background thread.
+//!
+//! Each caller queues a command and a pending request. Waiting callers take on two roles. The
+//! *writer* sends its own command, then everything queued in the meantime in one write. The
+//! *reader* matches each reply to the oldest pending request. An uncontended caller performs both
+//! roles in turn.
+//!
+//! Invariants:
+//!
+//! - One lock guards all state and is never held during I/O. Removing a request and completing its
+//!   waiter are atomic.
+//! - Roles are passed only to *parked* callers, so a caller blocked in one role is never assigned
+//!   the other.
+//! - The writer role goes to a caller whose command is still queued, so its reply cannot arrive
+//!   first. The reader role goes to a caller whose command was sent. Every parked caller can take
+//!   one of the two, so no writer has to continue past its deadline.
+//! - A non-empty queue always has a writer. A caller awaiting a reply always has a reader, or a
+//!   writer that will become the reader.
+//! - If the connection fails during a write, the writer determines the outcome of the commands in
+//!   that write.
+//! - A caller that times out leaves its request in place, so that its reply is discarded. If
+//!   nothing was received for most of its timeout, the connection rejects new calls. Existing calls
+//!   keep their own deadlines.
+
+mod state;
+mod waiter;
+
+use std::{mem, sync::Arc, time::Duration};
+
+pub(super) use self::waiter::Waiter;
+use self::{
+    state::{ConnectionStatus, MultiplexerState, PendingRequest},
+    waiter::WaiterState,
+};
+use crate::{
+    base::{
+        Deadline, clock,
+        sync::{self, AtomicU32, Mutex, MutexGuard, Ordering},
+    },
+    error::{Error, ErrorKind, Outcome, Result},
+    net::IDLE_CHECK_MS,
+    wire::resp::{Head, ReplyReader, invalid_reply},
+};
+
+/// The connection under a multiplexer. A trait so that tests can replace it.
+pub(super) trait Transport {
+    /// The parsed reply.
+    type Reply;
+
+    /// Writes all of `bytes` within `timeout`. An error includes the number of bytes written.
+    fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)>;
+
+    /// Reads available bytes. Returns `None` on timeout.
+    fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>>;
+
+    /// Checks that an idle connection is open and has no unexpected data.
+    fn check_idle(&self) -> Result<()>;
+
+    /// Closes the connection after `timeout` without a reply, unblocking all I/O.
+    fn close_on_timeout(&self, timeout: Duration) -> Error;
+
+    /// Closes the connection after an error.
+    fn shutdown(&self);
+
+    /// Parses a reply. The flag is `true` if the connection must not accept new calls.
+    fn parse_reply(&self, reply: Head, text: &[u8]) -> (Result<Self::Reply>, bool);
+}
+
+/// Larger queue buffers are freed after use.
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+pub(super) struct Multiplexer<T: Transport> {
+    transport: T,
+    state: Mutex<MultiplexerState<T::Reply>>,
+    /// Locked only by the reader.
+    reader_state: Mutex<ReaderState<T::Reply>>,
+    /// Number of callers that have their result but have not returned yet. Only a batching hint.
+    returning: AtomicU32,
+}
+
+struct ReaderState<A> {
+    replies: ReplyReader,
+    /// Waiters to wake after releasing the state lock.
+    to_wake: Vec<Arc<Waiter<A>>>,
+}
+
+/// The parameters of one call.
+struct Call<'a, A> {
+    waiter: &'a Arc<Waiter<A>>,
+    deadline: Deadline,
+}
+
+type Guard<'a, A> = MutexGuard<'a, MultiplexerState<A>>;
+
+impl<T: Transport> Multiplexer<T> {
+    pub(super) fn new(transport: T) -> Self {
+        Self {
+            transport,
+            state: Mutex::new(MultiplexerState::new()),
+            reader_state: Mutex::new(ReaderState {
+                replies: ReplyReader::default(),
+                to_wake: Vec::with_capacity(16),
+            }),
+            returning: AtomicU32::new(0),
+        }
+    }
+
+    pub(super) fn transport(&self) -> &T {
+        &self.transport
+    }
+
+    /// Returns whether new calls are rejected.
+    pub(super) fn is_closed(&self) -> bool {
+        !matches!(self.state.lock().status, ConnectionStatus::Open)
+    }
+
+    /// Closes the connection after a call has timed out at `deadline`, and fails the other calls. Returns the error.
+    #[cold]
+    pub(super) fn abort(&self, deadline: Deadline) -> Error {
+        let mut s = self.state.lock();
+        let e = self.transport.close_on_timeout(deadline.timeout());
+        self.fail(&mut s, e.clone());
+        e
+    }
+
+    /// Sends a command and waits for its reply. Returns `None` if new calls are rejected.
+    ///
+    /// # Errors
+    ///
+    /// Returns errors from [`Transport::parse_reply`], connection failures and timeouts. The outcome is
+    /// [`NotApplied`](Outcome::NotApplied) if the command was not fully written.
+    pub(super) fn call(
+        &self,
+        waiter: &Arc<Waiter<T::Reply>>,
+        command: &[u8],
+        deadline: Deadline,
+    ) -> Option<Result<T::Reply>> {
+        let mut s = self.state.lock();
+        if !matches!(s.status, ConnectionStatus::Open) {
+            return None;
+        }
+        let call = Call { waiter, deadline };
+        let check_idle = s.pending.is_empty() && s.end_idle() > IDLE_CHECK_MS;
+        s.queued += command.len() as u64;
+        let end = s.queued;
+        s.pending.push_back(PendingRequest {
+            end,
+            waiter: Some(Arc::clone(waiter)),
+        });
+        if s.has_writer {
+            s.queue.extend_from_slice(command);
+        } else if self.returning.load(Ordering::Relaxed) > 0 {
+            // Returning callers are likely to publish again. Yield so that their commands share
+            // this write.
+            s.has_writer = true;
+            s.queue.extend_from_slice(command);
+            drop(s);
+            sync::pause();
+            s = self.write_queue(self.state.lock(), &call);
+        } else {
+            s.has_writer = true;
+            s = self.write(s, command, deadline, check_idle);
+            s = self.write_queue(s, &call);
+        }
+        let result = self.wait_for_reply(s, &call);
+        self.returning.fetch_sub(1, Ordering::Relaxed);
+        Some(result)
+    }
+
+    /// Writes `bytes`, optionally checking the idle connection first. An error fails the
+    /// connection.
+    fn write<'a>(
+        &'a self,
+        mut s: Guard<'a, T::Reply>,
+        bytes: &[u8],
+        deadline: Deadline,
+        check_idle: bool,
+    ) -> Guard<'a, T::Reply> {
+        s.submitted += bytes.len() as u64;
+        drop(s);
+        let alive = if check_idle {
+            self.transport.check_idle()
+        } else {
+            Ok(())
+        };
+        let alive = alive.map_err(|e| (0, e));
+        let sent = alive.and_then(|()| self.transport.send(bytes, deadline.io_timeout()));
+        let mut s = self.state.lock();
+        let taken = sent.as_ref().map_or_else(|(n, _)| *n, |()| bytes.len());
+        s.written += taken as u64;
+        if let Err((_, e)) = sent {
+            // The unwritten bytes are no longer in flight.
+            s.submitted = s.written;
+            self.fail(&mut s, e);
+        } else if s.is_dead() {
+            // The reader saw a failure during this write and left these requests to the writer.
+            self.fail_pending(&mut s);
+        }
+        s
+    }
+
+    /// Writes queued commands until none remain, or until this call is finished and another caller
+    /// can take over.
+    fn write_queue<'a>(
+        &'a self,
+        mut s: Guard<'a, T::Reply>,
+        call: &Call<'_, T::Reply>,
+    ) -> Guard<'a, T::Reply> {
+        while !s.queue.is_empty() {
+            if (call.waiter.is_done() || call.deadline.remaining().is_zero())
+                && let Some(next) = s.parked_in_queue()
+            {
+                next.set(WaiterState::Write);
+                next.condvar.notify_one();
+                return s;
+            }
+            let spare = mem::take(&mut s.spare);
+            let mut bytes = mem::replace(&mut s.queue, spare);
+            s = self.write(s, &bytes, call.deadline, false);
+            bytes.clear();
+            if bytes.capacity() <= MAX_RETAINED_BYTES {
+                s.spare = bytes;
+            }
+        }
+        s.has_writer = false;
+        s
+    }
+
+    /// Waits for the reply, acting as reader or writer when required.
+    fn wait_for_reply<'a>(
+        &'a self,
+        mut s: Guard<'a, T::Reply>,
+        call: &Call<'_, T::Reply>,
+    ) -> Result<T::Reply> {
+        loop {
+            if let WaiterState::Done(result) = call.waiter.take() {
+                return result;
+            }
+            if !s.has_reader && !s.has_writer {
+                s.has_reader = true;
+                drop(s);
+                return self.read(call);
+            }
+            call.waiter.set(WaiterState::Parked);
+            drop(s);
+            let waiter_state = call.waiter.wait(call.deadline);
+            match waiter_state {
+                WaiterState::Done(result) => return result,
+                WaiterState::Read => return self.read(call),
+                WaiterState::Write => s = self.write_queue(self.state.lock(), call),
+                WaiterState::Busy => s = self.state.lock(),
+                WaiterState::Parked => return self.on_wait_timeout(call),
+            }
+        }
+    }
+
+    /// Handles a parked caller's timeout, which may race with a reply or a role assignment.
+    fn on_wait_timeout(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
+        let mut s = self.state.lock();
+        let waiter_state = call.waiter.take();
+        if let WaiterState::Done(result) = waiter_state {
+            return result;
+        }
+        let outcome = s.abandon(call.waiter, call.deadline);
+        match waiter_state {
+            WaiterState::Write => s = self.write_queue(s, call),
+            WaiterState::Read => self.stop_reading(&mut s, call),
+            WaiterState::Busy | WaiterState::Parked | WaiterState::Done(_) => {}
+        }
+        drop(s);
+        Err(self.timeout_error(call, outcome))
+    }
+
+    /// Reads until this caller's reply arrives, then passes on the reader role.
+    fn read(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
+        let mut reader_state = self.reader_state.lock();
+        loop {
+            let buf = reader_state.replies.spare();
+            let received = self.transport.receive(buf, call.deadline.io_timeout());
+            let mut s = self.state.lock();
+            let mut own_reply = None;
+            let failed = match received {
+                Ok(None) => None,
+                Ok(Some(n)) => {
+                    reader_state.replies.advance(n);
+                    s.last_active_ms = clock::coarse_ms();
+                    let done = self.dispatch_replies(
+                        &mut s,
+                        &mut reader_state,
+                        call.waiter,
+                        &mut own_reply,
+                    );
+                    s.has_partial_reply = !reader_state.replies.is_empty();
+                    done.err()
+                }
+                Err(e) => Some(e),
+            };
+            if let Some(e) = failed {
+                self.fail(&mut s, e);
+            }
+            let Some(result) = own_reply else {
+                if !s.is_dead() && !call.deadline.remaining().is_zero() {
+                    drop(s);
+                    reader_state.wake();
+                    continue;
+                }
+                reader_state.wake();
+                drop(reader_state);
+                if s.is_dead() {
+                    // The call has already failed, or its command is in the current write.
+                    return self.wait_for_reply(s, call);
+                }
+                let outcome = s.abandon(call.waiter, call.deadline);
+                self.stop_reading(&mut s, call);
+                drop(s);
+                return Err(self.timeout_error(call, outcome));
+            };
+            let next = s.pass_reader_role();
+            drop(s);
+            reader_state.wake();
+            drop(reader_state);
+            if let Some(next) = next {
+                next.condvar.notify_one();
+            }
+            return result;
+        }
+    }
+
+    fn complete(
+        &self,
+        waiter: &Waiter<T::Reply>,
+        result: Result<T::Reply>,
+    ) -> WaiterState<T::Reply> {
+        self.returning.fetch_add(1, Ordering::Relaxed);
+        waiter.set(WaiterState::Done(result))
+    }
+
+    /// Dispatches buffered replies to pending requests in order. The reader's own reply goes to the
+    /// last argument.
+    fn dispatch_replies(
+        &self,
+        s: &mut MultiplexerState<T::Reply>,
+        reader_state: &mut ReaderState<T::Reply>,
+        reader: &Arc<Waiter<T::Reply>>,
+        own_reply: &mut Option<Result<T::Reply>>,
+    ) -> Result<()> {
+        while reader_state.replies.try_read().map_err(invalid_reply)? {
+            let submitted = s.submitted;
+            let Some(request) = s.pending.pop_front_if(|t| t.end <= submitted) else {
+                return Err(unsolicited_reply());
+            };
+            let Some(waiter) = request.waiter else {
+                continue;
+            };
+            let reply = reader_state.replies.reply();
+            let (result, should_close) = self.transport.parse_reply(reply.head(), reply.contents());
+            let error = result.as_ref().err();
+            // After a protocol error, later replies cannot be matched to requests.
+            let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
+            let protocol_error = protocol_error.cloned();
+            if should_close {
+                s.close();
+            }
+            if Arc::ptr_eq(&waiter, reader) {
+                self.returning.fetch_add(1, Ordering::Relaxed);
+                *own_reply = Some(result);
+            } else {
+                let before = self.complete(&waiter, result);
+                debug_assert!(
+                    !matches!(before, WaiterState::Read | WaiterState::Write),
+                    "a reply overwrote a role assignment"
+                );
+                reader_state.to_wake.push(waiter);
+            }
+            if let Some(e) = protocol_error {
+                return Err(e);
+            }
+        }
+        if s.pending.is_empty() && !reader_state.replies.is_empty() {
+            return Err(unsolicited_reply());
+        }
+        Ok(())
+    }
+
+    /// Gives up the reader role after a timeout.
+    fn stop_reading(&self, s: &mut MultiplexerState<T::Reply>, call: &Call<'_, T::Reply>) {
+        if let Some(next) = s.pass_reader_role() {
+            next.condvar.notify_one();
+        }
+        // With no waiters left, close a silent connection or one stalled mid-reply. Keep one that
+        // is only slow.
+        let is_silent = call.deadline.is_mostly_after(s.last_active_ms);
+        let is_empty = s.pending.iter().all(|t| t.waiter.is_none());
+        if is_empty && !s.is_dead() && (s.has_partial_reply || is_silent) {
+            let e = self.transport.close_on_timeout(call.deadline.timeout());
+            self.fail(s, e);
+        }
+    }
+
+    #[cold]
+    fn timeout_error(&self, call: &Call<'_, T::Reply>, outcome: Outcome) -> Error {
+        self.returning.fetch_add(1, Ordering::Relaxed);
+        let description = format!(
+            "no reply within {} ms",
+            clock::ceil_ms(call.deadline.timeout())
+        );
+        Error::new(ErrorKind::Timeout, "publish", description).with_outcome(outcome)
+    }
+
+    /// Marks the connection as failed, keeping the first error.
+    fn fail(&self, s: &mut MultiplexerState<T::Reply>, reason: Error) {
+        if !s.is_dead() {
+            s.status = ConnectionStatus::Dead(reason);
+            // Unblock the reader and writer.
+            self.transport.shutdown();
+        }
+        self.fail_pending(s);
+    }
+
+    /// Fails all pending requests except those in the current write, whose outcome only the writer
+    /// knows.
+    fn fail_pending(&self, s: &mut MultiplexerState<T::Reply>) {
+        let in_flight = s.written..s.submitted;
+        let ConnectionStatus::Dead(reason) = &s.status else {
+            return;
+        };
+        s.pending.retain_mut(|t| {
+            if in_flight.contains(&(t.end - 1)) {
+                return true;
+            }
+            let outcome = if t.end <= s.written {
+                Outcome::Unknown
+            } else {
+                Outcome::NotApplied
+            };
+            if let Some(waiter) = t.waiter.take() {
+                let e = reason.clone().with_outcome(outcome);
+                self.complete(&waiter, Err(e)); // May overwrite a role, which is no longer needed.
+                waiter.condvar.notify_one();
+            }
+            false
+        });
+        s.queue.clear();
+    }
+}
+
+impl<A> ReaderState<A> {
+    #[inline]
+    fn wake(&mut self) {
+        if self.to_wake.is_empty() {
+            return; // Saves a single caller the cost of `drain`.
+        }
+        for waiter in self.to_wake.drain(..) {
+            waiter.condvar.notify_one();
+        }
+    }
+}
+
+fn unsolicited_reply() -> Error {
+    let description = "received an unsolicited reply";
+    Error::new(ErrorKind::Protocol, "publish", description)
+}
+
+#[cfg(all(test, loom))]
+mod model;
+
+#[cfg(all(test, not(loom)))]
+mod tests;

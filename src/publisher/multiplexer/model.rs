@@ -1,0 +1,457 @@
+//! Loom models of the multiplexer, covering interleavings of callers, replies and timeouts.
+
+use std::io;
+
+use loom::thread;
+
+use super::*;
+use crate::base::sync::Condvar;
+
+#[derive(Clone, Copy)]
+enum CallTimeout {
+    Long,
+    /// A zero timeout, so the connection appears silent for the whole call.
+    None,
+    /// A long timeout that expired before the call.
+    Expired,
+}
+
+impl CallTimeout {
+    fn deadline(self) -> Deadline {
+        let long = Duration::from_secs(1000);
+        match self {
+            Self::Long => Deadline::after(long),
+            Self::None => Deadline::after(Duration::ZERO),
+            Self::Expired => Deadline::expired(long),
+        }
+    }
+}
+
+/// A server that echoes single-byte commands.
+struct Echo {
+    pipe: Mutex<Pipe>,
+    changed: Condvar,
+    /// The reply that closes the connection to new calls.
+    last: Option<u8>,
+    /// The commands of callers with expired deadlines.
+    expired: Vec<u8>,
+    /// Whether reads with a zero timeout always time out.
+    is_slow: bool,
+}
+
+struct Pipe {
+    taken: Vec<u8>,
+    replies: Vec<u8>,
+    /// Number of replies remaining.
+    left: usize,
+    then: AfterReplies,
+    shut: bool,
+}
+
+/// The server's behaviour after its last reply.
+#[derive(Clone, Copy, PartialEq)]
+enum AfterReplies {
+    /// Accepts writes without replying.
+    Silence,
+    /// Fails writes.
+    Refuse,
+    /// Accepts writes, and disconnects once all replies are read.
+    HangUp,
+}
+
+impl Echo {
+    fn answering(left: usize, then: AfterReplies) -> Multiplexer<Self> {
+        Multiplexer::new(Self {
+            pipe: Mutex::new(Pipe {
+                taken: Vec::new(),
+                replies: Vec::new(),
+                left,
+                then,
+                shut: false,
+            }),
+            changed: Condvar::new(),
+            last: None,
+            expired: Vec::new(),
+            is_slow: false,
+        })
+    }
+
+    fn always() -> Multiplexer<Self> {
+        Self::answering(9, AfterReplies::Silence)
+    }
+
+    fn slow() -> Multiplexer<Self> {
+        let mut mux = Self::always();
+        mux.transport.is_slow = true;
+        mux
+    }
+
+    fn until(last: u8) -> Multiplexer<Self> {
+        let mut mux = Self::always();
+        mux.transport.last = Some(last);
+        mux
+    }
+
+    fn broken() -> Error {
+        Error::io("receive", io::ErrorKind::UnexpectedEof.into()).with_outcome(Outcome::Unknown)
+    }
+}
+
+impl Transport for Echo {
+    type Reply = u8;
+
+    fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)> {
+        let is_expired = timeout.is_zero();
+        assert!(!is_expired || bytes.iter().all(|letter| self.expired.contains(letter)));
+        for (n, letter) in bytes.iter().enumerate() {
+            let mut pipe = self.pipe.lock();
+            if pipe.shut || (pipe.left == 0 && pipe.then == AfterReplies::Refuse) {
+                pipe.shut = true;
+                self.changed.notify_all();
+                return Err((n, Self::broken()));
+            }
+            pipe.taken.push(*letter);
+            if pipe.left > 0 {
+                pipe.left -= 1;
+                pipe.replies.extend([b'+', *letter, b'\r', b'\n']);
+                self.changed.notify_all();
+            }
+        }
+        Ok(())
+    }
+
+    fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
+        let mut pipe = self.pipe.lock();
+        loop {
+            if pipe.shut {
+                return Err(Self::broken());
+            }
+            let has_data = !pipe.replies.is_empty();
+            if has_data && !(self.is_slow && timeout.is_zero()) {
+                let n = pipe.replies.len();
+                buf[..n].copy_from_slice(&pipe.replies);
+                pipe.replies.clear();
+                return Ok(Some(n));
+            }
+            if pipe.left == 0 && pipe.then == AfterReplies::HangUp {
+                return Err(Self::broken());
+            }
+            if timeout.is_zero() {
+                return Ok(None);
+            }
+            self.changed.wait(&mut pipe);
+        }
+    }
+
+    fn check_idle(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn close_on_timeout(&self, _: Duration) -> Error {
+        self.shutdown();
+        Error::new(ErrorKind::Timeout, "receive", "silent")
+    }
+
+    fn shutdown(&self) {
+        self.pipe.lock().shut = true;
+        self.changed.notify_all();
+    }
+
+    fn parse_reply(&self, _: Head, text: &[u8]) -> (Result<u8>, bool) {
+        (Ok(text[0]), self.last == Some(text[0]))
+    }
+}
+
+/// Makes a call and checks its outcome against the commands the server received.
+fn call_from(
+    waiter: &Arc<Waiter<u8>>,
+    mux: &Multiplexer<Echo>,
+    letter: u8,
+    time: CallTimeout,
+) -> Option<Result<u8>> {
+    let outcome = mux.call(waiter, &[letter], time.deadline());
+    let taken = mux.transport.pipe.lock().taken.clone();
+    let times = taken.iter().filter(|l| **l == letter).count();
+    match &outcome {
+        Some(Ok(reply)) => assert_eq!((*reply, times), (letter, 1)),
+        Some(Err(e)) if e.outcome() == Outcome::NotApplied => assert_eq!(times, 0),
+        Some(Err(_)) => assert!(times <= 1),
+        None => assert_eq!(times, 0),
+    }
+    outcome
+}
+
+fn call(mux: &Multiplexer<Echo>, letter: u8, time: CallTimeout) -> Option<Result<u8>> {
+    call_from(&Arc::default(), mux, letter, time)
+}
+
+/// Checks the state after all callers have returned.
+fn assert_idle(mux: &Multiplexer<Echo>) {
+    let s = mux.state.lock();
+    let has_role = s.has_writer || s.has_reader;
+    assert!(
+        s.is_dead() || !has_role,
+        "reader or writer role was not released"
+    );
+    assert!(s.queue.is_empty(), "commands were left in the queue");
+    assert!(s.is_dead() || s.written == s.submitted);
+    assert!(s.pending.iter().all(|t| t.waiter.is_none()));
+    assert_eq!(mux.returning.load(Ordering::Relaxed), 0);
+}
+
+fn check(preemptions: Option<usize>, run: impl Fn() + Send + Sync + 'static) {
+    let mut model = loom::model::Builder::new();
+    model.preemption_bound = preemptions.or(model.preemption_bound);
+    model.check(run);
+}
+
+/// Runs one concurrent caller per timeout and checks the results.
+fn run_callers<const N: usize>(
+    mux: fn() -> Multiplexer<Echo>,
+    times: [CallTimeout; N],
+    verify: fn(&Multiplexer<Echo>, [Option<Result<u8>>; N]),
+) {
+    run_callers_bounded(None, mux, times, verify);
+}
+
+/// Like [`run_callers`], but overrides loom's preemption bound.
+fn run_callers_bounded<const N: usize>(
+    preemptions: Option<usize>,
+    mux: fn() -> Multiplexer<Echo>,
+    times: [CallTimeout; N],
+    verify: fn(&Multiplexer<Echo>, [Option<Result<u8>>; N]),
+) {
+    check(preemptions, move || {
+        let mut mux = mux();
+        let expired = (b'a'..).zip(times);
+        let expired = expired.filter(|(_, time)| !matches!(time, CallTimeout::Long));
+        mux.transport.expired = expired.map(|(letter, _)| letter).collect();
+        let mux = Arc::new(mux);
+        let others: Vec<_> = (1..N)
+            .map(|n| {
+                let mux = Arc::clone(&mux);
+                thread::spawn(move || call(&mux, b'a' + n as u8, times[n]))
+            })
+            .collect();
+        let mut results = vec![call(&mux, b'a', times[0])];
+        results.extend(others.into_iter().map(|t| t.join().unwrap()));
+        assert_idle(&mux);
+        verify(&mux, results.try_into().unwrap());
+    });
+}
+
+fn all_answered<const N: usize>(mux: &Multiplexer<Echo>, results: [Option<Result<u8>>; N]) {
+    for (n, r) in results.into_iter().enumerate() {
+        assert_eq!(r.unwrap().unwrap(), b'a' + n as u8);
+    }
+    assert!(!mux.is_closed() && mux.state.lock().pending.is_empty());
+}
+
+#[test]
+fn model_two_callers_receive_own_replies() {
+    run_callers(Echo::always, [CallTimeout::Long; 2], all_answered);
+}
+
+#[test]
+fn model_three_callers_receive_own_replies() {
+    run_callers(Echo::always, [CallTimeout::Long; 3], all_answered);
+}
+
+#[test]
+fn model_four_callers_receive_own_replies() {
+    run_callers_bounded(
+        Some(2), // A higher bound is too slow for CI.
+        Echo::always,
+        [CallTimeout::Long; 4],
+        all_answered,
+    );
+}
+
+/// The timeout may occur while reading, writing or parked. The abandoned reply must be discarded.
+#[test]
+fn model_timeout_does_not_affect_other_caller() {
+    for server in [Echo::always, Echo::slow] {
+        run_callers(
+            server,
+            [CallTimeout::Long, CallTimeout::Expired],
+            |mux, [long_call, expired]| {
+                assert_eq!(long_call.unwrap().unwrap(), b'a');
+                if let Err(e) = expired.unwrap() {
+                    assert_eq!(e.kind(), ErrorKind::Timeout);
+                }
+                assert_eq!(call(mux, b'z', CallTimeout::Long).unwrap().unwrap(), b'z');
+                assert!(mux.state.lock().pending.is_empty());
+            },
+        );
+    }
+}
+
+#[test]
+fn model_two_timeouts_do_not_affect_other_caller() {
+    run_callers(
+        Echo::slow,
+        [
+            CallTimeout::Long,
+            CallTimeout::Expired,
+            CallTimeout::Expired,
+        ],
+        |_, [long_call, ..]| assert_eq!(long_call.unwrap().unwrap(), b'a'),
+    );
+}
+
+#[test]
+fn model_silent_connection_rejects_only_new_calls() {
+    for others in [CallTimeout::None, CallTimeout::Expired] {
+        run_callers_bounded(
+            Some(2),
+            Echo::slow,
+            [CallTimeout::Long, CallTimeout::None, others],
+            |mux, [long_call, silent, _]| {
+                if let Some(reply) = long_call {
+                    assert_eq!(reply.unwrap(), b'a');
+                }
+                let is_silent = matches!(silent, Some(Err(_)));
+                assert!(!is_silent || mux.is_closed());
+            },
+        );
+    }
+}
+
+/// The connection fails after one reply. Unsent commands must not get an unknown outcome.
+#[test]
+fn model_write_failure_unblocks_two_callers() {
+    run_callers(
+        || Echo::answering(1, AfterReplies::Refuse),
+        [CallTimeout::Long; 2],
+        |mux, results| {
+            let answered = results.iter().filter(|r| matches!(r, Some(Ok(_)))).count();
+            assert!(answered <= 1);
+            for r in results {
+                match r {
+                    Some(Err(e)) => assert_eq!(e.kind(), ErrorKind::Io),
+                    Some(Ok(_)) | None => {}
+                }
+            }
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
+        },
+    );
+}
+
+#[test]
+fn model_write_failure_unblocks_three_callers() {
+    run_callers(
+        || Echo::answering(1, AfterReplies::Refuse),
+        [CallTimeout::Long; 3],
+        |mux, _| assert!(mux.is_closed() && mux.state.lock().pending.is_empty()),
+    );
+}
+
+#[test]
+fn model_disconnect_unblocks_three_callers() {
+    run_callers(
+        || Echo::answering(1, AfterReplies::HangUp),
+        [CallTimeout::Long; 3],
+        |mux, results| {
+            let answered = results.iter().filter(|r| matches!(r, Some(Ok(_)))).count();
+            assert_eq!(answered, 1);
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
+        },
+    );
+}
+
+#[test]
+fn model_concurrent_timeout_keeps_connection_failed() {
+    run_callers(
+        || Echo::answering(0, AfterReplies::HangUp),
+        [CallTimeout::Long, CallTimeout::Long, CallTimeout::None],
+        |mux, _| assert!(mux.state.lock().is_dead()),
+    );
+}
+
+#[test]
+fn model_closing_connection_completes_pending_calls() {
+    run_callers(
+        || Echo::until(b'a'),
+        [CallTimeout::Long; 3],
+        |mux, [a, others @ ..]| {
+            assert_eq!(a.unwrap().unwrap(), b'a');
+            for outcome in others.into_iter().flatten() {
+                outcome.unwrap();
+            }
+            assert!(mux.is_closed() && mux.state.lock().pending.is_empty());
+        },
+    );
+}
+
+#[test]
+fn model_timed_out_caller_passes_on_its_role() {
+    run_callers_bounded(
+        Some(2),
+        Echo::slow,
+        [CallTimeout::Expired, CallTimeout::Long, CallTimeout::Long],
+        |_, [_, long_call @ ..]| {
+            for outcome in long_call {
+                outcome.unwrap().unwrap();
+            }
+        },
+    );
+}
+
+/// The abandoned request is still pending when the waiter is reused.
+#[test]
+fn model_waiter_is_reusable_after_timeout() {
+    check(None, || {
+        let mut mux = Echo::slow();
+        mux.transport.expired = vec![b'h'];
+        let mux = Arc::new(mux);
+        let other = Arc::clone(&mux);
+        let other = thread::spawn(move || call(&other, b'o', CallTimeout::Long));
+        let waiter = Arc::default();
+        let _ = call_from(&waiter, &mux, b'h', CallTimeout::Expired);
+        let again = call_from(&waiter, &mux, b'a', CallTimeout::Long);
+        again.unwrap().unwrap();
+        other.join().unwrap().unwrap().unwrap();
+        assert_idle(&mux);
+    });
+}
+
+#[test]
+fn model_new_calls_overlap_returning_callers() {
+    check(None, || {
+        let mux = Arc::new(Echo::always());
+        let other = Arc::clone(&mux);
+        let both = |mux: &Multiplexer<Echo>, letters: [u8; 2]| {
+            let waiter = Arc::default();
+            for letter in letters {
+                call_from(&waiter, mux, letter, CallTimeout::Long)
+                    .unwrap()
+                    .unwrap();
+            }
+        };
+        let other = thread::spawn(move || both(&other, *b"cd"));
+        both(&mux, *b"ab");
+        other.join().unwrap();
+        assert_idle(&mux);
+    });
+}
+
+/// Forces every writer to yield for batching, including one whose deadline has expired.
+#[test]
+fn model_writer_yields_for_batching() {
+    check(Some(3), || {
+        let mut mux = Echo::slow();
+        mux.transport.expired = vec![b'h'];
+        mux.returning.store(1, Ordering::Relaxed);
+        let mux = Arc::new(mux);
+        let long_call = [b'a', b'b'].map(|letter| {
+            let mux = Arc::clone(&mux);
+            thread::spawn(move || call(&mux, letter, CallTimeout::Long))
+        });
+        let _ = call(&mux, b'h', CallTimeout::Expired);
+        for long_call in long_call {
+            long_call.join().unwrap().unwrap().unwrap();
+        }
+        mux.returning.fetch_sub(1, Ordering::Relaxed);
+        assert_idle(&mux);
+    });
+}

@@ -1,0 +1,670 @@
+//! Makes one attempt to send a chunk of messages, and determines the result of each. The rules are:
+//!
+//! - A chunk is one transaction per cluster slot, so the messages of a partition are stored together or not at all.
+//! - Only the last of a partition's consecutive `XADD` commands trims the stream and has a token.
+//! - A command without a reply is [in doubt](Doubt). A failed cluster node affects only its own commands.
+//! - A stored message counts as durable only after a wait on the socket that wrote it.
+//!
+//! Nothing here resends a command that may have been executed; see [`recovery`](super::recovery).
+
+use std::{mem, ops::Range, ptr, time::Duration};
+
+use super::{
+    dedupe::{self, PublishAck},
+    encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
+    marker::Dedupe,
+    packer::{Packer, Slot},
+    recovery::{Doubt, SendResult},
+    topic_connection::{Timeouts, TopicConnection, release_if_large, requires_reconnect},
+};
+use crate::{
+    base::{Deadline, log},
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{
+        WriteSocket,
+        scripts::{EvalMode, PUBLISH_DEDUPED, Script},
+    },
+    topic::Stamp,
+    wire::{
+        Entry, StreamId, TOKEN,
+        resp::{self, Cursor, Head, Reply},
+    },
+};
+
+/// A batch is sent in chunks, each after the replies to the previous one, to bound memory on the client and server.
+pub(super) const CHUNK_BYTES: usize = 128 * 1024;
+const CHUNK_MESSAGES: usize = 512;
+
+/// After one cluster node has used up the timeout, the time for reading a reply of another node.
+const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// One chunk of messages. Call [`begin`](Self::begin), [admit](Self::admit) and push the messages, and call
+/// [`run`](Self::run).
+#[derive(Debug, Default)]
+pub(super) struct Pipeline {
+    /// The partition of each message, and its command or the reason why it has none.
+    messages: Vec<(u32, Result<Slot>)>,
+    commands: Vec<Command>,
+    /// The arguments of the commands.
+    args: Vec<u8>,
+    packer: Packer,
+    /// The transaction and index of each command, in the order of sending.
+    order: Vec<(usize, usize)>,
+    stamps: Vec<Stamp>,
+    /// By partition, the place of the next command. Only used while assigning stamps.
+    later_places: Vec<Option<Place>>,
+    out: Vec<u8>,
+    /// By partition, whether it had room at the first message of the batch.
+    admissions: Vec<Option<Result<()>>>,
+    /// Whether the server runs transactions. Until that is known, every entry has a token.
+    has_transactions: Option<bool>,
+}
+
+#[derive(Debug)]
+struct Command {
+    partition: u32,
+    kind: CommandKind,
+    args: Range<usize>,
+    /// The number of messages, which is 1 unless the topic is packed.
+    messages: u32,
+    place: Place,
+    /// The reply. If there is an error too, the wait for durability has failed.
+    ack: Option<PublishAck>,
+    error: Option<Error>,
+    /// The socket on which the wait for durability can continue.
+    socket: Option<WriteSocket>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum CommandKind {
+    /// The arguments are this many fields.
+    Xadd(usize),
+    /// The arguments end with the fields.
+    Script(ScriptCall),
+}
+
+/// The place of an entry relative to the next one that has a token.
+#[derive(Clone, Copy, Debug, Default)]
+struct Place {
+    stamp: u32,
+    /// Zero for the entry with the token.
+    distance: u32,
+}
+
+/// What the replies to a chunk have shown about the server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct SendMode {
+    is_atomic: bool,
+    has_scripts: bool,
+}
+
+impl Command {
+    fn is_deduplicated(&self) -> bool {
+        matches!(self.kind, CommandKind::Script(call) if ptr::eq(call.script, &raw const PUBLISH_DEDUPED))
+    }
+
+    /// Parses the reply and counts the messages.
+    #[inline(always)]
+    fn set_reply(&mut self, encoder: &Encoder, head: Head, text: &[u8]) -> Result<()> {
+        let ack = if self.is_deduplicated() {
+            dedupe::parse_reply(encoder, head, text, self.partition)?
+        } else {
+            PublishAck::new(encoder.parse_id(head, text, self.partition, self.messages)?)
+        };
+        (encoder.context().trace).record_stored(self.partition, ack.id);
+        self.ack = Some(ack);
+        Ok(())
+    }
+}
+
+impl Pipeline {
+    /// Starts a batch of one or more chunks.
+    pub(super) fn begin_batch(&mut self) {
+        self.admissions.clear();
+    }
+
+    /// Checks the partitions that were not admitted again.
+    pub(super) fn begin_retry(&mut self) {
+        for admission in &mut self.admissions {
+            admission.take_if(|admitted| admitted.is_err());
+        }
+    }
+
+    /// Fails unless the partition has room. All messages of a batch for one partition get the same result, which
+    /// keeps them in order.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        c: &mut TopicConnection,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if let Some(Some(Ok(()))) = self.admissions.get(partition as usize) {
+            return Ok(());
+        }
+        let len = self.admissions.len().max(encoder.partitions() as usize);
+        self.admissions.resize(len, None);
+        let admission = &mut self.admissions[partition as usize];
+        (admission.get_or_insert_with(|| c.admit(encoder, partition, deadline))).clone()
+    }
+
+    /// Starts a chunk.
+    pub(super) fn begin(&mut self, encoder: &Encoder) {
+        self.messages.clear();
+        self.commands.clear();
+        self.args.clear();
+        self.packer.begin(encoder);
+    }
+
+    /// Returns whether a message of `size` bytes must start a new chunk. Large messages are sent
+    /// alone, so that a disconnect caused by their size affects no others.
+    #[inline]
+    pub(super) fn is_full(&self, size: usize) -> bool {
+        let bytes = self.bytes();
+        self.messages.len() == CHUNK_MESSAGES
+            || bytes >= CHUNK_BYTES
+            || size >= CHUNK_BYTES && bytes > 0
+    }
+
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        self.args.len() + self.packer.bytes()
+    }
+
+    /// Returns the number of messages, including rejected ones.
+    pub(super) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// Adds a message.
+    #[inline(always)]
+    pub(super) fn push(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        entry: &Entry<'_>,
+        dedupe: Option<Dedupe<'_>>,
+    ) {
+        if encoder.format().is_packed() {
+            let slot = self.packer.push(partition, entry);
+            return self.messages.push((partition, Ok(slot)));
+        }
+        let (start, args) = (self.args.len(), &mut self.args);
+        let kind = if let Some(dedupe) = dedupe {
+            CommandKind::Script(dedupe::encode(encoder, args, entry, dedupe, partition))
+        } else if encoder.claim_check().is_external(entry.body.len()) {
+            encoder.external_args(args, entry, partition);
+            CommandKind::Script(encoder.external_call(entry))
+        } else {
+            encode_fields(args, entry);
+            CommandKind::Xadd(entry.pair_count())
+        };
+        self.push_message(partition, kind, start);
+    }
+
+    /// Adds a message whose `pairs` fields are already encoded.
+    #[inline]
+    pub(super) fn push_encoded(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        pairs: usize,
+        fields: &[u8],
+    ) {
+        if encoder.format().is_packed() {
+            let slot = self.packer.push_encoded(partition, pairs, fields);
+            return self.messages.push((partition, Ok(slot)));
+        }
+        let start = self.args.len();
+        self.args.extend_from_slice(fields);
+        self.push_message(partition, CommandKind::Xadd(pairs), start);
+    }
+
+    /// Adds a message that has its own command, whose arguments begin at `start`.
+    #[inline(always)]
+    fn push_message(&mut self, partition: u32, kind: CommandKind, start: usize) {
+        let (args, entry) = (start..self.args.len(), self.commands.len());
+        self.messages.push((partition, Ok(Slot { entry, nth: 0 })));
+        self.commands.push(command(partition, kind, args, 1));
+    }
+
+    /// Adds a message that is not sent. Its result is `e`.
+    #[cold]
+    pub(super) fn push_rejected(&mut self, partition: u32, e: Error) {
+        self.messages.push((partition, Err(e)));
+    }
+
+    /// Sends the chunk, and appends the partition and result of each message.
+    pub(super) fn run(
+        &mut self,
+        c: &mut TopicConnection,
+        encoder: &Encoder,
+        mut timeouts: Timeouts,
+        results: &mut Vec<(u32, SendResult)>,
+    ) {
+        (self.packer).finish(encoder, &mut self.args, |partition, messages, args| {
+            let kind = CommandKind::Script(ScriptCall::PACKED);
+            self.commands.push(command(partition, kind, args, messages));
+        });
+        let mut mode = SendMode {
+            is_atomic: self.has_transactions != Some(false),
+            has_scripts: true,
+        };
+        let mut must_reconnect = false;
+        self.stamps.clear();
+        // A rejection that changes the mode leaves its commands without a result. Each change happens once.
+        while self.plan(encoder, mode) {
+            self.encode(encoder, mode);
+            let mut replies = Replies {
+                failure: self.send(c, encoder, timeouts.reply),
+                c,
+                encoder,
+                deadline: &mut timeouts.reply,
+                mode,
+                next_mode: mode,
+                must_reconnect: &mut must_reconnect,
+                has_transactions: &mut self.has_transactions,
+            };
+            for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
+                replies.read_transaction(transaction, &mut self.commands);
+            }
+            if mem::replace(&mut mode, replies.next_mode) == mode {
+                break;
+            }
+        }
+        for run in self.commands.chunk_by(|a, b| a.partition == b.partition) {
+            let messages = run.iter().map(|command| command.messages).sum();
+            let bytes = run.iter().map(|command| command.args.len()).sum();
+            encoder.debit_many(run[0].partition, messages, bytes);
+        }
+        if encoder.context().topic.settings.is_durable() {
+            self.confirm(c, timeouts);
+        }
+        if must_reconnect {
+            c.disconnect();
+        }
+        self.collect(results);
+        release_if_large(&mut self.args);
+        release_if_large(&mut self.out);
+    }
+
+    /// Groups the commands that have no result into transactions, and assigns their stamps. Returns `false` if there
+    /// are none.
+    fn plan(&mut self, encoder: &Encoder, mode: SendMode) -> bool {
+        self.order.clear();
+        self.stamps.reserve(self.commands.len()); // Their number varies with the keys.
+        (self.later_places).resize(encoder.partitions() as usize, None);
+        let first_stamp = self.stamps.len();
+        let is_contiguous = mode.is_atomic && self.has_transactions == Some(true);
+        for (index, command) in self.commands.iter_mut().enumerate().rev() {
+            if command.ack.is_some() || command.error.is_some() {
+                continue;
+            }
+            let later = &mut self.later_places[command.partition as usize];
+            let can_share = is_contiguous && matches!(command.kind, CommandKind::Xadd(_));
+            command.place = match *later {
+                Some(Place { stamp, distance }) if can_share => Place {
+                    stamp,
+                    distance: distance + 1,
+                },
+                _ => {
+                    self.stamps.push(encoder.tail(command.partition).stamp());
+                    Place {
+                        stamp: self.stamps.len() as u32 - 1,
+                        distance: 0,
+                    }
+                }
+            };
+            *later = can_share.then_some(command.place);
+            let transaction = match (mode.is_atomic, encoder.is_spread()) {
+                (false, _) => index,
+                (true, true) => command.partition as usize,
+                (true, false) => 0,
+            };
+            self.order.push((transaction, index));
+        }
+        for stamp in &self.stamps[first_stamp..] {
+            self.later_places[stamp.partition as usize] = None;
+        }
+        self.order.sort_unstable();
+        !self.order.is_empty()
+    }
+
+    fn encode(&mut self, encoder: &Encoder, mode: SendMode) {
+        let out = &mut self.out;
+        out.clear();
+        for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
+            let is_single = transaction.len() == 1;
+            if !is_single {
+                resp::encode_command(out, &[b"MULTI"]);
+            }
+            // A retry after `NOSCRIPT` would reorder a command that is not the only one of its partition.
+            let may_fail = is_single && mode.is_atomic;
+            let mut loaded: Option<&Script> = None;
+            for command in transaction.iter().map(|(_, i)| &self.commands[*i]) {
+                let has_token = command.place.distance == 0;
+                match command.kind {
+                    CommandKind::Xadd(pairs) if has_token => {
+                        encoder.head(out, pairs + 1, command.partition);
+                    }
+                    CommandKind::Xadd(pairs) => {
+                        encoder.untrimmed_head(out, pairs, command.partition);
+                    }
+                    CommandKind::Script(ScriptCall { script, keys, args }) => {
+                        let is_loaded = loaded.replace(script).is_some_and(|s| ptr::eq(s, script));
+                        let eval = if mode.has_scripts && (may_fail || is_loaded) {
+                            EvalMode::EvalSha
+                        } else {
+                            EvalMode::Eval
+                        };
+                        script.begin(out, eval, keys.into(), usize::from(args) + 2);
+                    }
+                }
+                out.extend_from_slice(&self.args[command.args.clone()]);
+                if has_token {
+                    let token = self.stamps[command.place.stamp as usize].token;
+                    resp::number_pair(out, *TOKEN, token);
+                }
+            }
+            if !is_single {
+                resp::encode_command(out, &[b"EXEC"]);
+            }
+        }
+    }
+
+    /// Writes the encoded commands. On failure, closes the connection and returns the error.
+    fn send(&self, c: &mut TopicConnection, encoder: &Encoder, by: Deadline) -> Option<Error> {
+        let e = c.send(&self.out, by).err()?;
+        c.disconnect();
+        // Redis never executes a partially written command or transaction.
+        let is_one = self.order.iter().all(|(n, _)| *n == self.order[0].0);
+        let is_cut_off = is_one && !encoder.is_spread();
+        Some(if is_cut_off { cut_off(e) } else { e })
+    }
+
+    /// Waits until the stored messages are durable, and otherwise sets their errors.
+    #[cold]
+    fn confirm(&mut self, c: &mut TopicConnection, timeouts: Timeouts) {
+        if self.commands.iter().all(|command| command.ack.is_none()) {
+            return;
+        }
+        // The wait must also cover the messages that an earlier call has stored.
+        let mut barrier: Option<(u32, Result<WriteSocket>)> = None;
+        let is_in_cluster = c.context().target.is_in_cluster();
+        for command in &mut self.commands {
+            if command.ack.is_some_and(|ack| ack.repeated) {
+                let p = command.partition;
+                barrier.take_if(|(partition, _)| is_in_cluster && *partition != p);
+                match &barrier
+                    .get_or_insert_with(|| (p, c.write_barrier(p, timeouts.call)))
+                    .1
+                {
+                    Ok(socket) => command.socket = Some(*socket),
+                    Err(e) => (command.socket, command.error) = (None, Some(e.clone())),
+                }
+            }
+        }
+        let waited = c.wait_until_durable(timeouts);
+        for command in &mut self.commands {
+            let Some(socket) = command.ack.and(command.socket) else {
+                continue;
+            };
+            // Each cluster node confirms its own messages.
+            let is_confirmed = c
+                .connection()
+                .and_then(|c| c.is_confirmed(socket, waited.is_ok()));
+            command.error = match is_confirmed {
+                Ok(true) => None,
+                Ok(false) => waited.clone().err(),
+                Err(e) => Some(c.context().add_context(e)),
+            };
+        }
+        if let Err(e) = waited {
+            c.on_wait_error(&e);
+        }
+    }
+
+    fn collect(&mut self, results: &mut Vec<(u32, SendResult)>) {
+        results.extend(self.messages.iter().map(|(partition, slot)| {
+            let slot = match slot {
+                Ok(slot) => slot,
+                Err(e) => return (*partition, SendResult::Unsent(e.clone())),
+            };
+            let command = &self.commands[slot.entry];
+            // The ID of a packed entry is that of its last message.
+            let later = command.messages - 1 - slot.nth;
+            let ack = command.ack.map(|PublishAck { id, repeated }| PublishAck {
+                id: StreamId::new(id.ms(), id.seq().saturating_sub(later.into())),
+                repeated,
+            });
+            let result = match (ack, &command.error) {
+                (Some(ack), None) => SendResult::Stored(ack),
+                (None, Some(e)) if e.outcome() == Outcome::NotApplied => {
+                    SendResult::Unsent(e.clone())
+                }
+                (ack, Some(e)) => SendResult::InDoubt(Box::new(Doubt {
+                    distance: command.place.distance + later,
+                    is_deduplicated: command.is_deduplicated(),
+                    ack,
+                    socket: command.socket,
+                    ..Doubt::new(self.stamps[command.place.stamp as usize], e.clone())
+                })),
+                (None, None) => unreachable!("`run` gives each command a result"),
+            };
+            (*partition, result)
+        }));
+    }
+
+    /// Runs one command, without the bookkeeping of a chunk. Does not wait for durability.
+    #[inline(always)]
+    pub(super) fn run_one<T>(
+        &mut self,
+        c: &mut TopicConnection,
+        deadline: Deadline,
+        encode: impl FnOnce(&mut Vec<u8>),
+        parse: impl FnOnce(Reply<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.out.clear();
+        encode(&mut self.out);
+        let reply = match c.send(&self.out, deadline) {
+            Ok(()) => c.read_reply(deadline).map_err(unanswered),
+            Err(e) => Err(cut_off(e)),
+        };
+        release_if_large(&mut self.out);
+        reply.and_then(parse).inspect_err(|e| c.on_error(e))
+    }
+}
+
+#[inline(always)]
+fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32) -> Command {
+    Command {
+        partition,
+        kind,
+        args,
+        messages,
+        place: Place::default(),
+        ack: None,
+        error: None,
+        socket: None,
+    }
+}
+
+/// Reads the replies to the commands of a chunk.
+struct Replies<'a> {
+    c: &'a mut TopicConnection,
+    encoder: &'a Encoder,
+    /// Extended after a cluster node has used it up.
+    deadline: &'a mut Deadline,
+    mode: SendMode,
+    /// The mode for the commands that are left without a result.
+    next_mode: SendMode,
+    /// The error that closed the connection.
+    failure: Option<Error>,
+    /// The socket stays open for the wait for durability.
+    must_reconnect: &'a mut bool,
+    has_transactions: &'a mut Option<bool>,
+}
+
+impl Replies<'_> {
+    fn read_transaction(&mut self, transaction: &[(usize, usize)], commands: &mut [Command]) {
+        if let [(_, index)] = transaction {
+            return self.read_command(&mut commands[*index]);
+        }
+        if let Err(e) = self.read(check)
+            && e.kind() == ErrorKind::Server
+        {
+            // `MULTI` was refused, so the commands have run alone.
+            for (_, index) in transaction {
+                self.read_command(&mut commands[*index]);
+            }
+            let _ = self.read(|_| Ok(()));
+            return self.note_refusal(&e);
+        }
+        let mut refusal = None;
+        for _ in transaction {
+            if let Err(e) = self.read(check) {
+                refusal = refusal.or((e.kind() == ErrorKind::Server).then_some(e));
+            }
+        }
+        let encoder = self.encoder;
+        match self.read(|reply| parse_exec_reply(encoder, reply, transaction, commands)) {
+            Ok(()) => {
+                *self.has_transactions = Some(true);
+                if encoder.context().topic.settings.is_durable() {
+                    let socket = self.write_socket();
+                    for (_, index) in transaction {
+                        commands[*index].socket = socket;
+                    }
+                }
+            }
+            Err(e) => self.fail_transaction(refusal, e, transaction, commands),
+        }
+    }
+
+    /// `refusal` is the first error for a queued command, and `exec_error` the one for `EXEC`.
+    #[cold]
+    fn fail_transaction(
+        &mut self,
+        refusal: Option<Error>,
+        exec_error: Error,
+        transaction: &[(usize, usize)],
+        commands: &mut [Command],
+    ) {
+        if refusal.is_none() && exec_error.is_denied() {
+            self.note_refusal(&exec_error);
+            return self.next_mode.is_atomic = false;
+        }
+        let e = refusal.unwrap_or(exec_error);
+        // Only single commands follow a migrating key. A script with several keys could be refused alone.
+        let has_one_key = |(_, i): &(usize, usize)| !matches!(commands[*i].kind, CommandKind::Script(call) if call.keys > 1);
+        if e.server_code() == Some("ASK") && transaction.iter().all(has_one_key) {
+            return self.next_mode.is_atomic = false;
+        }
+        for (_, index) in transaction {
+            let command = &mut commands[*index];
+            command.ack = None;
+            command.error = Some(self.encoder.add_context(e.clone(), command.partition));
+        }
+    }
+
+    /// Stops using transactions if the server does not allow them.
+    #[cold]
+    fn note_refusal(&mut self, e: &Error) {
+        if e.is_permanent_rejection() && self.has_transactions.replace(false) != Some(false) {
+            let context = self.encoder.context();
+            log::warn_throttled!(
+                context.counts.resend_log.lock(),
+                "publishing without transactions, so a resend can reorder messages: {}; grant +multi +exec \
+                 (event=transactions_denied topic={}){suppressed}",
+                e.reason(),
+                context.topic.name
+            );
+        }
+    }
+
+    fn read_command(&mut self, command: &mut Command) {
+        let encoder = self.encoder;
+        match self.read(|reply| command.set_reply(encoder, reply.head(), reply.contents())) {
+            Ok(()) => command.socket = self.write_socket(),
+            Err(e) if self.mode.has_scripts && e.server_code() == Some("NOSCRIPT") => {
+                self.next_mode.has_scripts = false;
+            }
+            Err(e) => command.error = Some(encoder.add_context(e, command.partition)),
+        }
+    }
+
+    fn write_socket(&self) -> Option<WriteSocket> {
+        Some(self.c.connection().ok()?.write_socket())
+    }
+
+    #[inline(always)]
+    fn read(&mut self, parse: impl FnOnce(Reply<'_>) -> Result<()>) -> Result<()> {
+        if let Some(e) = &self.failure {
+            return Err(e.clone());
+        }
+        let reply = self.c.read_reply(*self.deadline).map_err(unanswered);
+        reply.and_then(parse).inspect_err(|e| self.on_error(e))
+    }
+
+    #[cold]
+    fn on_error(&mut self, e: &Error) {
+        use ErrorKind::{Argument, Config, Server};
+        if !matches!(e.kind(), Server | Config | Argument) && !e.is_node_failure() {
+            self.c.disconnect();
+            return self.failure = Some(e.clone());
+        }
+        *self.must_reconnect |= requires_reconnect(e);
+        if e.is_node_failure() && self.deadline.remaining() < OTHER_NODES_TIMEOUT {
+            *self.deadline = Deadline::after(OTHER_NODES_TIMEOUT);
+        }
+    }
+}
+
+/// `Reply::check`, for a reply of any lifetime.
+fn check(reply: Reply<'_>) -> Result<()> {
+    reply.check()
+}
+
+/// Sets the result of each command of a transaction. Fails if the transaction was not executed.
+fn parse_exec_reply(
+    encoder: &Encoder,
+    reply: Reply<'_>,
+    transaction: &[(usize, usize)],
+    commands: &mut [Command],
+) -> Result<()> {
+    if let Head::Error(_) = reply.head() {
+        return Err(Error::server("publish", reply.contents()));
+    }
+    let invalid = || protocol_error("publish", "unexpected reply to EXEC");
+    let mut cursor = Cursor::new(reply.bytes(), 0);
+    if cursor.aggregate() != Ok(Head::Array(transaction.len())) {
+        return Err(invalid());
+    }
+    for (_, index) in transaction {
+        let Ok(head @ (Head::Text(text) | Head::Error(text))) = cursor.head() else {
+            return Err(invalid());
+        };
+        let command = &mut commands[*index];
+        if let Err(e) = command.set_reply(encoder, head, text.of(reply.bytes())) {
+            command.error = Some(encoder.add_context(e, command.partition));
+        }
+    }
+    Ok(())
+}
+
+/// Sets the outcome of a command that was not written completely.
+#[cold]
+fn cut_off(e: Error) -> Error {
+    e.with_outcome(Outcome::NotApplied)
+}
+
+/// Sets the outcome of a command whose reply is missing. A node failure already has the exact one.
+#[cold]
+fn unanswered(e: Error) -> Error {
+    if e.is_node_failure() {
+        e
+    } else {
+        e.with_outcome(Outcome::Unknown)
+    }
+}

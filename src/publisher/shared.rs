@@ -1,0 +1,483 @@
+//! The thread-safe publisher.
+
+use std::{
+    cell::Cell,
+    fmt,
+    ops::{Deref, DerefMut},
+    slice,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{
+    connections::{PublisherConnections, TopicRoutes},
+    context::{EncodeBuffers, PublishContext, lock_until},
+    dedicated::DedicatedPublisher,
+    dedupe::PublishAck,
+    delayed::{DeliveryTime, ScheduledMessage},
+    encoder::Encoder,
+    multiplexer::Waiter,
+    record::Record,
+    recovery::{SendResult, is_outage},
+    topic_connection::TopicConnection,
+    topic_writer::{TopicWriter, error_of},
+};
+use crate::{
+    base::Deadline,
+    error::{ErrorKind, Result},
+    net::Pool,
+    wire::StreamId,
+};
+
+/// A thread-safe publisher for one topic.
+///
+/// Cloning is cheap. Calls block until Redis replies, for at most `publish_timeout` (default 5 s),
+/// including time spent waiting for other threads.
+///
+/// All publishers of a [`Streams`](crate::Streams) pipeline their calls over one connection per
+/// server. An uncontended call uses the socket directly. Batches, deduplicated or delayed messages,
+/// and messages larger than 64 KiB or `claim_check_above` (including key and type) take a connection
+/// from a shared pool instead, so they do not block other topics.
+///
+/// With `wait_for_replicas` or `wait_for_fsync`, each concurrent call uses its own connection, up to 64.
+///
+/// ```no_run
+/// # fn main() -> Result<(), streamlane::Error> {
+/// let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+/// let orders = streams.publisher("orders")?;
+/// let id = orders.publish("order-1", "OrderPlaced", br#"{"id":1}"#)?;
+/// println!("stored as {id}");
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct Publisher {
+    shared: Arc<PublisherShared>,
+}
+
+struct PublisherShared {
+    context: Arc<PublishContext>,
+    connections: Arc<PublisherConnections>,
+    /// `None` until the topic is known to exist.
+    routes: Mutex<Option<Arc<TopicRoutes>>>,
+    /// Creates the topic, measures its backlog and resends multiplexed messages, without waiting for a batch.
+    setup: Mutex<TopicWriter>,
+    /// For requests that are not multiplexed.
+    writers: Box<[OnceLock<Mutex<TopicWriter>>]>,
+    /// Selects the writer to wait for when all are in use.
+    next_writer: AtomicUsize,
+    /// The number of multiplexed calls that have failed and wait for a writer.
+    recovering: AtomicUsize,
+}
+
+/// A writer that returns its socket to the pool on drop.
+struct PooledWriter<'a> {
+    writer: MutexGuard<'a, TopicWriter>,
+    pool: &'a Pool,
+}
+
+impl Deref for PooledWriter<'_> {
+    type Target = TopicWriter;
+
+    fn deref(&self) -> &TopicWriter {
+        &self.writer
+    }
+}
+
+impl DerefMut for PooledWriter<'_> {
+    fn deref_mut(&mut self) -> &mut TopicWriter {
+        &mut self.writer
+    }
+}
+
+impl Drop for PooledWriter<'_> {
+    fn drop(&mut self) {
+        self.writer.connection.check_in(self.pool);
+    }
+}
+
+/// The limit for a topic whose calls can block on `WAIT` or on one cluster slot. Other topics use one.
+const MAX_WRITERS: usize = 64;
+
+impl Publisher {
+    pub(crate) fn new(context: PublishContext, connections: Arc<PublisherConnections>) -> Self {
+        let context = Arc::new(context);
+        let is_durable = context.topic.settings.is_durable();
+        let max_writers = if is_durable || context.target.is_in_cluster() {
+            MAX_WRITERS
+        } else {
+            1
+        };
+        Self {
+            shared: Arc::new(PublisherShared {
+                writers: (0..max_writers).map(|_| OnceLock::new()).collect(),
+                next_writer: AtomicUsize::new(0),
+                recovering: AtomicUsize::new(0),
+                routes: Mutex::default(),
+                setup: Mutex::new(TopicWriter::new(TopicConnection::pooled(
+                    Arc::clone(&context),
+                    connections.client_name(),
+                ))),
+                connections,
+                context,
+            }),
+        }
+    }
+
+    /// Returns the topic name.
+    pub fn topic(&self) -> &str {
+        &self.shared.context.topic.name
+    }
+
+    /// Publishes a message and returns its stream ID.
+    ///
+    /// Messages with the same `key` go to the same partition, and successive calls are stored in
+    /// order. Messages with an empty key are distributed round-robin. The type may be empty, as in
+    /// other RedisEvents clients, although a [buffered](crate::publisher::BufferedPublisher) publisher rejects
+    /// that.
+    ///
+    /// Blocks for one round trip. The first call also connects and creates the topic. During a restart, failover or
+    /// network outage, blocks for up to `publish_timeout` (default 5 s), and resends the message only if Redis has
+    /// not stored it; see [reliable publishing](crate::guide::publishing#reliable-publishing).
+    ///
+    /// # Errors
+    ///
+    /// Check [`Error::outcome`](crate::Error::outcome) before retrying:
+    ///
+    /// - [`NotApplied`](crate::Outcome::NotApplied): the message was rejected, too large or not
+    ///   sent. [`ErrorKind::TopicFull`] means that a consumer is too far behind.
+    /// - [`Unknown`](crate::Outcome::Unknown): the reply was lost, and the publisher could not find out in time
+    ///   whether the message is stored. A retry can duplicate it unless it has a
+    ///   [dedupe ID](Record::dedupe). The same applies to [`ErrorKind::NotDurable`].
+    pub fn publish(
+        &self,
+        key: impl AsRef<[u8]>,
+        message_type: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<StreamId> {
+        let m = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
+        Ok(self.send(&m)?.id)
+    }
+
+    /// Like [`publish`](Self::publish), for a [`Record`]: a [typed value](Record::typed), or a message with headers,
+    /// a dedupe ID or other options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`publish`](Self::publish), or if an option is invalid. With a [dedupe ID](Record::dedupe), the call
+    /// is safe to retry after any error.
+    pub fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(shared.context.timeout);
+        if record.size() >= shared.context.min_writer_bytes || record.dedupe_marker().is_some() {
+            let writer = shared.writer(deadline);
+            let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
+            return writer.publish(record, deadline);
+        }
+        let publish =
+            || match CallState::with_local(|state| shared.try_publish(record, state, deadline)) {
+                Ok((_, SendResult::Stored(ack))) => Ok(ack),
+                Ok(failed) => shared.recover(failed, record, deadline),
+                Err(e) => shared.recover((0, SendResult::Unsent(e)), record, deadline),
+            };
+        let ack = if shared.context.trace.has_spans() {
+            let records = slice::from_ref(record);
+            shared.context.with_span(records, publish, error_of)
+        } else {
+            publish()
+        };
+        ack.inspect_err(|e| shared.context.counts.count_failure(e))
+    }
+
+    /// Publishes messages in order and returns a result for each.
+    ///
+    /// The batch is not atomic. After a message fails with a [retryable](crate::Error::is_retryable) error, the later
+    /// ones for its partition fail too, so that a retry keeps their order. Keyless messages are
+    /// distributed round-robin. Buffer sizes are bounded regardless of the batch size. A partition
+    /// that has any room in its backlog accepts all its messages.
+    ///
+    /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`.
+    /// Concurrent batches run one at a time, except in a cluster or if the topic waits for replicas or disk.
+    #[must_use = "individual messages may have failed"]
+    pub fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        let mut results = Vec::with_capacity(records.len());
+        self.send_batch_into(records, &mut results);
+        results
+    }
+
+    /// Like [`send_batch`](Self::send_batch), but appends to `results`. Does not allocate in steady state.
+    pub fn send_batch_into(&self, records: &[Record<'_>], results: &mut Vec<Result<PublishAck>>) {
+        let context = &*self.shared.context;
+        let deadline = Deadline::after(context.timeout);
+        match self.shared.writer(deadline) {
+            Ok(mut writer) => writer.publish_batch(records, deadline, results),
+            Err(e) => results.extend(records.iter().map(|_| {
+                context.counts.count_failure(&e);
+                Err(e.clone())
+            })),
+        }
+    }
+
+    /// Stores a message in Redis for later delivery. It is invisible to consumers until it is due.
+    ///
+    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run scripts.
+    ///
+    /// - Every process that uses the topic polls for due messages about once per second. The holder
+    ///   of a 3 s lock publishes them; scheduling the next due message takes the lock. Delivery
+    ///   is accurate to milliseconds while the scheduling process runs, and to about 4 s if it
+    ///   crashes. If no process is running, the message waits until one starts.
+    /// - The stream ID is assigned on delivery. Messages with the same key are ordered by due time,
+    ///   then by scheduling order.
+    /// - The partition and the `max_len` used for trimming are fixed at scheduling time, even if the
+    ///   topic grows.
+    /// - Scheduled messages use Redis memory that neither `max_len` nor any other setting limits.
+    ///   Their bodies are always stored inline, regardless of `claim_check_above`.
+    /// - If a due message cannot be published, for example because the stream key has the wrong
+    ///   type, an error is logged and it is retried every minute. Other messages are unaffected.
+    ///
+    /// A running process must publish the message when it is due. That process needs the
+    /// [ACL permissions](crate::guide::security) for delayed messages. This process logs a warning if it lacks them.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # use std::time::Duration;
+    /// # use streamlane::{Record, publisher::DeliveryTime};
+    /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("orders")?;
+    /// let due = Record::new("PaymentDue", r#"{"id":1}"#).key("order-1");
+    /// let reminder = publisher.schedule(&due, DeliveryTime::After(Duration::from_secs(900)))?;
+    /// // The order was paid in time.
+    /// publisher.cancel(&reminder)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`send`](Self::send), or if the time is before 1970 or more than 10 years ahead. After an unknown
+    /// outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
+    pub fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(shared.context.timeout);
+        let writer = shared.writer(deadline);
+        let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
+        writer.schedule(record, when, deadline)
+    }
+
+    /// Cancels a delayed message that any publisher scheduled on this topic.
+    ///
+    /// Returns `true` if it will never be published, or `false` if it was already published or
+    /// cancelled. Its dedupe marker, if any, is kept. Blocks for one round trip, or two if the
+    /// script is not cached.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Argument`](ErrorKind::Argument) if the message's partition is unknown. Also fails
+    /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
+    /// `false` may mean that the first call succeeded.
+    pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+        let deadline = Deadline::after(self.shared.context.timeout);
+        let writer = self.shared.writer(deadline);
+        let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
+        writer.cancel(delayed, deadline)
+    }
+
+    /// Creates a publisher with its own connection, for a latency-sensitive thread.
+    pub fn dedicated(&self) -> DedicatedPublisher {
+        DedicatedPublisher::new(Arc::clone(&self.shared.context))
+    }
+}
+
+impl PublisherShared {
+    /// Makes the first attempt, on the multiplexed connection. An error means that nothing was sent.
+    fn try_publish(
+        &self,
+        m: &Record<'_>,
+        state: &mut CallState,
+        deadline: Deadline,
+    ) -> Result<(u32, SendResult)> {
+        let entry = self.context.entry(m, &mut state.encode_buffers)?;
+        loop {
+            let known = self.routes.lock().clone();
+            let routes = match known {
+                Some(routes) if !routes.is_stale() => routes,
+                _ => self.update_routes(deadline)?,
+            };
+            let encoder = routes.encoder();
+            let p = encoder.route(m, || encoder.next_partition())?;
+            if !encoder.has_credit(p) {
+                self.admit(encoder, p, deadline)?;
+            }
+            let node = routes.node(p);
+            let multiplexer = match node.multiplexer() {
+                Some(multiplexer) => multiplexer,
+                None => {
+                    self.connections
+                        .connect(node, &self.context, &encoder.target(p), deadline)?
+                }
+            };
+            let stamp = encoder.tail(p).stamp();
+            state.command.clear();
+            encoder.append_inline(&mut state.command, &entry, p, Some(stamp.token));
+            encoder.debit(p, state.command.len());
+            let attempt = deadline.for_attempt();
+            let mut id = multiplexer.call(&state.waiter, &state.command, attempt);
+            if let Some(Err(e)) = &mut id
+                && e.kind() == ErrorKind::Timeout
+                && !deadline.remaining().is_zero()
+            {
+                // The search for this message requires that the connection sends nothing more.
+                *e = multiplexer.abort(attempt).with_outcome(e.outcome());
+            }
+            if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
+                node.discard(&multiplexer);
+            }
+            // Without a result, the connection was closed before anything was sent.
+            if let Some(id) = id {
+                return Ok((p, SendResult::of_write(encoder, stamp, id)));
+            }
+        }
+    }
+
+    /// Measures the backlog of a partition, on a connection that is not multiplexed.
+    #[cold]
+    fn admit(&self, encoder: &Encoder, partition: u32, deadline: Deadline) -> Result<()> {
+        let mut writer = self.side_writer(deadline)?;
+        let admitted = writer.connection.admit(encoder, partition, deadline);
+        writer.connection.mark_idle();
+        admitted
+    }
+
+    /// Returns a writer for a multiplexed call, without waiting for a batch.
+    fn side_writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
+        if self.writers.len() == 1 {
+            return Ok(self.check_out(self.lock(&self.setup, deadline)?));
+        }
+        self.writer(deadline)
+    }
+
+    /// Rebuilds missing or stale routes, after any pending topic creation.
+    #[cold]
+    fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
+        let mut setup = self.check_out(self.lock(&self.setup, deadline)?);
+        let known = self.routes.lock().clone();
+        let encoder = match &known {
+            Some(routes) => Arc::clone(routes.encoder()),
+            None => setup.connection.ensure_ready(deadline)?,
+        };
+        if let Some(routes) = known.as_ref().filter(|routes| !routes.is_stale()) {
+            return Ok(Arc::clone(routes));
+        }
+        let routes = Arc::new(TopicRoutes::new(encoder, &self.connections));
+        if known.is_none()
+            && !routes.encoder().is_spread()
+            && routes.node(0).multiplexer().is_none()
+        {
+            self.connections
+                .multiplex(setup.connection.take_connection(deadline)?);
+        }
+        *self.routes.lock() = Some(Arc::clone(&routes));
+        Ok(routes)
+    }
+
+    /// Continues a multiplexed call whose first attempt has `failed`.
+    #[cold]
+    fn recover(
+        &self,
+        failed: (u32, SendResult),
+        m: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
+        let is_in_doubt = matches!(failed.1, SendResult::InDoubt(_));
+        let Some(e) = failed.1.error().filter(|e| is_in_doubt || is_outage(e)) else {
+            return failed.1.into_result();
+        };
+        let is_connection_lost = e.kind() != ErrorKind::Server;
+        self.recovering.fetch_add(1, Ordering::Relaxed);
+        let writer = self.side_writer(deadline);
+        self.recovering.fetch_sub(1, Ordering::Relaxed);
+        let Ok(mut writer) = writer else {
+            return failed.1.into_result();
+        };
+        // The callers of a failed connection share a new one, because an older one has probably failed too.
+        if is_connection_lost {
+            writer
+                .connection
+                .disconnect_if_idle_since(deadline.started_ms());
+        }
+        let ack = writer.recover_one(failed, m, deadline);
+        if is_connection_lost && self.recovering.load(Ordering::Relaxed) == 0 {
+            // It replaces the failed connection, instead of sitting in the pool.
+            if ack.is_ok()
+                && !writer.connection.is_spread()
+                && let Ok(connection) = writer.connection.take_connection(deadline)
+            {
+                self.connections.multiplex(connection);
+            }
+            writer.connection.disconnect();
+        }
+        ack
+    }
+
+    fn check_out<'a>(&'a self, mut writer: MutexGuard<'a, TopicWriter>) -> PooledWriter<'a> {
+        let pool = self.connections.pool(&self.context.topic.settings);
+        writer.connection.check_out(pool);
+        PooledWriter { writer, pool }
+    }
+
+    fn writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
+        self.context.target.process().check()?;
+        let name = self.connections.client_name();
+        let create = || {
+            Mutex::new(TopicWriter::new(TopicConnection::pooled(
+                Arc::clone(&self.context),
+                name,
+            )))
+        };
+        let mut all = self.writers.iter();
+        if let Some(idle) = all.find_map(|slot| slot.get_or_init(create).try_lock()) {
+            return Ok(self.check_out(idle));
+        }
+        let next = self.next_writer.fetch_add(1, Ordering::Relaxed) % self.writers.len();
+        Ok(self.check_out(self.lock(self.writers[next].get_or_init(create), deadline)?))
+    }
+
+    fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {
+        lock_until(mutex, deadline, "other callers of this publisher")
+            .map_err(|e| self.context.add_context(e))
+    }
+}
+
+thread_local! {
+    static CALL_STATE: Cell<Option<Box<CallState>>> = const { Cell::new(None) };
+}
+
+/// Per-thread waiter and encoding buffers.
+#[derive(Default)]
+struct CallState {
+    waiter: Arc<Waiter<StreamId>>,
+    encode_buffers: EncodeBuffers,
+    command: Vec<u8>,
+}
+
+impl CallState {
+    /// Takes the thread's state for one call. Nested calls and exiting threads get a new one.
+    fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
+        let state = CALL_STATE.try_with(Cell::take);
+        let mut state = state.ok().flatten().unwrap_or_default();
+        let result = call(&mut state);
+        let _ = CALL_STATE.try_with(|cell| cell.set(Some(state)));
+        result
+    }
+}
+
+impl fmt::Debug for Publisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let context = &*self.shared.context;
+        f.debug_struct("Publisher")
+            .field("topic", &context.topic.name)
+            .field("endpoint", &context.target.endpoint())
+            .finish_non_exhaustive()
+    }
+}

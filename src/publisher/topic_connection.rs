@@ -1,0 +1,383 @@
+//! A connection to one topic: connecting, creating the topic, and waiting for durability.
+
+use std::{sync::Arc, thread, time::Duration};
+
+use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
+use crate::{
+    base::{Deadline, clock},
+    error::{Error, ErrorKind, Result},
+    net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
+    topic::retention,
+    wire::resp::Reply,
+};
+
+/// Larger send buffers are freed after use.
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+/// The time limits of one attempt.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    /// For a request and its replies.
+    pub(super) reply: Deadline,
+    /// For the wait for durability, if the server does not reply.
+    pub(super) call: Deadline,
+    /// For the wait for durability, if the server replies.
+    pub(super) max_wait: Duration,
+}
+
+/// A connection to one topic. One call at a time.
+#[derive(Debug)]
+pub(crate) struct TopicConnection {
+    context: Arc<PublishContext>,
+    client_name: String,
+    /// None until the topic is known to exist.
+    encoder: Option<Arc<Encoder>>,
+    connection: Option<Connection>,
+    used_ms: u64,
+    /// How long to busy-poll for a reply.
+    spin: Duration,
+    interrupt: Option<Arc<Interrupt>>,
+}
+
+impl TopicConnection {
+    pub(crate) fn new(context: Arc<PublishContext>) -> Self {
+        Self {
+            client_name: context.client_name.clone(),
+            context,
+            encoder: None,
+            connection: None,
+            used_ms: 0,
+            spin: Duration::ZERO,
+            interrupt: None,
+        }
+    }
+
+    /// Creates a connection for a background thread. `interrupt` aborts blocking calls.
+    pub(super) fn background(context: Arc<PublishContext>, interrupt: Arc<Interrupt>) -> Self {
+        Self {
+            interrupt: Some(interrupt),
+            ..Self::new(context)
+        }
+    }
+
+    /// Creates a connection whose sockets serve several topics.
+    pub(super) fn pooled(context: Arc<PublishContext>, client_name: &str) -> Self {
+        Self {
+            client_name: client_name.to_owned(),
+            ..Self::new(context)
+        }
+    }
+
+    /// Takes a socket from the pool for one call. If there is none, the call connects.
+    pub(super) fn check_out(&mut self, pool: &Pool) {
+        let (target, is_spread) = (&self.context.target, self.is_spread());
+        let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
+        if self.connection.is_none()
+            && let Some(IdleConnection {
+                connection: mut c,
+                used_ms,
+            }) = pool.take(is_suitable)
+        {
+            let was_unpinned = !c.needs_idle_home();
+            target.adopt(&mut c);
+            c.set_routing(if is_spread {
+                Routing::Unpinned
+            } else {
+                Routing::Pinned
+            });
+            // A spread topic may not have used the home socket, so force the idle check.
+            self.used_ms = if was_unpinned { 0 } else { used_ms };
+            self.connection = Some(c);
+        }
+    }
+
+    /// Returns the socket to the pool after a call.
+    pub(super) fn check_in(&mut self, pool: &Pool) {
+        // After a failed call, the next wait could include nodes that only this topic uses.
+        let is_private = self.is_spread() && self.context.topic.settings.is_durable();
+        if thread::panicking()
+            || self
+                .connection
+                .as_ref()
+                .is_some_and(Connection::has_unread_data)
+        {
+            self.disconnect();
+        } else if !is_private && let Some(c) = self.connection.take() {
+            pool.put(c, self.used_ms);
+        }
+    }
+
+    pub(super) fn is_spread(&self) -> bool {
+        self.encoder
+            .as_ref()
+            .is_some_and(|encoder| encoder.is_spread())
+    }
+
+    pub(super) fn set_spin(&mut self, spin: Duration) {
+        self.spin = spin;
+        if let Some(c) = &mut self.connection {
+            c.set_spin(spin);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn context(&self) -> &Arc<PublishContext> {
+        &self.context
+    }
+
+    pub(super) fn connection(&self) -> Result<&Connection> {
+        let connection = self.connection.as_ref();
+        connection.ok_or_else(|| self.context.add_context(not_connected()))
+    }
+
+    #[inline]
+    pub(super) fn connection_mut(&mut self) -> Result<&mut Connection> {
+        self.connection.as_mut().ok_or_else(not_connected)
+    }
+
+    /// Closes the connection unless it is reusable after `e`.
+    pub(super) fn on_error(&mut self, e: &Error) {
+        self.connection.take_if(|_| requires_reconnect(e));
+    }
+
+    /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
+    ///
+    /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
+    #[inline]
+    pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
+        if !self.context.topic.settings.is_durable() {
+            return Ok(());
+        }
+        let timeouts = Timeouts {
+            reply: deadline,
+            call: deadline,
+            max_wait: Duration::MAX,
+        };
+        let result = repeated_in
+            .map_or(Ok(()), |p| self.write_barrier(p, deadline).map(drop))
+            .and_then(|()| self.wait_until_durable(timeouts));
+        result.inspect_err(|e| self.on_wait_error(e))
+    }
+
+    /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.
+    #[cold]
+    pub(super) fn write_barrier(
+        &mut self,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<WriteSocket> {
+        self.with_wait(|wait, encoder| {
+            wait.write_barrier(encoder.barrier_key(partition), deadline)?;
+            Ok(wait.connection.write_socket())
+        })
+    }
+
+    /// See [`DurableWait::run_until`]. Pass an error to [`Self::on_wait_error`].
+    #[cold]
+    pub(super) fn wait_until_durable(&mut self, timeouts: Timeouts) -> Result<()> {
+        let until = Deadline::after(timeouts.max_wait.min(timeouts.call.remaining()));
+        let result = self.with_wait(|wait, _| wait.run_until(until, timeouts.call));
+        self.context.counts.count_wait(result.is_ok());
+        result
+    }
+
+    fn with_wait<T>(
+        &mut self,
+        f: impl FnOnce(&mut DurableWait<'_>, &Encoder) -> Result<T>,
+    ) -> Result<T> {
+        let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
+            return Err(self.context.add_context(not_connected()));
+        };
+        let mut wait = DurableWait::new(&self.context.topic.settings, connection);
+        f(&mut wait, encoder).map_err(|e| {
+            self.context
+                .add_context(e.with_endpoint(connection.endpoint()))
+        })
+    }
+
+    /// Closes the connection, unless the wait has only timed out.
+    pub(super) fn on_wait_error(&mut self, e: &Error) {
+        self.connection
+            .take_if(|_| e.kind() != ErrorKind::NotDurable);
+    }
+
+    /// Records the end of a call.
+    #[inline]
+    pub(crate) fn mark_idle(&mut self) {
+        self.used_ms = clock::coarse_ms();
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Closes the connection unless a call has used it after the coarse time `ms`.
+    pub(super) fn disconnect_if_idle_since(&mut self, ms: u64) {
+        self.connection.take_if(|_| self.used_ms <= ms);
+    }
+
+    /// Connects and creates the topic, each only if necessary.
+    pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        if let Some(c) = &mut self.connection
+            && (c.has_unread_data()
+                || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
+                    && (c.check_idle().is_err()
+                        || c.needs_idle_home() && !self.context.target.can_reuse(c)))
+        {
+            self.connection = None;
+        }
+        if self.connection.is_some()
+            && let Some(encoder) = &mut self.encoder
+        {
+            encoder.refresh();
+            return Ok(Arc::clone(encoder));
+        }
+        let was_connected = self.connection.is_some();
+        match self.prepare(deadline) {
+            // The idle socket was closed or its server was demoted. Every step is safe to repeat.
+            Err(e) if was_connected && e.kind() == ErrorKind::Io => self.prepare(deadline),
+            prepared => prepared,
+        }
+    }
+
+    /// The steps of [`Self::ensure_ready`] that need round trips.
+    #[cold]
+    fn prepare(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        let c = if let Some(c) = &mut self.connection {
+            c
+        } else {
+            let mut c = self.dial(deadline)?;
+            self.used_ms = clock::coarse_ms();
+            if self.context.topic.settings.is_durable() {
+                DurableWait::new(&self.context.topic.settings, &mut c)
+                    .check_supported(deadline)
+                    .map_err(|e| self.context.add_context(e))?;
+            }
+            c.set_spin(self.spin);
+            self.connection.insert(c)
+        };
+        if let Some(encoder) = &mut self.encoder {
+            encoder.refresh();
+            return Ok(Arc::clone(encoder));
+        }
+        // Errors are not cached, so the next call retries.
+        let loaded = Encoder::load(&self.context, c, deadline);
+        if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
+            c.set_routing(Routing::Unpinned);
+        }
+        let encoder = loaded.inspect_err(|e| self.on_error(e))?;
+        Ok(Arc::clone(self.encoder.insert(encoder)))
+    }
+
+    /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
+    #[cold]
+    fn dial(&self, deadline: Deadline) -> Result<Connection> {
+        let (context, interrupt) = (&self.context, self.interrupt.as_ref());
+        if !self.is_spread() {
+            return context.dial(&context.target, &self.client_name, interrupt, deadline);
+        }
+        let reachable = context
+            .target
+            .nodes()
+            .into_iter()
+            .find(|node| node.outage().is_none());
+        let mut c = context.dial(
+            reachable.as_ref().unwrap_or(&context.target),
+            &self.client_name,
+            interrupt,
+            deadline,
+        )?;
+        c.set_routing(Routing::Unpinned);
+        Ok(c)
+    }
+
+    /// Fails unless the partition has room for a message, batch or transaction. Blocks only if this process has no
+    /// credit for it. No replies may be outstanding.
+    #[inline]
+    pub(crate) fn admit(
+        &mut self,
+        encoder: &Encoder,
+        partition: u32,
+        deadline: Deadline,
+    ) -> Result<()> {
+        if encoder.has_credit(partition) {
+            return Ok(());
+        }
+        match self.measure(partition, deadline) {
+            // The idle socket was closed.
+            Err(e) if e.kind() == ErrorKind::Io => self.measure(partition, deadline),
+            admitted => admitted,
+        }
+        .map_err(|e| encoder.add_context(e, partition))
+    }
+
+    #[cold]
+    fn measure(&mut self, partition: u32, deadline: Deadline) -> Result<()> {
+        self.ensure_ready(deadline)?;
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        retention::admit(c, &self.context.topic, partition, deadline.for_attempt())
+            .inspect_err(|e| self.on_error(e))
+    }
+
+    /// Fails unless the server has memory for a delayed message of `bytes`. Call [`Self::ensure_ready`] first.
+    pub(super) fn admit_delayed(
+        &mut self,
+        partition: u32,
+        bytes: usize,
+        by: Deadline,
+    ) -> Result<()> {
+        let c = self.connection.as_mut().ok_or_else(not_connected)?;
+        retention::admit_delayed(c, &self.context.topic, partition, bytes, by)
+            .inspect_err(|e| self.on_error(e))
+    }
+
+    /// Admits all messages of a transaction, or none. Call [`Encoder::debit_all`] after sending them.
+    pub(crate) fn admit_all(
+        &mut self,
+        encoder: &Encoder,
+        partitions: &[u32],
+        deadline: Deadline,
+    ) -> Result<()> {
+        (partitions.iter()).try_for_each(|p| self.admit(encoder, *p, deadline))
+    }
+
+    /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
+    /// replies are outstanding.
+    pub(crate) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
+        self.ensure_ready(deadline)?;
+        self.connection.take().ok_or_else(not_connected)
+    }
+
+    pub(crate) fn return_connection(&mut self, c: Connection) {
+        self.connection = Some(c);
+        self.used_ms = clock::coarse_ms();
+    }
+
+    #[inline]
+    pub(super) fn send(&mut self, commands: &[u8], deadline: Deadline) -> Result<()> {
+        self.connection_mut()?.send(commands, deadline.io_timeout())
+    }
+
+    #[inline(always)]
+    pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
+        self.connection_mut()?.read_reply(deadline)
+    }
+}
+
+/// Frees a buffer that a large message has grown.
+#[inline]
+pub(crate) fn release_if_large(buffer: &mut Vec<u8>) {
+    if buffer.capacity() > MAX_RETAINED_BYTES {
+        *buffer = Vec::new();
+    }
+}
+
+pub(crate) fn requires_reconnect(e: &Error) -> bool {
+    use ErrorKind::{Argument, Config, TopicFull};
+    !e.is_connection_reusable() && !matches!(e.kind(), Config | Argument | TopicFull)
+}
+
+#[cold]
+pub(super) fn not_connected() -> Error {
+    Error::new(ErrorKind::Io, "publish", "not connected")
+}

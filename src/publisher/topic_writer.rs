@@ -1,0 +1,458 @@
+//! The blocking calls of a publisher that are not multiplexed: routing, chunking, and resending until the deadline.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem, slice,
+    sync::Arc,
+    time::Duration,
+};
+
+use super::{
+    context::{EncodeBuffers, PublishContext},
+    dedupe::PublishAck,
+    delayed::{self, DeliveryTime, ScheduledMessage},
+    durability::not_durable,
+    encoder::{Encoder, parse_xadd_reply},
+    marker::Dedupe,
+    pipeline::{CHUNK_BYTES, Pipeline},
+    record::Record,
+    recovery::{SendResult, is_outage, resolve},
+    topic_connection::{Timeouts, TopicConnection, release_if_large},
+};
+use crate::{
+    base::{Deadline, random},
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{RedirectState, is_redirect, scripts::with_eval_fallback},
+};
+
+/// Publishes to one topic, for one caller at a time.
+#[derive(Debug)]
+pub(super) struct TopicWriter {
+    pub(super) connection: TopicConnection,
+    pipeline: Pipeline,
+    /// The partition and result of each message of the current chunk.
+    results: Vec<(u32, SendResult)>,
+    /// The partitions in which a message of the current batch has failed, and the error for the later ones.
+    blocked: BTreeMap<u32, Error>,
+    encode_buffers: EncodeBuffers,
+    /// Scratch buffer for delay queue items.
+    item: Vec<u8>,
+}
+
+impl TopicWriter {
+    pub(super) fn new(connection: TopicConnection) -> Self {
+        Self {
+            connection,
+            pipeline: Pipeline::default(),
+            results: Vec::new(),
+            blocked: BTreeMap::new(),
+            encode_buffers: EncodeBuffers::default(),
+            item: Vec::new(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn context(&self) -> &Arc<PublishContext> {
+        self.connection.context()
+    }
+
+    pub(super) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        if self.context().trace.has_spans() {
+            let context = Arc::clone(self.context());
+            return context.with_span(
+                slice::from_ref(m),
+                || self.publish_one(m, deadline),
+                error_of,
+            );
+        }
+        self.publish_one(m, deadline)
+    }
+
+    #[inline]
+    fn publish_one(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        let published = match self.try_publish(m, deadline) {
+            Ok((_, SendResult::Stored(ack))) => Ok(ack),
+            Ok(failed) => self.recover_one(failed, m, deadline),
+            Err(e) => self.recover_one((0, SendResult::Unsent(e)), m, deadline),
+        };
+        self.connection.mark_idle();
+        published.inspect_err(|e| self.context().counts.count_failure(e))
+    }
+
+    /// Makes the first attempt. An error means that nothing was sent.
+    #[inline]
+    fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<(u32, SendResult)> {
+        let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
+        let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
+        let encoder = c.ensure_ready(deadline)?;
+        let partition = encoder.route(m, || encoder.next_partition())?;
+        c.admit(&encoder, partition, deadline)?;
+        if dedupe.is_some() || m.size() >= encoder.context().min_writer_bytes {
+            pipeline.begin(&encoder);
+            pipeline.push(&encoder, partition, &entry, dedupe);
+            self.results.clear();
+            self.run_pipeline(&encoder, deadline);
+            return Ok(self.results.swap_remove(0));
+        }
+        encoder.debit(partition, m.size());
+        let stamp = encoder.tail(partition).stamp();
+        let id = pipeline.run_one(
+            c,
+            deadline.for_attempt(),
+            |out| encoder.append_inline(out, &entry, partition, Some(stamp.token)),
+            |reply| parse_xadd_reply(reply.head(), reply.contents()),
+        );
+        Ok((partition, SendResult::of_write(&encoder, stamp, id)))
+    }
+
+    /// Continues a call whose first attempt has `failed`.
+    #[cold]
+    pub(super) fn recover_one(
+        &mut self,
+        failed: (u32, SendResult),
+        m: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
+        self.begin_batch();
+        self.results.push(failed);
+        self.recover(slice::from_ref(m), deadline);
+        self.connection.mark_idle();
+        self.results.swap_remove(0).1.into_result()
+    }
+
+    /// Adds a message to its delay queue.
+    pub(super) fn schedule(
+        &mut self,
+        m: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        let context = Arc::clone(self.context());
+        // The item may be published before a resend arrives, so a marker has to outlast the call.
+        let mut id = [0; 32];
+        let _ = hex::encode_to_slice(random::bytes::<16>(), &mut id);
+        let marker = Dedupe {
+            id: &id,
+            ttl: 2 * context.timeout.max(Duration::from_secs(1)),
+        };
+        // A resend must go to the same partition.
+        let mut partition = None;
+        let attempt = |w: &mut Self| w.try_schedule(m, when, marker, &mut partition, deadline);
+        let schedule = || self.repeat(deadline, attempt);
+        let scheduled = context.with_span(slice::from_ref(m), schedule, error_of);
+        self.connection.mark_idle();
+        scheduled.inspect_err(|e| context.counts.count_failure(e))
+    }
+
+    fn try_schedule(
+        &mut self,
+        m: &Record<'_>,
+        when: DeliveryTime,
+        marker: Dedupe<'_>,
+        partition: &mut Option<u32>,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        let (c, pipeline, item) = (&mut self.connection, &mut self.pipeline, &mut self.item);
+        let when = when.encode().map_err(|e| c.context().add_context(e))?;
+        let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
+        let encoder = c.ensure_ready(deadline)?;
+        encoder.require_plain("delayed messages")?;
+        let routed = encoder.route(m, || encoder.next_partition())?;
+        let partition = *partition.get_or_insert(routed);
+        c.admit_delayed(partition, m.size(), deadline)
+            .map_err(|e| encoder.add_context(e, partition))?;
+        delayed::encode_item(&encoder, item, &entry, partition);
+        let marker = dedupe.unwrap_or(marker);
+        let scheduled = with_eval_fallback(|mode| {
+            pipeline.run_one(
+                c,
+                reply_deadline(m.size(), deadline),
+                |out| delayed::encode_schedule(&encoder, out, item, marker, partition, when, mode),
+                |reply| delayed::parse_schedule_reply(&encoder, reply, partition),
+            )
+        });
+        release_if_large(item);
+        let found = scheduled.map_err(|e| encoder.add_context(e, partition))?;
+        let scheduled = delayed::count_scheduled(&encoder, found, dedupe.is_some());
+        c.confirm(found.repeated().then_some(partition), deadline)
+            .map_err(|e| not_durable(&e, &[], Some(scheduled)))?;
+        Ok(scheduled)
+    }
+
+    /// Removes a message from its delay queue and returns whether it was present.
+    pub(super) fn cancel(
+        &mut self,
+        message: &ScheduledMessage,
+        deadline: Deadline,
+    ) -> Result<bool> {
+        // After an unknown outcome, a repeated attempt could not report whether the message was published.
+        let cancelled = self.repeat(deadline, |w| match w.try_cancel(message, deadline) {
+            Err(e) if e.outcome() == Outcome::NotApplied => Err(e),
+            done => Ok(done),
+        });
+        self.connection.mark_idle();
+        cancelled.flatten().map_err(|e| e.with_operation("cancel"))
+    }
+
+    fn try_cancel(&mut self, message: &ScheduledMessage, deadline: Deadline) -> Result<bool> {
+        let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
+        let encoder = c.ensure_ready(deadline)?;
+        let partition = encoder.check_partition(message.partition())?;
+        let cancelled = with_eval_fallback(|mode| {
+            pipeline.run_one(
+                c,
+                deadline,
+                |out| delayed::encode_cancel(&encoder, out, message, mode),
+                |reply| delayed::parse_cancel_reply(&encoder, reply.head(), reply.contents()),
+            )
+        });
+        let cancelled = cancelled.map_err(|e| encoder.add_context(e, partition))?;
+        c.confirm((!cancelled).then_some(partition), deadline)
+            .map_err(|e| not_durable(&e, &[], None))?;
+        Ok(cancelled)
+    }
+
+    /// Repeats an idempotent operation during an outage, until the deadline.
+    #[inline]
+    fn repeat<T>(
+        &mut self,
+        deadline: Deadline,
+        mut attempt: impl FnMut(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let (mut retries, mut earlier) = (RedirectState::default(), None);
+        loop {
+            let e = match attempt(self) {
+                Err(e) => e,
+                done => return done,
+            };
+            let is_over = !is_outage(&e) || !retries.back_off(&e, deadline);
+            let e = match earlier {
+                Some(earlier) => merge_errors(earlier, e, deadline),
+                None => e,
+            };
+            if is_over {
+                return Err(e);
+            }
+            earlier = Some(e);
+        }
+    }
+
+    /// Publishes messages in order and appends one result for each to `results`.
+    pub(super) fn publish_batch(
+        &mut self,
+        messages: &[Record<'_>],
+        deadline: Deadline,
+        results: &mut Vec<Result<PublishAck>>,
+    ) {
+        if self.context().trace.has_spans() {
+            let (context, first) = (Arc::clone(self.context()), results.len());
+            let publish = || {
+                self.publish_all(messages, deadline, results);
+                results[first..].iter().find_map(error_of)
+            };
+            context.with_span(messages, publish, Option::clone);
+        } else {
+            self.publish_all(messages, deadline, results);
+        }
+    }
+
+    fn publish_all(
+        &mut self,
+        mut rest: &[Record<'_>],
+        mut deadline: Deadline,
+        results: &mut Vec<Result<PublishAck>>,
+    ) {
+        let first = results.len();
+        self.begin_batch();
+        while !rest.is_empty() {
+            let encoder = match self.repeat(deadline, |w| w.connection.ensure_ready(deadline)) {
+                Ok(encoder) => encoder,
+                Err(e) => {
+                    results.extend(rest.iter().map(|_| Err(e.clone())));
+                    break;
+                }
+            };
+            self.pipeline.begin(&encoder);
+            for m in rest {
+                if self.pipeline.is_full(m.size()) {
+                    break;
+                }
+                self.push(&encoder, m, deadline);
+            }
+            let chunk;
+            (chunk, rest) = rest.split_at(self.pipeline.len());
+            self.run_pipeline(&encoder, deadline);
+            let mut outage = None;
+            if self.results.iter().any(|(_, r)| r.error().is_some()) {
+                self.recover(chunk, deadline);
+                outage = self.block_failed_partitions(&encoder);
+            }
+            results.extend(self.results.drain(..).map(|(_, r)| r.into_result()));
+            if let Some(e) = outage {
+                results.extend(rest.iter().map(|_| Err(e.clone())));
+                break;
+            }
+            deadline = Deadline::after(self.context().timeout);
+        }
+        self.connection.mark_idle();
+        for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
+            self.context().counts.count_failure(e);
+        }
+    }
+
+    fn begin_batch(&mut self) {
+        self.pipeline.begin_batch();
+        self.results.clear(); // An earlier call may have panicked.
+        self.blocked.clear();
+    }
+
+    /// Adds a message to the chunk.
+    #[inline(always)]
+    fn push(&mut self, encoder: &Encoder, m: &Record<'_>, deadline: Deadline) {
+        let p = match encoder.route(m, || encoder.next_partition()) {
+            Ok(p) => p,
+            Err(e) => return self.pipeline.push_rejected(0, e),
+        };
+        let entry = (encoder.context()).entry_with_dedupe(m, &mut self.encode_buffers);
+        let pushed = entry.and_then(|(entry, dedupe)| {
+            if let Some(e) = self.blocked.get(&p) {
+                return Err(e.clone());
+            }
+            (self.pipeline).admit(&mut self.connection, encoder, p, deadline)?;
+            self.pipeline.push(encoder, p, &entry, dedupe);
+            Ok(())
+        });
+        if let Err(e) = pushed {
+            self.pipeline.push_rejected(p, e);
+        }
+    }
+
+    /// Sends the chunk and appends to `self.results`.
+    fn run_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
+        let timeouts = timeouts(self.pipeline.bytes(), deadline);
+        (self.pipeline).run(&mut self.connection, encoder, timeouts, &mut self.results);
+    }
+
+    /// Resolves and resends the messages of a chunk that an outage has affected, until the deadline.
+    #[cold]
+    fn recover(&mut self, chunk: &[Record<'_>], deadline: Deadline) {
+        let mut results = mem::take(&mut self.results);
+        let (mut retries, mut failed_sends) = (RedirectState::default(), vec![0; chunk.len()]);
+        let mut is_first = !deadline.remaining().is_zero();
+        while let Some(cause) = results.iter().find_map(|result| self.retry_cause(result))
+            && (mem::take(&mut is_first) && cause.kind() == ErrorKind::Io
+                || retries.back_off(cause, deadline))
+        {
+            let encoder = match self.connection.ensure_ready(deadline) {
+                Ok(encoder) => encoder,
+                Err(e) => {
+                    let waiting = results.iter_mut().filter(|r| self.retry_cause(r).is_some());
+                    waiting.for_each(|(_, result)| result.set_error(&e));
+                    continue;
+                }
+            };
+            let timeouts = || timeouts(0, deadline);
+            resolve(&mut self.connection, &encoder, &mut results, &timeouts);
+            self.pipeline.begin_retry();
+            self.pipeline.begin(&encoder);
+            let doubts = results
+                .iter()
+                .filter(|(_, r)| matches!(r, SendResult::InDoubt(_)));
+            let in_doubt: BTreeSet<_> = doubts.map(|(partition, _)| *partition).collect();
+            let mut resent = Vec::new();
+            for (i, (result, m)) in results.iter_mut().zip(chunk).enumerate() {
+                // A keyless message is routed again, and must not join a partition that is in doubt either.
+                let is_keyless = m.key.is_empty() && m.partition.is_none();
+                if in_doubt.contains(&result.0) || is_keyless && !in_doubt.is_empty() {
+                    continue;
+                }
+                result.1.limit_sends(m.size(), &mut failed_sends[i]);
+                if self.retry_cause(result).is_some() {
+                    self.push(&encoder, m, deadline);
+                    resent.push(i);
+                }
+            }
+            self.run_pipeline(&encoder, deadline);
+            for (i, (partition, mut result)) in resent.into_iter().zip(self.results.drain(..)) {
+                if let (SendResult::Unsent(e), Some(earlier)) = (&result, results[i].1.error()) {
+                    result = SendResult::Unsent(merge_errors(earlier.clone(), e.clone(), deadline));
+                }
+                results[i] = (partition, result);
+            }
+        }
+        self.results = results;
+    }
+
+    /// Returns the error of a message if another attempt can end it.
+    fn retry_cause<'a>(&self, (partition, result): &'a (u32, SendResult)) -> Option<&'a Error> {
+        result.error().filter(|e| match result {
+            SendResult::Unsent(_) => is_outage(e) && !self.blocked.contains_key(partition),
+            SendResult::InDoubt(_) => e.is_retryable(),
+            SendResult::Stored(_) | SendResult::Undecided(_) => false,
+        })
+    }
+
+    /// Keeps the later messages of the batch from overtaking those that the caller may retry. Returns their error
+    /// if the outage affects all partitions.
+    #[cold]
+    fn block_failed_partitions(&mut self, encoder: &Encoder) -> Option<Error> {
+        let mut outage = None;
+        for (partition, result) in &self.results {
+            let Some(cause) = result.error().filter(|e| e.is_retryable()) else {
+                continue;
+            };
+            let e = self
+                .blocked
+                .entry(*partition)
+                .or_insert_with(|| match result {
+                    SendResult::Unsent(e) if e.outcome() == Outcome::NotApplied => e.clone(),
+                    _ => {
+                        let reason = "not sent, because an earlier message may not be stored";
+                        let e =
+                            Error::new(ErrorKind::Io, "publish", reason).with_source(cause.clone());
+                        encoder.add_context(e, *partition)
+                    }
+                });
+            if !encoder.is_spread() && is_outage(cause) {
+                outage.get_or_insert_with(|| e.clone());
+            }
+        }
+        outage
+    }
+}
+
+/// Returns the deadline for the reply to `bytes` of messages. Large ones may need all the time for one attempt.
+#[inline]
+fn reply_deadline(bytes: usize, deadline: Deadline) -> Deadline {
+    if bytes > 2 * CHUNK_BYTES {
+        deadline
+    } else {
+        deadline.for_attempt()
+    }
+}
+
+fn timeouts(bytes: usize, deadline: Deadline) -> Timeouts {
+    Timeouts {
+        reply: reply_deadline(bytes, deadline),
+        call: deadline,
+        max_wait: Duration::MAX,
+    }
+}
+
+/// Returns the error of a call in which two attempts have failed.
+#[cold]
+fn merge_errors(earlier: Error, later: Error, deadline: Deadline) -> Error {
+    match (earlier.outcome(), later.outcome()) {
+        // A redirect is more informative than the timeout of the last attempt.
+        (_, Outcome::NotApplied) if is_redirect(&earlier) && deadline.remaining().is_zero() => {
+            earlier
+        }
+        (_, Outcome::NotApplied) if earlier.kind() == ErrorKind::NotDurable => earlier,
+        (Outcome::Unknown, _) => later.with_outcome(Outcome::Unknown),
+        _ => later,
+    }
+}
+
+pub(crate) fn error_of<T>(result: &Result<T>) -> Option<Error> {
+    result.as_ref().err().cloned()
+}

@@ -1,0 +1,184 @@
+//! Traits that let tests replace a publisher.
+
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use super::{
+    buffered::{BufferedPublisher, FlushReport},
+    dedicated::DedicatedPublisher,
+    dedupe::PublishAck,
+    delayed::{DeliveryTime, ScheduledMessage},
+    record::Record,
+    shared::Publisher,
+};
+use crate::{error::Result, wire::StreamId};
+
+/// A blocking publisher for one topic.
+///
+/// Take an `impl Publish` or store an `Arc<dyn Publish>`, so that [unit tests](crate::guide::testing)
+/// can pass a `testing::MemoryPublisher` instead of a [`Publisher`].
+pub trait Publish: Send + Sync {
+    /// Publishes a record and blocks until it is stored.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::send`].
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck>;
+
+    /// Stores a record for later delivery.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::schedule`].
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage>;
+
+    /// Cancels a delayed message and returns whether it was still scheduled.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::cancel`].
+    fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool>;
+
+    /// Publishes messages in order and returns a result for each. See [`Publisher::send_batch`].
+    #[must_use = "individual messages may have failed"]
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        records.iter().map(|record| self.send(record)).collect()
+    }
+
+    /// Publishes a message and returns its stream ID.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::publish`].
+    fn publish(
+        &self,
+        key: impl AsRef<[u8]>,
+        message_type: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<StreamId>
+    where
+        Self: Sized,
+    {
+        Ok(self.send(&Record::new(&message_type, &body).key(&key))?.id)
+    }
+}
+
+/// A buffered publisher for one topic.
+///
+/// Take an `impl Enqueue` or store an `Arc<dyn Enqueue>`, so that [unit tests](crate::guide::testing)
+/// can pass a `testing::MemoryPublisher` instead of a [`BufferedPublisher`].
+pub trait Enqueue: Send + Sync {
+    /// Copies a message into the queue. May block while the queue is full.
+    ///
+    /// # Errors
+    ///
+    /// See [`BufferedPublisher::enqueue`].
+    fn enqueue(&self, record: &Record<'_>) -> Result<()>;
+
+    /// Copies a message into the queue, or fails if it is full.
+    ///
+    /// # Errors
+    ///
+    /// See [`BufferedPublisher::try_enqueue`].
+    fn try_enqueue(&self, record: &Record<'_>) -> Result<()>;
+
+    /// Sends the queued messages, blocking for up to `timeout`. See [`BufferedPublisher::flush`].
+    fn flush(&self, timeout: Duration) -> FlushReport;
+}
+
+impl Publish for Publisher {
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        self.send(record)
+    }
+
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        self.schedule(record, when)
+    }
+
+    fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+        self.cancel(delayed)
+    }
+
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        self.send_batch(records)
+    }
+}
+
+/// For use by one thread: each call holds the lock until Redis replies.
+#[expect(clippy::disallowed_types, reason = "the user supplies the lock")]
+impl Publish for std::sync::Mutex<DedicatedPublisher> {
+    fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        publisher.send(record)
+    }
+
+    fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        publisher.schedule(record, when)
+    }
+
+    fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        publisher.cancel(delayed)
+    }
+
+    fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        publisher.send_batch(records)
+    }
+}
+
+impl Enqueue for BufferedPublisher {
+    fn enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.enqueue(record)
+    }
+
+    fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+        self.try_enqueue(record)
+    }
+
+    fn flush(&self, timeout: Duration) -> FlushReport {
+        self.flush(timeout)
+    }
+}
+
+/// Implements both traits for pointers to a `P`.
+macro_rules! forward {
+    ($($pointer:ty),+) => {$(
+        impl<P: Publish + ?Sized> Publish for $pointer {
+            fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
+                P::send(self, record)
+            }
+
+            fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
+                P::schedule(self, record, when)
+            }
+
+            fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
+                P::cancel(self, delayed)
+            }
+
+            fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
+                P::send_batch(self, records)
+            }
+        }
+
+        impl<P: Enqueue + ?Sized> Enqueue for $pointer {
+            fn enqueue(&self, record: &Record<'_>) -> Result<()> {
+                P::enqueue(self, record)
+            }
+
+            fn try_enqueue(&self, record: &Record<'_>) -> Result<()> {
+                P::try_enqueue(self, record)
+            }
+
+            fn flush(&self, timeout: Duration) -> FlushReport {
+                P::flush(self, timeout)
+            }
+        }
+    )+};
+}
+
+forward!(&P, Box<P>, Arc<P>);

@@ -1,0 +1,208 @@
+//! The consumers that one client has started, and their common shutdown signal.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    background::WAKE,
+    base::{clock, fork::Condvar, log},
+    error::{Error, Result},
+    health::{HealthContext, PartitionStatus, SampleTarget},
+    metrics::ConsumerSnapshot,
+    net::{Connection, Interrupt, Target},
+    services::ConsumerEnv,
+    topic::{Ownership, Pauses},
+};
+
+/// Controls the threads of a started consumer.
+pub(crate) trait RunningConsumer: Send + Sync {
+    fn status(&self) -> &dyn ConsumerStatus;
+    /// Describes the failures of threads that require a process restart.
+    fn liveness_failures(&self) -> Vec<String>;
+    fn has_new_partitions(&self) -> bool;
+    /// Adds the topic's new partitions, which are read from the beginning. Blocks for a few round
+    /// trips. The caller should retry after an error.
+    fn add_partitions(
+        self: Arc<Self>,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<()>;
+    /// Returns the key of the stream to poll for replayed dead letters. `None` for a queue, which reads it itself.
+    fn replay_stream(&self) -> Option<&str>;
+    /// Makes the lanes deliver the entries of that stream, if it has any. Does not block.
+    fn set_has_replays(&self, has_replays: bool);
+    /// Pauses and resumes lanes to match the pauses that operators have stored. Does not block.
+    fn set_stored_pauses(&self, pauses: Pauses);
+    /// Signals all threads to stop. Does not block.
+    fn signal_stop(&self);
+    /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
+    /// from one of those threads. Returns `true` if the lanes have exited and nothing is left to wait for.
+    fn wait_stopped(&self) -> bool;
+}
+
+/// Reports a consumer's state from memory, without I/O.
+pub(crate) trait ConsumerStatus {
+    /// Returns that server and, in a cluster, the servers of the lanes' streams. May repeat a server.
+    fn servers(&self) -> Vec<Arc<Target>>;
+    fn env(&self) -> &Arc<ConsumerEnv>;
+    /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
+    /// as started.
+    fn is_started(&self) -> bool;
+    /// Returns the consumer's description, or `None` once it is stopping and for a live reader.
+    fn env_if_running(&self) -> Option<Arc<ConsumerEnv>>;
+    /// Returns the error if positions are uncommitted because the last commit timed out.
+    fn commit_timeout(&self) -> Option<Error>;
+    /// Returns the partition owners as of the last lease renewal.
+    fn ownership(&self) -> Ownership;
+    fn partitions(&self) -> Vec<PartitionStatus>;
+    fn metrics(&self) -> ConsumerSnapshot;
+    /// Records each lane's progress, logs stalled handlers and returns the streams that the lag
+    /// sampler should query.
+    fn sample(&self) -> Vec<SampleTarget>;
+}
+
+/// All started consumers that may still be running. Does not keep them alive.
+#[derive(Default)]
+pub(crate) struct ConsumerSet {
+    consumers: Mutex<Vec<Weak<dyn RunningConsumer>>>,
+    /// The starts that are in progress or have failed, by `topic/consumer`.
+    starts: Mutex<BTreeMap<String, Start>>,
+    shutdown: Mutex<ShutdownState>,
+    shutdown_changed: Condvar,
+    /// Wakes the service that reports the state of lanes.
+    reporter: Arc<Interrupt>,
+    /// The temporary error with which a server of these consumers rejected the last `PING`.
+    pub(super) ping_error: Mutex<Option<String>>,
+}
+
+enum Start {
+    InProgress,
+    Failed(String, Instant),
+}
+
+#[derive(Default)]
+struct ShutdownState {
+    stopped: bool,
+    error: Option<Error>,
+}
+
+impl ConsumerSet {
+    pub(super) fn new(reporter: &Arc<Interrupt>) -> Self {
+        Self {
+            reporter: Arc::clone(reporter),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn ping_error(&self) -> Option<String> {
+        self.ping_error.lock().clone()
+    }
+
+    pub(super) fn add(&self, consumer: Weak<dyn RunningConsumer>) {
+        let mut consumers = self.consumers.lock();
+        consumers.retain(|c| c.strong_count() > 0);
+        consumers.push(consumer);
+    }
+
+    /// Removes a consumer at once, although a background task may keep it alive until its request ends.
+    pub(crate) fn remove(&self, consumer: &dyn RunningConsumer) {
+        let mut consumers = self.consumers.lock();
+        consumers.retain(|c| !std::ptr::addr_eq(c.as_ptr(), consumer));
+    }
+
+    /// Calls `start`, and records its progress and failure for health reports.
+    pub(crate) fn track_start<T>(
+        &self,
+        (topic, consumer): (&str, &str),
+        start: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let name = format!("{topic}/{consumer}");
+        self.starts.lock().insert(name.clone(), Start::InProgress);
+        let result = start();
+        let mut starts = self.starts.lock();
+        match &result {
+            Ok(_) => starts.remove(&name),
+            Err(e) => starts.insert(name, Start::Failed(e.to_string(), clock::now())),
+        };
+        result
+    }
+
+    /// Returns a health context that contains only the starts.
+    pub(crate) fn starts(&self) -> HealthContext {
+        let mut context = HealthContext::default();
+        for (name, start) in &*self.starts.lock() {
+            match start {
+                Start::InProgress => context.starting.push(name.clone()),
+                Start::Failed(error, at) => {
+                    context
+                        .failed_starts
+                        .push((name.clone(), error.clone(), at.elapsed()));
+                }
+            }
+        }
+        context
+    }
+
+    /// Requests that the state of all lanes is stored soon. Does not block.
+    pub(crate) fn report_now(&self) {
+        self.reporter.set(WAKE);
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<dyn RunningConsumer>> {
+        let consumers = self.consumers.lock();
+        consumers.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Stops all consumers, then unblocks [`wait`](Self::wait).
+    pub(crate) fn stop(&self) {
+        self.stop_all();
+        self.shutdown.lock().stopped = true;
+        self.shutdown_changed.notify_all();
+    }
+
+    /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
+    pub(crate) fn fail(&self, error: Error) {
+        log::error!("stopping all consumers: {error} (event=consumer_failed)");
+        self.all().iter().for_each(|c| c.signal_stop());
+        let mut shutdown = self.shutdown.lock();
+        shutdown.stopped = true;
+        shutdown.error.get_or_insert(error);
+        self.shutdown_changed.notify_all();
+    }
+
+    /// Blocks until [`stop`](Self::stop) or [`fail`](Self::fail), then waits for the consumers.
+    pub(crate) fn wait(&self) -> Result<()> {
+        let mut shutdown = self.shutdown.lock();
+        while !shutdown.stopped {
+            self.shutdown_changed.wait(&mut shutdown);
+        }
+        let error = shutdown.error.clone();
+        drop(shutdown);
+        self.stop_all();
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Sleeps for `time`. Returns `true` early if the client is stopped.
+    pub(super) fn stopped_within(&self, time: Duration) -> bool {
+        let (until, changed) = (clock::now() + time, &self.shutdown_changed);
+        let mut shutdown = self.shutdown.lock();
+        while !shutdown.stopped && !changed.wait_until(&mut shutdown, until).timed_out() {}
+        shutdown.stopped
+    }
+
+    fn stop_all(&self) {
+        let running = self.all();
+        // Signal all consumers first so that they shut down in parallel.
+        for consumer in &running {
+            consumer.signal_stop();
+        }
+        for consumer in &running {
+            consumer.wait_stopped();
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! The services that all publishers and consumers of one client share.
+//!
+//! - `consumers`: the started consumers and the shutdown signal.
+//! - `isolation`: the lock that suspected poison messages take.
+//! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
+//! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
+//! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
+//! - `counters`: per-topic metrics.
+//! - `durability_check`: startup warnings about the server's configuration.
+
+mod consumer_env;
+mod consumers;
+mod counters;
+mod durability_check;
+mod isolation;
+mod registrations;
+mod state_exchange;
+mod topic_watcher;
+
+use std::{
+    env,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+pub(crate) use self::{
+    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
+    isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
+};
+use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher::TopicWatcher};
+use crate::{
+    background::{ServiceHandle, TaskPool},
+    base::{clock, jittered, log, random},
+    config::{AclRole, AclRules, ConsumerSettings, Settings, TopicSettings, command_builder},
+    error::{Error, ErrorKind, Result},
+    health::Sampler,
+    net::{Connection, Pool, Target, commands},
+    topic::{ActiveTopics, Topic, TopicStates, delay::DelayScheduler, retention::Janitor},
+    trace::Tracing,
+    wire::{InstanceId, Keys, client_name, pod_name, slot_of},
+};
+
+/// Delay between startup attempts.
+const START_RETRY: Duration = Duration::from_millis(250);
+
+/// The settings, identity and background services of one client. Each service starts its thread on
+/// first use.
+pub(crate) struct Context {
+    pub(crate) settings: Settings,
+    pub(crate) target: Arc<Target>,
+    pub(crate) keys: Keys,
+    pub(crate) instance: InstanceId,
+    pub(crate) pod: String,
+    pub(crate) consumers: Arc<ConsumerSet>,
+    pub(crate) isolation: Arc<IsolationLock>,
+    pub(crate) topics: Arc<ActiveTopics>,
+    /// Identifies this client in background locks and in the IDs of delayed messages (16 hex digits).
+    pub(crate) token: Arc<str>,
+    publisher_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
+    pub(crate) renewers: Arc<TaskPool>,
+    pub(crate) flushers: Arc<TaskPool>,
+    pub(crate) reclaimers: Arc<TaskPool>,
+    /// Shared with the publishers, which can outlive the client.
+    pub(crate) watcher: Arc<ServiceHandle>,
+    pub(crate) delays: Arc<ServiceHandle>,
+    sampler: ServiceHandle,
+    pub(crate) counters: TopicCounters,
+    pub(crate) trace: Tracing,
+}
+
+impl Context {
+    /// Validates the settings, without connecting.
+    pub(crate) fn new(mut settings: Settings) -> Result<Self> {
+        let (warnings, target) = match (
+            settings.check(),
+            settings.connect_options().map(Target::new),
+        ) {
+            (Ok(warnings), Ok(target)) => (warnings, target),
+            (Err(e), Ok(_)) | (Ok(_), Err(e)) => return Err(e),
+            (Err(e), Err(address)) => {
+                let both = format!("{}\n{}", e.message(), address.message());
+                return Err(e.with_message(both));
+            }
+        };
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &target.options().tls {
+            crate::net::check_tls_options(tls)?;
+        }
+        settings.apply_connect_timeout(target.options().connect_timeout);
+        let name = instance_name(&settings);
+        let pod = pod_name(name.as_deref());
+        let topics = settings.topics.iter();
+        let existing = topics.map(|(name, t)| (name.clone(), t.stream_keys.clone()));
+        let mut keys = Keys::with_prefix(&settings.key_prefix)?.with_existing(existing.collect());
+        keys.commands = command_builder(&settings, None);
+        let target = target.for_slot(slot_of(keys.topics().as_bytes()));
+        let service = |name, target| {
+            ServiceHandle::new(name, &pod, target, settings.effective_connect_timeout())
+        };
+        let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
+        let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
+        let (watcher, sampler) = (service("topics", &target), service("sampler", &target));
+        let registry_client = client_name(&["streams-topics", &pod]);
+        let (counters, wake) = (TopicCounters::default(), watcher.interrupt());
+        let topics = ActiveTopics::new(&keys, &target, registry_client, wake, &counters.trims);
+        let context = Self {
+            topics: Arc::new(topics),
+            token: hex::encode(random::bytes::<8>()).into(),
+            publisher_pools: Arc::default(),
+            counters,
+            renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
+            flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
+            reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
+            watcher: Arc::new(watcher),
+            delays: Arc::new(service("delays", &delays_target)),
+            consumers: Arc::new(ConsumerSet::new(sampler.interrupt())),
+            sampler,
+            keys,
+            instance: InstanceId::of_process(name.as_deref()),
+            pod,
+            target,
+            isolation: Arc::default(),
+            trace: Tracing::default(),
+            settings,
+        };
+        for w in warnings {
+            log::warn!("{w} (event=questionable_setting)");
+        }
+        log::info!(
+            "streamlane {}: {}",
+            env!("CARGO_PKG_VERSION"),
+            context.settings.summary()
+        );
+        Ok(context)
+    }
+
+    /// Validates the settings and checks the server.
+    pub(crate) fn open(settings: Settings) -> Result<Self> {
+        let context = Self::new(settings)?;
+        if context.target.options().wait_for_server {
+            match context.dial_any("streams") {
+                Ok(mut c) => durability_check::check_server(&mut c),
+                Err(e) if e.is_retryable() => {
+                    log::warn!(
+                        "cannot connect, starting anyway because abortConnect=false: {e} \
+                     (event=server_not_ready)"
+                    );
+                }
+                Err(e) => return Err(context.with_all_acl_rules(e)),
+            }
+        } else {
+            let dialled = context.retry_until_ready(|| context.dial_any("streams-admin"));
+            durability_check::check_server(
+                &mut dialled.map_err(|e| context.with_all_acl_rules(e))?,
+            );
+        }
+        Ok(context)
+    }
+
+    /// Completes a permission error from `SELECT` or cluster discovery. The client's role and the
+    /// server's version are still unknown.
+    fn with_all_acl_rules(&self, e: Error) -> Error {
+        let rules = AclRules::of(AclRole::Publisher)
+            .with(AclRole::OrderedConsumer, true)
+            .with(AclRole::QueueConsumer, true)
+            .with(AclRole::Cluster, self.target.options().db == 0)
+            .field_expiry(None)
+            .keys(self.keys.prefix());
+        self.target.with_acl(rules).add_context(e)
+    }
+
+    /// Returns the target of a consumer, which knows its ACL rules.
+    pub(crate) fn consumer_target(&self, consumer: &ConsumerSettings) -> Arc<Target> {
+        let (topic, prefix) = (&consumer.topic, self.keys.prefix());
+        let rules = AclRules::default().consumer(consumer).field_expiry(None);
+        let settings = self.settings.topic(topic);
+        let waits = !settings.co_locate_partitions && !consumer.is_live;
+        let rules = rules.with(AclRole::WaitForReplicas, waits);
+        self.topics
+            .server(topic)
+            .with_acl(rules.topic(prefix, topic, &settings))
+    }
+
+    /// Completes the ACL rules in a consumer's startup error. Connects to check for hash field expiry.
+    pub(crate) fn with_consumer_acl_rules(&self, e: Error, consumer: &ConsumerSettings) -> Error {
+        if !e.is_denied() {
+            return e;
+        }
+        let (target, timeout) = (
+            self.consumer_target(consumer),
+            self.settings.effective_connect_timeout(),
+        );
+        let probe = commands::hpttl(self.keys.topic_meta(&consumer.topic), "");
+        let connection = self.dial(&target, "streams-admin", timeout);
+        let reply = connection.and_then(|mut c| c.call(&probe, timeout));
+        let has_field_expiry = reply.err().is_none_or(|e| e.is_denied());
+        target
+            .acl_rules()
+            .field_expiry(Some(has_field_expiry))
+            .advise(e)
+    }
+
+    /// Starts the background services for a topic. They run for as long as the result exists.
+    pub(crate) fn watch_topic(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
+        let (topic, counters) = (self.topics.open(name, settings), &self.counters);
+        self.start_watcher();
+        if !settings.has_existing_streams() {
+            (self.delays)
+                .start(|| DelayScheduler::new(&self.topics, &self.token, &counters.published));
+        }
+        if settings.retention.is_some() {
+            self.watcher.wake();
+        }
+        topic
+    }
+
+    /// Like [`watch_topic`](Self::watch_topic), but only detects new partitions.
+    pub(crate) fn watch_topic_read_only(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
+        self.start_watcher();
+        self.topics.open_read_only(name, settings)
+    }
+
+    fn start_watcher(&self) {
+        let counters = &self.counters;
+        self.watcher.start(|| TopicWatcher {
+            topics: TopicStates::new(&self.topics),
+            interval: self.settings.topic_refresh,
+            next_refresh: clock::after(self.settings.topic_refresh),
+            refreshes: 0,
+            janitor: Janitor::new(&self.topics, &counters.dead_letters),
+            consumers: Arc::clone(&self.consumers),
+            counters: counters.clone(),
+            publisher_pools: Arc::clone(&self.publisher_pools),
+        });
+    }
+
+    /// Creates a pool whose surplus connections the topic watcher closes.
+    pub(crate) fn new_publisher_pool(&self, client_name: &str) -> Arc<Pool> {
+        let (pool, mut pools) = (Pool::new(client_name), self.publisher_pools.lock());
+        pools.retain(|pool| pool.strong_count() > 0);
+        pools.push(Arc::downgrade(&pool));
+        pool
+    }
+
+    /// Includes a consumer in topic growth, lag sampling, health checks and shutdown.
+    pub(crate) fn register<C: RunningConsumer + 'static>(&self, consumer: &Arc<C>) {
+        self.consumers.add(Arc::<C>::downgrade(consumer));
+        let consumers = Arc::clone(&self.consumers);
+        let targets = move || {
+            let consumers = consumers.all();
+            consumers.iter().flat_map(|c| c.status().sample()).collect()
+        };
+        (self.sampler).start(|| {
+            let sampler = Sampler::new(self.settings.sample_interval, targets);
+            StateExchange::new(&self.consumers, sampler)
+        });
+    }
+
+    /// Connects within `timeout` or `connect_timeout`, whichever is shorter.
+    pub(crate) fn dial(
+        &self,
+        target: &Target,
+        role: &str,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        let name = client_name(&[role, &self.pod]);
+        target.connect(
+            &name,
+            None,
+            timeout.min(self.settings.effective_connect_timeout()),
+        )
+    }
+
+    /// Connects to any primary, so that startup does not depend on an unrelated cluster node.
+    fn dial_any(&self, role: &str) -> Result<Connection> {
+        let dial = |target: &Target| self.dial(target, role, Duration::MAX);
+        dial(&self.target).or_else(|e| {
+            let mut others = self.target.nodes();
+            others.retain(|node| !node.same_node(&self.target) && node.outage().is_none());
+            others.iter().find_map(|node| dial(node).ok()).ok_or(e)
+        })
+    }
+
+    /// Runs `f`, retrying for up to `start_timeout` while the server is not ready or may be failing over.
+    pub(crate) fn retry_until_ready<T>(&self, mut f: impl FnMut() -> Result<T>) -> Result<T> {
+        let settings = &self.settings;
+        let until = clock::now() + settings.start_timeout;
+        let mut logged = false;
+        loop {
+            let e = match f() {
+                Ok(done) => return Ok(done),
+                Err(e) => e,
+            };
+            let may_be_failover = match e.kind() {
+                ErrorKind::Io | ErrorKind::Timeout => self.target.can_redirect(),
+                ErrorKind::Connect => self.target.is_discovered(),
+                _ => false,
+            };
+            let should_wait = may_be_failover
+                || self.target.options().wait_for_server
+                || e.server_error_kind().is_some();
+            if !(e.is_retryable() && should_wait) || clock::now() >= until {
+                return Err(e);
+            }
+            if !std::mem::replace(&mut logged, true) {
+                log::warn!(
+                    "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
+                    settings.start_timeout
+                );
+            }
+            if self.consumers.stopped_within(jittered(START_RETRY)) {
+                let message = format!("stopped while waiting for the server: {e}");
+                return Err(Error::new(ErrorKind::Stopped, "start", message));
+            }
+        }
+    }
+}
+
+/// Returns the `instance_name` setting, or else the `POD_NAME` environment variable, unless it is blank.
+pub(crate) fn instance_name(settings: &Settings) -> Option<String> {
+    let name = settings
+        .instance_name
+        .clone()
+        .or_else(|| env::var("POD_NAME").ok());
+    name.filter(|name| !name.trim().is_empty())
+}

@@ -1,0 +1,239 @@
+//! Exchanges state with operators: reads each consumer's stored pauses, and stores the state of its lanes.
+//!
+//! It shares the thread, connections and one-second tick of the lag sampler. After a failure, the last known pauses
+//! stay in effect. Each tick starts with a `PING` to every server, because idle lanes are slow to detect a frozen one.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::consumers::{ConsumerSet, RunningConsumer};
+use crate::{
+    background::{Round, Service},
+    base::{LogThrottle, OutageLog, clock, log},
+    error::{Error, Result},
+    health::{
+        LaneHistory, Sampler,
+        lane_report::{LaneReport, REPORT_INTERVAL, encode_report, parse_report},
+    },
+    net::{
+        Connection,
+        commands::{self, run_each},
+        scripts::write_despite_oom,
+    },
+    topic::{Member, Pauses},
+};
+
+/// A new instance deletes the reports that are older than `lease_ttl` plus this. Until then, operators see them as stale.
+const STALE_REPORT_LIFETIME: Duration = Duration::from_mins(1);
+
+/// Runs the exchange after each round of the sampler.
+pub(super) struct StateExchange {
+    consumers: Arc<ConsumerSet>,
+    sampler: Sampler,
+    /// By the key of the consumer's state hash and the member.
+    reports: BTreeMap<(String, Member), InstanceReport>,
+    /// When to rewrite all reports.
+    next_refresh: Instant,
+    throttle: LogThrottle,
+}
+
+#[derive(Default)]
+struct InstanceReport {
+    histories: BTreeMap<u32, LaneHistory>,
+    /// The lanes that were last stored. `None` before the first write.
+    stored: Option<Vec<(u32, LaneReport)>>,
+}
+
+/// A consumer during one round.
+struct Participant {
+    consumer: Arc<dyn RunningConsumer>,
+    id: (String, Member),
+    report: InstanceReport,
+}
+
+impl StateExchange {
+    pub(super) fn new(consumers: &Arc<ConsumerSet>, sampler: Sampler) -> Self {
+        Self {
+            consumers: Arc::clone(consumers),
+            sampler,
+            reports: BTreeMap::new(),
+            next_refresh: clock::now(),
+            throttle: LogThrottle::default(),
+        }
+    }
+
+    /// A timeout is recorded by the server's circuit breaker, which health reports. It also reports a temporary
+    /// error such as `BUSY`.
+    fn ping_servers(&self, round: &mut Round) {
+        let (mut servers, mut rejection) = (Vec::new(), None);
+        for consumer in self.consumers.all() {
+            let status = consumer.status();
+            if status.is_started() {
+                let timeout = status.env().settings.read_timeout;
+                servers.extend(status.servers().into_iter().map(|s| (s, timeout)));
+            }
+        }
+        round.for_each_server(
+            &mut servers,
+            |(server, _)| server,
+            |c, servers, _| {
+                let timeout = servers.iter().map(|(_, timeout)| *timeout).min();
+                match commands::ping().run(c, timeout.unwrap_or_default()) {
+                    Err(e) if e.is_connection_reusable() => {
+                        rejection = rejection.take().or(e.is_retryable().then(|| e.to_string()));
+                        Ok(())
+                    }
+                    result => result,
+                }
+            },
+        );
+        *self.consumers.ping_error.lock() = rejection;
+    }
+
+    fn exchange(&mut self, round: &mut Round) {
+        let mut previous = mem::take(&mut self.reports);
+        let participant = |consumer: Arc<dyn RunningConsumer>| {
+            let status = consumer.status();
+            let me = status
+                .ownership()
+                .me
+                .filter(|_| status.is_started() && !status.env().is_live())?;
+            let id = (status.env().keys.states.clone(), me);
+            let report = previous.remove(&id).unwrap_or_default();
+            Some(Participant {
+                consumer,
+                id,
+                report,
+            })
+        };
+        let mut all: Vec<_> = self
+            .consumers
+            .all()
+            .into_iter()
+            .filter_map(participant)
+            .collect();
+        let (timeout, is_refresh) = (round.timeout(), clock::now() >= self.next_refresh);
+        if is_refresh {
+            self.next_refresh = clock::after(REPORT_INTERVAL);
+        }
+        let mut check = |consumer: &dyn RunningConsumer, result: Result<()>| match result {
+            // The sampler and the lanes report outages.
+            Err(e) if e.is_connection_reusable() => {
+                if !e.is_retryable() {
+                    log::warn_throttled!(
+                        self.throttle,
+                        "cannot read pauses or report the state of lanes, retrying: {e} \
+                         (event=background_task_failed {}){suppressed}",
+                        consumer.status().env()
+                    );
+                }
+                Ok(())
+            }
+            result => result,
+        };
+        round.for_each_server(
+            &mut all,
+            |p| &p.consumer.status().env().target,
+            |c, all, _| {
+                let requests = all
+                    .iter()
+                    .map(|p| Pauses::read(&p.consumer.status().env().keys.pauses));
+                for (p, pauses) in all.iter().zip(run_each(c, requests, timeout)?) {
+                    check(
+                        &*p.consumer,
+                        pauses.map(|pauses| p.consumer.set_stored_pauses(pauses)),
+                    )?;
+                }
+                let mut server_ms = None;
+                for p in all {
+                    let stored = p.store_report(c, is_refresh, &mut server_ms, timeout);
+                    check(&*p.consumer, stored)?;
+                }
+                Ok(())
+            },
+        );
+        self.reports = all.into_iter().map(|p| (p.id, p.report)).collect();
+    }
+}
+
+impl Participant {
+    /// Stores the report if it has changed or is to be refreshed. `server_ms` caches the server time for a round.
+    fn store_report(
+        &mut self,
+        c: &mut Connection,
+        is_refresh: bool,
+        server_ms: &mut Option<u64>,
+        timeout: Duration,
+    ) -> Result<()> {
+        let (status, (key, me), report) = (self.consumer.status(), &self.id, &mut self.report);
+        let (mut previous, mut lanes) = (mem::take(&mut report.histories), Vec::new());
+        for p in status.partitions() {
+            let history = previous.remove(&p.partition);
+            let mut history = history.unwrap_or_else(|| LaneHistory::new(me.clone()));
+            let lane = history.update(&p);
+            // Operators need the partition of a blocked retry to inspect or skip it.
+            let partition = p.message_partition.unwrap_or(p.partition);
+            lanes.extend((!lane.is_empty()).then(|| (partition, lane.clone())));
+            report.histories.insert(p.partition, history);
+        }
+        // A consumer that has failed reports the cause once.
+        let is_refresh = is_refresh && status.env_if_running().is_some();
+        if !is_refresh && report.stored.as_ref() == Some(&lanes) {
+            return Ok(());
+        }
+        let now_ms = match *server_ms {
+            Some(ms) => ms,
+            None => *server_ms.insert(commands::time().run(c, timeout)?),
+        };
+        let field = format!("{}|{}#{}", me.instance, me.pod, me.epoch);
+        let write = commands::hset(key, (field, encode_report(&lanes, now_ms))).into_cmd();
+        write_despite_oom(c, key.as_bytes(), &[write], timeout)?;
+        if report.stored.replace(lanes).is_none() {
+            let max_age = status.env().settings.lease_ttl + STALE_REPORT_LIFETIME;
+            delete_old_reports(c, key, now_ms, max_age, timeout)?;
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the reports of instances that have exited, so that restarts do not grow the hash.
+fn delete_old_reports(
+    c: &mut Connection,
+    key: &str,
+    now_ms: u64,
+    max_age: Duration,
+    timeout: Duration,
+) -> Result<()> {
+    let max_age_ms = max_age.as_millis() as u64;
+    let mut reports: BTreeMap<Vec<u8>, Vec<u8>> = commands::hgetall(key).run(c, timeout)?;
+    reports.retain(|_, report| {
+        let report = parse_report(&Member::default(), report);
+        report.is_none_or(|(at, _)| now_ms.abs_diff(clock::unix_ms(at)) > max_age_ms)
+    });
+    if reports.is_empty() {
+        return Ok(());
+    }
+    commands::hdel(key, reports.into_keys().collect::<Vec<_>>()).run(c, timeout)
+}
+
+impl Service for StateExchange {
+    const IF_NOT_STARTED: &str = "consumer lag is unknown and stored pauses do not take effect";
+
+    fn idle_time(&self) -> Duration {
+        self.sampler.idle_time()
+    }
+
+    fn run_round(&mut self, round: &mut Round, is_woken: bool) {
+        self.ping_servers(round);
+        self.sampler.run_round(round, is_woken);
+        self.exchange(round);
+    }
+
+    fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
+        self.sampler.log_failure(failures, e);
+    }
+}

@@ -1,0 +1,341 @@
+//! The service that polls the metadata of every active topic.
+//!
+//! A failed lookup is retried at the next interval. Until then, the last known values apply.
+
+use std::{
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use super::{
+    consumers::ConsumerSet, counters::TopicCounters, registrations::restore_registrations,
+};
+use crate::{
+    background::{Round, RoundErrors, Service},
+    base::{Deadline, LogThrottle, OutageLog, clock, log},
+    error::{Error, ErrorKind, Result},
+    net::{
+        Connection, Pool,
+        commands::{self, run_each},
+    },
+    topic::{
+        ServedTopic, Topic, TopicStates, count_streams, has_more_streams, inspect_topic,
+        read_partition_count, restore_metadata,
+        retention::{Check, Janitor},
+    },
+};
+
+/// A probe looks up 64 keys, so a long pipeline of them would delay other clients.
+const MAX_PIPELINED_PROBES: usize = 4;
+
+/// The streams of a topic that this process neither consumes nor publishes to are checked at every nth refresh.
+const IDLE_CHECK_PERIOD: u64 = 6;
+
+/// How long a surplus publisher connection stays unused before it is closed.
+const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
+
+/// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
+pub(super) struct TopicWatcher {
+    pub(super) topics: TopicStates<WatchState>,
+    pub(super) interval: Duration,
+    pub(super) next_refresh: Instant,
+    /// The number of refreshes so far.
+    pub(super) refreshes: u64,
+    pub(super) janitor: Janitor,
+    /// The consumers to notify of new partitions and replays.
+    pub(super) consumers: Arc<ConsumerSet>,
+    pub(super) counters: TopicCounters,
+    /// Their surplus connections are closed in each round.
+    pub(super) publisher_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
+}
+
+#[derive(Default)]
+pub(super) struct WatchState {
+    /// Whether this round has already read the known partition count from the metadata.
+    is_count_confirmed: bool,
+    /// Whether this round has checked every partition for lost messages.
+    are_tails_checked: bool,
+    unrecorded_throttle: LogThrottle,
+}
+
+type WatchedTopic<'a> = ServedTopic<'a, WatchState>;
+
+impl Service for TopicWatcher {
+    const IF_NOT_STARTED: &str = "new partitions will not be detected";
+
+    fn idle_time(&self) -> Duration {
+        let next_step = self.janitor.next_step().into_iter();
+        clock::until(next_step.fold(self.next_refresh, Instant::min))
+    }
+
+    fn run_round(&mut self, round: &mut Round, _: bool) {
+        let (topics, mut read_only) =
+            (self.topics.active().all(), self.topics.active().read_only());
+        let requests =
+            (topics.into_iter().chain(read_only.clone())).filter(|t| t.take_refresh_request());
+        if requests.count() == 0 && clock::now() < self.next_refresh {
+            return self.janitor.run_round(round, Check::Requested);
+        }
+        let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
+        self.refreshes += 1;
+        restore_registrations(round, &self.consumers);
+        self.refresh_topics(round, checks_idle);
+        refresh_read_only(round, &mut read_only);
+        self.notify_consumers(round);
+        self.find_replays(round);
+        let check = if checks_idle {
+            Check::All
+        } else {
+            Check::InUse
+        };
+        self.janitor.run_round(round, check);
+        self.remove_deleted(round);
+        let publisher_pools = self.publisher_pools.lock().clone();
+        for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
+            pool.shrink(self.interval.max(MIN_SURPLUS_AGE));
+        }
+        self.next_refresh = clock::after(self.interval);
+    }
+
+    fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
+        log::warn_throttled!(
+            failures,
+            "topic refresh failed, retrying: {e} (event=background_task_failed){suppressed}"
+        );
+    }
+}
+
+impl TopicWatcher {
+    /// Refreshes the topics whose metadata has been read before.
+    fn refresh_topics(&mut self, round: &mut Round, checks_idle: bool) {
+        let timeout = round.timeout();
+        (self.topics).sync(|topic| (topic.count() > 0).then(WatchState::default));
+        let mut topics = self.topics.select(|_| true);
+        for t in &mut topics {
+            t.state.is_count_confirmed = false;
+        }
+        // Limits come first: restoring lost metadata would otherwise record the defaults.
+        round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
+            refresh_limits(c, topics, errors, timeout)
+        });
+        for ServedTopic { topic, state } in &mut topics {
+            state.are_tails_checked = topic.tails.check(round, &topic.name);
+        }
+        round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
+            refresh_counts(c, topics, errors, timeout)?;
+            find_unrecorded(c, topics, checks_idle, errors, timeout)
+        });
+    }
+
+    /// Makes consumers pick up new partitions.
+    fn notify_consumers(&self, round: &mut Round) {
+        let (mut consumers, timeout) = (self.consumers.all(), round.timeout());
+        consumers.retain(|consumer| consumer.has_new_partitions());
+        round.for_each_server(
+            &mut consumers,
+            |consumer| &consumer.status().env().target,
+            |c, consumers, errors| {
+                for consumer in consumers {
+                    errors.check(Arc::clone(consumer).add_partitions(c, timeout))?;
+                }
+                Ok(())
+            },
+        );
+    }
+
+    /// Notifies the ordered consumers for which replayed dead letters are waiting.
+    fn find_replays(&self, round: &mut Round) {
+        let (consumers, timeout) = (self.consumers.all(), round.timeout());
+        let streams = consumers
+            .iter()
+            .filter_map(|c| Some((c, c.replay_stream()?)));
+        round.for_each_server(
+            &mut streams.collect::<Vec<_>>(),
+            |(consumer, _)| &consumer.status().env().target,
+            |c, streams, errors| {
+                let lengths = run_each(c, streams.iter().map(|s| commands::xlen(s.1)), timeout)?;
+                for ((consumer, key), length) in streams.iter().zip(lengths) {
+                    let length = errors.check(length.map_err(|e| e.with_key(key)))?;
+                    consumer.set_has_replays(length > Some(0));
+                }
+                Ok(())
+            },
+        );
+    }
+
+    /// Removes the counters of the topics that are neither active nor stored.
+    fn remove_deleted(&self, round: &mut Round) {
+        let (active, timeout) = (self.topics.active(), round.timeout());
+        let mut unused = self.counters.idle_topics();
+        for topic in active.all() {
+            unused.remove(&topic.name);
+        }
+        let mut unused: Vec<_> = (unused.iter().map(|name| (name, active.server(name)))).collect();
+        round.for_each_server(
+            &mut unused,
+            |(_, server)| server,
+            |c, unused, _| {
+                let keys = unused
+                    .iter()
+                    .map(|(name, _)| active.keys().topic_meta(name));
+                let replies = run_each(c, keys.map(commands::exists), timeout)?;
+                for ((name, _), exists) in unused.iter().zip(replies) {
+                    // Keep the counters if `EXISTS` is rejected.
+                    if matches!(exists, Ok(false)) {
+                        self.counters.remove_topic(name);
+                    }
+                }
+                Ok(())
+            },
+        );
+    }
+}
+
+/// Counts the partitions of the topics of live readers, and checks that the topics match the settings.
+fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
+    let timeout = round.timeout();
+    round.for_each_server(
+        topics,
+        |topic| &topic.target,
+        |c, topics, errors| {
+            for topic in topics {
+                match inspect_topic(c, topic.to_ref(), Deadline::after(timeout)) {
+                    Ok((count, _)) => {
+                        topic.note_streams(count);
+                        topic.set_mismatch(None);
+                    }
+                    Err(e) if e.kind() == ErrorKind::Config => {
+                        topic.set_mismatch(Some(e.message().to_owned()));
+                        errors.add(e);
+                    }
+                    Err(e) => errors.check(Err(e))?.unwrap_or(()),
+                }
+            }
+            Ok(())
+        },
+    );
+}
+
+/// Reloads the retention limits.
+fn refresh_limits(
+    c: &mut Connection,
+    topics: &mut [WatchedTopic<'_>],
+    errors: &mut RoundErrors,
+    timeout: Duration,
+) -> Result<()> {
+    let replies = run_each(c, topics.iter().map(|t| t.topic.limits.request()), timeout)?;
+    for (ServedTopic { topic, state }, reply) in topics.iter_mut().zip(replies) {
+        let reply = reply.map_err(|e| e.with_operation("read retention limits"));
+        if let Some(reply) = errors.check(reply)? {
+            let count = topic.count();
+            state.is_count_confirmed = reply.partitions == Some(count);
+            errors.check(
+                topic
+                    .limits
+                    .apply(c, count, reply, Deadline::after(timeout)),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the partition counts that may have changed. Restores the metadata if a count is missing or
+/// has decreased.
+fn refresh_counts(
+    c: &mut Connection,
+    topics: &mut [WatchedTopic<'_>],
+    errors: &mut RoundErrors,
+    timeout: Duration,
+) -> Result<()> {
+    let deadline = Deadline::after(timeout);
+    let changed = topics.iter_mut().filter(|t| !t.state.is_count_confirmed);
+    let changed: Vec<_> = changed.collect();
+    let requests = changed.iter().map(|t| read_partition_count(&t.topic));
+    let replies = run_each(c, requests, deadline)?;
+    for (t, reply) in changed.into_iter().zip(replies) {
+        let reply = reply.map_err(|e| e.with_operation("look up partitions"));
+        match errors.check(reply)? {
+            None => {}
+            Some(Some(count)) if count >= t.topic.count() => update_count(t, count),
+            Some(_) => match restore(c, t, deadline) {
+                Err(e) if e.kind() == ErrorKind::Config => errors.add(e),
+                restored => _ = errors.check(restored)?,
+            },
+        }
+    }
+    Ok(())
+}
+
+/// Restores metadata that is missing or has too few partitions.
+fn restore(c: &mut Connection, t: &mut WatchedTopic<'_>, deadline: Deadline) -> Result<()> {
+    // Only the check distinguishes a deleted topic from a topic that a restart lost.
+    if t.state.are_tails_checked {
+        t.topic.tails.clear();
+    }
+    let (known, has_consumer) = (t.topic.count(), t.topic.has_consumer());
+    let count = restore_metadata(c, t.topic.to_ref(), known, has_consumer, deadline)?;
+    update_count(t, count);
+    t.topic.register_again(c, deadline)
+}
+
+/// Checks each topic for streams beyond its recorded partition count, and warns while there are any.
+fn find_unrecorded(
+    c: &mut Connection,
+    topics: &mut [WatchedTopic<'_>],
+    checks_idle: bool,
+    errors: &mut RoundErrors,
+    timeout: Duration,
+) -> Result<()> {
+    let is_in_cluster = c.is_in_cluster();
+    let can_have_more = |Topic { settings, .. }: &Topic| {
+        !settings.has_existing_streams() && (settings.co_locate_partitions || !is_in_cluster)
+    };
+    let is_due = |topic: &Topic| (checks_idle || topic.has_consumer()) && can_have_more(topic);
+    let mut topics: Vec<_> = (topics.iter_mut().filter(|t| is_due(&t.topic))).collect();
+    for chunk in topics.chunks_mut(MAX_PIPELINED_PROBES) {
+        let probes = (chunk.iter().map(|t| &t.topic))
+            .map(|topic| has_more_streams(|p| topic.stream(p), topic.readable()));
+        let replies = run_each(c, probes, timeout)?;
+        for (t, has_more) in chunk.iter_mut().zip(replies) {
+            let (topic, deadline) = (&t.topic, Deadline::after(timeout));
+            let has_more = has_more.map_err(|e| e.with_operation("look up partitions"));
+            if errors.check(has_more)? == Some(true) {
+                let streams = count_streams(c, |p| topic.stream(p), topic.readable(), deadline);
+                topic.note_streams(errors.check(streams)?.unwrap_or(0));
+            }
+            let (streams, recorded) = (topic.readable(), topic.count());
+            if streams > recorded {
+                log::warn_throttled!(
+                    t.state.unrecorded_throttle,
+                    "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
+                     on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \
+                     streams={streams}); set `partitions` to the same value in every service, or run `streamlane topics grow`{suppressed}",
+                    topic.name
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+fn update_count(ServedTopic { topic, state }: &mut WatchedTopic<'_>, n: u32) {
+    if topic.settings.has_existing_streams() {
+        if n > topic.count() && state.unrecorded_throttle.permit().is_some() {
+            log::warn!(
+                "the topic has streams that this process does not read (event=stream_keys_outdated topic={} \
+                 partitions={n}); add them to stream_keys and restart",
+                topic.name
+            );
+        }
+        return;
+    }
+    let before = topic.update(n);
+    if before < n {
+        log::info!(
+            "topic has grown from {before} to {n} partitions (topic={})",
+            topic.name
+        );
+    }
+}

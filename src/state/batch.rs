@@ -1,0 +1,482 @@
+//! Collects the effects of several consumed messages, and commits them in one `MULTI`/`EXEC`.
+
+use std::sync::Arc;
+
+use super::{
+    command::{Command, Reply},
+    condition::Condition,
+    exec_reply::protocol_error,
+    keyed_state::StateKey,
+    state_cache::{StateCache, StateValue},
+    transaction::{begin, discard},
+};
+use crate::{
+    base::Deadline,
+    config::{AclRole, AclRules},
+    error::{Error, ErrorKind, Result},
+    net::{Connection, Target, add_encoded_context},
+    publisher::{
+        DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT, PublishContext, Record,
+        release_if_large,
+    },
+    services::Context,
+    topic::retention,
+    wire::{
+        StreamId, client_name, hash_of,
+        resp::{self, Cursor, Head},
+    },
+};
+
+const OPERATION: &str = "commit a transaction";
+const CLIENT_NAME: &str = "streams-txn";
+/// Stands for the keys of a command that names none.
+const ANY_KEY: u64 = 0;
+
+/// The client of a transactional handler, and its source topic. The transactions run in that topic's cluster slot.
+#[derive(Clone)]
+pub(crate) struct TransactionScope {
+    pub(crate) context: Arc<Context>,
+    pub(crate) topic: String,
+}
+
+impl TransactionScope {
+    /// Fails if a partition of the source is in another slot. Call it after connecting, which detects a cluster.
+    pub(crate) fn check_source(&self) -> Result<()> {
+        let (target, topic) = (self.target(), self.context.settings.topic(&self.topic));
+        let is_elsewhere = |key: &String| target.is_cross_slot(key.as_bytes());
+        let remedy = if topic.stream_keys.iter().any(is_elsewhere) {
+            "use streams with one hash tag, and put that tag into key_prefix"
+        } else if target.is_in_cluster() && !topic.co_locate_partitions {
+            "use a topic with co_locate_partitions true"
+        } else {
+            return Ok(());
+        };
+        Err(Error::config(format!(
+            "a transactional handler on a cluster needs all partitions of topic {:?} in one hash slot with \
+             its progress; {remedy}",
+            self.topic
+        )))
+    }
+
+    fn target(&self) -> Arc<Target> {
+        let rules = AclRules::of(AclRole::TransactionalHandler).with(AclRole::Publisher, true);
+        let rules = rules.any_topic(self.context.keys.prefix());
+        self.context.topics.server(&self.topic).with_acl(rules)
+    }
+}
+
+/// Buffered commands, and the reads that they depend on.
+#[derive(Default)]
+struct Effects {
+    reads: Vec<Condition>,
+    encoded: Vec<u8>,
+    /// One for each encoded command.
+    origins: Vec<Origin>,
+    /// The hashes of the written keys.
+    keys: Vec<u64>,
+    /// The hashes of the other arguments, in case one of them is a key too.
+    args: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Origin {
+    /// The consumed message.
+    message: StreamId,
+    /// For an output: the index of its topic, its partition and its size.
+    output: Option<(usize, u32, usize)>,
+}
+
+impl Effects {
+    fn clear_writes(&mut self) {
+        self.encoded.clear();
+        release_if_large(&mut self.encoded);
+        self.origins.clear();
+        self.keys.clear();
+        self.args.clear();
+    }
+}
+
+/// The result of [`BatchTransaction::commit`].
+pub(crate) enum BatchResult {
+    /// The transaction ran. Contains the replies to the commands after those of the messages.
+    Committed(Vec<Reply>),
+    /// The transaction ran, but a command of this message failed.
+    PartlyFailed(StreamId, Error),
+    /// A condition failed, so nothing ran.
+    Conflict,
+}
+
+/// The effects of the *current* message, and of the *completed* ones that precede it.
+///
+/// It never reconnects, because a new connection may reach a server that lacks earlier commits. Drop it after an error
+/// that [requires](crate::publisher::requires_reconnect) that.
+pub(crate) struct BatchTransaction {
+    context: Arc<Context>,
+    target: Arc<Target>,
+    connection: Connection,
+    topics: Vec<Arc<Encoder>>,
+    current: Effects,
+    completed: Effects,
+    state: StateCache,
+    encode_buffers: EncodeBuffers,
+    /// A larger transaction needs a [trial](Self::check_size).
+    accepted_bytes: usize,
+}
+
+impl BatchTransaction {
+    /// Connects. `topics` are those of an earlier connection, whose outputs may not be durable yet.
+    pub(crate) fn connect(scope: &TransactionScope, topics: Vec<Arc<Encoder>>) -> Result<Self> {
+        let (context, target) = (&scope.context, scope.target());
+        let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
+        Ok(Self {
+            connection: target.connect(
+                &name,
+                None,
+                context.settings.effective_connect_timeout(),
+            )?,
+            context: Arc::clone(context),
+            target,
+            topics,
+            current: Effects::default(),
+            completed: Effects::default(),
+            state: StateCache::default(),
+            encode_buffers: EncodeBuffers::default(),
+            accepted_bytes: MIN_SERVER_LIMIT,
+        })
+    }
+
+    pub(crate) fn into_topics(self) -> Vec<Arc<Encoder>> {
+        self.topics
+    }
+
+    /// Returns the connection and the deadline for one request.
+    pub(crate) fn connection(&mut self) -> (&mut Connection, Deadline) {
+        let deadline = self.deadline();
+        (&mut self.connection, deadline)
+    }
+
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.context.settings.publish_timeout)
+    }
+
+    /// Returns `true` if a completed message may have written a key of `command`.
+    pub(crate) fn has_buffered_write(&self, command: &Command) -> bool {
+        let written = &self.completed;
+        let mut args = command.args().skip(1).map(hash_of).chain([ANY_KEY]);
+        args.any(|arg| written.keys.contains(&arg))
+            || (command.keys().map(hash_of)).any(|key| written.args.contains(&key))
+    }
+
+    pub(crate) fn completed_bytes(&self) -> usize {
+        self.completed.encoded.len() + self.state.written_bytes()
+    }
+
+    /// Runs a read and adds it as a condition, without a commit.
+    pub(crate) fn read(&mut self, command: &Command) -> Result<Reply> {
+        self.check_keys(command)?;
+        let reply = self.call(command)?;
+        (self.current.reads).push(Condition::unchanged(command.clone(), reply.clone()));
+        Ok(reply)
+    }
+
+    /// Runs a command outside the transaction.
+    pub(crate) fn call(&mut self, command: &Command) -> Result<Reply> {
+        let (c, deadline) = self.connection();
+        command.call(c, deadline)
+    }
+
+    pub(crate) fn command(&mut self, command: &Command) -> Result<()> {
+        self.check_keys(command)?;
+        let current = &mut self.current;
+        command.encode(&mut current.encoded);
+        current.origins.push(Origin::default());
+        current.keys.extend(command.keys().map(hash_of));
+        current.args.extend(command.other_args().map(hash_of));
+        if command.keys().next().is_none() {
+            current.keys.push(ANY_KEY);
+        }
+        Ok(())
+    }
+
+    /// Loads a value of keyed state unless it is cached. The same round trip loads that state for the keys `others`.
+    pub(crate) fn load_state(
+        &mut self,
+        key: &StateKey,
+        others: impl Iterator<Item: AsRef<[u8]>>,
+    ) -> Result<()> {
+        let index = self.state.index(&key.bytes);
+        if self.state.peek(index).is_some() {
+            return Ok(());
+        }
+        self.check_slot(key.split().0)?;
+        let (deadline, state) = (self.deadline(), &mut self.state);
+        let others = others.map(|other| state.index(&[key.split().0, other.as_ref()].concat()));
+        let mut missing: Vec<_> = others.chain([index]).collect();
+        missing.retain(|index| state.peek(*index).is_none());
+        missing.sort_unstable();
+        missing.dedup();
+        let reply = self.connection.request(deadline, |out| {
+            resp::command(out, 1 + missing.len());
+            resp::arg(out, b"MGET");
+            for index in &missing {
+                resp::arg(out, state.key(*index));
+            }
+        })?;
+        let mut values = vec![None; missing.len()];
+        reply.for_each_value(missing.len(), |i, value| values[i] = Some(value.into()))?;
+        for (index, value) in missing.into_iter().zip(values) {
+            state.set_stored(index, value);
+        }
+        Ok(())
+    }
+
+    /// Returns a value after [`load_state`](Self::load_state), and adds it as a condition.
+    pub(crate) fn read_state(&mut self, key: &StateKey) -> Option<&[u8]> {
+        let index = self.state.index(&key.bytes);
+        self.state.read(index)
+    }
+
+    pub(crate) fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
+        self.check_slot(key.split().0)?;
+        let index = self.state.index(&key.bytes);
+        self.state.write(index, value);
+        Ok(())
+    }
+
+    fn check_keys(&self, command: &Command) -> Result<()> {
+        (command.keys()).try_for_each(|key| self.check_slot(key))
+    }
+
+    fn check_slot(&self, key: &[u8]) -> Result<()> {
+        if !self.target.is_cross_slot(key) {
+            return Ok(());
+        }
+        let remedy = match self.context.keys.tag() {
+            Some(_) => "start the key with key_prefix, as state_key does",
+            None => {
+                "put a hash tag into key_prefix, such as \"{bank}:\" (a new prefix starts empty)"
+            }
+        };
+        let reason =
+            format!("the key is in another cluster slot than the consumer's topic; {remedy}");
+        Err(Error::new(ErrorKind::Config, OPERATION, reason).with_key(key))
+    }
+
+    pub(crate) fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
+        let known = (self.topics.iter()).position(|t| t.context().topic.name == topic);
+        let index = known.map_or_else(|| self.open_topic(topic), Ok)?;
+        self.topics[index].refresh();
+        let (encoder, current) = (&self.topics[index], &mut self.current);
+        let context = encoder.context();
+        let mut add = || {
+            encoder.require_plain("transactions")?;
+            let entry = context.entry(record, &mut self.encode_buffers)?;
+            let partition = encoder.route(record, || encoder.next_partition())?;
+            if !encoder.has_credit(partition) {
+                let deadline = Deadline::after(context.timeout);
+                retention::admit(&mut self.connection, &context.topic, partition, deadline)
+                    .map_err(|e| encoder.add_context(e, partition))?;
+            }
+
+            encoder.append(&mut current.encoded, &entry, partition);
+            Ok(partition)
+        };
+        let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
+        current.keys.push(hash_of(encoder.stream(partition)));
+        current.origins.push(Origin {
+            output: Some((index, partition, record.size())),
+            ..Origin::default()
+        });
+        Ok(())
+    }
+
+    #[cold]
+    fn open_topic(&mut self, topic: &str) -> Result<usize> {
+        let role = AclRole::TransactionalHandler;
+        let context = Arc::new(PublishContext::new(
+            &self.context,
+            CLIENT_NAME,
+            role,
+            topic,
+        )?);
+        context.check_transactions()?;
+        self.check_slot(context.topic.stream(0).as_bytes())?;
+        let (connection, deadline) = self.connection();
+        let settings = &context.topic.settings;
+        if settings.is_durable() {
+            DurableWait::new(settings, connection).check_supported(deadline)?;
+        }
+        let encoder = Encoder::load(&context, connection, deadline)?;
+        self.topics.push(encoder);
+        Ok(self.topics.len() - 1)
+    }
+
+    /// Completes the current message. A failed one (`None`) keeps only its reads, which decided the failure.
+    pub(crate) fn complete(&mut self, succeeded: Option<StreamId>) {
+        self.state.complete(succeeded.is_some());
+        let (current, completed) = (&mut self.current, &mut self.completed);
+        completed.reads.append(&mut current.reads);
+        if let Some(message) = succeeded {
+            completed.encoded.extend_from_slice(&current.encoded);
+            completed.keys.extend_from_slice(&current.keys);
+            completed.args.extend_from_slice(&current.args);
+            let origins = current.origins.iter().map(|o| Origin { message, ..*o });
+            completed.origins.extend(origins);
+        }
+        current.clear_writes();
+    }
+
+    /// Discards all effects.
+    pub(crate) fn clear(&mut self) {
+        self.state.clear();
+        for effects in [&mut self.current, &mut self.completed] {
+            effects.reads.clear();
+            effects.clear_writes();
+        }
+    }
+
+    /// Returns `true` if the completed messages have neither reads nor writes.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.completed.reads.is_empty()
+            && self.completed.origins.is_empty()
+            && self.state.is_empty()
+    }
+
+    /// Runs the commands of the completed messages between `before` and `after`, if their reads and `conditions` hold.
+    /// Removes those messages in any case. Blocks for two round trips.
+    pub(crate) fn commit(
+        &mut self,
+        conditions: impl IntoIterator<Item = Condition>,
+        before: &[Command],
+        after: &[Command],
+    ) -> Result<BatchResult> {
+        let bytes = self.completed_bytes();
+        let (unchanged, mut writes) = self.state.take_commit();
+        (self.completed.reads).extend(conditions.into_iter().chain(unchanged));
+        writes.extend_from_slice(before);
+        let result = self.check_size(bytes, &writes).and_then(|()| {
+            self.accepted_bytes = self.accepted_bytes.max(bytes);
+            self.execute(&writes, after)
+        });
+        for (topic, partition, bytes) in self.completed.origins.iter().filter_map(|o| o.output) {
+            self.topics[topic].debit(partition, bytes);
+        }
+        self.completed.reads.clear();
+        self.completed.clear_writes();
+        result.map_err(|e| self.target.add_context(e))
+    }
+
+    /// Queues an unusually large transaction on a separate connection, and never executes it. Redis closes a
+    /// connection that exceeds its limits, which would lose the mark and hide the cause.
+    pub(crate) fn check_size(&self, bytes: usize, writes: &[Command]) -> Result<()> {
+        if bytes <= self.accepted_bytes {
+            return Ok(());
+        }
+        let (deadline, effects) = (self.deadline(), &self.completed);
+        let mut c = (self.target).connect(CLIENT_NAME, None, deadline.remaining())?;
+        begin(&mut c, &[], deadline)?.holds?;
+        let encode = |out: &mut Vec<u8>| {
+            for command in writes {
+                command.encode(out);
+            }
+            out.extend_from_slice(&effects.encoded);
+            writes.len() + effects.origins.len()
+        };
+        match c.exchange(deadline, encode, |_, reply| reply.check()) {
+            Err(e) if e.kind() == ErrorKind::Io || e.reply_contains("Protocol error") => {
+                let reason = format!(
+                    "Redis closes the connection of this transaction of {bytes} bytes; raise the server's \
+                     proto-max-bulk-len and client-query-buffer-limit"
+                );
+                Err(Error::new(ErrorKind::TooLarge, OPERATION, reason))
+            }
+            queued => queued,
+        }
+    }
+
+    fn execute(&mut self, before: &[Command], after: &[Command]) -> Result<BatchResult> {
+        let deadline = self.deadline();
+        let (c, effects) = (&mut self.connection, &self.completed);
+        let begun = begin(c, &effects.reads, deadline)?;
+        if !matches!(begun.holds, Ok(true)) {
+            let discarded = discard(c, begun.in_multi, deadline);
+            let discarded = discarded.map_err(|e| e.with_kind(ErrorKind::Io));
+            return match begun.holds {
+                // A read has succeeded before, so its key has been replaced.
+                Err(e) if !e.is_wrong_type() => discarded.and(Err(e)),
+                _ => discarded.map(|()| BatchResult::Conflict),
+            };
+        }
+        let queued = before.len() + effects.origins.len() + after.len();
+        let encode = |out: &mut Vec<u8>| {
+            for command in before {
+                command.encode(out);
+            }
+            out.extend_from_slice(&effects.encoded);
+            for command in after {
+                command.encode(out);
+            }
+            resp::encode_command(out, &[b"EXEC"]);
+            queued + 1
+        };
+        // The error of a rejected command comes first, and is more specific than `EXECABORT`.
+        c.exchange(deadline, encode, |_, reply| reply.check())?;
+        let reply = self.connection.last_reply();
+        match reply.head() {
+            Head::Nil => Ok(BatchResult::Conflict),
+            Head::Array(len) if len == queued => self.parse_exec(reply.bytes(), before.len(), len),
+            _ => Err(mismatched_reply()),
+        }
+    }
+
+    /// Counts the stored outputs and finds the first failure. The messages' commands start at index `first`.
+    fn parse_exec(&self, bytes: &[u8], first: usize, len: usize) -> Result<BatchResult> {
+        let (effects, mut cursor) = (&self.completed, Cursor::new(bytes, 0));
+        let (mut failure, mut replies) = (None, Vec::new());
+        cursor.head().map_err(|_| mismatched_reply())?;
+        for i in 0..len {
+            let start = cursor.at();
+            cursor.skip().map_err(|_| mismatched_reply())?;
+            let Some(nth) = i.checked_sub(first) else {
+                continue;
+            };
+            let reply = &bytes[start..cursor.at()];
+            let Some(origin) = effects.origins.get(nth) else {
+                replies.push(Reply::parse(reply)?);
+                continue;
+            };
+            match (Cursor::new(reply, 0).head(), origin.output) {
+                (Ok(Head::Error(text)), _) if failure.is_none() => {
+                    let e = Error::server(OPERATION, text.of(reply));
+                    let e = add_encoded_context(e, &effects.encoded, nth);
+                    failure = Some(BatchResult::PartlyFailed(origin.message, e));
+                }
+                (Ok(Head::Text(text)), Some((topic, partition, _))) => {
+                    let id = StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
+                    self.topics[topic].count_stored(partition, id);
+                }
+                _ => {}
+            }
+        }
+        Ok(failure.unwrap_or(BatchResult::Committed(replies)))
+    }
+
+    /// Waits until the last commit is as durable as every output topic requires.
+    pub(crate) fn wait_until_durable(&mut self) -> Result<()> {
+        let deadline = self.deadline();
+        for context in self.topics.iter().map(|encoder| encoder.context()) {
+            let (settings, connection) = (&context.topic.settings, &mut self.connection);
+            if settings.is_durable() {
+                let result = DurableWait::new(settings, connection).run(deadline);
+                context.counts.count_wait(result.is_ok());
+                result.map_err(|e| context.add_context(e))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cold]
+fn mismatched_reply() -> Error {
+    protocol_error("the EXEC reply does not match the transaction")
+}

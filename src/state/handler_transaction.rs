@@ -1,0 +1,164 @@
+//! The transaction that a transactional handler receives.
+
+use std::fmt;
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    command::{Command, Reply},
+    keyed_state::{KeyedState, StateKey, encode_state},
+    state_cache::StateValue,
+};
+use crate::{
+    error::{Error, ErrorKind, Result},
+    publisher::Record,
+    wire::Keys,
+};
+
+/// Executes the calls of a [`HandlerTransaction`]: a lane, or the test consumer.
+pub(crate) trait TransactionBackend {
+    fn read_state(&mut self, key: &StateKey) -> Result<Option<&[u8]>>;
+    fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()>;
+    fn read(&mut self, command: &Command) -> Result<Reply>;
+    fn command(&mut self, command: &Command) -> Result<()>;
+    fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()>;
+}
+
+/// The state changes and outputs of one message in a
+/// [transactional handler](crate::consumer::ConsumerBuilder::transactional_handler).
+///
+/// They are buffered. If the handler succeeds, they are committed together with the consumer's
+/// progress. If it fails or panics, they are discarded.
+///
+/// If a call fails because of a conflict, an outage, a missing permission, a full or unsupported topic, or a key in
+/// another cluster slot, the handler's result is ignored and the message is delivered again without using an attempt.
+pub struct HandlerTransaction<'a> {
+    backend: &'a mut dyn TransactionBackend,
+    keys: &'a Keys,
+    topic: &'a str,
+}
+
+impl<'a> HandlerTransaction<'a> {
+    pub(crate) fn new(
+        backend: &'a mut dyn TransactionBackend,
+        keys: &'a Keys,
+        topic: &'a str,
+    ) -> Self {
+        Self {
+            backend,
+            keys,
+            topic,
+        }
+    }
+
+    /// Returns the value of `state` for `key`, or `None` if there is none.
+    ///
+    /// The result includes all earlier writes, also those of this message. If another writer changes the value before
+    /// the commit, the handler is called again.
+    ///
+    /// The first call with the message's own key loads the values for all messages of the batch. Any other key can
+    /// take a round trip, once per batch. Each blocks for at most `publish_timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the stored value is not a `T`, and [`ErrorKind::Argument`] if `key` is empty.
+    /// Also fails if the Redis request fails, or the state is in another cluster slot.
+    pub fn get<T: DeserializeOwned>(
+        &mut self,
+        state: KeyedState<T>,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<T>> {
+        let key = state.key(self.keys, key.as_ref())?;
+        key.decode(self.backend.read_state(&key)?)
+    }
+
+    /// Sets the value of `state` for `key`. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty, `value` cannot be serialized, or the state is in another cluster slot.
+    pub fn set<T: Serialize>(
+        &mut self,
+        state: KeyedState<T>,
+        key: impl AsRef<[u8]>,
+        value: &T,
+    ) -> Result<()> {
+        let key = state.key(self.keys, key.as_ref())?;
+        self.backend.write_state(&key, Some(encode_state(value)?))
+    }
+
+    /// Deletes the value of `state` for `key`, if there is one. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty, or the state is in another cluster slot.
+    pub fn delete<T>(&mut self, state: KeyedState<T>, key: impl AsRef<[u8]>) -> Result<()> {
+        let key = state.key(self.keys, key.as_ref())?;
+        self.backend.write_state(&key, None)
+    }
+
+    /// Returns a key for raw commands, in the transaction's cluster slot. It equals the [`state_key`](super::Outbox::state_key) of the
+    /// consumer's topic.
+    pub fn state_key(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
+        [self.keys.state(self.topic, "").as_bytes(), name.as_ref()].concat()
+    }
+
+    /// Runs a read-only command. If its reply changes before the commit, the handler is called again.
+    ///
+    /// The reply includes the writes of earlier messages, but not those of this message. Blocks for one round trip,
+    /// and for a commit if an earlier message of the batch has written the key. Each takes at most `publish_timeout`.
+    /// Name every key with [`Command::key`], because only those are watched for other writers.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Outbox::read`](super::Outbox::read), except that any key is allowed outside a cluster. Keys of
+    /// a [`KeyedState`] are refused.
+    pub fn read(&mut self, command: &Command) -> Result<Reply> {
+        command.check_read_only()?;
+        command.check_watchable()?;
+        self.reject_keyed_state(command)?;
+        self.backend.read(command)
+    }
+
+    /// Adds a command. Name every key that it writes with [`Command::key`], so that later reads see the write.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if the command blocks, changes the connection or names a key of a [`KeyedState`].
+    /// Also fails if a key is in another cluster slot.
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "the same signature as in `Transaction` and `Update`"
+    )]
+    pub fn command(&mut self, command: Command) -> Result<()> {
+        command.check()?;
+        self.reject_keyed_state(&command)?;
+        self.backend.command(&command)
+    }
+
+    /// The batch's copy of such a value would differ from the one that Redis has.
+    fn reject_keyed_state(&self, command: &Command) -> Result<()> {
+        if !command.args().any(|arg| self.keys.is_keyed_state(arg)) {
+            return Ok(());
+        }
+        let reason = "the command names a key of a KeyedState; use get, set or delete";
+        Err(Error::new(ErrorKind::Argument, "access state", reason))
+    }
+
+    /// Adds a message to publish to `topic`.
+    ///
+    /// Blocks only to create the topic on first use and to measure its backlog, for at most `publish_timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the message is invalid or has a dedupe ID, or if the topic is full or in another cluster slot.
+    pub fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
+        self.backend.send(topic, record)
+    }
+}
+
+impl fmt::Debug for HandlerTransaction<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandlerTransaction").finish_non_exhaustive()
+    }
+}

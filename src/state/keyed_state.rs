@@ -1,0 +1,171 @@
+//! Typed values by key, which transactional handlers update and any client can read.
+
+use std::{fmt, marker::PhantomData, sync::Arc};
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{command::Reply, prefix_client::PrefixClient};
+use crate::{
+    config::AclRole,
+    error::{Error, ErrorKind, Result},
+    message::{
+        decode_owned,
+        encode::{JsonEncoder, append_body},
+    },
+    services::Context,
+    wire::Keys,
+};
+
+/// The name and value type of a table that [transactional handlers](crate::guide::exactly_once) update.
+///
+/// Each value is a Redis string with JSON, at `re:kv:{NAME}:KEY` for the default `key_prefix`. It never expires. All
+/// consumers that use the same name share the values.
+///
+/// ```
+/// use streamlane::state::{HandlerTransaction, KeyedState};
+/// use streamlane::{HandlerResult, Message};
+///
+/// const VISITS: KeyedState<u64> = KeyedState::new("visits");
+///
+/// fn count(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
+///     let visits = tx.get(VISITS, m.key())?.unwrap_or(0);
+///     Ok(tx.set(VISITS, m.key(), &(visits + 1))?)
+/// }
+/// ```
+pub struct KeyedState<T> {
+    name: &'static str,
+    value: PhantomData<fn(T) -> T>,
+}
+
+impl<T> KeyedState<T> {
+    /// Declares a state. Nothing is stored until a handler sets a value.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `name` is empty, or contains a brace or an ASCII control character. In a constant, that is a compile error.
+    pub const fn new(name: &'static str) -> Self {
+        let mut rest = name.as_bytes();
+        while let [b' '..=b'z' | b'|' | b'~' | 0x80.., tail @ ..] = rest {
+            rest = tail;
+        }
+        assert!(
+            !name.is_empty() && rest.is_empty(),
+            "the name of a state must not be empty, or contain braces or control characters"
+        );
+        let value = PhantomData;
+        Self { name, value }
+    }
+
+    pub(crate) fn key(self, keys: &Keys, key: &[u8]) -> Result<StateKey> {
+        if key.is_empty() {
+            let reason = "the key is empty; publish the message with a key";
+            return Err(Error::new(ErrorKind::Argument, "access state", reason).with_key(self.name));
+        }
+        let bytes = keys.keyed_state(self.name, key);
+        let prefix_len = bytes.len() - key.len();
+        Ok(StateKey { bytes, prefix_len })
+    }
+}
+
+impl<T> Clone for KeyedState<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for KeyedState<T> {}
+
+impl<T> fmt::Debug for KeyedState<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("KeyedState").field(&self.name).finish()
+    }
+}
+
+/// The Redis key of one value.
+pub(crate) struct StateKey {
+    pub(crate) bytes: Vec<u8>,
+    prefix_len: usize,
+}
+
+impl StateKey {
+    /// Returns the part that all keys of the state share, and the application's key.
+    pub(crate) fn split(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at(self.prefix_len)
+    }
+
+    /// An error names only the state, because the key can be part of a message.
+    pub(crate) fn decode<T: DeserializeOwned>(&self, value: Option<&[u8]>) -> Result<Option<T>> {
+        value.map(decode_owned).transpose().map_err(|e| {
+            let reason = "cannot decode the stored value; repair or delete it";
+            let error = Error::new(ErrorKind::Malformed, "read state", reason);
+            error.with_key(self.split().0).with_source(e)
+        })
+    }
+}
+
+pub(super) fn encode_state<T: Serialize>(value: &T) -> Result<Vec<u8>> {
+    let mut json = Vec::new();
+    append_body(&JsonEncoder, value, &mut json)?;
+    Ok(json)
+}
+
+/// Reads the committed values of a [`KeyedState`], without a consumer.
+///
+/// Created by [`Streams::state_reader`](crate::Streams::state_reader). Cloning is cheap. Clones share one connection and
+/// their calls are serialized.
+pub struct StateReader<T> {
+    state: KeyedState<T>,
+    keys: Keys,
+    client: Arc<PrefixClient>,
+}
+
+impl<T: DeserializeOwned> StateReader<T> {
+    pub(crate) fn new(context: &Context, state: KeyedState<T>) -> Self {
+        let keys = context.keys.clone();
+        let prefix = String::from_utf8_lossy(&keys.keyed_state(state.name, b"")).into_owned();
+        let name = ["streams-state", state.name];
+        let client = Arc::new(PrefixClient::new(
+            context,
+            name,
+            AclRole::StateReader,
+            prefix,
+        ));
+        Self {
+            state,
+            keys,
+            client,
+        }
+    }
+
+    /// Returns the value for `key`, or `None` if there is none.
+    ///
+    /// Blocks for one round trip, at most `publish_timeout` (default 5 s).
+    ///
+    /// # Errors
+    ///
+    /// Fails if `key` is empty, the value cannot be decoded, or the Redis request fails. Safe to retry.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<T>> {
+        let key = self.state.key(&self.keys, key.as_ref())?;
+        let reply = self
+            .client
+            .call(redis::cmd("GET").arg(&key.bytes), self.client.deadline());
+        let reply = reply.map_err(|e| e.with_operation("read state"))?;
+        key.decode(Reply::from_value(reply).text())
+    }
+}
+
+impl<T> Clone for StateReader<T> {
+    fn clone(&self) -> Self {
+        Self {
+            state: self.state,
+            keys: self.keys.clone(),
+            client: Arc::clone(&self.client),
+        }
+    }
+}
+
+impl<T> fmt::Debug for StateReader<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StateReader").field(&self.client).finish()
+    }
+}

@@ -1,0 +1,371 @@
+//! Runs an outbox transaction in two round trips: `WATCH`, condition reads and `MULTI`, then the
+//! commands and `EXEC`.
+
+use std::{borrow::Cow, sync::Arc};
+
+use redis::Value;
+
+use super::{
+    CommitResult, Committed, PartialFailure,
+    command::{Command, Reply},
+    condition::Condition,
+    exec_reply::{
+        BeginResult, ExecResult, in_step, parse_begin_replies, parse_exec_replies, protocol_error,
+    },
+};
+use crate::{
+    base::Deadline,
+    error::{Error, ErrorKind, Outcome, Result},
+    net::{Connection, commands, follow_redirects},
+    publisher::{
+        EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
+        release_if_large, requires_reconnect,
+    },
+    wire::{StreamId, hash_tag, resp},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct TransactionParts {
+    pub(super) conditions: Vec<Condition>,
+    pub(super) commands: Vec<Command>,
+    pub(super) messages: Vec<Record<'static>>,
+}
+
+impl TransactionParts {
+    pub(super) fn add_record(&mut self, record: &Record<'_>) {
+        self.messages.push(record.clone().into_owned());
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.conditions.is_empty() && self.commands.is_empty() && self.messages.is_empty()
+    }
+
+    /// Runs the checks that need no server.
+    pub(super) fn check(&self, context: &PublishContext) -> Result<()> {
+        if self.is_empty() {
+            return Err(invalid_argument(
+                "the transaction is empty; add a command or at least one message",
+            ));
+        }
+        self.conditions.iter().try_for_each(Condition::check_read)?;
+        self.commands.iter().try_for_each(Command::check)?;
+        if context.topic.settings.co_locate_partitions {
+            let any = context.topic.keys.stream(&context.topic.name, 0, true);
+            self.check_slot(any.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Rejects keys whose hash tag differs from the stream's. Also checked on standalone servers,
+    /// so that working code still works in a cluster.
+    fn check_slot(&self, stream: &[u8]) -> Result<()> {
+        let reads = self.conditions.iter().map(Condition::read);
+        let mut keys = self.commands.iter().chain(reads).flat_map(Command::keys);
+        match keys.find(|key| hash_tag(key) != hash_tag(stream)) {
+            None => Ok(()),
+            Some(key) => {
+                let reason = format!(
+                    "key {} has the hash tag {}, and the stream {} has {}: a transaction cannot span \
+                     slots, so name the key with Outbox::state_key, or give it the same tag in braces",
+                    key.escape_ascii(),
+                    hash_tag(key).escape_ascii(),
+                    stream.escape_ascii(),
+                    hash_tag(stream).escape_ascii(),
+                );
+                Err(invalid_argument(reason).with_key(key))
+            }
+        }
+    }
+
+    /// Adds the index, name and key of command `i` to an error.
+    fn add_command_context(&self, e: Error, i: usize, routes: &TransactionRoutes<'_>) -> Error {
+        let (name, key) = match self.commands.get(i) {
+            Some(c) => (c.name(), c.keys().next()),
+            None => ("XADD".into(), Some(routes.stream(i - self.commands.len()))),
+        };
+        let e = in_step(&format!("command {i} of the transaction, {name}"), e);
+        match key {
+            Some(key) => e.with_key(key),
+            None => e,
+        }
+    }
+}
+
+#[cold]
+fn invalid_argument(reason: impl Into<Cow<'static, str>>) -> Error {
+    Error::new(ErrorKind::Argument, "outbox", reason)
+}
+
+struct TransactionRoutes<'a> {
+    encoder: &'a Encoder,
+    /// The partition of each message.
+    partitions: Vec<u32>,
+}
+
+impl TransactionRoutes<'_> {
+    fn stream(&self, message: usize) -> &[u8] {
+        self.encoder.stream(self.partitions[message])
+    }
+}
+
+/// A connection that runs one transaction at a time.
+#[derive(Debug)]
+pub(super) struct TransactionConnection {
+    context: Arc<PublishContext>,
+    /// Its send buffer holds the second round trip.
+    connection: TopicConnection,
+    out: Vec<u8>,
+    encode_buffers: EncodeBuffers,
+}
+
+impl TransactionConnection {
+    pub(super) fn new(context: Arc<PublishContext>) -> Self {
+        Self {
+            connection: TopicConnection::new(Arc::clone(&context)),
+            out: Vec::new(),
+            context,
+            encode_buffers: EncodeBuffers::default(),
+        }
+    }
+
+    /// Runs read-only commands.
+    pub(super) fn read<T>(
+        &mut self,
+        deadline: Deadline,
+        mut f: impl FnMut(&mut Connection) -> Result<T>,
+    ) -> Result<T> {
+        let target = Arc::clone(&self.context.target);
+        follow_redirects(&target, deadline, || {
+            let mut c = self.connection.take_connection(deadline)?;
+            let mut reply = f(&mut c);
+            // The connection may have been closed while idle.
+            if reply.as_ref().is_err_and(|e| e.kind() == ErrorKind::Io) {
+                c = self.connection.take_connection(deadline)?;
+                reply = f(&mut c);
+            }
+            let reply = reply.map_err(|e| e.with_outcome(Outcome::NotApplied));
+            if !reply.as_ref().is_err_and(requires_reconnect) {
+                self.connection.return_connection(c);
+            }
+            reply
+        })
+    }
+
+    pub(super) fn commit(
+        &mut self,
+        parts: &TransactionParts,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        let target = Arc::clone(&self.context.target);
+        let commit = follow_redirects(&target, deadline, || self.try_commit(parts, deadline));
+        self.connection.mark_idle();
+        release_if_large(&mut self.out);
+        commit
+    }
+
+    fn try_commit(&mut self, parts: &TransactionParts, deadline: Deadline) -> Result<CommitResult> {
+        let encoder = self.connection.ensure_ready(deadline)?;
+        self.context.check_transactions()?; // The server may have been unreachable at the start.
+        let routes = self.route(parts, &encoder)?;
+        (self.connection).admit_all(&encoder, &routes.partitions, deadline)?;
+        let result = self.execute(parts, &routes, deadline);
+        encoder.debit_all(&routes.partitions, &parts.messages);
+        // A result without new messages may depend on an earlier attempt that is not durable yet.
+        let partition = routes.partitions.first().copied().unwrap_or(0);
+        let (ids, repeated_in) = match &result {
+            Ok(CommitResult::Committed(done)) if !done.ids.is_empty() => (&done.ids[..], None),
+            Ok(_) => (&[][..], Some(partition)),
+            Err(_) => return result,
+        };
+        self.connection
+            .confirm(repeated_in, deadline)
+            .map_err(|e| not_durable(&e, ids, None))?;
+        result
+    }
+
+    fn execute(
+        &mut self,
+        parts: &TransactionParts,
+        routes: &TransactionRoutes<'_>,
+        deadline: Deadline,
+    ) -> Result<CommitResult> {
+        self.encode(parts, routes)?;
+        // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
+        // state.
+        let mut c = self.connection.take_connection(deadline)?;
+        let begun = match begin(&mut c, &parts.conditions, deadline) {
+            // The connection was probably closed while idle. Nothing has changed yet, so retry
+            // once.
+            Err(e) if e.kind() == ErrorKind::Io => {
+                c = self.connection.take_connection(deadline)?;
+                begin(&mut c, &parts.conditions, deadline)?
+            }
+            begun => begun?,
+        };
+        if !matches!(begun.holds, Ok(true)) {
+            if !begun.holds.as_ref().is_err_and(requires_reconnect)
+                && discard(&mut c, begun.in_multi, deadline).is_ok()
+            {
+                self.connection.return_connection(c);
+            }
+            return begun.holds.map(|_| CommitResult::ConditionFailed);
+        }
+        if deadline.remaining().is_zero() {
+            let reason = format!(
+                "timed out after {} ms before the commands were sent",
+                deadline.timeout().as_millis()
+            );
+            return Err(Error::new(ErrorKind::Timeout, "outbox", reason));
+        }
+        // `EXEC` is written last, so a failed write executes nothing.
+        let sent = c
+            .check_idle()
+            .and_then(|()| c.send(&self.out, deadline.io_timeout()));
+        sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        let queued = parts.commands.len() + parts.messages.len();
+        let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
+        if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
+            self.connection.return_connection(c);
+        }
+        match executed {
+            ExecResult::Done(values) => split_exec_reply(parts, routes, values),
+            ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
+            ExecResult::Failed(Some(i), e) => Err(parts.add_command_context(e, i, routes)),
+            ExecResult::Failed(None, e) => Err(e),
+        }
+    }
+
+    fn route<'e>(
+        &self,
+        parts: &TransactionParts,
+        encoder: &'e Encoder,
+    ) -> Result<TransactionRoutes<'e>> {
+        let spread = !self.context.topic.settings.co_locate_partitions;
+        let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
+        for m in &parts.messages {
+            encoder.require_plain("transactions")?;
+            let keyless = || match partitions.first() {
+                // One transaction cannot span slots.
+                Some(p) if spread => *p,
+                _ => encoder.next_partition(),
+            };
+            partitions.push(encoder.route(m, keyless)?);
+        }
+        let routes = TransactionRoutes {
+            encoder,
+            partitions,
+        };
+        if spread && let Some(&first) = routes.partitions.first() {
+            if let Some(other) = routes.partitions.iter().find(|p| **p != first) {
+                let reason = format!(
+                    "the messages go to partitions {first} and {other}, which co_locate_partitions=false \
+                     spreads over slots: a transaction cannot span slots, so give them one key or one \
+                     partition"
+                );
+                return Err(invalid_argument(reason));
+            }
+            parts.check_slot(encoder.stream(first))?;
+        }
+        Ok(routes)
+    }
+
+    /// Encodes the user commands, the messages and `EXEC`.
+    fn encode(&mut self, parts: &TransactionParts, routes: &TransactionRoutes<'_>) -> Result<()> {
+        let out = &mut self.out;
+        out.clear();
+        for command in &parts.commands {
+            command.encode(out);
+        }
+        for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
+            let entry = self.context.entry(m, &mut self.encode_buffers)?;
+            routes.encoder.append(out, &entry, *partition);
+        }
+        resp::encode_command(out, &[b"EXEC"]);
+        Ok(())
+    }
+}
+
+/// Sends `WATCH`, the condition reads and `MULTI`.
+///
+/// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
+/// outside a transaction.
+pub(super) fn begin(
+    c: &mut Connection,
+    conditions: &[Condition],
+    deadline: Deadline,
+) -> Result<BeginResult> {
+    let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
+    let sent = c.send_commands(deadline, |out| {
+        if !keys.is_empty() {
+            resp::command(out, 1 + keys.len());
+            resp::arg(out, b"WATCH");
+            for key in &keys {
+                resp::arg(out, key);
+            }
+        }
+        for condition in conditions {
+            condition.read().encode(out);
+        }
+        resp::encode_command(out, &[b"MULTI"]);
+        usize::from(!keys.is_empty()) + conditions.len() + 1
+    });
+    let values = sent.and_then(|n| c.read_replies(n, deadline.io_timeout()));
+    let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+    c.defer_reauthentication();
+    Ok(parse_begin_replies(conditions, values))
+}
+
+/// Discards a transaction that has no queued commands. After an error, dropping the connection has the same effect.
+pub(super) fn discard(c: &mut Connection, in_multi: bool, deadline: Deadline) -> Result<()> {
+    let cmd = if in_multi {
+        commands::discard()
+    } else {
+        commands::unwatch()
+    };
+    cmd.run(c, deadline.io_timeout())
+}
+
+/// Splits the `EXEC` reply into command replies and message IDs, and reports the first failure.
+fn split_exec_reply(
+    parts: &TransactionParts,
+    routes: &TransactionRoutes<'_>,
+    values: Vec<Value>,
+) -> Result<CommitResult> {
+    let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();
+    let mut numbered = replies.iter().enumerate();
+    let failed = numbered.find_map(|(i, reply)| match reply {
+        Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
+        _ => None,
+    });
+    let ids = replies.drain(parts.commands.len()..);
+    let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
+    for (id, partition) in published.iter().zip(&routes.partitions) {
+        if let Some(id) = id {
+            routes.encoder.count_stored(*partition, *id);
+        }
+    }
+    let Some((command, e)) = failed else {
+        let ids: Vec<_> = published.into_iter().flatten().collect();
+        if let (Some(p), Some(id)) = (routes.partitions.last(), ids.last()) {
+            routes.encoder.context().trace.record_stored(*p, *id);
+        }
+        return Ok(CommitResult::Committed(Committed { ids, replies }));
+    };
+    let e = parts.add_command_context(e, command, routes);
+    if parts.commands.is_empty() && published.iter().all(Option::is_none) {
+        return Err(e);
+    }
+    let partial = PartialFailure { command, published };
+    Err(e.with_outcome(Outcome::Applied).with_source(partial))
+}
+
+/// Parses an `XADD` reply. Returns `None` for an error reply.
+fn parse_xadd_reply(reply: &Reply) -> Result<Option<StreamId>> {
+    match reply {
+        Reply::Failed(_) => Ok(None),
+        id => match id.text().and_then(StreamId::parse) {
+            Some(id) => Ok(Some(id)),
+            None => Err(protocol_error("the XADD reply is not a stream id")),
+        },
+    }
+}

@@ -1,0 +1,143 @@
+//! The keys of a delay queue, and publishing its due items.
+
+use std::time::Duration;
+
+use redis::Value;
+
+use crate::{
+    config::Trim,
+    error::{Error, Outcome, Result},
+    net::{Connection, scripts::PUBLISH_DUE},
+    wire::Keys,
+};
+
+/// TTL of the scheduler lock.
+pub(crate) const LOCK_TTL: Duration = Duration::from_secs(3);
+
+/// The Redis keys of one delay queue.
+#[derive(Debug)]
+pub(crate) struct DelayQueueKeys {
+    pub(crate) queue: String,
+    pub(crate) items: String,
+    pub(crate) lock: String,
+}
+
+impl DelayQueueKeys {
+    /// `tag` is the topic name, or the stream key if partitions are not co-located.
+    pub(crate) fn new(keys: &Keys, tag: &str) -> Self {
+        Self {
+            queue: keys.delays(tag),
+            items: keys.delay_items(tag),
+            lock: keys.delay_lock(tag),
+        }
+    }
+}
+
+/// A delay queue and its target streams.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DelayQueue<'a, K> {
+    pub(crate) queue: &'a [u8],
+    pub(crate) items: &'a [u8],
+    /// Dead-letter stream and common `XADD` arguments for corrupt items; see [`PUBLISH_DUE`].
+    pub(crate) dead_letters: Option<(&'a [u8], &'a [&'a [u8]])>,
+    /// Stream keys, indexed by an item's target.
+    pub(crate) targets: &'a [K],
+    /// The trim mode and length limit of the streams.
+    pub(crate) limit: Option<(Trim, u64)>,
+    pub(crate) skip: &'a Skip,
+}
+
+/// The items that stay in a queue although they are due. The default skips none.
+#[derive(Debug, Default)]
+pub(crate) struct Skip {
+    /// By target, whether it is full.
+    pub(crate) is_full: Vec<bool>,
+    /// The last item that an earlier call has skipped, or empty.
+    pub(crate) last: Vec<u8>,
+}
+
+/// The result of one [`PUBLISH_DUE`] call.
+#[derive(Debug, Default)]
+pub(crate) struct PublishDueResult {
+    pub(crate) published: u64,
+    /// The size of the published items.
+    pub(crate) bytes: u64,
+    /// See [`Skip::last`].
+    pub(crate) last_skipped: Vec<u8>,
+    /// Time until the next item is due, or `None` if the queue has only skipped items.
+    pub(crate) next: Option<Duration>,
+    /// ID and error message of each item that failed.
+    pub(crate) postponed: Vec<(String, String)>,
+    /// An error that affects all items.
+    pub(crate) error: Option<Error>,
+}
+
+const MAX_ITEMS_PER_CALL: u32 = 100;
+
+impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
+    /// Publishes one batch of due items. Blocks for one round trip, or two if the script is not
+    /// cached. Safe to retry. Also works at `maxmemory`, because only processing the items frees their memory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server rejects the script. After any other error the connection must be closed.
+    pub(crate) fn publish(
+        &self,
+        connection: &mut Connection,
+        timeout: Duration,
+    ) -> Result<PublishDueResult> {
+        let (dead_letters, dead_letter_args) = self.dead_letters.unwrap_or((self.queue, &[]));
+        let targets: Vec<_> = self.targets.iter().map(AsRef::as_ref).collect();
+        let keys = (self.queue, self.items, dead_letters, targets);
+        let limit = match self.limit {
+            Some((Trim::Approx, n)) => ("~", n),
+            Some((Trim::Exact, n)) => ("=", n),
+            Some((Trim::None, _)) | None => ("", 0),
+        };
+        let flag = |is_full: &bool| if *is_full { '1' } else { '0' };
+        let full: String = self.skip.is_full.iter().map(flag).collect();
+        let args = (
+            MAX_ITEMS_PER_CALL,
+            limit,
+            &full,
+            &self.skip.last,
+            dead_letter_args,
+        );
+        parse_reply(&PUBLISH_DUE.invoke(connection, &keys, args, timeout)?).ok_or_else(|| {
+            let e = Error::script_reply("publish due messages");
+            e.with_outcome(Outcome::Unknown).with_key(self.queue)
+        })
+    }
+}
+
+fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
+    let [
+        Value::Int(published),
+        Value::Int(next),
+        Value::Int(bytes),
+        Value::BulkString(last_skipped),
+        failures @ ..,
+    ] = reply.as_sequence()?
+    else {
+        return None;
+    };
+    let mut result = PublishDueResult {
+        published: u64::try_from(*published).ok()?,
+        bytes: u64::try_from(*bytes).ok()?,
+        last_skipped: last_skipped.clone(),
+        next: u64::try_from(*next).ok().map(Duration::from_millis),
+        ..PublishDueResult::default()
+    };
+    for pair in failures.chunks(2) {
+        let [Value::BulkString(id), Value::BulkString(reason)] = pair else {
+            return None;
+        };
+        if id.is_empty() {
+            result.error = Some(Error::server("publish due messages", reason));
+        } else {
+            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+            result.postponed.push((text(id), text(reason)));
+        }
+    }
+    Some(result)
+}
