@@ -67,6 +67,15 @@ require_server() {
     fi
 }
 
+# Installs the other programs that the tests run.
+require_test_tools() {
+    # The conda-forge package of Prometheus does not include promtool.
+    has promtool || apt_install prometheus || skip "cannot check metrics (requires promtool)"
+    has chromium || apt_install chromium || skip "cannot test the dashboard in a browser (requires chromium)"
+    python3 -c 'import redis, xxhash' 2>/dev/null || apt_install python3-redis python3-xxhash ||
+        skip "cannot run the Python client (requires the Python packages redis and xxhash)"
+}
+
 # with_server PRODUCT VERSION COMMAND...: runs the command against a server from conda-forge.
 with_server() {
     local product=$1 version=$2

@@ -15,7 +15,7 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     # .ci/run installs Debian packages, which requires root. --init reaps the processes that tests kill.
     container:
       image: rust:1.95-bookworm

@@ -8,27 +8,20 @@
 )]
 
 mod admin;
-mod assignment;
 mod config;
-mod conformance;
 mod consumer;
-mod delay;
 #[cfg(feature = "event-sourcing")]
 mod event_sourcing;
 mod handler;
-mod harness;
 mod health;
 mod idempotency;
 mod metrics;
 mod net;
-mod outbox;
-mod producer;
-mod retention;
+mod publisher;
+mod state;
 mod testing;
 mod topic;
-mod topology;
 mod trace;
-mod transactional;
 mod wire;
 
 #[path = "../support/mod.rs"]

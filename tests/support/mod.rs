@@ -1,8 +1,9 @@
 //! Helpers shared by the test binaries.
 //!
 //! General helpers are re-exported here; the public modules serve one feature each. `workload/`
-//! depends on constants of the test binary, so the `crash` and `rebalance` binaries declare it.
+//! contains the entry point of a child process, so only the `faults` binary declares it.
 //! Likewise, only the `cli` binary declares `cli.rs`, which needs the built tool.
+//! `tests/` is a separate binary that tests these helpers.
 
 // Each binary uses a subset.
 #![allow(dead_code, unreachable_pub)]
@@ -20,9 +21,11 @@ mod stubs;
 mod threads;
 mod time;
 
+pub mod case;
 pub mod cluster;
 pub mod event_logs;
 pub mod harness;
+pub mod instance;
 pub mod key_audit;
 pub mod leases;
 pub mod process;

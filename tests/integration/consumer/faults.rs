@@ -1,4 +1,4 @@
-//! Faults that concern only leases, pending entries or positions. The `conformance` module has those of all modes.
+//! Faults that concern only leases, pending entries or positions. The conformance suite has those of all modes.
 
 use streamlane::{
     admin::consumers::ConsumerProgress,
@@ -8,7 +8,7 @@ use streamlane::{
     *,
 };
 
-use crate::{conformance::Case, support::*};
+use crate::support::{case::Case, *};
 
 /// Appends entries with the IDs `1-1` to `count-1` to partition 0, and makes them pending for `member`.
 fn add_pending(case: &Case, member: &str, count: u32) {

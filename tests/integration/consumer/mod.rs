@@ -2,13 +2,14 @@
 
 mod basics;
 mod faults;
-mod group;
+mod leases;
 mod lifecycle;
 mod live;
 mod liveness;
 mod memory;
 mod ordered;
 mod polling;
+mod queue;
 mod rate_limit;
 mod reading;
 mod rebalance_hooks;

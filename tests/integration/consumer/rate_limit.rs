@@ -17,9 +17,11 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    conformance::{Case, bodies},
-    support::{harness::now_ns, process::Process, *},
+use crate::support::{
+    case::{Case, bodies},
+    harness::now_ns,
+    process::Process,
+    *,
 };
 
 /// `STREAMLANE_RATE_SECONDS` sets the duration. The lower bound is only printed, because it depends on the load.

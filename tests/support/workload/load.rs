@@ -15,13 +15,10 @@ use std::{
 use streamlane::{Outcome, Publisher, Record, Result, StreamId, Streams, testing::eventually};
 
 use super::{TOPIC, WAIT_TIMEOUT};
-use crate::{
-    PARTITIONS,
-    support::{
-        event_logs::Logs,
-        harness::{Event, Kind, Recorder},
-        number_from_env,
-    },
+use crate::support::{
+    event_logs::Logs,
+    harness::{Event, Kind, Recorder},
+    number_from_env,
 };
 
 /// Keys per partition.
@@ -92,7 +89,7 @@ struct Shared {
 
 impl Load {
     /// Publishes a batch of two messages per key every `pause`. Each key has a fixed partition.
-    pub fn start(streams: &Streams, log: &PathBuf, pause: Duration) -> Self {
+    pub fn start(streams: &Streams, log: &PathBuf, pause: Duration, partitions: u32) -> Self {
         let pause = pause / number_from_env("STREAMLANE_LOAD_FACTOR").unwrap_or(1) as u32;
         let (stop, stopped) = mpsc::channel();
         let shared = Arc::new(Shared::default());
@@ -103,7 +100,8 @@ impl Load {
             let (begun, mut stats) = (Instant::now(), LoadStats::default());
             let resumes = mpsc::RecvTimeoutError::Timeout;
             while stopped.recv_timeout(pause) == Err(resumes) {
-                if !state.paused.load(Relaxed) && stats.publish_batch(&publisher, &log) {
+                if !state.paused.load(Relaxed) && stats.publish_batch(&publisher, &log, partitions)
+                {
                     state.successful_batches.fetch_add(1, Relaxed);
                 }
             }
@@ -140,8 +138,8 @@ impl Load {
 
 impl LoadStats {
     /// Returns whether every message in the batch was stored.
-    fn publish_batch(&mut self, publisher: &Publisher, log: &Recorder) -> bool {
-        let keys: Vec<(u32, String)> = (0..PARTITIONS)
+    fn publish_batch(&mut self, publisher: &Publisher, log: &Recorder, partitions: u32) -> bool {
+        let keys: Vec<(u32, String)> = (0..partitions)
             .flat_map(|p| (0..KEYS).map(move |k| (p, format!("key-{p}-{k}"))))
             .collect();
         let twice = || keys.iter().chain(&keys);

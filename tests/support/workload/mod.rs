@@ -1,15 +1,13 @@
-//! Fixtures shared by the multi-process tests. Each test binary defines its own `PARTITIONS`.
+//! Fixtures shared by the multi-process tests.
 #![allow(dead_code)]
 
 pub mod load;
+pub mod slots;
 pub mod worker;
 
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
 use streamlane::{Settings, Streams, config::TopicSettings};
-
-use crate::{MAX_PARALLEL_TESTS, PARTITIONS};
 
 pub const TOPIC: &str = "orders";
 pub const CONSUMER: &str = "billing";
@@ -20,16 +18,6 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Allowance for scheduling delays on an overloaded machine.
 pub const SLACK: Duration = Duration::from_millis(400);
 
-/// Blocks until fewer than `MAX_PARALLEL_TESTS` tests are running. These tests generate load and
-/// check deadlines, so they must not saturate the CPU.
-pub fn serial_guard() -> MutexGuard<'static, ()> {
-    static SLOTS: [Mutex<()>; MAX_PARALLEL_TESTS] = [const { Mutex::new(()) }; _];
-    let mut slots = SLOTS.iter().cycle();
-    slots
-        .find_map(|slot| slot.try_lock_for(Duration::from_millis(50)))
-        .unwrap()
-}
-
 pub fn positions_key() -> String {
     format!("re:p:{{{TOPIC}}}:{CONSUMER}")
 }
@@ -39,16 +27,16 @@ pub fn ownership_key() -> String {
 }
 
 /// Connects with trimming effectively disabled, so that a missing message is a real loss.
-pub fn open(url: &str) -> Streams {
-    Streams::open(settings(url)).unwrap()
+pub fn open(url: &str, partitions: u32) -> Streams {
+    Streams::open(settings(url, partitions)).unwrap()
 }
 
-pub fn settings(url: &str) -> Settings {
+pub fn settings(url: &str, partitions: u32) -> Settings {
     let settings = Settings::default().url(url);
-    settings.with_topic(TOPIC, untrimmed())
+    settings.with_topic(TOPIC, untrimmed(partitions))
 }
 
-pub fn untrimmed() -> TopicSettings {
-    let topic = TopicSettings::default().partitions(PARTITIONS);
+pub fn untrimmed(partitions: u32) -> TopicSettings {
+    let topic = TopicSettings::default().partitions(partitions);
     topic.max_len(100_000_000)
 }

@@ -19,13 +19,10 @@ use streamlane::{
 };
 
 use super::{CONSUMER, TOPIC, WAIT_TIMEOUT, settings};
-use crate::{
-    PARTITIONS,
-    support::{
-        event_logs::Logs,
-        harness::{Event, Kind, Recorder, now_ns},
-        process::Process,
-    },
+use crate::support::{
+    event_logs::Logs,
+    harness::{Event, Kind, Recorder, now_ns},
+    process::Process,
 };
 
 /// Environment variable that holds the [`WorkerConfig`] as JSON.
@@ -44,6 +41,8 @@ pub struct WorkerConfig {
     pub instance: String,
     /// Pod name, which a restarted process may reuse.
     pub pod: String,
+    /// Number of partitions of the topic.
+    pub partitions: u32,
     /// Number of partitions to acquire before reporting ready.
     pub min_partitions: u32,
     /// Lease TTL and renewal interval.
@@ -118,7 +117,12 @@ pub enum CommitPolicy {
 
 impl WorkerConfig {
     /// Configures a single worker that owns all partitions.
-    pub fn new(server: &PrivateServer, logs: &Logs, instance: impl Into<String>) -> Self {
+    pub fn new(
+        server: &PrivateServer,
+        logs: &Logs,
+        instance: impl Into<String>,
+        partitions: u32,
+    ) -> Self {
         let instance = instance.into();
         Self {
             url: server.url(),
@@ -127,7 +131,8 @@ impl WorkerConfig {
             log_output: server.dir().join(format!("lines-{instance}")),
             pod: instance.clone(),
             instance,
-            min_partitions: PARTITIONS,
+            partitions,
+            min_partitions: partitions,
             lease: (Duration::from_millis(2500), Duration::from_millis(150)),
             static_slot: None,
             commit_policy: CommitPolicy::Default,
@@ -158,7 +163,8 @@ impl WorkerConfig {
     }
 
     fn start(self) -> Consumer {
-        let streams = Streams::open(settings(&self.url).instance_name(&*self.pod)).unwrap();
+        let streams =
+            Streams::open(settings(&self.url, self.partitions).instance_name(&*self.pod)).unwrap();
         let (ttl, renew) = self.lease;
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
         let consumer = consumer.lease_ttl(ttl).lease_renew(renew);

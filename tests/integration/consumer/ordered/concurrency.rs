@@ -23,9 +23,11 @@ use streamlane::{
     *,
 };
 
-use crate::{
-    conformance::{Case, Instance, bodies},
-    support::{process::Process, *},
+use crate::support::{
+    case::{Case, bodies},
+    instance::Instance,
+    process::Process,
+    *,
 };
 
 fn keyed() -> Case {

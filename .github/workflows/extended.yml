@@ -1,0 +1,29 @@
+name: Extended
+
+on:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  checks:
+    runs-on: ubuntu-latest
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        check: [soak, faults, fuzz, peers, package]
+    # .ci/extended installs Debian packages, which requires root. --init reaps the processes that tests kill.
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v4
+      # Installs the other Redis and Valkey versions.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: bash .ci/extended ${{ matrix.check }}

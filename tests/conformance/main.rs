@@ -1,0 +1,377 @@
+//! Every promise of the guide, tested in every way to consume.
+//!
+//! Each row of the table is a function that takes a [`Mode`], and each cell is a test named
+//! `<row>::<mode>`. A row lists its exceptions, and their cells have no test.
+//!
+//! `.ci/test` runs a representative set of modes. It skips the submodule `extra`, which holds the others.
+//! `.ci/run` runs all modes.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::too_many_lines,
+    clippy::unwrap_used,
+    unreachable_pub
+)]
+
+mod dead_letters;
+mod delivery;
+mod dependencies;
+mod faults;
+mod health;
+mod idle;
+mod lifecycle;
+mod limits;
+mod outages;
+mod policies;
+
+#[path = "../support/mod.rs"]
+mod support;
+
+use crate::support::{
+    Mode,
+    case::{self, Case},
+    in_modes,
+    instance::Instance,
+};
+
+/// Declares the cells of each row.
+macro_rules! promises {
+    ($($module:ident::$row:ident $(except $($exception:ident),+)?;)+) => {$(
+        mod $row {
+            promises!(
+                @cells $module::$row [$($($exception)+)?]
+                ordered keyed pool leased_queue transactional
+                double double_transactional double_pool double_leased_batch double_keyed
+            );
+            mod extra {
+                promises!(
+                    @cells $module::$row [$($($exception)+)?]
+                    work_queue polling polling_queue batch batch_queue packed
+                    retry_lane pool_retry_lane leased_retry_lane
+                );
+            }
+        }
+    )+};
+    (@cells $module:ident::$row:ident $exceptions:tt $($mode:ident)+) => {
+        $(cell!($module::$row $mode $exceptions);)+
+    };
+}
+
+/// Takes the documented reasons why a promise does not hold in some modes. Each has a file in `src`, and a phrase of it.
+///
+/// Defines `cell!`, which declares the test of a row in one mode, unless one of the row's exceptions lists that mode.
+/// The first argument is a dollar sign, for use in that macro.
+macro_rules! exceptions {
+    ($d:tt $($name:ident: $($mode:ident)+, $page:literal, $quote:literal;)+) => {
+        macro_rules! cell {
+            $($(($d module:ident::$d row:ident $mode [$name $d($d rest:ident)*]) => {};)+)+
+            ($d module:ident::$d row:ident $d mode:ident [$d other:ident $d($d rest:ident)*]) => {
+                cell!($d module::$d row $d mode [$d($d rest)*]);
+            };
+            ($d module:ident::$d row:ident $d mode:ident []) => {
+                #[test]
+                fn $d mode() {
+                    crate::$d module::$d row(crate::support::Mode::named(stringify!($d mode)));
+                }
+            };
+        }
+
+        #[test]
+        fn every_exception_is_documented() {
+            $(assert_documented($page, $quote);)+
+        }
+    };
+}
+
+exceptions! { $
+    NEEDS_SERVER: double double_transactional double_pool double_leased_batch double_keyed,
+        "docs/testing.md", "Neither do the stored progress, external payloads, status and lifecycle of a consumer.";
+    NO_CLAIM_CHECK: packed,
+        "docs/packed-topics.md", "Dedupe IDs, delayed messages and `claim_check_above`.";
+    NO_OTHER_WRITERS: packed,
+        "docs/packed-topics.md", "other clients must not write to its streams";
+    UNORDERED: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane leased_retry_lane double_pool,
+        "docs/guarantees.md", "In a `work_queue`, or for scheduled retries in a `leased_queue`.";
+    NEEDS_MEMORY: transactional,
+        "docs/exactly-once.md", "Redis is low on [memory][retention] | The partition waits";
+    REPEATS_CALLS: transactional,
+        "docs/exactly-once.md", "because the handler is called again after a conflict or a lost connection";
+    ONE_OWNER: ordered keyed leased_queue transactional polling batch packed leased_retry_lane,
+        "docs/concepts.md", "Instances with the same topic and consumer name divide the partitions between them.";
+    NO_OWNERS: work_queue pool polling_queue batch_queue retry_lane pool_retry_lane,
+        "docs/polling.md", "not in a `work_queue`, which has no assignments";
+    NO_SCHEDULED_RETRIES: ordered keyed transactional polling batch packed,
+        "docs/error-handling.md", "Only for [work queues].";
+    RETRIES_CONTINUE: retry_lane pool_retry_lane leased_retry_lane,
+        "docs/work-queues.md", "are reported as blocked. Retries continue.";
+    POOL_CONTINUES: pool pool_retry_lane double_pool,
+        "docs/work-queues.md", "A job that blocks or is retried in place occupies one worker.";
+    NO_WINDOW: ordered transactional polling batch packed leased_queue leased_retry_lane double double_transactional double_leased_batch,
+        "docs/concurrency.md", "Without it, a partition has one handler call at a time, and a waiting message delays all later ones.";
+    NO_POOL: work_queue polling_queue batch_queue retry_lane,
+        "docs/work-queues.md", "Without a pool, an instance runs one call at a time per partition";
+    BATCHES_OF_ONE: keyed double_keyed,
+        "docs/concurrency.md", "A batch handler receives one message at a time.";
+    BATCHES_ARE_FULL: polling polling_queue batch batch_queue,
+        "docs/work-queues.md", "The consumer has a batch handler or is polled. Only `batch_size` limits its reads";
+    ONE_POLLING_THREAD: polling polling_queue,
+        "docs/polling.md", "A poll returns a batch of one partition";
+    NO_HANDLER: polling polling_queue,
+        "docs/polling.md", "Use `start_polling` instead of a handler";
+    POLLED_DRAIN: polling polling_queue,
+        "consumer/polling.rs", "times out if there is a backlog, because the application cannot poll";
+    STOP_WAITS_FOR_A_BATCH: polling polling_queue,
+        "docs/polling.md", "`Streams::stop` waits for a batch that you hold";
+    SHARED_RETRY_LANE: retry_lane pool_retry_lane leased_retry_lane,
+        "docs/work-queues.md", "A retry that blocks or stops that lane holds up the other retries";
+    RETRIES_PAUSE_TOGETHER: retry_lane pool_retry_lane,
+        "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
+    ONE_RETRY_LANE: retry_lane leased_retry_lane,
+        "docs/work-queues.md", "Each instance has one more lane for the retries of all partitions";
+    RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
+        "admin/reset/mod.rs", "Scheduled retries are not affected.";
+    RETRIES_ARE_NOT_TRIMMED: retry_lane pool_retry_lane leased_retry_lane,
+        "docs/retention.md", "Trimming does not delete scheduled retries.";
+}
+
+promises! {
+    delivery::every_message_is_delivered_once_and_committed;
+    delivery::each_partition_is_delivered_in_order except UNORDERED;
+    delivery::message_has_the_published_contents_in_every_attempt;
+    delivery::filter_delivers_exact_types_and_commits_the_rest;
+    delivery::failed_message_between_filtered_ones_is_retried;
+    delivery::external_payload_reaches_every_attempt_and_the_dead_letter except NO_CLAIM_CHECK;
+    delivery::missing_payload_fails_without_a_call_or_retry except NO_CLAIM_CHECK;
+    delivery::fields_of_an_existing_stream_are_mapped except NO_OTHER_WRITERS;
+    delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS;
+    delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
+    delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
+    delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
+    delivery::max_in_flight_limits_calls_and_starves_no_partition;
+    delivery::start_from_now_skips_only_before_the_first_start except NEEDS_SERVER;
+    delivery::running_consumer_follows_a_reset except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    delivery::reset_during_a_call_is_not_undone_by_its_commit except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    delivery::trimmed_messages_are_reported_as_a_gap except NEEDS_SERVER, RETRIES_ARE_NOT_TRIMMED;
+    delivery::message_that_is_trimmed_during_its_call_is_still_retried except NEEDS_SERVER;
+    delivery::metrics_count_each_outcome_once except NEEDS_SERVER;
+    health::blocked_start_is_not_ready except NEEDS_SERVER;
+    idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
+    idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
+
+    policies::best_effort_skips_only_the_failed_message;
+    policies::failure_logs_are_throttled;
+    policies::message_is_dead_lettered_after_its_retries;
+    policies::successful_retry_creates_no_dead_letter;
+    policies::default_policy_dead_letters_and_only_queues_retry;
+    policies::default_policy_blocks_a_message_that_must_not_be_skipped;
+    policies::retryable_library_error_blocks_and_uses_no_attempt;
+    policies::library_error_follows_the_policy_if_it_is_permanent_or_classified;
+    policies::redis_events_defaults_skip_every_ordinary_error;
+    policies::redis_events_defaults_block_under_every_policy;
+    policies::queue_reads_no_new_jobs_while_too_many_retries_wait except NEEDS_SERVER, NO_SCHEDULED_RETRIES, RETRIES_CONTINUE;
+    policies::requested_dead_letter_overrides_the_policy;
+    policies::retry_does_not_wait_for_a_blocking_read except NEEDS_SERVER;
+    policies::custom_backoff_receives_the_retry_number;
+    policies::publisher_can_only_lower_the_retry_limit;
+    policies::stopped_or_blocked_message_stays_unprocessed;
+    policies::stopped_or_blocked_message_holds_up_later_ones except POOL_CONTINUES;
+    policies::stopped_or_blocked_partition_does_not_hold_up_others except SHARED_RETRY_LANE;
+    policies::blocked_message_holds_up_other_keys_only_without_a_pool;
+    policies::stopped_partition_is_reported except NEEDS_SERVER;
+    policies::blocked_partition_is_reported_and_retried_with_backoff except NEEDS_SERVER;
+    policies::messages_before_a_blocked_one_are_committed except NEEDS_SERVER;
+    policies::fail_policy_stops_all_consumers_and_wait_returns_the_error except NEEDS_SERVER;
+    policies::on_fail_hook_runs_once_and_only_its_consumer_stops except NEEDS_SERVER;
+    policies::panic_affects_only_its_message;
+    policies::handler_state_lasts_until_a_panic except NO_HANDLER;
+    policies::batch_without_progress_marks_fails_as_a_whole except NO_HANDLER, BATCHES_OF_ONE;
+    policies::undecodable_body_fails_without_a_call except NO_HANDLER;
+    policies::malformed_entry_fails_without_a_call_unless_it_is_in_a_batch;
+
+    dependencies::run_of_failures_slows_the_consumer_down except NEEDS_SERVER;
+    dependencies::first_success_ends_the_slowdown except NEEDS_SERVER;
+    dependencies::isolated_failures_retries_and_invalid_messages_cost_no_wait;
+    dependencies::replays_that_fail_again_cost_no_wait except NEEDS_SERVER;
+    dependencies::skip_and_redis_events_defaults_never_slow_down;
+    dependencies::failed_batch_is_followed_by_single_messages except NO_HANDLER, BATCHES_OF_ONE;
+    dependencies::setup_fault_blocks_and_uses_no_attempt;
+    dependencies::timeout_cancels_a_call_and_its_failure_uses_an_attempt;
+    dependencies::hung_call_is_reported_and_only_a_pool_ignores_its_result except NEEDS_SERVER;
+
+    limits::deferral_uses_no_attempt_and_replaces_the_backoff;
+    limits::deferral_neither_resets_nor_avoids_the_retry_limit;
+    limits::deferred_message_stays_unprocessed;
+    limits::rate_limit_counts_the_calls_and_retries_of_all_instances;
+    limits::waiting_for_the_rate_limit_is_no_stall_or_delivery except NEEDS_SERVER;
+    limits::no_call_starts_while_the_rate_limit_cannot_be_checked except NEEDS_SERVER;
+
+    dead_letters::dead_letter_has_the_message_and_its_history except NEEDS_SERVER;
+    dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
+    dead_letters::replay_reaches_only_the_consumer_that_failed except NEEDS_SERVER;
+    dead_letters::replay_stays_unprocessed_while_it_blocks_or_stops except NEEDS_SERVER;
+    dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
+    dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
+    dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
+    dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
+    dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;
+    dead_letters::failed_messages_are_stored_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
+    dead_letters::lost_reply_stores_a_failed_message_once except NEEDS_SERVER, REPEATS_CALLS;
+
+    lifecycle::stop_interrupts_blocking_reads except NEEDS_SERVER;
+    lifecycle::stop_commits_processed_messages_and_starts_no_more_calls except NEEDS_SERVER;
+    lifecycle::messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner except NEEDS_SERVER, NO_WINDOW;
+    lifecycle::error_of_a_cancelled_call_is_not_a_failure except NEEDS_SERVER;
+    lifecycle::handler_can_stop_its_own_consumer except NEEDS_SERVER, STOP_WAITS_FOR_A_BATCH;
+    lifecycle::stop_interrupts_a_backoff except NEEDS_SERVER;
+    lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout except NEEDS_SERVER;
+    lifecycle::stalled_handler_is_reported except NEEDS_SERVER;
+    lifecycle::paused_consumer_starts_no_calls_and_stays_healthy except NEEDS_SERVER;
+    lifecycle::pause_during_a_backlog_repeats_and_loses_nothing except NEEDS_SERVER;
+    lifecycle::paused_partition_does_not_hold_up_others except NEEDS_SERVER, RETRIES_PAUSE_TOGETHER;
+    lifecycle::stored_pause_survives_a_restart_and_is_reported except NEEDS_SERVER;
+    lifecycle::drain_processes_the_backlog_and_its_retries except NEEDS_SERVER, POLLED_DRAIN;
+    lifecycle::drain_times_out_while_a_message_is_unprocessed except NEEDS_SERVER;
+    lifecycle::rebalance_hooks_surround_the_calls_of_each_owner except NEEDS_SERVER, NO_OWNERS;
+    lifecycle::expired_lease_is_revoked_as_lost_and_assigned_again except NEEDS_SERVER, NO_OWNERS;
+    lifecycle::nothing_is_delivered_until_on_assigned_succeeds except NEEDS_SERVER, NO_OWNERS;
+
+    faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
+    faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;
+    faults::only_the_message_that_crashes_the_process_fails except NEEDS_SERVER;
+    faults::stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once except NEEDS_SERVER;
+    faults::suspected_messages_wait_for_each_other_for_a_bounded_time except NEEDS_SERVER, ONE_POLLING_THREAD, ONE_RETRY_LANE;
+    faults::only_the_owner_calls_the_handler_one_call_at_a_time except NEEDS_SERVER, NO_OWNERS;
+    faults::position_ahead_of_the_stream_is_unhealthy_until_it_is_moved except NEEDS_SERVER;
+    faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
+
+    outages::consumer_recovers_from_missing_replicas except NEEDS_SERVER;
+    outages::consumer_recovers_from_a_demoted_server except NEEDS_SERVER;
+    outages::consumer_recovers_from_denied_reads except NEEDS_SERVER;
+    outages::consumer_recovers_from_paused_writes except NEEDS_SERVER;
+    outages::paused_writes_stay_unhealthy except NEEDS_SERVER;
+    outages::start_fails_without_registration except NEEDS_SERVER;
+    outages::lost_registration_is_restored except NEEDS_SERVER;
+    outages::closed_connections_repeat_no_message except NEEDS_SERVER, REPEATS_CALLS;
+    outages::backlog_is_handled_on_a_full_server except NEEDS_SERVER, NEEDS_MEMORY;
+    outages::cut_off_reads_are_not_deliveries except NEEDS_SERVER;
+    outages::oversized_entry_is_handled_once_the_limit_is_raised except NEEDS_SERVER;
+    outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit except NEEDS_SERVER;
+    outages::blocked_message_survives_more_restarts_than_max_deliveries except NEEDS_SERVER;
+}
+
+// The queues also skip a scheduled retry and a message in the retry lane.
+in_modes!(
+    skip_dead_letters_only_the_named_message_or_replay,
+    dead_letters::skip_dead_letters_only_the_named_message_or_replay,
+    ordered,
+    keyed,
+    pool,
+    leased_queue,
+    transactional,
+    packed_batch
+);
+in_modes!(
+    skip_request_ends_with_the_call_that_it_came_too_late_for,
+    dead_letters::skip_request_ends_with_the_call_that_it_came_too_late_for,
+    ordered,
+    keyed,
+    pool
+);
+
+/// The promises that need no stored progress, dead letters or owners also hold for a live reader.
+mod live {
+    use super::{Mode, delivery, faults, health, idle, lifecycle, outages, policies};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident;)+) => {$(
+            #[test]
+            fn $row() {
+                $module::$row(Mode::named("live"));
+            }
+        )+};
+    }
+
+    rows! {
+        delivery::every_message_is_delivered_once_and_committed;
+        delivery::filter_delivers_exact_types_and_commits_the_rest;
+        delivery::max_in_flight_limits_calls_and_starves_no_partition;
+        health::blocked_start_is_not_ready;
+        idle::idle_consumer_reports_a_frozen_server_within_five_seconds;
+        policies::best_effort_skips_only_the_failed_message;
+        policies::failure_logs_are_throttled;
+        policies::stopped_or_blocked_message_holds_up_later_ones;
+        policies::stopped_or_blocked_partition_does_not_hold_up_others;
+        policies::stopped_partition_is_reported;
+        policies::blocked_partition_is_reported_and_retried_with_backoff;
+        policies::on_fail_hook_runs_once_and_only_its_consumer_stops;
+        lifecycle::stop_interrupts_blocking_reads;
+        lifecycle::error_of_a_cancelled_call_is_not_a_failure;
+        lifecycle::stop_reports_a_stuck_handler_after_the_shutdown_timeout;
+        lifecycle::stalled_handler_is_reported;
+        lifecycle::paused_consumer_starts_no_calls_and_stays_healthy;
+        lifecycle::pause_during_a_backlog_repeats_and_loses_nothing;
+        lifecycle::paused_partition_does_not_hold_up_others;
+        lifecycle::drain_times_out_while_a_message_is_unprocessed;
+        lifecycle::nothing_is_delivered_until_on_assigned_succeeds;
+        faults::key_of_another_type_affects_only_its_partition;
+        outages::closed_connections_repeat_no_message;
+        outages::backlog_is_handled_on_a_full_server;
+        outages::lag_is_sampled_when_xinfo_exceeds_the_output_limit;
+    }
+}
+
+/// The rows that depend on the call, for a pool that runs each call on another thread because of `handler_timeout`.
+mod call_threads {
+    use super::{delivery, in_modes, lifecycle, policies};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident;)+) => {$(
+            in_modes!($row, $module::$row, pool_timed);
+        )+};
+    }
+
+    rows! {
+        delivery::external_payload_reaches_every_attempt_and_the_dead_letter;
+        policies::panic_affects_only_its_message;
+        policies::batch_without_progress_marks_fails_as_a_whole;
+        lifecycle::error_of_a_cancelled_call_is_not_a_failure;
+        lifecycle::handler_can_stop_its_own_consumer;
+    }
+}
+
+/// The rows that move a position to a message within an entry, for the other ways to consume a packed topic.
+mod within_entry {
+    use super::{delivery, in_modes, lifecycle, policies};
+
+    macro_rules! rows {
+        ($($module:ident::$row:ident;)+) => {$(
+            in_modes!($row, $module::$row, packed_keyed, packed_transactional, packed_polling, packed_batch, packed_live);
+        )+};
+    }
+
+    rows! {
+        delivery::every_message_is_delivered_once_and_committed;
+        delivery::filter_delivers_exact_types_and_commits_the_rest;
+        policies::best_effort_skips_only_the_failed_message;
+        policies::stopped_or_blocked_message_holds_up_later_ones;
+    }
+    in_modes!(
+        next_owner,
+        lifecycle::messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner,
+        packed_keyed
+    );
+}
+
+/// Asserts that a file in `src` contains `quote`. Line breaks and comment markers are ignored.
+fn assert_documented(page: &str, quote: &str) {
+    let text =
+        std::fs::read_to_string(format!("{}/src/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let words: Vec<_> = text
+        .split_whitespace()
+        .filter(|word| *word != "///")
+        .collect();
+    assert!(
+        words.join(" ").contains(quote),
+        "{page} no longer states this exception: {quote}"
+    );
+}

@@ -1,0 +1,615 @@
+//! Failovers to a server whose history differs from the old primary's.
+
+use std::{ops::Range, thread};
+
+use streamlane::{
+    config::{AckDelete, Assignment, Commit, Delivery, StartFrom},
+    consumer::{ConsumerBuilder, Gap, GapCause, LaneState},
+    health::Cause,
+    testing::{PrivateServer, Relay},
+    *,
+};
+
+use super::serial_guard;
+use crate::support::{replication::Replicated, *};
+
+type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
+const CONSUMERS: [(&str, Configure); 7] = [
+    ("ordered", |b| b.commit_interval(SHORT)),
+    ("work", |b| b.delivery(Delivery::WorkQueue)),
+    ("leased", |b| b.delivery(Delivery::LeasedQueue)),
+    ("deleting", |b| {
+        b.delivery(Delivery::WorkQueue)
+            .ack_delete(AckDelete::Immediate)
+    }),
+    ("sync", |b| b.commit(Commit::Message)),
+    ("volatile", |b| {
+        b.commit(Commit::Never).start_from(StartFrom::Beginning)
+    }),
+    ("keyed", |b| b.commit_interval(SHORT).concurrency(2)),
+];
+
+/// A replicated pair behind one address, with a topic that has the messages `0..5`.
+struct Deployment {
+    pair: Replicated,
+    address: Relay,
+    topic: String,
+    configure: Configure,
+    seen: Seen<String>,
+    gaps: Seen<Gap>,
+}
+
+fn for_each(name: &str, consumers: &[(&str, Configure)], test: impl Fn(&Deployment) + Sync) {
+    thread::scope(|s| {
+        for &(kind, configure) in consumers {
+            let (topic, test) = (format!("{name}-{kind}"), &test);
+            let thread = thread::Builder::new().name(topic.clone());
+            let run = move || {
+                let pair = Replicated::start();
+                let address = Relay::to(&pair.primary).unwrap();
+                let d = Deployment {
+                    pair,
+                    address,
+                    topic,
+                    configure,
+                    seen: Seen::default(),
+                    gaps: Seen::default(),
+                };
+                d.add(&d.pair.primary, 0..5, 0);
+                test(&d);
+            };
+            thread.spawn_scoped(s, run).unwrap();
+        }
+    });
+}
+
+impl Deployment {
+    fn builder(&self, url: &str, pod: &str) -> (Streams, ConsumerBuilder) {
+        let streams = Streams::open(
+            settings(url, &self.topic, 1)
+                .instance_name(pod)
+                .topic_refresh(SECOND),
+        )
+        .unwrap();
+        let mut builder = (self.configure)(streams.consumer(&self.topic).name("c"));
+        if !self.topic.ends_with("static") {
+            builder = builder
+                .block_timeout(SHORT)
+                .lease_ttl(leases::TTL)
+                .lease_renew(leases::RENEW);
+        }
+        let gaps = self.gaps.clone();
+        (streams, builder.on_gap(move |gap| gaps.push(gap.clone())))
+    }
+
+    fn consume(&self) -> (Streams, Consumer) {
+        let (streams, builder) = self.builder(&self.address.url(), "a");
+        (streams, recording(builder, &self.seen).start().unwrap())
+    }
+
+    /// Appends `bodies` with consecutive IDs, one second apart.
+    fn add(&self, server: &PrivateServer, bodies: Range<u32>, first_second: u64) {
+        let (key, mut client) = (stream_key(&self.topic, 0), server.client().unwrap());
+        for (body, second) in numbers(bodies).iter().zip(first_second..) {
+            let id = format!("{}-0", PAST_MS + 1000 * second);
+            let reply = client.command(&["XADD", &key, &id, "b", body, "t", "T", "k", ""]);
+            assert_eq!(reply.unwrap().text(), id);
+        }
+    }
+
+    #[track_caller]
+    fn wait_for(&self, bodies: Range<u32>) {
+        wait_until(&format!("messages {bodies:?}"), || {
+            let seen = self.seen.all();
+            numbers(bodies.clone()).iter().all(|n| seen.contains(n))
+        });
+    }
+
+    fn switch_address(&self) {
+        self.address.redirect_to(&self.pair.replica).unwrap();
+        self.address.reset();
+    }
+
+    /// Delivers messages that the replica does not have, then kills the primary.
+    fn lose_tail(&self) {
+        self.wait_for(0..5);
+        self.pair.catch_up();
+        self.pair.stall();
+        self.add(&self.pair.primary, 5..10, 5);
+        self.wait_for(5..10);
+        self.pair.primary.kill();
+        self.pair.promote();
+    }
+
+    #[track_caller]
+    fn assert_reported(&self, streams: &Streams) {
+        let causes: Vec<_> = self.gaps.wait_for(1).iter().map(|g| g.cause).collect();
+        assert_eq!(causes, [GapCause::Failover]);
+        assert!(reports_loss(streams));
+        // If the lease expired, the topic watcher can report the same loss without a consumer name.
+        let event = format!(
+            "event=tail_lost topic={} partition=0 consumer=c",
+            self.topic
+        );
+        assert_eq!(logged(&["ERROR", "failover", &event]).len(), 1);
+    }
+}
+
+fn reports_loss(streams: &Streams) -> bool {
+    streams
+        .health()
+        .reasons
+        .iter()
+        .any(|r| r.cause == Cause::Lost)
+}
+
+/// Both servers assign the same IDs, so only the content shows that the histories differ.
+#[test]
+fn entries_below_a_cursor_from_the_old_primary_are_delivered() {
+    let _serial = serial_guard();
+    for_each("diverged", &CONSUMERS, |d| {
+        let first = d.consume();
+        d.wait_for(0..5);
+        drop(first);
+        d.pair.catch_up();
+        run_command(&d.pair.primary, &["SAVE"]);
+        d.pair.primary.kill();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.pair.primary.restart().unwrap();
+        let (streams, _consumer) = d.consume();
+        d.add(&d.pair.primary, 5..10, 20);
+        d.wait_for(5..10);
+        d.address.redirect_to(&d.pair.replica).unwrap();
+        d.pair.demote();
+        d.wait_for(100..130);
+        d.assert_reported(&streams);
+    });
+}
+
+#[test]
+fn lost_tail_is_reported_although_the_new_primary_has_grown_past_it() {
+    let _serial = serial_guard();
+    for_each("overtaken", &CONSUMERS, |d| {
+        if d.topic.ends_with("sync") {
+            for server in [&d.pair.primary, &d.pair.replica] {
+                run_command(server, &["ACL", "SETUSER", "default", "-info"]);
+            }
+        }
+        let (streams, _consumer) = d.consume();
+        d.lose_tail();
+        d.add(&d.pair.replica, 100..110, 100);
+        d.switch_address();
+        d.wait_for(100..110);
+        d.assert_reported(&streams);
+    });
+}
+
+#[test]
+fn lost_tail_is_reported_after_the_lease_expired() {
+    let _serial = serial_guard();
+    thread::scope(|s| {
+        for (name, has_successor) in [("lapsed", false), ("succeeded", true)] {
+            let test = move |d: &Deployment| {
+                let (streams, consumer) = d.consume();
+                d.lose_tail();
+                wait_until("the lease to expire", || {
+                    consumer
+                        .partitions()
+                        .iter()
+                        .all(|p| p.state == LaneState::LeaseExpired)
+                });
+                let _successor = has_successor.then(|| {
+                    let (_, builder) = d.builder(&d.pair.replica.url(), "0");
+                    let successor = recording(builder, &d.seen).start().unwrap();
+                    d.add(&d.pair.replica, 100..110, 100);
+                    d.wait_for(100..110);
+                    successor
+                });
+                d.switch_address();
+                let line = ["ERROR", "failover", "event=tail_lost", &d.topic];
+                wait_until("the report", || !logged(&line).is_empty());
+                assert!(reports_loss(&streams));
+            };
+            s.spawn(move || for_each(name, &CONSUMERS[..3], test));
+        }
+    });
+}
+
+#[test]
+fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
+    let _serial = serial_guard();
+    let unflushed: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(NEVER)
+    });
+    for_each("unflushed", &[unflushed, CONSUMERS[0], CONSUMERS[1]], |d| {
+        let (_streams, builder) = d.builder(&d.address.url(), "a");
+        let seen = d.seen.clone();
+        let consumer = builder.handler(move |m: &Message<'_>| {
+            seen.push(body_text(m));
+            wait_until("the stop", || m.body() != b"5" || m.is_cancelled());
+            Ok(())
+        });
+        let consumer = consumer.start().unwrap();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..110, 5);
+        d.add(&d.pair.primary, 5..6, 10);
+        d.wait_for(5..6);
+        if d.topic.ends_with("work") {
+            // The member owns the same ID on both servers, as it can after claiming entries.
+            let key = stream_key(&d.topic, 0);
+            let pending = run_command(&d.pair.primary, &["XPENDING", &key, "c", "-", "+", "1"]);
+            let member = pending.items()[0].items()[1].text();
+            run_command(
+                &d.pair.replica,
+                &["XREADGROUP", "GROUP", "c", &member, "STREAMS", &key, ">"],
+            );
+        }
+        d.switch_address();
+        drop(consumer);
+        let _next = d.consume();
+        d.wait_for(100..110);
+    });
+}
+
+/// The lane is in a call during the failover, and exits without connecting to the new primary.
+#[test]
+fn partition_with_a_lost_position_is_released_before_the_shutdown_timeout() {
+    let _serial = serial_guard();
+    let (pair, topic, seen) = (Replicated::start(), &*unique_topic(), Seen::default());
+    let address = Relay::to(&pair.primary).unwrap();
+    let start = |url: &str, pod| {
+        let streams = Streams::open(settings(url, topic, 2).instance_name(pod)).unwrap();
+        let (builder, seen) = (streams.consumer(topic).name("c"), seen.clone());
+        let handler = move |m: &Message<'_>| {
+            seen.push(body_text(m));
+            wait_until("the revocation", || m.body() != b"lost" || m.is_cancelled());
+            Ok(())
+        };
+        let builder = builder.lease_renew(SHORT).shutdown_timeout(HOUR);
+        let consumer = builder.handler(handler).start().unwrap();
+        (streams, consumer)
+    };
+    let (streams, _first) = start(&address.url(), "a");
+    publish_to(&streams, topic, 1, &["kept"]);
+    seen.wait_for(1);
+    pair.catch_up();
+    pair.promote();
+    publish_to(&streams, topic, 1, &["lost"]);
+    seen.wait_for(2);
+    address.redirect_to(&pair.replica).unwrap();
+    address.reset();
+    let (_streams, joined) = start(&pair.replica.url(), "b");
+    wait_until("the release", || joined.owned() == [1]);
+}
+
+#[test]
+fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
+    let _serial = serial_guard();
+    // This consumer neither blocks nor commits, so it stays connected during the demotion.
+    let polling: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(NEVER)
+            .poll_interval(std::time::Duration::from_millis(50))
+    });
+    for_each("resynced", &[polling], |d| {
+        let (streams, _consumer) = d.consume();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.add(&d.pair.primary, 5..10, 20);
+        d.wait_for(5..10);
+        d.address.redirect_to(&d.pair.replica).unwrap();
+        d.pair.demote();
+        d.wait_for(129..130);
+        d.switch_address();
+        d.wait_for(100..130);
+        assert!(reports_loss(&streams));
+    });
+}
+
+#[test]
+fn clean_failover_reports_nothing_and_keeps_the_cursor() {
+    let _serial = serial_guard();
+    let unflushed: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(NEVER)
+    });
+    for_each("lossless", &[unflushed, CONSUMERS[2], CONSUMERS[3]], |d| {
+        let (streams, _consumer) = d.consume();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.promote();
+        d.switch_address();
+        d.add(&d.pair.replica, 5..10, 5);
+        d.wait_for(5..10);
+        assert_eq!((d.gaps.all(), reports_loss(&streams)), (vec![], false));
+        if d.topic.ends_with("static") {
+            assert_eq!(d.seen.all(), numbers(0..10));
+        }
+    });
+}
+
+/// The old primary keeps the lane's connection open, and only the flusher notices the failover.
+#[test]
+fn idle_lane_follows_the_flusher_to_the_new_primary() {
+    let _serial = serial_guard();
+    let idle: (_, Configure) = ("static", |b| {
+        b.assignment(Assignment::Static { index: 0, count: 1 })
+            .commit_interval(SHORT)
+            .block_timeout(NEVER)
+    });
+    for_each("idle", &[idle], |d| {
+        let (old, gate) = (&d.pair.primary, HandlerGate::default());
+        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let _consumer = gate.on(builder).start().unwrap();
+        gate.wait_for(0);
+        d.pair.catch_up();
+        d.pair.promote();
+        run_command(old, &["CONFIG", "SET", "min-replicas-to-write", "2"]);
+        gate.open();
+        wait_until_idle(&streams);
+        d.address.redirect_to(&d.pair.replica).unwrap();
+        for flusher in connections(old, "streams-positions:") {
+            run_command(old, &["CLIENT", "KILL", "ID", &flusher.to_string()]);
+        }
+        d.add(&d.pair.replica, 5..6, 5);
+        gate.wait_for(5);
+    });
+}
+
+/// The replica has every entry, so only the dead letter is missing.
+#[test]
+fn message_whose_dead_letter_was_lost_is_redelivered() {
+    let _serial = serial_guard();
+    let consumers = [CONSUMERS[0], CONSUMERS[4], CONSUMERS[6]];
+    for_each("lost-letter", &consumers, |d| {
+        let gate = HandlerGate::default();
+        let (held, (_streams, builder)) = (gate.clone(), d.builder(&d.address.url(), "a"));
+        let handler = move |m: &Message<'_>| {
+            if m.body() != b"4" {
+                return Ok(());
+            }
+            held.enter(m)?;
+            Err(LedgerDown).or_dead_letter()
+        };
+        let _consumer = builder.handler(handler).start().unwrap();
+        gate.wait_for(0);
+        d.pair.catch_up();
+        d.pair.stall();
+        gate.open();
+        let key = format!("re:d:{{{}}}:c", d.topic);
+        wait_until("the dead letter", || exists(&d.pair.primary, &key));
+        thread::sleep(3 * SHORT); // The position passes the message.
+        d.pair.primary.kill();
+        d.pair.promote();
+        d.switch_address();
+        d.add(&d.pair.replica, 5..6, 5);
+        wait_until("a new dead letter", || exists(&d.pair.replica, &key));
+    });
+}
+
+#[test]
+fn publisher_reports_a_lost_tail() {
+    let _serial = serial_guard();
+    for_each("published", &CONSUMERS[..1], |d| {
+        let settings = settings(&d.address.url(), &d.topic, 1).topic_refresh(SECOND);
+        let streams = Streams::open(settings).unwrap();
+        let publisher = streams.publisher(&d.topic).unwrap();
+        // IDs ahead of the clock put the lost message and the next one in the same sampling period.
+        let key = stream_key(&d.topic, 0);
+        run_command(&d.pair.primary, &["XSETID", &key, "4000000000000-0"]);
+        d.pair.catch_up();
+        d.pair.stall();
+        let lost = publisher.publish("k", "T", "lost").unwrap();
+        d.pair.primary.kill();
+        d.pair.promote();
+        run_command(&d.pair.replica, &["XSETID", &key, "4000000000001-0"]);
+        d.switch_address();
+        wait_until("a publish", || publisher.publish("k", "T", "kept").is_ok());
+        let line = ["event=tail_lost", &d.topic, &lost.to_string()];
+        wait_until("the report", || !logged(&line).is_empty());
+        assert!(reports_loss(&streams));
+    });
+}
+
+/// The topic watcher times out on the old server and reaches the new one in the same round.
+#[test]
+fn publisher_reports_the_loss_of_a_whole_topic() {
+    let _serial = serial_guard();
+    capture_logs();
+    let (old, empty) = (server(), server());
+    let address = Relay::to(&old).unwrap();
+    let settings = settings(&address.url(), "emptied", 1)
+        .topic_refresh(SECOND)
+        .connect_timeout(2 * SECOND)
+        .publish_timeout(2 * SECOND);
+    let streams = Streams::open(settings).unwrap();
+    let publisher = streams.publisher("emptied").unwrap();
+    publisher.publish("k", "T", "lost").unwrap();
+    let last_command = || {
+        let clients = command_text(&old, &["CLIENT", "LIST"]);
+        let watcher = clients.lines().find(|l| l.contains("streams-topics"))?;
+        Some(
+            watcher
+                .split(' ')
+                .find(|f| f.starts_with("cmd="))?
+                .to_owned(),
+        )
+    };
+    wait_until("the end of a round", || {
+        let before = last_command();
+        thread::sleep(ms(200));
+        before.is_some() && before == last_command()
+    });
+    old.pause().unwrap();
+    address.redirect_to(&empty).unwrap();
+
+    wait_until("the report", || reports_loss(&streams));
+}
+
+#[test]
+fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
+    let _serial = serial_guard();
+    let pool: Configure = |b| b.delivery(Delivery::WorkQueue).concurrency(4);
+    for_each("reused", &[("pool", pool)], |d| {
+        let (gate, seen) = (HandlerGate::default(), d.seen.clone());
+        let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
+        let builder = builder.handler(move |m| {
+            if m.body() == b"5" {
+                entry.enter(m)?;
+            }
+            if m.body() == b"100" {
+                return Err("not now").or_block();
+            }
+            seen.push(body_text(m));
+            Ok(())
+        });
+        let consumer = builder.start().unwrap();
+        d.wait_for(0..5);
+        d.pair.catch_up();
+        d.pair.stall();
+        d.add(&d.pair.primary, 5..6, 5);
+        gate.wait_for(0);
+        d.pair.primary.kill();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..102, 5);
+        d.switch_address();
+        d.wait_for(101..102);
+        d.assert_reported(&streams);
+        gate.open();
+        wait_until("the old job to end", || consumer.in_flight() == 0);
+        consumer.stop();
+        assert_eq!(pending_count(&d.pair.replica, &stream_key(&d.topic, 0)), 1);
+    });
+}
+
+/// The node that stores the position is not rolled back with the stream.
+#[test]
+fn position_on_another_cluster_node_is_moved_back() {
+    let _serial = serial_guard();
+    roll_back_spread_stream(false);
+}
+
+#[test]
+fn position_on_another_cluster_node_is_moved_back_by_a_new_owner() {
+    let _serial = serial_guard();
+    roll_back_spread_stream(true);
+}
+
+fn roll_back_spread_stream(has_new_owner: bool) {
+    let cluster = crate::support::harness::PrivateCluster::start(2, 0).unwrap();
+    let positions = cluster.owner(&positions_key("split")).unwrap();
+    let key = |p| format!("re:s:split:{p}");
+    let owner = |p| cluster.owner(&key(p)).unwrap();
+    let p = (0..4)
+        .find(|p| owner(*p).port() != positions.port())
+        .unwrap();
+    let (key, node) = (key(p), owner(p));
+    let topic = config::TopicSettings::default()
+        .partitions(4)
+        .co_locate_partitions(false);
+    let seen = Seen::default();
+    let start = || {
+        let streams = open_with_topic(&cluster.url(), "split", topic.clone());
+        let builder = streams.consumer("split").name("c").block_timeout(SHORT);
+        let builder = recording(builder.commit_interval(SHORT), &seen);
+        (builder.start().unwrap(), streams)
+    };
+    let owner = start();
+    let add = |id| run_command(node, &["XADD", &key, id, "b", id, "t", "T", "k", ""]);
+    add("1000-0");
+    seen.wait_for(1);
+    if has_new_owner {
+        let (hash, field) = (format!("re:p:{{{key}}}:c:meta"), format!("{p}:position"));
+        wait_until("the checkpoint", || {
+            command_text(node, &["HGET", &hash, &field]) == "1000-0"
+        });
+    }
+    run_command(node, &["SAVE"]);
+    add("3000-0");
+    wait_until("the commit", || {
+        stored_position(positions, "split", "c", p) == Some(StreamId::new(3000, 0))
+    });
+    owner.0.pause();
+    let survivor = (!has_new_owner).then_some(owner);
+    node.kill();
+    node.restart().unwrap();
+    cluster.wait_healthy().unwrap();
+    add("2000-0");
+    add("4000-0");
+    let (consumer, streams) = survivor.unwrap_or_else(start);
+    consumer.resume();
+    assert_eq!(seen.wait_for(4), ["1000-0", "3000-0", "2000-0", "4000-0"]);
+    assert!(reports_loss(&streams));
+}
+
+#[test]
+fn demotion_and_promotion_during_one_handler_call_is_detected() {
+    let _serial = serial_guard();
+    // Neither consumer commits during the demotion, so no connection receives `READONLY`.
+    let consumers: [(_, Configure); 2] = [
+        ("static", |b| {
+            b.assignment(Assignment::Static { index: 0, count: 1 })
+                .commit_interval(SHORT)
+        }),
+        ("sync-static", |b| {
+            b.assignment(Assignment::Static { index: 0, count: 1 })
+                .commit(Commit::Message)
+        }),
+    ];
+    for_each("returned", &consumers, |d| {
+        let (gate, seen) = (HandlerGate::default(), d.seen.clone());
+        let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
+        let builder = builder.block_timeout(SHORT).handler(move |m| {
+            seen.push(body_text(m));
+            if m.body() == b"5" {
+                entry.enter(m)
+            } else {
+                Ok(())
+            }
+        });
+        let _consumer = builder.start().unwrap();
+        wait_until("the commit", || {
+            stored_position(&d.pair.replica, &d.topic, "c", 0)
+                == Some(StreamId::new(PAST_MS + 4000, 0))
+        });
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.add(&d.pair.primary, 5..6, 20);
+        gate.wait_for(0);
+        d.pair.demote();
+        wait_until("the full sync", || replication::is_linked(&d.pair.primary));
+        replication::promote(&d.pair.primary);
+        gate.open();
+        d.wait_for(100..130);
+        d.assert_reported(&streams);
+    });
+}
+
+#[test]
+fn group_is_not_recreated_at_a_checkpoint_from_the_old_primary() {
+    let _serial = serial_guard();
+    for_each("regrouped", &CONSUMERS[1..3], |d| {
+        d.pair.catch_up();
+        d.pair.promote();
+        d.add(&d.pair.replica, 100..130, 5);
+        d.add(&d.pair.primary, 5..10, 20);
+        let _consumer = d.consume();
+        let (hash, last) = (
+            positions_key(&d.topic) + ":meta",
+            format!(" {}-0", PAST_MS + 24_000),
+        );
+        wait_until("the checkpoint", || {
+            let values = run_command(&d.pair.primary, &["HVALS", &hash]);
+            values.items().iter().any(|value| value.text() == last)
+        });
+        d.switch_address();
+        d.wait_for(100..130);
+    });
+}

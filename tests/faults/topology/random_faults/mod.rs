@@ -1,0 +1,168 @@
+//! Injects random faults into each kind of deployment while all publishers and delivery modes run.
+//!
+//! `STREAMLANE_FAULTS` is the total number of faults of the six tests, which use short timeouts. With
+//! `STREAMLANE_FAULT_SECONDS`, they run for that time with the default timeouts instead.
+//! `STREAMLANE_SEED` repeats the order, targets and durations of the faults, but not the scheduling of
+//! threads. Each test prints its row of the table in `src/docs/architecture.md`.
+
+mod bank;
+mod deployment;
+mod faults;
+mod workload;
+
+use std::{
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustls::crypto::ring;
+use streamlane::{Settings, testing::PrivateServer};
+
+use self::{
+    deployment::{Deployment, PASSWORD, Topology},
+    faults::Schedule,
+    workload::{Timeouts, Workload},
+};
+use super::serial_guard;
+use crate::support::{rng::Rng, tls::Pki, *};
+
+const DEPLOYMENTS: u64 = 6;
+const DEFAULT_FAULTS: u64 = 18;
+
+static STARTING: Mutex<()> = Mutex::new(());
+
+/// Each failover causes about a hundred handshakes, and some servers prefer the much slower P-384.
+#[allow(deprecated, reason = "the library uses the same provider")]
+fn offer_only_x25519() {
+    let mut provider = ring::default_provider();
+    provider.kx_groups = vec![ring::kx_group::X25519];
+    let _ = provider.install_default(); // Fails for all but the first test.
+}
+
+fn run(topology: Topology, tls: bool) {
+    capture_logs();
+    let name = format!("{topology:?}{}", if tls { ", TLS" } else { "" });
+    let index = topology as u64 * 2 + u64::from(tls);
+    let count =
+        (number_from_env("STREAMLANE_FAULTS").unwrap_or(DEFAULT_FAULTS) + index) / DEPLOYMENTS;
+    let run_time = number_from_env("STREAMLANE_FAULT_SECONDS").map(Duration::from_secs);
+    let timeouts = run_time.map_or(Timeouts::Short, |_| Timeouts::Default);
+    // This covers both layouts, and limits the number of TLS handshakes.
+    let replicas = if tls { 1 } else { 2 };
+    let mut rng = Rng::new(&name);
+    // Each deployment gets a different schedule from the same seed.
+    for _ in 0..index {
+        rng.below(2);
+    }
+
+    offer_only_x25519();
+    let pki = tls.then(Pki::new);
+    let builder = pki
+        .as_ref()
+        .map_or_else(PrivateServer::builder, Pki::server);
+    let deployment = Deployment::start(topology, &builder, tls, replicas as usize);
+    let mut settings = Settings::default().url(deployment.url());
+    let mut secrets = vec![PASSWORD.to_owned()];
+    if let Some(pki) = &pki {
+        let (certificate, key) = pki.issue(&["client"], 2999);
+        secrets.push(key.lines().nth(2).unwrap().to_owned());
+        settings = pki
+            .trust(settings)
+            .tls_certificate(certificate)
+            .tls_key(key);
+    }
+    // Opening the connections of all six workloads at once would overload a small machine.
+    let starting = STARTING.lock();
+    let workload = Workload::start(
+        settings,
+        &format!("faults{index}"),
+        topology == Topology::Cluster,
+        replicas,
+        timeouts,
+    );
+    drop(starting);
+    workload.wait_for_recovery();
+
+    let (mut schedule, mut slowest) = (Schedule::new(rng, topology), Duration::ZERO);
+    let (start, mut n, mut overlaps) = (Instant::now(), 0, 0);
+    let continues = |n| run_time.map_or(n < count, |time| start.elapsed() < time);
+    while continues(n) {
+        let fault = schedule.next_fault();
+        (n, overlaps) = (n + 1, overlaps + u32::from(fault.overlaps()));
+        eprintln!("{name} {n}: {fault:?}");
+        thread::sleep(fault.delay);
+        let mut switch = Duration::ZERO;
+        let filled_at = fault.fills_server().then(|| workload.note_stored());
+        let _dropped = fault.inject(&deployment, || switch = workload.wait_for_switch());
+        deployment.wait_until_stable();
+        let recovery = workload.wait_for_recovery();
+        if let Some(time_ns) = filled_at {
+            workload.note_trimmed(time_ns);
+        }
+        eprintln!("{name} {n}: switched in {switch:.1?}, recovered in {recovery:.1?}");
+        slowest = slowest.max(switch).max(recovery);
+        if run_time.is_some() || !continues(n) {
+            workload.check_gap_detection(&deployment);
+            eprintln!(
+                "{name} {n}: healthy after {:.1?} more",
+                workload.wait_for_health()
+            );
+        }
+    }
+
+    let diagnostics = workload.diagnostics();
+    let totals = workload.finish();
+    eprintln!(
+        "| {name} | {replicas} | {n} | {overlaps} | {} | {} | {} | {:.1} s |",
+        totals.messages,
+        totals.lost,
+        totals.duplicated,
+        slowest.as_secs_f64()
+    );
+    assert!(
+        totals.violations.is_empty(),
+        "{}",
+        totals.violations.join("\n")
+    );
+    for secret in &secrets {
+        assert!(!diagnostics.contains(secret));
+        assert_eq!(logged(&[secret]), [""; 0]);
+    }
+}
+
+#[test]
+fn standalone_loses_no_message() {
+    let _serial = serial_guard();
+    run(Topology::Standalone, false);
+}
+
+#[test]
+fn standalone_with_tls_loses_no_message() {
+    let _serial = serial_guard();
+    run(Topology::Standalone, true);
+}
+
+#[test]
+fn sentinel_loses_no_message() {
+    let _serial = serial_guard();
+    run(Topology::Sentinel, false);
+}
+
+#[test]
+fn sentinel_with_tls_loses_no_message() {
+    let _serial = serial_guard();
+    run(Topology::Sentinel, true);
+}
+
+#[test]
+fn cluster_loses_no_message() {
+    let _serial = serial_guard();
+    run(Topology::Cluster, false);
+}
+
+#[test]
+fn cluster_with_tls_loses_no_message() {
+    let _serial = serial_guard();
+    run(Topology::Cluster, true);
+}

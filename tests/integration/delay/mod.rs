@@ -1,3 +1,0 @@
-//! Tests of the `delay` module.
-
-mod delayed_messages;

@@ -1,7 +1,0 @@
-//! Tests of the `retention` module.
-
-mod background_trim;
-mod backlog;
-mod memory;
-mod recreation;
-mod redis_events_defaults;

@@ -1,0 +1,4 @@
+//! Tests of the `state` module.
+
+mod outbox;
+mod transactional;

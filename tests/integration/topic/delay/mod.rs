@@ -1,0 +1,3 @@
+//! Tests of the `topic::delay` module.
+
+mod delayed_messages;

@@ -1,0 +1,7 @@
+//! Checks of the public API, the guide and the layers.
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+
+mod api;
+mod docs;
+mod layers;
+mod source_tree;
