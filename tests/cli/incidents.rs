@@ -460,7 +460,7 @@ impl Scene {
         let builder = if self.incident.is_transactional {
             builder.transactional_handler(
                 move |m: &Message<'_>, tx: &mut HandlerTransaction<'_>| {
-                    let push = outbox::Command::new("RPUSH").key("applied");
+                    let push = state::Command::new("RPUSH").key("applied");
                     tx.command(push.arg(u64::from(attempt(m)?)))?;
                     Ok(tx.send("receipts", &Record::new("T", m.body()))?)
                 },

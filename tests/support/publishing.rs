@@ -126,7 +126,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
             None => p.send(&draft).map(StreamId::from),
         }
     };
-    let only = |mut results: Vec<Result<producer::PublishAck>>| {
+    let only = |mut results: Vec<Result<publisher::PublishAck>>| {
         assert_eq!(results.len(), 1);
         results.remove(0).map(StreamId::from)
     };

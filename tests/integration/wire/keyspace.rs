@@ -214,7 +214,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let locked = is_locked.clone();
     let conflicting = streams.consumer("used").name("transactional");
     let conflicting = conflicting.transactional_handler(move |_, tx| {
-        tx.set(outbox::KeyedState::new("calls"), "last", &1)?;
+        tx.set(state::KeyedState::new("calls"), "last", &1)?;
         let key = tx.state_key("hot");
         tx.read(&Command::new("GET").key(&key))?;
         if !locked.is_on() {
