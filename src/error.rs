@@ -285,6 +285,7 @@ impl Error {
             .filter(|code| matches!(*code, "MOVED" | "ASK"))?;
         let slot = words.next()?.parse().ok()?;
         let (host, port) = words.next()?.rsplit_once(':')?;
+
         Some(Redirect {
             is_ask: code == "ASK",
             slot,
@@ -367,6 +368,7 @@ impl Error {
     #[cold]
     pub(crate) fn io(operation: impl Into<Cow<'static, str>>, source: std::io::Error) -> Self {
         use std::io::ErrorKind as Io;
+
         let (kind, message) = match source.kind() {
             Io::WouldBlock | Io::TimedOut => (ErrorKind::Timeout, "timed out"),
             Io::UnexpectedEof => (ErrorKind::Io, "the server closed the connection"),
@@ -388,9 +390,11 @@ impl Error {
     /// as an oversized argument, the server closes it.
     pub(crate) fn is_connection_reusable(&self) -> bool {
         use ServerErrorKind::{Auth, ReadOnly};
+
         if self.0.is_node_failure {
             return true;
         }
+
         self.0.kind == ErrorKind::Server
             && !matches!(self.server_error_kind(), Some(Auth | ReadOnly))
             && !self
@@ -538,6 +542,7 @@ impl fmt::Display for Error {
         if let Some(endpoint) = &e.endpoint {
             write!(f, " at {endpoint}")?;
         }
+
         write!(f, ": {}", self.reason())?;
         match e.outcome {
             // The message already states what was stored.
@@ -546,6 +551,7 @@ impl fmt::Display for Error {
             Outcome::Applied => f.write_str(" (it was applied)"),
             Outcome::Unknown => f.write_str(" (it may have been applied)"),
         }?;
+
         e.acl_advice
             .iter()
             .try_for_each(|advice| write!(f, "; {advice}"))
@@ -575,6 +581,7 @@ mod tests {
     #[test]
     fn error_replies_are_classified_and_keep_their_code() {
         use ServerErrorKind::*;
+
         for (reply, kind, code) in [
             (
                 "LOADING Redis is loading the dataset in memory",

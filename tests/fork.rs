@@ -30,6 +30,7 @@ fn in_child<T>(inherited: T, child: impl FnOnce(T)) -> T {
         unsafe { libc::_exit(failed.into()) };
     }
     let mut status = -1;
+
     // SAFETY: `status` is valid for writes.
     unsafe { libc::waitpid(pid, &raw mut status, 0) };
     assert_eq!(status, 0);
@@ -114,6 +115,7 @@ fn inherited_handles_fail_and_a_new_streams_works() {
                 (ErrorKind::Stopped, Outcome::NotApplied)
             );
         }
+
         assert!(inherited.buffered.flush(Duration::MAX).error.is_some());
         assert!(
             inherited
@@ -124,6 +126,7 @@ fn inherited_handles_fail_and_a_new_streams_works() {
                 .is_some()
         );
         assert_eq!(inherited.streams.health().status, Status::Unhealthy);
+
         inherited.streams.wait().unwrap_err();
         inherited.consumer.drain(TIMEOUT).unwrap_err();
 
@@ -133,6 +136,7 @@ fn inherited_handles_fail_and_a_new_streams_works() {
             format!("{:?}", child.streams),
             format!("{:?}", inherited.streams)
         );
+
         drop(inherited);
         in_child(child, |_| drop(Service::start(&url, "grandchild"))).assert_works();
     });

@@ -29,10 +29,13 @@ fn round(bench: &Bench, when_full: WhenFull) -> BenchResult<Vec<f64>> {
     let of_topic = TopicSettings::default().partitions(1).when_full(when_full);
     let settings: Settings = bench.streams.settings().clone();
     let streams = Streams::open(settings.with_topic(&topic, of_topic))?;
-    let _consumer = (streams.consumer(&topic).name("reader"))
+    let _consumer = streams
+        .consumer(&topic)
+        .name("reader")
         .batch_handler(|_: &Batch<'_>| -> HandlerResult { Ok(()) })
         .start()?;
-    let (publisher, body) = (streams.publisher(&topic)?, drain::body(100));
+    let publisher = streams.publisher(&topic)?;
+    let body = drain::body(100);
 
     let times = latency(bench, || {
         Ok(publisher.publish(KEY, TYPE, &body).map(drop)?)

@@ -109,7 +109,8 @@ impl RawConnection {
 
     /// Receives the replies to `n` `XADD` commands.
     pub(crate) fn ids(&mut self, n: usize) -> io::Result<()> {
-        let (mut at, mut left) = (0, n);
+        let mut at = 0;
+        let mut left = n;
         loop {
             while left > 0
                 && let Some(end) = string(&self.buffer[..self.filled], at)
@@ -117,8 +118,10 @@ impl RawConnection {
                 if self.buffer[at] != b'$' {
                     return Err(server_error(&self.buffer[..self.filled]));
                 }
-                (at, left) = (end, left - 1);
+                at = end;
+                left = left - 1;
             }
+
             if left == 0 {
                 return Ok(());
             }
@@ -150,6 +153,7 @@ impl RawConnection {
             self.receive()?;
             at = header(&self.buffer[..self.filled], 0).map_or(0, |(_, end)| end);
         }
+
         self.scan_from(at, &mut Vec::new(), |bytes, (id, len), (body, size)| {
             // Writing to a `Vec` cannot fail.
             let _ = write!(ids, "${len}\r\n");
@@ -190,7 +194,9 @@ impl RawConnection {
         cursor: &mut Vec<u8>,
         mut each: impl FnMut(&[u8], (usize, usize), (usize, usize)),
     ) -> io::Result<usize> {
-        let (mut at, mut left, mut n) = (0, None, 0);
+        let mut at = 0;
+        let mut left = None;
+        let mut n = 0;
         let mut id = 0..0;
         loop {
             let bytes = &self.buffer[from..self.filled];
@@ -201,17 +207,22 @@ impl RawConnection {
                     _ => {}
                 }
                 if let Some((end, count)) = first_entry(bytes) {
-                    (at, left, n) = (end, Some(count), count);
+                    at = end;
+                    left = Some(count);
+                    n = count;
                 }
             }
+
             if let Some(left) = &mut left {
                 while *left > 0
                     && let Some(e) = entry(bytes, at)
                 {
                     each(bytes, e.id, e.body);
                     id = e.id.0..e.id.0 + e.id.1;
-                    (at, *left) = (e.end, *left - 1);
+                    at = e.end;
+                    *left = *left - 1;
                 }
+
                 if *left == 0 {
                     cursor.clear();
                     cursor.extend_from_slice(&bytes[id]);
@@ -230,7 +241,8 @@ fn server_error(bytes: &[u8]) -> io::Error {
 /// Parses the RESP header at `at`. Returns its integer and the offset after it.
 #[inline]
 fn header(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
-    let (mut n, mut i) = (0, at + 1);
+    let mut n = 0;
+    let mut i = at + 1;
     loop {
         match *bytes.get(i)? {
             b'\r' => return (i + 2 <= bytes.len()).then_some((n, i + 2)),
@@ -278,6 +290,7 @@ fn entry(bytes: &[u8], at: usize) -> Option<Entry> {
         }
         at = value + len + 2;
     }
+
     (at <= bytes.len()).then_some(Entry { id, body, end: at })
 }
 
@@ -304,7 +317,8 @@ pub(crate) fn partition(topic: &str, n: u32) -> String {
 
 /// Encodes the same `XADD` as a publisher, including `MAXLEN`.
 pub(crate) fn xadd(topic: &str, body: &[u8]) -> Vec<u8> {
-    let (key, kept) = (stream(topic), MAX_LEN.to_string());
+    let key = stream(topic);
+    let kept = MAX_LEN.to_string();
     let head: [&[u8]; 6] = [
         b"XADD",
         key.as_bytes(),
@@ -341,6 +355,7 @@ impl Request {
         ];
         let mut bytes = command(&args);
         bytes.truncate(bytes.len() - b"$0\r\n\r\n".len());
+
         Self {
             head: bytes.len(),
             bytes,

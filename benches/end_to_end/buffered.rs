@@ -21,9 +21,11 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let settings = bench.streams.settings().clone();
         Streams::open(settings.with_publisher(publisher.buffer_size(QUEUE)))?.buffered(TOPIC)
     };
+
     if !bench.options.wants_any_of("buffered:") {
         return Ok(());
     }
+
     let immediate = &open(PublisherSettings::new(TOPIC))?;
     let lingering = &open(PublisherSettings::new(TOPIC).linger(LINGER))?;
     let blocking = &bench.streams.publisher(TOPIC)?;
@@ -49,6 +51,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let title = format!("buffered: saturation, {size} B");
         compare(&bench.options, &title, &load::COLUMNS, cases)?;
     }
+
     Ok(())
 }
 
@@ -71,9 +74,11 @@ fn paced(
             send(&Record::new(TYPE, &body).key(KEY))?;
             calls.record(now_ns() - start)?;
         }
+
         let after = ClockSample::now(bench.server_pid()?);
         Ok((after.client - before.client) as f64 / 1e3 / messages as f64)
     };
+
     // Other threads would inherit the timer slack of this one.
     let round = latency::lane_with(bench, size, messages, Duration::ZERO, || {
         thread::scope(|s| s.spawn(publish).join()).map_err(|_| "the publisher panicked")?

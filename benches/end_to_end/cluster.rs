@@ -24,7 +24,9 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     if !bench.options.wants("cluster", "") {
         return Ok(());
     }
-    let (one, three) = (PrivateCluster::start(1, 0)?, PrivateCluster::start(3, 0)?);
+
+    let one = PrivateCluster::start(1, 0)?;
+    let three = PrivateCluster::start(3, 0)?;
     for mode in [Delivery::Ordered, Delivery::WorkQueue] {
         let title = format!(
             "cluster: server CPU to publish and consume, {mode:?}, {PARTITIONS} partitions, {BODY} B"
@@ -34,12 +36,14 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             "lease node ns/msg",
             "all nodes ns/msg",
         ];
+
         let cases = vec![
             Case::baseline("1 primary", || run(bench, &one, mode)),
             Case::new("3 primaries", || run(bench, &three, mode)),
         ];
         compare(&bench.options, &title, &columns, cases)?;
     }
+
     Ok(())
 }
 
@@ -54,7 +58,8 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
             .url(cluster.url())
             .with_topic(TOPIC, topic),
     )?;
-    let (publisher, body) = (streams.publisher(TOPIC)?, drain::body(BODY));
+    let publisher = streams.publisher(TOPIC)?;
+    let body = drain::body(BODY);
     let batch: Vec<_> = (0..BATCH)
         .map(|n| Record::new(TYPE, &body).partition(n % PARTITIONS))
         .collect();
@@ -73,11 +78,13 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
             .into_iter()
             .try_for_each(|id| id.map(drop))?;
     }
+
     let consumer = streams.consumer(TOPIC).name(setup::group()).delivery(mode);
     let consumer = consumer.handler(|_: &Message<'_>| Ok(())).start()?;
     consumer.drain(Duration::from_mins(5))?;
 
-    let (lease_port, mut results) = (cluster.owner(TOPIC)?.port(), vec![0.0; 3]);
+    let lease_port = cluster.owner(TOPIC)?.port();
+    let mut results = vec![0.0; 3];
     for (port, pid, before) in before {
         let cpu =
             (ClockSample::now(pid).server - before) as f64 / (batches * u64::from(BATCH)) as f64;
@@ -85,6 +92,7 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
         results[1] += if port == lease_port { cpu } else { 0.0 };
         results[2] += cpu;
     }
+
     drop((consumer, publisher));
     streams.admin().delete(TOPIC).discard().force().apply()?;
     Ok(results)

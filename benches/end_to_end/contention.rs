@@ -24,11 +24,13 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         connection.send(&bytes)?;
         Ok(connection.ids(1)?)
     };
+
     let publisher = bench.streams.publisher(TOPIC)?;
     let publish = || -> BenchResult<()> {
         publisher.publish(KEY, TYPE, &body)?;
         Ok(())
     };
+
     let one = Mutex::new(bench.connect()?);
     for &threads in &bench.options.threads {
         let title = format!("shared publisher: {BODY} B, threads: {threads}");
@@ -36,6 +38,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         for _ in 0..threads {
             each.push(bench.connect()?);
         }
+
         let cases = vec![
             Case::baseline("a mutex around a socket", || {
                 run_concurrent(bench, 1, vec![|| round_trip(&mut one.lock()); threads])
@@ -50,5 +53,6 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         ];
         compare(&bench.options, &title, &load::COLUMNS, cases)?;
     }
+
     Ok(())
 }

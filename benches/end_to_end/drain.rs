@@ -103,6 +103,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
                 Case::new("message handler", || lane.messages(true, sum)),
             ];
             compare(&bench.options, &title, &COLUMNS, cases)?;
+
             let title = format!("group: {body} B, batches of {count}, read and acknowledged");
             let cases = vec![
                 Case::baseline("bare socket", || lane.baseline_group()),
@@ -111,18 +112,21 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
                 Case::new("message handler", || lane.group_messages()),
             ];
             compare(&bench.options, &title, &COLUMNS, cases)?;
+
             let title = format!("polling: {body} B, batches of {count}");
             let cases = vec![
                 Case::baseline("batch handler", || lane.batches()),
                 Case::new("poll", || lane.polled()),
             ];
             compare(&bench.options, &title, &COLUMNS, cases)?;
+
             if body == bench.options.bodies[0] {
                 lane.work()?;
             }
         }
         bench.server.command(&["DEL", &stream(&topic(body))])?;
     }
+
     documents(bench)
 }
 
@@ -157,10 +161,12 @@ fn documents(bench: &Bench) -> BenchResult<()> {
             count,
             filled: &filled,
         };
+
         let title = format!("JSON: {} B, batches of {count}", DOCUMENT.len());
         let cases = vec![
             Case::baseline("bare socket and simd-json", || {
-                let (mut buffers, mut failed) = (simd_json::Buffers::new(DOCUMENT.len()), false);
+                let mut buffers = simd_json::Buffers::new(DOCUMENT.len());
+                let mut failed = false;
                 let results = lane.baseline_read_ahead(|body| {
                     let trade = simd_json::serde::from_slice_with_buffers(body, &mut buffers);
                     failed |= trade.is_err();
@@ -177,6 +183,7 @@ fn documents(bench: &Bench) -> BenchResult<()> {
         ];
         compare(&bench.options, &title, &COLUMNS, cases)?;
     }
+
     bench.server.command(&["DEL", &stream(DOCUMENTS)])?;
     Ok(())
 }
@@ -231,8 +238,10 @@ impl DrainBench<'_> {
     /// Baseline that handles each body while scanning, then sends the next read.
     fn baseline(&self) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
-        let (mut lane_meter, mut request) = (meter.lane(0), self.request());
-        let (mut connection, mut cursor) = (self.bench.connect()?, b"0-0".to_vec());
+        let mut lane_meter = meter.lane(0);
+        let mut request = self.request();
+        let mut connection = self.bench.connect()?;
+        let mut cursor = b"0-0".to_vec();
         while lane_meter.is_running() {
             connection.send(request.after(&cursor))?;
             let mut bytes = 0;
@@ -242,6 +251,7 @@ impl DrainBench<'_> {
             }
             lane_meter.add(n, bytes);
         }
+
         self.results(&meter)
     }
 
@@ -251,10 +261,13 @@ impl DrainBench<'_> {
         mut handler: impl FnMut(&mut [u8]) -> usize,
     ) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
-        let (mut lane_meter, mut request) = (meter.lane(0), self.request());
-        let (mut connection, mut cursor) = (self.bench.connect()?, b"0-0".to_vec());
+        let mut lane_meter = meter.lane(0);
+        let mut request = self.request();
+        let mut connection = self.bench.connect()?;
+        let mut cursor = b"0-0".to_vec();
         let mut spans = Vec::with_capacity(self.count as usize);
         connection.send(request.after(&cursor))?;
+
         while lane_meter.is_running() {
             let n = connection.index(&mut cursor, &mut spans)?;
             if n == 0 {
@@ -267,15 +280,18 @@ impl DrainBench<'_> {
                 .sum();
             lane_meter.add(n, bytes);
         }
+
         self.results(&meter)
     }
 
     /// Consumer group baseline that pipelines `XACK` for the previous batch with each read.
     fn baseline_group(&self) -> BenchResult<Vec<f64>> {
-        let (key, group) = (stream(self.topic), setup::group());
+        let key = stream(self.topic);
+        let group = setup::group();
         let meter = self.meter()?;
         let create = ["XGROUP", "CREATE", &key, &group, "0"];
         self.bench.server.command(&create)?;
+
         let fits = (BATCH_BYTES / (self.body.len() + FRAMING)) as u32;
         let count = self.count.min(fits).to_string();
         let read = [
@@ -290,8 +306,12 @@ impl DrainBench<'_> {
         ];
         let read: Vec<&[u8]> = read.iter().map(|w| w.as_bytes()).collect();
         let read = command(&[&read[..], &[b"STREAMS", key.as_bytes(), b">"]].concat());
-        let (mut lane_meter, mut connection) = (meter.lane(0), self.bench.connect()?);
-        let (mut out, mut ids, mut delivered) = (Vec::new(), Vec::new(), 0);
+        let mut lane_meter = meter.lane(0);
+        let mut connection = self.bench.connect()?;
+
+        let mut out = Vec::new();
+        let mut ids = Vec::new();
+        let mut delivered = 0;
         while lane_meter.is_running() {
             out.clear();
             if delivered > 0 {
@@ -301,6 +321,7 @@ impl DrainBench<'_> {
                 out.extend_from_slice(&head[names..]);
                 out.extend_from_slice(&ids);
             }
+
             out.extend_from_slice(&read);
             connection.send(&out)?;
             let mut bytes = 0;
@@ -311,6 +332,7 @@ impl DrainBench<'_> {
             }
             lane_meter.add(delivered, bytes);
         }
+
         self.results(&meter)
     }
 
@@ -342,7 +364,8 @@ impl DrainBench<'_> {
     fn polled(&self) -> BenchResult<Vec<f64>> {
         let meter = self.meter()?;
         let builder = setup::reader(self.bench, self.topic).batch_size(self.count);
-        let (mut consumer, mut lane_meter) = (builder.start_polling()?, meter.lane(0));
+        let mut consumer = builder.start_polling()?;
+        let mut lane_meter = meter.lane(0);
         while lane_meter.is_running() {
             let batch = consumer
                 .poll(Duration::from_secs(10))?
@@ -350,6 +373,7 @@ impl DrainBench<'_> {
             lane_meter.add(batch.len(), batch.messages().map(|m| sum(m.body())).sum());
             batch.commit();
         }
+
         consumer.stop();
         self.results(&meter)
     }

@@ -26,10 +26,13 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         if !bench.options.wants_any_of(&title) {
             continue;
         }
-        let (topic, per_lane) = (topic(lanes), bench.options.entries / u64::from(lanes));
+
+        let topic = topic(lanes);
+        let per_lane = bench.options.entries / u64::from(lanes);
         for p in 0..lanes {
             setup::fill(bench, &partition(&topic, p), &drain::body(BODY), per_lane)?;
         }
+
         let columns = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
         let cases = vec![
             Case::baseline("bare sockets, a thread each", || {
@@ -38,19 +41,22 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             Case::new("message handler", || messages(bench, lanes, per_lane)),
         ];
         compare(&bench.options, &title, &columns, cases)?;
+
         for p in 0..lanes {
             bench.server.command(&["DEL", &partition(&topic, p)])?;
         }
     }
+
     Ok(())
 }
 
 fn baseline(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
-    let (meter, topic) = (Meter::new(bench, lanes, per_lane)?, topic(lanes));
+    let meter = Meter::new(bench, lanes, per_lane)?;
+    let topic = topic(lanes);
     thread::scope(|s| {
         let lane = |p| {
-            let (mut lane_meter, mut request) =
-                (meter.lane(p), Request::new(&partition(&topic, p), COUNT));
+            let mut lane_meter = meter.lane(p);
+            let mut request = Request::new(&partition(&topic, p), COUNT);
             let mut cursor = b"0-0".to_vec();
             move || -> BenchResult<()> {
                 let mut connection = bench.connect()?;
@@ -63,9 +69,11 @@ fn baseline(bench: &Bench, lanes: u32, per_lane: u64) -> BenchResult<Vec<f64>> {
                     }
                     lane_meter.add(n, bytes);
                 }
+
                 Ok(())
             }
         };
+
         let threads: Vec<_> = (0..lanes).map(|p| s.spawn(lane(p))).collect();
         for thread in threads {
             thread.join().map_err(|_| "a reader panicked")??;

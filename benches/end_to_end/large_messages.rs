@@ -21,6 +21,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     if !bench.options.wants_any_of(&title) {
         return Ok(());
     }
+
     setup::fill(bench, &stream(TOPIC), &drain::body(BODY), MESSAGES)?;
     let columns = ["k msg/s", "client CPU ns/msg", "server CPU ns/msg"];
     let cases = vec![
@@ -34,8 +35,10 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
 fn baseline(bench: &Bench) -> BenchResult<Vec<f64>> {
     let meter = Meter::new(bench, 1, MESSAGES)?;
-    let (mut lane_meter, mut request) = (meter.lane(0), Request::new(&stream(TOPIC), 1));
-    let (mut connection, mut cursor) = (bench.connect()?, b"0-0".to_vec());
+    let mut lane_meter = meter.lane(0);
+    let mut request = Request::new(&stream(TOPIC), 1);
+    let mut connection = bench.connect()?;
+    let mut cursor = b"0-0".to_vec();
     while lane_meter.is_running() {
         connection.send(request.after(&cursor))?;
         let mut bytes = 0;
@@ -45,6 +48,7 @@ fn baseline(bench: &Bench) -> BenchResult<Vec<f64>> {
         }
         lane_meter.add(n, bytes);
     }
+
     meter.results(BODY)
 }
 

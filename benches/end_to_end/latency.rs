@@ -51,6 +51,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         ];
         compare(&bench.options, &title, &columns, cases)?;
     }
+
     Ok(())
 }
 
@@ -70,7 +71,8 @@ impl Round {
 
 pub(crate) fn baseline(bench: &Bench, size: usize, messages: u64) -> BenchResult<Round> {
     let mut cursor = newest(bench, size)?.into_bytes();
-    let (mut connection, mut request) = (bench.connect()?, Request::new(&stream(TOPIC), 100));
+    let mut connection = bench.connect()?;
+    let mut request = Request::new(&stream(TOPIC), 100);
     run_reader(bench, size, messages, |times| {
         connection.send(request.after(&cursor))?;
         Ok(connection.entries(&mut cursor, |body| times.add(body))?)
@@ -84,7 +86,8 @@ pub(crate) fn redis_crate(bench: &Bench, size: usize, messages: u64) -> BenchRes
     }
 
     let mut cursor = newest(bench, size)?.into_bytes();
-    let (mut connection, key) = (bench.connect_redis_crate()?, stream(TOPIC));
+    let mut connection = bench.connect_redis_crate()?;
+    let key = stream(TOPIC);
     run_reader(bench, size, messages, |times| {
         let args = ("BLOCK", 1000, "COUNT", 100, "STREAMS", &key, &cursor);
         let reply: Value = redis::cmd("XREAD").arg(args).query(&mut connection)?;
@@ -101,6 +104,7 @@ pub(crate) fn redis_crate(bench: &Bench, size: usize, messages: u64) -> BenchRes
                 return Err("unexpected entry".into());
             }
         }
+
         Ok(entries.len())
     })
 }
@@ -149,6 +153,7 @@ pub(crate) fn lane_with(
     publish: impl FnOnce() -> BenchResult<f64>,
 ) -> BenchResult<Round> {
     static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+
     newest(bench, size)?;
     let (done, all) = mpsc::sync_channel(1);
     let lent = Mutex::new(Some(Latencies::new(messages)?));
@@ -176,6 +181,7 @@ pub(crate) fn lane_with(
     }) {
         return Err("the lane did not start".into());
     }
+
     let cpu_us = publish()?;
     let times = all.recv_timeout(TIMEOUT)?.took;
     consumer.stop();
@@ -184,7 +190,8 @@ pub(crate) fn lane_with(
 
 /// Adds a message, and returns its id.
 fn newest(bench: &Bench, size: usize) -> BenchResult<String> {
-    let (key, body) = (stream(TOPIC), drain::body(size));
+    let key = stream(TOPIC);
+    let body = drain::body(size);
     let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
     let id = bench
         .server
@@ -202,6 +209,7 @@ fn publish(bench: &Bench, size: usize, messages: u64) -> BenchResult<f64> {
             let mut bytes = xadd(TOPIC, &body);
             let stamp = offset_of(&body, &bytes).ok_or("no body in the command")?;
             let before = ClockSample::now(bench.server_pid()?);
+
             let start = now_ns();
             let mut reply_lines = 0;
             for i in 0..messages {
@@ -210,11 +218,13 @@ fn publish(bench: &Bench, size: usize, messages: u64) -> BenchResult<f64> {
                 connection.send(&bytes)?;
                 reply_lines += connection.line_ends(RecvFlags::DONTWAIT)?;
             }
+
             // Wait for all replies: closing early could discard commands that the server has not
             // read.
             while reply_lines < messages * LINES {
                 reply_lines += connection.line_ends(RecvFlags::empty())?;
             }
+
             let after = ClockSample::now(bench.server_pid()?);
             Ok((after.client - before.client) as f64 / 1e3 / messages as f64)
         });

@@ -38,11 +38,13 @@ pub(crate) fn run_concurrent<C>(
 where
     C: FnMut() -> BenchResult<()> + Send,
 {
-    let (pid, window) = (bench.server_pid()?, bench.options.window.as_nanos() as u64);
+    let pid = bench.server_pid()?;
+    let window = bench.options.window.as_nanos() as u64;
     let warm_up = window / 10 / callers.len() as u64;
     for call in &mut callers {
         time(call, now_ns() + warm_up)?;
     }
+
     let before = ClockSample::now(pid);
     let start = now_ns() + HEAD_START_NS;
     let times = thread::scope(|s| {
@@ -63,6 +65,7 @@ where
     })?;
     let after = ClockSample::now(pid);
     let n = (times.len() * messages as u64) as f64;
+
     Ok(vec![
         n * 1e6 / (after.at - start) as f64,
         times.value_at_quantile(0.5) as f64 / 1e3,

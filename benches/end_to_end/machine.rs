@@ -55,6 +55,7 @@ impl Placement {
                 (both.clone(), both)
             }
         };
+
         Ok(Self {
             server,
             client,
@@ -142,6 +143,7 @@ pub(crate) fn describe_environment(rounds: usize, placement: &Placement) -> Stri
         .map_or("unknown", |(_, name)| name);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+
     format!(
         "machine: {cpu}, {} cores, Linux {}, load {}\n\
          server on {:?}, client on {:?} of the cores; {rounds} rounds; results: median [min-max]",

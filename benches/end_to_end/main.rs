@@ -69,6 +69,7 @@ impl Bench {
         let builder = pki.as_ref().map(tls::Pki::server);
         let server = builder.unwrap_or_default().tcp().start()?;
         placement.for_client()?;
+
         let (url, transport) = if options.unix {
             (server.url(), "Unix socket")
         } else if options.tls {
@@ -76,13 +77,16 @@ impl Bench {
         } else {
             (server.tcp_url(), "loopback TCP")
         };
-        let (version, engine) = (env!("CARGO_PKG_VERSION"), harness::Engine::of(&server)?);
+
+        let version = env!("CARGO_PKG_VERSION");
+        let engine = harness::Engine::of(&server)?;
         println!("streamlane {version} on {engine}, {transport}");
         println!(
             "{}",
             machine::describe_environment(options.rounds, &placement)
         );
         println!("x: ratio to a baseline");
+
         // The baselines trim with each `XADD`, and most topics have no consumer.
         let dropping = || TopicSettings::default().when_full(WhenFull::DropOldest);
         let topic = || dropping().partitions(1);
@@ -104,12 +108,14 @@ impl Bench {
             .fold(settings, |s, name| {
                 s.with_topic(name, topic().max_len(100_000_000))
             });
+
         let buffer = PublisherSettings::new(publish::TOPIC).buffer_size(publish::QUEUE);
         let settings = settings.with_publisher(buffer).url(url);
         let streams = Streams::open(match &pki {
             Some(pki) => pki.trust(settings),
             None => settings,
         })?;
+
         Ok(Self {
             options,
             server,
@@ -151,6 +157,7 @@ fn run() -> BenchResult<()> {
         println!("{}", options::HELP);
         return Ok(());
     };
+
     let bench = Bench::open(options)?;
     scale::measure(&bench)?;
     drain::measure(&bench)?;

@@ -86,10 +86,12 @@ impl Meter {
         if self.0.sum.load(Relaxed) != sum {
             return Err("checksum mismatch: messages were lost or duplicated".into());
         }
+
         let marks = self.0.marks.lock();
         let (Some((from, before)), Some((to, after))) = (marks.first, marks.last) else {
             return Err("the measurement is incomplete".into());
         };
+
         let n = (to - from) as f64;
         Ok(vec![
             n * 1e6 / (after.at - before.at) as f64,
@@ -137,10 +139,12 @@ impl LaneMeter {
         } else {
             u64::MAX
         };
+
         let mut marks = shared.marks.lock();
         if marks.first.is_none() {
             marks.first = Some(self.meter.snapshot());
         }
+
         if self.seen >= shared.per_lane {
             shared.sum.fetch_add(self.sum, Relaxed);
             if shared.running.fetch_sub(1, Relaxed) == 1 {

@@ -86,6 +86,7 @@ impl Options {
     pub(crate) fn parse(args: impl Iterator<Item = String>) -> BenchResult<Option<Self>> {
         let args: Vec<String> = args.collect();
         let given = |flag: &str| args.iter().any(|a| a == flag);
+
         // Only `cargo bench` passes `--bench`, so `cargo test --benches` runs in smoke mode.
         let measures = given("--bench") && !given("--smoke");
         let mut o = if measures {
@@ -112,6 +113,7 @@ impl Options {
                 _ => return Err(format!("{arg}: no such option; see --help").into()),
             }
         }
+
         if o.rounds == 0 || o.threads.contains(&0) || o.lanes.contains(&0) {
             return Err("--rounds, --threads and --lanes must be at least 1".into());
         }

@@ -43,12 +43,14 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     let each: Vec<_> = (0..LANES)
         .map(|p| Record::new(TYPE, &body).key(KEY).partition(p))
         .collect();
+
     let publish = || -> BenchResult<()> {
         let ids = publisher.send_batch(&each);
         Ok(ids.into_iter().try_for_each(|id| id.map(drop))?)
     };
     publish()?;
     thread::sleep(2 * INTERVAL);
+
     let server = &bench.server;
     server.command(&[
         "CONFIG",
@@ -58,6 +60,7 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
         "slowlog-max-len",
         "100000",
     ])?;
+
     server.command(&["CONFIG", "RESETSTAT"])?;
     server.command(&["SLOWLOG", "RESET"])?;
     let rounds = (bench.options.window.as_millis() * 4 / INTERVAL.as_millis()).max(2) as u32;
@@ -65,6 +68,7 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
         publish()?;
         thread::sleep(INTERVAL / 4);
     }
+
     let seconds = f64::from(rounds) * INTERVAL.as_secs_f64();
     let calls = commits(server)?;
     server.command(&["CONFIG", "SET", "slowlog-log-slower-than", "10000"])?;
@@ -72,6 +76,7 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     let n = calls.len() as f64;
     let sum = |f: fn(&(f64, f64)) -> f64| calls.iter().map(f).sum::<f64>();
     let slowest = calls.iter().map(|c| c.0).fold(0.0, f64::max);
+
     Ok(vec![
         n / seconds,
         sum(|c| c.1) / n,
@@ -87,15 +92,19 @@ fn commits(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
         let [_, _, took, words, ..] = entry.items() else {
             return None;
         };
+
         let words: Vec<_> = words.items().iter().map(Reply::text).collect();
         let commits = words[0].eq_ignore_ascii_case("EVALSHA")
             && words.iter().any(|w| w.starts_with("re:p:"));
+
         // SLOWLOG keeps 31 arguments and replaces the rest with their count.
-        let (kept, more) = (words.len(), words.last()?);
+        let kept = words.len();
+        let more = words.last()?;
         let more = more.strip_prefix("... (").and_then(|m| m.split(' ').next());
         let words = more
             .and_then(|m| m.parse::<usize>().ok())
             .map_or(kept, |m| kept - 1 + m);
+
         // Nine fixed arguments are followed by three per position.
         let positions = words.saturating_sub(9) / 3;
         commits.then(|| (took.int().unwrap_or_default() as f64, positions as f64))
@@ -114,6 +123,7 @@ fn idle(bench: &Bench) -> BenchResult<Vec<f64>> {
         .messages(|_| |_: &Message<'_>| Ok(()))
         .start()?;
     thread::sleep(bench.options.window);
+
     let pid = bench.server_pid()?;
     let from = ClockSample::now(pid);
     thread::sleep(10 * bench.options.window);
@@ -121,6 +131,7 @@ fn idle(bench: &Bench) -> BenchResult<Vec<f64>> {
     let kept = resident()?.saturating_sub(before);
     consumer.stop();
     let percent = |used: u64| used as f64 * 100.0 / (to.at - from.at) as f64;
+
     Ok(vec![
         percent(to.client - from.client),
         percent(to.server - from.server),

@@ -52,6 +52,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             } else {
                 of_topic.max_backlog(100_000_000).max_backlog_bytes(1 << 34)
             };
+
             let settings = bench.streams.settings().clone();
             let streams = Streams::open(settings.with_topic(&topic, of_topic))?;
             let results = round(bench, &streams, &topic, &ticks);
@@ -59,6 +60,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             bench.server.command(&["DEL", &stream(&topic)])?;
             results
         };
+
         let cases = vec![
             Case::baseline("plain", || run(EntryFormat::Plain)),
             Case::new("packed", || run(EntryFormat::Packed)),
@@ -66,6 +68,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         let title = format!("packed: {TICK_BYTES} B JSON ticks, {name}");
         compare(&bench.options, &title, columns, cases)?;
     }
+
     Ok(())
 }
 
@@ -76,6 +79,7 @@ fn ticks() -> Vec<Tick> {
     let symbols: Vec<_> = (0..50).map(symbol).collect();
     let mut cents: Vec<_> = symbols.iter().map(|_| rng.u32(20_000..80_000)).collect();
     let mut micros = 1_790_000_000_000_000_u64;
+
     let tick = |_| {
         let i = rng.usize(..symbols.len());
         cents[i] = cents[i] + rng.u32(..=4) - 2;
@@ -86,6 +90,7 @@ fn ticks() -> Vec<Tick> {
             r#"{{"symbol":"{}","bid":{bid:.2},"ask":{ask:.2},"bid_size":{bid_size},"ask_size":{ask_size},"time":{micros}}}"#,
             symbols[i]
         );
+
         (
             symbols[i].clone(),
             format!("{json:TICK_BYTES$}").into_bytes(),
@@ -107,8 +112,10 @@ fn throughput(results: &[f64]) -> Vec<f64> {
 }
 
 fn batches(bench: &Bench, streams: &Streams, topic: &str, ticks: &[Tick]) -> BenchResult<Vec<f64>> {
-    let (publisher, records) = (streams.publisher(topic)?, records(ticks));
-    let (mut batches, mut results) = (records.chunks(BATCH).cycle(), Vec::new());
+    let publisher = streams.publisher(topic)?;
+    let records = records(ticks);
+    let mut batches = records.chunks(BATCH).cycle();
+    let mut results = Vec::new();
     let call = || {
         publisher.send_batch_into(batches.next().ok_or("no ticks")?, &mut results);
         Ok(results.drain(..).try_for_each(|result| result.map(drop))?)
@@ -137,7 +144,8 @@ fn buffered(
     topic: &str,
     ticks: &[Tick],
 ) -> BenchResult<Vec<f64>> {
-    let (publisher, records) = (streams.buffered(topic)?, records(ticks));
+    let publisher = streams.buffered(topic)?;
+    let records = records(ticks);
     let call = || {
         records.iter().try_for_each(|r| publisher.enqueue(r))?;
         let is_stored = publisher.flush(Duration::from_secs(10)).is_clean();
@@ -154,7 +162,8 @@ fn blocking(
     topic: &str,
     ticks: &[Tick],
 ) -> BenchResult<Vec<f64>> {
-    let (publisher, (key, body)) = (streams.publisher(topic)?, &ticks[0]);
+    let publisher = streams.publisher(topic)?;
+    let (key, body) = &ticks[0];
     let publish = || Ok(publisher.publish(key, TYPE, body).map(drop)?);
     let times = latency(bench, publish)?;
     Ok([0.5, 0.99]
@@ -163,11 +172,16 @@ fn blocking(
 }
 
 fn drain(bench: &Bench, streams: &Streams, topic: &str, ticks: &[Tick]) -> BenchResult<Vec<f64>> {
-    let (publisher, records) = (streams.publisher(topic)?, records(ticks));
+    let publisher = streams.publisher(topic)?;
+    let records = records(ticks);
     let batches = bench.options.entries as usize / BATCH;
     for batch in records.chunks(BATCH).cycle().take(batches) {
-        (publisher.send_batch(batch).into_iter()).try_for_each(|result| result.map(drop))?;
+        publisher
+            .send_batch(batch)
+            .into_iter()
+            .try_for_each(|result| result.map(drop))?;
     }
+
     let messages = (batches * BATCH) as u64;
     let usage = ["MEMORY", "USAGE", &stream(topic), "SAMPLES", "0"];
     let bytes = bench
@@ -175,6 +189,7 @@ fn drain(bench: &Bench, streams: &Streams, topic: &str, ticks: &[Tick]) -> Bench
         .command(&usage)?
         .int()
         .ok_or("no memory usage")?;
+
     let meter = Meter::new(bench, 1, messages)?;
     let lanes = meter.clone();
     let consumer = streams.consumer(topic).name("reader").messages(move |_| {

@@ -40,7 +40,8 @@ impl MessageType for Placed {
 pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let counts = || bench.options.counts.iter().map(|n| *n as usize);
     for &size in &bench.options.bodies {
-        let (title, body) = (format!("one publisher: {size} B"), &*drain::body(size));
+        let title = format!("one publisher: {size} B");
+        let body = &*drain::body(size);
         let publisher = &bench.streams.publisher(TOPIC)?;
         let outbox = &bench.streams.outbox(TOPIC)?;
 
@@ -68,14 +69,17 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             Ok(publisher.send(&Record::typed(&text)?.key(KEY))?.id)
         }));
 
-        let (mut once, mut ids) = (publisher.dedicated(), 0_u64..);
+        let mut once = publisher.dedicated();
+        let mut ids = 0_u64..;
         cases.push(single(bench, "dedicated, dedupe id", move || {
             let id = ids.next().map(u64::to_be_bytes).unwrap_or_default();
             let m = Record::new(TYPE, body).key(KEY);
             once.send(&m.dedupe([id, body.len().to_be_bytes()].concat(), MARKER_TTL))
                 .map(StreamId::from)
         }));
-        let (forwarder, mut positions) = (bench.streams.forwarder(TOPIC)?, 1_u64..);
+
+        let forwarder = bench.streams.forwarder(TOPIC)?;
+        let mut positions = 1_u64..;
         let forwarder = forwarder.marker_ttl(MARKER_TTL)?;
         let source = format!("{size} B at {:?}", SystemTime::now());
         cases.push(many(bench, "forwarder".into(), 1, move || {
@@ -85,7 +89,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             forwarder.forward(&source, &message).map(drop)
         }));
 
-        let (state, none) = (outbox.state_key("count")?, outbox.state_key("none")?);
+        let state = outbox.state_key("count")?;
+        let none = outbox.state_key("none")?;
         let counted = move || {
             let message = Record::new(TYPE, body).key(KEY);
             let count = Command::new("INCR").key(&state);
@@ -134,12 +139,14 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         }
         compare(&bench.options, &title, &load::COLUMNS, cases)?;
     }
+
     Ok(())
 }
 
 /// Runs bare pipelines of `n` messages without `MAXLEN`.
 pub(crate) fn untrimmed_pipeline(bench: &Bench, body: &[u8], n: usize) -> BenchResult<Vec<f64>> {
-    let (mut connection, key) = (bench.connect()?, stream("plain"));
+    let mut connection = bench.connect()?;
+    let key = stream("plain");
     let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
     let bytes = command(&[&head[..], &fields(body)].concat()).repeat(n);
     let results = run_single(bench, n, || {
@@ -160,7 +167,8 @@ pub(crate) fn shared_batches(bench: &Bench, body: &[u8], n: usize) -> BenchResul
 }
 
 pub(crate) fn bare_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
-    let (mut connection, bytes) = (bench.connect()?, xadd(TOPIC, body));
+    let mut connection = bench.connect()?;
+    let bytes = xadd(TOPIC, body);
     latency(bench, || {
         connection.send(&bytes)?;
         Ok(connection.ids(1)?)
@@ -175,7 +183,8 @@ pub(crate) fn shared_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogra
 }
 
 pub(crate) fn redis_crate_latency(bench: &Bench, body: &[u8]) -> BenchResult<Histogram<u64>> {
-    let (mut connection, key) = (bench.connect_redis_crate()?, stream(TOPIC));
+    let mut connection = bench.connect_redis_crate()?;
+    let key = stream(TOPIC);
     latency(bench, || {
         let mut xadd = redis::cmd("XADD");
         xadd.arg((&key, "MAXLEN", "~", MAX_LEN, "*"))
@@ -196,7 +205,8 @@ pub(crate) fn latency(
 
 /// A baseline that pipelines `n` messages per write.
 fn bare<'a>(bench: &'a Bench, label: String, body: &[u8], n: usize) -> BenchResult<Case<'a>> {
-    let (mut connection, bytes) = (bench.connect()?, xadd(TOPIC, body).repeat(n));
+    let mut connection = bench.connect()?;
+    let bytes = xadd(TOPIC, body).repeat(n);
     Ok(Case::baseline(label, move || {
         run_single(bench, n, || {
             connection.send(&bytes)?;

@@ -68,6 +68,7 @@ pub(crate) fn compare(
     if cases.is_empty() {
         return Ok(());
     }
+
     let samples = measure(options.rounds, &mut cases)?;
     let baselines: Vec<_> = (0..cases.len()).filter(|i| cases[*i].is_baseline).collect();
     let names: Vec<_> = baselines.iter().map(|f| &*cases[*f].label).collect();
@@ -75,6 +76,7 @@ pub(crate) fn compare(
     if !names.is_empty() {
         println!("x: ratio to {}\n", names.join(" / "));
     }
+
     let heads = columns.iter().map(|c| format!(" {c} | x |"));
     println!("| |{}", heads.collect::<String>());
     println!("|---|{}", "---|---|".repeat(columns.len()));
@@ -89,6 +91,7 @@ pub(crate) fn compare(
         });
         println!("| {} |{}", case.label, cells.collect::<String>());
     }
+
     Ok(())
 }
 

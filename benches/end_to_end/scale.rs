@@ -60,8 +60,10 @@ impl IdleService {
         let server = PrivateServer::builder().start()?;
         let before = threads()?;
         let streams = Streams::connect(server.url())?;
+
         let count = bench.options.idle_consumers;
-        let (mut publishers, mut consumers) = (Vec::new(), Vec::new());
+        let mut publishers = Vec::new();
+        let mut consumers = Vec::new();
         let label = if let Some(delivery) = mode {
             create_topics(bench, &streams)?;
             consumers = start_consumers(bench, &streams, delivery)?;
@@ -74,6 +76,7 @@ impl IdleService {
             }
             format!("publishers of {} topics", publishers.len())
         };
+
         let partitions = consumers.len() * PARTITIONS;
         Ok(Self {
             label,
@@ -92,11 +95,14 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
     for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
         services.push(IdleService::start(bench, Some(delivery))?);
     }
+
     thread::sleep(options.idle_window);
     for service in &services {
         service.server.command(&["CONFIG", "RESETSTAT"])?;
     }
-    let (start, mut readings) = (Instant::now(), vec![Vec::new(); services.len()]);
+
+    let start = Instant::now();
+    let mut readings = vec![Vec::new(); services.len()];
     for round in 0..=options.rounds {
         thread::sleep(options.idle_window * u32::from(round > 0));
         for (IdleService { server, .. }, readings) in services.iter().zip(&mut readings) {
@@ -112,6 +118,7 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
             ]);
         }
     }
+
     println!(
         "\n**scale: idle cost**\n\nThreads and connections exclude one per consumed partition.\n"
     );
@@ -119,6 +126,7 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
         "| | threads | connections | commands/s, including those in scripts | server CPU, % | most frequent |"
     );
     println!("|---|---|---|---|---|---|");
+
     for (service, readings) in services.iter().zip(readings) {
         let [clients] = info(&service.server, ["connected_clients"])?;
         let rate = |c: usize| {
@@ -137,11 +145,13 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
             frequent_commands(&service.server, start.elapsed())?,
         );
     }
+
     Ok(())
 }
 
 fn info<const N: usize>(server: &PrivateServer, names: [&str; N]) -> BenchResult<[f64; N]> {
-    let (text, mut values) = (server.command(&["INFO"])?.text(), [0.0; N]);
+    let text = server.command(&["INFO"])?.text();
+    let mut values = [0.0; N];
     for (name, value) in names.into_iter().zip(&mut values) {
         let found = text
             .lines()
@@ -194,6 +204,7 @@ fn start_consumers(
         let builder = streams.consumer(topic(n)).name("idle").delivery(delivery);
         consumers.push(builder.handler(|_: &Message<'_>| Ok(())).start()?);
     }
+
     let is_running = |c: &Consumer| {
         c.partitions()
             .iter()
@@ -204,6 +215,7 @@ fn start_consumers(
     if !eventually(Duration::from_mins(1), || consumers.iter().all(is_running)) {
         return Err("the idle consumers did not start".into());
     }
+
     // A separate client, so that the measured one has no publisher state.
     let writer = Streams::open(streams.settings().clone())?;
     for n in 0..consumers.len() {
@@ -212,6 +224,7 @@ fn start_consumers(
             publisher.publish("", TYPE, "")?;
         }
     }
+
     drop(writer);
     thread::sleep(bench.options.idle_window / 5);
     Ok(consumers)
@@ -220,10 +233,8 @@ fn start_consumers(
 /// Times blocking publishes beside idle consumers. A round is long enough to include a read of every lane.
 fn idle_latency(bench: &Bench) -> BenchResult<()> {
     create_topics(bench, &bench.streams)?;
-    let (publisher, body) = (
-        bench.streams.publisher(publish::TOPIC)?,
-        drain::body(BODY_BYTES),
-    );
+    let publisher = bench.streams.publisher(publish::TOPIC)?;
+    let body = drain::body(BODY_BYTES);
     let alone = || {
         let mut call = || Ok(publisher.publish(KEY, TYPE, &body).map(drop)?);
         let window = bench.options.idle_window.as_nanos() as u64;
@@ -243,6 +254,7 @@ fn idle_latency(bench: &Bench) -> BenchResult<()> {
     ];
     let s = report::measure(bench.options.rounds, &mut cases)?;
     print_header("idle latency, us");
+
     let lanes = bench.options.idle_consumers * PARTITIONS;
     for (c, p) in TAILS.iter().enumerate() {
         let label = format!("blocking publish p{p}, beside {lanes} idle lanes against none");
@@ -271,6 +283,7 @@ fn throughput(bench: &Bench) -> BenchResult<()> {
             );
             print_row(&label, c, &s[2], &s[0], &s[1]);
         }
+
         let s = drain::work_queue(bench, body, count)?;
         for (handler, samples) in [("batch", &s[2]), ("message", &s[3])] {
             for (c, unit) in drain::COLUMNS.iter().enumerate() {
@@ -279,6 +292,7 @@ fn throughput(bench: &Bench) -> BenchResult<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -292,7 +306,8 @@ enum Client {
 
 /// Returns the percentiles of a blocking publish, followed by those from publish to handler.
 fn percentiles(bench: &Bench, client: Client) -> BenchResult<Vec<f64>> {
-    let (body, messages) = (&drain::body(BODY_BYTES), 2 * bench.options.paced);
+    let body = &drain::body(BODY_BYTES);
+    let messages = 2 * bench.options.paced;
     let (blocking, paced) = match client {
         Client::Bare => (
             publish::bare_latency(bench, body)?,
@@ -307,6 +322,7 @@ fn percentiles(bench: &Bench, client: Client) -> BenchResult<Vec<f64>> {
             latency::redis_crate(bench, BODY_BYTES, messages)?,
         ),
     };
+
     let both = [blocking, paced.times]
         .map(|times| PERCENTILES.map(|p| times.value_at_percentile(p) as f64 / 1e3));
     Ok(both.concat())
@@ -325,6 +341,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
         ("publish to handler", PERCENTILES.len()),
     ];
     print_header("latency, us");
+
     for (path, first) in paths {
         for (c, p) in (first..)
             .zip(PERCENTILES)
@@ -339,6 +356,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
             );
         }
     }
+
     // The input of `chart.py`.
     for (path, first) in paths {
         println!(
@@ -346,6 +364,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
             PERCENTILES.map(|p| format!("p{p}")).join(" | ")
         );
         println!("|---|{}", "---|".repeat(PERCENTILES.len()));
+
         for (case, samples) in cases.iter().zip(&s) {
             let cells = (first..first + PERCENTILES.len()).map(|c| spread(&column(samples, c)));
             println!(
@@ -355,6 +374,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
             );
         }
     }
+
     Ok(())
 }
 

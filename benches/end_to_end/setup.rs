@@ -34,6 +34,7 @@ pub(crate) fn fill(bench: &Bench, key: &str, body: &[u8], messages: u64) -> Benc
         connection.ids(n)?;
         left -= n;
     }
+
     Ok(())
 }
 

@@ -48,6 +48,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
         concurrency: None,
         ..pool
     };
+
     let keyed = Workload {
         delivery: Delivery::Ordered,
         jobs: 3 * KEYS,
@@ -92,7 +93,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 }
 
 fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
-    let (topic, (sender, finished)) = (setup::group(), mpsc::channel());
+    let topic = setup::group();
+    let (sender, finished) = mpsc::channel();
     let mut instances = Vec::new();
     for n in 0..workload.instances {
         let settings = Settings::default().url(bench.server.url());
@@ -104,6 +106,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         if let Some(workers) = workload.concurrency {
             builder = builder.concurrency(workers);
         }
+
         if workload.is_retried {
             let delay = Duration::from_millis(10);
             builder = builder
@@ -113,6 +116,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
                 .retry_backoff(delay)
                 .retry_backoff_max(delay);
         }
+
         let sender = sender.clone();
         let builder = builder.handler(move |job: &Message<'_>| {
             if workload.is_retried && job.attempt() == 1 {
@@ -123,6 +127,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         });
         instances.push((builder.start()?, streams));
     }
+
     let publisher = bench.streams.publisher(&*topic)?;
     let mut rng = fastrand::Rng::with_seed(1);
     let mut key = |n: u32| (2 * rng.u32(..KEYS / 2) + n % 2).to_string();
@@ -134,6 +139,7 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
         result?;
         finished.recv_timeout(Duration::from_mins(1))?;
     }
+
     let seconds = started.elapsed().as_secs_f64();
     Ok(vec![f64::from(workload.jobs) / seconds, seconds * 1000.0])
 }

@@ -70,6 +70,7 @@ fn measure_wallet(bench: &Bench, accounts: u64) -> BenchResult<()> {
         {
             continue;
         }
+
         let relay = Relay::to(&bench.server)?;
         relay.fault(Direction::Requests, Fault::Delay(delay));
         let direct = bench.streams.settings();
@@ -78,31 +79,37 @@ fn measure_wallet(bench: &Bench, accounts: u64) -> BenchResult<()> {
             (true, true) => bench.server.url(),
             (true, false) => bench.server.tcp_url(),
         };
+
         let source = &format!("wallet-{accounts}-{}", delay.as_micros());
-        let (streams, messages) = (
-            &open(direct.clone().url(&url), source)?,
-            bench.options.entries / 6,
-        );
+        let streams = &open(direct.clone().url(&url), source)?;
+        let messages = bench.options.entries / 6;
         let record = |n| Record::new(TYPE, &BODY[..]).key(format!("account-{}", n % accounts));
         let records: Vec<_> = (0..messages).map(record).collect();
         for id in streams.publisher(source)?.send_batch(&records) {
             id?;
         }
+
         let cases = vec![
             Case::baseline(labels[0], move || wallet_by_hand(&url, source, messages)),
             Case::new(labels[1], move || wallet(streams, source, messages)),
         ];
         compare(&bench.options, &title, &["messages/s"], cases)?;
     }
+
     Ok(())
 }
 
 /// Takes three round trips per batch: `XREAD`; `WATCH` and `MGET`; `MULTI` to `EXEC`.
 fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64>> {
     type Entries = Vec<(String, HashMap<String, Vec<u8>>)>;
+
     let mut c = redis::Client::open(url)?.get_connection()?;
-    let (source, receipts) = (baseline::stream(source), baseline::stream(OUTPUTS[0]));
-    let (mut cursor, mut done, started) = ("0-0".to_owned(), 0, Instant::now());
+    let source = baseline::stream(source);
+    let receipts = baseline::stream(OUTPUTS[0]);
+    let mut cursor = "0-0".to_owned();
+    let mut done = 0;
+    let started = Instant::now();
+
     while done < messages {
         let read = ("COUNT", BATCH, "STREAMS", &source, &cursor);
         let ((_, entries),): ((String, Entries),) = redis::cmd("XREAD").arg(read).query(&mut c)?;
@@ -111,6 +118,7 @@ fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64
         let mut load = redis::pipe();
         load.cmd("WATCH").arg("wallet-position").arg(&keys).ignore();
         let (values,): (Vec<Option<u64>>,) = load.cmd("MGET").arg(&keys).query(&mut c)?;
+
         let values = values.into_iter().map(Option::unwrap_or_default);
         let mut balances: HashMap<_, _> = keys.into_iter().zip(values).collect();
         let mut commit = redis::pipe();
@@ -122,6 +130,7 @@ fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64
             commit.cmd("XADD").arg(head).arg(entry).ignore();
             cursor.clone_from(id);
         }
+
         commit
             .cmd("MSET")
             .arg(&balances)
@@ -133,6 +142,7 @@ fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64
             .ok_or("conflict")?;
         done += entries.len() as u64;
     }
+
     Ok(vec![messages as f64 / started.elapsed().as_secs_f64()])
 }
 
@@ -151,6 +161,7 @@ fn measure_writes(bench: &Bench) -> BenchResult<()> {
     if !labels.iter().any(|label| bench.options.wants(TITLE, label)) {
         return Ok(());
     }
+
     let streams = &open(bench.streams.settings().clone(), SOURCE)?;
     let messages = bench.options.entries / 6;
     setup::fill(bench, &baseline::stream(SOURCE), &BODY, messages)?;
@@ -169,8 +180,11 @@ fn bare(bench: &Bench, messages: u64) -> BenchResult<Vec<f64>> {
     let [first, second] = OUTPUTS.map(|topic| baseline::xadd(topic, &BODY));
     let effects = [add, first, second].concat();
     let [multi, exec] = [&b"MULTI"[..], b"EXEC"].map(|name| baseline::command(&[name]));
-    let (mut cursor, mut out, mut left) = (b"0-0".to_vec(), Vec::new(), messages as usize);
+    let mut cursor = b"0-0".to_vec();
+    let mut out = Vec::new();
+    let mut left = messages as usize;
     let started = Instant::now();
+
     while left > 0 {
         connection.send(request.after(&cursor))?;
         out.clone_from(&multi);
@@ -181,6 +195,7 @@ fn bare(bench: &Bench, messages: u64) -> BenchResult<Vec<f64>> {
         connection.lines(2 + 8 * n)?;
         left -= n;
     }
+
     Ok(vec![messages as f64 / started.elapsed().as_secs_f64()])
 }
 
@@ -201,7 +216,8 @@ fn run(
     handle: fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult,
 ) -> BenchResult<Vec<f64>> {
     let measured = (messages - 1) / u64::from(BATCH) * u64::from(BATCH);
-    let (calls, (sender, times)) = (AtomicU64::new(0), mpsc::channel());
+    let calls = AtomicU64::new(0);
+    let (sender, times) = mpsc::channel();
     let builder = builder.name(setup::group()).batch_size(BATCH);
     let builder = builder.transactional_handler(move |m, tx| {
         if [0, measured].contains(&calls.fetch_add(1, Relaxed)) {
@@ -211,7 +227,8 @@ fn run(
     });
     let consumer = builder.start()?;
     let next = || times.recv_timeout(Duration::from_mins(1));
-    let (first, last) = (next()?, next()?);
+    let first = next()?;
+    let last = next()?;
     consumer.stop();
     Ok(vec![measured as f64 / (last - first).as_secs_f64()])
 }

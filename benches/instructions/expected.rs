@@ -52,6 +52,7 @@ impl Expected {
                 }
             }
         }
+
         Ok(Self {
             counts,
             machine: machine(),

@@ -66,6 +66,7 @@ fn main() -> ExitCode {
         _ if !args.contains(&"--bench") => Ok(true),
         _ => count(&args),
     };
+
     match done {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -86,6 +87,7 @@ fn count(args: &[&str]) -> BenchResult<bool> {
     let mut expected = Expected::load()?;
     println!("instructions per message on {}", expected.machine());
     println!("\n| path | expected | counted | |\n|---|---|---|---|");
+
     let mut passed = true;
     for path in PATHS.iter().filter(|p| p.name.contains(only)) {
         let few = stub.instructions(path.name, FEW)?;
@@ -98,17 +100,20 @@ fn count(args: &[&str]) -> BenchResult<bool> {
         println!("| {} | {baseline} | {each:.0} | {comparison} |", path.name);
         expected.update(path.name, each);
     }
+
     if args.contains(&"--accept") {
         expected.save()?;
         println!("\naccepted");
         return Ok(true);
     }
+
     if !passed {
         println!(
             "\nIf this is intended, run `cargo bench --bench instructions -- --accept` and \
              commit expected.txt"
         );
     }
+
     Ok(passed)
 }
 
@@ -132,6 +137,7 @@ impl StubServer {
             url: format!("unix://{}", socket.display()),
             directory,
         };
+
         if !eventually(Duration::from_secs(20), || socket.exists()) {
             return Err("the stub server did not start".into());
         }

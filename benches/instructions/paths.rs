@@ -104,6 +104,7 @@ pub(crate) fn prepare(server: &PrivateServer) -> BenchResult<()> {
             "0-0",
         ])?;
     }
+
     Ok(())
 }
 

@@ -17,7 +17,8 @@ use crate::{
 /// Serves until this process is killed.
 pub(crate) fn serve(socket: &str, upstream: &str) -> BenchResult<()> {
     for connection in UnixListener::bind(socket)?.incoming() {
-        let (connection, upstream) = (connection?, upstream.to_owned());
+        let connection = connection?;
+        let upstream = upstream.to_owned();
         // The thread exits when its client disconnects.
         thread::spawn(move || serve_connection(connection, &upstream));
     }
@@ -26,14 +27,19 @@ pub(crate) fn serve(socket: &str, upstream: &str) -> BenchResult<()> {
 
 fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<()> {
     let mut upstream = Client::connect_unix(upstream)?;
-    let (mut input, mut filled, mut out) = (vec![0; 1 << 20], 0, Vec::new());
+    let mut input = vec![0; 1 << 20];
+    let mut filled = 0;
+    let mut out = Vec::new();
+
     // The number of commands in the open transaction.
-    let (mut appended, mut queued) = (0, None);
+    let mut appended = 0;
+    let mut queued = None;
     loop {
         match connection.read(&mut input[filled..])? {
             0 => return Ok(()),
             n => filled += n,
         }
+
         let mut at = 0;
         while let Some((args, end)) = command(&input[..filled], at) {
             match args[0] {
@@ -62,6 +68,7 @@ fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<(
             }
             at = end;
         }
+
         input.copy_within(at..filled, 0);
         filled -= at;
         connection.write_all(&out)?;
@@ -94,7 +101,8 @@ fn batch(args: &[&[u8]], out: &mut Vec<u8>) -> BenchResult<()> {
     let after = |word: &[u8]| args.iter().position(|w| *w == word).map(|i| args[i + 1]);
     let count = after(b"COUNT").ok_or("no COUNT")?;
     let count: u64 = std::str::from_utf8(count)?.parse()?;
-    let (key, cursor) = (args[args.len() - 2], args[args.len() - 1]);
+    let key = args[args.len() - 2];
+    let cursor = args[args.len() - 1];
     let cursor = std::str::from_utf8(cursor)?;
     let (_, last) = cursor.split_once('-').ok_or("no id")?;
     let last: u64 = last.parse()?;
@@ -102,6 +110,7 @@ fn batch(args: &[&[u8]], out: &mut Vec<u8>) -> BenchResult<()> {
     write!(out, "*1\r\n*2\r\n${}\r\n", key.len())?;
     out.extend_from_slice(key);
     write!(out, "\r\n*{count}\r\n")?;
+
     for n in last + 1..=last + count {
         // Use IDs of realistic length.
         let id = format!("1700000000000-{n}");
@@ -112,5 +121,6 @@ fn batch(args: &[&[u8]], out: &mut Vec<u8>) -> BenchResult<()> {
             out.extend_from_slice(b"\r\n");
         }
     }
+
     Ok(())
 }

@@ -11,6 +11,7 @@ fn main() {
     if env::var_os("CARGO_FEATURE_HIREDIS").is_none() {
         return;
     }
+
     let header = fs::read_to_string(HEADER)
         .unwrap_or_else(|e| panic!("{HEADER}: {e}: install the package libhiredis-dev"));
     let number = |name: &str| -> u32 {
@@ -22,10 +23,13 @@ fn main() {
             .parse()
             .unwrap_or_else(|_| panic!("{HEADER} does not define HIREDIS_{name}"))
     };
-    let (major, minor, patch) = (number("MAJOR"), number("MINOR"), number("PATCH"));
+    let major = number("MAJOR");
+    let minor = number("MINOR");
+    let patch = number("PATCH");
     if major > 0 {
         println!("cargo::rustc-cfg=hiredis_1");
     }
+
     println!("cargo::rustc-env=HIREDIS_VERSION={major}.{minor}.{patch}");
     println!("cargo::rustc-link-lib=hiredis");
 }

@@ -22,10 +22,12 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let _: Result<Tree<'_>, _> = codec.decode(data, &mut scratch);
     assert!(scratch.len() <= LIMIT);
 
-    let (text, mut body) = (String::from_utf8_lossy(data), Vec::new());
+    let text = String::from_utf8_lossy(data);
+    let mut body = Vec::new();
     if codec.encode(&text, &mut body).is_err() {
         return;
     }
+
     let decoded: &str = codec.decode(&body, &mut scratch).unwrap();
     assert_eq!(decoded, text);
 

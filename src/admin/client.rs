@@ -132,7 +132,8 @@ impl<'a> TopicClient<'a> {
     ) -> Result<Vec<Result<T>>> {
         let mut replies = Vec::with_capacity(items.len());
         for chunk in items.chunks(PIPELINE_SIZE) {
-            let (requests, deadline) = (chunk.iter().map(&request), self.deadline());
+            let requests = chunk.iter().map(&request);
+            let deadline = self.deadline();
             replies.extend(commands::run_each(self.connection, requests, deadline)?);
         }
         Ok(replies)
@@ -158,11 +159,14 @@ impl<'a> TopicClient<'a> {
 
     /// Loads the layout of the topic in a few round trips.
     pub(super) fn layout(&mut self) -> Result<StoredLayout> {
-        let (keys, topic, deadline) = (self.keys, self.topic, self.deadline());
+        let keys = self.keys;
+        let topic = self.topic;
+        let deadline = self.deadline();
         let fields = TopicRecord::FIELDS
             .iter()
             .chain(&[field::CREATED, field::MAX_LEN])
             .chain(&ExistingStreams::FIELDS);
+
         // Corrupt metadata counts as missing, so that the topic can be inspected and deleted.
         let report = |e| log::error!("{e} (event=topic_metadata_corrupt topic={topic})");
         let values = match self.run(&commands::hmget(keys.topic_meta(topic), fields)) {
@@ -172,12 +176,14 @@ impl<'a> TopicClient<'a> {
             }
             values => values?,
         };
+
         let get = |i: usize| values.get(i)?.as_deref();
         let text = |i| str::from_utf8(get(i)?).ok();
         let record = TopicRecord::parse([get(0), get(1), get(2)]);
         if record.has_excess_partitions {
             report(excess_partitions_error(topic));
         }
+
         let created = text(3).and_then(|t| parse_timestamp(t).ok());
         let max_len = text(4).and_then(|n| n.parse().ok());
         let existing = match ExistingStreams::parse([get(5), get(6)]) {
@@ -186,6 +192,7 @@ impl<'a> TopicClient<'a> {
             }
             recorded => recorded,
         };
+
         if let Some(ExistingStreams {
             keys: streams,
             fields,
@@ -205,15 +212,18 @@ impl<'a> TopicClient<'a> {
                 field_map: Some(fields),
             });
         }
+
         let co_located = self.is_co_located()?;
         let stream = |p| keys.stream(topic, p, co_located);
         let partitions = if let Some(n) = record.partitions {
             count_streams(self.connection, stream, n, deadline)?
         } else {
             let settings = TopicSettings::default().co_locate_partitions(co_located);
-            let (topic, role) = (TopicRef::new(keys, topic, &settings), ClientRole::Operator);
+            let topic = TopicRef::new(keys, topic, &settings);
+            let role = ClientRole::Operator;
             infer_partition_count(self.connection, topic, role, deadline)?.unwrap_or(0)
         };
+
         Ok(StoredLayout {
             partitions,
             streams: (0..partitions).map(stream).collect(),
@@ -338,6 +348,7 @@ impl<'a> TopicClient<'a> {
             key: stream.as_bytes(),
         };
         let by = self.deadline();
+
         measure(
             self.connection,
             location,
@@ -360,7 +371,8 @@ impl<'a> TopicClient<'a> {
 
     /// Returns the messages after its position that a consumer with `concurrency` has processed.
     pub(super) fn processed(&mut self, consumer: &str, partition: u32) -> Result<ProcessedRanges> {
-        let (keys, topic) = (self.keys, self.topic);
+        let keys = self.keys;
+        let topic = self.topic;
         let field = format!("{partition}:processed");
         let stored = self.pipeline((
             commands::hget::<Vec<u8>>(keys.positions_meta(topic, consumer), field),
@@ -413,17 +425,22 @@ impl<'a> TopicClient<'a> {
         if after < oldest && upto >= newest {
             return Ok((stream.length(), true));
         }
+
         if stream.is_packed {
-            let (range, timeout) = ((after, upto), self.timeout());
+            let range = (after, upto);
+            let timeout = self.timeout();
             let n =
                 commands::count_packed(self.connection, key.as_bytes(), range, stream, timeout)?;
             return Ok((n.unwrap_or(0), n.is_some()));
         }
-        let (mut found, mut page) = (0, INITIAL_COUNT);
+
+        let mut found = 0;
+        let mut page = INITIAL_COUNT;
         while after < upto {
             if found >= cap || until.remaining().is_zero() {
                 return Ok((found, false));
             }
+
             let requested = page.min(usize::try_from(cap - found).unwrap_or(page));
             let entries = self.run(&commands::xrange(key, after.next(), upto, requested))?;
             found += entries.len() as u64;
@@ -431,9 +448,11 @@ impl<'a> TopicClient<'a> {
                 Some((last, _)) if entries.len() == requested => after = *last,
                 _ => break,
             }
+
             let bytes = entries.iter().map(|(_, fields)| fields_size(fields)).sum();
             page = next_count(bytes, requested);
         }
+
         Ok((found, true))
     }
 
@@ -449,7 +468,8 @@ impl<'a> TopicClient<'a> {
         let mut names = ScanResult::new();
         let mut scan = ConsumerScan::new(self.keys, topic);
         while !scan.done {
-            let (pause, deadline) = (clock::until(scan.next), self.deadline());
+            let pause = clock::until(scan.next);
+            let deadline = self.deadline();
             if deadline.remaining() <= pause {
                 let message =
                     format!("timed out scanning the keyspace for unregistered consumers{hint}");
@@ -459,19 +479,22 @@ impl<'a> TopicClient<'a> {
                     message,
                 ));
             }
+
             Interrupt::default().pause(pause);
             let found = scan.step(self.connection, self.keys, deadline.remaining())?;
             for (topic, consumer) in found {
                 names.entry(topic).or_default().insert(consumer);
             }
         }
+
         Ok(names)
     }
 
     /// Like [`scan_consumers`](Self::scan_consumers), for listings. By default, a denied or slow
     /// scan logs an error and returns no names.
     pub(super) fn discover_consumers(&mut self) -> Result<BTreeSet<String>> {
-        let (context, topic) = (self.context, self.topic);
+        let context = self.context;
+        let topic = self.topic;
         if context.require_complete_scan {
             return self.scan_consumers("");
         }
@@ -479,6 +502,7 @@ impl<'a> TopicClient<'a> {
             let mut found = self.scan_or_log(Some(topic))?;
             return Ok(found.remove(topic).unwrap_or_default());
         };
+
         let server = self.connection.endpoint().to_owned();
         let cached = cache.scans.lock().get(&server).cloned();
         let found = if let Some((_, found)) = cached.filter(|(at, _)| at.elapsed() < MAX_SCAN_AGE) {
@@ -491,15 +515,19 @@ impl<'a> TopicClient<'a> {
                 .insert(server, (clock::now(), Arc::clone(&found)));
             found
         };
+
         Ok(found.get(topic).cloned().unwrap_or_default())
     }
 
     fn scan_or_log(&mut self, only: Option<&str>) -> Result<ScanResult> {
-        let (context, topic) = (self.context, self.topic);
+        let context = self.context;
+        let topic = self.topic;
+
         // A timeout makes a connection unusable, so the scan has its own.
         let mut connection = context.connect(topic, self.deadline())?;
         let half = Deadline::after(self.timeout() / 2);
         let mut client = TopicClient::new(context, topic, &mut connection, half, false);
+
         Ok(client.scan(only, "").unwrap_or_else(|e| {
             log::error!(
                 "RedisEvents consumers may be missing from the result: {e} \

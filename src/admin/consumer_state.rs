@@ -88,6 +88,7 @@ impl<'a> ConsumerLoader<'a> {
             }
             None => CommitMode::Positions,
         };
+
         Ok(ConsumerState {
             mode,
             is_registered: registered.is_some(),
@@ -130,15 +131,18 @@ impl<'a> ConsumerLoader<'a> {
         client: &mut TopicClient<'_>,
         name: &str,
     ) -> Result<Vec<StoredProgress>> {
-        let (keys, topic) = (client.keys, client.topic);
+        let keys = client.keys;
+        let topic = client.topic;
         let partitions: Vec<_> = self.partitions.clone().zip(self.streams).collect();
         let groups = self.groups(client)?;
+
         // A group's ordinals are stored in the slot of each stream.
         let ordinals = client.run_all(&partitions, |(p, stream)| {
             let key = keys.checkpoints(topic, name, stream.as_bytes());
             commands::hget::<Vec<u8>>(key, format!("{p}:ordinal"))
                 .map(|value| Ordinal::parse(&value?))
         })?;
+
         let progress = |(all, ordinal): (&Vec<_>, Option<Ordinal>)| {
             find(all, name).map_or_else(StoredProgress::default, |g| StoredProgress {
                 position: Some(g.delivered),

@@ -96,7 +96,9 @@ impl fmt::Display for PendingMessage {
             RETRIES => f.write_str("retry")?,
             p => write!(f, "p{p}")?,
         }
-        let (id, member, idle) = (self.id, Escaped(&self.member), self.idle);
+        let id = self.id;
+        let member = Escaped(&self.member);
+        let idle = self.idle;
         let n = self.deliveries;
         write!(f, "  {id}  {member}  idle {idle:.1?}  deliveries {n}")
     }
@@ -162,7 +164,8 @@ impl PendingMessages {
         from: Option<(u32, StreamId)>,
         limit: usize,
     ) -> Result<Page<PendingMessage, (u32, StreamId)>> {
-        let (consumer, member) = (self.operation.consumer(), self.member.as_deref());
+        let consumer = self.operation.consumer();
+        let member = self.member.as_deref();
         let (numbers, streams) = group_streams(client, consumer, self.partition)?;
         let (partition, mut at) = from.unwrap_or((0, StreamId::MIN));
         let mut messages = Vec::new();
@@ -175,6 +178,7 @@ impl PendingMessages {
             if *p != partition {
                 at = StreamId::MIN;
             }
+
             loop {
                 if messages.len() == limit || requests == MAX_REQUESTS_PER_PAGE {
                     let next = Some((*p, at));
@@ -184,6 +188,7 @@ impl PendingMessages {
                     });
                 }
                 requests += 1;
+
                 // Avoid the IDLE option: it can scan the whole pending entries list in one call.
                 let range = (at, StreamId::MAX);
                 let request = commands::xpending(stream, consumer, range, XPENDING_COUNT, member);
@@ -201,11 +206,13 @@ impl PendingMessages {
                     }
                     messages.push(PendingMessage::new(*p, m));
                 }
+
                 if is_last {
                     break;
                 }
             }
         }
+
         Ok(Page {
             items: messages,
             next: None,

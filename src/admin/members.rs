@@ -32,7 +32,8 @@ pub(super) struct Leases {
 
 impl Leases {
     pub(super) fn load(client: &mut TopicClient<'_>, consumer: &str) -> Result<Self> {
-        let (keys, topic) = (client.keys, client.topic);
+        let keys = client.keys;
+        let topic = client.topic;
         let (mut fields, expiries, now): (Vec<(Vec<u8>, Vec<u8>)>, _, _) = client.pipeline((
             commands::hgetall(keys.ownership(topic, consumer)),
             // On servers without hash field expiry, a sorted set holds the expiry times.
@@ -45,10 +46,12 @@ impl Leases {
                 .get(field)
                 .is_none_or(|end| *end as i64 > now.cast_signed())
         });
+
         let exist = fields
             .iter()
             .any(|(field, _)| !field.starts_with(PROCESS.as_bytes()));
         let OwnerEntries { owners, members } = OwnerEntries::parse(fields);
+
         Ok(Self {
             owners,
             members,
@@ -76,10 +79,13 @@ pub(super) fn require_own_group(
     operation: &Operation,
     stream: &str,
 ) -> Result<()> {
-    let (keys, name, timeout) = (client.keys, operation.consumer(), client.timeout());
+    let keys = client.keys;
+    let name = operation.consumer();
+    let timeout = client.timeout();
     if !keys.is_existing(stream.as_bytes()) {
         return Ok(());
     }
+
     let users = stream_users(client.connection, stream.as_bytes(), timeout)?;
     let is_shared = match users.iter().find(|user| user.has_group(name)) {
         Some(user) if !user.is_of_topic(keys, client.topic) => return Err(user.group_conflict()),
@@ -89,6 +95,7 @@ pub(super) fn require_own_group(
         }
         None => true,
     };
+
     if is_shared && !operation.force {
         let message = format!(
             "another application may use the consumer group on {stream:?} ({operation}); nothing was \
@@ -96,5 +103,6 @@ pub(super) fn require_own_group(
         );
         return Err(Error::new(ErrorKind::Argument, "change a group", message));
     }
+
     Ok(())
 }

@@ -65,14 +65,17 @@ impl Operation {
             (discarded, self.discard, "discard", "--discard"),
             (repeated, self.repeat, "repeat", "--repeat"),
         ];
-        let refused: Vec<_> = (effects.iter())
+        let refused: Vec<_> = effects
+            .iter()
             .filter(|(list, is_allowed, ..)| !list.is_empty() && !is_allowed)
             .map(|(list, _, verb, flag)| format!("{verb} {} (needs {flag})", list.join(", ")))
             .collect();
         if refused.is_empty() {
             return Ok(());
         }
-        let (effects, topic) = (refused.join(", and "), &self.topic);
+
+        let effects = refused.join(", and ");
+        let topic = &self.topic;
         let message = format!("nothing was changed (topic={topic}), because this would {effects}");
         Err(Error::new(ErrorKind::Argument, "check a change", message))
     }
@@ -82,6 +85,7 @@ impl Operation {
         if client.registered()?.contains_key(self.consumer()) {
             return Ok(());
         }
+
         let message = format!(
             "no streamlane consumer has this name ({self}); check the name, or start the consumer first"
         );
@@ -101,7 +105,8 @@ impl Operation {
         let topic = &self.topic;
         self.admin.context.settings.check_topic(topic)?;
         self.consumer.as_deref().map(check_consumer).transpose()?;
-        let (context, deadline) = (&self.admin.context, self.admin.context.deadline());
+        let context = &self.admin.context;
+        let deadline = self.admin.context.deadline();
         let result = context.connect(topic, deadline).and_then(|mut c| {
             let mut client =
                 TopicClient::new(context, topic, &mut c, deadline, self.per_round_trip);

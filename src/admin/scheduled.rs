@@ -90,20 +90,22 @@ impl Schedule {
     /// Fails if the topic does not exist, or if Redis is unreachable or returns an error.
     pub fn page(&self, from: Option<u64>, limit: usize) -> Result<Page<ScheduledEntry, u64>> {
         self.run("list scheduled messages", |client, layout, queues| {
-            let (from, limit) = (
-                from.unwrap_or(0).min(u32::MAX.into()),
-                limit.clamp(1, MAX_PAGE_LEN),
-            );
+            let from = from.unwrap_or(0).min(u32::MAX.into());
+            let limit = limit.clamp(1, MAX_PAGE_LEN);
+
             // Several queues must be merged from their start.
             let first = if queues.len() == 1 { from } else { 0 };
-            let (start, end) = (first.cast_signed(), (from + limit as u64).cast_signed());
+            let start = first.cast_signed();
+            let end = (from + limit as u64).cast_signed();
             let heads = client.run_all(queues, |q| commands::zrange_by_rank(&q.ids, start, end))?;
             let heads = queues.iter().zip(heads);
             let mut heads: Vec<_> = heads
                 .flat_map(|(queue, ids)| ids.into_iter().map(move |id| (queue, id)))
                 .collect();
             heads.sort_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
-            let (mut items, mut bytes) = (Vec::new(), 0);
+
+            let mut items = Vec::new();
+            let mut bytes = 0;
             for (n, (queue, (id, due))) in (from..).zip(heads.iter().skip((from - first) as usize))
             {
                 if n == from + limit as u64 || bytes >= MAX_PAGE_BYTES {
@@ -117,6 +119,7 @@ impl Schedule {
                 bytes += entry.as_ref().map_or(0, |entry| entry.message.size());
                 items.extend(entry);
             }
+
             Ok(Page { items, next: None })
         })
     }
@@ -143,6 +146,7 @@ impl Schedule {
     /// Same as [`page`](Self::page).
     pub fn ids(&self) -> Result<Vec<String>> {
         const STEP: u16 = 1000;
+
         self.run("list scheduled messages", |client, _, queues| {
             let mut all = BTreeSet::new();
             for queue in queues {
@@ -160,6 +164,7 @@ impl Schedule {
                     );
                 }
             }
+
             Ok(all.into_iter().collect())
         })
     }
@@ -192,7 +197,8 @@ impl Schedule {
     pub fn cancel(&self, ids: &[String]) -> Result<u64> {
         self.run("cancel scheduled messages", |client, _, queues| {
             let count = change_each(client, queues, ids, |client, queue, id, _| {
-                let (keys, timeout) = ((&queue.ids, &queue.items), client.timeout());
+                let keys = (&queue.ids, &queue.items);
+                let timeout = client.timeout();
                 CANCEL_SCHEDULED.invoke(client.connection, keys, id, timeout)
             })?;
             log::warn!(
@@ -213,7 +219,9 @@ impl Schedule {
         f: impl FnOnce(&mut TopicClient<'_>, &StoredLayout, &[Queue]) -> Result<T>,
     ) -> Result<T> {
         self.0.run(name, |client| {
-            let (keys, topic, layout) = (client.keys, client.topic, client.require_layout()?);
+            let keys = client.keys;
+            let topic = client.topic;
+            let layout = client.require_layout()?;
             let delays = |(first_partition, tag)| Queue {
                 ids: keys.delays(tag),
                 items: keys.delay_items(tag),
@@ -228,6 +236,7 @@ impl Schedule {
             } else {
                 (0..).zip(layout.delay_tags(topic)).map(delays).collect()
             };
+
             f(client, &layout, &queues)
         })
     }
@@ -243,8 +252,10 @@ impl Schedule {
         let Some(bytes) = client.run(&commands::hget::<Vec<u8>>(&queue.items, id))? else {
             return Ok(None);
         };
+
         let (target, mut fields) =
             item::parse(&bytes).unwrap_or((0, vec![(b"item".into(), bytes)]));
+
         // The metadata of a retry precedes the message, and its first field counts the metadata fields.
         let count = fields
             .first()
@@ -256,7 +267,11 @@ impl Schedule {
         let get = |name: &str| FieldMap::find(None, &metadata, name.as_bytes());
         let partition = get("!partition").and_then(parse_partition);
         let partition = partition.unwrap_or(queue.first_partition.saturating_add(target));
-        let key = (layout.streams.get(partition as usize)).unwrap_or(&layout.streams[0]);
+        let key = layout
+            .streams
+            .get(partition as usize)
+            .unwrap_or(&layout.streams[0]);
+
         let stream = PartitionStream {
             topic: client.topic,
             partition,
@@ -274,6 +289,7 @@ impl Schedule {
                 self.0.timeout(),
             )?;
         }
+
         #[expect(clippy::cast_sign_loss, reason = "negative scores are due")]
         let due = StreamId::new(due_ms as u64, 0).timestamp();
         Ok(Some(ScheduledEntry {
@@ -312,6 +328,7 @@ fn change_each(
         let found = ids.iter().zip(scores);
         entries.extend(found.filter_map(|(id, due)| Some((due?, id, queue))));
     }
+
     entries.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(b.1)));
     let mut count = 0;
     for (done, (_, id, queue)) in (0..).zip(&entries) {
@@ -320,5 +337,6 @@ fn change_each(
         }
         count += change(client, queue, id, entries.len() as u64 - done - 1)?;
     }
+
     Ok(count)
 }

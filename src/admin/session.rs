@@ -127,6 +127,7 @@ impl Session {
             let batch = rest.take_while(|c| self.route(c).same_node(&node));
             let batch: Vec<_> = batch.collect();
             self.connection.set_target(Arc::clone(&node));
+
             let connection = self.connection.get_or_connect(self.connect_timeout);
             let sent = connection.and_then(|connection| {
                 // Only the caller knows the keys of an arbitrary command.
@@ -148,6 +149,7 @@ impl Session {
                 reply.map(Reply::from_value).map_err(add_context)
             });
             results.extend(replies);
+
             // Retry only trailing redirected commands, which preserves the execution order.
             let done = results
                 .iter()
@@ -160,6 +162,7 @@ impl Session {
                 results.truncate(first);
             }
         }
+
         Ok(results)
     }
 

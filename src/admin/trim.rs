@@ -56,9 +56,11 @@ impl Admin {
             ))
         };
         Operation::new(self, topic).run("trim", |client| {
-            let (streams, deadline) = (client.streams()?, client.deadline());
+            let streams = client.streams()?;
+            let deadline = client.deadline();
             let limits = limits.load(client.connection, streams.len() as u32, deadline)?;
             let policy = RetentionPolicy::from_settings(limits).ok_or_else(no_age_limit)?;
+
             // Read the time first, because the scan may miss a consumer that starts while it runs.
             let cutoff = policy.cutoff(client.run(&commands::time())?);
             let names = client.scan_consumers("")?;
@@ -88,6 +90,7 @@ impl Admin {
                     held_by: swept.held_by,
                 });
             }
+
             Ok(done)
         })
     }
@@ -157,11 +160,14 @@ pub struct PartitionTrim {
 impl fmt::Display for PartitionTrim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let least = if self.exact { "" } else { "at least " };
-        let (partition, length, trimmed) = (self.partition, self.length, self.trimmed);
+        let partition = self.partition;
+        let length = self.length;
+        let trimmed = self.trimmed;
         write!(
             f,
             "partition {partition}: deletes {least}{trimmed} of {length} messages"
         )?;
+
         if let [first, ..] = &self.held_by[..] {
             let committed = self.committed.unwrap_or_default();
             let others = self.held_by.len() - 1;
@@ -171,6 +177,7 @@ impl fmt::Display for PartitionTrim {
             }
             write!(f, " at {committed}")?;
         }
+
         Ok(())
     }
 }
@@ -230,6 +237,7 @@ impl TrimTopic {
                 let trimmed = trimmed.min(plan.limit);
                 all.push(plan.into_report(trimmed, exact));
             }
+
             Ok(all)
         })
     }
@@ -248,8 +256,10 @@ impl TrimTopic {
                 let discarded = ["messages for which no consumer stores progress".into()];
                 self.operation.check([&[], &discarded, &[]])?;
             }
+
             let mut all = Vec::new();
             let done = self.trim_each(client, plans, &mut all);
+
             // Log even after an error, so that operators can trace the deleted messages.
             let deleted: u64 = all.iter().map(|p| p.trimmed).sum();
             log::warn!(
@@ -280,19 +290,25 @@ impl TrimTopic {
             TrimTo::Length(_) => TrimReason::MaxLen,
             TrimTo::Age(_) => TrimReason::Age,
         };
-        let (mut before, mut is_cancelled) = (0, false);
+        let mut before = 0;
+        let mut is_cancelled = false;
         for plan in plans {
             if !client.context.report_progress(before) {
                 break;
             }
+
             let mut should_continue = |deleted| {
                 is_cancelled = !client.context.report_progress(before + deleted);
                 !is_cancelled && !deadline.remaining().is_zero()
             };
-            let (stream, timeout) = (plan.stream.as_bytes(), deadline.remaining());
+
+            let stream = plan.stream.as_bytes();
+            let timeout = deadline.remaining();
             let exact = true;
             let options = TrimOptions { exact, timeout };
-            let (c, proceed) = (&mut *client.connection, &mut should_continue);
+            let c = &mut *client.connection;
+
+            let proceed = &mut should_continue;
             let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
             let keep = match self.to {
                 TrimTo::Length(n) => n.max(plan.info.length() - plan.limit),
@@ -308,12 +324,14 @@ impl TrimTopic {
                     trim_oldest(c, stream, (plan.from, plan.limit), timeout, proceed)
                 }
             };
+
             let trimmed = trimmed.map_err(|e| e.with_key(stream))?;
             let counts = client
                 .context
                 .trims
                 .for_partition(client.topic, plan.partition);
             counts.add(reason, trimmed);
+
             let partition = plan.partition;
             before += trimmed;
             all.push(plan.into_report(trimmed, true));
@@ -325,6 +343,7 @@ impl TrimTopic {
                 return Err(Error::new(ErrorKind::Timeout, "trim", message));
             }
         }
+
         Ok(())
     }
 
@@ -352,6 +371,7 @@ impl TrimTopic {
                     (expiry_cutoff(now, age), info.length())
                 }
             };
+
             let mut plan = TrimBounds {
                 partition,
                 stream,
@@ -378,6 +398,7 @@ impl TrimTopic {
             }
             plans.push(plan);
         }
+
         Ok(plans)
     }
 }

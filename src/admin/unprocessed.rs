@@ -54,6 +54,7 @@ pub(super) fn partitions(
             unprocessed.push(partition);
         }
     }
+
     Ok(unprocessed)
 }
 
@@ -74,29 +75,37 @@ pub(super) fn replay_allowance(
             let readers = client.readers(partition, stream, &scanned)?;
             backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
         }
+
         if backlog.is_full() {
             return Err(backlog.to_error().with_operation("replay"));
         }
         return Ok(limits.max_backlog - backlog.messages);
     }
+
     if limits.trim == Trim::None {
         return Ok(u64::MAX);
     }
-    let (max_len, max_backlog) = (limits.max_len, limits.max_len.div_ceil(2));
+
+    let max_len = limits.max_len;
+    let max_backlog = limits.max_len.div_ceil(2);
     let length = client.length(stream)?;
     if length < max_backlog {
         return Ok(max_backlog - length);
     }
+
     let scanned = scan.consumers(client)?;
     let readers = client.readers(partition, stream, &scanned)?;
     let Some((position, names)) = slowest(&readers) else {
         return Ok(max_backlog);
     };
-    let (info, range) = (client.stream_info(stream)?, (position, StreamId::MAX));
+
+    let info = client.stream_info(stream)?;
+    let range = (position, StreamId::MAX);
     let (backlog, is_exact) = client.count(stream, range, &info, max_backlog, client.deadline())?;
     if is_exact && backlog < max_backlog {
         return Ok(max_backlog - backlog);
     }
+
     let message = format!(
         "replaying more could trim unread messages (topic={} partition={partition} consumer={} \
          backlog={backlog} max_len={max_len}); let the consumer catch up or raise max_len, then \
@@ -136,12 +145,15 @@ pub(super) fn failed_messages(
     consumer: &str,
     dead_letters: bool,
 ) -> Result<Vec<String>> {
-    let (keys, topic, mut found) = (client.keys, client.topic, Vec::new());
+    let keys = client.keys;
+    let topic = client.topic;
+    let mut found = Vec::new();
     let retries = client.run(&commands::zcard(keys.retry_queue(topic, consumer)))?
         + client.run(&commands::xlen(keys.retries(topic, consumer)))?;
     if retries > 0 {
         found.push(format!("{retries} retries of {consumer:?}"));
     }
+
     if dead_letters {
         let admin = admin.timeout(client.timeout());
         let count = admin.dead_letters(topic, consumer).unreplayed().count()?;
@@ -149,5 +161,6 @@ pub(super) fn failed_messages(
             found.push(format!("{count} unreplayed dead letters of {consumer:?}"));
         }
     }
+
     Ok(found)
 }

@@ -24,7 +24,11 @@ pub(crate) struct RoundErrors(pub(super) Option<Error>);
 impl RoundErrors {
     pub(crate) fn add(&mut self, e: Error) {
         let is_outage = Error::is_outage_or_shutdown;
-        if (self.0.as_ref()).is_none_or(|first| is_outage(first) && !is_outage(&e)) {
+        if self
+            .0
+            .as_ref()
+            .is_none_or(|first| is_outage(first) && !is_outage(&e))
+        {
             self.0 = Some(e);
         }
     }
@@ -75,7 +79,8 @@ impl Round {
         server_of: fn(&T) -> &Arc<Target>,
         mut f: impl FnMut(&mut Connection, &mut [T], &mut RoundErrors) -> Result<()>,
     ) -> Vec<&'a mut T> {
-        let (mut failed, count) = (Vec::new(), items.len());
+        let mut failed = Vec::new();
+        let count = items.len();
         for group in group_by_server(items, server_of) {
             let server = server_of(&group[0]);
             let timeout = if group.len() < count && server.outage().is_some() {
@@ -83,6 +88,7 @@ impl Round {
             } else {
                 self.timeout
             };
+
             // The service's own target has its ACL rules.
             let target = self.connection.target().for_slot(server.slot());
             self.connection.set_target(target);
@@ -95,6 +101,7 @@ impl Round {
                 self.errors.add(e);
             }
         }
+
         failed
     }
 }
@@ -113,6 +120,7 @@ pub(crate) fn group_by_server<T>(
                 len += 1;
             }
         }
+
         let (group, rest) = mem::take(&mut items).split_at_mut(len);
         items = rest;
         Some(group)

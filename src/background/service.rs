@@ -82,6 +82,7 @@ impl ServiceHandle {
         if running.is_some() {
             return;
         }
+
         let connection = self.pool.connection(&self.target, &self.interrupt);
         let task = ServiceTask {
             name: self.name,
@@ -122,6 +123,7 @@ impl Drop for ServiceHandle {
             return fork::leak(task);
         }
         self.interrupt.set(STOP);
+
         // A task can drop the last reference to a client, and must not wait for itself.
         if !TaskPool::is_pool_thread() {
             task.wait_until(clock::after(grace));
@@ -157,12 +159,14 @@ impl<S: Service> Task for ServiceTask<S> {
             self.release_locks();
             return None;
         }
+
         // Clear first, so that a signal during the round causes another one.
         interrupt.clear(bits & WAKE);
         if mem::replace(&mut self.has_waited, true) || bits & WAKE != 0 {
             self.service.run_round(&mut self.round, bits & WAKE != 0);
             self.log_result();
         }
+
         let due = clock::after(self.service.idle_time());
         Some(NextStep::at(due, STOP | WAKE))
     }
@@ -174,7 +178,8 @@ impl<S: Service> Task for ServiceTask<S> {
 
 impl<S: Service> ServiceTask<S> {
     fn log_result(&mut self) {
-        let (name, has_connected) = (self.name, self.round.connection.current().is_some());
+        let name = self.name;
+        let has_connected = self.round.connection.current().is_some();
         match self.round.errors.0.take() {
             Some(e) if e.is_outage_or_shutdown() => {
                 log::debug!("background work failed: {e} (thread={name})");
@@ -277,6 +282,7 @@ mod tests {
             );
             send_now(&tx);
         });
+
         events.recv_timeout(LONG).unwrap();
         let dropped = clock::now();
         drop(handle);

@@ -140,6 +140,7 @@ impl Schedule {
                 next.due = next.due.min(now);
             }
         }
+
         let starts = self.waiting.iter().map(|ScheduledTask { next, .. }| {
             self.stalls_at
                 .map_or(next.due, |at| at.clamp(next.due, next.due + next.max_delay))
@@ -207,11 +208,13 @@ impl TaskPool {
             log_throttle: LogThrottle::default(),
             _alive: alive,
         };
+
         let mut schedule = self.schedule.lock();
         if schedule.idle_threads() == 0 {
             self.add_thread(&mut schedule)
                 .map_err(|e| Error::io("start a thread", e))?;
         }
+
         schedule.tasks += 1;
         schedule.waiting.push(task);
         self.wakeup.wake();
@@ -230,7 +233,8 @@ impl TaskPool {
         let mut log_throttle = LogThrottle::default();
         let mut schedule = self.schedule.lock();
         loop {
-            let (seen, now) = (self.wakeup.wakes(), clock::now());
+            let seen = self.wakeup.wakes();
+            let now = clock::now();
             let next = schedule
                 .next(now)
                 .filter(|_| !schedule.has_surplus_thread(now));
@@ -239,6 +243,7 @@ impl TaskPool {
                 MutexGuard::unlocked(&mut schedule, || self.wakeup.wait(seen, start));
                 continue;
             }
+
             let task = schedule.waiting.swap_remove(index);
             schedule.busy_threads += 1;
             schedule.stalls_at = Some(now + STALL_TIMEOUT);
@@ -258,6 +263,7 @@ impl TaskPool {
             schedule.stalls_at = None;
             schedule.waiting.extend(task);
         }
+
         schedule.threads -= 1;
         self.wakeup.wake(); // Another thread takes over the timer.
     }
@@ -279,12 +285,14 @@ impl TaskPool {
         if task.step() {
             return Some(task);
         }
+
         let mut schedule = self.schedule.lock();
         schedule.tasks -= 1;
         if schedule.tasks == 0 {
             self.connections.clear();
         }
         drop(schedule);
+
         // A task can own user closures.
         if let Err(reason) = unwind::catch(|| drop(task.task)) {
             log_panic(&mut task.log_throttle, &reason, &task.log_context);

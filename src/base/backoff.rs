@@ -80,6 +80,7 @@ mod tests {
         assert_eq!(delays(50), [0, 1, 2, 4, 8, 16, 32, 50, 50]);
         assert_eq!(delays(64), [0, 1, 2, 4, 8, 16, 32, 64, 64]);
         assert_eq!(delays(0), [0; 9]);
+
         let mut l = IdleBackoff::new(Duration::from_millis(50));
         l.next_delay();
         l.next_delay();
@@ -96,11 +97,13 @@ mod tests {
         let delay = |nth, jitter| exponential(nth, ms(100), ms(1000), jitter);
         let exact: Vec<_> = (1..8).map(|n| delay(n, 0).as_millis()).collect();
         assert_eq!(exact, [100, 200, 400, 800, 1000, 1000, 1000]);
+
         for late in (8..=200).chain([1000, u32::MAX]) {
             assert_eq!(delay(late, 0), ms(1000));
             assert_eq!(exponential(late, Duration::MAX, ms(1000), 0), ms(1000));
             assert!(exponential(late, Duration::ZERO, ms(1000), 25).is_zero());
         }
+
         let waits: Vec<_> = (0..100).map(|_| delay(2, 50)).collect();
         assert!(waits.iter().all(|w| *w >= ms(200) && *w <= ms(300)));
         assert!(waits.iter().any(|w| *w != waits[0]));

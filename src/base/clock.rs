@@ -131,6 +131,7 @@ mod tests {
             let t = parse_timestamp(text).unwrap();
             assert_eq!(IsoTimestamp(t).to_string(), text);
         }
+
         assert_eq!(
             parse_timestamp("2026-01-31T10:00:00+02:00").unwrap(),
             parse_timestamp("2026-01-31T08:00:00Z").unwrap()
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn coarse_clock_advances() {
-        let (fine, coarse) = (now(), coarse_ms());
+        let fine = now();
+        let coarse = coarse_ms();
         while coarse_ms() == coarse {
             assert!(fine.elapsed() < Duration::from_secs(5));
         }

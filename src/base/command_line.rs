@@ -24,6 +24,7 @@ impl CommandBuilder {
             _ => word.to_owned(),
         };
         let mut words: Vec<_> = template.split(' ').collect();
+
         // A name must not be read as an option.
         if let Some(names) = words.iter().position(|word| *word == "{T}")
             && (topic.starts_with('-') || consumer.starts_with('-'))
@@ -33,6 +34,7 @@ impl CommandBuilder {
             words.insert(names, "--");
             words[names..].rotate_left(count + 1);
         }
+
         let words: Vec<_> = words.into_iter().map(word).collect();
         format!("streamlane{} {}", self.0, words.join(" "))
     }

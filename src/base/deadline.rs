@@ -60,7 +60,8 @@ impl Deadline {
     /// unless that is so short that reconnecting would be slower than waiting.
     #[inline]
     pub(crate) fn for_attempt(self) -> Self {
-        let (now_ms, half_ms) = (clock::coarse_ms(), self.timeout_ms / 2);
+        let now_ms = clock::coarse_ms();
+        let half_ms = self.timeout_ms / 2;
         if half_ms < MIN_ATTEMPT_MS || now_ms > self.started_ms() + half_ms / 2 {
             return self;
         }
@@ -112,6 +113,7 @@ mod tests {
             d.timeout(),
             "a new deadline should allow the full timeout"
         );
+
         let past = Deadline::expired(d.timeout());
         assert!(past.remaining().is_zero() && past.io_timeout().is_zero());
         let short = Deadline::expired(Duration::from_millis(1));

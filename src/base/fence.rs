@@ -120,6 +120,7 @@ mod tests {
             f.remaining() < Duration::from_secs(30),
             "the fence must expire before the lease"
         );
+
         f.expire();
         assert!(!f.is_valid() && f.remaining().is_zero());
         assert!(Fence::never_expiring().is_valid_strict());

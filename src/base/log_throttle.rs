@@ -68,13 +68,16 @@ mod tests {
 
     #[test]
     fn allows_one_record_per_window_and_counts_the_rest() {
-        let (mut q, t) = (LogThrottle::default(), clock::now());
+        let mut q = LogThrottle::default();
+        let t = clock::now();
         assert_eq!(q.permit_at(t, 1), Some(0));
+
         for ms in 1..=200 {
             assert_eq!(q.permit_at(t + Duration::from_millis(ms), 1), None);
         }
         assert_eq!(q.permit_at(t + WINDOW, 1), Some(200));
         assert_eq!(q.permit_at(t + WINDOW * 2, 1), Some(0));
+
         // Suppressed numbers are summed.
         let later = t + WINDOW * 2 + Duration::from_secs(1);
         assert_eq!(
@@ -82,6 +85,7 @@ mod tests {
             (None, None)
         );
         assert_eq!(q.permit_at(t + WINDOW * 3, 30), Some(63));
+
         q.reset();
         assert_eq!(q.permit_at(t + WINDOW * 2, 1), Some(0));
     }

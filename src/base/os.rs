@@ -48,6 +48,7 @@ mod imp {
         String::from_utf8_lossy(&status).find(&own_pid)?;
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let pids = fs::read_link("/proc/self/ns/pid").ok()?;
+
         // A time namespace shifts start times. Kernels before 5.6 have none.
         let time = fs::read_link("/proc/self/ns/time").unwrap_or_default();
         let uname = rustix::system::uname();
@@ -77,7 +78,9 @@ mod imp {
         // The second field is the command name, which can contain spaces and parentheses.
         let rest = str::from_utf8(stat.rsplit(|b| *b == b')').next()?).ok()?;
         let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
-        let (state, threads, start_time) = (field(3)?, field(20)?, field(22)?);
+        let state = field(3)?;
+        let threads = field(20)?;
+        let start_time = field(22)?;
         Some((start_time.parse().ok()?, state == "Z" && threads == "1"))
     }
 }

@@ -154,9 +154,11 @@ impl AclRules {
 
     /// Adds the keys of a topic, and the roles that all of its clients need.
     pub(crate) fn topic(mut self, prefix: &str, name: &str, topic: &TopicSettings) -> Self {
-        let (prefix, name) = (escape(prefix), escape(name));
+        let prefix = escape(prefix);
+        let name = escape(name);
         self.patterns.push(format!("{prefix}topics"));
         self.patterns.push(format!("{prefix}*{{{name}}}*"));
+
         if topic.co_locate_partitions {
             // Startup checks that the topic does not exist with the other layout.
             self.patterns.push(format!("{prefix}s:{name}:0"));
@@ -165,6 +167,7 @@ impl AclRules {
             self.patterns
                 .push(format!("{prefix}*{{{prefix}s:{name}:*}}*"));
         }
+
         for key in &topic.stream_keys {
             let tag = escape(&String::from_utf8_lossy(hash_tag(key.as_bytes())));
             self.patterns
@@ -174,6 +177,7 @@ impl AclRules {
                     .push(escape(&Keys::stream_users(key.as_bytes())));
             }
         }
+
         self.with(AclRole::ExistingStreams, topic.has_existing_streams())
             .with(AclRole::WaitForFsync, topic.wait_for_fsync)
             .with(AclRole::Trimming, topic.retention.is_some())
@@ -208,12 +212,14 @@ impl AclRules {
         if !e.is_denied() {
             return e;
         }
+
         let note = if self.may_need_field_expiry {
             let rules = Self::of(AclRole::FieldExpiry).list();
             format!(" (on Redis 7.4, Valkey 9 or later, add {rules})")
         } else {
             String::new()
         };
+
         let rules = self.list();
         e.with_acl_advice(format!(
             "grant everything needed{note} with ACL SETUSER <user> {rules}"

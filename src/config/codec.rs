@@ -150,7 +150,9 @@ impl SettingCodec for Rate {
 
     fn read(&self, text: &str) -> Option<Self::Value> {
         let (calls, period) = text.split_once('/')?;
-        (integer(1, u32::MAX).read(calls)).zip(duration(MILLISECOND, DAY).read(period))
+        integer(1, u32::MAX)
+            .read(calls)
+            .zip(duration(MILLISECOND, DAY).read(period))
     }
 
     fn write(&self, (calls, period): &Self::Value) -> Vec<String> {
@@ -198,7 +200,8 @@ fn write_in_largest_unit(
         if count == 0 || !count.is_multiple_of(factor) {
             break;
         }
-        (count, unit) = (count / factor, larger);
+        count = count / factor;
+        unit = larger;
     }
     write!(f, "{count}{unit}")
 }
@@ -320,6 +323,7 @@ mod tests {
             &[("1", "1"), (" 100 ", "100")],
             &invalid,
         );
+
         check(
             &FRACTION,
             &[(" 0.8", "0.8"), ("1", "1")],
@@ -339,6 +343,7 @@ mod tests {
             ],
             &["", "5", "-1s", "8d", "1mo", "99999999999999999999s"],
         );
+
         check(
             &size(1u32, 1 << 30),
             &[
@@ -349,6 +354,7 @@ mod tests {
             ],
             &["", "0", "-1", "2GiB", "5GiB", "1 parsec"],
         );
+
         check(&Commit::CODEC, &[("batch", "batch")], &["Batch", ""]);
         check(
             &StartFrom::CODEC,
@@ -361,6 +367,7 @@ mod tests {
             ],
             &["2026-01-31", "date"],
         );
+
         check(
             &Assignment::CODEC,
             &["lease", "static 1/3", "stateful_set 3"].map(|text| (text, text)),

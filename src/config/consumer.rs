@@ -204,6 +204,7 @@ impl ConsumerSettings {
         } else {
             StartFrom::Beginning
         };
+
         let on_error = *s
             .on_error
             .get_or_insert(match (s.delivery, has_redis_events_defaults) {
@@ -216,18 +217,21 @@ impl ConsumerSettings {
         } else {
             0
         };
+
         let (initial, max) = match on_error {
             OnError::Retry => (SECOND, MINUTE),
             _ => (100 * MILLISECOND, 10 * SECOND),
         };
-        let retry_backoff =
-            *(s.retry_backoff).get_or_insert(initial.min(s.retry_backoff_max.unwrap_or(max)));
+        let retry_backoff = *s
+            .retry_backoff
+            .get_or_insert(initial.min(s.retry_backoff_max.unwrap_or(max)));
         let max_deliveries = if has_redis_events_defaults {
             0
         } else {
             DEFAULT_MAX_DELIVERIES
         };
         let claim_interval = (s.claim_idle / 10).clamp(50 * MILLISECOND, 30 * SECOND);
+
         ResolvedSettings {
             start_from: *s.start_from.get_or_insert(start_from),
             on_error,
@@ -337,7 +341,8 @@ impl Assignment {
                     .map(|count| Self::StatefulSet { count }),
                 Some(("static", slot)) => {
                     let (index, count) = slot.split_once('/')?;
-                    let (index, count) = (number(index)?, number(count)?);
+                    let index = number(index)?;
+                    let count = number(count)?;
                     (index < count).then_some(Self::Static { index, count })
                 }
                 _ => None,

@@ -35,6 +35,7 @@ impl Settings {
                 values(&self.topic(name))
             );
         }
+
         for entry in &self.consumers {
             let name = self.name_of(entry);
             let entry = entry.resolved(self.has_redis_events_defaults);
@@ -45,6 +46,7 @@ impl Settings {
                 values(&*entry)
             );
         }
+
         for entry in &self.publishers {
             let _ = write!(
                 line,
@@ -53,6 +55,7 @@ impl Settings {
                 values(&self.publisher_for(&entry.topic))
             );
         }
+
         line
     }
 }
@@ -73,6 +76,7 @@ pub fn settings_table() -> String {
         rows::<ConsumerSettings>(),
         rows::<PublisherSettings>(),
     ];
+
     let is_main = |row: &String| {
         MAIN_SETTINGS
             .iter()
@@ -80,6 +84,7 @@ pub fn settings_table() -> String {
     };
     let (main, others): (Vec<_>, Vec<_>) = all.into_iter().flatten().partition(is_main);
     let header = "| key | value | default | meaning |\n| --- | --- | --- | --- |\n";
+
     format!(
         "# Main settings\n\n{header}{}\n# Other settings\n\n{header}{}",
         main.concat(),
@@ -98,10 +103,12 @@ fn rows<S: Section>() -> Vec<String> {
                 text
             }
         });
+
         let mut allowed = (key.allowed)();
         if let Some(choices) = allowed.strip_prefix("one of ") {
             allowed = format!("one of `{}`", choices.replace(", ", "`, `"));
         }
+
         format!(
             "| `{}{}` | {} | {} | {} |\n",
             S::PATH,

@@ -85,6 +85,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
                 _ => entries.push((key, map.next_value()?)),
             }
         }
+
         Ok(Node::Table(entries))
     }
 }

@@ -25,7 +25,8 @@ const SECTIONS: [&str; 3] = ["topics", "consumers", "publishers"];
 /// The error lists every unknown key and invalid value on its own line, with a remedy.
 impl<'de> Deserialize<'de> for Settings {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (mut settings, mut problems) = (Self::default(), Problems::default());
+        let mut settings = Self::default();
+        let mut problems = Problems::default();
         settings.load(&Node::deserialize(deserializer)?, &mut problems);
         check_lookalike_topics(&settings, &mut problems);
         // Code may still complete valid settings, so their conflicts are left for `check`.
@@ -44,6 +45,7 @@ impl Settings {
                 load_key(self, "", section, node, problems);
                 continue;
             }
+
             for (name, entry) in entries(node, &format!("{section}."), problems) {
                 let at = &entry_path(section, name);
                 match section {
@@ -82,7 +84,9 @@ fn entries<'a>(node: &'a Node, at: &str, problems: &mut Problems) -> Vec<(&'a st
         problems.reject(path.into(), &text);
         return Vec::new();
     };
-    let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+
+    let mut seen = BTreeSet::new();
+    let mut found = Vec::new();
     for (name, node) in table {
         if !seen.insert(name) {
             problems.reject(
@@ -93,6 +97,7 @@ fn entries<'a>(node: &'a Node, at: &str, problems: &mut Problems) -> Vec<(&'a st
             found.push((&**name, node));
         }
     }
+
     found
 }
 
@@ -119,6 +124,7 @@ fn load_key<S: Section>(
         let known = S::KEYS.iter().map(|key| key.name).chain(sections);
         return problems.reject_unknown(at, name, known);
     };
+
     let allowed = (key.allowed)();
     let values: Option<Vec<String>> = match (node, allowed == StringList::ALLOWED) {
         (Node::Text(text), false) => Some(vec![text.clone()]),
@@ -132,6 +138,7 @@ fn load_key<S: Section>(
         (Node::List(items), true) => items.iter().map(|i| i.text().map(Into::into)).collect(),
         _ => None,
     };
+
     match values {
         Some(values) if (key.put)(section, &values) => {}
         Some(values) => problems.reject_value(path, key, &values.concat()),
@@ -186,6 +193,7 @@ mod tests {
         assert_eq!(s.url, Some("redis://h".into()));
         assert_eq!(s.password, Some("1234".into()));
         assert_eq!(s.publish_timeout, Duration::from_secs(2));
+
         let topic = TopicSettings::default().partitions(8).trim(Trim::Exact);
         assert_eq!(s.topic("t"), topic.max_backlog_bytes(1 << 30));
         let [first, second] = ["t", "d"].map(|t| s.consumer_for(t, None).unwrap());
@@ -232,6 +240,7 @@ mod tests {
             "consumers.d.topic: is missing or blank",
         ];
         assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+
         for (line, start) in lines.iter().zip(expected) {
             assert!(
                 line.starts_with(start) && !line.contains("hunter2"),
@@ -243,7 +252,8 @@ mod tests {
     /// Returns a table with a valid value for each key that has a pick.
     fn arbitrary<S: Section>(picks: &[Option<u64>]) -> Value {
         let entry = |(key, pick): (&SettingKey<S>, &Option<u64>)| {
-            let (n, allowed) = ((*pick)?, (key.allowed)());
+            let n = (*pick)?;
+            let allowed = (key.allowed)();
             let names: Vec<_> = allowed.trim_start_matches("one of ").split(", ").collect();
             let candidates = [
                 (4097 + 2 * n).to_string(),
@@ -257,11 +267,13 @@ mod tests {
                 names[0].into(),
             ];
             let is_valid = |text: &String| (key.put)(&mut S::default(), std::slice::from_ref(text));
+
             Some((
                 key.name,
                 candidates.into_iter().find(is_valid).expect(key.name),
             ))
         };
+
         S::KEYS
             .iter()
             .zip(picks.iter().cycle())

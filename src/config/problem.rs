@@ -24,7 +24,8 @@ impl Problems {
     }
 
     pub(super) fn reject_value<S>(&mut self, path: String, key: &SettingKey<S>, value: &str) {
-        let (value, allowed) = (printable(value), (key.allowed)());
+        let value = printable(value);
+        let allowed = (key.allowed)();
         self.reject(
             path,
             &format!("\"{value}\" is not allowed; expected {allowed}"),

@@ -106,16 +106,19 @@ impl Settings {
                 "url: no server is configured; use redis://host:6379 or host:port,password=…",
             ));
         };
+
         let mut options = ConnectOptions::parse(text.reveal())?;
         if let Some(password) = &self.password {
             options.password = Some(SecretBytes::new(password.reveal().as_bytes()));
         }
+
         if self.provider.is_some() && options.password.is_some() {
             return Err(Error::config(
                 "a credentials provider and a password are both set; remove the password \
                  setting and any password in url",
             ));
         }
+
         options.provider.clone_from(&self.provider);
         options.tls = self.tls_options(&options).map_err(Error::config)?;
         Ok(options)
@@ -125,6 +128,7 @@ impl Settings {
         if self.tls_certificate.is_some() != self.tls_key.is_some() {
             return Err("tls_certificate and tls_key must be set together");
         }
+
         let tls = TlsOptions {
             ca: self.tls_ca.clone(),
             identity: self.tls_certificate.clone().zip(self.tls_key.clone()),
@@ -221,6 +225,7 @@ impl Settings {
                 c.topic
             )));
         }
+
         let entries: Vec<_> = self.consumers.iter().filter(|c| c.topic == topic).collect();
         let names: Vec<_> = entries.iter().map(|c| self.name_of(c)).collect();
         let Some(name) = name else {
@@ -232,6 +237,7 @@ impl Settings {
                 ))),
             };
         };
+
         check_spelling("consumers", "consumer", name, &names)?;
         let entry = names
             .iter()
@@ -293,6 +299,7 @@ mod tests {
             assert_eq!((&*s.name_of(&entry), entry.batch_size), found);
             assert_eq!(entry.topic, topic);
         }
+
         for (name, text) in [
             (None, r#"["x", "svc"]"#),
             (Some("X"), "consumers.x: does not apply"),
@@ -351,11 +358,13 @@ mod tests {
         let mut settings = Settings::default();
         settings.apply_connect_timeout(None);
         assert_eq!(settings.effective_connect_timeout(), Duration::from_secs(5));
+
         settings.apply_connect_timeout(configured);
         assert_eq!(
             settings.effective_connect_timeout(),
             Duration::from_millis(1500)
         );
+
         // Explicitly set to the default value.
         let mut settings = Settings::default().connect_timeout(Duration::from_secs(5));
         settings.apply_connect_timeout(configured);

@@ -17,11 +17,13 @@ pub fn command_builder(settings: &Settings, file: Option<&Path>) -> CommandBuild
             None => format!("{masked},password={MASK}"),
         }
     });
+
     let absolute = |path: &Path| Some(path::absolute(path).ok()?.display().to_string());
     let pem = |pem: &Option<PemSource>| match pem.as_ref()?.path() {
         Some(path) => absolute(path),
         None => file.is_none().then(|| MASK.into()),
     };
+
     let prefix = Some(settings.key_prefix.clone()).filter(|prefix| prefix != DEFAULT_PREFIX);
     CommandBuilder::new(&[
         ("url", url),

@@ -83,15 +83,18 @@ fn mask_authority(text: &str) -> String {
     let Some(start) = text.find("://").map(|i| i + 3) else {
         return text.into();
     };
+
     // Use the last `@`, because a password may contain an unescaped `@` or `/`.
     let Some(end) = text.rfind('@').filter(|end| *end >= start) else {
         return text.into();
     };
+
     let login = &text[start..end];
     if split_after_password(login).is_some() {
         // The `@` may be part of a password parameter after the host.
         return format!("{}{MASK}{}", &text[..start], next_pair(&text[end..]));
     }
+
     let user = login.split_once(':').map_or("", |(user, _)| user);
     let colon = if user.is_empty() { "" } else { ":" };
     format!("{}{user}{colon}{MASK}{}", &text[..start], &text[end..])
@@ -211,6 +214,7 @@ impl ConnectOptions {
             Some((scheme, rest)) if !scheme.contains([',', '=']) => options.parse_url(scheme, rest),
             _ => options.parse_options(text),
         }?;
+
         // Errors show the name, which would then include a password after a mistyped separator.
         if options
             .sentinel
@@ -221,6 +225,7 @@ impl ConnectOptions {
             let reason = "contains `=`: start options with `?` in a URL, otherwise with a comma";
             return Err(invalid("Sentinel service name", reason));
         }
+
         if options.sentinel.has_credentials() && options.sentinel.service.is_none() {
             let reason = "is missing, but sentinelUser or sentinelPassword is set";
             return Err(invalid("Sentinel service name", reason));
@@ -309,6 +314,7 @@ impl ConnectOptions {
                 ));
             }
         };
+
         let (rest, fragment) = split_optional(rest, '#');
         let (rest, query) = split_optional(rest, '?');
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -316,6 +322,7 @@ impl ConnectOptions {
         if fragment.is_some() || stray.iter().flatten().any(|part| part.contains('@')) {
             return Err(badly_encoded("user name or password", "is not encoded"));
         }
+
         let (login, host) = match authority.rsplit_once('@') {
             Some((login, host)) => (Some(login), host),
             None => (None, authority),
@@ -338,12 +345,14 @@ impl ConnectOptions {
         if let Some(login) = login {
             self.parse_userinfo(login)?;
         }
+
         if !unix {
             self.db = match path.trim_matches('/') {
                 "" => 0,
                 db => parse_database("path", db)?,
             };
         }
+
         for pair in query.unwrap_or("").split('&').filter(|p| !p.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             self.apply_parameter(name, value)?;
@@ -359,6 +368,7 @@ impl ConnectOptions {
                 "has no colon: write user:password@, or :password@ without a user name",
             ));
         };
+
         if !user.is_empty() {
             self.username = Some(decode_utf8("user name", user)?);
         }
@@ -402,6 +412,7 @@ impl ConnectOptions {
                 ));
             }
         }
+
         Ok(())
     }
 
@@ -421,9 +432,11 @@ impl ConnectOptions {
                 Some((name, value)) => options.push((name.trim(), value.trim())),
             }
         }
+
         for (name, value) in options {
             self.apply_option(name, value)?;
         }
+
         self.addresses = match *addresses {
             [] => return Err(invalid("host", "is missing")),
             [path] if path.starts_with('/') => vec![parse_socket_path(path.as_bytes())?],
@@ -460,6 +473,7 @@ impl ConnectOptions {
                  defaultDatabase, connectTimeout, abortConnect, ssl and sslHost"
             ),
         }
+
         Ok(())
     }
 }
@@ -488,6 +502,7 @@ fn parse_host(text: &str, default_port: u16) -> Result<Address> {
         if host.parse::<Ipv6Addr>().is_err() {
             return Err(invalid("host", "is in brackets but is not an IPv6 address"));
         }
+
         match rest.strip_prefix(':') {
             Some(port) => (host, Some(port)),
             None if rest.is_empty() => (host, None),
@@ -498,17 +513,21 @@ fn parse_host(text: &str, default_port: u16) -> Result<Address> {
     } else {
         split_optional(text, ':')
     };
+
     if host.is_empty() {
         return Err(invalid("host", "is missing"));
     }
+
     let known = |c: char| c.is_alphanumeric() || "-._:".contains(c);
     if !host.chars().all(known) {
         return Err(badly_encoded("host", "contains an invalid character"));
     }
+
     let port = port.map_or(Ok(default_port), str::parse);
     let Ok(port @ 1..) = port else {
         return Err(badly_encoded("port", "must be a number from 1 to 65535"));
     };
+
     Ok(Address::Tcp {
         host: host.into(),
         port,
@@ -519,12 +538,14 @@ fn parse_socket_path(path: &[u8]) -> Result<Address> {
     if !path.starts_with(b"/") || path.len() < 2 {
         return Err(invalid("path", "is missing"));
     }
+
     if path.len() > MAX_SOCKET_PATH {
         return Err(invalid(
             "path",
             &format!("exceeds the Unix socket limit of {MAX_SOCKET_PATH} bytes"),
         ));
     }
+
     match std::str::from_utf8(path) {
         Ok(path) if !path.contains('\0') => Ok(Address::Unix(path.into())),
         _ => Err(invalid("path", "must be UTF-8 without NUL bytes")),
@@ -677,7 +698,8 @@ mod tests {
                 Some("default"),
             ),
         ] {
-            let (t, masked) = (parsed(text), masked(text));
+            let t = parsed(text);
+            let masked = masked(text);
             assert_eq!((&*t.endpoint(), t.db), ("a:26379/m", 2), "{text}");
             let login = login.map(|user| (user, &b"s3cret"[..]));
             assert_eq!(t.for_sentinels().credentials(), login, "{text}");
@@ -747,6 +769,7 @@ mod tests {
             assert!(!text.contains("s3cret"), "{input}: {text}");
             assert_eq!(e.kind(), ErrorKind::Config);
         }
+
         let long = format!("unix:///{}", "x".repeat(MAX_SOCKET_PATH));
         assert!(
             ConnectOptions::parse(&long)

@@ -73,6 +73,7 @@ pub(super) fn validate(s: &Settings, problems: &mut Problems) {
     for (name, topic) in &s.topics {
         check_topic(s, name, topic, problems);
     }
+
     let mut seen = BTreeSet::new();
     for c in &s.consumers {
         check_consumer(s, c, problems);
@@ -84,6 +85,7 @@ pub(super) fn validate(s: &Settings, problems: &mut Problems) {
             problems.conflict(&consumer_path(s, c), &["name", "topic"], &text);
         }
     }
+
     let mut seen = BTreeSet::new();
     for p in &s.publishers {
         let mut v = Validator::new(p, entry_path("publishers", &p.topic), problems);
@@ -112,6 +114,7 @@ impl<'a, S: Section> Validator<'a, S> {
                 problems.reject_value(format!("{at}{}", key.name), key, &values.concat());
             }
         }
+
         Self {
             section,
             at,
@@ -153,6 +156,7 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
             "is named xxh3, which is reserved; rename it",
         );
     }
+
     if topic.claim_check_above.is_none() {
         let text = "without claim_check_above; remove it or set both";
         v.no_effect(&["claim_check_ttl"], "claim_check_above", text);
@@ -161,6 +165,7 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
         let text = "is not supported by a packed format; remove one of the two";
         v.conflict(&["claim_check_above", "format"], text);
     }
+
     let keys = Keys::with_prefix(&s.key_prefix).unwrap_or_default();
     if topic.has_existing_streams() {
         return check_existing_streams(&keys, name, topic, &mut v);
@@ -169,12 +174,14 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
         let text = "cannot be false, because the hash tag in key_prefix puts all keys into one slot; remove one of the two";
         v.conflict(&["co_locate_partitions"], text);
     }
+
     let text = "without stream_keys; remove it or list the streams to read";
     v.no_effect(
         &["body_field", "key_field", "type_field"],
         "stream_keys",
         text,
     );
+
     if topic.trim == Some(Trim::None) {
         let text = "while trim is none; remove one of the two";
         return v.no_effect(&["max_len", "retention"], "trim", text);
@@ -182,6 +189,7 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
     let Some(age) = topic.retention else {
         return;
     };
+
     if topic.max_len.is_none() {
         v.conflict(
             &["retention", "max_len"],
@@ -189,6 +197,7 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
              early, so set max_len to the number of messages expected in the retention period",
         );
     }
+
     if topic.claim_check_above.is_some() && topic.claim_check_ttl < age {
         let text = format!(
             "external payloads expire after {} but messages are retained for {}, \
@@ -221,6 +230,7 @@ fn check_existing_streams(
     let keys = ["max_len", "trim", "retention", "clamp_release_threshold"];
     let text = "with stream_keys; remove it, and set limits with `streamlane topics alter`";
     v.no_effect(&keys, "stream_keys", text);
+
     let mut seen = BTreeSet::new();
     for key in &topic.stream_keys {
         let problem = if key.is_empty() || !seen.insert(key) {
@@ -254,6 +264,7 @@ fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
              reset the consumer with `Admin::reset`",
         );
     }
+
     let needs_state = [
         ("delivery", c.delivery != Delivery::Ordered),
         ("commit", c.commit != Commit::Never),
@@ -296,20 +307,24 @@ fn check_consumer(s: &Settings, c: &ConsumerSettings, problems: &mut Problems) {
     if c.topic.trim().is_empty() {
         v.conflict(&["topic"], "is missing or blank; name the topic");
     }
+
     let topic = s.topic(&c.topic);
     if topic.has_existing_streams() && topic.type_field.is_none() && !c.filter.is_empty() {
         let text = "would skip every message, because the topic has no type_field; set that or remove filter";
         v.conflict(&["filter"], text);
     }
+
     if topic.is_packed() && c.delivery.is_queue() {
         let text =
             "must be ordered, because the topic has a packed format; queues need the format plain";
         v.conflict(&["delivery"], text);
     }
+
     if c.poll_interval.is_some() {
         let text = "with poll_interval, which disables blocking reads; remove one of them";
         v.no_effect(&["block_timeout", "spin"], "poll_interval", text);
     }
+
     check_positions(c, v);
     check_delivery(c, v);
     check_leases(c, v);
@@ -336,6 +351,7 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
         let text = "unless delivery is work_queue or leased_queue; remove it or change delivery";
         v.no_effect(&["claim_idle", "ack_delete"], "delivery", text);
     }
+
     if c.delivery == Delivery::WorkQueue {
         let text =
             "in a work_queue, whose partitions have no owner; remove it, or use leased_queue";
@@ -347,6 +363,7 @@ fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>)
         let text = "cannot wait for each commit, because calls end in any order; remove it or set commit to interval";
         v.conflict(&["concurrency", "commit"], text);
     }
+
     if c.concurrency.is_some() {
         let text = "with concurrency, which already limits handler calls; remove one of them";
         v.no_effect(&["max_in_flight"], "concurrency", text);
@@ -361,10 +378,12 @@ fn check_leases(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
         );
         v.conflict(&["lease_ttl", "lease_renew"], &text);
     }
+
     if c.release_stalled && c.degraded_stalled.is_zero() {
         let text = "while degraded_stalled is 0; set that, or remove this";
         v.no_effect(&["release_stalled"], "degraded_stalled", text);
     }
+
     let (cause, text) = match (c.delivery, c.assignment) {
         (Delivery::WorkQueue, _) => (
             "delivery",
@@ -376,6 +395,7 @@ fn check_leases(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
             "unless assignment is lease; remove it or change assignment",
         ),
     };
+
     v.no_effect(&["max_partitions", "release_stalled"], cause, text);
     if c.partition_filter.is_some() {
         v.conflict(
@@ -402,6 +422,7 @@ fn check_retries(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) 
             );
         }
     }
+
     if c.retry_backoff_max < c.retry_backoff {
         let text = "is less than retry_backoff; raise it or lower retry_backoff";
         v.conflict(&["retry_backoff_max", "retry_backoff"], text);

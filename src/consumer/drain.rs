@@ -55,6 +55,7 @@ pub(super) fn await_drained(
     if state.lanes.resources().is_some() {
         drain.find_new_partitions()?;
     }
+
     let mut remaining = None;
     loop {
         let checked = drain.await_tails().and_then(|()| drain.outstanding_work());
@@ -65,6 +66,7 @@ pub(super) fn await_drained(
             (Err(_), Some(description)) if deadline.remaining().is_zero() => description,
             (Err(e), _) => return Err(e),
         };
+
         if state.lanes.resources().is_none() {
             return Err(Error::new(ErrorKind::Stopped, "drain", description));
         }
@@ -73,13 +75,16 @@ pub(super) fn await_drained(
         }
         remaining = Some(description);
     }
-    let (owned, all) = (state.ownership().owned.len(), state.table.len());
+
+    let owned = state.ownership().owned.len();
+    let all = state.table.len();
     if owned < all as usize {
         log::info!(
             "drained {owned} of {all} partitions; the others are unassigned or owned by \
              other instances ({state})"
         );
     }
+
     Ok(())
 }
 
@@ -129,10 +134,13 @@ fn empty_reads(lane: &LaneHandle) -> u64 {
 impl Drain<'_> {
     /// Requests a topic refresh if partitions were added since the last one.
     fn find_new_partitions(&mut self) -> Result<()> {
-        let (context, state, deadline) = (self.context, self.state, self.deadline);
+        let context = self.context;
+        let state = self.state;
+        let deadline = self.deadline;
         if state.env.topic_settings.has_existing_streams() {
             return Ok(());
         }
+
         let known = state.table.len();
         let count = self.query(|c, _| {
             let recorded = read_metadata(&context.keys, &state.env.topic)
@@ -165,7 +173,9 @@ impl Drain<'_> {
                 });
             }
         }
-        let (mut interval, mut is_repeated) = (POLL_INTERVAL, false);
+
+        let mut interval = POLL_INTERVAL;
+        let mut is_repeated = false;
         loop {
             for backlog in std::mem::take(&mut remaining) {
                 let is_processed = match self.is_processed(&backlog) {
@@ -182,6 +192,7 @@ impl Drain<'_> {
                     remaining.push(backlog);
                 }
             }
+
             is_repeated = true;
             remaining.retain(|backlog| state.lanes.is_active(&backlog.lane));
             let stopped = remaining
@@ -190,6 +201,7 @@ impl Drain<'_> {
             let Some(backlog) = stopped.or(remaining.first()) else {
                 return Ok(());
             };
+
             let summary = self.describe(&backlog.lane);
             if stopped.is_some() {
                 return Err(Error::new(ErrorKind::Stopped, "drain", summary));
@@ -197,6 +209,7 @@ impl Drain<'_> {
             if state.progress.group().is_some() || backlog.lane.state() == LaneState::Ahead {
                 interval = (interval + POLL_INTERVAL).min(MAX_POLL_INTERVAL);
             }
+
             if self.expires_within(interval) {
                 let count = remaining.len();
                 let message = format!("{count} partitions were not drained in time: {summary}");
@@ -208,7 +221,8 @@ impl Drain<'_> {
     fn describe(&self, lane: &LaneHandle) -> String {
         let status = self.state.status(lane);
         let at = status.held_by.map(|id| format!(" at message {id}"));
-        let (state, at) = (status.state, at.unwrap_or_default());
+        let state = status.state;
+        let at = at.unwrap_or_default();
         format!("{status} is {state:?}{at}: {}", status.reason)
     }
 
@@ -221,12 +235,14 @@ impl Drain<'_> {
         {
             return Ok(false);
         }
+
         let is_read = empty_reads(&backlog.lane) >= backlog.required_empty_reads;
         let end = if is_read { StreamId::MIN } else { backlog.tail };
         let Some(group) = self.state.progress.group() else {
             let position = self.state.position(spec.id).id;
             return self.query(|c, timeout| has_reached(c, &spec.key, position, end, timeout));
         };
+
         let ownership = self.state.ownership();
         let mut is_drained = self
             .query(|c, timeout| group.is_drained(c, &spec.key, end, &ownership.members, timeout))?;
@@ -240,6 +256,7 @@ impl Drain<'_> {
                     is_drained &= self.is_active(member, spec.id, [Some(entry.id), None])?;
                 }
             }
+
             // This instance may have claimed the entries in the meantime.
             if is_drained && ownership.members.len() > 1 {
                 let members = self.state.ownership().members;
@@ -247,6 +264,7 @@ impl Drain<'_> {
                     .query(|c, timeout| group.is_drained(c, &spec.key, end, &members, timeout));
             }
         }
+
         Ok(is_drained)
     }
 
@@ -265,6 +283,7 @@ impl Drain<'_> {
             commands::zscore(&state.env.keys.expiries, field)
                 .map(|ms| (ms.unwrap_or(0.0) as i64).unsigned_abs())
         };
+
         let expiry = self.query(|c, timeout| request.run(c, timeout))?;
         let key = (member.clone(), lane);
         let last = self.activity.get(&key);
@@ -283,9 +302,11 @@ impl Drain<'_> {
 
     /// Returns the stored progress of a partition, or `None` if it has no backlog.
     fn backlog_progress(&mut self, partition: u32) -> Result<Option<Progress>> {
-        let (state, deadline) = (self.state, self.deadline);
+        let state = self.state;
+        let deadline = self.deadline;
         let stream = state.env.stream_key(partition);
         let stream = stream.as_bytes();
+
         self.query(|c, _| {
             let tail = last_id(stream).run(c, deadline)?;
             let (read, pending) = if state.env.group().is_some() {
@@ -299,21 +320,25 @@ impl Drain<'_> {
                 let positions = read_positions(key.as_bytes(), partition..partition + 1);
                 (positions.run(c, deadline)?.pop().flatten(), None)
             };
+
             Ok((read < tail || pending.is_some()).then_some([read, pending]))
         })
     }
 
     /// Describes a lane of an ordered consumer for which a replayed dead letter is waiting, if there is one.
     fn waiting_replay(&mut self) -> Result<Option<String>> {
-        let (state, env) = (self.state, &self.state.env);
+        let state = self.state;
+        let env = &self.state.env;
         let progress::Progress::Positions(positions) = &state.progress else {
             return Ok(None);
         };
+
         if env.is_live()
             || self.query(|c, timeout| commands::xlen(&env.keys.retries).run(c, timeout))? == 0
         {
             return Ok(None);
         }
+
         positions.replays.raise();
         state.lanes.wake();
         for lane in state.lanes.all() {
@@ -326,6 +351,7 @@ impl Drain<'_> {
                 return Ok(Some(description));
             }
         }
+
         Ok(None)
     }
 
@@ -334,11 +360,13 @@ impl Drain<'_> {
         if let Some(description) = self.waiting_replay()? {
             return Ok(Some(description));
         }
+
         let state = self.state;
         let is_leased = !state.env.is_live();
         if !is_leased && self.grown_to.is_none() {
             return Ok(None);
         }
+
         let ownership = state.ownership();
         if is_leased
             && ownership.lease_state != LeaseState::Held
@@ -353,10 +381,12 @@ impl Drain<'_> {
                 "this instance holds no leases (lease_state={lease_state:?})"
             )));
         }
+
         let count = self.grown_to.unwrap_or(state.table.len());
         let assigned = ownership.owners.len().max(ownership.owned.len()) as u32;
         let mut remaining = ownership.owned.clone();
         remaining.extend(assigned..count);
+
         let max_partitions = state.env.settings.max_partitions;
         if is_leased && max_partitions.is_none_or(|max| ownership.owned.len() < max as usize) {
             let unread = ownership.orphaned().into_iter().chain(ownership.unowned());
@@ -371,26 +401,31 @@ impl Drain<'_> {
                     remaining.push(p);
                 }
             }
+
             // The progress may be this instance's own, after a takeover during the queries.
             remaining.extend(state.ownership().owned);
             remaining.sort_unstable();
             remaining.dedup();
         }
+
         remaining.retain(|p| !self.drained.contains(&LaneId::Partition(*p)));
         if !remaining.is_empty() {
             return Ok(Some(format!(
                 "still waiting for leases (partitions={remaining:?}): {ownership}"
             )));
         }
+
         let Some(group) = state.progress.group().filter(|_| is_leased) else {
             return Ok(None);
         };
+
         let (retries, _) = self.query(|c, timeout| group.count_retries(c, timeout))?;
         for member in other_members(&ownership) {
             if retries == 0 || self.is_active(member, LaneId::Retry, Progress::default())? {
                 return Ok(None);
             }
         }
+
         let retry_lane = state.lanes.get(LaneId::Retry);
         if let Some(lane) = retry_lane.filter(|l| retries > 0 && l.state() == LaneState::Stopped) {
             return Err(Error::new(
@@ -399,12 +434,14 @@ impl Drain<'_> {
                 self.describe(&lane),
             ));
         }
+
         Ok((retries > 0).then(|| format!("retries are still waiting (retries={retries})")))
     }
 
     /// Runs a query with the remaining time as its timeout. All queries share one connection.
     fn query<T>(&mut self, run: impl Fn(&mut Connection, Duration) -> Result<T>) -> Result<T> {
-        let (target, remaining) = (&self.state.env.target, || self.deadline.remaining());
+        let target = &self.state.env.target;
+        let remaining = || self.deadline.remaining();
         follow_redirects(target, self.deadline, || {
             let timeout = remaining().min(self.context.settings.effective_connect_timeout());
             run(self.connection.get_or_connect(timeout)?, remaining())

@@ -221,7 +221,8 @@ mod tests {
             let consumer = streams.consumer("orders").name(name);
             consumer.handler(|_: &Message<'_>| Ok(())).start().unwrap()
         };
-        let (dropped, _running) = (start("dropped"), start("running"));
+        let dropped = start("dropped");
+        let _running = start("running");
         let _in_use = dropped.context.consumers.all();
         drop(dropped);
         let metrics = streams.metrics().to_prometheus();

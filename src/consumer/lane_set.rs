@@ -108,6 +108,7 @@ impl LaneSet {
                 "the consumer is stopping",
             ));
         };
+
         let lane = Arc::new(LaneHandle {
             spec: LaneSpec::new(&resources.env, &resources.histories, id),
             lag: Arc::new(LagTracker::new(
@@ -122,6 +123,7 @@ impl LaneSet {
         if state.paused {
             lane.spec.interrupt.set(LOCAL_PAUSE);
         }
+
         state.apply_stored_pauses(&lane.spec);
         if let Some(replaced) = state.lanes.insert(id, Arc::clone(&lane)) {
             state.removed_totals = state.removed_totals.add(&replaced.spec.stats);
@@ -146,6 +148,7 @@ impl LaneSet {
         let Some(lane) = state.lanes.get(&LaneId::Partition(partition)).cloned() else {
             return false;
         };
+
         lane.dismissed.store(true, Ordering::Relaxed);
         lane.spec.interrupt.abort(bits);
         let exited = lane.exited.load(Ordering::Relaxed);
@@ -228,6 +231,7 @@ impl LaneSet {
         if state.resources.as_ref().is_some_and(|r| r.skips.set(skips)) {
             state.each(|spec| spec.interrupt.wake());
         }
+
         let has_changed = state.stored_pauses != pauses;
         if has_changed {
             state.stored_pauses = pauses;

@@ -19,13 +19,18 @@ static NAMES: PerProcess<Mutex<BTreeSet<String>>> = PerProcess::new();
 
 impl NameGuard {
     pub(super) fn acquire(context: &Context, topic: &str, consumer: &str) -> Result<Self> {
-        let (target, keys, instance) = (&context.target, &context.keys, context.instance);
-        let (endpoint, db, prefix) = (target.endpoint(), target.options().db, keys.prefix());
+        let target = &context.target;
+        let keys = &context.keys;
+        let instance = context.instance;
+        let endpoint = target.endpoint();
+        let db = target.options().db;
+        let prefix = keys.prefix();
         let name = format!("{endpoint}/{db} {prefix} {{{topic}}} {consumer} {instance}");
         let names = NAMES.get_or_init(Mutex::default);
         if names.lock().insert(name.clone()) {
             return Ok(Self(name));
         }
+
         let message = format!(
             "consumer {consumer:?} of topic {topic:?} is already running in this process, or \
              was stopped and its handler has not returned; stop it first, or use a distinct \

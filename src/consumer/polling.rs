@@ -115,7 +115,8 @@ impl PollingConsumer {
 
     #[cold]
     fn stopped(&self) -> Error {
-        let (topic, name) = (self.consumer.topic(), self.consumer.name());
+        let topic = self.consumer.topic();
+        let name = self.consumer.name();
         let mut reasons = self.consumer.partitions().into_iter().map(|p| p.reason);
         let reason = reasons.find(|r| !r.is_empty()).map(|r| format!(": {r}"));
         let description = format!(
@@ -193,7 +194,8 @@ impl PolledBatch<'_> {
     /// Panics if `f` panics. The whole batch is then redelivered.
     pub fn each(self, f: impl FnMut(&Message<'_>) -> HandlerResult) {
         let batch = self.batch();
-        let (result, processed) = (batch.each(f), batch.progress().unwrap_or(0));
+        let result = batch.each(f);
+        let processed = batch.progress().unwrap_or(0);
         match result {
             Ok(()) => self.commit_first(processed),
             Err(failure) => self.fail(processed, failure),

@@ -90,6 +90,7 @@ impl PositionTable {
         let Some(last) = partitions.checked_sub(1) else {
             return;
         };
+
         for (i, segment) in self.segments.iter().enumerate().take(locate(last).0 + 1) {
             segment.get_or_init(|| {
                 (0..FIRST_SEGMENT_LEN << i)
@@ -97,6 +98,7 @@ impl PositionTable {
                     .collect()
             });
         }
+
         // Release pairs with the Acquire of `len`.
         self.len.fetch_max(partitions, Ordering::Release);
     }
@@ -171,11 +173,13 @@ impl PositionSlot {
         if version & 1 == 1 {
             return None;
         }
+
         let id = StreamId::new(
             self.ms.load(Ordering::Relaxed),
             self.seq.load(Ordering::Relaxed),
         );
         let ordinal = self.ordinal.load(Ordering::Relaxed);
+
         // Pairs with the Release fence of `PositionWriter::store`: if any of the loads above saw a newer value,
         // the load below sees at least the odd version stored before it.
         fence(Ordering::Acquire);
@@ -217,12 +221,14 @@ impl PositionWriter {
         // Relaxed is enough for the only writer.
         let version = slot.version.load(Ordering::Relaxed);
         slot.version.store(version + 1, Ordering::Relaxed);
+
         // Orders the odd version before the stores below; pairs with the Acquire fence of `try_load`.
         fence(Ordering::Release);
         slot.ms.store(id.ms(), Ordering::Relaxed);
         slot.seq.store(id.seq(), Ordering::Relaxed);
         slot.ordinal
             .store(ordinal.unwrap_or(UNKNOWN), Ordering::Relaxed);
+
         // Release: a reader that loads this even version sees the stores above.
         slot.version.store(version + 2, Ordering::Release);
     }
@@ -238,7 +244,8 @@ impl PositionWriter {
 
     /// Returns a function that reacquires the writer after this one is dropped.
     pub(crate) fn reacquirer(&self) -> impl Fn() -> Option<PositionWriter> + use<> {
-        let (table, partition) = (Arc::clone(&self.table), self.partition);
+        let table = Arc::clone(&self.table);
+        let partition = self.partition;
         move || table.writer(partition)
     }
 }
@@ -262,6 +269,7 @@ mod tests {
         let table = Arc::new(PositionTable::new(2));
         let mut w = table.writer(1).unwrap();
         assert_eq!(table.load(1).version, 0);
+
         w.store(StreamId::new(5, 7), Some(12));
         let s = table.load(1);
         assert_eq!((s.id, s.ordinal), (StreamId::new(5, 7), Some(12)));
@@ -270,6 +278,7 @@ mod tests {
             0,
             "other partitions must be unaffected"
         );
+
         w.store(StreamId::new(6, 0), None);
         assert_eq!(table.load(1).ordinal, None);
         assert!(table.load(1).version > s.version);
@@ -305,11 +314,13 @@ mod tests {
         table.grow(3);
         let mut w = table.writer(2).unwrap();
         assert!(table.writer(3).is_none());
+
         w.store(StreamId::new(1, 0), None);
         for (to, len) in [(100, 100), (50, 100), (0, 100), (101, 101)] {
             table.grow(to);
             assert_eq!(table.len(), len);
         }
+
         w.store(StreamId::new(2, 0), None);
         assert_eq!(table.load(2).id, StreamId::new(2, 0));
         assert!(table.writer(2).is_none() && table.writer(100).is_some());
@@ -323,13 +334,16 @@ mod tests {
         w.store_committed(StreamId::new(9, 0), Some(4));
         assert_eq!(table.load(0).id, StreamId::new(9, 0));
         assert_eq!(table.uncommitted(0), None);
+
         w.store(StreamId::new(10, 0), Some(5));
         let pending = table.uncommitted(0).unwrap();
         drop(w);
+
         // Another instance owned the partition in between, so the uncommitted position is stale.
         let mut w = table.writer(0).unwrap();
         w.store_committed(StreamId::new(7, 0), None);
         assert_eq!(table.uncommitted(0), None);
+
         table.mark_committed(0, pending.version);
         w.store(StreamId::new(8, 0), None);
         assert!(table.uncommitted(0).is_some());
@@ -352,6 +366,7 @@ mod tests {
                     }
                 });
             }
+
             for n in 1..=200_000 {
                 w.store(StreamId::new(n, n * 3), Some(n));
             }
@@ -375,6 +390,7 @@ mod model {
                 w.store(StreamId::new(1, 101), Some(201));
                 w.store(StreamId::new(2, 102), Some(202));
             });
+
             let mut last = StreamId::MIN;
             for _ in 0..2 {
                 let Some(now) = table.slot(0).try_load() else {
@@ -387,6 +403,7 @@ mod model {
                 assert!(now.id >= last, "the position moved backwards");
                 last = now.id;
             }
+
             writer.join().unwrap();
             assert_eq!(table.load(0).id, StreamId::new(2, 102));
         });
@@ -403,11 +420,13 @@ mod model {
                 w.store(StreamId::new(1, 101), Some(201));
             });
             table.grow(2); // Races with the other thread's grow.
+
             if let Some(now) = table.slot(1).try_load() {
                 let seen = (now.id, now.ordinal);
                 let expected = (StreamId::new(1, 101), Some(201));
                 assert!(now.version == 0 || seen == expected, "torn read: {now:?}");
             }
+
             grower.join().unwrap();
             assert_eq!((table.len(), table.load(1).version), (2, 2));
         });
@@ -425,6 +444,7 @@ mod model {
             });
             let beginning = table.uncommitted(0).filter(|now| now.id.ms() == 1);
             assert_eq!(beginning, None);
+
             lane.join().unwrap();
             let pending = table.uncommitted(0).map(|now| now.id);
             assert_eq!(pending, Some(StreamId::new(2, 102)));
@@ -439,6 +459,7 @@ mod model {
             let t = thread::spawn(move || {
                 first.store(StreamId::new(1, 101), Some(201));
             });
+
             if let Some(mut second) = table.writer(0) {
                 // Do not load first: that would synchronize and hide a missing Acquire.
                 second.store(StreamId::new(2, 102), Some(202));

@@ -39,8 +39,10 @@ pub(super) fn start(
     validate(&context.settings, entry, &hooks)?;
     let holder = LeaseHolder::new(context.instance, &context.pod);
     let env = describe(context, entry, &holder);
-    let (topic, consumer) = (&*env.topic, &*env.name);
+    let topic = &*env.topic;
+    let consumer = &*env.name;
     let name_guard = NameGuard::acquire(context, topic, consumer)?;
+
     // A reader that is started again has a new name, but must replace the report of its failed start.
     let name = if env.is_live() { "reader" } else { consumer };
     context.consumers.track_start((topic, name), || {
@@ -69,6 +71,7 @@ pub(super) fn offline_resources(
         &LeaseHolder::new(context.instance, &context.pod),
     );
     let fence = Arc::new(crate::base::fence::Fence::never_expiring());
+
     Ok(LaneResources {
         rate_limit: None,
         partition_locks: None, // All calls run on the caller's thread.
@@ -81,7 +84,8 @@ fn describe(
     settings: &ConsumerSettings,
     holder: &LeaseHolder,
 ) -> Arc<ConsumerEnv> {
-    let (keys, target) = (context.keys.clone(), context.consumer_target(settings));
+    let keys = context.keys.clone();
+    let target = context.consumer_target(settings);
     let trims = Arc::clone(&context.counters.trims);
     Arc::new(ConsumerEnv::new(
         &context.settings,
@@ -107,6 +111,7 @@ fn join(
     } else {
         context.watch_topic(topic, &env.topic_settings)
     };
+
     let slot = instance_slot(context, env);
     let lease = Arc::new(Lease::new(env, &context.renewers, holder, slot));
     let (progress, count, pauses) = context.retry_until_ready(|| {
@@ -116,10 +121,12 @@ fn join(
         } else {
             join_topic
         };
+
         // A consumer that is refused after its registration would hold back the topic.
         if let Some(scope) = &hooks.transactions {
             scope.check_source()?;
         }
+
         let (recorded, streams) = prepare(env, c, &partitions)?;
         let progress = Progress::start(c, env, &lease, &streams)?;
         partitions.update_and_notify(recorded);
@@ -133,7 +140,9 @@ fn join(
     partitions.note_streams(count);
     partitions.add_cleanup(&env.cleanup);
     let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
-    let (fence, shared) = (Arc::clone(lease.fence()), Arc::clone(&histories));
+    let fence = Arc::clone(lease.fence());
+    let shared = Arc::clone(&histories);
+
     Ok(ConsumerState {
         env: Arc::clone(env),
         topic: partitions,
@@ -155,8 +164,11 @@ fn join_topic(
     c: &mut Connection,
     partitions: &Topic,
 ) -> Result<(u32, Vec<Box<[u8]>>)> {
-    let (keys, settings, name) = (&env.key_names, &env.settings, &env.topic);
+    let keys = &env.key_names;
+    let settings = &env.settings;
+    let name = &env.topic;
     let deadline = || Deadline::after(env.timeout);
+
     let topic = partitions.to_ref();
     let mut streams = ensure_topic(c, topic, ClientRole::Consumer(&env.name), deadline())?;
     let recorded = streams.len() as u32;
@@ -166,12 +178,17 @@ fn join_topic(
         let readable = count_streams(c, key, recorded, deadline())?;
         streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
     }
+
     let count = streams.len() as u32;
     partitions.note_consumer();
     partitions.limits.refresh(c, count, deadline())?;
     if settings.delivery.is_queue() {
-        (partitions.limits.format()).require_plain(name, "queue consumers")?;
+        partitions
+            .limits
+            .format()
+            .require_plain(name, "queue consumers")?;
     }
+
     partitions.register(c, deadline())?;
     let commit_mode = env.commit_mode();
     if commit_mode.is_group() && env.topic_settings.has_existing_streams() {
@@ -180,6 +197,7 @@ fn join_topic(
     if commit_mode.is_group() && settings.ack_delete == AckDelete::Immediate {
         reject_other_groups(env, c, &streams)?;
     }
+
     let names = (&**name, &*env.name);
     register_consumer(c, keys, names, &streams, commit_mode, env.timeout)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {
@@ -218,6 +236,7 @@ fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
     } else {
         return Ok(());
     };
+
     let message = format!("a transactional handler needs {reason}");
     Err(Error::new(ErrorKind::Config, "start", message))
 }
@@ -238,6 +257,7 @@ fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
             slot.index
         );
     }
+
     Some(slot)
 }
 
@@ -246,6 +266,7 @@ fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<(
     if hooks.transactions.is_some() {
         check_transactional(entry)?;
     }
+
     all.check_consumer(entry)?;
     if entry.delivery == Delivery::WorkQueue
         && (hooks.rebalance.on_assigned.is_some() || hooks.rebalance.on_revoked.is_some())
@@ -254,5 +275,6 @@ fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<(
                        instance reads every partition; remove them, or use leased_queue";
         return Err(Error::new(ErrorKind::Config, "start", message));
     }
+
     Ok(())
 }

@@ -56,10 +56,13 @@ impl ConsumerState {
 
     pub(super) fn status(&self, lane: &LaneHandle) -> PartitionStatus {
         use LaneState::{Blocked, Paused, Refused, Running, Starting};
+
         let spec = &lane.spec;
-        let (stats, epoch) = (&spec.stats, self.lease.token().incarnation());
+        let stats = &spec.stats;
+        let epoch = self.lease.token().incarnation();
         let failing_worker = stats.failing_worker();
         let reported = failing_worker.as_ref().unwrap_or(stats);
+
         // A lane only sees a pause when its read or backoff ends.
         let signals = spec.interrupt.bits();
         let described = |reason: &str| Fault::new(Cause::Healthy, None, reason);
@@ -78,6 +81,7 @@ impl ConsumerState {
             Starting => (Starting, stats.current_note()),
             state => (state, reported.fault()),
         };
+
         let mut status = PartitionStatus {
             partition: spec.id.number(),
             state,
@@ -114,10 +118,12 @@ impl ConsumerState {
             thresholds: Thresholds::new(&self.env.settings),
             ..PartitionStatus::default()
         };
+
         // All instances share the retry stream. A slowed lane waits on purpose, so a restart would not help.
         if spec.id == LaneId::Retry || spec.failure_run.fault().is_some() {
             status.thresholds.unhealthy_behind = Duration::ZERO;
         }
+
         if self.progress.group().is_none()
             && let LaneId::Partition(partition) = spec.id
             && self.table.uncommitted(partition).is_some()
@@ -125,6 +131,7 @@ impl ConsumerState {
             let error = self.env.counters.commit_error();
             status.commit_error = error.map(|e| Escaped(e).to_string());
         }
+
         lane.lag.fill_status(stats, &mut status);
         if status.state == LaneState::Running {
             // Exclude time in which the lane could not advance, such as a pause.
@@ -136,7 +143,8 @@ impl ConsumerState {
 
 impl ConsumerStatus for ConsumerState {
     fn servers(&self) -> Vec<Arc<Target>> {
-        let (target, lanes) = (&self.env.target, self.lanes.all());
+        let target = &self.env.target;
+        let lanes = self.lanes.all();
         let keys = lanes.iter().map(|lane| &lane.spec.key);
         let others = keys.filter(|key| target.is_cross_slot(key));
         let others = others.map(|key| target.for_key(key));
@@ -182,6 +190,7 @@ impl ConsumerStatus for ConsumerState {
         let ownership = self.ownership();
         let totals = self.lanes.totals();
         let eligible = (0..self.table.len()).filter(|p| self.is_eligible(*p));
+
         ConsumerSnapshot {
             is_queue: self.progress.group().is_some(),
             lanes: lanes
@@ -229,7 +238,9 @@ impl ConsumerStatus for ConsumerState {
                     self.env.settings.degraded_stalled.as_secs()
                 );
             }
-            let (id, position) = (spec.id, self.position(spec.id));
+
+            let id = spec.id;
+            let position = self.position(spec.id);
             let dead_lettered = spec.stats.get(LaneCounter::DeadLettered);
             lane.lag.record_progress(position, dead_lettered);
             let group = self.progress.group().cloned();
@@ -246,6 +257,7 @@ impl ConsumerStatus for ConsumerState {
                 lag_tracker: Arc::clone(&lane.lag),
             });
         }
+
         targets
     }
 }

@@ -116,12 +116,14 @@ impl Supervisor {
 
     /// Starts all threads and background tasks.
     pub(super) fn start(self: &Arc<Self>, context: &Context) -> Result<()> {
-        let (state, timeout) = (&self.state, self.state.env.timeout);
+        let state = &self.state;
+        let timeout = self.state.env.timeout;
         match &state.progress {
             Progress::Positions(_) if state.env.settings.commit == Commit::Never => {}
             Progress::Positions(positions) => self.spawn_flusher(&context.flushers, positions)?,
             Progress::Group(group) => self.spawn_reclaimer(&context.reclaimers, group)?,
         }
+
         self.spawn_workers()?;
         context.register(self);
         match self.start_lanes(2 * timeout) {
@@ -156,6 +158,7 @@ impl Supervisor {
             pool.connection(&self.state.env.target, &self.flush_interrupt),
             Arc::clone(&self.flushed),
         );
+
         let (exit_guard, exit) = exit_signal();
         let _ = self.flusher_exit.set(exit);
         let task = FlushTask {
@@ -181,10 +184,12 @@ impl Supervisor {
                 return self.start_group_lane(LaneId::Partition(partition), group);
             }
         };
+
         let Some(mut writer) = self.state.table.writer(partition) else {
             let description = format!("partition {partition} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", description));
         };
+
         let start = match self.state.table.load(partition) {
             Position { version: 0, .. } => positions.start_of(partition),
             // Resume where the previous lane stopped.
@@ -192,6 +197,7 @@ impl Supervisor {
         };
         let (exit_guard, exit) = exit_signal();
         let (lane, resources) = self.state.lanes.add(LaneId::Partition(partition), exit)?;
+
         // If positions are persisted, the lane replaces this with the stored position.
         writer.store_committed(start.id, start.ordinal);
 
@@ -208,9 +214,12 @@ impl Supervisor {
             let description = format!("partition {id} already has a lane ({self})");
             return Err(Error::new(ErrorKind::Stopped, "start", description));
         }
+
         let (exit_guard, exit) = exit_signal();
         let (lane, resources) = self.state.lanes.add(id, exit)?;
-        let (group, pool) = (Arc::clone(group), self.workers.clone());
+        let group = Arc::clone(group);
+        let pool = self.workers.clone();
+
         self.spawn_lane(lane, resources, exit_guard, move |resources, spec| {
             let factory = GroupReader::factory(&group, spec, pool.as_ref());
             Lane::run(resources, spec, factory)
@@ -228,15 +237,20 @@ impl Supervisor {
             LaneId::Retry => format!("retries-{}", self.state.env.topic),
             LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.env.topic),
         };
-        let (this, handle) = (Arc::clone(self), Arc::clone(&lane));
+        let this = Arc::clone(self);
+        let handle = Arc::clone(&lane);
         let started = self.spawn(name, move || {
             let end = run(&resources, &lane.spec);
-            let by_worker = (this.workers.as_ref()).and_then(|pool| pool.take_exit(lane.spec.id));
+            let by_worker = this
+                .workers
+                .as_ref()
+                .and_then(|pool| pool.take_exit(lane.spec.id));
             this.on_lane_exit(&lane, by_worker.unwrap_or(end), &resources);
             drop(exit_guard);
             this.flush_interrupt.set(LANE_EXITED);
             this.release_or_restart(&lane);
         });
+
         started.inspect_err(|_| {
             self.state.lanes.remove(&handle);
             self.flush_interrupt.set(LANE_EXITED);
@@ -249,7 +263,8 @@ impl Supervisor {
             return Ok(());
         };
         (0..self.state.env.settings.concurrency.unwrap_or(0)).try_for_each(|index| {
-            let (pool, resources) = (Arc::clone(pool), Arc::clone(&resources));
+            let pool = Arc::clone(pool);
+            let resources = Arc::clone(&resources);
             let name = format!("worker{index}-{}", self.state.env.topic);
             self.spawn(name, move || run_worker(&pool, index, &resources))
         })
@@ -302,6 +317,7 @@ impl Supervisor {
             LaneExit::Failed(e) => {
                 spec.stats
                     .set_state(LaneState::Stopped, &unwind::safe_to_string(&e));
+
                 // The process may exit before the next regular report.
                 resources.consumers.report_now();
                 match &resources.hooks.on_fail {
@@ -338,12 +354,14 @@ impl Supervisor {
             mailbox.notify();
             return;
         };
+
         // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
         let mut deferred = self.deferred.lock();
         let next = deferred
             .remove(&p)
             .then(|| self.start_or_defer(p, &mut deferred));
         drop(deferred);
+
         if let Some(result) = next {
             if !self.check_started(p, &result) {
                 mailbox.mark_start_failed(p);
@@ -397,6 +415,7 @@ impl Supervisor {
             return true;
         };
         let persists = self.flusher_exit.get().is_some() && partition < self.state.table.len();
+
         // A reset in progress needs no commit, because its marker is stored in Redis.
         let is_uncommitted = || {
             self.state.table.uncommitted(partition).is_some()
@@ -414,6 +433,7 @@ impl Supervisor {
                 self.flushed.pause(FLUSH_PAUSE);
             }
         }
+
         true
     }
 
@@ -436,6 +456,7 @@ impl Supervisor {
             },
         )?;
         self.tasks.lock().push(task);
+
         match first_result.recv_timeout(timeout) {
             Ok(Err(e)) if !e.is_retryable() => Err(e),
             _ => Ok(()),
@@ -452,6 +473,7 @@ impl Supervisor {
         });
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
         let mut threads = self.threads.lock();
+
         // Prevents the list from growing with every rebalance.
         threads.retain(|t| !t.is_finished());
         threads.push(thread);
@@ -468,6 +490,7 @@ impl Supervisor {
             } else {
                 until
             };
+
         if let Some(flusher) = self
             .flusher_exit
             .get()
@@ -477,16 +500,19 @@ impl Supervisor {
             self.flush_interrupt.abort(STOP);
             flusher.wait_until(clock::now() + GRACE);
         }
+
         if self.state.progress.group().is_some() {
             // Stops the reclaimer; no in-flight entries need refreshing any more.
             self.flush_interrupt.abort(STOP);
         }
+
         let release = clock::now() + GRACE;
         if let Some(assignor_exit) = self.assignor_exit.get().filter(|c| !c.wait_until(release)) {
             // The server is unresponsive. Let the leases expire instead.
             self.state.lease.mailbox().abort();
             assignor_exit.wait_until(clock::now() + GRACE);
         }
+
         if lanes_exited {
             // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
             let threads = std::mem::take(&mut *self.threads.lock());
@@ -501,18 +527,23 @@ impl Supervisor {
                     totals.dead_lettered
                 );
             }
+
             for thread in threads {
                 let _ = thread.join(); // Panics were logged where they were caught.
             }
+
             for task in tasks {
                 task.wait_until(until.max(clock::now() + GRACE));
             }
+
             drop(self.name_guard.lock().take());
             return true;
         }
+
         if self.timeout_logged.swap(true, Ordering::Relaxed) {
             return false;
         }
+
         let threads = self.threads.lock();
         let stuck: Vec<_> = threads
             .iter()
@@ -545,14 +576,17 @@ impl Task for FlushTask {
             return Some(self.flusher.step(CLOSING));
         }
         supervisor.flush_interrupt.clear(LANE_EXITED);
+
         // Keep committing at the normal interval while slow handlers finish, because the
         // process may be killed first. Reserve a tenth of the timeout for the final flush.
-        let (now, timeout) = (clock::now(), settings.shutdown_timeout);
+        let now = clock::now();
+        let timeout = settings.shutdown_timeout;
         let until = *supervisor.stop_requested_at.get_or_init(clock::now) + timeout.mul_f64(0.9);
         if now < until && !supervisor.state.lanes.wait_all_exited(now) {
             if settings.commit.is_sync() {
                 return Some(NextStep::at(until, LANE_EXITED));
             }
+
             let due = self
                 .next_flush
                 .get_or_insert(now + settings.commit_interval.min(PROMPT_EXIT));
@@ -562,6 +596,7 @@ impl Task for FlushTask {
             }
             return Some(NextStep::at(until.min(*due), LANE_EXITED));
         }
+
         let uncommitted = self.flusher.flush_all();
         if !uncommitted.is_empty() {
             log::warn!(
@@ -569,6 +604,7 @@ impl Task for FlushTask {
                  redelivered (event=final_commit_failed {supervisor} partitions={uncommitted:?})"
             );
         }
+
         *supervisor.uncommitted.lock() = uncommitted;
         drop(self.exit_guard.take());
         supervisor.state.lease.mailbox().notify();
@@ -586,13 +622,15 @@ impl RunningConsumer for Supervisor {
     }
 
     fn liveness_failures(&self) -> Vec<String> {
-        let (env, mut failures) = (&self.state.env, Vec::new());
+        let env = &self.state.env;
+        let mut failures = Vec::new();
         let name = format!("{}/{}", env.topic, env.name);
         for lane in self.state.lanes.all() {
             // Check this first: a lane sets its final state before it exits.
             let has_exited = lane.has_exited();
             failures.extend(liveness_failure(&self.state.status(&lane), has_exited));
         }
+
         for (thread, ended) in [
             ("positions", &self.flusher_exit),
             ("leases", &self.assignor_exit),
@@ -602,6 +640,7 @@ impl RunningConsumer for Supervisor {
                 failures.push(format!("{name}: {thread}: thread exited unexpectedly"));
             }
         }
+
         let calls = env.counters.abandoned_calls.load(Ordering::Relaxed);
         if calls >= env.max_abandoned_calls() {
             failures.push(format!(
@@ -624,6 +663,7 @@ impl RunningConsumer for Supervisor {
         if added.is_empty() || self.state.lanes.resources().is_none() {
             return Ok(());
         }
+
         let ConsumerState { env, progress, .. } = &self.state;
         progress.add_partitions(connection, env, added.clone(), timeout)?;
         if self.state.env.is_work_queue() {
@@ -633,6 +673,7 @@ impl RunningConsumer for Supervisor {
                 .filter(|p| !self.state.lanes.is_running(LaneId::Partition(*p)));
             missing.into_iter().try_for_each(|p| self.start_lane(p))?;
         }
+
         log::info!(
             "the topic has grown, reading new partitions from the beginning \
              ({self} partitions={added:?})"
@@ -641,6 +682,7 @@ impl RunningConsumer for Supervisor {
         if env.is_live() {
             added.into_iter().try_for_each(|p| self.start_lane(p))?;
         }
+
         self.state.lease.mailbox().request_renewal();
         Ok(())
     }
@@ -663,7 +705,9 @@ impl RunningConsumer for Supervisor {
 
     fn set_stored_pauses(&self, pauses: Pauses) {
         if self.state.lanes.set_stored_pauses(pauses) {
-            let paused = (self.state.lanes)
+            let paused = self
+                .state
+                .lanes
                 .partitions_where(|lane| lane.spec.interrupt.bits() & STORED_PAUSE != 0);
             log::info!("an operator paused or resumed partitions ({self} paused={paused:?})");
         }
@@ -738,6 +782,7 @@ impl RebalanceListener for Arc<Supervisor> {
                 && spec.interrupt.bits() & PAUSE == 0
                 && !lane.has_exited()
         });
+
         let fault = |p| {
             let lane = self.state.lanes.get(LaneId::Partition(p))?;
             if lane.spec.stats.is_connecting() {

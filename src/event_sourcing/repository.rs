@@ -106,6 +106,7 @@ impl<A: Aggregate> Entity<A> {
             decode::<A::Event>(message_type.as_bytes(), &body)?;
             Ok((message_type, body))
         });
+
         encoded
             .collect::<Result<_, _>>()
             .map_err(|source| StoreError::Codec {
@@ -207,6 +208,7 @@ impl<A: Aggregate> Repository<A> {
             let AppendResult::Appended(ids) = result else {
                 return Err(entity.conflict());
             };
+
             for id in ids {
                 entity.version += 1;
                 entity.last_event = id;
@@ -217,6 +219,7 @@ impl<A: Aggregate> Repository<A> {
         {
             return Err(entity.conflict());
         }
+
         entity.unsaved.clear();
         entity.correlation_id.clear();
         entity.headers.clear();
@@ -287,6 +290,7 @@ impl<A: Aggregate> Repository<A> {
                 Err(StoreError::Conflict { .. }) if retries < self.max_retries => retries += 1,
                 Err(error) => return Err(error.into()),
             }
+
             #[expect(
                 clippy::disallowed_methods,
                 reason = "a short wait on the caller's thread"
@@ -304,7 +308,8 @@ impl<A: Aggregate> Repository<A> {
             let page = self.store.read(&name, entity.last_event, PAGE_SIZE)?;
             for stored in &page {
                 let event = decode(&stored.message_type, &stored.body).map_err(|source| {
-                    let (id, message_type) = (stored.id, stored.message_type.escape_ascii());
+                    let id = stored.id;
+                    let message_type = stored.message_type.escape_ascii();
                     let subject =
                         format!("event {id} ({message_type}) of {} {:?}", A::NAME, entity.id);
                     StoreError::Codec { subject, source }
@@ -313,6 +318,7 @@ impl<A: Aggregate> Repository<A> {
                 entity.version += 1;
                 entity.last_event = stored.id;
             }
+
             if page.len() < PAGE_SIZE {
                 return Ok(entity);
             }

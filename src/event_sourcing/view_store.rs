@@ -107,12 +107,14 @@ impl<V> RedisViewStore<V> {
             message.partition()
         );
         let token = |name| Command::new(name).key(&key).arg("token");
+
         let _turn = loop {
             match self.fenced_write.try_lock_for(Duration::from_millis(100)) {
                 Some(turn) => break turn,
                 None => check_fence(message)?,
             }
         };
+
         let before = self.outbox.read(&token("HGET"))?;
         check_fence(message)?;
         let result = self
@@ -164,7 +166,8 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
     }
 
     fn list(&self) -> Result<BTreeMap<String, V>, StoreError> {
-        let (mut views, mut cursor) = (BTreeMap::new(), b"0".to_vec());
+        let mut views = BTreeMap::new();
+        let mut cursor = b"0".to_vec();
         let mut scratch = Scratch::default();
         loop {
             let scan = self.command("HSCAN").arg(&cursor).arg("COUNT").arg(500);
@@ -172,12 +175,14 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
             let [next, pairs] = page.items() else {
                 return Err(self.invalid("*", "unexpected HSCAN reply"));
             };
+
             for [id, json] in pairs.items().as_chunks().0 {
                 let id = String::from_utf8_lossy(id.text().unwrap_or_default());
                 let view = scratch.decode(json.text().unwrap_or_default());
                 let view = view.map_err(|e| self.invalid(&id, e))?;
                 views.insert(id.into_owned(), view);
             }
+
             match next.text() {
                 Some(b"0") | None => return Ok(views),
                 Some(next) => cursor = next.into(),

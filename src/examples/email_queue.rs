@@ -104,6 +104,7 @@ mod tests {
             assert_eq!(report.disposition, disposition, "{to}");
             assert_eq!(report.retry_delays.len(), retries, "{to}");
         }
+
         Ok(())
     }
 }

@@ -63,6 +63,7 @@ fn main() -> support::Result {
     if let [_, url, bank, fatal] = &env::args().collect::<Vec<_>>()[..] {
         return work(&connect(url, bank)?, fatal.clone());
     }
+
     let sandbox = support::Sandbox::start("payments")?;
     let streams = connect(&sandbox.url, &sandbox.topic)?;
     let publisher = streams.publisher("payments")?;
@@ -89,6 +90,7 @@ fn main() -> support::Result {
     let results = streams.admin().recent("results", PAYMENTS + 1)?;
     let balances = streams.state_reader(BALANCES);
     assert_eq!(results.len(), PAYMENTS);
+
     for account in ACCOUNTS {
         let mut expected = OPENING_BALANCE;
         for result in results.iter().filter(|r| r.message_type() == "Paid") {
@@ -99,6 +101,7 @@ fn main() -> support::Result {
         assert!(balances.get(account)? == Some(expected) && expected >= 0);
         println!("{account} has {expected} cents");
     }
+
     println!("{PAYMENTS} payments, each applied once");
     Ok(())
 }

@@ -84,6 +84,7 @@ mod tests {
         for tick in ticks.messages() {
             board.update(&tick.message())?;
         }
+
         let invalid = TestMessage::new("EURUSD", "Tick", "short");
         assert!(board.update(&invalid.message()).is_err());
         assert_eq!(board.prices, [LAST_PRICE; SYMBOLS.len()]);

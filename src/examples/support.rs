@@ -25,6 +25,7 @@ impl Sandbox {
             let server = PrivateServer::builder().aof(Aof::EverySecond).start()?;
             (server.url(), Some(server))
         };
+
         let now = UNIX_EPOCH.elapsed()?.as_secs();
         Ok(Self {
             url,

@@ -34,6 +34,7 @@ fn main() -> anyhow::Result<()> {
     if env::args().any(|arg| arg == "--service") {
         return service::run();
     }
+
     let server = PrivateServer::builder().aof(Aof::EverySecond).start()?;
     let config = include_str!("tutorial/meter.toml").replace("0.0.0.0:9464", "127.0.0.1:0");
     let config = config.replace("redis://127.0.0.1:6379", &server.url());
@@ -64,6 +65,7 @@ fn restart_redis(server: &PrivateServer, output: impl Fn() -> String) -> anyhow:
     for text in ["ann has no credit", "bob has no credit"] {
         ensure!(eventually(TIMEOUT, || output().contains(text)), text);
     }
+
     for path in ["/healthz", "/readyz", "/metrics"] {
         let is_ok = || get(address, path).is_ok_and(|reply| reply.starts_with("HTTP/1.1 200"));
         ensure!(eventually(TIMEOUT, is_ok), path);

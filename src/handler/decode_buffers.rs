@@ -57,6 +57,7 @@ mod tests {
             assert_eq!(buffers.capacity, capacity);
             capacity
         };
+
         for _ in 0..2 {
             assert!(
                 batch(100, 100) < 100 * 200,
@@ -67,6 +68,7 @@ mod tests {
                 "a smaller batch should not free buffers"
             );
         }
+
         for _ in 0..2 {
             assert!(
                 batch(20, 1 << 20) >= 20 << 20,
@@ -77,6 +79,7 @@ mod tests {
                 "one small batch should not free buffers"
             );
         }
+
         let capacity = (0..200).map(|_| batch(20, 100)).last();
         assert!(
             capacity.is_some_and(|capacity| capacity <= DecodeBuffers::MAX_RETAINED_BYTES),

@@ -128,7 +128,8 @@ impl Failure {
     /// Adds the message ID and size to a codec failure, keeping its action and type name.
     #[cold]
     pub(crate) fn with_decode_context(self, message: &Message<'_>) -> Self {
-        let (id, bytes) = (message.id(), message.body().len());
+        let id = message.id();
+        let bytes = message.body().len();
         let description = format!("message {id}: cannot decode a body of {bytes} bytes");
         let error =
             Error::new(ErrorKind::Malformed, "decode", description).with_source(self.source);
@@ -141,14 +142,15 @@ impl Failure {
     /// Returns the error of this library if it is retryable or a fault of the setup. An unexpected reply is excluded,
     /// because the data that one message refers to can cause it every time.
     pub(crate) fn blocking_error(&self) -> Option<&Error> {
-        (self.library_error())
+        self.library_error()
             .filter(|e| e.is_retryable() && e.kind() != ErrorKind::Protocol || e.is_setup_fault())
     }
 
     /// Returns `true` if the error is known to concern only its message.
     pub(crate) fn is_invalid_message(&self) -> bool {
         use ErrorKind::{Malformed, PayloadMissing};
-        (self.library_error()).is_some_and(|e| matches!(e.kind(), Malformed | PayloadMissing))
+        self.library_error()
+            .is_some_and(|e| matches!(e.kind(), Malformed | PayloadMissing))
     }
 
     fn library_error(&self) -> Option<&Error> {
@@ -242,6 +244,7 @@ impl fmt::Display for Failure {
             previous = text;
             cause = e.source();
         }
+
         Ok(())
     }
 }

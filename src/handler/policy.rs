@@ -91,12 +91,14 @@ pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
             OnError::Retry => retry(f, done),
         },
     };
+
     let finished = match (next, f.done) {
         // The handler reported no progress, so the whole batch failed.
         (NextAction::Continue, None) => f.delivered,
         (NextAction::Continue, Some(_)) => (done + 1).min(f.delivered),
         _ => done,
     };
+
     FailureDecision { finished, next }
 }
 
@@ -144,7 +146,9 @@ mod tests {
         use Action::{ApplyPolicy as Pol, Block as Blk, RetryAfter, Stop};
         use NextAction::{Block, Continue, Defer, Fail, StopPartition as End};
         use OnError::{Fail as Fl, Skip, StopPartition as StopP};
-        let (m, b) = (1, 5); // Messages per call: message handler, batch handler.
+
+        let m = 1;
+        let b = 5; // Messages per call: message handler, batch handler.
         let again = Some(RetryAfter(DELAY));
         #[rustfmt::skip]
         let table = [
@@ -210,12 +214,16 @@ mod tests {
     #[test]
     fn decides_dead_lettering() {
         use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
+
         use NextAction::{
             Block, Continue, DeadLetter as Letters, Defer, RetryWithBackoff as Again,
             StopPartition as End,
         };
+
         use OnError::{DeadLetter as Dlq, Fail as Fl, Skip, StopPartition as StopP};
-        let (m, b) = (1, 5);
+
+        let m = 1;
+        let b = 5;
         let later = Some(RetryAfter(DELAY));
         let max_attempts = 2;
         #[rustfmt::skip]
@@ -283,12 +291,16 @@ mod tests {
     #[test]
     fn decides_out_of_order_retries() {
         use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
+
         use NextAction::{
             Block, Continue, DeadLetter as Letters, Defer as InPlace, RetryWithBackoff as Again,
             ScheduleRetry, StopPartition as End,
         };
+
         use OnError::{DeadLetter as Dlq, Fail as Fl, Retry as Ret, Skip, StopPartition as StopP};
-        let (m, b) = (1, 5);
+
+        let m = 1;
+        let b = 5;
         let after = Some(RetryAfter(DELAY));
         let own = Some(DELAY);
         let max_attempts = 2;
@@ -381,7 +393,8 @@ mod tests {
                     for done in (0..=delivered).map(Some).chain([None]) {
                         for n in 0..12 {
                             let malformed = n % 2 == 1;
-                            let (out_of_order, attempts) = (n % 4 > 1, n / 4);
+                            let out_of_order = n % 4 > 1;
+                            let attempts = n / 4;
                             let f = FailedCall {
                                 policy,
                                 action,
@@ -398,6 +411,7 @@ mod tests {
                             {
                                 assert!(n > 0 && s.finished + n <= delivered, "{f:?} {s:?}");
                             }
+
                             let retries = policy == OnError::Retry;
                             let requested = matches!(action, Some(Action::RetryAfter(_)));
                             if let NextAction::ScheduleRetry(_, delay) = s.next {
@@ -406,6 +420,7 @@ mod tests {
                                 assert!(is_allowed && !malformed, "{f:?} {s:?}");
                                 assert_eq!(delay.is_some(), requested, "{f:?} {s:?}");
                             }
+
                             // The Retry policy never retries in place and never drops a failed
                             // message.
                             let in_place = s.next == NextAction::RetryWithBackoff;
@@ -418,6 +433,7 @@ mod tests {
                             assert!(s.finished >= done.unwrap_or(0) && s.finished <= delivered);
                             let moved = s.finished > done.unwrap_or(0);
                             assert!(!moved || s.next == NextAction::Continue, "{f:?} {s:?}");
+
                             // Continuing must make progress, or the lane would spin.
                             assert!(s.next != NextAction::Continue || s.finished > 0);
                         }

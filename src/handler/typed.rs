@@ -127,6 +127,7 @@ pub fn typed_batch<S: Schema<Of<'static>: Send>>(
     // An unused copy, cloned to replace `codec` after a panic.
     let pristine = codec.clone();
     let mut buffers = DecodeBuffers::default();
+
     // Empty between calls; only the allocation is reused.
     let mut spare: Vec<S::Of<'static>> = Vec::new();
     move |batch: &Batch<'_>| {
@@ -151,6 +152,7 @@ pub fn typed_batch<S: Schema<Of<'static>: Send>>(
                 handle(&values, batch)
             }
         };
+
         spare = recycle_vec(values);
         in_use.release(count);
         buffers = in_use;

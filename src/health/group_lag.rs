@@ -45,7 +45,8 @@ pub(crate) fn anchor(
     group: &GroupSample,
     last: Option<&LagAnchor>,
 ) -> Option<LagAnchor> {
-    let (id, read) = (group.delivered, group.read);
+    let id = group.delivered;
+    let read = group.read;
     let ordinal = match stream.first {
         Some(first) if id < first => Some(stream.removed),
         Some(_) if id < stream.newest.unwrap_or(stream.last) => {
@@ -72,6 +73,7 @@ fn mid_stream_ordinal(
             return Some(last.ordinal + group.read?.checked_sub(last.read?)?);
         }
     }
+
     group.read.filter(|_| stream.removed == 0)
 }
 
@@ -110,6 +112,7 @@ pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
             Ok(ms) => Duration::from_millis(ms),
             Err(_) => age(id.as_bytes()).unwrap_or_default(),
         });
+
     PendingSample {
         oldest_idle: idle.max(),
         max_deliveries: entries.iter().map(|e| e.3).max(),

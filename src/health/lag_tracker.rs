@@ -126,7 +126,8 @@ impl LagTracker {
 
     /// Records a sample, given the position at the time of the request.
     pub(crate) fn record_sample(&self, position: Position, reply: &ServerSample, due_ms: u64) {
-        let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
+        let now_ms = clock::coarse_ms();
+        let wall_ms = clock::unix_ms(clock::wall());
         let mut state = self.state.lock();
         let is_known = !self.is_queue && position.version > 0;
         let position = is_known.then_some((position.id, position.ordinal));
@@ -164,7 +165,8 @@ impl LagTracker {
     /// Fills in the lag fields of `status`, whose state and position must already be set.
     pub(crate) fn fill_status(&self, stats: &LaneStats, status: &mut PartitionStatus) {
         self.record_progress(status.position, status.dead_lettered);
-        let (now_ms, wall_ms) = (clock::coarse_ms(), clock::unix_ms(clock::wall()));
+        let now_ms = clock::coarse_ms();
+        let wall_ms = clock::unix_ms(clock::wall());
         let lane = LaneReads {
             is_reading: status.state == LaneState::Running,
             last_read_empty: stats.is_caught_up(),
@@ -172,6 +174,7 @@ impl LagTracker {
         };
         let state = self.state.lock();
         state.fill_status(self, lane, status, (now_ms, wall_ms));
+
         if status.sample_is_fresh
             && let Some((sample, _)) = &state.sample
         {
@@ -219,7 +222,8 @@ impl LagState {
         now_ms: u64,
         wall_ms: u64,
     ) {
-        let (stream, group) = (reply.stream.unwrap_or_default(), reply.group);
+        let stream = reply.stream.unwrap_or_default();
+        let group = reply.group;
         self.anchor = group.and_then(|g| group_lag::anchor(&stream, &g, self.anchor.as_ref()));
         let lag = match (position, self.anchor, group) {
             (Some((id, ordinal)), ..) => stream.entries_after(id, ordinal),
@@ -228,10 +232,12 @@ impl LagState {
             // Without a position, the lag is known only if the stream is empty.
             (None, None, None) => (stream.length() == 0).then_some(0),
         };
+
         let reached = group.map(|g| g.delivered).or(position.map(|(id, _)| id));
         if self.waiting.is_none_or(|(id, _)| Some(id) <= reached) {
             self.waiting = stream.newest.map(|id| (id, now_ms));
         }
+
         let oldest_age = group.and_then(|g| {
             if lag == Some(0) {
                 return Some(Duration::ZERO);
@@ -245,6 +251,7 @@ impl LagState {
             oldest_age,
         };
         self.sample = Some((sample, now_ms));
+
         // The tail may have changed, so recheck whether the position is behind it.
         let position = group.map(|g| g.delivered).or(self.position);
         if let Some(position) = position {
@@ -266,6 +273,7 @@ impl LagState {
         status.position_unchanged = self.position.map(|_| since(self.position_since_ms));
         status.sample_is_fresh = fresh.is_some();
         status.behind_for = self.behind_ms.filter(|_| fresh.is_some()).map(since);
+
         if let Some((s, at)) = sample {
             status.sample_age = Some(since(*at));
             status.stream_exists = Some(s.reply.stream.is_some());
@@ -274,11 +282,13 @@ impl LagState {
             status.lag_entries = s.lag;
             status.oldest_idle = s.reply.pending_sample.oldest_idle;
             status.max_deliveries = s.reply.pending_sample.max_deliveries;
+
             if tracker.is_queue {
                 status.unread = s.lag;
                 status.pending = status.pending.or(s.reply.group.map(|g| g.pending));
             }
         }
+
         let position = (status.position.version > 0).then_some(status.position.id);
         status.caught_up = match fresh {
             _ if lane.is_reading => lane.last_read_empty,
@@ -286,15 +296,18 @@ impl LagState {
             Some((s, _)) => position >= Some(s.tail()),
             None => false,
         };
+
         if status.caught_up {
             status.lag_entries = Some(0);
             status.unread = tracker.is_queue.then_some(0);
             status.lag = Some(Duration::ZERO);
             return;
         }
+
         if status.state == LaneState::Starting && self.behind_ms.is_none() {
             return; // Nothing shows yet that there are unread entries.
         }
+
         let (age, since_sample) = if tracker.is_queue {
             (sample.and_then(|(s, _)| s.oldest_age), None)
         } else {
@@ -305,6 +318,7 @@ impl LagState {
             let processed = sample.filter(|(s, _)| status.position.id >= s.tail());
             (age, processed.map(|(_, at)| since(*at)))
         };
+
         // No unread entry can be older than the lane's last empty read.
         let upper_bounds = [age, since_sample, lane.last_empty_read_ms.map(since)];
         status.lag = upper_bounds.into_iter().flatten().min();

@@ -53,6 +53,7 @@ impl LaneHistory {
             failures: 0,
             held_by: None,
         };
+
         Self {
             samples: [start].into(),
             busy_samples: 0,
@@ -68,6 +69,7 @@ impl LaneHistory {
             *self = Self::new(self.report.member.clone());
             return self.update(p);
         }
+
         if p.failures > last.failures {
             self.report.last_error = Some((clock::wall(), String::new()));
         }
@@ -77,12 +79,14 @@ impl LaneHistory {
         if self.samples.len() == WINDOW {
             self.samples.pop_front();
         }
+
         self.samples.push_back(Sample {
             at: clock::now(),
             handled: p.handled,
             failures: p.failures,
             held_by: p.held_by,
         });
+
         self.busy_samples = p
             .handler_elapsed
             .map_or(0, |_| self.busy_samples.saturating_add(1));
@@ -91,16 +95,21 @@ impl LaneHistory {
         if fault.cause != report.cause {
             (report.cause, report.since) = (fault.cause, clock::wall() - age);
         }
-        (report.reason, report.message_id) = (truncate(&fault.reason), fault.message_id);
-        (report.skipped, report.dead_lettered) = (p.skipped, p.dead_lettered);
-        (report.failures, report.lost) = (p.failures, p.lost + p.missing);
+
+        report.reason = truncate(&fault.reason);
+        report.message_id = fault.message_id;
+        report.skipped = p.skipped;
+        report.dead_lettered = p.dead_lettered;
+        report.failures = p.failures;
+        report.lost = p.lost + p.missing;
         report
     }
 
     /// Returns the lane's first problem, and how long it is known to have lasted.
     fn classify(&self, p: &PartitionStatus) -> Option<(Fault, Duration)> {
         let found = |cause, id, reason: &str, age| Some((Fault::new(cause, id, reason), age));
-        let (call, zero) = (p.handler_elapsed.unwrap_or_default(), Duration::ZERO);
+        let call = p.handler_elapsed.unwrap_or_default();
+        let zero = Duration::ZERO;
         let is_running = matches!(p.state, LaneState::Running | LaneState::Starting);
         match lane_problem(p) {
             _ if p.was_stopped_on_request() => return None,
@@ -113,19 +122,24 @@ impl LaneHistory {
             _ if !is_running => return found(Cause::Paused, None, "", zero),
             _ => {}
         }
+
         if let Some(error) = &p.commit_error {
             let reason = format!("cannot commit: {error}");
             return found(Cause::Refused, None, &reason, zero);
         }
+
         let first = self.samples[0];
-        let (handled, failures) = (p.handled - first.handled, p.failures - first.failures);
+        let handled = p.handled - first.handled;
+        let failures = p.failures - first.failures;
         if failures >= handled.max(MIN_FAILURES) {
             return found(Cause::Failing, None, "most handler calls fail", zero);
         }
+
         let is_held =
             self.samples.len() == WINDOW && self.samples.iter().all(|s| s.held_by == p.held_by);
         let held_by = p.held_by.filter(|_| is_held);
         let is_waiting = handled == 0 && self.busy_samples == 0 && !p.is_rate_limited;
+
         // `Lagging` only explains why messages could wait. The reader of the report checks whether they do.
         let (reason, age) = match held_by {
             Some(id) if is_waiting && p.failures > 0 => {
@@ -140,6 +154,7 @@ impl LaneHistory {
             }
             None => return None,
         };
+
         found(Cause::Lagging, held_by, &reason, age)
     }
 }

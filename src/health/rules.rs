@@ -41,15 +41,14 @@ fn seconds(time: Option<Duration>) -> String {
 
 /// Describes a `time` that exceeds the setting `name`.
 fn overrun(subject: &str, time: Option<Duration>, name: &str, limit: Duration) -> String {
-    let (time, limit) = (seconds(time), FormattedDuration(limit));
+    let time = seconds(time);
+    let limit = FormattedDuration(limit);
     format!("{subject} {time}; {name} is {limit}")
 }
 
 fn describe_stall(p: &PartitionStatus) -> Option<String> {
-    let (subject, limit) = (
-        "the handler has not returned for",
-        p.thresholds.degraded_stalled,
-    );
+    let subject = "the handler has not returned for";
+    let limit = p.thresholds.degraded_stalled;
     is_stalled(p).then(|| overrun(subject, p.handler_elapsed, "degraded_stalled", limit))
 }
 
@@ -85,7 +84,9 @@ pub(super) fn lane_problem(p: &PartitionStatus) -> Option<Finding> {
             return Some((Degraded, reported?, format!("{p}: {}", p.reason)));
         }
     };
-    let (time, limit) = (seconds(Some(p.in_state)), p.thresholds.unhealthy_blocked);
+
+    let time = seconds(Some(p.in_state));
+    let limit = p.thresholds.unhealthy_blocked;
     let text = format!("{p} has been {state} for {time}: {}", p.reason);
     if p.state == LaneState::Blocked && p.in_state > limit {
         let text = format!("{text}; unhealthy_blocked is {}", FormattedDuration(limit));
@@ -99,22 +100,24 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
     if p.was_stopped_on_request() {
         return Vec::new();
     }
-    let (limits, mut found) = (&p.thresholds, Vec::from_iter(lane_problem(p)));
+
+    let limits = &p.thresholds;
+    let mut found = Vec::from_iter(lane_problem(p));
     if is_reading(p)
         && !limits.unhealthy_behind.is_zero()
         && p.behind_for >= Some(limits.unhealthy_behind)
     {
-        let (time, limit) = (
-            seconds(p.behind_for),
-            FormattedDuration(limits.unhealthy_behind),
-        );
-        let (position, tail) = (p.position.id, p.tail.unwrap_or_default());
+        let time = seconds(p.behind_for);
+        let limit = FormattedDuration(limits.unhealthy_behind);
+        let position = p.position.id;
+        let tail = p.tail.unwrap_or_default();
         let text = format!(
             "{p} has been behind the tail for {time} without progress, past unhealthy_behind of {limit}: \
              position {position}, tail {tail}"
         );
         found.push((Unhealthy, Cause::Stalled, text));
     }
+
     let mut degrade = |cause, text: String| found.push((Degraded, cause, format!("{p}: {text}")));
     if let Some(error) = &p.commit_error {
         degrade(
@@ -122,15 +125,18 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
             format!("cannot commit the position: {error}"),
         );
     }
+
     if let Some(text) = describe_stall(p) {
         degrade(Cause::Stalled, text);
     }
+
     let is_paused = p.state == LaneState::Paused;
     if p.sample_is_fresh && !is_paused && exceeds(p.oldest_idle, limits.degraded_pending) {
         let subject = "a pending message has been idle for";
         let text = overrun(subject, p.oldest_idle, "the limit", limits.degraded_pending);
         degrade(Cause::Stalled, text);
     }
+
     let reached = |count: Option<u64>, limit| count.filter(|n| limit > 0 && *n >= limit);
     if let Some(n) =
         reached(p.max_deliveries, limits.degraded_deliveries).filter(|_| p.sample_is_fresh)
@@ -140,6 +146,7 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
             format!("a pending message was delivered {n} times"),
         );
     }
+
     if (is_reading(p) || is_paused) && p.lag > Some(limits.degraded_lag) && p.lag_entries != Some(0)
     {
         let count = p
@@ -149,8 +156,11 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         let text = overrun(&subject, p.lag, "degraded_lag", limits.degraded_lag);
         degrade(Cause::Lagging, text);
     }
+
     let is_recent = |since: Option<Duration>| since.is_some_and(|time| time <= EVENT_WINDOW);
-    let (missing, lost, gaps) = (p.missing, p.lost, p.gaps);
+    let missing = p.missing;
+    let lost = p.lost;
+    let gaps = p.gaps;
     if missing > 0 {
         let text = format!(
             "{missing} unread messages were trimmed; {lost} others are known to be lost since start"
@@ -163,6 +173,7 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         );
         degrade(Cause::Lost, text);
     }
+
     if is_recent(p.since_payload_missing) {
         let time = seconds(p.since_payload_missing);
         let text = format!(
@@ -170,12 +181,14 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         );
         degrade(Cause::Lost, text);
     }
+
     if let Some(n) = reached(Some(p.recent_dead_letters), limits.degraded_dead_letters) {
         degrade(
             Cause::DeadLetters,
             format!("{n} messages became dead letters within 10 minutes"),
         );
     }
+
     if let Some(n) = reached(p.dead_letters, limits.degraded_stored_dead_letters) {
         let text = format!("the consumer has {n} dead letters, and blocks at dead_letters_max_len");
         degrade(Cause::DeadLetters, text);
@@ -217,6 +230,7 @@ fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
                 .push(p);
         }
     }
+
     let is_idle = |p: &&PartitionStatus| {
         let at_tail = p.sample_is_fresh && p.tail.is_some() && p.behind_for.is_none();
         let is_silent = exceeds(p.position_unchanged, p.thresholds.degraded_silence);
@@ -248,22 +262,26 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     for problem in process_problems(&active, context) {
         add("", problem);
     }
+
     for p in &active {
         for problem in partition_problems(p) {
             add(&p.to_string(), problem);
         }
     }
+
     for o in &context.ownership {
         for problem in assignment_problems(o) {
             add(&format!("{}/{}", o.topic, o.consumer), problem);
         }
     }
+
     for name in &context.starting {
         add(
             name,
             (Degraded, Cause::Starting, format!("{name} is starting")),
         );
     }
+
     for (name, error, age) in &context.failed_starts {
         let message = format!("{name} failed to start: {error}");
         if context.consumers_started == 0 {
@@ -272,15 +290,18 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
             add(name, (Degraded, Cause::Stopped, message));
         }
     }
+
     for (topic, error) in &context.publish_failures {
         let message = format!("publishing to {topic} is failing: {error}");
         add(topic, (Degraded, Cause::Failing, message));
     }
+
     for (b, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
         let status = if *has_rejected { Unhealthy } else { Degraded };
         let subject = format!("{}[{}]", b.topic, b.partition);
         add(&subject, (status, Cause::Full, b.to_string()));
     }
+
     let memory = context
         .backlogs
         .iter()
@@ -289,9 +310,11 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let message = format!("the server uses {used}% of maxmemory");
         add("", (Degraded, Cause::Full, message));
     }
+
     for (topic, loss) in &context.lost_tails {
         add(topic, (Degraded, Cause::Lost, loss.clone()));
     }
+
     for p in find_idle(partitions) {
         let subject = format!("{}/{}", p.topic, p.consumer);
         let text = format!("{subject} has received no messages for");
@@ -299,6 +322,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let message = overrun(&text, p.position_unchanged, "degraded_silence", limit);
         add(&subject, (Degraded, Cause::Idle, message));
     }
+
     reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
     let failures = context.liveness_failures.iter();
     let mut liveness_failures: Vec<_> = failures.map(|f| Escaped(f).to_string()).collect();
@@ -310,6 +334,7 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     if unhealthy(Cause::Unreachable).next().is_none() {
         liveness_failures.extend(unhealthy(Cause::Stalled).map(|r| r.message.clone()));
     }
+
     Health {
         status: reasons.first().map_or(Status::Healthy, |r| r.status),
         cause: reasons.first().map_or(Cause::Healthy, |r| r.cause),
@@ -339,23 +364,31 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     ] {
         found.extend(error.clone().map(|e| (status, Cause::Unreachable, e)));
     }
+
     let consumers = context.consumers;
     if consumers > 0 && context.consumers_started == 0 {
         let message = format!("all {consumers} consumers were stopped");
         found.push((Unhealthy, Cause::Stopped, message));
     }
+
     // Every instance has a retry lane, so it does not count as a running partition.
-    let partitions = || (active.iter()).filter(|p| p.partition != PartitionStatus::RETRIES);
+    let partitions = || {
+        active
+            .iter()
+            .filter(|p| p.partition != PartitionStatus::RETRIES)
+    };
     if partitions().count() > 0 && partitions().all(|p| p.state == LaneState::Stopped) {
         let message = "all partitions are stopped".to_owned();
         found.push((Unhealthy, Cause::Stopped, message));
     }
+
     let reads = |p: &&PartitionStatus| {
         matches!(
             p.state,
             LaneState::Running | LaneState::Paused | LaneState::Blocked
         )
     };
+
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
     if active.iter().any(starts) && !active.iter().any(reads) {
         let message = "no partition has completed its first read".to_owned();
@@ -386,6 +419,7 @@ fn assignment_problems(o: &Ownership) -> Vec<Finding> {
         LeaseState::Held => found.extend(orphan_reason(o)),
         LeaseState::Joining => {}
     }
+
     if o.unowned_for > Some(o.unowned_threshold) {
         let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
         found.push((Degraded, Cause::Unassigned, message));
@@ -410,6 +444,7 @@ fn orphan_reason(o: &Ownership) -> Option<Finding> {
     } else {
         Cause::Unassigned
     };
+
     let message = format!(
         "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
         o.topic, o.consumer

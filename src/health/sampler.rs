@@ -54,7 +54,8 @@ pub(crate) struct SampleTarget {
 
 impl fmt::Display for SampleTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, consumer) = (&self.topic, &self.consumer);
+        let topic = &self.topic;
+        let consumer = &self.consumer;
         let partition: &dyn fmt::Display = match self.partition {
             PartitionStatus::RETRIES => &"retry",
             _ => &self.partition,
@@ -85,7 +86,8 @@ impl Service for Sampler {
     }
 
     fn run_round(&mut self, round: &mut Round, _: bool) {
-        let (mut due, timeout) = ((self.targets)(), round.timeout());
+        let mut due = (self.targets)();
+        let timeout = round.timeout();
         let now_ms = clock::coarse_ms();
         // Round to the nearest tick, so that a sample is not a whole tick late.
         due.retain(|s| s.lag_tracker.is_due(now_ms + TICK.as_millis() as u64 / 2));
@@ -144,6 +146,7 @@ impl Sampler {
             }
             rest = more;
         }
+
         retryable.map_or(Ok(()), Err)
     }
 
@@ -161,6 +164,7 @@ impl Sampler {
             let on_sent = |request| sent.push((i, request));
             encode_requests(&mut self.requests, target, self.strip_bodies, on_sent);
         }
+
         let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
         let started_ms = clock::coarse_ms();
         let encode = |out: &mut Vec<u8>| {
@@ -173,6 +177,7 @@ impl Sampler {
             Ok(())
         });
         result.map_err(|e| e.with_operation("sample consumer lag"))?;
+
         let now_ms = clock::coarse_ms();
         let took = now_ms.saturating_sub(started_ms);
         if took > SLOW_MS {
@@ -180,6 +185,7 @@ impl Sampler {
         } else if took < FAST_MS {
             self.pipeline_size = (self.pipeline_size * 2).min(MAX_PIPELINE);
         }
+
         let interval_ms = self.interval.as_millis() as u64;
         let mut retryable = None;
         for (target, parsed) in chunk.iter().zip(replies) {
@@ -203,10 +209,12 @@ impl Sampler {
                     if let (Some(on_pending), Some(group)) = (&target.on_pending, reply.group) {
                         on_pending(group.pending);
                     }
+
                     tracker.record_sample(target.position, &reply, due_ms);
                     if let Some(missing) = tracker.missing(&target.stats) {
                         report_loss(Loss::Unread(missing), None, target);
                     }
+
                     if tracker.record_group_result(parsed.rejection.is_some())
                         && let Some(e) = parsed.rejection
                     {
@@ -215,6 +223,7 @@ impl Sampler {
                 }
             }
         }
+
         retryable.map_or(Ok(()), Err)
     }
 
@@ -243,17 +252,20 @@ fn encode_requests(
     strip_bodies: bool,
     mut sent: impl FnMut(SampleRequest),
 ) {
-    let (key, group) = (&*target.key, target.consumer.as_bytes());
+    let key = &*target.key;
+    let group = target.consumer.as_bytes();
     if let Some(dead_letters) = &target.dead_letters {
         resp::encode_command(out, &[b"XLEN", dead_letters]);
         sent(SampleRequest::DeadLetters);
     }
+
     if target.on_pending.is_some() {
         resp::encode_command(out, &[b"XPENDING", key, group, b"-", b"+", PENDING_COUNT]);
         sent(SampleRequest::Pending);
         resp::encode_command(out, &[b"XINFO", b"GROUPS", key]);
         sent(SampleRequest::Groups);
     }
+
     if strip_bodies {
         StreamInfo::encode_without_bodies(out, key);
     } else {
@@ -294,6 +306,7 @@ impl SampleReply {
         let Ok(Head::Error(text)) = Cursor::new(reply, 0).head() else {
             return false;
         };
+
         let command = match request {
             SampleRequest::Groups => "XINFO",
             _ => "XPENDING",

@@ -115,12 +115,14 @@ impl<'a> SourcePosition<'a> {
     /// A [replayed](Message::replay_id) dead letter has the same dedupe ID as the original. Its position is the
     /// replay ID, in a separate source named `replays/<name>`.
     pub fn from_message(message: &Message<'_>) -> SourcePosition<'static> {
-        let (topic, partition) = (message.topic(), message.partition());
+        let topic = message.topic();
+        let partition = message.partition();
         let name = format!("{topic}:{partition}/{}", message.consumer());
         let mut source = SourcePosition::in_order(name, message.id());
         source.in_order = message.is_in_order();
         if let Some(id) = message.replay_id() {
-            (source.name, source.position) = (format!("replays/{}", source.name).into(), id);
+            source.name = format!("replays/{}", source.name).into();
+            source.position = id;
         }
         source
     }
@@ -188,6 +190,7 @@ impl Forwarder {
             );
             return Err(Error::config(description));
         }
+
         context.require_plain("forwarders")?;
         let context = Arc::new(context);
         Ok(Self {
@@ -277,6 +280,7 @@ impl Forwarder {
                 .iter()
                 .for_each(|_| context.counts.count_failure(e)),
         }
+
         result.map_err(|e| {
             let description = format!(
                 "{}, from {} at {}",
@@ -284,10 +288,12 @@ impl Forwarder {
                 source.name,
                 source.position
             );
+
             let e = match e.key() {
                 Some(_) => e,
                 None => e.with_key(&self.marks_key),
             };
+
             context
                 .target
                 .add_context(e.with_message(description).with_operation("forward"))
@@ -299,6 +305,7 @@ impl Forwarder {
         if messages.is_empty() {
             return refused("no messages to forward; skip the source message instead");
         }
+
         if !source.in_order {
             return refused(
                 "cannot forward from a queue (delivery work_queue or leased_queue) or with \
@@ -306,6 +313,7 @@ impl Forwarder {
                  without concurrency, or publish with a dedupe id",
             );
         }
+
         if source.name.trim().is_empty() {
             return refused("the name of the source is blank");
         }
@@ -346,12 +354,14 @@ impl ForwardState {
         for m in messages {
             context.entry(m, &mut self.encode_buffers)?;
         }
+
         let encoder = self.connection.ensure_ready(deadline)?;
         let partitions = messages
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
-        (self.connection).admit_all(&encoder, &partitions, deadline)?;
+        self.connection.admit_all(&encoder, &partitions, deadline)?;
+
         let reply = with_eval_fallback(|mode| {
             self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
             match self.exchange(deadline) {
@@ -363,6 +373,7 @@ impl ForwardState {
             }
         });
         encoder.debit_all(&partitions, messages);
+
         let result = parse_reply(reply?, messages.len())?;
         for (i, p) in partitions.iter().enumerate() {
             match &result {
@@ -371,6 +382,7 @@ impl ForwardState {
                 ForwardResult::OutOfOrder { .. } => {}
             }
         }
+
         let (ids, repeated_in) = match &result {
             ForwardResult::Forwarded(ids) => (&ids[..], None),
             _ => (&[][..], Some(partitions[0])),
@@ -392,7 +404,8 @@ impl ForwardState {
     ) -> Result<()> {
         encoder.require_plain("forwarders")?;
         let context = &forwarder.shared.context;
-        let (mut appends, mut payloads) = (Vec::new(), Vec::new());
+        let mut appends = Vec::new();
+        let mut payloads = Vec::new();
         let mut args = 5;
         for (m, p) in messages.iter().zip(partitions) {
             let entry = context.entry(m, &mut self.encode_buffers)?;
@@ -403,19 +416,23 @@ impl ForwardState {
             payloads.extend(payload.map(|payload| (payload, m.body())));
             args += 1 + count;
         }
+
         let out = &mut self.out;
         out.clear();
         let keys = 2 + payloads.len() + messages.len();
         FORWARD.begin(out, mode, keys, args + payloads.len());
         resp::arg(out, forwarder.marks_key.as_bytes());
+
         let prefix = context.topic.keys.idempotency_prefix(&context.topic.name);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
         for (payload, _) in &payloads {
             payload.encode_key(out);
         }
+
         for p in partitions {
             resp::arg(out, encoder.stream(*p));
         }
+
         resp::arg(out, source.name.as_bytes());
         resp::arg(out, source.position.to_string().as_bytes());
         resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
@@ -424,6 +441,7 @@ impl ForwardState {
         for (_, body) in payloads {
             resp::arg(out, body);
         }
+
         out.extend_from_slice(&appends);
         Ok(())
     }

@@ -319,6 +319,7 @@ impl Idempotency {
             .shared
             .call(&cmd, self.shared.deadline())
             .map_err(|e| e.with_operation("claim"))?;
+
         Ok(match reply {
             Value::Nil => None,
             Value::BulkString(existing) => Some(existing),

@@ -68,6 +68,7 @@ impl Arena {
         if self.capacity() < at + max && !self.grow_to(at + max + at / 4) {
             return None;
         }
+
         let (received, unfilled) = self.bytes.split_at_mut(at);
         let len = write(received, &mut unfilled[..max])?;
         self.advance(len);

@@ -42,6 +42,7 @@ pub(super) fn redact(message: &str) -> String {
     let Some(mismatch) = MISMATCHES.iter().find(|start| message.starts_with(*start)) else {
         return "the Deserialize implementation rejected a value".into();
     };
+
     let found = message[mismatch.len()..]
         .strip_prefix(": ")
         .unwrap_or_default();
@@ -49,6 +50,7 @@ pub(super) fn redact(message: &str) -> String {
         Some(kind) => format!("{mismatch}: {kind}"),
         None => (*mismatch).into(),
     };
+
     // The value may contain the separator, so search from the end.
     if let Some(at) = message.rfind(", expected ")
         && !message[at..].contains("`, there are no ")

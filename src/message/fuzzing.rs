@@ -105,6 +105,7 @@ pub fn resp_value(data: &[u8]) {
         .map_or((0, data), |(c, d)| (usize::from(*c % 8), d));
     let mut bytes = from_fragments(&data[..data.len().min(90)]);
     bytes.truncate(bytes.len().saturating_sub(cut));
+
     match checked_value_end(&bytes) {
         Some(end) => {
             assert!(redis::parse_redis_value(&bytes[..end]).is_ok());
@@ -129,6 +130,7 @@ pub fn xread_index(data: &[u8]) {
     let [step, kind, rest @ ..] = data else {
         return;
     };
+
     let bytes = if kind % 2 == 0 {
         rest.to_vec()
     } else {
@@ -151,16 +153,19 @@ fn index(bytes: &[u8], step: usize, filter: &Filter) -> (Vec<String>, String) {
         } else {
             break format!("{progress:?}");
         }
+
         if until == bytes.len() {
             break "partial".into();
         }
         until = bytes.len().min(until + step);
     };
+
     assert!(
         index
             .records()
             .is_sorted_by(|a, b| a.id < b.id && a.nth < b.nth)
     );
+
     let described = index.records().iter().map(|r| {
         let parts = [r.body, r.message_type, r.key].map(|p| p.of(bytes));
         // An external payload must have a valid reference.

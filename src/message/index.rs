@@ -48,7 +48,7 @@ impl IndexEntry {
     /// ignored it could lose many messages.
     #[inline]
     pub(crate) fn withheld(&self) -> Option<DecodeError> {
-        (self.malformed)
+        self.malformed
             .filter(|reason| reason.is_missing_field() || *reason == DecodeError::Packed)
     }
 
@@ -97,6 +97,7 @@ impl Filter {
             .collect();
         types.sort();
         types.dedup();
+
         Self {
             types: types.into(),
             ..Self::default()
@@ -285,7 +286,10 @@ impl Index {
     pub(crate) fn set_payload(&mut self, nth: usize, body: Option<ByteRange>) {
         let record = &mut self.records[nth];
         match body {
-            Some(body) => (record.body, record.location) = (body, BodyLocation::InArena),
+            Some(body) => {
+                record.body = body;
+                record.location = BodyLocation::InArena;
+            }
             None => record.location = BodyLocation::Missing,
         }
     }
@@ -429,6 +433,7 @@ impl Index {
                 }
             }
         };
+
         self.multi_stream = streams > 1;
         Ok(Ok(ParseState::Stream { left: streams }))
     }
@@ -444,11 +449,13 @@ impl Index {
             return Err(Invalid("a stream that is not a pair of key and entries"));
         }
         let name = c.text()?.ok_or(Invalid("a stream without a key"))?;
+
         // Accept a single stream under any name, because a proxy may rewrite keys.
         if self.multi_stream && name.of(bytes) != key {
             c.skip()?;
             return Ok(ParseState::Stream { left: left - 1 });
         }
+
         self.found = true;
         match c.head()? {
             Head::Array(n) => Ok(ParseState::Entries {
@@ -478,11 +485,13 @@ impl Index {
                 return Err(Invalid("an entry that is not a pair of id and fields"));
             }
         }
+
         let id = c.text()?.ok_or(Invalid("an entry without an id"))?;
         let id = StreamId::parse(id.of(bytes)).ok_or(Invalid("an invalid entry id"))?;
         if id <= self.last.unwrap_or(cursor) {
             return Err(Invalid("an id at or before one already read"));
         }
+
         let (fields, odd) = match c.aggregate()? {
             Head::Array(n) => (n / 2, n % 2 != 0),
             Head::Map(n) => (n, false),
@@ -497,6 +506,7 @@ impl Index {
             }
             _ => return Err(Invalid("something other than fields")),
         };
+
         self.message(c, bytes, id, (fields, odd), filter)
     }
 
@@ -531,9 +541,13 @@ impl Index {
                     None => Field::Other,
                 },
             };
+
             let value = c.text()?.unwrap_or_default();
             match name {
-                Field::Body => (r.body, seen.body) = (value, true),
+                Field::Body => {
+                    r.body = value;
+                    seen.body = true;
+                }
                 Field::Type => {
                     r.message_type = value;
                     seen.first_type.get_or_insert(value);
@@ -544,9 +558,11 @@ impl Index {
                 Field::CorrelationId | Field::Traceparent | Field::Reference | Field::Other => {}
             }
         }
+
         if odd {
             c.skip()?;
         }
+
         self.read += 1;
         self.last = Some(id);
         if let Some(map) = &filter.fields {
@@ -560,6 +576,7 @@ impl Index {
             self.filter_out(id);
             return Ok(());
         }
+
         r.malformed = if odd {
             Some(DecodeError::OddFields)
         } else if !seen.body {
@@ -574,6 +591,7 @@ impl Index {
         } else {
             None
         };
+
         self.records.push(r);
         if r.body.len == 0 {
             self.detect_reference(bytes);
@@ -616,7 +634,8 @@ impl Index {
         filter: &Filter,
     ) {
         let names = [Field::Body, Field::Key, Field::Type].map(|field| map.name(field));
-        let (mut c, mut values) = (Cursor::new(bytes, fields as usize), [None; 3]);
+        let mut c = Cursor::new(bytes, fields as usize);
+        let mut values = [None; 3];
         for _ in 0..pairs {
             let (Ok(Some(name)), Ok(value)) = (c.text(), c.text()) else {
                 continue;
@@ -627,6 +646,7 @@ impl Index {
                 }
             }
         }
+
         let [body, key, message_type] = values;
         let [lacks_body, lacks_key, lacks_type] =
             [0, 1, 2].map(|i| names[i].is_some() && values[i].is_none());
@@ -640,6 +660,7 @@ impl Index {
             filter.log_missing_fields(id, [lacks_key, lacks_type]);
             None
         };
+
         self.records.push(IndexEntry {
             id,
             body: body.unwrap_or_default(),
@@ -661,6 +682,7 @@ impl Index {
         let Some(r) = self.records.last_mut() else {
             return;
         };
+
         let mut c = Cursor::new(bytes, r.fields as usize);
         let mut reference = None;
         for _ in 0..r.pairs {
@@ -672,6 +694,7 @@ impl Index {
                 reference = value.or(Some(ByteRange::default()));
             }
         }
+
         let Some(reference) = reference.filter(|_| r.malformed.is_none()) else {
             return;
         };
@@ -679,7 +702,9 @@ impl Index {
             r.malformed = Some(DecodeError::Reference);
             return;
         }
-        (r.body, r.location) = (reference, BodyLocation::External);
+
+        r.body = reference;
+        r.location = BodyLocation::External;
         self.external += 1;
     }
 }

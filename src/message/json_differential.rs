@@ -54,7 +54,8 @@ fn compare<'a, T: Deserialize<'a> + Debug>(json: &'a [u8], scratch: &'a mut Scra
     let actual = scratch.decode::<T>(json);
     let expected = serde_json::from_slice::<T>(json);
     if expected.is_ok() {
-        let (input, name) = (json.escape_ascii(), type_name::<T>());
+        let input = json.escape_ascii();
+        let name = type_name::<T>();
         // Unlike `==`, `Debug` distinguishes 0.0 from -0.0.
         assert_eq!(
             format!("{actual:?}"),
@@ -98,6 +99,7 @@ mod tests {
             regex(r"-?(0|[1-9][0-9]{0,20})(\.[0-9]{1,22})?(e-?[0-9]{1,3})?"),
             regex(r#""([abé]|\\[n"/]|\\u[0d][08c][0-9a-f]{2}){0,4}""#),
         ];
+
         leaf.prop_recursive(3, 12, 3, |value| {
             let key = select(&["a", "b", "c", "d", "true", "-0", "17"][..]);
             let entry = (key, value.clone()).prop_map(|(k, v)| format!("\"{k}\": {v}"));

@@ -89,6 +89,7 @@ impl MessagePack {
     ) -> CodecResult<V> {
         let is_compressed = self.decompress(body, scratch)?;
         let plain = if is_compressed { &scratch[..] } else { body };
+
         // rmp-serde ignores trailing bytes, and a recursive enum bypasses its depth limit.
         let mut tokens = PackReader(plain);
         let convertible = tokens.skip(1, MAX_DEPTH)?;
@@ -99,6 +100,7 @@ impl MessagePack {
         if convertible > 0 {
             scratch.resize(start + plain.len() + 4 * convertible, 0);
         }
+
         let (decompressed, converted) = scratch.split_at_mut(start);
         let plain = if is_compressed { decompressed } else { body };
         let mut value = rmp_serde::from_slice(plain);
@@ -106,6 +108,7 @@ impl MessagePack {
             convert_javascript(plain, converted)?;
             value = rmp_serde::from_slice(converted);
         }
+
         value.map_err(|e| {
             let text = match e {
                 rmp_serde::decode::Error::Syntax(message) => redact(&message),
@@ -129,6 +132,7 @@ impl MessagePack {
                 let PackToken::Extension([LZ4_BLOCK_ARRAY, lengths @ ..]) = tokens.read()? else {
                     return Ok(false);
                 };
+
                 let mut lengths = PackReader(lengths);
                 for _ in 1..items {
                     let PackToken::Binary(data) = tokens.read()? else {
@@ -140,6 +144,7 @@ impl MessagePack {
             }
             _ => return Ok(false),
         }
+
         tokens.finish()?;
         Ok(true)
     }
@@ -176,6 +181,7 @@ impl<V: Serialize + ?Sized> Encode<V> for MessagePack {
         } else {
             rmp_serde::encode::write_named(out, value)?;
         }
+
         // Consumers would reject a value that is nested too deeply.
         PackReader(&out[start..]).skip(1, MAX_DEPTH)?;
         let len = out.len() - start;
@@ -197,6 +203,7 @@ fn compress(out: &mut Vec<u8>, start: usize) -> CodecResult<()> {
     let block_start = out.len();
     out.resize(block_start + block::get_maximum_output_size(end - start), 0);
     let (head, tail) = out.split_at_mut(block_start);
+
     // Thread-locals may be unavailable during thread exit.
     let mut table = COMPRESS_TABLE
         .try_with(Cell::take)
@@ -234,6 +241,7 @@ fn convert_javascript(plain: &[u8], mut out: &mut [u8]) -> CodecResult<()> {
             _ => out.write_all(&rest[..rest.len() - tokens.0.len()])?,
         }
     }
+
     Ok(())
 }
 
@@ -256,8 +264,10 @@ struct PackReader<'a>(&'a [u8]);
 impl<'a> PackReader<'a> {
     fn read(&mut self) -> Result<PackToken<'a>, &'static str> {
         use PackToken::{Array, Binary, Extension, Float, Integer, Map, Other};
+
         let first = self.take(1)?;
         let marker = usize::from(first[0]);
+
         // Within each range of markers, the width doubles from one marker to the next.
         Ok(match marker {
             0x00..=0x7f => Integer(first),
@@ -301,11 +311,13 @@ impl<'a> PackReader<'a> {
                     continue;
                 }
             };
+
             let depth = depth
                 .checked_sub(1)
                 .ok_or("the value is nested too deeply")?;
             convertible += self.skip(nested, depth)?;
         }
+
         Ok(convertible)
     }
 

@@ -12,17 +12,21 @@ pub(crate) fn check(data: &[u8]) {
     let &[mode, at, xor, skip, limit, ref rest @ ..] = data else {
         return;
     };
-    let (mut block, mut count) = (Vec::new(), 0);
+
+    let mut block = Vec::new();
+    let mut count = 0;
     for body in rest.split(|byte| *byte == b'\n') {
         resp::encode_command(&mut block, &[b"b", body, b"t", &body[..body.len().min(1)]]);
         count += 1;
     }
+
     if mode & 1 != 0 {
         block = rest.to_vec();
     }
     if mode & 2 != 0 {
         block = lz4_flex::block::compress(&block);
     }
+
     let at = usize::from(at) % block.len().max(1);
     match mode >> 3 & 3 {
         1 => block.truncate(at),
@@ -34,25 +38,25 @@ pub(crate) fn check(data: &[u8]) {
         3 => count = xor.into(),
         _ => {}
     }
-    let (name, count) = (
-        if mode & 6 != 0 { LZ4 } else { MESSAGES },
-        count.to_string(),
-    );
+
+    let name = if mode & 6 != 0 { LZ4 } else { MESSAGES };
+    let count = count.to_string();
     let fields = [COUNT, count.as_bytes(), name, &block];
-    let (id, cursor) = (
-        StreamId::new(7, 300),
-        StreamId::new(7, 299 - u64::from(skip)),
-    );
+    let id = StreamId::new(7, 300);
+    let cursor = StreamId::new(7, 299 - u64::from(skip));
     let mut reply = b"*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$5\r\n7-300\r\n".to_vec();
     resp::encode_command(&mut reply, &fields);
 
-    let (mut arena, mut index) = (Arena::with_capacity(reply.len()), Index::default());
+    let mut arena = Arena::with_capacity(reply.len());
+    let mut index = Index::default();
     arena.unfilled().copy_from_slice(&reply);
     arena.advance(reply.len());
     let filter = &Filter::default();
     let parsed = index.advance(&reply, b"s", cursor, filter);
     assert_eq!(parsed, Ok(ParseProgress::Complete(reply.len())));
-    let (max_messages, max_bytes) = (u32::from(limit) + 1, 1);
+
+    let max_messages = u32::from(limit) + 1;
+    let max_bytes = 1;
     let options = UnpackOptions {
         cursor,
         filter,
@@ -72,6 +76,7 @@ pub(crate) fn check(data: &[u8]) {
         !is_corrupt || mode & 0b1_1101 != 0 || rest.len() > 250,
         "a valid entry is rejected"
     );
+
     expected.retain(|(id, _)| *id > cursor);
     expected.truncate(max_messages as usize);
     let bytes = arena.received();
@@ -92,6 +97,7 @@ pub(crate) fn check(data: &[u8]) {
     });
     assert_eq!(indexed.collect::<Vec<_>>(), expected);
     assert_eq!(index.last(), expected.last().map(|(id, _)| *id));
+
     // A corrupt entry counts as the messages that it should have, so that no gap is reported.
     let first = first_id(id, COUNT, count.as_bytes())
         .unwrap_or(id)

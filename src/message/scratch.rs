@@ -75,6 +75,7 @@ impl Json {
     ) -> serde_json::Result<S::Value> {
         text.clear();
         text.extend_from_slice(json);
+
         // The SIMD parser reads past the end of the input.
         text.resize(json.len() + simd_json::INPUT_PADDING, 0);
         let mut tape = mem::replace(&mut self.tape, Tape(Vec::new())).reset();
@@ -91,11 +92,13 @@ impl Json {
                 .ok(),
             _ => None,
         };
+
         let nodes = tape.0.len();
         self.tape = tape.reset();
         if is_oversized(self.tape.0.capacity(), nodes) {
             *self = Self::default();
         }
+
         match value {
             Some(value) if !inexact.get() => Ok(value),
             value => fall_back(seed, original(), value),
@@ -282,6 +285,7 @@ mod tests {
                 "buffers in use should be kept"
             );
         }
+
         let half = format!("[{}0]", "0,".repeat(2 * MAX_RETAINED_CAPACITY));
         let _: Vec<u8> = scratch.decode(half.as_bytes()).unwrap();
         assert!(
@@ -290,6 +294,7 @@ mod tests {
                 .all(|n| *n > 4 * MAX_RETAINED_CAPACITY),
             "buffers should be kept for a similar size"
         );
+
         let _: Vec<u8> = scratch.decode(b"[1]").unwrap();
         assert!(
             capacities(&scratch)
@@ -332,7 +337,8 @@ mod tests {
         let text = "x".to_owned();
         let mut values: Vec<&str> = Vec::with_capacity(100);
         values.push(&text);
-        let (at, capacity) = (values.as_ptr(), values.capacity());
+        let at = values.as_ptr();
+        let capacity = values.capacity();
         let values: Vec<&'static str> = recycle_vec(values);
         assert_eq!((values.as_ptr(), values.capacity()), (at, capacity));
         assert!(values.is_empty());

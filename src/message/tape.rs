@@ -34,12 +34,14 @@ pub(super) fn correct_floats(tape: &mut Tape<'_>, json: &[u8]) -> bool {
 
 #[cold]
 fn parse_floats_again(tape: &mut Tape<'_>, json: &[u8]) -> Option<()> {
-    let (mut in_string, mut is_escaped) = (false, false);
+    let mut in_string = false;
+    let mut is_escaped = false;
     let words = json.split(|byte| {
         in_string ^= *byte == b'"' && !is_escaped;
         is_escaped = *byte == b'\\' && !is_escaped;
         in_string || byte.is_ascii_whitespace() || b"[]{}:,\"".contains(byte)
     });
+
     // Each word outside the strings is a number, a boolean or null, in the order of the tape.
     let mut words = words.filter(|word| !word.is_empty());
     for node in &mut tape.0 {
@@ -50,6 +52,7 @@ fn parse_floats_again(tape: &mut Tape<'_>, json: &[u8]) -> Option<()> {
             *value = exact.is_finite().then_some(exact)?.into();
         }
     }
+
     Some(())
 }
 
@@ -288,6 +291,7 @@ impl<'de> MapAccess<'de> for Children<'_, 'de> {
             _ => rest,
         };
         let inexact = self.inexact;
+
         seed.deserialize(TapeValue {
             node,
             rest,

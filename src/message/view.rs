@@ -72,7 +72,9 @@ impl MessageContext {
     }
 
     fn is_overdue(&self) -> bool {
-        (self.timeout.as_ref()).is_some_and(|(_, stats)| stats.call_timer.overdue_call().is_some())
+        self.timeout
+            .as_ref()
+            .is_some_and(|(_, stats)| stats.call_timer.overdue_call().is_some())
     }
 
     #[inline]
@@ -207,12 +209,14 @@ impl<'a> Batch<'a> {
         if n < before {
             return;
         }
+
         self.done.set(n + 1);
         if let Some((_, stats)) = &self.context.timeout {
             stats
                 .call_timer
                 .set_progress(n, self.entries().get(n).map(|next| next.id));
         }
+
         if let Some(last) = n.checked_sub(1) {
             (self.on_done)(&self.entries[last]);
         }
@@ -241,6 +245,7 @@ impl<'a> Batch<'a> {
             f(&m)?;
             self.done(i + 1);
         }
+
         Ok(())
     }
 
@@ -551,7 +556,8 @@ impl<'a> Message<'a> {
     /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
     pub fn decode_json<'s, T: Deserialize<'s>>(&self, scratch: &'s mut Scratch) -> Result<T> {
         scratch.decode(self.body()).map_err(|e| {
-            let (id, bytes) = (self.id(), self.body().len());
+            let id = self.id();
+            let bytes = self.body().len();
             let description = format!("message {id}: cannot decode JSON of {bytes} bytes");
             Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
         })

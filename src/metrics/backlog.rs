@@ -98,6 +98,7 @@ impl fmt::Display for Backlog {
             write!(f, "the backlog of {topic}[{partition}] is {percent}% full")?;
             "the topic's backlog limit"
         };
+
         write!(f, " ({messages} messages, {bytes} bytes) and ")?;
         match slowest.join(", ").as_str() {
             "" => f.write_str("no consumer stores its progress; start one")?,
@@ -107,6 +108,7 @@ impl fmt::Display for Backlog {
                 Escaped(names)
             )?,
         }
+
         write!(f, ", or raise {limit} (see `streamlane status`)")
     }
 }

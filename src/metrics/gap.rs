@@ -72,6 +72,7 @@ impl fmt::Display for Gap {
             Some(n) => write!(f, "{n} messages")?,
             None => f.write_str("an unknown number of messages")?,
         }
+
         match self.cause {
             GapCause::Removed => write!(
                 f,
@@ -103,6 +104,7 @@ impl fmt::Display for Gap {
                 " may be missing: the stored position {position} was ahead of the stream"
             )?,
         }
+
         match self.first {
             Some(first) => write!(f, "; the first message after the gap is {first}"),
             None => write!(f, "; reading resumes after {}", self.resumes_after),

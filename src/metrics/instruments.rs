@@ -408,6 +408,7 @@ fn stream_lengths(snapshot: &MetricsSnapshot, out: &mut Emitter<'_>) {
             *newest = sample.min(*newest);
         }
     }
+
     for ((topic, partition), (_, length)) in lengths {
         out.number(&[topic, &partition.to_string()], length);
     }

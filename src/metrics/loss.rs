@@ -45,10 +45,12 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
         Loss::Unread(count) | Loss::BeforeStart(count) => Some(count),
         Loss::Group(_) | Loss::Tail(_) => None,
     };
+
     let is_certain = !matches!(loss, Loss::Gap(gap) if gap.cause == GapCause::Uncounted);
     if let Some(lane) = lane {
         lane.record_gap(count, is_certain);
     }
+
     let permit = |throttle: fn(&LaneStats) -> &Mutex<LogThrottle>| {
         let permit = lane.map_or(Some(0), |lane| {
             throttle(lane).lock().permit_weighted(count.unwrap_or(1))

@@ -149,7 +149,8 @@ impl PartitionStatus {
 
 impl fmt::Display for PartitionStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, consumer) = (&self.topic, &self.consumer);
+        let topic = &self.topic;
+        let consumer = &self.consumer;
         match self.partition {
             Self::RETRIES => write!(f, "{topic}[retry]/{consumer}"),
             partition => write!(f, "{topic}[{partition}]/{consumer}"),
@@ -194,11 +195,13 @@ impl Thresholds {
             Delivery::WorkQueue => Duration::ZERO,
             Delivery::Ordered | Delivery::LeasedQueue => settings.unhealthy_behind,
         };
+
         // The idle time of an in-flight message may approach `claim_idle` between refreshes.
         let pending = match settings.degraded_pending {
             Duration::ZERO => Duration::ZERO,
             limit => limit.max(settings.claim_idle),
         };
+
         Self {
             degraded_stalled: settings.degraded_stalled,
             unhealthy_blocked: settings.unhealthy_blocked,

@@ -36,6 +36,7 @@ pub(super) fn encode(
         if is_empty {
             continue;
         }
+
         let kind = match metric.instrument.kind {
             InstrumentKind::Counter => MetricType::Counter,
             InstrumentKind::Gauge => MetricType::Gauge,
@@ -49,6 +50,7 @@ pub(super) fn encode(
         });
         result?;
     }
+
     Ok(())
 }
 
@@ -84,7 +86,9 @@ fn encode_sample(sample: &Sample<'_>, family: &mut MetricEncoder<'_>) -> fmt::Re
 pub(super) fn to_text(collector: impl Collector) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(collector));
-    let (mut open_metrics, mut out) = (String::new(), String::new());
+    let mut open_metrics = String::new();
+    let mut out = String::new();
+
     // Writing to a `String` cannot fail.
     let _ = text::encode_registry(&mut open_metrics, &registry);
     let counters: BTreeSet<_> = open_metrics
@@ -99,5 +103,6 @@ pub(super) fn to_text(collector: impl Collector) -> String {
             _ => out += line,
         }
     }
+
     out
 }

@@ -56,7 +56,8 @@ impl LastFailure {
         } else if successes != self.successes {
             self.relapses += 1;
         }
-        (self.at_ms, self.successes) = (now_ms, successes);
+        self.at_ms = now_ms;
+        self.successes = successes;
     }
 
     fn is_ongoing(&self, now_ms: u64, successes: u64) -> bool {
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn a_success_clears_a_failure_unless_failures_keep_recurring() {
-        let (mut last, now) = (LastFailure::default(), 1 << 30);
+        let mut last = LastFailure::default();
+        let now = 1 << 30;
         for successes in 0..=MAX_RELAPSES {
             last.update(now, successes);
             assert!(last.is_ongoing(now + FAILURE_TTL_MS - 1, successes));
@@ -232,6 +234,7 @@ mod tests {
             );
             assert!(!last.is_ongoing(now + INCIDENT_GAP_MS, successes + 1));
         }
+
         last.update(now + INCIDENT_GAP_MS, 9);
         assert!(!last.is_ongoing(now + INCIDENT_GAP_MS, 10));
     }

@@ -71,6 +71,7 @@ impl Metric {
             Reader::Trims(_) => &["topic", "partition", "reason"],
             Reader::Custom(labels, _) => labels,
         };
+
         let instrument = Instrument {
             name,
             kind,

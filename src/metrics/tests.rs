@@ -88,12 +88,14 @@ fn full() -> MetricsSnapshot {
     let times = Histogram::default();
     sizes.record(&SIZE_BOUNDS, 7);
     times.record(&DURATION_BOUNDS, 1_500_000);
+
     let lane = |partition| LaneSnapshot {
         status: status(SPECIAL_CHARS, "c", partition),
         acked: 3,
         payload_missing: 1,
         running_calls: 1,
     };
+
     let topic: Arc<str> = SPECIAL_CHARS.into();
     MetricsSnapshot {
         problems: vec![(Cause::Blocked, 1)],
@@ -170,11 +172,13 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
     let published = of("streams_published_total");
     assert_eq!(published[0].0["topic"], SPECIAL_CHARS);
     assert_eq!((&*published[1].0["partition"], published[1].1), ("1", 12.0));
+
     let errors = of("streams_errors_total");
     assert_eq!(errors[0].0["exception_type"], "LedgerDown");
     let consumed = of("streams_consumed_total");
     let partitions: Vec<_> = consumed.iter().map(|s| &*s.0["partition"]).collect();
     assert_eq!(partitions, ["0", "retry"]);
+
     let durations = &families["streams_batch_duration_seconds"];
     let at = |end: &str| {
         let matches =
@@ -184,6 +188,7 @@ fn prometheus_output_parses_with_special_characters_in_labels() {
     assert_eq!((at("0.001"), at("0.0025"), at("+Inf")), (0.0, 1.0, 1.0));
     let sum = durations.series.iter().find(|s| s.0.ends_with("_sum"));
     assert_eq!(sum.unwrap().1.1, 0.0015);
+
     for (row, name) in INSTRUMENTS.iter().zip(names()) {
         let instrument = row.instrument;
         let help = families.get(&name).map(|f| &*f.help);
@@ -214,9 +219,13 @@ fn unknown_values_and_released_lanes_are_omitted() {
         consumer: "c".into(),
         ..PartitionStatus::default()
     };
+
     c.unowned = 0;
-    (c.max_partitions, c.max_in_flight, c.dead_letters) = (None, None, None);
+    c.max_partitions = None;
+    c.max_in_flight = None;
+    c.dead_letters = None;
     snapshot.topics[0].has_queue = false;
+
     let rest = series(&snapshot);
     let removed: BTreeSet<&str> = all
         .difference(&rest)
@@ -240,6 +249,7 @@ fn unknown_values_and_released_lanes_are_omitted() {
     ];
     assert_eq!(removed.into_iter().collect::<Vec<_>>(), expected);
     assert!(!rest.iter().any(|(_, l)| l.contains(&"retry".to_owned())));
+
     // A lane that was stopped on request exports no series.
     let status = &mut snapshot.consumers[0].lanes[0].status;
     (status.state, status.reason) = (LaneState::Stopped, String::new());
@@ -254,8 +264,10 @@ fn stream_length_uses_newest_sample() {
     let mut second = full().consumers.remove(0);
     second.name = "d".into();
     let status = &mut second.lanes[0].status;
-    (status.stream_length, status.sample_age) = (Some(30), Some(Duration::ZERO));
+    status.stream_length = Some(30);
+    status.sample_age = Some(Duration::ZERO);
     snapshot.consumers.push(second);
+
     for _ in 0..2 {
         let mut lengths = Vec::new();
         visit(&snapshot, &mut |sample| {
@@ -275,6 +287,7 @@ fn queue_metrics_are_omitted_for_ordered_consumers() {
     let all = series(&snapshot);
     snapshot.consumers[0].is_queue = false;
     let rest = series(&snapshot);
+
     let names = |of: &BTreeSet<(String, Vec<String>)>| -> BTreeSet<String> {
         of.iter().map(|(name, _)| name.clone()).collect()
     };
@@ -282,6 +295,7 @@ fn queue_metrics_are_omitted_for_ordered_consumers() {
     let queues = INSTRUMENTS.iter().map(|row| row.instrument);
     let queues = queues.filter(|i| i.help.starts_with("Queues: "));
     assert_eq!(removed, queues.map(|i| i.name.to_owned()).collect());
+
     let added = &names(&rest) - &names(&all);
     assert_eq!(
         added.into_iter().collect::<Vec<_>>(),
@@ -330,6 +344,7 @@ fn documented_metric_table_matches_code() {
             "| `{own}` | `{name}` | {kind} | {unit} | `{labels}` | {help} |"
         );
     }
+
     let page = include_str!("../docs/metrics.md");
     assert!(
         page.contains(&table),
@@ -340,8 +355,10 @@ fn documented_metric_table_matches_code() {
 /// Metrics of a queue and an ordered consumer, which together have every series.
 fn every_series() -> Metrics {
     Metrics::new(Arc::new(|| {
-        let (mut snapshot, mut ordered) = (full(), full().consumers.remove(0));
-        (ordered.name, ordered.is_queue) = ("d".into(), false);
+        let mut snapshot = full();
+        let mut ordered = full().consumers.remove(0);
+        ordered.name = "d".into();
+        ordered.is_queue = false;
         snapshot.consumers.push(ordered);
         Some(snapshot)
     }))
@@ -369,6 +386,7 @@ fn documented_alert_rules_are_valid_and_use_existing_metrics() {
     let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let used: BTreeSet<_> = words.filter(|w| w.starts_with("streams_")).collect();
     assert!(used.len() > 10, "{used:?}");
+
     for metric in used {
         assert!(
             names().any(|name| name == metric),

@@ -152,6 +152,7 @@ mod tests {
         for (i, reason) in (1..).zip(TrimReason::ALL) {
             all.for_partition("a", 1).add(reason, i);
         }
+
         all.for_partition("a", 1).add(TrimReason::Age, 10);
         all.for_partition("a", 1).add_unread(7);
         all.for_partition("a", 1).record_release("slow");
@@ -159,6 +160,7 @@ mod tests {
         let [a, b] = &all.snapshot()[..] else {
             panic!("expected two partitions");
         };
+
         assert_eq!((&*a.topic, a.partition, a.unread), ("a", 1, 7));
         let counts = TrimReason::ALL.map(|r| (r.as_str(), a.messages(r), a.attempts(r)));
         let want = [

@@ -136,6 +136,7 @@ impl PooledConnection {
     pub(crate) fn get(&mut self) -> Option<&mut Connection> {
         self.borrowed
             .take_if(|c| !self.target.can_reuse(c) || c.check_idle().is_err());
+
         // An aborted interrupt would shut down a connection that others can still use.
         while self.borrowed.is_none() && !self.interrupt.is_aborted() {
             let mut connection = self.pool.take(|c| self.target.can_reuse(c))?.connection;
@@ -145,6 +146,7 @@ impl PooledConnection {
                 self.borrowed = Some(connection);
             }
         }
+
         self.borrowed.as_mut()
     }
 

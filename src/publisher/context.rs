@@ -81,6 +81,7 @@ impl PublishContext {
         if topic_settings.has_existing_streams() {
             return Err(read_only_error(topic));
         }
+
         let published = &context.counters.published;
         let counts = Arc::clone(published.lock().entry(topic.to_owned()).or_default());
         let rules = AclRules::of(acl_role).publisher(&topic_settings).topic(
@@ -88,12 +89,14 @@ impl PublishContext {
             topic,
             &topic_settings,
         );
+
         // `WAIT` blocks its connection, so durable publishes cannot be multiplexed.
         let min_writer_bytes = if topic_settings.is_durable() {
             0
         } else {
             MAX_MULTIPLEXED_BYTES.min(topic_settings.max_inline()) + 1
         };
+
         Ok(Self {
             target: context.topics.server(topic).with_acl(rules),
             topic: context.watch_topic(topic, &topic_settings),
@@ -172,10 +175,12 @@ impl PublishContext {
             Some(_) => None,
             None => self.trace.current(),
         };
+
         let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);
         let entry = m
             .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
             .map_err(|e| self.add_context(e))?;
+
         match (m.partition, self.topic.settings.partitions) {
             (Some(p), Some(set)) => self.check_partition(p, set.max(self.topic.count()))?,
             (None, _) if !m.key.is_empty() => {
@@ -183,6 +188,7 @@ impl PublishContext {
             }
             _ => {}
         }
+
         Ok(entry)
     }
 
@@ -219,8 +225,12 @@ impl PublishContext {
         let count = streams.len() as u32;
         self.topic.limits.load(c, count, deadline)?;
         if self.topic.settings.claim_check_above.is_some() {
-            (self.topic.limits.format()).require_plain(&self.topic.name, "claim_check_above")?;
+            self.topic
+                .limits
+                .format()
+                .require_plain(&self.topic.name, "claim_check_above")?;
         }
+
         let without_credit = (0..count).filter(|p| !self.topic.credit(*p).is_available());
         match renew_small(
             c,
@@ -231,6 +241,7 @@ impl PublishContext {
             Err(e) if !e.is_connection_reusable() => return Err(e),
             _ => {} // The first publish to each remaining partition measures it.
         }
+
         self.topic.register(c, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;
         self.topic.update_and_notify(count);
@@ -252,12 +263,18 @@ impl PublishContext {
     /// Fails if the topic is packed, without creating it. Uses the settings if Redis is unreachable or has no format,
     /// so each write must check again.
     pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
-        let (topic, deadline) = (&self.topic, Deadline::after(self.connect_timeout));
-        let c = (self.target).connect(&self.client_name, None, self.connect_timeout);
+        let topic = &self.topic;
+        let deadline = Deadline::after(self.connect_timeout);
+        let c = self
+            .target
+            .connect(&self.client_name, None, self.connect_timeout);
         let record =
             c.and_then(|mut c| read_metadata(&topic.keys, &topic.name).run(&mut c, deadline));
         let recorded = record.ok().as_ref().and_then(EntryFormat::recorded);
-        (recorded.unwrap_or_else(|| topic.limits.format())).require_plain(&topic.name, feature)
+
+        recorded
+            .unwrap_or_else(|| topic.limits.format())
+            .require_plain(&topic.name, feature)
     }
 
     /// Adds the operation, topic and server to an error.

@@ -60,11 +60,13 @@ pub(super) fn encode(
     if let Some(payload) = &payload {
         payload.encode_key(out);
     }
+
     resp::arg_number(out, clock::ceil_ms(dedupe.ttl));
     if payload.is_some() {
         resp::arg_number(out, encoder.claim_check().ttl_ms());
         resp::arg(out, entry.body);
     }
+
     encoder.script_args(out, entry, payload.as_ref());
     ScriptCall {
         script: &PUBLISH_DEDUPED,
@@ -86,10 +88,12 @@ pub(super) fn parse_reply(
             .map(PublishAck::new);
         return id.map_err(|e| encoder.context().target.advise_with(e, AclRole::Markers));
     };
+
     if let Some(id) = StreamId::parse(marker) {
         encoder.count_repeated();
         return Ok(PublishAck { id, repeated: true });
     }
+
     let e = if ScheduledMessage::parse_marker(marker, partition).is_some() {
         let reason = "this dedupe id belongs to a delayed message; publish with a delay to get \
                       its handle, or use another dedupe id";
@@ -97,5 +101,6 @@ pub(super) fn parse_reply(
     } else {
         invalid_marker()
     };
+
     Err(encoder.add_context(e, partition))
 }

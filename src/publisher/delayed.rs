@@ -52,6 +52,7 @@ impl DeliveryTime {
                 }
             },
         };
+
         Ok((mode, clock::ceil_ms(time)))
     }
 }
@@ -104,6 +105,7 @@ impl ScheduledMessage {
             DeliveryTime::After(_) => clock::unix_ms(clock::wall()) + ms,
             DeliveryTime::At(_) => ms,
         };
+
         Ok(Self {
             partition,
             due_ms,
@@ -221,7 +223,8 @@ pub(super) fn parse_schedule_reply(
     reply: Reply<'_>,
     partition: u32,
 ) -> Result<ScheduledMessage> {
-    let (context, text) = (encoder.context(), reply.contents());
+    let context = encoder.context();
+    let text = reply.contents();
     if let Head::Error(_) = reply.head() {
         let e = Error::server("publish", text);
         return Err(encoder.context().target.advise_with(e, AclRole::Delay));
@@ -229,6 +232,7 @@ pub(super) fn parse_schedule_reply(
     if text == b"far" {
         return Err(delay_too_long());
     }
+
     if let Some(marker) = text.strip_prefix(b"=") {
         let from_published = |id: StreamId| ScheduledMessage {
             partition,
@@ -241,6 +245,7 @@ pub(super) fn parse_schedule_reply(
             .or_else(|| StreamId::parse(marker).map(from_published));
         return marker.ok_or_else(invalid_marker);
     }
+
     let (text, took_lease) = match text.strip_suffix(b" !") {
         Some(text) => (text, true),
         None => (text, false),
@@ -317,6 +322,7 @@ mod tests {
         ] {
             assert_eq!(when.encode().unwrap(), (mode.as_bytes(), expected));
         }
+
         for (when, named) in [
             (DeliveryTime::After(MAX_DELAY + ms(1)), "10 years"),
             (DeliveryTime::After(Duration::MAX), "10 years"),
@@ -344,11 +350,13 @@ mod tests {
         let text = "3 1764507600123 1764507500000123-00000000000000ab";
         assert_eq!(delayed.to_string(), text);
         assert_eq!(text.parse::<ScheduledMessage>().unwrap(), delayed);
+
         let due = UNIX_EPOCH + Duration::from_millis(1_764_507_600_123);
         assert_eq!((delayed.due(), delayed.partition()), (due, 3));
         let marker = format!("~{}", &text[2..]);
         let found = ScheduledMessage::parse_marker(marker.as_bytes(), 3).unwrap();
         assert!(found.repeated() && found.id() == delayed.id());
+
         for bad in [
             "",
             "3",

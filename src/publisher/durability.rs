@@ -54,12 +54,14 @@ pub(crate) fn not_durable(
         ([id], _) => format!("stored as {id}"),
         ([first, .., last], _) => format!("stored as {first} to {last}"),
     };
+
     let cause = cause.clone();
     let message = format!(
         "{subject} on the primary, but not confirmed as durable: {}",
         cause.message()
     );
     let ids = ids.to_vec();
+
     cause
         .with_kind(ErrorKind::NotDurable)
         .with_outcome(Outcome::Unknown)
@@ -97,6 +99,7 @@ impl<'a> DurableWait<'a> {
         let Err(e) = self.query(0, 1, deadline) else {
             return Ok(());
         };
+
         let requirement = if self.settings.wait_for_fsync {
             "wait_for_fsync requires Redis 7.2 or Valkey, and `appendonly yes`"
         } else {
@@ -106,6 +109,7 @@ impl<'a> DurableWait<'a> {
         let is_unsupported = e.server_error_kind() == Some(ServerErrorKind::UnknownCommand)
             || e.reply_contains("appendonly");
         let e = e.with_outcome(Outcome::NotApplied);
+
         Err(match e.kind() {
             _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),
             ErrorKind::Server => e.with_message(message),
@@ -139,6 +143,7 @@ impl<'a> DurableWait<'a> {
             if local > 0 && replicas >= required {
                 return Ok(());
             }
+
             if until.remaining().is_zero() {
                 let ms = deadline.timeout().as_millis();
                 let message = if local == 0 {
@@ -164,6 +169,7 @@ impl<'a> DurableWait<'a> {
             &[b"WAIT"]
         };
         let timeout = deadline.remaining() + REPLY_MARGIN;
+
         let reply = self.connection.request(timeout, |out| {
             resp::command(out, name.len() + 2);
             for arg in name {

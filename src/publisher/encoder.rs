@@ -120,6 +120,7 @@ impl Encoder {
             resp::arg_number(&mut trim, limits.max_len);
             trim_args += 2;
         }
+
         resp::arg(&mut trim, b"*");
         let head = |key: &[u8], trim: &[u8]| {
             let mut head = Vec::new();
@@ -128,22 +129,28 @@ impl Encoder {
             head.extend_from_slice(trim);
             head
         };
+
         let prefixes = |prefix: fn(&Keys, &str) -> String| {
             let tags = streams.iter().map(|key| hash_tag(context, key));
             tags.map(|tag| prefix(&context.topic.keys, &tag)).collect()
         };
-        let (format, settings) = (context.topic.limits.format(), &context.topic.settings);
+
+        let format = context.topic.limits.format();
+        let settings = &context.topic.settings;
+
         // A running publisher can find that its topic was recreated as packed.
         let max_inline = if format.is_packed() {
             usize::MAX
         } else {
             settings.max_inline()
         };
+
         // An external body must not expire before its message does.
         let ttl = settings
             .claim_check_ttl
             .max(limits.retention.unwrap_or_default());
         let tails = context.topic.tails.for_streams(&streams, &context.target);
+
         Self {
             is_spread: streams.iter().any(|key| context.target.is_cross_slot(key)),
             format,

@@ -49,11 +49,9 @@ mod tests {
     #[test]
     fn marker_id_and_ttl_are_validated() {
         let ms = Duration::from_millis;
-        let (one, long, longer) = (
-            &b"x"[..],
-            vec![b'x'; MAX_ID_LEN],
-            vec![b'x'; MAX_ID_LEN + 1],
-        );
+        let one = &b"x"[..];
+        let long = vec![b'x'; MAX_ID_LEN];
+        let longer = vec![b'x'; MAX_ID_LEN + 1];
         for (id, ttl, refused) in [
             (one, ms(1), None),
             (&long, MAX_TTL, None),

@@ -80,11 +80,13 @@ impl Packer {
         if self.entries.len() < self.len {
             self.entries.push(PackedEntry::default());
         }
+
         let entry = &mut self.entries[index];
         resp::command(&mut entry.block, 2 * pairs);
         entry.block.extend_from_slice(fields);
         (entry.partition, entry.count) = (partition, entry.count + 1);
         self.bytes += size;
+
         Slot {
             entry: index,
             nth: entry.count - 1,
@@ -101,7 +103,8 @@ impl Packer {
         for entry in &mut self.entries[..self.len] {
             let mut field = (MESSAGES, &entry.block[..]);
             if entry.block.len() <= MAX_BLOCK_BYTES {
-                (self.scratch).resize(get_maximum_output_size(entry.block.len()), 0);
+                self.scratch
+                    .resize(get_maximum_output_size(entry.block.len()), 0);
                 let table = self.table.get_or_insert_with(CompressTable::small);
                 if let Ok(len) = compress_into_with_table(&entry.block, &mut self.scratch, table)
                     && len < entry.block.len()
@@ -109,10 +112,12 @@ impl Packer {
                     field = (LZ4, &self.scratch[..len]);
                 }
             }
+
             let start = out.len();
             encoder.packed_args(out, entry.partition, entry.count, field.0);
             resp::arg(out, field.1);
             each(entry.partition, entry.count, start..out.len());
+
             // Release the memory of a large message.
             for buffer in [&mut entry.block, &mut self.scratch] {
                 if buffer.capacity() > 2 * MAX_BLOCK_BYTES {

@@ -111,7 +111,10 @@ impl Command {
         } else {
             PublishAck::new(encoder.parse_id(head, text, self.partition, self.messages)?)
         };
-        (encoder.context().trace).record_stored(self.partition, ack.id);
+        encoder
+            .context()
+            .trace
+            .record_stored(self.partition, ack.id);
         self.ack = Some(ack);
         Ok(())
     }
@@ -146,7 +149,9 @@ impl Pipeline {
         let len = self.admissions.len().max(encoder.partitions() as usize);
         self.admissions.resize(len, None);
         let admission = &mut self.admissions[partition as usize];
-        (admission.get_or_insert_with(|| c.admit(encoder, partition, deadline))).clone()
+        admission
+            .get_or_insert_with(|| c.admit(encoder, partition, deadline))
+            .clone()
     }
 
     /// Starts a chunk.
@@ -190,7 +195,9 @@ impl Pipeline {
             let slot = self.packer.push(partition, entry);
             return self.messages.push((partition, Ok(slot)));
         }
-        let (start, args) = (self.args.len(), &mut self.args);
+
+        let start = self.args.len();
+        let args = &mut self.args;
         let kind = if let Some(dedupe) = dedupe {
             CommandKind::Script(dedupe::encode(encoder, args, entry, dedupe, partition))
         } else if encoder.claim_check().is_external(entry.body.len()) {
@@ -224,7 +231,8 @@ impl Pipeline {
     /// Adds a message that has its own command, whose arguments begin at `start`.
     #[inline(always)]
     fn push_message(&mut self, partition: u32, kind: CommandKind, start: usize) {
-        let (args, entry) = (start..self.args.len(), self.commands.len());
+        let args = start..self.args.len();
+        let entry = self.commands.len();
         self.messages.push((partition, Ok(Slot { entry, nth: 0 })));
         self.commands.push(command(partition, kind, args, 1));
     }
@@ -243,16 +251,19 @@ impl Pipeline {
         mut timeouts: Timeouts,
         results: &mut Vec<(u32, SendResult)>,
     ) {
-        (self.packer).finish(encoder, &mut self.args, |partition, messages, args| {
-            let kind = CommandKind::Script(ScriptCall::PACKED);
-            self.commands.push(command(partition, kind, args, messages));
-        });
+        self.packer
+            .finish(encoder, &mut self.args, |partition, messages, args| {
+                let kind = CommandKind::Script(ScriptCall::PACKED);
+                self.commands.push(command(partition, kind, args, messages));
+            });
+
         let mut mode = SendMode {
             is_atomic: self.has_transactions != Some(false),
             has_scripts: true,
         };
         let mut must_reconnect = false;
         self.stamps.clear();
+
         // A rejection that changes the mode leaves its commands without a result. Each change happens once.
         while self.plan(encoder, mode) {
             self.encode(encoder, mode);
@@ -269,21 +280,25 @@ impl Pipeline {
             for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
                 replies.read_transaction(transaction, &mut self.commands);
             }
+
             if mem::replace(&mut mode, replies.next_mode) == mode {
                 break;
             }
         }
+
         for run in self.commands.chunk_by(|a, b| a.partition == b.partition) {
             let messages = run.iter().map(|command| command.messages).sum();
             let bytes = run.iter().map(|command| command.args.len()).sum();
             encoder.debit_many(run[0].partition, messages, bytes);
         }
+
         if encoder.context().topic.settings.is_durable() {
             self.confirm(c, timeouts);
         }
         if must_reconnect {
             c.disconnect();
         }
+
         self.collect(results);
         release_if_large(&mut self.args);
         release_if_large(&mut self.out);
@@ -294,13 +309,16 @@ impl Pipeline {
     fn plan(&mut self, encoder: &Encoder, mode: SendMode) -> bool {
         self.order.clear();
         self.stamps.reserve(self.commands.len()); // Their number varies with the keys.
-        (self.later_places).resize(encoder.partitions() as usize, None);
+        self.later_places
+            .resize(encoder.partitions() as usize, None);
         let first_stamp = self.stamps.len();
+
         let is_contiguous = mode.is_atomic && self.has_transactions == Some(true);
         for (index, command) in self.commands.iter_mut().enumerate().rev() {
             if command.ack.is_some() || command.error.is_some() {
                 continue;
             }
+
             let later = &mut self.later_places[command.partition as usize];
             let can_share = is_contiguous && matches!(command.kind, CommandKind::Xadd(_));
             command.place = match *later {
@@ -316,6 +334,7 @@ impl Pipeline {
                     }
                 }
             };
+
             *later = can_share.then_some(command.place);
             let transaction = match (mode.is_atomic, encoder.is_spread()) {
                 (false, _) => index,
@@ -324,9 +343,11 @@ impl Pipeline {
             };
             self.order.push((transaction, index));
         }
+
         for stamp in &self.stamps[first_stamp..] {
             self.later_places[stamp.partition as usize] = None;
         }
+
         self.order.sort_unstable();
         !self.order.is_empty()
     }
@@ -339,6 +360,7 @@ impl Pipeline {
             if !is_single {
                 resp::encode_command(out, &[b"MULTI"]);
             }
+
             // A retry after `NOSCRIPT` would reorder a command that is not the only one of its partition.
             let may_fail = is_single && mode.is_atomic;
             let mut loaded: Option<&Script> = None;
@@ -361,12 +383,14 @@ impl Pipeline {
                         script.begin(out, eval, keys.into(), usize::from(args) + 2);
                     }
                 }
+
                 out.extend_from_slice(&self.args[command.args.clone()]);
                 if has_token {
                     let token = self.stamps[command.place.stamp as usize].token;
                     resp::number_pair(out, *TOKEN, token);
                 }
             }
+
             if !is_single {
                 resp::encode_command(out, &[b"EXEC"]);
             }
@@ -389,6 +413,7 @@ impl Pipeline {
         if self.commands.iter().all(|command| command.ack.is_none()) {
             return;
         }
+
         // The wait must also cover the messages that an earlier call has stored.
         let mut barrier: Option<(u32, Result<WriteSocket>)> = None;
         let is_in_cluster = c.context().target.is_in_cluster();
@@ -401,15 +426,20 @@ impl Pipeline {
                     .1
                 {
                     Ok(socket) => command.socket = Some(*socket),
-                    Err(e) => (command.socket, command.error) = (None, Some(e.clone())),
+                    Err(e) => {
+                        command.socket = None;
+                        command.error = Some(e.clone());
+                    }
                 }
             }
         }
+
         let waited = c.wait_until_durable(timeouts);
         for command in &mut self.commands {
             let Some(socket) = command.ack.and(command.socket) else {
                 continue;
             };
+
             // Each cluster node confirms its own messages.
             let is_confirmed = c
                 .connection()
@@ -420,6 +450,7 @@ impl Pipeline {
                 Err(e) => Some(c.context().add_context(e)),
             };
         }
+
         if let Err(e) = waited {
             c.on_wait_error(&e);
         }
@@ -432,6 +463,7 @@ impl Pipeline {
                 Err(e) => return (*partition, SendResult::Unsent(e.clone())),
             };
             let command = &self.commands[slot.entry];
+
             // The ID of a packed entry is that of its last message.
             let later = command.messages - 1 - slot.nth;
             let ack = command.ack.map(|PublishAck { id, repeated }| PublishAck {
@@ -452,6 +484,7 @@ impl Pipeline {
                 })),
                 (None, None) => unreachable!("`run` gives each command a result"),
             };
+
             (*partition, result)
         }));
     }
@@ -511,6 +544,7 @@ impl Replies<'_> {
         if let [(_, index)] = transaction {
             return self.read_command(&mut commands[*index]);
         }
+
         if let Err(e) = self.read(check)
             && e.kind() == ErrorKind::Server
         {
@@ -521,12 +555,14 @@ impl Replies<'_> {
             let _ = self.read(|_| Ok(()));
             return self.note_refusal(&e);
         }
+
         let mut refusal = None;
         for _ in transaction {
             if let Err(e) = self.read(check) {
                 refusal = refusal.or((e.kind() == ErrorKind::Server).then_some(e));
             }
         }
+
         let encoder = self.encoder;
         match self.read(|reply| parse_exec_reply(encoder, reply, transaction, commands)) {
             Ok(()) => {
@@ -553,14 +589,18 @@ impl Replies<'_> {
     ) {
         if refusal.is_none() && exec_error.is_denied() {
             self.note_refusal(&exec_error);
-            return self.next_mode.is_atomic = false;
+            self.next_mode.is_atomic = false;
+            return;
         }
         let e = refusal.unwrap_or(exec_error);
+
         // Only single commands follow a migrating key. A script with several keys could be refused alone.
         let has_one_key = |(_, i): &(usize, usize)| !matches!(commands[*i].kind, CommandKind::Script(call) if call.keys > 1);
         if e.server_code() == Some("ASK") && transaction.iter().all(has_one_key) {
-            return self.next_mode.is_atomic = false;
+            self.next_mode.is_atomic = false;
+            return;
         }
+
         for (_, index) in transaction {
             let command = &mut commands[*index];
             command.ack = None;
@@ -612,7 +652,8 @@ impl Replies<'_> {
         use ErrorKind::{Argument, Config, Server};
         if !matches!(e.kind(), Server | Config | Argument) && !e.is_node_failure() {
             self.c.disconnect();
-            return self.failure = Some(e.clone());
+            self.failure = Some(e.clone());
+            return;
         }
         *self.must_reconnect |= requires_reconnect(e);
         if e.is_node_failure() && self.deadline.remaining() < OTHER_NODES_TIMEOUT {
@@ -636,11 +677,13 @@ fn parse_exec_reply(
     if let Head::Error(_) = reply.head() {
         return Err(Error::server("publish", reply.contents()));
     }
+
     let invalid = || protocol_error("publish", "unexpected reply to EXEC");
     let mut cursor = Cursor::new(reply.bytes(), 0);
     if cursor.aggregate() != Ok(Head::Array(transaction.len())) {
         return Err(invalid());
     }
+
     for (_, index) in transaction {
         let Ok(head @ (Head::Text(text) | Head::Error(text))) = cursor.head() else {
             return Err(invalid());
@@ -650,6 +693,7 @@ fn parse_exec_reply(
             command.error = Some(encoder.add_context(e, command.partition));
         }
     }
+
     Ok(())
 }
 

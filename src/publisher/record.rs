@@ -290,6 +290,7 @@ impl<'a> Record<'a> {
         if has_headers || self.max_attempts.is_some() {
             self.pack_headers(headers)?;
         }
+
         let entry = Entry {
             body: &self.body,
             message_type: &self.message_type,

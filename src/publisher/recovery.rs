@@ -89,6 +89,7 @@ impl SendResult {
         let (Self::Unsent(e) | Self::Undecided(e)) = self else {
             return;
         };
+
         let is_closed_by_peer = e.kind() == ErrorKind::Io && e.source().is_some();
         *failed_sends += u32::from(is_closed_by_peer && size >= MIN_SERVER_LIMIT);
         if *failed_sends >= MAX_FAILED_SENDS {
@@ -96,7 +97,11 @@ impl SendResult {
                 "the connection was closed each time that this message of {size} bytes was sent; raise the \
                  server's proto-max-bulk-len and client-query-buffer-limit"
             );
-            *self = Self::Unsent((e.clone().with_kind(ErrorKind::TooLarge)).with_message(message));
+            *self = Self::Unsent(
+                e.clone()
+                    .with_kind(ErrorKind::TooLarge)
+                    .with_message(message),
+            );
         }
     }
 
@@ -174,6 +179,7 @@ impl Doubt {
         if e.kind() != ErrorKind::Timeout {
             e = e.with_kind(ErrorKind::Io);
         }
+
         match reason {
             // A consumer may have received the copy that a failover has lost.
             None if self.ack.is_some() => SendResult::Unsent(e.with_outcome(Outcome::Unknown)),
@@ -195,6 +201,7 @@ pub(super) fn is_outage(e: &Error) -> bool {
         "LOADING",
         "MASTERDOWN",
     ];
+
     match e.kind() {
         ErrorKind::Io | ErrorKind::Timeout | ErrorKind::NotDurable => true,
         ErrorKind::Connect => e.is_retryable(),
@@ -216,6 +223,7 @@ pub(super) fn resolve(
             partitions.entry(*partition).or_default().push(result);
         }
     }
+
     let mut recovery = Recovery {
         c,
         encoder,
@@ -235,6 +243,7 @@ pub(super) fn resolve(
             }
             failures.push((Arc::clone(&target), e));
         }
+
         // Waiting for the same server again would only delay the others.
         for (_, e) in failures.iter().filter(|(node, _)| node.same_node(&target)) {
             for result in &mut results {
@@ -289,9 +298,11 @@ impl Recovery<'_> {
 
     /// `results` are in doubt since the same attempt.
     fn resolve_partition(&mut self, partition: u32, results: &mut [&mut SendResult]) -> Result<()> {
-        let (context, tail) = (self.encoder.context(), self.encoder.tail(partition));
+        let context = self.encoder.context();
+        let tail = self.encoder.tail(partition);
         let unanswered = doubts(results).find(|doubt| doubt.ack.is_none());
         let client = unanswered.and_then(|doubt| doubt.error.details::<ClientId>().cloned());
+
         // The callers of a shared connection search the same range, although some of them have resumed publishing.
         let end = client.as_ref().and_then(|client| tail.last_id_of(client));
         if let Some(doubt) = unanswered.filter(|_| end.is_none() && !self.closed.contains(&client))
@@ -302,8 +313,10 @@ impl Recovery<'_> {
             }
             self.closed.push(client.clone());
         }
+
         // `WAIT` only covers the writes up to the last one of its connection.
-        let (is_durable, by) = (context.topic.settings.is_durable(), self.by());
+        let is_durable = context.topic.settings.is_durable();
+        let by = self.by();
         let socket = is_durable.then(|| self.c.write_barrier(partition, by));
         let socket = socket.transpose()?;
         if doubts(results).any(|doubt| doubt.ack.is_none() || doubt.socket != socket) {
@@ -315,14 +328,17 @@ impl Recovery<'_> {
                 }
                 found => found?,
             };
+
             if let Some(client) = client {
                 tail.set_last_id_of(client, found.end);
             }
+
             let reason = "entries that may include it were already deleted";
             replace_doubts(results, |doubt| {
                 let Some(ids) = found.ids.get(&doubt.stamp.token) else {
                     return Some(doubt.to_miss(found.has_deletions.then_some(reason)));
                 };
+
                 doubt.socket = socket;
                 doubt.ack.get_or_insert_with(|| {
                     let id = ids[doubt.distance as usize];
@@ -333,9 +349,11 @@ impl Recovery<'_> {
                 None
             });
         }
+
         if is_durable && doubts(results).next().is_some() {
             self.c.wait_until_durable((self.timeouts)())?;
         }
+
         replace_doubts(results, |doubt| doubt.ack.map(SendResult::Stored));
         Ok(())
     }
@@ -359,6 +377,7 @@ impl Recovery<'_> {
         let Some(client) = client else {
             return Ok(false);
         };
+
         let killed = self.on_server(partition, |c, by| {
             // The ID can belong to another client after a restart, or behind a proxy. The name is unique.
             let listed = commands::client_list_id(client.id).run(c, by)?;
@@ -382,14 +401,15 @@ impl Recovery<'_> {
             let distance = distances.entry(doubt.stamp.token).or_default();
             *distance = doubt.distance.max(*distance);
         }
+
         let now_ms =
             self.on_server(partition, |c, by| if_available(commands::time().run(c, by)))?;
         let bound = doubts[0].stamp.bound(now_ms);
-        let (stream, tokens) = (
-            self.encoder.stream(partition),
-            distances.keys().collect::<Vec<_>>(),
-        );
-        let (mut ids, mut from) = (BTreeMap::new(), bound);
+        let stream = self.encoder.stream(partition);
+
+        let tokens = distances.keys().collect::<Vec<_>>();
+        let mut ids = BTreeMap::new();
+        let mut from = bound;
         loop {
             let last = end.map(|id| id.to_string()).unwrap_or_default();
             let args = (bound.to_string(), from.to_string(), last, &tokens);
@@ -404,6 +424,7 @@ impl Recovery<'_> {
                     ids.insert(*token, self.ids_up_to(stream, id.parse()?, *distance)?);
                 }
             }
+
             from = searched.parse()?;
             let end = *end.insert(last.parse()?);
             if from >= end || ids.len() == distances.len() {
@@ -418,17 +439,20 @@ impl Recovery<'_> {
 
     /// Returns `last`, followed by the IDs of the `count` messages before it.
     fn ids_up_to(&mut self, stream: &[u8], last: StreamId, count: u32) -> Result<Vec<StreamId>> {
-        let (mut ids, mut id) = (vec![last], last);
+        let mut ids = vec![last];
+        let mut id = last;
         for _ in 0..count {
             id = id.before();
             // A transaction can span several milliseconds on Redis 7.0.
             if id.is_time_boundary() {
-                let (request, by) = (commands::xrevrange(stream, id, StreamId::MIN, 1), self.by());
+                let request = commands::xrevrange(stream, id, StreamId::MIN, 1);
+                let by = self.by();
                 let entries = request.run(self.c.connection_mut()?, by)?;
                 id = entries.first().map_or(id, |entry| entry.0);
             }
             ids.push(id);
         }
+
         Ok(ids)
     }
 }

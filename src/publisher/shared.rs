@@ -111,6 +111,7 @@ impl Publisher {
         } else {
             1
         };
+
         Self {
             shared: Arc::new(PublisherShared {
                 writers: (0..max_writers).map(|_| OnceLock::new()).collect(),
@@ -177,6 +178,7 @@ impl Publisher {
             let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
             return writer.publish(record, deadline);
         }
+
         let publish =
             || match CallState::with_local(|state| shared.try_publish(record, state, deadline)) {
                 Ok((_, SendResult::Stored(ack))) => Ok(ack),
@@ -189,6 +191,7 @@ impl Publisher {
         } else {
             publish()
         };
+
         ack.inspect_err(|e| shared.context.counts.count_failure(e))
     }
 
@@ -309,6 +312,7 @@ impl PublisherShared {
             if !encoder.has_credit(p) {
                 self.admit(encoder, p, deadline)?;
             }
+
             let node = routes.node(p);
             let multiplexer = match node.multiplexer() {
                 Some(multiplexer) => multiplexer,
@@ -317,10 +321,12 @@ impl PublisherShared {
                         .connect(node, &self.context, &encoder.target(p), deadline)?
                 }
             };
+
             let stamp = encoder.tail(p).stamp();
             state.command.clear();
             encoder.append_inline(&mut state.command, &entry, p, Some(stamp.token));
             encoder.debit(p, state.command.len());
+
             let attempt = deadline.for_attempt();
             let mut id = multiplexer.call(&state.waiter, &state.command, attempt);
             if let Some(Err(e)) = &mut id
@@ -330,9 +336,11 @@ impl PublisherShared {
                 // The search for this message requires that the connection sends nothing more.
                 *e = multiplexer.abort(attempt).with_outcome(e.outcome());
             }
+
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
                 node.discard(&multiplexer);
             }
+
             // Without a result, the connection was closed before anything was sent.
             if let Some(id) = id {
                 return Ok((p, SendResult::of_write(encoder, stamp, id)));
@@ -369,6 +377,7 @@ impl PublisherShared {
         if let Some(routes) = known.as_ref().filter(|routes| !routes.is_stale()) {
             return Ok(Arc::clone(routes));
         }
+
         let routes = Arc::new(TopicRoutes::new(encoder, &self.connections));
         if known.is_none()
             && !routes.encoder().is_spread()
@@ -377,6 +386,7 @@ impl PublisherShared {
             self.connections
                 .multiplex(setup.connection.take_connection(deadline)?);
         }
+
         *self.routes.lock() = Some(Arc::clone(&routes));
         Ok(routes)
     }
@@ -393,6 +403,7 @@ impl PublisherShared {
         let Some(e) = failed.1.error().filter(|e| is_in_doubt || is_outage(e)) else {
             return failed.1.into_result();
         };
+
         let is_connection_lost = e.kind() != ErrorKind::Server;
         self.recovering.fetch_add(1, Ordering::Relaxed);
         let writer = self.side_writer(deadline);
@@ -400,12 +411,14 @@ impl PublisherShared {
         let Ok(mut writer) = writer else {
             return failed.1.into_result();
         };
+
         // The callers of a failed connection share a new one, because an older one has probably failed too.
         if is_connection_lost {
             writer
                 .connection
                 .disconnect_if_idle_since(deadline.started_ms());
         }
+
         let ack = writer.recover_one(failed, m, deadline);
         if is_connection_lost && self.recovering.load(Ordering::Relaxed) == 0 {
             // It replaces the failed connection, instead of sitting in the pool.
@@ -417,6 +430,7 @@ impl PublisherShared {
             }
             writer.connection.disconnect();
         }
+
         ack
     }
 
@@ -435,10 +449,12 @@ impl PublisherShared {
                 name,
             )))
         };
+
         let mut all = self.writers.iter();
         if let Some(idle) = all.find_map(|slot| slot.get_or_init(create).try_lock()) {
             return Ok(self.check_out(idle));
         }
+
         let next = self.next_writer.fetch_add(1, Ordering::Relaxed) % self.writers.len();
         Ok(self.check_out(self.lock(self.writers[next].get_or_init(create), deadline)?))
     }

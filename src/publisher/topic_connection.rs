@@ -70,7 +70,8 @@ impl TopicConnection {
 
     /// Takes a socket from the pool for one call. If there is none, the call connects.
     pub(super) fn check_out(&mut self, pool: &Pool) {
-        let (target, is_spread) = (&self.context.target, self.is_spread());
+        let target = &self.context.target;
+        let is_spread = self.is_spread();
         let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
         if self.connection.is_none()
             && let Some(IdleConnection {
@@ -148,6 +149,7 @@ impl TopicConnection {
         if !self.context.topic.settings.is_durable() {
             return Ok(());
         }
+
         let timeouts = Timeouts {
             reply: deadline,
             call: deadline,
@@ -226,12 +228,14 @@ impl TopicConnection {
         {
             self.connection = None;
         }
+
         if self.connection.is_some()
             && let Some(encoder) = &mut self.encoder
         {
             encoder.refresh();
             return Ok(Arc::clone(encoder));
         }
+
         let was_connected = self.connection.is_some();
         match self.prepare(deadline) {
             // The idle socket was closed or its server was demoted. Every step is safe to repeat.
@@ -256,15 +260,18 @@ impl TopicConnection {
             c.set_spin(self.spin);
             self.connection.insert(c)
         };
+
         if let Some(encoder) = &mut self.encoder {
             encoder.refresh();
             return Ok(Arc::clone(encoder));
         }
+
         // Errors are not cached, so the next call retries.
         let loaded = Encoder::load(&self.context, c, deadline);
         if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
             c.set_routing(Routing::Unpinned);
         }
+
         let encoder = loaded.inspect_err(|e| self.on_error(e))?;
         Ok(Arc::clone(self.encoder.insert(encoder)))
     }
@@ -272,10 +279,12 @@ impl TopicConnection {
     /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
     #[cold]
     fn dial(&self, deadline: Deadline) -> Result<Connection> {
-        let (context, interrupt) = (&self.context, self.interrupt.as_ref());
+        let context = &self.context;
+        let interrupt = self.interrupt.as_ref();
         if !self.is_spread() {
             return context.dial(&context.target, &self.client_name, interrupt, deadline);
         }
+
         let reachable = context
             .target
             .nodes()
@@ -338,7 +347,9 @@ impl TopicConnection {
         partitions: &[u32],
         deadline: Deadline,
     ) -> Result<()> {
-        (partitions.iter()).try_for_each(|p| self.admit(encoder, *p, deadline))
+        partitions
+            .iter()
+            .try_for_each(|p| self.admit(encoder, *p, deadline))
     }
 
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no

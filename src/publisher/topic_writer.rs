@@ -82,11 +82,13 @@ impl TopicWriter {
     /// Makes the first attempt. An error means that nothing was sent.
     #[inline]
     fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<(u32, SendResult)> {
-        let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
+        let c = &mut self.connection;
+        let pipeline = &mut self.pipeline;
         let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         let partition = encoder.route(m, || encoder.next_partition())?;
         c.admit(&encoder, partition, deadline)?;
+
         if dedupe.is_some() || m.size() >= encoder.context().min_writer_bytes {
             pipeline.begin(&encoder);
             pipeline.push(&encoder, partition, &entry, dedupe);
@@ -94,6 +96,7 @@ impl TopicWriter {
             self.run_pipeline(&encoder, deadline);
             return Ok(self.results.swap_remove(0));
         }
+
         encoder.debit(partition, m.size());
         let stamp = encoder.tail(partition).stamp();
         let id = pipeline.run_one(
@@ -135,6 +138,7 @@ impl TopicWriter {
             id: &id,
             ttl: 2 * context.timeout.max(Duration::from_secs(1)),
         };
+
         // A resend must go to the same partition.
         let mut partition = None;
         let attempt = |w: &mut Self| w.try_schedule(m, when, marker, &mut partition, deadline);
@@ -152,16 +156,20 @@ impl TopicWriter {
         partition: &mut Option<u32>,
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
-        let (c, pipeline, item) = (&mut self.connection, &mut self.pipeline, &mut self.item);
+        let c = &mut self.connection;
+        let pipeline = &mut self.pipeline;
+        let item = &mut self.item;
         let when = when.encode().map_err(|e| c.context().add_context(e))?;
         let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
         let encoder = c.ensure_ready(deadline)?;
         encoder.require_plain("delayed messages")?;
+
         let routed = encoder.route(m, || encoder.next_partition())?;
         let partition = *partition.get_or_insert(routed);
         c.admit_delayed(partition, m.size(), deadline)
             .map_err(|e| encoder.add_context(e, partition))?;
         delayed::encode_item(&encoder, item, &entry, partition);
+
         let marker = dedupe.unwrap_or(marker);
         let scheduled = with_eval_fallback(|mode| {
             pipeline.run_one(
@@ -171,6 +179,7 @@ impl TopicWriter {
                 |reply| delayed::parse_schedule_reply(&encoder, reply, partition),
             )
         });
+
         release_if_large(item);
         let found = scheduled.map_err(|e| encoder.add_context(e, partition))?;
         let scheduled = delayed::count_scheduled(&encoder, found, dedupe.is_some());
@@ -195,7 +204,8 @@ impl TopicWriter {
     }
 
     fn try_cancel(&mut self, message: &ScheduledMessage, deadline: Deadline) -> Result<bool> {
-        let (c, pipeline) = (&mut self.connection, &mut self.pipeline);
+        let c = &mut self.connection;
+        let pipeline = &mut self.pipeline;
         let encoder = c.ensure_ready(deadline)?;
         let partition = encoder.check_partition(message.partition())?;
         let cancelled = with_eval_fallback(|mode| {
@@ -219,7 +229,8 @@ impl TopicWriter {
         deadline: Deadline,
         mut attempt: impl FnMut(&mut Self) -> Result<T>,
     ) -> Result<T> {
-        let (mut retries, mut earlier) = (RedirectState::default(), None);
+        let mut retries = RedirectState::default();
+        let mut earlier = None;
         loop {
             let e = match attempt(self) {
                 Err(e) => e,
@@ -245,7 +256,8 @@ impl TopicWriter {
         results: &mut Vec<Result<PublishAck>>,
     ) {
         if self.context().trace.has_spans() {
-            let (context, first) = (Arc::clone(self.context()), results.len());
+            let context = Arc::clone(self.context());
+            let first = results.len();
             let publish = || {
                 self.publish_all(messages, deadline, results);
                 results[first..].iter().find_map(error_of)
@@ -272,6 +284,7 @@ impl TopicWriter {
                     break;
                 }
             };
+
             self.pipeline.begin(&encoder);
             for m in rest {
                 if self.pipeline.is_full(m.size()) {
@@ -279,6 +292,7 @@ impl TopicWriter {
                 }
                 self.push(&encoder, m, deadline);
             }
+
             let chunk;
             (chunk, rest) = rest.split_at(self.pipeline.len());
             self.run_pipeline(&encoder, deadline);
@@ -287,6 +301,7 @@ impl TopicWriter {
                 self.recover(chunk, deadline);
                 outage = self.block_failed_partitions(&encoder);
             }
+
             results.extend(self.results.drain(..).map(|(_, r)| r.into_result()));
             if let Some(e) = outage {
                 results.extend(rest.iter().map(|_| Err(e.clone())));
@@ -294,6 +309,7 @@ impl TopicWriter {
             }
             deadline = Deadline::after(self.context().timeout);
         }
+
         self.connection.mark_idle();
         for e in results[first..].iter().filter_map(|r| r.as_ref().err()) {
             self.context().counts.count_failure(e);
@@ -313,12 +329,15 @@ impl TopicWriter {
             Ok(p) => p,
             Err(e) => return self.pipeline.push_rejected(0, e),
         };
-        let entry = (encoder.context()).entry_with_dedupe(m, &mut self.encode_buffers);
+        let entry = encoder
+            .context()
+            .entry_with_dedupe(m, &mut self.encode_buffers);
         let pushed = entry.and_then(|(entry, dedupe)| {
             if let Some(e) = self.blocked.get(&p) {
                 return Err(e.clone());
             }
-            (self.pipeline).admit(&mut self.connection, encoder, p, deadline)?;
+            self.pipeline
+                .admit(&mut self.connection, encoder, p, deadline)?;
             self.pipeline.push(encoder, p, &entry, dedupe);
             Ok(())
         });
@@ -330,14 +349,16 @@ impl TopicWriter {
     /// Sends the chunk and appends to `self.results`.
     fn run_pipeline(&mut self, encoder: &Encoder, deadline: Deadline) {
         let timeouts = timeouts(self.pipeline.bytes(), deadline);
-        (self.pipeline).run(&mut self.connection, encoder, timeouts, &mut self.results);
+        self.pipeline
+            .run(&mut self.connection, encoder, timeouts, &mut self.results);
     }
 
     /// Resolves and resends the messages of a chunk that an outage has affected, until the deadline.
     #[cold]
     fn recover(&mut self, chunk: &[Record<'_>], deadline: Deadline) {
         let mut results = mem::take(&mut self.results);
-        let (mut retries, mut failed_sends) = (RedirectState::default(), vec![0; chunk.len()]);
+        let mut retries = RedirectState::default();
+        let mut failed_sends = vec![0; chunk.len()];
         let mut is_first = !deadline.remaining().is_zero();
         while let Some(cause) = results.iter().find_map(|result| self.retry_cause(result))
             && (mem::take(&mut is_first) && cause.kind() == ErrorKind::Io
@@ -351,10 +372,12 @@ impl TopicWriter {
                     continue;
                 }
             };
+
             let timeouts = || timeouts(0, deadline);
             resolve(&mut self.connection, &encoder, &mut results, &timeouts);
             self.pipeline.begin_retry();
             self.pipeline.begin(&encoder);
+
             let doubts = results
                 .iter()
                 .filter(|(_, r)| matches!(r, SendResult::InDoubt(_)));
@@ -372,6 +395,7 @@ impl TopicWriter {
                     resent.push(i);
                 }
             }
+
             self.run_pipeline(&encoder, deadline);
             for (i, (partition, mut result)) in resent.into_iter().zip(self.results.drain(..)) {
                 if let (SendResult::Unsent(e), Some(earlier)) = (&result, results[i].1.error()) {
@@ -401,6 +425,7 @@ impl TopicWriter {
             let Some(cause) = result.error().filter(|e| e.is_retryable()) else {
                 continue;
             };
+
             let e = self
                 .blocked
                 .entry(*partition)
@@ -417,6 +442,7 @@ impl TopicWriter {
                 outage.get_or_insert_with(|| e.clone());
             }
         }
+
         outage
     }
 }

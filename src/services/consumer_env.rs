@@ -62,9 +62,12 @@ impl ConsumerEnv {
             _ if settings.commit == Commit::Never => 0,
             max => max,
         };
-        let (topic, name) = (&*settings.topic, client.name_of(&settings));
+
+        let topic = &*settings.topic;
+        let name = client.name_of(&settings);
         let topic_settings = client.topic(topic);
         let fields = topic_settings.existing_streams().map(|e| e.fields);
+
         Self {
             topic: topic.into(),
             topic_id: TopicId::new(&key_names, topic, &target),
@@ -152,7 +155,10 @@ impl ConsumerEnv {
             Delivery::LeasedQueue => (settings.lease_ttl / 3).max(MAX_BRIEF_BLOCK),
             _ => Duration::MAX,
         };
-        (settings.poll_interval.is_none()).then_some(settings.block_timeout.min(max))
+        settings
+            .poll_interval
+            .is_none()
+            .then_some(settings.block_timeout.min(max))
     }
 
     /// Returns how long a lane waits for the reply to a commit or a brief read.

@@ -145,6 +145,7 @@ impl ConsumerSet {
                 }
             }
         }
+
         context
     }
 
@@ -189,7 +190,8 @@ impl ConsumerSet {
 
     /// Sleeps for `time`. Returns `true` early if the client is stopped.
     pub(super) fn stopped_within(&self, time: Duration) -> bool {
-        let (until, changed) = (clock::now() + time, &self.shutdown_changed);
+        let until = clock::now() + time;
+        let changed = &self.shutdown_changed;
         let mut shutdown = self.shutdown.lock();
         while !shutdown.stopped && !changed.wait_until(&mut shutdown, until).timed_out() {}
         shutdown.stopped

@@ -25,15 +25,18 @@ pub(super) fn check_server(connection: &mut Connection) {
             bug.fixed_in
         );
     }
+
     // Managed servers often disable `CONFIG`, so it provides only the setting that `INFO` lacks.
     let Ok(mut config) = commands::info().run(connection, TIMEOUT) else {
         return;
     };
+
     config.extend(
         commands::config_get(&["save"])
             .run(connection, TIMEOUT)
             .unwrap_or_default(),
     );
+
     for line in durability_warnings(|key| config.get(key).map(String::as_str)) {
         log::warn!(
             "{line} (event=server_not_durable server={})",
@@ -52,6 +55,7 @@ fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String>
                 .to_owned(),
         );
     }
+
     let limited = get("maxmemory") != Some("0");
     if let Some(policy) = get("maxmemory_policy").filter(|p| limited && *p != "noeviction") {
         // Volatile policies only evict keys with a TTL. Topics and positions have none.
@@ -65,6 +69,7 @@ fn durability_warnings<'c>(get: impl Fn(&str) -> Option<&'c str>) -> Vec<String>
              set maxmemory-policy noeviction"
         ));
     }
+
     lines
 }
 

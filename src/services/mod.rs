@@ -85,10 +85,12 @@ impl Context {
                 return Err(e.with_message(both));
             }
         };
+
         #[cfg(feature = "tls")]
         if let Some(tls) = &target.options().tls {
             crate::net::check_tls_options(tls)?;
         }
+
         settings.apply_connect_timeout(target.options().connect_timeout);
         let name = instance_name(&settings);
         let pod = pod_name(name.as_deref());
@@ -96,15 +98,19 @@ impl Context {
         let existing = topics.map(|(name, t)| (name.clone(), t.stream_keys.clone()));
         let mut keys = Keys::with_prefix(&settings.key_prefix)?.with_existing(existing.collect());
         keys.commands = command_builder(&settings, None);
+
         let target = target.for_slot(slot_of(keys.topics().as_bytes()));
         let service = |name, target| {
             ServiceHandle::new(name, &pod, target, settings.effective_connect_timeout())
         };
+
         let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
         let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
-        let (watcher, sampler) = (service("topics", &target), service("sampler", &target));
+        let watcher = service("topics", &target);
+        let sampler = service("sampler", &target);
         let registry_client = client_name(&["streams-topics", &pod]);
-        let (counters, wake) = (TopicCounters::default(), watcher.interrupt());
+        let counters = TopicCounters::default();
+        let wake = watcher.interrupt();
         let topics = ActiveTopics::new(&keys, &target, registry_client, wake, &counters.trims);
         let context = Self {
             topics: Arc::new(topics),
@@ -129,6 +135,7 @@ impl Context {
         for w in warnings {
             log::warn!("{w} (event=questionable_setting)");
         }
+
         log::info!(
             "streamlane {}: {}",
             env!("CARGO_PKG_VERSION"),
@@ -157,6 +164,7 @@ impl Context {
                 &mut dialled.map_err(|e| context.with_all_acl_rules(e))?,
             );
         }
+
         Ok(context)
     }
 
@@ -174,7 +182,8 @@ impl Context {
 
     /// Returns the target of a consumer, which knows its ACL rules.
     pub(crate) fn consumer_target(&self, consumer: &ConsumerSettings) -> Arc<Target> {
-        let (topic, prefix) = (&consumer.topic, self.keys.prefix());
+        let topic = &consumer.topic;
+        let prefix = self.keys.prefix();
         let rules = AclRules::default().consumer(consumer).field_expiry(None);
         let settings = self.settings.topic(topic);
         let waits = !settings.co_locate_partitions && !consumer.is_live;
@@ -189,14 +198,14 @@ impl Context {
         if !e.is_denied() {
             return e;
         }
-        let (target, timeout) = (
-            self.consumer_target(consumer),
-            self.settings.effective_connect_timeout(),
-        );
+
+        let target = self.consumer_target(consumer);
+        let timeout = self.settings.effective_connect_timeout();
         let probe = commands::hpttl(self.keys.topic_meta(&consumer.topic), "");
         let connection = self.dial(&target, "streams-admin", timeout);
         let reply = connection.and_then(|mut c| c.call(&probe, timeout));
         let has_field_expiry = reply.err().is_none_or(|e| e.is_denied());
+
         target
             .acl_rules()
             .field_expiry(Some(has_field_expiry))
@@ -205,10 +214,11 @@ impl Context {
 
     /// Starts the background services for a topic. They run for as long as the result exists.
     pub(crate) fn watch_topic(&self, name: &str, settings: &TopicSettings) -> Arc<Topic> {
-        let (topic, counters) = (self.topics.open(name, settings), &self.counters);
+        let topic = self.topics.open(name, settings);
+        let counters = &self.counters;
         self.start_watcher();
         if !settings.has_existing_streams() {
-            (self.delays)
+            self.delays
                 .start(|| DelayScheduler::new(&self.topics, &self.token, &counters.published));
         }
         if settings.retention.is_some() {
@@ -239,7 +249,8 @@ impl Context {
 
     /// Creates a pool whose surplus connections the topic watcher closes.
     pub(crate) fn new_publisher_pool(&self, client_name: &str) -> Arc<Pool> {
-        let (pool, mut pools) = (Pool::new(client_name), self.publisher_pools.lock());
+        let pool = Pool::new(client_name);
+        let mut pools = self.publisher_pools.lock();
         pools.retain(|pool| pool.strong_count() > 0);
         pools.push(Arc::downgrade(&pool));
         pool
@@ -253,7 +264,7 @@ impl Context {
             let consumers = consumers.all();
             consumers.iter().flat_map(|c| c.status().sample()).collect()
         };
-        (self.sampler).start(|| {
+        self.sampler.start(|| {
             let sampler = Sampler::new(self.settings.sample_interval, targets);
             StateExchange::new(&self.consumers, sampler)
         });
@@ -305,12 +316,14 @@ impl Context {
             if !(e.is_retryable() && should_wait) || clock::now() >= until {
                 return Err(e);
             }
+
             if !std::mem::replace(&mut logged, true) {
                 log::warn!(
                     "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
                     settings.start_timeout
                 );
             }
+
             if self.consumers.stopped_within(jittered(START_RETRY)) {
                 let message = format!("stopped while waiting for the server: {e}");
                 return Err(Error::new(ErrorKind::Stopped, "start", message));

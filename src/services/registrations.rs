@@ -10,7 +10,8 @@ use crate::{
 
 /// Takes one round trip per server, unless an entry is missing.
 pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) {
-    let (consumers, timeout) = (consumers.all(), round.timeout());
+    let consumers = consumers.all();
+    let timeout = round.timeout();
     let running = consumers.iter().filter_map(|c| c.status().env_if_running());
     round.for_each_server(
         &mut running.collect::<Vec<_>>(),
@@ -21,7 +22,9 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
                     .map(|value| CommitMode::parse(&value?))
             });
             for (env, entry) in envs.iter().zip(run_each(c, requests, timeout)?) {
-                let (names, mode) = ((&*env.topic, &*env.name), env.commit_mode());
+                let names = (&*env.topic, &*env.name);
+                let mode = env.commit_mode();
+
                 // An instance that does not commit may have registered the name first.
                 let is_untracked =
                     |stored| stored == Some(CommitMode::Untracked) && stored != Some(mode);
@@ -31,6 +34,7 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
                 {
                     continue;
                 }
+
                 let streams = &env.topic_settings.stream_keys;
                 match register_consumer(c, &env.key_names, names, streams, mode, timeout) {
                     // A conflict with another consumer must not affect the remaining ones.
@@ -38,6 +42,7 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
                     result => errors.check(result)?.unwrap_or_default(),
                 }
             }
+
             Ok(())
         },
     );

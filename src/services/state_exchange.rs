@@ -69,7 +69,8 @@ impl StateExchange {
     /// A timeout is recorded by the server's circuit breaker, which health reports. It also reports a temporary
     /// error such as `BUSY`.
     fn ping_servers(&self, round: &mut Round) {
-        let (mut servers, mut rejection) = (Vec::new(), None);
+        let mut servers = Vec::new();
+        let mut rejection = None;
         for consumer in self.consumers.all() {
             let status = consumer.status();
             if status.is_started() {
@@ -77,6 +78,7 @@ impl StateExchange {
                 servers.extend(status.servers().into_iter().map(|s| (s, timeout)));
             }
         }
+
         round.for_each_server(
             &mut servers,
             |(server, _)| server,
@@ -104,22 +106,27 @@ impl StateExchange {
                 .filter(|_| status.is_started() && !status.env().is_live())?;
             let id = (status.env().keys.states.clone(), me);
             let report = previous.remove(&id).unwrap_or_default();
+
             Some(Participant {
                 consumer,
                 id,
                 report,
             })
         };
+
         let mut all: Vec<_> = self
             .consumers
             .all()
             .into_iter()
             .filter_map(participant)
             .collect();
-        let (timeout, is_refresh) = (round.timeout(), clock::now() >= self.next_refresh);
+
+        let timeout = round.timeout();
+        let is_refresh = clock::now() >= self.next_refresh;
         if is_refresh {
             self.next_refresh = clock::after(REPORT_INTERVAL);
         }
+
         let mut check = |consumer: &dyn RunningConsumer, result: Result<()>| match result {
             // The sampler and the lanes report outages.
             Err(e) if e.is_connection_reusable() => {
@@ -135,6 +142,7 @@ impl StateExchange {
             }
             result => result,
         };
+
         round.for_each_server(
             &mut all,
             |p| &p.consumer.status().env().target,
@@ -148,6 +156,7 @@ impl StateExchange {
                         pauses.map(|pauses| p.consumer.set_stored_pauses(pauses)),
                     )?;
                 }
+
                 let mut server_ms = None;
                 for p in all {
                     let stored = p.store_report(c, is_refresh, &mut server_ms, timeout);
@@ -169,8 +178,11 @@ impl Participant {
         server_ms: &mut Option<u64>,
         timeout: Duration,
     ) -> Result<()> {
-        let (status, (key, me), report) = (self.consumer.status(), &self.id, &mut self.report);
-        let (mut previous, mut lanes) = (mem::take(&mut report.histories), Vec::new());
+        let status = self.consumer.status();
+        let (key, me) = &self.id;
+        let report = &mut self.report;
+        let mut previous = mem::take(&mut report.histories);
+        let mut lanes = Vec::new();
         for p in status.partitions() {
             let history = previous.remove(&p.partition);
             let mut history = history.unwrap_or_else(|| LaneHistory::new(me.clone()));
@@ -180,11 +192,13 @@ impl Participant {
             lanes.extend((!lane.is_empty()).then(|| (partition, lane.clone())));
             report.histories.insert(p.partition, history);
         }
+
         // A consumer that has failed reports the cause once.
         let is_refresh = is_refresh && status.env_if_running().is_some();
         if !is_refresh && report.stored.as_ref() == Some(&lanes) {
             return Ok(());
         }
+
         let now_ms = match *server_ms {
             Some(ms) => ms,
             None => *server_ms.insert(commands::time().run(c, timeout)?),

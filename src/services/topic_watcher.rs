@@ -71,13 +71,16 @@ impl Service for TopicWatcher {
     }
 
     fn run_round(&mut self, round: &mut Round, _: bool) {
-        let (topics, mut read_only) =
-            (self.topics.active().all(), self.topics.active().read_only());
-        let requests =
-            (topics.into_iter().chain(read_only.clone())).filter(|t| t.take_refresh_request());
+        let topics = self.topics.active().all();
+        let mut read_only = self.topics.active().read_only();
+        let requests = topics
+            .into_iter()
+            .chain(read_only.clone())
+            .filter(|t| t.take_refresh_request());
         if requests.count() == 0 && clock::now() < self.next_refresh {
             return self.janitor.run_round(round, Check::Requested);
         }
+
         let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
         self.refreshes += 1;
         restore_registrations(round, &self.consumers);
@@ -85,6 +88,7 @@ impl Service for TopicWatcher {
         refresh_read_only(round, &mut read_only);
         self.notify_consumers(round);
         self.find_replays(round);
+
         let check = if checks_idle {
             Check::All
         } else {
@@ -92,6 +96,7 @@ impl Service for TopicWatcher {
         };
         self.janitor.run_round(round, check);
         self.remove_deleted(round);
+
         let publisher_pools = self.publisher_pools.lock().clone();
         for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
             pool.shrink(self.interval.max(MIN_SURPLUS_AGE));
@@ -111,11 +116,13 @@ impl TopicWatcher {
     /// Refreshes the topics whose metadata has been read before.
     fn refresh_topics(&mut self, round: &mut Round, checks_idle: bool) {
         let timeout = round.timeout();
-        (self.topics).sync(|topic| (topic.count() > 0).then(WatchState::default));
+        self.topics
+            .sync(|topic| (topic.count() > 0).then(WatchState::default));
         let mut topics = self.topics.select(|_| true);
         for t in &mut topics {
             t.state.is_count_confirmed = false;
         }
+
         // Limits come first: restoring lost metadata would otherwise record the defaults.
         round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
             refresh_limits(c, topics, errors, timeout)
@@ -123,6 +130,7 @@ impl TopicWatcher {
         for ServedTopic { topic, state } in &mut topics {
             state.are_tails_checked = topic.tails.check(round, &topic.name);
         }
+
         round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
             refresh_counts(c, topics, errors, timeout)?;
             find_unrecorded(c, topics, checks_idle, errors, timeout)
@@ -131,7 +139,8 @@ impl TopicWatcher {
 
     /// Makes consumers pick up new partitions.
     fn notify_consumers(&self, round: &mut Round) {
-        let (mut consumers, timeout) = (self.consumers.all(), round.timeout());
+        let mut consumers = self.consumers.all();
+        let timeout = round.timeout();
         consumers.retain(|consumer| consumer.has_new_partitions());
         round.for_each_server(
             &mut consumers,
@@ -147,7 +156,8 @@ impl TopicWatcher {
 
     /// Notifies the ordered consumers for which replayed dead letters are waiting.
     fn find_replays(&self, round: &mut Round) {
-        let (consumers, timeout) = (self.consumers.all(), round.timeout());
+        let consumers = self.consumers.all();
+        let timeout = round.timeout();
         let streams = consumers
             .iter()
             .filter_map(|c| Some((c, c.replay_stream()?)));
@@ -167,12 +177,17 @@ impl TopicWatcher {
 
     /// Removes the counters of the topics that are neither active nor stored.
     fn remove_deleted(&self, round: &mut Round) {
-        let (active, timeout) = (self.topics.active(), round.timeout());
+        let active = self.topics.active();
+        let timeout = round.timeout();
         let mut unused = self.counters.idle_topics();
         for topic in active.all() {
             unused.remove(&topic.name);
         }
-        let mut unused: Vec<_> = (unused.iter().map(|name| (name, active.server(name)))).collect();
+
+        let mut unused: Vec<_> = unused
+            .iter()
+            .map(|name| (name, active.server(name)))
+            .collect();
         round.for_each_server(
             &mut unused,
             |(_, server)| server,
@@ -187,6 +202,7 @@ impl TopicWatcher {
                         self.counters.remove_topic(name);
                     }
                 }
+
                 Ok(())
             },
         );
@@ -213,6 +229,7 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
                     Err(e) => errors.check(Err(e))?.unwrap_or(()),
                 }
             }
+
             Ok(())
         },
     );
@@ -238,6 +255,7 @@ fn refresh_limits(
             )?;
         }
     }
+
     Ok(())
 }
 
@@ -265,6 +283,7 @@ fn refresh_counts(
             },
         }
     }
+
     Ok(())
 }
 
@@ -274,7 +293,8 @@ fn restore(c: &mut Connection, t: &mut WatchedTopic<'_>, deadline: Deadline) -> 
     if t.state.are_tails_checked {
         t.topic.tails.clear();
     }
-    let (known, has_consumer) = (t.topic.count(), t.topic.has_consumer());
+    let known = t.topic.count();
+    let has_consumer = t.topic.has_consumer();
     let count = restore_metadata(c, t.topic.to_ref(), known, has_consumer, deadline)?;
     update_count(t, count);
     t.topic.register_again(c, deadline)
@@ -293,19 +313,24 @@ fn find_unrecorded(
         !settings.has_existing_streams() && (settings.co_locate_partitions || !is_in_cluster)
     };
     let is_due = |topic: &Topic| (checks_idle || topic.has_consumer()) && can_have_more(topic);
-    let mut topics: Vec<_> = (topics.iter_mut().filter(|t| is_due(&t.topic))).collect();
+    let mut topics: Vec<_> = topics.iter_mut().filter(|t| is_due(&t.topic)).collect();
     for chunk in topics.chunks_mut(MAX_PIPELINED_PROBES) {
-        let probes = (chunk.iter().map(|t| &t.topic))
+        let probes = chunk
+            .iter()
+            .map(|t| &t.topic)
             .map(|topic| has_more_streams(|p| topic.stream(p), topic.readable()));
         let replies = run_each(c, probes, timeout)?;
         for (t, has_more) in chunk.iter_mut().zip(replies) {
-            let (topic, deadline) = (&t.topic, Deadline::after(timeout));
+            let topic = &t.topic;
+            let deadline = Deadline::after(timeout);
             let has_more = has_more.map_err(|e| e.with_operation("look up partitions"));
             if errors.check(has_more)? == Some(true) {
                 let streams = count_streams(c, |p| topic.stream(p), topic.readable(), deadline);
                 topic.note_streams(errors.check(streams)?.unwrap_or(0));
             }
-            let (streams, recorded) = (topic.readable(), topic.count());
+
+            let streams = topic.readable();
+            let recorded = topic.count();
             if streams > recorded {
                 log::warn_throttled!(
                     t.state.unrecorded_throttle,
@@ -317,6 +342,7 @@ fn find_unrecorded(
             }
         }
     }
+
     Ok(())
 }
 
@@ -331,6 +357,7 @@ fn update_count(ServedTopic { topic, state }: &mut WatchedTopic<'_>, n: u32) {
         }
         return;
     }
+
     let before = topic.update(n);
     if before < n {
         log::info!(

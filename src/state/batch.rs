@@ -42,7 +42,8 @@ pub(crate) struct TransactionScope {
 impl TransactionScope {
     /// Fails if a partition of the source is in another slot. Call it after connecting, which detects a cluster.
     pub(crate) fn check_source(&self) -> Result<()> {
-        let (target, topic) = (self.target(), self.context.settings.topic(&self.topic));
+        let target = self.target();
+        let topic = self.context.settings.topic(&self.topic);
         let is_elsewhere = |key: &String| target.is_cross_slot(key.as_bytes());
         let remedy = if topic.stream_keys.iter().any(is_elsewhere) {
             "use streams with one hash tag, and put that tag into key_prefix"
@@ -51,6 +52,7 @@ impl TransactionScope {
         } else {
             return Ok(());
         };
+
         Err(Error::config(format!(
             "a transactional handler on a cluster needs all partitions of topic {:?} in one hash slot with \
              its progress; {remedy}",
@@ -126,7 +128,8 @@ pub(crate) struct BatchTransaction {
 impl BatchTransaction {
     /// Connects. `topics` are those of an earlier connection, whose outputs may not be durable yet.
     pub(crate) fn connect(scope: &TransactionScope, topics: Vec<Arc<Encoder>>) -> Result<Self> {
-        let (context, target) = (&scope.context, scope.target());
+        let context = &scope.context;
+        let target = scope.target();
         let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
         Ok(Self {
             connection: target.connect(
@@ -164,7 +167,10 @@ impl BatchTransaction {
         let written = &self.completed;
         let mut args = command.args().skip(1).map(hash_of).chain([ANY_KEY]);
         args.any(|arg| written.keys.contains(&arg))
-            || (command.keys().map(hash_of)).any(|key| written.args.contains(&key))
+            || command
+                .keys()
+                .map(hash_of)
+                .any(|key| written.args.contains(&key))
     }
 
     pub(crate) fn completed_bytes(&self) -> usize {
@@ -175,7 +181,9 @@ impl BatchTransaction {
     pub(crate) fn read(&mut self, command: &Command) -> Result<Reply> {
         self.check_keys(command)?;
         let reply = self.call(command)?;
-        (self.current.reads).push(Condition::unchanged(command.clone(), reply.clone()));
+        self.current
+            .reads
+            .push(Condition::unchanged(command.clone(), reply.clone()));
         Ok(reply)
     }
 
@@ -208,13 +216,16 @@ impl BatchTransaction {
         if self.state.peek(index).is_some() {
             return Ok(());
         }
+
         self.check_slot(key.split().0)?;
-        let (deadline, state) = (self.deadline(), &mut self.state);
+        let deadline = self.deadline();
+        let state = &mut self.state;
         let others = others.map(|other| state.index(&[key.split().0, other.as_ref()].concat()));
         let mut missing: Vec<_> = others.chain([index]).collect();
         missing.retain(|index| state.peek(*index).is_none());
         missing.sort_unstable();
         missing.dedup();
+
         let reply = self.connection.request(deadline, |out| {
             resp::command(out, 1 + missing.len());
             resp::arg(out, b"MGET");
@@ -222,6 +233,7 @@ impl BatchTransaction {
                 resp::arg(out, state.key(*index));
             }
         })?;
+
         let mut values = vec![None; missing.len()];
         reply.for_each_value(missing.len(), |i, value| values[i] = Some(value.into()))?;
         for (index, value) in missing.into_iter().zip(values) {
@@ -244,30 +256,37 @@ impl BatchTransaction {
     }
 
     fn check_keys(&self, command: &Command) -> Result<()> {
-        (command.keys()).try_for_each(|key| self.check_slot(key))
+        command.keys().try_for_each(|key| self.check_slot(key))
     }
 
     fn check_slot(&self, key: &[u8]) -> Result<()> {
         if !self.target.is_cross_slot(key) {
             return Ok(());
         }
+
         let remedy = match self.context.keys.tag() {
             Some(_) => "start the key with key_prefix, as state_key does",
             None => {
                 "put a hash tag into key_prefix, such as \"{bank}:\" (a new prefix starts empty)"
             }
         };
+
         let reason =
             format!("the key is in another cluster slot than the consumer's topic; {remedy}");
         Err(Error::new(ErrorKind::Config, OPERATION, reason).with_key(key))
     }
 
     pub(crate) fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
-        let known = (self.topics.iter()).position(|t| t.context().topic.name == topic);
+        let known = self
+            .topics
+            .iter()
+            .position(|t| t.context().topic.name == topic);
         let index = known.map_or_else(|| self.open_topic(topic), Ok)?;
         self.topics[index].refresh();
-        let (encoder, current) = (&self.topics[index], &mut self.current);
+        let encoder = &self.topics[index];
+        let current = &mut self.current;
         let context = encoder.context();
+
         let mut add = || {
             encoder.require_plain("transactions")?;
             let entry = context.entry(record, &mut self.encode_buffers)?;
@@ -281,6 +300,7 @@ impl BatchTransaction {
             encoder.append(&mut current.encoded, &entry, partition);
             Ok(partition)
         };
+
         let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
         current.keys.push(hash_of(encoder.stream(partition)));
         current.origins.push(Origin {
@@ -301,11 +321,13 @@ impl BatchTransaction {
         )?);
         context.check_transactions()?;
         self.check_slot(context.topic.stream(0).as_bytes())?;
+
         let (connection, deadline) = self.connection();
         let settings = &context.topic.settings;
         if settings.is_durable() {
             DurableWait::new(settings, connection).check_supported(deadline)?;
         }
+
         let encoder = Encoder::load(&context, connection, deadline)?;
         self.topics.push(encoder);
         Ok(self.topics.len() - 1)
@@ -314,8 +336,10 @@ impl BatchTransaction {
     /// Completes the current message. A failed one (`None`) keeps only its reads, which decided the failure.
     pub(crate) fn complete(&mut self, succeeded: Option<StreamId>) {
         self.state.complete(succeeded.is_some());
-        let (current, completed) = (&mut self.current, &mut self.completed);
+        let current = &mut self.current;
+        let completed = &mut self.completed;
         completed.reads.append(&mut current.reads);
+
         if let Some(message) = succeeded {
             completed.encoded.extend_from_slice(&current.encoded);
             completed.keys.extend_from_slice(&current.keys);
@@ -352,8 +376,11 @@ impl BatchTransaction {
     ) -> Result<BatchResult> {
         let bytes = self.completed_bytes();
         let (unchanged, mut writes) = self.state.take_commit();
-        (self.completed.reads).extend(conditions.into_iter().chain(unchanged));
+        self.completed
+            .reads
+            .extend(conditions.into_iter().chain(unchanged));
         writes.extend_from_slice(before);
+
         let result = self.check_size(bytes, &writes).and_then(|()| {
             self.accepted_bytes = self.accepted_bytes.max(bytes);
             self.execute(&writes, after)
@@ -361,6 +388,7 @@ impl BatchTransaction {
         for (topic, partition, bytes) in self.completed.origins.iter().filter_map(|o| o.output) {
             self.topics[topic].debit(partition, bytes);
         }
+
         self.completed.reads.clear();
         self.completed.clear_writes();
         result.map_err(|e| self.target.add_context(e))
@@ -372,9 +400,14 @@ impl BatchTransaction {
         if bytes <= self.accepted_bytes {
             return Ok(());
         }
-        let (deadline, effects) = (self.deadline(), &self.completed);
-        let mut c = (self.target).connect(CLIENT_NAME, None, deadline.remaining())?;
+
+        let deadline = self.deadline();
+        let effects = &self.completed;
+        let mut c = self
+            .target
+            .connect(CLIENT_NAME, None, deadline.remaining())?;
         begin(&mut c, &[], deadline)?.holds?;
+
         let encode = |out: &mut Vec<u8>| {
             for command in writes {
                 command.encode(out);
@@ -396,7 +429,8 @@ impl BatchTransaction {
 
     fn execute(&mut self, before: &[Command], after: &[Command]) -> Result<BatchResult> {
         let deadline = self.deadline();
-        let (c, effects) = (&mut self.connection, &self.completed);
+        let c = &mut self.connection;
+        let effects = &self.completed;
         let begun = begin(c, &effects.reads, deadline)?;
         if !matches!(begun.holds, Ok(true)) {
             let discarded = discard(c, begun.in_multi, deadline);
@@ -407,6 +441,7 @@ impl BatchTransaction {
                 _ => discarded.map(|()| BatchResult::Conflict),
             };
         }
+
         let queued = before.len() + effects.origins.len() + after.len();
         let encode = |out: &mut Vec<u8>| {
             for command in before {
@@ -419,6 +454,7 @@ impl BatchTransaction {
             resp::encode_command(out, &[b"EXEC"]);
             queued + 1
         };
+
         // The error of a rejected command comes first, and is more specific than `EXECABORT`.
         c.exchange(deadline, encode, |_, reply| reply.check())?;
         let reply = self.connection.last_reply();
@@ -431,20 +467,25 @@ impl BatchTransaction {
 
     /// Counts the stored outputs and finds the first failure. The messages' commands start at index `first`.
     fn parse_exec(&self, bytes: &[u8], first: usize, len: usize) -> Result<BatchResult> {
-        let (effects, mut cursor) = (&self.completed, Cursor::new(bytes, 0));
-        let (mut failure, mut replies) = (None, Vec::new());
+        let effects = &self.completed;
+        let mut cursor = Cursor::new(bytes, 0);
+        let mut failure = None;
+        let mut replies = Vec::new();
         cursor.head().map_err(|_| mismatched_reply())?;
+
         for i in 0..len {
             let start = cursor.at();
             cursor.skip().map_err(|_| mismatched_reply())?;
             let Some(nth) = i.checked_sub(first) else {
                 continue;
             };
+
             let reply = &bytes[start..cursor.at()];
             let Some(origin) = effects.origins.get(nth) else {
                 replies.push(Reply::parse(reply)?);
                 continue;
             };
+
             match (Cursor::new(reply, 0).head(), origin.output) {
                 (Ok(Head::Error(text)), _) if failure.is_none() => {
                     let e = Error::server(OPERATION, text.of(reply));
@@ -458,6 +499,7 @@ impl BatchTransaction {
                 _ => {}
             }
         }
+
         Ok(failure.unwrap_or(BatchResult::Committed(replies)))
     }
 
@@ -465,13 +507,15 @@ impl BatchTransaction {
     pub(crate) fn wait_until_durable(&mut self) -> Result<()> {
         let deadline = self.deadline();
         for context in self.topics.iter().map(|encoder| encoder.context()) {
-            let (settings, connection) = (&context.topic.settings, &mut self.connection);
+            let settings = &context.topic.settings;
+            let connection = &mut self.connection;
             if settings.is_durable() {
                 let result = DurableWait::new(settings, connection).run(deadline);
                 context.counts.count_wait(result.is_ok());
                 result.map_err(|e| context.add_context(e))?;
             }
         }
+
         Ok(())
     }
 }

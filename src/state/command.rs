@@ -113,6 +113,7 @@ impl Command {
             _ if self.keys().any(<[u8]>::is_empty) => "one of its keys is empty",
             _ => return Ok(()),
         };
+
         let description = format!("command {name:?} cannot be part of a transaction: {reason}");
         Err(Error::new(ErrorKind::Argument, "outbox", description))
     }
@@ -276,7 +277,9 @@ impl Reply {
     /// Parses one complete reply.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Error> {
         let value = redis::parse_redis_value(bytes);
-        (value.map(Self::from_value)).map_err(|e| resp::invalid_reply(&e.to_string()))
+        value
+            .map(Self::from_value)
+            .map_err(|e| resp::invalid_reply(&e.to_string()))
     }
 
     pub(crate) fn from_value(value: Value) -> Self {
@@ -326,6 +329,7 @@ mod tests {
             .arg(b"n")
             .arg(-7)
             .arg(String::from("a b\r\nc"));
+
         let mut out = Vec::new();
         c.encode(&mut out);
         let wire: &[u8] =
@@ -369,6 +373,7 @@ mod tests {
             assert_eq!(e.kind(), ErrorKind::Argument);
             assert!(e.to_string().contains(&name.to_uppercase()), "{e}");
         }
+
         let read = Command::new("XREAD")
             .arg("block")
             .arg(5)
@@ -377,6 +382,7 @@ mod tests {
             .arg("$");
         assert!(read.check().is_err());
         assert!(Command::new("SET").key("").arg("v").check().is_err());
+
         for fine in [
             Command::new("SET").key("k").arg(""),
             Command::new("XREAD").arg("STREAMS").key("s").arg("0"),
@@ -416,6 +422,7 @@ mod tests {
         ] {
             assert_eq!(of(wire), want, "{}", wire.escape_ascii());
         }
+
         assert_eq!(of(b"$2\r\n17\r\n").int(), Some(17));
         assert_eq!(of(b"+x\r\n").int(), None);
         assert_eq!(

@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn conditions_match_only_expected_replies() {
         let text = |t: &str| Reply::Text(t.into());
-        let (nil, int) = (Reply::Nil, Reply::Int);
+        let nil = Reply::Nil;
+        let int = Reply::Int;
         for (condition, reply, holds) in [
             (Condition::hash_equal("k", "f", "v"), text("v"), true),
             (Condition::hash_equal("k", "f", 17), text("17"), true),

@@ -63,6 +63,7 @@ impl EventStore {
             );
             return Err(Error::config(reason));
         }
+
         Ok(Self {
             outbox: Outbox::new(context),
         })
@@ -153,6 +154,7 @@ impl EventStore {
                 counts.count_failure(e);
             }
         })?;
+
         Ok(match transaction.commit()? {
             CommitResult::ConditionFailed => AppendResult::Conflict,
             CommitResult::Committed(done) => {
@@ -173,10 +175,12 @@ impl EventStore {
             let reason = "there are no events to append";
             return Err(Error::new(ErrorKind::Argument, "append", reason).with_key(key));
         }
+
         let mut transaction = self.outbox.transaction();
         if let Some(expected) = expected {
             transaction = transaction.when(Condition::stream_len(&key, expected));
         }
+
         let mut encode_buffers = EncodeBuffers::default();
         for event in events {
             let append = self.append_command(&key, event, &mut encode_buffers)?;
@@ -186,6 +190,7 @@ impl EventStore {
             }
             transaction = transaction.command(append).send(&record);
         }
+
         Ok(transaction)
     }
 
@@ -206,6 +211,7 @@ impl EventStore {
                 ..Entry::default()
             }
         };
+
         let append = Command::new("XADD").key(key).arg("*");
         Ok(entry
             .state_pairs()
@@ -234,6 +240,7 @@ impl EventStore {
         if after == StreamId::MAX {
             return Ok(Vec::new());
         }
+
         let cmd = commands::xrange(&key, after.next(), StreamId::MAX, max);
         let page = self
             .outbox
@@ -337,6 +344,7 @@ mod tests {
             (StreamId::new(5, 1), &b"T"[..])
         );
         assert!(event.body.is_empty() && event.traceparent.is_none());
+
         for (fields, expected) in [
             (&[("t", "T")][..], "5-1"),
             (&[("t", "T"), ("b", "B"), ("h", "x")], "header"),

@@ -25,6 +25,7 @@ pub(super) fn parse_begin_replies(
     };
     let multi = replies.next_back().unwrap_or(Ok(Value::Nil));
     let in_multi = matches!(multi, Ok(Value::Okay));
+
     let expect_ok = |step: &str, response: Result<Value>| {
         match response {
             Ok(Value::Okay) => Ok(()),
@@ -44,6 +45,7 @@ pub(super) fn parse_begin_replies(
         }
         expect_ok("MULTI", multi).map(|()| all)
     };
+
     BeginResult {
         holds: evaluate(),
         in_multi,
@@ -72,6 +74,7 @@ pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
         let reason = "a command in the transaction was not queued";
         return ExecResult::Failed(None, protocol_error(reason));
     }
+
     let n = replies.len();
     let mut rejections = replies.into_iter().enumerate();
     let refused = rejections.find_map(|(i, a)| Some((i, a.err()?)));

@@ -130,6 +130,7 @@ impl<T: DeserializeOwned> StateReader<T> {
             AclRole::StateReader,
             prefix,
         ));
+
         Self {
             state,
             keys,

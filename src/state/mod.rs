@@ -54,7 +54,8 @@ use crate::{
 
 /// Returns the delay after a number of consecutive conflicts.
 pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
-    let (min, max) = (Duration::from_micros(250), Duration::from_millis(16));
+    let min = Duration::from_micros(250);
+    let max = Duration::from_millis(16);
     exponential(conflicts, min, max, 100)
 }
 
@@ -127,6 +128,7 @@ impl Outbox {
                 Error::new(ErrorKind::Argument, "outbox", description).with_key(self.topic())
             );
         }
+
         Ok(self
             .context
             .topic
@@ -196,6 +198,7 @@ impl Outbox {
             if update.commit()? {
                 return Ok(output);
             }
+
             attempts += 1;
             let backoff = conflict_backoff(attempts);
             if backoff >= deadline.remaining() {
@@ -203,6 +206,7 @@ impl Outbox {
                 let error = Error::new(ErrorKind::Conflict, "outbox", reason);
                 return Err(error.with_key(self.topic()).into());
             }
+
             #[expect(
                 clippy::disallowed_methods,
                 reason = "a short wait on the caller's thread"

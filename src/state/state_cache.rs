@@ -54,7 +54,9 @@ impl StateCache {
     pub(super) fn peek(&self, index: usize) -> Option<&StateValue> {
         let own = self.current_writes.iter().rfind(|(i, _)| *i == index);
         let entry = &self.entries[index];
-        (own.map(|(_, value)| value).or(entry.written.as_ref())).or(entry.stored.as_ref())
+        own.map(|(_, value)| value)
+            .or(entry.written.as_ref())
+            .or(entry.stored.as_ref())
     }
 
     pub(super) fn set_stored(&mut self, index: usize, value: StateValue) {
@@ -92,7 +94,9 @@ impl StateCache {
 
     /// Returns `true` if the completed messages have neither reads nor writes.
     pub(super) fn is_empty(&self) -> bool {
-        (self.entries.iter()).all(|entry| !entry.is_read && entry.written.is_none())
+        self.entries
+            .iter()
+            .all(|entry| !entry.is_read && entry.written.is_none())
     }
 
     /// Removes the completed messages, and returns the condition and the commands that commit them. The cache then
@@ -105,16 +109,19 @@ impl StateCache {
                 get = get.key(&entry.key);
                 expected.push(stored.clone().map_or(Reply::Nil, Reply::Text));
             }
+
             entry.is_read = false;
             let Some(written) = entry.written.take() else {
                 continue;
             };
+
             match &written {
                 Some(value) => set = set.key(&entry.key).arg(value),
                 None => delete = delete.key(&entry.key),
             }
             entry.stored = Some(written);
         }
+
         self.written_bytes = 0;
         let has_keys = |command: &Command| command.keys().next().is_some();
         let condition = has_keys(&get).then(|| Condition::unchanged(get, Reply::Array(expected)));

@@ -47,6 +47,7 @@ impl TransactionParts {
                 "the transaction is empty; add a command or at least one message",
             ));
         }
+
         self.conditions.iter().try_for_each(Condition::check_read)?;
         self.commands.iter().try_for_each(Command::check)?;
         if context.topic.settings.co_locate_partitions {
@@ -138,11 +139,13 @@ impl TransactionConnection {
         follow_redirects(&target, deadline, || {
             let mut c = self.connection.take_connection(deadline)?;
             let mut reply = f(&mut c);
+
             // The connection may have been closed while idle.
             if reply.as_ref().is_err_and(|e| e.kind() == ErrorKind::Io) {
                 c = self.connection.take_connection(deadline)?;
                 reply = f(&mut c);
             }
+
             let reply = reply.map_err(|e| e.with_outcome(Outcome::NotApplied));
             if !reply.as_ref().is_err_and(requires_reconnect) {
                 self.connection.return_connection(c);
@@ -167,9 +170,11 @@ impl TransactionConnection {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
-        (self.connection).admit_all(&encoder, &routes.partitions, deadline)?;
+        self.connection
+            .admit_all(&encoder, &routes.partitions, deadline)?;
         let result = self.execute(parts, &routes, deadline);
         encoder.debit_all(&routes.partitions, &parts.messages);
+
         // A result without new messages may depend on an earlier attempt that is not durable yet.
         let partition = routes.partitions.first().copied().unwrap_or(0);
         let (ids, repeated_in) = match &result {
@@ -202,6 +207,7 @@ impl TransactionConnection {
             }
             begun => begun?,
         };
+
         if !matches!(begun.holds, Ok(true)) {
             if !begun.holds.as_ref().is_err_and(requires_reconnect)
                 && discard(&mut c, begun.in_multi, deadline).is_ok()
@@ -210,6 +216,7 @@ impl TransactionConnection {
             }
             return begun.holds.map(|_| CommitResult::ConditionFailed);
         }
+
         if deadline.remaining().is_zero() {
             let reason = format!(
                 "timed out after {} ms before the commands were sent",
@@ -217,16 +224,19 @@ impl TransactionConnection {
             );
             return Err(Error::new(ErrorKind::Timeout, "outbox", reason));
         }
+
         // `EXEC` is written last, so a failed write executes nothing.
         let sent = c
             .check_idle()
             .and_then(|()| c.send(&self.out, deadline.io_timeout()));
         sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+
         let queued = parts.commands.len() + parts.messages.len();
         let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
             self.connection.return_connection(c);
         }
+
         match executed {
             ExecResult::Done(values) => split_exec_reply(parts, routes, values),
             ExecResult::WatchFailed => Ok(CommitResult::ConditionFailed),
@@ -251,6 +261,7 @@ impl TransactionConnection {
             };
             partitions.push(encoder.route(m, keyless)?);
         }
+
         let routes = TransactionRoutes {
             encoder,
             partitions,
@@ -266,6 +277,7 @@ impl TransactionConnection {
             }
             parts.check_slot(encoder.stream(first))?;
         }
+
         Ok(routes)
     }
 
@@ -276,10 +288,12 @@ impl TransactionConnection {
         for command in &parts.commands {
             command.encode(out);
         }
+
         for (m, partition) in parts.messages.iter().zip(&routes.partitions) {
             let entry = self.context.entry(m, &mut self.encode_buffers)?;
             routes.encoder.append(out, &entry, *partition);
         }
+
         resp::encode_command(out, &[b"EXEC"]);
         Ok(())
     }
@@ -303,9 +317,11 @@ pub(super) fn begin(
                 resp::arg(out, key);
             }
         }
+
         for condition in conditions {
             condition.read().encode(out);
         }
+
         resp::encode_command(out, &[b"MULTI"]);
         usize::from(!keys.is_empty()) + conditions.len() + 1
     });
@@ -337,6 +353,7 @@ fn split_exec_reply(
         Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
         _ => None,
     });
+
     let ids = replies.drain(parts.commands.len()..);
     let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
     for (id, partition) in published.iter().zip(&routes.partitions) {
@@ -344,6 +361,7 @@ fn split_exec_reply(
             routes.encoder.count_stored(*partition, *id);
         }
     }
+
     let Some((command, e)) = failed else {
         let ids: Vec<_> = published.into_iter().flatten().collect();
         if let (Some(p), Some(id)) = (routes.partitions.last(), ids.last()) {
@@ -351,10 +369,12 @@ fn split_exec_reply(
         }
         return Ok(CommitResult::Committed(Committed { ids, replies }));
     };
+
     let e = parts.add_command_context(e, command, routes);
     if parts.commands.is_empty() && published.iter().all(Option::is_none) {
         return Err(e);
     }
+
     let partial = PartialFailure { command, published };
     Err(e.with_outcome(Outcome::Applied).with_source(partial))
 }

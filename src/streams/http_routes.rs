@@ -78,6 +78,7 @@ fn route(weak: &WeakStreams, path: &str) -> HttpResponse {
         }
         _ => return HttpResponse::text(HttpResponse::NOT_FOUND, "not found\n"),
     };
+
     match weak.upgrade() {
         Some(streams) => render(&streams),
         None => HttpResponse::text(HttpResponse::UNAVAILABLE, "stopped\n"),
@@ -113,6 +114,7 @@ fn status(streams: &Streams) -> Value {
         "ownership": streams.ownership().iter().map(ownership).collect::<Vec<_>>(),
         "published": streams.publish_stats(),
     });
+
     // The order would otherwise depend on the feature `serde_json/preserve_order`.
     status.sort_all_objects();
     status

@@ -148,6 +148,7 @@ impl Streams {
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
+
         let publish =
             PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
         let publisher = BufferedPublisher::start(publish, producer)?;

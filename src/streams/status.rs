@@ -56,6 +56,7 @@ impl Streams {
         let starts = self.context.consumers.starts();
         let consumers = self.context.consumers.all();
         let statuses = || consumers.iter().map(|c| c.status());
+
         // In a cluster, only nodes that store topics in use affect health.
         let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
         let mut publish_failures = Vec::new();
@@ -66,15 +67,18 @@ impl Streams {
             }
             publish_failures.extend(counts.failure().map(|error| (topic.clone(), error)));
         }
+
         if targets.is_empty() {
             targets.push(Arc::clone(&self.context.target));
         }
+
         let threads = consumers.iter().flat_map(|c| c.liveness_failures());
         let (primary_conflict, sentinel_error) = match self.context.target.topology_problem() {
             Some(TopologyProblem::MultiplePrimaries(conflict)) => (Some(conflict), None),
             Some(TopologyProblem::SentinelsDown(error)) => (None, Some(error)),
             None => (None, None),
         };
+
         // A server that pauses writes accepts connections, and each of them ends its outage.
         let commit_timeout = || {
             Some(
@@ -83,6 +87,7 @@ impl Streams {
                     .to_string(),
             )
         };
+
         let outage = targets.iter().find_map(|target| target.outage());
         let outage = outage.or_else(|| self.context.consumers.ping_error());
         let context = HealthContext {
@@ -95,7 +100,11 @@ impl Streams {
                 .backlogs()
                 .map(|m| (m.backlog, m.has_rejected))
                 .collect(),
-            lost_tails: (self.context.topics.all().iter())
+            lost_tails: self
+                .context
+                .topics
+                .all()
+                .iter()
                 .chain(&self.context.topics.read_only())
                 .filter_map(|topic| Some((topic.name.clone(), topic.tails.recent_loss()?)))
                 .collect(),
@@ -127,11 +136,13 @@ impl Streams {
             open.map(|(topic, _)| topic.clone()).collect()
         };
         let topics = self.publish_stats().into_iter();
+
         // If two consumers share a name, the earlier one has stopped, so keep the later.
         let mut consumers = BTreeMap::new();
         for snapshot in self.map_consumers(|c| c.metrics()) {
             consumers.insert((snapshot.topic.clone(), snapshot.name.clone()), snapshot);
         }
+
         let reasons = self.health().reasons;
         let count = |cause: &Cause| (*cause, reasons.iter().filter(|r| r.cause == *cause).count());
         let causes = Cause::ALL.iter().filter(|cause| **cause != Cause::Healthy);

@@ -141,10 +141,12 @@ impl TestConsumer {
         offline.key_prefix.clone_from(&settings.key_prefix);
         offline.has_redis_events_defaults = settings.has_redis_events_defaults;
         offline.max_message_bytes = settings.max_message_bytes;
+
         let mut transactions = MemoryTransactions::default();
         transactions.settings.clone_from(&offline);
         let context = Arc::new(Context::new(offline)?);
         let builder = builder(&context);
+
         Ok(Self {
             resources: Arc::new(builder.offline_resources()?),
             lanes: BTreeMap::new(),
@@ -221,6 +223,7 @@ impl TestConsumer {
         let mut reports = vec![DeliveryReport::default(); queue.len()];
         let mut stopped = BTreeSet::new();
         let settings = &self.resources.env.settings;
+
         let is_keyed = settings.concurrency.is_some() && !settings.delivery.is_queue();
         let mut idle_workers = settings.concurrency.filter(|_| !is_keyed);
         let mut blocked_keys = BTreeSet::new();
@@ -231,8 +234,10 @@ impl TestConsumer {
                 queue.pop_front();
                 continue;
             }
+
             let new_lane = || OfflineLane::new(&self.resources, id);
             let lane = self.lanes.entry(id).or_insert_with(new_lane);
+
             // Workers take the messages of a read one at a time.
             let is_shared = is_keyed || idle_workers.is_some() && !lane.takes_batches();
             let max = if is_shared { 1 } else { settings.batch_size };
@@ -249,6 +254,7 @@ impl TestConsumer {
                 (None, true) if is_keyed => _ = blocked_keys.insert(key),
                 _ => _ = stopped.insert(id),
             }
+
             let mut has_failed = false;
             for mut tracked in tracker.batch.drain(..) {
                 has_failed |= tracked.report.disposition == Disposition::ConsumerFailed;
@@ -257,10 +263,12 @@ impl TestConsumer {
                     queue.push_back(tracked);
                 }
             }
+
             if has_failed || idle_workers == Some(0) {
                 break;
             }
         }
+
         reports
     }
 }
@@ -339,14 +347,17 @@ impl<'a> MemoryTracker<'a> {
         transactions: &'a mut MemoryTransactions,
     ) -> Self {
         const KEY: &[u8] = b"test";
+
         let messages: Vec<_> = batch.iter().map(|m| &m.message).collect();
         let records = lane.load(KEY, &encode_reply(KEY, &messages));
         for (index, record) in records.iter().enumerate() {
             batch.swap(index, record.nth as usize - 1);
         }
+
         for message in &mut batch[records.len()..] {
             message.settle(Disposition::Filtered);
         }
+
         Self {
             transactions,
             batch,
@@ -458,6 +469,7 @@ impl Tracker for MemoryTracker<'_> {
         } else {
             message.settle(Disposition::DeadLettered);
         }
+
         Ok(None)
     }
 }

@@ -34,11 +34,13 @@ impl Port {
         // and any client that is still reconnecting to it.
         static NEXT: LazyLock<AtomicUsize> =
             LazyLock::new(|| fastrand::usize(..PORTS.len()).into());
+
         for _ in PORTS {
             let number = PORTS.start + (NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len()) as u16;
             let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else {
                 continue;
             };
+
             // The probe must not listen. A process that another thread is spawning inherits it until
             // `exec`, and would keep the port in use after it is dropped here.
             let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
@@ -51,6 +53,7 @@ impl Port {
                 });
             }
         }
+
         Err(io::Error::other(format!("no free port in {PORTS:?}")))
     }
 
@@ -81,13 +84,15 @@ impl Listener {
         let listener = TcpListener::bind(port.addr())?;
         let socket = Arc::new(Socket::from(listener));
         let stopping = Arc::new(AtomicBool::new(false));
-        let (s, stop) = (Arc::clone(&socket), Arc::clone(&stopping));
+        let s = Arc::clone(&socket);
+        let stop = Arc::clone(&stopping);
         let thread = Builder::new().name(name.to_owned()).spawn(move || {
             loop {
                 let peer = s.accept();
                 if stop.load(Ordering::Relaxed) {
                     return;
                 }
+
                 match peer {
                     Ok((peer, _)) => {
                         let _ = peer.set_tcp_nodelay(true);
@@ -98,6 +103,7 @@ impl Listener {
                 }
             }
         })?;
+
         Ok(Self {
             socket,
             stopping,

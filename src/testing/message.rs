@@ -175,11 +175,13 @@ impl TestBatch {
             messages.is_sorted_by(|a, b| a.precedes(b)),
             "a batch needs one partition and increasing IDs"
         );
+
         let reply = encode_reply(b"", &messages);
         let mut index = Index::default();
         index
             .advance(&reply, b"", StreamId::MIN, &Filter::default())
             .expect("the reply is valid");
+
         let context = MessageContext {
             topic: Arc::clone(&first.topic),
             consumer: "test".into(),
@@ -192,6 +194,7 @@ impl TestBatch {
             replay_id: None,
             timeout: None,
         };
+
         Self {
             reply,
             index,
@@ -223,6 +226,7 @@ pub(super) fn encode_reply(key: &[u8], messages: &[&TestMessage]) -> Vec<u8> {
     resp::command(&mut out, 2);
     resp::arg(&mut out, key);
     resp::command(&mut out, messages.len());
+
     for message in messages {
         resp::command(&mut out, 2);
         resp::arg(&mut out, message.id.to_string().as_bytes());
@@ -232,5 +236,6 @@ pub(super) fn encode_reply(key: &[u8], messages: &[&TestMessage]) -> Vec<u8> {
             resp::arg(&mut out, value);
         }
     }
+
     out
 }

@@ -90,6 +90,7 @@ impl MemoryPublisher {
         if settings.topic(topic).has_existing_streams() {
             return Err(read_only_error(topic));
         }
+
         Ok(Self(Arc::new(Mutex::new(MemoryTopic {
             name: topic.into(),
             settings: settings.topic(topic),
@@ -164,7 +165,9 @@ impl MemoryPublisher {
 
 impl MemoryTopic {
     fn require_plain(&self, feature: &str) -> Result<()> {
-        (self.settings.format).map_or(Ok(()), |format| format.require_plain(&self.name, feature))
+        self.settings
+            .format
+            .map_or(Ok(()), |format| format.require_plain(&self.name, feature))
     }
 
     /// Validates, routes and copies a record.
@@ -173,11 +176,13 @@ impl MemoryTopic {
             check_marker("publish", dedupe.id, dedupe.ttl)?;
             self.require_plain("dedupe ids")?;
         }
+
         let mut headers = Vec::new();
         let entry = m.to_entry(&mut headers, None, self.max_message_bytes)?;
         if m.partition.is_none() && !m.key.is_empty() {
             check_routing(&self.settings)?;
         }
+
         let count = self.settings.partitions.unwrap_or(DEFAULT_PARTITIONS);
         let partition = route(m, &self.settings, count, || self.round_robin.next(count))?;
         Ok(TestMessage::from_entry(&entry, partition).with_topic(&self.name))
@@ -243,6 +248,7 @@ impl Publish for MemoryPublisher {
         let partition = message.message().partition();
         let handle = ScheduledMessage::in_memory(partition, when, topic.total_scheduled + 1)?;
         let key = topic.marker_key(record, partition);
+
         topic.request(|topic| match topic.marker(key.as_ref()) {
             Some(MemoryMarker::Scheduled(first)) => Ok(first.into_repeated()),
             // The handle refers to a message that is already published.
@@ -301,6 +307,7 @@ impl Enqueue for MemoryPublisher {
                 topic.store(message);
             }
         }
+
         let queued = topic.queued.len() as u64;
         FlushReport {
             stored: before - queued,

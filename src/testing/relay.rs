@@ -129,6 +129,7 @@ impl Relay {
         });
         let port = Port::free()?;
         let listener = shared.listen(&port)?;
+
         Ok(Self {
             shared,
             listener: Mutex::new(Some(listener)),
@@ -269,6 +270,7 @@ impl RelayState {
             // Lets a thread that is blocked on a full socket notice a closed link.
             end.set_write_timeout(Some(Duration::from_millis(50)))?;
         }
+
         let mut state = self.state.lock();
         let id = state.accepted;
         let faults = state.faults;
@@ -280,7 +282,8 @@ impl RelayState {
         });
         let link = link.into_mut();
         for direction in 0..2 {
-            let (shared, from) = (Arc::clone(self), Arc::clone(&link.ends[direction]));
+            let shared = Arc::clone(self);
+            let from = Arc::clone(&link.ends[direction]);
             let to = Arc::clone(&link.ends[1 - direction]);
             let forward = Builder::new().name(format!("relay-{id}-{direction}"));
             match forward.spawn(move || shared.forward(id, direction, &from, &to)) {
@@ -292,13 +295,15 @@ impl RelayState {
                 }
             }
         }
+
         Ok(())
     }
 
     fn forward(&self, id: u64, direction: usize, mut from: &Socket, to: &Socket) {
         let mut buffer = vec![0; 64 * 1024];
         while let Ok(n @ 1..) = from.read(&mut buffer) {
-            let (mut rest, mut since) = (&buffer[..n], clock::now());
+            let mut rest = &buffer[..n];
+            let mut since = clock::now();
             while !rest.is_empty() {
                 let Some((n, fault)) = self.next_chunk(id, direction, rest.len(), since) else {
                     return;
@@ -340,6 +345,7 @@ impl RelayState {
                 Fault::Delay(d) => (*d, len),
                 Fault::Trickle(d) => (*d, 1),
             };
+
             if since.elapsed() >= wait {
                 return Some((n, *fault));
             }
@@ -359,6 +365,7 @@ impl RelayState {
                 Err(e) => return Err(e),
             }
         }
+
         Ok(())
     }
 

@@ -81,6 +81,7 @@ impl Reply {
         if from.read_line(&mut line)? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
+
         let line = line.strip_suffix("\r\n").ok_or(ErrorKind::UnexpectedEof)?;
         let (mark, text) = line.split_at_checked(1).unwrap_or_default();
         let number = || {
@@ -228,6 +229,7 @@ mod tests {
         ]);
         let bytes = reply.to_bytes();
         assert_eq!(read(&bytes).unwrap(), reply);
+
         for n in 0..bytes.len() {
             assert!(read(&bytes[..n]).is_err(), "{n} bytes");
         }
@@ -246,6 +248,7 @@ mod tests {
         ] {
             assert_eq!(read(bytes.as_bytes()).unwrap(), want);
         }
+
         assert!(read(b"hello\r\n").is_err());
         assert!(read(b"\r\n").is_err());
         assert!(read(b":x\r\n").is_err());

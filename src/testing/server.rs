@@ -138,9 +138,11 @@ impl ServerBuilder {
                 server.socket_path().display()
             )));
         }
+
         for ((_, file), pem) in TLS_FILES.iter().zip(self.tls.iter().flatten()) {
             fs::write(server.dir().join(file), pem.reveal())?;
         }
+
         for left in (0..10).rev() {
             if self.tcp {
                 server.port = Some(Port::free()?);
@@ -152,6 +154,7 @@ impl ServerBuilder {
                 done => return done.map(|()| server),
             }
         }
+
         unreachable!("the last attempt returns")
     }
 
@@ -161,6 +164,7 @@ impl ServerBuilder {
             let value = value.replace('\\', "\\\\").replace('"', "\\\"");
             let _ = writeln!(t, "{name} \"{value}\"");
         };
+
         let port = server.port.as_ref().map_or(0, Port::number);
         if server.has_tls {
             line("port", "0");
@@ -174,6 +178,7 @@ impl ServerBuilder {
         } else {
             line("port", &port.to_string());
         }
+
         line("unixsocket", &server.socket_path().to_string_lossy());
         line("save", "");
         line("appendonly", if self.aof.is_some() { "yes" } else { "no" });
@@ -182,9 +187,11 @@ impl ServerBuilder {
             Some(Aof::EverySecond) => line("appendfsync", "everysec"),
             None => {}
         }
+
         if let Some(password) = &self.password {
             line("requirepass", password);
         }
+
         for line in &self.lines {
             t.push_str(line);
             t.push('\n');
@@ -346,6 +353,7 @@ impl PrivateServer {
                 sleep(Duration::from_millis(2));
             }
         }
+
         *running = None;
         Ok(())
     }
@@ -447,6 +455,7 @@ impl PrivateServer {
             .append(true)
             .open(self.log_path())?;
         let logged_before = log.metadata()?.len() as usize;
+
         let child = Command::new(&self.binary)
             .arg("server.conf")
             .args(&self.args)
@@ -465,6 +474,7 @@ impl PrivateServer {
                 *running = Some(r);
                 return Ok(());
             }
+
             let ended = r.child.try_wait()?;
             if ended.is_some() || start.elapsed() > TIMEOUT {
                 let log = self.log();

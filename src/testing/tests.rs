@@ -12,6 +12,7 @@ fn listener_can_restart_on_same_port() {
     rx.recv_timeout(Duration::from_secs(10)).unwrap();
     drop(l);
     assert!(TcpStream::connect(port.addr()).is_err());
+
     let _l = Listener::start(&port, "listen", move |s| again.send(s).unwrap()).unwrap();
     let _second = TcpStream::connect(port.addr()).unwrap();
     rx.recv_timeout(Duration::from_secs(10)).unwrap();

@@ -31,12 +31,13 @@ impl MemoryTransactions {
 
     /// Commits or discards the effects of the current message.
     pub(super) fn finish(&mut self, succeeded: bool) {
-        (self.state).extend(
+        self.state.extend(
             mem::take(&mut self.new_state)
                 .into_iter()
                 .filter(|_| succeeded),
         );
-        (self.commands).extend(self.new_commands.drain(..).filter(|_| succeeded));
+        self.commands
+            .extend(self.new_commands.drain(..).filter(|_| succeeded));
         for (topic, message) in self.new_messages.drain(..).filter(|_| succeeded) {
             topic.store(message);
         }

@@ -84,6 +84,7 @@ impl ActiveTopics {
             topics
                 .retain(|_, entry| entry.topic.strong_count() > 0 || entry.limits.is_configured());
         }
+
         let entry = topics.entry(name.to_owned()).or_insert_with(|| TopicEntry {
             topic: Weak::new(),
             limits: Arc::new(LimitsCache::new(&self.keys, name, settings)),
@@ -110,7 +111,8 @@ impl ActiveTopics {
         settings: &TopicSettings,
         limits: &Arc<LimitsCache>,
     ) -> Arc<Topic> {
-        let (topic, server) = (TopicRef::new(&self.keys, name, settings), self.server(name));
+        let topic = TopicRef::new(&self.keys, name, settings);
+        let server = self.server(name);
         Arc::new(Topic::new(topic, server, limits, &self.shared))
     }
 
@@ -175,15 +177,20 @@ impl<S> TopicStates<S> {
     pub(crate) fn sync(&mut self, new_state: impl Fn(&Topic) -> Option<S>) -> Vec<S> {
         // Read first, so that a topic that was opened again replaces its predecessor now.
         let active = self.active.all();
-        let unused = (self.states).extract_if(.., |_, (topic, _)| topic.strong_count() == 0);
+        let unused = self
+            .states
+            .extract_if(.., |_, (topic, _)| topic.strong_count() == 0);
         let unused = unused.map(|(_, (_, state))| state).collect();
+
         for topic in active {
             if !self.states.contains_key(&topic.name)
                 && let Some(state) = new_state(&topic)
             {
-                (self.states).insert(topic.name.clone(), (Arc::downgrade(&topic), state));
+                self.states
+                    .insert(topic.name.clone(), (Arc::downgrade(&topic), state));
             }
         }
+
         unused
     }
 

@@ -91,9 +91,11 @@ pub(super) fn register(
     (mode, has_group): (CommitMode, bool),
     timeout: Duration,
 ) -> Result<()> {
-    let (key, positions) = (keys.consumers(topic), keys.positions(topic, consumer));
+    let key = keys.consumers(topic);
+    let positions = keys.positions(topic, consumer);
     let group = has_group.then(|| CommitMode::Group.texts().0);
     let args = (consumer, mode.texts().0, group.unwrap_or_default());
+
     let reply: String = REGISTER_CONSUMER
         .invoke(connection, (&key, &positions), args, timeout)
         .map_err(|e| {
@@ -119,6 +121,7 @@ pub(super) fn register(
             Escaped(delete(other))
         ),
     };
+
     Err(Error::new(ErrorKind::Config, "start", description))
 }
 
@@ -130,7 +133,8 @@ pub(crate) fn register_found(
     names: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<()> {
-    let (key, now_ms) = (keys.consumers(topic), clock::unix_ms(clock::wall()));
+    let key = keys.consumers(topic);
+    let now_ms = clock::unix_ms(clock::wall());
     let insert = |name| commands::hsetnx(&key, (name, now_ms)).into_cmd();
     let inserts: Vec<_> = names.iter().map(insert).collect();
     write_despite_oom(connection, key.as_bytes(), &inserts, timeout).map(drop)
@@ -154,7 +158,8 @@ impl Registry {
     ) -> Result<Self> {
         let all: BTreeMap<String, String> =
             commands::hgetall(keys.consumers(topic)).run(connection, timeout)?;
-        let (mut registry, now_ms) = (Self::default(), clock::unix_ms(clock::wall()));
+        let mut registry = Self::default();
+        let now_ms = clock::unix_ms(clock::wall());
         for (name, value) in all {
             if let Some(mode) = CommitMode::parse(&value) {
                 registry.modes.insert(name, mode);
@@ -163,6 +168,7 @@ impl Registry {
                 registry.found.insert(name, is_new);
             }
         }
+
         Ok(registry)
     }
 }
@@ -189,6 +195,7 @@ mod tests {
             args.extend([name, mode.texts().0, ""]);
             server.command(&args).unwrap().text()
         };
+
         assert_eq!(register("t", "a", Untracked, &[]), "");
         assert_eq!(register("t", "a", Group, &[]), "mnothing");
         assert_eq!(register("t", "a", Positions, &[]), "");
@@ -205,12 +212,15 @@ mod tests {
         assert_eq!(register("u", "b", DeletingGroup, &[]), "");
         assert_eq!(register("u", "a", Positions, &[]), "ob");
         assert_eq!(register("u", "c", Group, &[]), "ob");
+
         // Positions of an unregistered consumer.
         server.command(&["HSET", "p", "0", "1-0|x"]).unwrap();
         assert_eq!(register("v", "a", Group, &["p"]), "mpositions");
+
         server.command(&["HSET", "v", "a", "123"]).unwrap();
         assert_eq!(register("v", "a", Untracked, &["p"]), "mpositions");
         assert_eq!(register("v", "a", Positions, &["p"]), "");
+
         for mode in CommitMode::ALL {
             assert_eq!(CommitMode::parse(mode.texts().0), Some(mode));
         }

@@ -71,6 +71,7 @@ impl ConsumerScan {
                 break;
             }
         }
+
         let now = clock::now();
         self.next = now + (now.duration_since(began) * DELAY_FACTOR).max(MIN_DELAY);
         let named = found.iter().filter_map(|key| {

@@ -67,10 +67,12 @@ pub(crate) fn ensure_topic(
     if record.has_excess_partitions && role != ClientRole::Operator {
         return Err(excess_partitions_error(name));
     }
+
     // On a cluster, a new topic must not depend on the node of the other layout.
     if record.partitions.is_some() || !connection.is_in_cluster() {
         check_layout(connection, topic, &record, deadline)?;
     }
+
     if record.partitions.is_none() || record.version.is_none() {
         let known = topic
             .known
@@ -85,6 +87,7 @@ pub(crate) fn ensure_topic(
         if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
             inferred = None; // Another process created the topic concurrently.
         }
+
         let is_new = record.partitions.is_none();
         let open = if inferred.is_some() {
             OPEN_REBUILT
@@ -101,6 +104,7 @@ pub(crate) fn ensure_topic(
                 seconds: configured.seconds.filter(|_| is_new),
                 ..configured
             });
+
         // Metadata without this choice, which RedisEvents writes, means `drop_oldest`.
         limits.when_full = limits.when_full.or(is_new.then_some(WhenFull::Reject));
         let partitions = inferred.unwrap_or(wanted);
@@ -113,11 +117,13 @@ pub(crate) fn ensure_topic(
             open,
             deadline,
         )?;
+
         // `create_metadata` does not replace an invalid count.
         if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
             raise_partitions(connection, topic, n, deadline)?;
             record.partitions = record.partitions.max(Some(n));
         }
+
         if let Some(n) = inferred {
             log::error!(
                 "topic metadata was missing and was rebuilt from the existing partitions \
@@ -128,6 +134,7 @@ pub(crate) fn ensure_topic(
             );
         }
     }
+
     if role == ClientRole::Publisher {
         if record.partitioner.is_none() && record_partitioner(connection, topic, &record, deadline)?
         {
@@ -135,6 +142,7 @@ pub(crate) fn ensure_topic(
         }
         check_partitioner(name, &settings.partitioner_name, &record)?;
     }
+
     let to = resolve_partitions(name, settings.partitions, &record)?;
     check_format(topic, &record)?;
     let streams = topic.streams(0..to);
@@ -143,6 +151,7 @@ pub(crate) fn ensure_topic(
         Err(e) if e.is_node_failure() && role != ClientRole::Operator => {}
         created => created?,
     }
+
     if let Some(from) = record.partitions.filter(|from| *from < to) {
         log::warn!(
             "partition count increased, so keys that change partition may be reordered \
@@ -151,6 +160,7 @@ pub(crate) fn ensure_topic(
         );
         raise_partitions(connection, topic, to, deadline)?;
     }
+
     Ok(streams)
 }
 
@@ -170,12 +180,15 @@ pub(crate) fn inspect_topic(
     if settings.has_existing_streams() {
         return Ok((settings.stream_keys.len() as u32, true));
     }
+
     let record = read_metadata(keys, name).run(connection, deadline)?;
     if record.has_excess_partitions {
         return Err(excess_partitions_error(name));
     }
+
     check_format(topic, &record)?;
     check_layout(connection, topic, &record, deadline)?;
+
     // A reader follows the recorded count, even if the topic has outgrown its settings.
     let configured = settings.partitions.filter(|_| record.partitions.is_none());
     let recorded = resolve_partitions(name, configured, &record)?;
@@ -197,6 +210,7 @@ pub(crate) fn restore_metadata(
     if let Some(n) = found.filter(|n| *n >= seen) {
         return Ok(n);
     }
+
     let n = if let Some(existing) = topic.settings.existing_streams() {
         record_streams(connection, topic, &existing, deadline)?;
         seen
@@ -213,6 +227,7 @@ pub(crate) fn restore_metadata(
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
+
     let problem = match found {
         Some(found) => format!("listed only {found} partitions"),
         None if record.has_excess_partitions => "listed too many partitions".to_owned(),
@@ -237,7 +252,9 @@ fn create_metadata(
     open: Option<&str>,
     deadline: Deadline,
 ) -> Result<TopicRecord> {
-    let (meta, settings) = (topic.keys.topic_meta(topic.name), topic.settings);
+    let meta = topic.keys.topic_meta(topic.name);
+    let settings = topic.settings;
+
     // Write the limits, the partitioner and the format first, so that any reader of the partition count also sees them.
     let fields = [
         match open.filter(|_| settings.partitioner_name == XXH3) {
@@ -248,7 +265,11 @@ fn create_metadata(
         (field::PARTITIONS, partitions.to_string()),
         (field::CREATED, IsoTimestamp(clock::wall()).to_string()),
     ];
-    let max_len = (limits.max_len.or(settings.max_len)).or(Some(TopicSettings::DEFAULT_MAX_LEN));
+
+    let max_len = limits
+        .max_len
+        .or(settings.max_len)
+        .or(Some(TopicSettings::DEFAULT_MAX_LEN));
     let limits = RetentionRecord { max_len, ..limits };
     let fields = limits.fields().into_iter().chain(fields);
     let requests = fields.map(|pair| commands::hsetnx(&meta, pair));
@@ -302,6 +323,7 @@ fn record_partitioner(
     let Some(open) = open else {
         return Ok(false);
     };
+
     if open == OPEN_NEW.as_bytes() && name != XXH3 {
         // RedisEvents publishers use XXH3 without recording it.
         let streams = topic.streams(0..record.partitions.unwrap_or(0));
@@ -313,6 +335,7 @@ fn record_partitioner(
             return Ok(true);
         }
     }
+
     commands::hsetnx(&meta, (field::PARTITIONER, name)).run(connection, deadline)?;
     Ok(true)
 }
@@ -356,6 +379,7 @@ pub(crate) fn infer_partition_count(
             found = found.max(highest.map(|p| p + 1));
         }
     }
+
     Ok(found)
 }
 
@@ -367,7 +391,8 @@ fn check_layout(
     record: &TopicRecord,
     deadline: Deadline,
 ) -> Result<()> {
-    let (name, configured) = (topic.name, topic.settings.co_locate_partitions);
+    let name = topic.name;
+    let configured = topic.settings.co_locate_partitions;
     let stream = |co_located| topic.keys.stream(name, 0, co_located);
     let mut exists = |key| match commands::exists(key).run(connection, deadline) {
         Err(e) if e.is_node_failure() && !configured => Ok(false),
@@ -377,6 +402,7 @@ fn check_layout(
     };
     let is_found = exists(stream(configured))?;
     let is_mismatch = !is_found && exists(stream(!configured))?;
+
     // Without hash tags, RedisEvents uses the stream keys of a spread topic, but another metadata key.
     let has_spread_keys = if configured { is_mismatch } else { is_found };
     let may_be_untagged = has_spread_keys && record.partitions.is_none();
@@ -388,6 +414,7 @@ fn check_layout(
     } else if !is_mismatch {
         return Ok(());
     }
+
     Err(Error::config(format!(
         "topics.{name}.co_locate_partitions: the topic was created with {}; use that value in \
          every service",
@@ -410,11 +437,13 @@ fn create_streams(
         requests.push(commands::xgroup_create(key, &group, "$"));
         requests.push(commands::xgroup_destroy(key, &group));
     }
+
     for result in commands::run_each(connection, requests, deadline)? {
         match result {
             Err(e) if e.server_code() == Some("BUSYGROUP") => {}
             other => other?,
         }
     }
+
     Ok(())
 }

@@ -190,7 +190,8 @@ thread_local! {
 impl TopicId {
     pub(crate) fn new(keys: &Keys, topic: &str, target: &Target) -> Self {
         let options = target.options();
-        let (meta, service) = (keys.topic_meta(topic), &options.sentinel.service);
+        let meta = keys.topic_meta(topic);
+        let service = &options.sentinel.service;
         let name = format!("{meta}{:?}{service:?}{}", options.addresses, options.db);
         Self(hash_of(name.as_bytes()))
     }

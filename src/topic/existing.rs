@@ -71,6 +71,7 @@ fn check_other_prefixes(
         else {
             continue;
         };
+
         match commands::exists(keys.topic_meta(own.topic)).run(connection, deadline) {
             Ok(true) => {
                 return Err(Error::config(format!(
@@ -84,6 +85,7 @@ fn check_other_prefixes(
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -93,7 +95,8 @@ pub(super) fn check_streams(
     topic: TopicRef<'_>,
     deadline: Deadline,
 ) -> Result<()> {
-    let (name, keys) = (topic.name, &topic.settings.stream_keys);
+    let name = topic.name;
+    let keys = &topic.settings.stream_keys;
     let types = commands::run_each(connection, keys.iter().map(commands::key_type), deadline)?;
     for (key, found) in keys.iter().zip(types) {
         check_other_prefixes(connection, name, key, deadline)?;
@@ -111,6 +114,7 @@ pub(super) fn check_streams(
             }
         }
     }
+
     Ok(())
 }
 
@@ -121,7 +125,8 @@ pub(super) fn record_streams(
     existing: &ExistingStreams,
     deadline: Deadline,
 ) -> Result<()> {
-    let (name, meta) = (topic.name, topic.keys.topic_meta(topic.name));
+    let name = topic.name;
+    let meta = topic.keys.topic_meta(topic.name);
     let args = (
         &existing.encode()[..],
         IsoTimestamp(clock::wall()).to_string(),
@@ -136,7 +141,12 @@ pub(super) fn record_streams(
             format!("the topic's positions refer to {keys}; begin the list with these keys,")
         }
     };
-    let delete = (topic.keys.commands).build("topics delete {T} --dry-run", name, "");
+
+    let delete = topic
+        .keys
+        .commands
+        .build("topics delete {T} --dry-run", name, "");
+
     Err(Error::config(format!(
         "topics.{name}.stream_keys: {problem} choose another topic name, or preview `{delete}`"
     )))
@@ -148,7 +158,8 @@ pub(crate) fn warn_of_stream_with_topic_name(
     topic: TopicRef<'_>,
     deadline: Deadline,
 ) -> Result<()> {
-    let (name, meta) = (topic.name, topic.keys.topic_meta(topic.name));
+    let name = topic.name;
+    let meta = topic.keys.topic_meta(topic.name);
     match IS_STREAM.invoke(connection, meta, name, deadline.remaining()) {
         Ok(true) => log::warn!(
             "a stream has the topic's name, but the consumer reads only the topic's own partitions \
@@ -158,5 +169,6 @@ pub(crate) fn warn_of_stream_with_topic_name(
         Err(e) if !e.is_connection_reusable() => return Err(e),
         _ => {}
     }
+
     Ok(())
 }

@@ -30,12 +30,14 @@ pub(crate) fn count_streams(
     if connection.is_in_cluster() && slot_of(key(0).as_bytes()) != slot_of(key(1).as_bytes()) {
         return Ok(known);
     }
+
     let count = match has_more_streams(&key, known).run(connection, by) {
         Ok(false) => Ok(known),
         // A migrating slot accepts only single-key commands.
         Err(e) if e.server_code() != Some("TRYAGAIN") => Err(e),
         _ => probe_streams(connection, key, known, by),
     };
+
     match count {
         Err(e) if e.is_permanent_rejection() => Ok(known),
         count => count,

@@ -131,9 +131,11 @@ impl fmt::Display for RetentionLimits {
                 self.clamp_release_threshold
             )?,
         }
+
         if !self.rejects() {
             return f.write_str(" when_full=drop_oldest");
         }
+
         write!(
             f,
             " when_full=reject max_backlog={} max_backlog_bytes={}",
@@ -204,6 +206,7 @@ impl RetentionRecord {
             let value = values[i].as_deref().unwrap_or_default();
             str::from_utf8(value).unwrap_or_default().trim()
         });
+
         let positive = |text: &str| text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
         let mut record = Self {
             max_len: positive(max_len),
@@ -215,6 +218,7 @@ impl RetentionRecord {
             max_backlog_bytes: positive(backlog_bytes),
             version: positive(version),
         };
+
         let [partitions, version] = [0, 1].map(|i| values[FIELDS.len() + i].as_deref());
         let topic = TopicRecord::parse([partitions, version, None]);
         if record.seconds.is_some() {
@@ -240,6 +244,7 @@ impl RetentionRecord {
             self.version.map(|n| n.to_string()),
         ];
         let fields = FIELDS.into_iter().zip(values);
+
         fields
             .filter_map(|(name, value)| Some((name, value?)))
             .collect()
@@ -426,7 +431,9 @@ impl LimitsCache {
     /// Returns the format as of the last refresh, which decides how messages are appended, counted and trimmed.
     pub(crate) fn format(&self) -> EntryFormat {
         let recorded = self.state.lock().format;
-        (recorded.or(self.settings.format)).unwrap_or(EntryFormat::Plain)
+        recorded
+            .or(self.settings.format)
+            .unwrap_or(EntryFormat::Plain)
     }
 
     /// Refreshes and returns the limits for a caller that is about to append or trim.
@@ -499,7 +506,8 @@ impl LimitsCache {
         }
 
         let mut state = self.state.lock();
-        let (previous, before) = (state.record, state.current());
+        let previous = state.record;
+        let before = state.current();
         let record = match previous {
             None => stored.max(configured),
             Some(known) if stored.version > known.version => {
@@ -514,6 +522,7 @@ impl LimitsCache {
             }
             Some(known) => stored.max(known),
         };
+
         let limits = record.limits();
         state.record = Some(record);
         let too_long = longest.filter(|n| checks_length && limits.is_far_exceeded_by(*n));
@@ -524,6 +533,7 @@ impl LimitsCache {
         if state.current() != before {
             self.generation.fetch_add(1, Relaxed);
         }
+
         let too_long =
             too_long.filter(|_| state.suspended && state.suspended_log.permit().is_some());
         drop(state);
@@ -536,6 +546,7 @@ impl LimitsCache {
                 limits.max_len
             );
         }
+
         let configured = self.configured.or(record).limits();
         if configured != limits && previous.map(RetentionRecord::limits) != Some(limits) {
             let age = configured
@@ -551,6 +562,7 @@ impl LimitsCache {
                 self.keys.commands.build(&alter, topic, "")
             );
         }
+
         if record != stored && !self.read_only {
             self.raise(c, record, by)?;
         }
@@ -563,6 +575,7 @@ impl LimitsCache {
         let Some(format) = format.filter(|format| state.format != Some(*format)) else {
             return;
         };
+
         let known = state.format.replace(format);
         self.generation.fetch_add(1, Relaxed);
         drop(state);
@@ -590,6 +603,7 @@ impl LimitsCache {
         let co_located = self.settings.co_locate_partitions;
         let streams = (0..partitions).map(|p| self.keys.stream(&self.topic, p, co_located));
         let mut longest = None;
+
         let is_packed = self.format().is_packed();
         let lengths = streams.map(|key| commands::length(key, is_packed));
         let read = commands::run_each(c, lengths, by).and_then(|all| {
@@ -617,7 +631,8 @@ impl LimitsCache {
         let args = (record.version.unwrap_or(0), &fields);
         let written = RAISE_LIMITS.invoke(c, &self.meta, args, by.remaining());
 
-        let (topic, limits) = (&self.topic, record.limits());
+        let topic = &self.topic;
+        let limits = record.limits();
         match written {
             Ok(()) => log::info!("raised the topic's retention (topic={topic} {limits})"),
             Err(e) if e.is_connection_reusable() => {
@@ -629,6 +644,7 @@ impl LimitsCache {
             }
             Err(e) => return Err(e),
         }
+
         Ok(())
     }
 }

@@ -169,7 +169,8 @@ impl fmt::Display for Ownership {
         if let Some(me) = &self.me {
             write!(f, "{me}")?;
             if !is_work_queue {
-                let (owned, n) = (Ranges(&self.owned), self.owners.len());
+                let owned = Ranges(&self.owned);
+                let n = self.owners.len();
                 write!(f, " owns partitions {owned} of {n}")?;
             }
             if !me.epoch.is_empty() {
@@ -177,10 +178,12 @@ impl fmt::Display for Ownership {
             }
             f.write_str(" | ")?;
         }
+
         if is_work_queue {
             f.write_str("members:")?;
             return self.members.iter().try_for_each(|m| write!(f, " {m}"));
         }
+
         f.write_str("full map:")?;
         for (p, owner) in self.owners.iter().enumerate() {
             match owner {
@@ -188,6 +191,7 @@ impl fmt::Display for Ownership {
                 None => write!(f, " {p}->(none)")?,
             }
         }
+
         Ok(())
     }
 }
@@ -232,6 +236,7 @@ mod tests {
             map.is_fully_assigned(),
             "an empty map has no unassigned partitions"
         );
+
         map.owned = vec![0, 1, 2, 5];
         map.owners = [&me, &me, &me, &foreign, &odd, &me]
             .map(|c| Some(Member::from(c)))
@@ -247,10 +252,12 @@ mod tests {
             )
         );
         assert_eq!((map.unowned(), map.is_fully_assigned()), (vec![6], false));
+
         map.me = None;
         map.owners.truncate(1);
         assert_eq!(map.to_string(), "full map: 0->svc-0(1b3a45ca)");
         assert_eq!(Ranges(&[]).to_string(), "[]");
+
         // A work queue has no owners.
         map.me = Some(Member::from(&me));
         map.owners.clear();

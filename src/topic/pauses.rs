@@ -59,6 +59,7 @@ impl Pauses {
             let skips = fields
                 .iter()
                 .filter_map(|(field, _)| SkipRequest::parse(field));
+
             Self {
                 times: pauses.collect(),
                 skips: skips.collect(),

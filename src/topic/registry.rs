@@ -67,6 +67,7 @@ impl TopicRegistry {
             let connection = self.server.connect(&self.client_name, None, timeout);
             connection.and_then(|mut c| c.call(&cmd, deadline.remaining() / TIMEOUT_DIVISOR))
         };
+
         let e = match result {
             Ok(_) => return Ok(true),
             Err(e) if same_node && !e.is_connection_reusable() => {
@@ -74,6 +75,7 @@ impl TopicRegistry {
             }
             Err(e) => e,
         };
+
         let is_permanent = e.is_denied() || e.server_code() == Some("WRONGTYPE");
         if !is_permanent {
             log::debug!("failed to register topic, will retry: {e} (topic={topic})");
@@ -85,6 +87,7 @@ impl TopicRegistry {
                  Admin::adopt"
             );
         }
+
         Ok(is_permanent)
     }
 }

@@ -182,7 +182,11 @@ impl Topic {
     pub(crate) fn reachable_partitions(&self) -> impl Iterator<Item = u32> {
         (0..self.readable()).filter(|p| {
             !self.target.is_in_cluster()
-                || (self.target.for_key(self.stream(*p).as_bytes()).outage()).is_none()
+                || self
+                    .target
+                    .for_key(self.stream(*p).as_bytes())
+                    .outage()
+                    .is_none()
         })
     }
 
@@ -305,9 +309,11 @@ mod tests {
             (4, 0),
             "the initial count should not wake the watcher"
         );
+
         p.update_and_notify(4);
         p.update_and_notify(2);
         assert_eq!((p.update(6), p.count(), watcher.bits()), (4, 6, 0));
+
         p.update_and_notify(8);
         assert_eq!((p.count(), watcher.bits()), (8, WAKE));
     }

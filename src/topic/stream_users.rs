@@ -81,6 +81,7 @@ impl StreamUser {
             if self.mode.is_group() && other.has_group(&self.consumer) {
                 return Err(other.group_conflict());
             }
+
             if [self.mode, other.mode].contains(&CommitMode::DeletingGroup) {
                 return Err(Error::config(format!(
                     "ack_delete immediate deletes messages before other consumers read them, so this \
@@ -90,6 +91,7 @@ impl StreamUser {
                 )));
             }
         }
+
         Ok(())
     }
 }
@@ -141,6 +143,7 @@ pub(crate) fn register_consumer(
     for user in &users {
         user.check(connection, keys, timeout)?;
     }
+
     // On an existing stream, a group of this name can belong to another application.
     let mut has_group = false;
     if let Some(first) = streams
@@ -153,6 +156,7 @@ pub(crate) fn register_consumer(
         };
         has_group = groups.iter().any(|g| g.name == consumer.as_bytes());
     }
+
     register(
         connection,
         keys,
@@ -160,6 +164,7 @@ pub(crate) fn register_consumer(
         (mode, has_group),
         timeout,
     )?;
+
     for user in &users {
         let key = Keys::stream_users(user.stream.as_bytes());
         let pair = (user.field(), user.encode());
@@ -170,6 +175,7 @@ pub(crate) fn register_consumer(
         let update = commands::hset(&key, &pair).into_cmd();
         write_despite_oom(connection, key.as_bytes(), &[update], timeout)?;
     }
+
     Ok(())
 }
 

@@ -86,6 +86,7 @@ impl Stamp {
         let Some(now_ms) = now_ms else {
             return self.previous;
         };
+
         let here = now_ms.saturating_sub(clock::coarse_ms().saturating_sub(self.sent_ms));
         let there = self
             .clock_offset_ms
@@ -160,6 +161,7 @@ impl TopicTails {
             );
             all.push(tail);
         }
+
         all.clone()
     }
 
@@ -198,10 +200,12 @@ impl TopicTails {
         watched.retain(|tail| tail.strong_count() > 0);
         let tails: Vec<_> = watched.iter().filter_map(Weak::upgrade).collect();
         drop(watched);
-        let (mut reachable, skipped): (Vec<_>, Vec<_>) = (tails.into_iter())
+        let (mut reachable, skipped): (Vec<_>, Vec<_>) = tails
+            .into_iter()
             .filter(|tail| tail.ids.lock().last != StreamId::MIN)
             .partition(|tail| tail.target.outage().is_none());
-        let (mut first, timeout) = (None, round.timeout());
+        let mut first = None;
+        let timeout = round.timeout();
         let failed = round.for_each_server(
             &mut reachable,
             |tail| &tail.target,
@@ -214,6 +218,7 @@ impl TopicTails {
                 Ok(())
             },
         );
+
         if let Some((partition, id)) = first {
             self.record_loss(topic, partition, id);
             report_loss(
@@ -222,6 +227,7 @@ impl TopicTails {
                 format_args!("topic={topic} partition={partition}"),
             );
         }
+
         skipped.is_empty() && failed.is_empty()
     }
 
@@ -293,15 +299,18 @@ impl PartitionTail {
 
     /// After a change of server, returns the newest recorded ID that the new server never had.
     fn find_lost(&self, c: &mut Connection, timeout: Duration) -> Result<Option<StreamId>> {
-        let (server, earlier) = (history_id(c, timeout)?, *self.server.lock());
+        let server = history_id(c, timeout)?;
+        let earlier = *self.server.lock();
         self.ids.lock().connect_samples = 0;
         if earlier == Some(server) {
             return Ok(None);
         }
+
         let changed = earlier.is_some_and(|earlier| server.has_changed_from(earlier));
         let ids = self.ids.lock();
         let samples: Vec<_> = iter::once(&ids.last).chain(&ids.samples).copied().collect();
         drop(ids);
+
         let mut lost = None;
         for id in samples.into_iter().filter(|id| *id != StreamId::MIN) {
             if find_entry(c, &self.key, (id, None), changed, timeout)? == Presence::Missing {
@@ -310,6 +319,7 @@ impl PartitionTail {
                 break;
             }
         }
+
         *self.server.lock() = Some(server);
         Ok(lost)
     }

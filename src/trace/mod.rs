@@ -171,18 +171,21 @@ impl<'a> Span<'a> {
     /// Calls `visit` with the name and the value of each attribute that is known at the start.
     pub fn attributes(&self, visit: &mut dyn FnMut(&'static str, SpanValue<'_>)) {
         use SpanValue::{Id, Number};
+
         let text = |s: &'a str| SpanValue::Text(Text::from(s.as_bytes()));
         visit("messaging.system", text(SYSTEM));
         visit("messaging.destination", text(self.topic));
         if let Some(p) = self.partition {
             visit("messaging.partition", Number(p.into()));
         }
+
         if self.kind == SpanKind::Process || self.messages > 1 {
             visit(
                 "messaging.batch.message_count",
                 Number(self.messages as u64),
             );
         }
+
         if let Some(consumer) = self.consumer {
             visit("streams.consumer", text(consumer));
         }
@@ -456,6 +459,7 @@ fn parent_and_links<'a>(
         };
         parse(first).filter(|_| present.all(same))
     });
+
     let alone = traces.clone().nth(1).is_none();
     let linked = traces.take(if alone { 0 } else { MAX_LINKS });
     let others = linked.filter_map(parse);
@@ -504,20 +508,25 @@ mod tests {
 
     #[test]
     fn multi_trace_batch_has_links_but_no_parent() {
-        let (a, b) = (traceparent(1, 1), traceparent(2, 2));
+        let a = traceparent(1, 1);
+        let b = traceparent(2, 2);
         assert_eq!(resolve(&[&a, &b]), (None, vec![a.clone(), b.clone()]));
+
         // A truncated value counts as a different trace.
         assert_eq!(resolve(&[&a, "00-short"]), (None, vec![a.clone()]));
+
         // If the first value is invalid, there is no parent.
         assert_eq!(
             resolve(&["nonsense", &a, &a]),
             (None, vec![a.clone(), a.clone()])
         );
         assert_eq!(resolve(&["", "", ""]), (None, vec![]));
+
         // All messages affect the parent, but only 16 are linked.
         let mut count = vec![&*a; 100];
         count[99] = &b;
         assert_eq!(resolve(&count), (None, vec![a.clone(); 16]));
+
         count[99] = &a;
         assert_eq!(resolve(&count), (Some(a.clone()), vec![]));
     }
@@ -525,6 +534,7 @@ mod tests {
     #[test]
     fn hook_panics_are_contained() {
         struct Panics;
+
         impl SpanHooks for Panics {
             fn start(&self, _: &Span<'_>) -> u64 {
                 panic!("no")
@@ -533,6 +543,7 @@ mod tests {
                 unreachable!("the span never started")
             }
         }
+
         let tracing = Tracing::default();
         assert!(tracing.start_publish("t", 1, (b"", None)).is_none());
         assert!(tracing.set_spans(Box::new(Panics)));
@@ -540,6 +551,7 @@ mod tests {
             !tracing.set_spans(Box::new(Panics)),
             "hooks must not be replaced"
         );
+
         let span = tracing.start_publish("t", 1, (b"", None)).unwrap();
         assert!(PUBLISHING.get().is_some());
         span.end(None);
@@ -552,6 +564,7 @@ mod tests {
         static NOW: AtomicU64 = AtomicU64::new(1);
         static ENDS: Mutex<Vec<(u64, Option<u32>)>> = Mutex::new(Vec::new());
         struct Current;
+
         impl SpanHooks for Current {
             fn start(&self, _: &Span<'_>) -> u64 {
                 NOW.fetch_add(1, Relaxed) + 1
@@ -560,6 +573,7 @@ mod tests {
                 ENDS.lock().push((span, end.partition));
             }
         }
+
         let now = || {
             Some(Traceparent::new(
                 [1; 16],
@@ -567,11 +581,13 @@ mod tests {
                 1,
             ))
         };
+
         let tracing = Tracing::default();
         assert!(tracing.set_current(Box::new(now)) && tracing.set_spans(Box::new(Current)));
         let before = now();
         let outer = tracing.start_publish("t", 1, (b"", None)).unwrap();
         assert_eq!(tracing.current(), before);
+
         let within = now();
         let inner = tracing.start_publish("t", 1, (b"", None)).unwrap();
         assert_eq!(
@@ -579,9 +595,11 @@ mod tests {
             before,
             "a nested publish must use the same context"
         );
+
         tracing.record_stored(7, StreamId::MIN);
         inner.end(None);
         assert_eq!(tracing.current(), before);
+
         tracing.record_stored(8, StreamId::MIN);
         drop(outer);
         assert_ne!(tracing.current(), within);

@@ -92,6 +92,7 @@ impl SpanHooks for TracingHooks {
                 )
             };
         }
+
         let created = match span.kind {
             SpanKind::Publish => create!("streams.publish", "producer"),
             SpanKind::Process => create!("streams.process", "consumer"),
@@ -102,6 +103,7 @@ impl SpanHooks for TracingHooks {
                 callback(&created, span);
             }
         }
+
         let (entered, context) = (created.entered(), ContextGuard::set(span.parent));
         ENTERED.with_borrow_mut(|open| {
             let token = open.last().map_or(0, |last| last.token + 1);

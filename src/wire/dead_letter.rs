@@ -170,10 +170,12 @@ impl ParsedDeadLetter {
         if name != b"!" {
             return None;
         }
+
         let metadata_count: usize = number(metadata_count)?;
         if metadata_count < MIN_METADATA_FIELDS || metadata_count > fields.len() {
             return None;
         }
+
         let mut dead_letter = Self::default();
         let mut fields = fields.into_iter();
         for (name, value) in fields.by_ref().take(metadata_count).skip(1) {
@@ -195,6 +197,7 @@ impl ParsedDeadLetter {
                 _ => {}
             }
         }
+
         dead_letter.fields = fields.collect();
         Some(dead_letter)
     }

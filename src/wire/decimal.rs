@@ -20,7 +20,8 @@ pub(super) fn split(text: &[u8]) -> Option<(u64, &[u8])> {
 /// `join(n, scale, more)` computes `n * scale + more`.
 #[inline]
 fn split_with(text: &[u8], join: impl Fn(u64, u64, u64) -> Option<u64>) -> Option<(u64, &[u8])> {
-    let (mut n, mut rest) = (0u64, text);
+    let mut n = 0u64;
+    let mut rest = text;
     while let Some(head) = rest.first_chunk() {
         let (count, value) = leading_digits(*head);
         n = join(n, POWERS[count], value)?;
@@ -29,6 +30,7 @@ fn split_with(text: &[u8], join: impl Fn(u64, u64, u64) -> Option<u64>) -> Optio
             return (rest.len() < text.len()).then_some((n, rest));
         }
     }
+
     while let [digit @ b'0'..=b'9', tail @ ..] = rest {
         n = join(n, 10, u64::from(digit - b'0'))?;
         rest = tail;
@@ -110,11 +112,10 @@ pub(super) fn parse_id_fast(text: &[u8]) -> Option<(u64, u64)> {
     if !(1..=8).contains(&digits) || text[TIMESTAMP_DIGITS] != b'-' {
         return None;
     }
-    let (head, tail) = (text.first_chunk()?, text[..TIMESTAMP_DIGITS].last_chunk()?);
-    let (first, last) = (
-        last_digits(*head, 8)?,
-        last_digits(*tail, TIMESTAMP_DIGITS - 8)?,
-    );
+    let head = text.first_chunk()?;
+    let tail = text[..TIMESTAMP_DIGITS].last_chunk()?;
+    let first = last_digits(*head, 8)?;
+    let last = last_digits(*tail, TIMESTAMP_DIGITS - 8)?;
     let seq = last_digits(*text.last_chunk()?, digits)?;
     Some((first * POWERS[TIMESTAMP_DIGITS - 8] + last, seq))
 }
@@ -152,6 +153,7 @@ mod tests {
         ] {
             assert_eq!(parse(text.as_bytes()), Some(n), "{text}");
         }
+
         for text in [
             "",
             " 1",

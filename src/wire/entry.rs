@@ -119,7 +119,8 @@ impl<'a> Entry<'a> {
         pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
     ) -> Result<Self, DecodeError> {
         let mut entry = Self::default();
-        let (mut body, mut message_type) = (None, None);
+        let mut body = None;
+        let mut message_type = None;
         for (name, value) in pairs {
             match Field::of(name) {
                 Field::Body => body = Some(value),
@@ -131,6 +132,7 @@ impl<'a> Entry<'a> {
                 Field::Reference | Field::Other => {}
             }
         }
+
         entry.body = body.ok_or(DecodeError::NoBody)?;
         entry.message_type = message_type.ok_or(DecodeError::NoType)?;
         Ok(entry)

@@ -33,7 +33,8 @@ pub(crate) fn pack<N: AsRef<[u8]>, V: AsRef<[u8]>>(
 ) -> Result<(), Error> {
     let start = out.len();
     for (i, (name, value)) in headers.into_iter().enumerate() {
-        let (name, value) = (name.as_ref(), value.as_ref());
+        let name = name.as_ref();
+        let value = value.as_ref();
         // Check the size first, to avoid copying an oversized value.
         let size = out.len() - start + packed_len(name) + packed_len(value);
         if i == MAX_HEADERS || size > MAX_PACKED {
@@ -43,6 +44,7 @@ pub(crate) fn pack<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         pack_one(out, name);
         pack_one(out, value);
     }
+
     Ok(())
 }
 
@@ -162,6 +164,7 @@ impl fmt::Debug for Headers<'_> {
                 Err(_) => write!(f, "{separator}<malformed>")?,
             }
         }
+
         Ok(())
     }
 }
@@ -248,6 +251,7 @@ mod tests {
         assert_eq!(view.get("A"), Ok(None));
         assert_eq!(Headers::default().get("a"), Ok(None));
         assert_eq!(format!("{view:?}"), "a=1; b=; a=2; =e");
+
         let broken = Headers::new(b"1:a1:1x");
         assert_eq!(broken.get("a"), Ok(Some(&b"1"[..])));
         assert_eq!(broken.get("b"), Err(DecodeError::Headers));

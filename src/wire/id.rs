@@ -303,6 +303,7 @@ mod tests {
         ] {
             assert_eq!(id(of).before(), id(before));
         }
+
         for (of, next) in [
             ("0-0", "0-1"),
             ("5-3", "5-4"),

@@ -117,6 +117,7 @@ pub(crate) fn client_name(parts: &[&str]) -> String {
         let part = if part.is_empty() { "unknown" } else { part };
         name.extend(part.chars().map(|c| if allowed(c) { c } else { '-' }));
     }
+
     name.truncate(MAX_CLIENT_NAME); // Cannot panic: the name is ASCII.
     name
 }
@@ -140,6 +141,7 @@ mod tests {
         ] {
             assert_eq!(InstanceId::derive(name).to_string(), id);
         }
+
         assert_eq!(
             InstanceId::ADMIN.to_string(),
             "6f72616e-6765-4164-6d69-6e5265736574"
@@ -167,6 +169,7 @@ mod tests {
         let id = InstanceId::derive("svc-0");
         assert_eq!(InstanceId::parse(text.as_bytes()), Some(id));
         assert_eq!(InstanceId::parse(text.to_uppercase().as_bytes()), Some(id));
+
         for bad in [
             "",
             "1b3a45ca59c5d0808e1c02429c2efc50",
@@ -212,6 +215,7 @@ mod tests {
         ] {
             assert_eq!(client_name(parts), name);
         }
+
         let long = client_name(&["streams", &"ü".repeat(300)]);
         assert_eq!(long, format!("streams:{}", "-".repeat(248)));
     }

@@ -167,17 +167,21 @@ impl KeyRow {
             consumer: "",
             partition: None,
         };
-        let (mut pattern, mut rest) = (self.pattern, key);
+
+        let mut pattern = self.pattern;
+        let mut rest = key;
         if let Some((head, after_tag)) = pattern.split_once("{TAG}:") {
             let tagged = key.strip_prefix(head)?.strip_prefix('{')?;
             (pattern, rest) = (after_tag, tagged.split_once("}:")?.1);
         }
+
         if let Some((head, tagged)) = pattern.split_once('{') {
             pattern = tagged.split_once('}')?.1;
             (name.topic, rest) = rest
                 .strip_prefix(head)?
                 .strip_prefix('{')?
                 .split_once('}')?;
+
             if tagged.starts_with("T*")
                 && let Some(stream) = name.topic.strip_prefix(prefix)
                 && let Some(parts) = stream.strip_prefix("s:").and_then(name_and_partition)
@@ -185,9 +189,11 @@ impl KeyRow {
                 (name.topic, name.partition) = parts;
             }
         }
+
         if let Some(literal) = pattern.strip_suffix("ID").or(pattern.strip_suffix("NAME")) {
             return (!rest.strip_prefix(literal)?.is_empty()).then_some(name);
         }
+
         match pattern {
             _ if rest.contains(['{', '}']) => return None,
             ":p" => name.partition = Some(partition(rest.strip_prefix(':')?)?),
@@ -201,6 +207,7 @@ impl KeyRow {
             ":C:meta" => name.consumer = rest.strip_prefix(':')?.strip_suffix(":meta")?,
             literal => return (rest == literal).then_some(name),
         }
+
         (self.owner != KeyOwner::Consumer || !name.consumer.is_empty()).then_some(name)
     }
 }
@@ -241,6 +248,7 @@ pub fn keys_table() -> String {
             Lifetime::FieldsExpire => "until its last field expires",
             Lifetime::Expires => "expires",
         };
+
         let owner = match row.owner {
             KeyOwner::Prefix => "all topics",
             KeyOwner::Topic => "topic",
@@ -248,12 +256,16 @@ pub fn keys_table() -> String {
             KeyOwner::Consumer => "consumer `C` of `T`",
             KeyOwner::User => "application",
         };
-        let (pattern, redis_type, description) = (row.pattern, row.redis_type, row.description);
+
+        let pattern = row.pattern;
+        let redis_type = row.redis_type;
+        let description = row.description;
         let _ = writeln!(
             out,
             "| `{pattern}` | {redis_type} | {lifetime} | {owner} | {description} |"
         );
     }
+
     out
 }
 
@@ -386,6 +398,7 @@ mod tests {
                 "{key}"
             );
         }
+
         let other = Keys::with_prefix("x:").unwrap();
         assert_eq!(other.read(b"re:m:{a}"), None);
         assert!(other.read(b"x:m:{a}").is_some());
@@ -425,12 +438,14 @@ mod tests {
     #[test]
     fn documented_key_table_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/keys.md");
-        let (mut page, table) = (std::fs::read_to_string(path).unwrap(), keys_table());
+        let mut page = std::fs::read_to_string(path).unwrap();
+        let table = keys_table();
         if std::env::var_os("STREAMLANE_WRITE").is_some() {
             let rows = page.find('|').unwrap()..=page.find("|\n\n").unwrap();
             page.replace_range(rows, table.trim_end());
             std::fs::write(path, &page).unwrap();
         }
+
         assert!(
             page.contains(&table),
             "{path} is out of date; set STREAMLANE_WRITE=1 to update it"

@@ -60,6 +60,7 @@ impl Keys {
         if prefix.trim().is_empty() {
             return Ok(Self::default());
         }
+
         let untagged = prefix_tag(prefix).map(|tag| prefix.replacen(&format!("{{{tag}}}"), tag, 1));
         let is_invalid = |c: char| matches!(c, '{' | '}') || c.is_control();
         if untagged.as_deref().unwrap_or(prefix).contains(is_invalid) {
@@ -67,6 +68,7 @@ impl Keys {
                 "key prefix {prefix:?} can contain one hash tag, but no other braces and no control characters"
             )));
         }
+
         Ok(Self {
             prefix: prefix.into(),
             ..Self::default()
@@ -289,7 +291,8 @@ impl Keys {
     }
 
     pub(crate) fn is_keyed_state(&self, key: &[u8]) -> bool {
-        (key.strip_prefix(self.prefix.as_bytes())).is_some_and(|rest| rest.starts_with(KEYED_STATE))
+        key.strip_prefix(self.prefix.as_bytes())
+            .is_some_and(|rest| rest.starts_with(KEYED_STATE))
     }
 
     /// A hash of views in the topic's slot.
@@ -393,6 +396,7 @@ fn check_name(label: &str, name: &str) -> Result<(), Error> {
     } else {
         return Ok(());
     };
+
     Err(Error::config(reason).with_details(InvalidName))
 }
 
@@ -453,6 +457,7 @@ mod tests {
         assert_eq!(keys.topics(), "re:topics");
         assert_eq!(keys.idempotency_prefix("bets"), "re:dedupe:{bets}:");
         assert_eq!(keys.dedupe_marker_prefix("orders"), "re:once:{orders}:");
+
         let spread = keys.stream("orders", 3, false);
         assert_eq!(
             keys.dedupe_marker_prefix(&spread),
@@ -480,6 +485,7 @@ mod tests {
             keys.consumers_pattern(Some("o?[x]")),
             "a\\*:[po]:{o\\?\\[x\\]}:*"
         );
+
         for (key, owner) in [
             ("a*:p:{orders}:billing", Some(("orders", "billing"))),
             ("a*:p:{a:b}:c:d", Some(("a:b", "c:d"))),
@@ -540,6 +546,7 @@ mod tests {
             check_topic(good).unwrap();
             check_consumer(good).unwrap();
         }
+
         for bad in [
             "", " ", " a", "a ", "a\n", "{a}", "a}", "a\0b", "a\r\nb", "\u{7f}",
         ] {
@@ -549,6 +556,7 @@ mod tests {
                 assert!(named, "{e}");
             }
         }
+
         check_topic("billing:meta").unwrap();
         let e = check_consumer("billing:meta").unwrap_err();
         assert!(e.to_string().contains("billing:meta"), "{e}");

@@ -87,8 +87,10 @@ mod tests {
     #[test]
     fn each_incarnation_has_unique_value() {
         let id = InstanceId::derive("svc-0");
-        let (a, b) = (LeaseHolder::new(id, "svc-0"), LeaseHolder::new(id, "svc-0"));
+        let a = LeaseHolder::new(id, "svc-0");
+        let b = LeaseHolder::new(id, "svc-0");
         assert_ne!(a, b);
+
         for c in [&a, &b] {
             assert_eq!((c.instance(), c.pod()), (id, "svc-0"));
             assert_eq!(c.incarnation().len(), 8);

@@ -50,6 +50,7 @@ fn try_unpack(id: StreamId, fields: &[Pair]) -> Option<Vec<(StreamId, Vec<Pair>)
     let [(name, count), (kind, block), ..] = fields else {
         return None;
     };
+
     let first = first_id(id, name, count)?;
     let mut buffer;
     let block = match &kind[..] {
@@ -61,7 +62,9 @@ fn try_unpack(id: StreamId, fields: &[Pair]) -> Option<Vec<(StreamId, Vec<Pair>)
         }
         _ => return None,
     };
-    let (mut c, mut messages) = (Cursor::new(block, 0), Vec::new());
+
+    let mut c = Cursor::new(block, 0);
+    let mut messages = Vec::new();
     for offset in first.seq()..=id.seq() {
         let pairs = begin_message(&mut c)?;
         let mut text = || Some(c.text().ok()?.unwrap_or_default().of(block).to_vec());
@@ -70,5 +73,6 @@ fn try_unpack(id: StreamId, fields: &[Pair]) -> Option<Vec<(StreamId, Vec<Pair>)
             .collect::<Option<_>>()?;
         messages.push((StreamId::new(id.ms(), offset), fields));
     }
+
     (c.at() == block.len()).then_some(messages)
 }

@@ -130,6 +130,7 @@ mod tests {
         let golden: Value = serde_json::from_str(include_str!("vectors/partition.json")).unwrap();
         let vectors = golden["vectors"].as_array().unwrap();
         assert_eq!(vectors.len(), 48);
+
         for v in vectors {
             let key = v["key"].as_str().unwrap();
             let number = |field: &str| v[field].as_u64().unwrap();
@@ -169,6 +170,7 @@ mod tests {
         for partitions in [0, 1] {
             assert_eq!(partition_of(b"order-1", partitions), 0);
         }
+
         for partitions in [2u32, 3, 8, 10, 16] {
             let mut counts = vec![0u32; partitions as usize];
             for n in 0..100_000 {

@@ -47,6 +47,7 @@ impl PayloadRef {
         if !is_plain(id) || length.len() > MAX_LENGTH_DIGITS || length.first() == Some(&b'0') {
             return None;
         }
+
         let len = decimal::parse(length).filter(|n| *n <= MAX_PAYLOAD_BYTES)?;
         Some(Self {
             id: *id,
@@ -91,6 +92,7 @@ mod tests {
         assert_eq!(parse(format!("{GOOD} 65537")), Some(65537));
         assert_eq!(parse(format!("{GOOD} 1")), Some(1));
         assert_eq!(parse(format!("{GOOD} 536870912")), Some(512 << 20));
+
         for length in [
             "0",
             "007",
@@ -106,7 +108,9 @@ mod tests {
         ] {
             assert_eq!(parse(format!("{GOOD} {length}")), None, "{length:?}");
         }
-        let (short, long) = (&GOOD[1..], format!("{GOOD}0"));
+
+        let short = &GOOD[1..];
+        let long = format!("{GOOD}0");
         let capital = GOOD.to_uppercase();
         let foreign = format!("re:x:{{other}}:{}", &GOOD[..20]);
         for id in [
@@ -121,6 +125,7 @@ mod tests {
         ] {
             assert_eq!(parse(format!("{id} 5")), None, "{id:?}");
         }
+
         for text in [
             GOOD.to_owned(),
             format!("{GOOD}:5"),

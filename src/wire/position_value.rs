@@ -152,12 +152,14 @@ mod tests {
 
     #[test]
     fn the_longest_values_fit_their_buffers() {
-        let (id, writer) = (StreamId::MAX, InstanceId::ADMIN);
+        let id = StreamId::MAX;
+        let writer = InstanceId::ADMIN;
         let position = PositionValue { id, writer };
         assert_eq!(
             position.encode(&mut [0; MAX_POSITION_BYTES]),
             b"18446744073709551615-18446744073709551615|6f72616e-6765-4164-6d69-6e5265736574"
         );
+
         let ordinal = Ordinal {
             id,
             entries: u64::MAX,
@@ -180,9 +182,11 @@ mod tests {
             issued: None,
         };
         assert_eq!(timeless.to_string(), "0-0");
+
         for value in ["0-0", "0-0|", "0-0|yesterday", "0-0|\u{e9}"] {
             assert_eq!(ResetMarker::parse(value.as_bytes()), Some(timeless));
         }
+
         for value in ["", "not-an-id", "5", "$", "|2026-11-29T20:21:00Z", " 5-0"] {
             assert_eq!(ResetMarker::parse(value.as_bytes()), None, "{value}");
         }

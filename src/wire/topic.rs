@@ -63,6 +63,7 @@ impl TopicRecord {
             parsed => parsed.ok(),
         };
         let count = partitions.and_then(number);
+
         Self {
             partitions: count
                 .and_then(|n| u32::try_from(n).ok())
@@ -119,12 +120,14 @@ pub(crate) fn resolve_partitions(
     if record.version == Some(EXISTING_VERSION) {
         return Err(read_only_error(topic));
     }
+
     if let Some(version) = record.version.filter(|v| !(1..=MAX_VERSION).contains(v)) {
         return Err(Error::config(format!(
             "topic {topic:?} uses version {version} of the entry format, but this release \
              supports only versions 1 to {MAX_VERSION}; upgrade streamlane or use another topic"
         )));
     }
+
     match (configured, record.partitions) {
         (Some(0), _) => Err(Error::config(format!(
             "topic {topic:?} is set to 0 partitions; set 1 or more, or remove the setting"
@@ -181,6 +184,7 @@ mod tests {
         ] {
             assert_eq!(record(Some(text), None).partitions, n, "{text:?}");
         }
+
         assert_eq!(
             TopicRecord::parse([Some(b"\xff"), None, None]),
             TopicRecord::default()
@@ -229,6 +233,7 @@ mod tests {
             let named = format!("version {} ", version.trim());
             assert!(e.to_string().contains(&named), "{e}");
         }
+
         let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some("0"))).unwrap_err();
         assert!(e.to_string().contains("stream_keys"), "{e}");
         for version in [Some("1"), Some("01"), Some(""), Some("one"), None] {

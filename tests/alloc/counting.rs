@@ -96,10 +96,12 @@ pub fn sample(names: &[&str]) -> Vec<AllocCount> {
     for task in fs::read_dir("/proc/self/task").unwrap() {
         let task = task.unwrap();
         let thread: i32 = task.file_name().to_str().unwrap().parse().unwrap();
+
         // The thread may have exited since the directory was listed.
         let Ok(name) = fs::read_to_string(task.path().join("comm")) else {
             continue;
         };
+
         let name = name.trim().to_owned();
         if names.iter().any(|n| name.starts_with(n)) {
             // Thread IDs are reused; the newest slot belongs to the running thread.
@@ -113,6 +115,7 @@ pub fn sample(names: &[&str]) -> Vec<AllocCount> {
             });
         }
     }
+
     found.sort_by(|a, b| a.name.cmp(&b.name));
     found
 }

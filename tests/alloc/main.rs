@@ -108,7 +108,10 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    let (mut filters, mut skipped, mut words) = (Vec::new(), Vec::new(), args.iter());
+
+    let mut filters = Vec::new();
+    let mut skipped = Vec::new();
+    let mut words = args.iter();
     while let Some(word) = words.next() {
         if word == "--skip" {
             skipped.extend(words.next());
@@ -116,23 +119,29 @@ fn main() -> ExitCode {
             filters.push(word);
         }
     }
+
     let wanted = |name: &str| {
         let matches = |words: &[&String]| words.iter().any(|word| name.contains(*word));
         (filters.is_empty() || matches(&filters)) && !matches(&skipped)
     };
+
     let started = Instant::now();
     let fixture = Fixture::new();
-    let (mut passed, mut failed, mut filtered_out) = (0, 0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
+    let mut filtered_out = 0;
     for (name, case) in CASES {
         if !wanted(name) {
             filtered_out += 1;
             continue;
         }
+
         let Ok(counts) = catch_unwind(AssertUnwindSafe(|| case(&fixture))) else {
             println!("{name} ... FAILED");
             failed += 1;
             continue;
         };
+
         let calls: u64 = counts.iter().map(|c| c.calls).sum();
         let bytes: u64 = counts.iter().map(|c| c.bytes).sum();
         let clean = (calls == 0 || *TLS) && !counts.is_empty();
@@ -144,9 +153,11 @@ fn main() -> ExitCode {
         for c in counts.iter().filter(|c| c.calls > 0) {
             println!("    {}: {} allocations, {} bytes", c.name, c.calls, c.bytes);
         }
+
         passed += u32::from(clean);
         failed += u32::from(!clean);
     }
+
     println!(
         "\ntest result: {}. {passed} passed; {failed} failed; 0 ignored; 0 measured; \
          {filtered_out} filtered out; finished in {:.2}s\n",
@@ -264,6 +275,7 @@ fn on_publisher_threads_and(
                 .spawn_scoped(s, run)
                 .unwrap();
         }
+
         window.measure(&[&["publisher"], others].concat())
     })
 }
@@ -316,7 +328,8 @@ fn publish_external(fixture: &Fixture) -> Vec<AllocCount> {
 
 fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
-    let (batch, mut results) = (vec![order(); BATCH], result_buffer(BATCH));
+    let batch = vec![order(); BATCH];
+    let mut results = result_buffer(BATCH);
     let call = move |_| {
         results.clear();
         publisher.send_batch_into(&batch, &mut results);
@@ -327,7 +340,8 @@ fn dedicated_batches(fixture: &Fixture) -> Vec<AllocCount> {
 
 fn shared_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let publishers = ["published", "other"].map(|topic| fixture.streams.publisher(topic).unwrap());
-    let (batch, mut results) = (vec![order(); BATCH / 2], result_buffer(BATCH));
+    let batch = vec![order(); BATCH / 2];
+    let mut results = result_buffer(BATCH);
     let call = move |_| {
         results.clear();
         for publisher in &publishers {
@@ -340,7 +354,8 @@ fn shared_batches(fixture: &Fixture) -> Vec<AllocCount> {
 
 fn packed_publish(fixture: &Fixture) -> Vec<AllocCount> {
     let publisher = fixture.streams.publisher("quotes").unwrap();
-    let (batch, mut results) = (vec![order(); BATCH], result_buffer(BATCH));
+    let batch = vec![order(); BATCH];
+    let mut results = result_buffer(BATCH);
     let call = move |_| {
         results.clear();
         publisher.send_batch_into(&batch[1..], &mut results);
@@ -397,6 +412,7 @@ fn measure_buffered(
     let publisher = streams.buffered("buffered").unwrap();
     let large = order().header("text", &LARGE);
     publisher.enqueue(&large).unwrap();
+
     // Allocate the maximum number of buffers: a full queue plus a full batch in flight.
     let mut peak_queued = 0;
     while peak_queued < (MAX_QUEUE + MAX_BATCH) as u64 {
@@ -411,8 +427,10 @@ fn measure_buffered(
         fixture.server.resume().unwrap();
     }
     assert!(publisher.flush(Duration::from_secs(20)).is_clean());
+
     let shared_handle = publisher.clone();
     let call = move |_| enqueue(&shared_handle).unwrap();
+
     // The first blocking enqueue allocates. Pause the server to force it during the warm-up.
     fixture.server.pause().unwrap();
     let counts = thread::scope(|s| {
@@ -457,8 +475,11 @@ fn msgpack_publish(fixture: &Fixture) -> Vec<AllocCount> {
 
 fn dedicated_json_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let mut publisher = fixture.streams.publisher("published").unwrap().dedicated();
-    let (values, mut results) = ([PLACED; BATCH], Vec::with_capacity(BATCH));
-    let (json, mut scratch) = (Json::default(), Scratch::default());
+    let values = [PLACED; BATCH];
+    let mut results = Vec::with_capacity(BATCH);
+    let json = Json::default();
+    let mut scratch = Scratch::default();
+
     let call = move |_| {
         results.clear();
         let mut bodies = scratch.encode_batch(&json, &values).unwrap();
@@ -535,7 +556,8 @@ fn polled_batches(fixture: &Fixture) -> Vec<AllocCount> {
     let window = Arc::new(Window::new(1));
     let run = || {
         let mut pacer = Pacer::new(&window, PARTITIONS * WARM_UP, *MESSAGES);
-        let (mut turn, mut seen) = (0, 0);
+        let mut turn = 0;
+        let mut seen = 0;
         while seen < PARTITIONS * WARM_UP + *MESSAGES + BATCH {
             turn += 1;
             let polled = if turn % 2 == 0 {
@@ -547,12 +569,14 @@ fn polled_batches(fixture: &Fixture) -> Vec<AllocCount> {
                 continue;
             };
             assert!(batch.messages().all(|m| check_message(&m).is_ok()));
+
             let processed = [0, 1, batch.len()][turn % 3];
             batch.commit_first(processed);
             seen += processed;
             pacer.advance(processed);
         }
     };
+
     thread::scope(|s| {
         thread::Builder::new()
             .name("poller".into())
@@ -624,9 +648,11 @@ fn several_types_handler(fixture: &Fixture) -> Vec<AllocCount> {
     struct OrderId {
         id: u64,
     }
+
     impl MessageType for OrderId {
         const MESSAGE_TYPE: &'static str = "OrderPlaced";
     }
+
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("types").commit_interval(FLUSH_INTERVAL);
         builder.messages(move |_| {
@@ -672,7 +698,8 @@ impl<'a> Codec<'a, Order<'a>> for CopyingCodec {
         buffer.extend_from_slice(body);
         let mut words = std::str::from_utf8(buffer)?.split('"');
         let id = words.nth(2).ok_or("no id")?.trim_matches([':', ',']);
-        let (id, customer) = (id.parse()?, words.nth(2).ok_or("no customer")?);
+        let id = id.parse()?;
+        let customer = words.nth(2).ok_or("no customer")?;
         Ok(Order { id, customer })
     }
 }
@@ -732,6 +759,7 @@ fn external_read(fixture: &Fixture) -> Vec<AllocCount> {
         let builder = builder
             .batch_size(BATCH as u32)
             .commit_interval(FLUSH_INTERVAL);
+
         builder.messages(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| -> HandlerResult {
@@ -770,6 +798,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
     let consumer = consumer.start().unwrap();
     let mut publisher = fixture.streams.publisher("live").unwrap().dedicated();
     let shared_handle = Arc::clone(&window);
+
     let publish = move || {
         let messages = [0, 1].map(|p| order().partition(p));
         let mut results = result_buffer(messages.len());
@@ -782,9 +811,11 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
         };
         to_each(WARM_UP);
         shared_handle.wait_for_sample();
+
         to_each(*MESSAGES / PARTITIONS);
         shared_handle.wait_for_sample();
     };
+
     let thread = thread::Builder::new().name("publisher".into());
     let thread = thread.spawn(publish).unwrap();
     let names = ["lane", "positions", "publisher"];
@@ -793,6 +824,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
         writes(fixture),
         metadata_updated_at(fixture),
     );
+
     let after = (
         window.sample(&names),
         writes(fixture),
@@ -801,6 +833,7 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
     thread.join().unwrap();
     assert!(consumer.partitions().iter().all(|p| p.failures == 0));
     assert!(consumer.stop().uncommitted.is_empty());
+
     // Each flush issues two HSETs: positions and ordinals.
     let flushes = (after.1 - before.1) / 2;
     assert!(flushes >= 200, "only {flushes} flushes");
@@ -839,10 +872,9 @@ fn metadata_updated_at(fixture: &Fixture) -> String {
 /// A thread's first wait can happen during a measurement, so grow the table in advance.
 fn grow_parking_table() {
     const THREADS: usize = 32;
-    let (lock, barrier) = (
-        parking_lot::Mutex::new(()),
-        std::sync::Barrier::new(THREADS),
-    );
+
+    let lock = parking_lot::Mutex::new(());
+    let barrier = std::sync::Barrier::new(THREADS);
     let _held = lock.lock();
     thread::scope(|s| {
         for _ in 0..THREADS {

@@ -54,6 +54,7 @@ impl Window {
         state.samples += 1;
         self.changed.notify_all();
         drop(state);
+
         assert!(
             !late.timed_out(),
             "only {arrived} of {} threads reached the barrier",

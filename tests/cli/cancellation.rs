@@ -12,6 +12,7 @@ const REPLAY: [&str; 6] = ["dead-letters", "replay", "lost", "billing", "--all",
 #[test]
 fn ctrl_c_reports_partial_results() {
     const LETTERS: i64 = 400;
+
     let server = with_dead_letters(LETTERS as u32);
     let slowly = ["everyone", "--yes", "--json", "--rate", "20"];
     let child = program_for(&server, &[&REPLAY[..], &slowly].concat())
@@ -21,6 +22,7 @@ fn ctrl_c_reports_partial_results() {
         .unwrap();
     let replayed = || number(&server, "XLEN re:s:{lost}:0") - LETTERS;
     assert!(eventually(TIMEOUT, || replayed() >= 5));
+
     interrupt(&child);
     let output = CliOutput::of(&child.wait_with_output().unwrap());
     assert_eq!(output.status, 130, "{output:?}");
@@ -45,6 +47,7 @@ fn terminal_shows_progress_and_ctrl_c_aborts_prompt() {
     let mut prompting = replay(&["everyone"]);
     let prompt = terminal.read_until("[y/N]");
     assert!(prompt.contains("60 dead letter(s)"), "{prompt}");
+
     interrupt(&prompting);
     assert_eq!(prompting.wait().unwrap().signal(), Some(2));
     assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 60);
@@ -58,6 +61,7 @@ fn terminal_shows_progress_and_ctrl_c_aborts_prompt() {
             "{n}: {line:?}"
         );
     }
+
     interrupt(&child);
     let out = child.wait_with_output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();

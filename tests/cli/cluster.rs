@@ -29,6 +29,7 @@ fn commands_are_routed_to_each_topics_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |key: &str| cluster.owner(key).unwrap().port();
     assert_ne!(port("{orders}"), port("{payments}"));
+
     let query = |key: &str, words: &str| -> Reply {
         let words: Vec<_> = words.split(' ').collect();
         cluster.command(key, &words).unwrap()
@@ -41,12 +42,14 @@ fn commands_are_routed_to_each_topics_node() {
         };
         length(0) + length(1)
     };
+
     let streams = Streams::connect(cluster.url()).unwrap();
     for topic in TOPICS {
         for body in ["good", "bad", "good"] {
             let line = format!("publish {topic} --create --type T --key k {body}");
             run(&cluster, &line).stdout(0);
         }
+
         let consumer = streams
             .consumer(topic)
             .name("billing")
@@ -60,6 +63,7 @@ fn commands_are_routed_to_each_topics_node() {
         });
         consumer.start().unwrap().drain(TIMEOUT).unwrap();
     }
+
     drop(streams);
     let listed = || -> Vec<_> {
         let topics = run(&cluster, "topics list --json").objects(0);
@@ -67,13 +71,16 @@ fn commands_are_routed_to_each_topics_node() {
     };
     assert_eq!(listed(), ["orders", "payments"]);
     assert_eq!(run(&cluster, "status --json").objects(1).len(), 4);
+
     for topic in TOPICS {
         let key = format!("{{{topic}}}");
         assert_eq!(entries(&key), 3);
         let tail = run(&cluster, &format!("tail {topic} --from start --json")).objects(0);
         let bodies: Vec<_> = tail.iter().map(|e| e["body"].as_str().unwrap()).collect();
         assert_eq!(bodies, ["good", "bad", "good"]);
-        let (id, partition) = (tail[1]["id"].as_str().unwrap(), &tail[1]["partition"]);
+
+        let id = tail[1]["id"].as_str().unwrap();
+        let partition = &tail[1]["partition"];
         let list = format!("dead-letters list {topic} billing --json");
         let letter = run(&cluster, &list).object(0);
         let letter = letter["id"].as_str().unwrap();
@@ -97,6 +104,7 @@ fn commands_are_routed_to_each_topics_node() {
             let output = run(&cluster, &line).stdout(status);
             assert!(output.contains(expected), "{line}: {output}");
         }
+
         for change in [
             format!("dead-letters replay {topic} billing {letter} --to everyone --yes"),
             format!("reset {topic} billing --to start --repeat --yes"),
@@ -105,6 +113,7 @@ fn commands_are_routed_to_each_topics_node() {
         ] {
             run(&cluster, &change).stdout(0);
         }
+
         assert_eq!(
             query(&key, &format!("EXISTS re:p:{key}:billing")).int(),
             Some(0)
@@ -112,12 +121,15 @@ fn commands_are_routed_to_each_topics_node() {
         let left = || entries(&key) < 4;
         assert!(eventually(TIMEOUT, left), "{}", entries(&key));
     }
+
     let found = run(&cluster, "doctor --json").objects(1);
     let nodes = found.iter().filter(|f| f["check"] == "version");
     assert_eq!(nodes.count(), 3);
+
     run(&cluster, "topics delete orders --yes --force --discard").stdout(0);
     assert_eq!(listed(), ["payments"]);
     assert_eq!(entries("{orders}"), 0);
+
     for node in cluster.nodes() {
         let keys = node.command(&["KEYS", "*orders*"]).unwrap();
         let are_letters = |key: &Reply| key.text().starts_with("re:d:{orders}:billing");
@@ -127,7 +139,8 @@ fn commands_are_routed_to_each_topics_node() {
 
 #[test]
 fn commands_and_dashboard_work_with_a_hash_tag_in_the_prefix() {
-    let (cluster, prefix) = (PrivateCluster::start(3, 0).unwrap(), "{bank}:");
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let prefix = "{bank}:";
     let run = |line: &str| run(&cluster, &format!("{line} --key-prefix {prefix}"));
     run("publish orders --create --type T --key k hello").stdout(0);
     let settings = Settings::default().url(cluster.url()).key_prefix(prefix);
@@ -136,6 +149,7 @@ fn commands_and_dashboard_work_with_a_hash_tag_in_the_prefix() {
     consumer.start().unwrap().drain(TIMEOUT).unwrap();
     let mut ui = program(&["ui", "--listen", "127.0.0.1:0", "--key-prefix", prefix]);
     Dashboard::spawn(ui.args(["--url", &cluster.url()])).wait_for("?topic=orders", "billing");
+
     for (line, status, expected) in [
         ("topics list", 0, "orders"),
         ("tail orders --from start", 0, "hello"),
@@ -157,6 +171,7 @@ fn commands_detect_a_spread_topic() {
         "topics create wide --partitions 4 --co-locate-partitions=false",
     )
     .stdout(0);
+
     for p in 0..4 {
         run(
             &cluster,
@@ -169,6 +184,7 @@ fn commands_detect_a_spread_topic() {
             Some(1)
         );
     }
+
     assert_eq!(
         run(&cluster, "tail wide --from start --json")
             .objects(0)
@@ -179,6 +195,7 @@ fn commands_detect_a_spread_topic() {
         run(&cluster, "topics describe wide --json").objects(0)[0]["entries"],
         4
     );
+
     run(&cluster, "topics delete wide --force --discard --yes").stdout(0);
     for node in cluster.nodes() {
         assert_eq!(node.command(&["DBSIZE"]).unwrap().int(), Some(0));

@@ -35,16 +35,16 @@ fn status_shows_stored_leases() {
     let consumer = consume(&streams, "owned", "billing", 10);
     let partitions = run(&server, &["status", "owned", "billing", "--json"]).objects(0);
     assert_eq!(partitions.len(), 3);
+
     for (n, p) in partitions.iter().enumerate() {
         assert_eq!(p["partition"], n);
         let lease = query(&server, &format!("HGET re:o:{{owned}}:billing {n}")).text();
         let instance = p["owner"]["instance"].as_str().unwrap();
-        let (pod, epoch) = (
-            p["owner"]["pod"].as_str().unwrap(),
-            p["owner"]["epoch"].as_str().unwrap(),
-        );
+        let pod = p["owner"]["pod"].as_str().unwrap();
+        let epoch = p["owner"]["epoch"].as_str().unwrap();
         assert_eq!(lease, format!("{instance}|{pod}#{epoch}"), "{p}");
     }
+
     assert_eq!(
         partitions[0]["members"],
         serde_json::json!([partitions[0]["owner"]])
@@ -63,6 +63,7 @@ fn status_shows_stored_leases() {
     query(&server, "HDEL re:o:{owned}:copy 1");
     let lines = run(&server, &["status", "owned", "copy", "--json"]).objects(1);
     assert!(lines[1]["state"] == "unassigned" && lines[1]["owner"].is_null());
+
     drop(consumer);
     let text = run(&server, &["status", "owned", "billing"]).stdout(1);
     assert!(
@@ -112,6 +113,7 @@ fn reset_has_a_dry_run_and_requires_confirmation() {
     for words in ["reset moved / billing", "p0", "p1", "rewind", "Dry run"] {
         assert!(preview.contains(words), "{words}: {preview}");
     }
+
     let lines = run(&server, &[&args[..], &["--dry-run", "--json"]].concat()).objects(0);
     for (p, line) in lines.iter().enumerate() {
         assert_eq!(line["partition"], p);
@@ -134,6 +136,7 @@ fn reset_has_a_dry_run_and_requires_confirmation() {
             (&ends[p][0].clone().into(), &before[p].clone().into())
         );
     }
+
     // Stdin is not a terminal, so confirmation requires --yes.
     let refused = run(&server, &args);
     assert_eq!(refused.status, 3, "{refused:?}");
@@ -170,6 +173,7 @@ fn reset_has_a_dry_run_and_requires_confirmation() {
         assert_eq!(line["target"], *positions(&server, "moved")[1]);
         line
     };
+
     assert_eq!(to(&middle)["target"], *middle);
     assert_eq!(to("end")["target"], *before[1]);
     assert_eq!(to("1d")["direction"], "rewind");
@@ -191,9 +195,11 @@ fn reset_of_running_consumer_requires_force() {
         "{refused:?}"
     );
     assert!(refused.out.contains("has a live owner"), "{refused:?}");
+
     // The error is reported before the confirmation prompt.
     let unconfirmed = run(&server, &args[..args.len() - 1]);
     assert_eq!((unconfirmed.status, unconfirmed.err), (2, refused.err));
+
     run(&server, &[&args[..], &["--force"]].concat()).stdout(0);
     let again = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 20;
     assert!(eventually(TIMEOUT, again), "{:?}", consumer.partitions());
@@ -207,6 +213,7 @@ fn reset_with_pending_messages_requires_pending_flag() {
         .consumer("hands")
         .name("sender")
         .delivery(Delivery::WorkQueue);
+
     // A stop could leave entries pending.
     consumer
         .messages(|_| noop)
@@ -214,11 +221,13 @@ fn reset_with_pending_messages_requires_pending_flag() {
         .unwrap()
         .drain(TIMEOUT)
         .unwrap();
+
     query(&server, "XGROUP SETID re:s:{hands}:0 sender 0");
     query(
         &server,
         "XREADGROUP GROUP sender other COUNT 2 STREAMS re:s:{hands}:0 >",
     );
+
     let args = [
         "reset",
         "hands",
@@ -237,6 +246,7 @@ fn reset_with_pending_messages_requires_pending_flag() {
                 .all(|text| refused.err.contains(text)),
         "{refused:?}"
     );
+
     let line = run(
         &server,
         &[&args[..], &["--pending", "drop", "--json"]].concat(),

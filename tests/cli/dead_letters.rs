@@ -21,6 +21,7 @@ fn list_count_and_show_match_stored_dead_letters() {
     let stored = ids(&server, DEAD_LETTERS);
     let listed = dead_letters(&server, "list", &["--json"]).objects(0);
     assert_eq!(listed.len(), 12);
+
     for (n, (letter, id)) in listed.iter().zip(&stored).enumerate() {
         assert_eq!(letter["id"], **id);
         let fields = fields(&server, DEAD_LETTERS, id);
@@ -49,6 +50,7 @@ fn list_count_and_show_match_stored_dead_letters() {
             (&0.into(), &().into())
         );
     }
+
     for (filter, value, count) in [
         ("--key", "k1", 2),
         ("--key", "k", 0),
@@ -58,6 +60,7 @@ fn list_count_and_show_match_stored_dead_letters() {
         let found = dead_letters(&server, "list", &["--json", filter, value]).objects(0);
         assert_eq!(found.len(), count, "{filter} {value}");
     }
+
     let table = dead_letters(&server, "list", &["--limit", "5"]).stdout(0);
     assert_eq!(table.lines().count(), 7, "{table}");
     assert!(
@@ -123,6 +126,7 @@ fn show_includes_headers() {
         "XADD re:s:{lost}:0 * b x t T h 6:source3:web1:a1:\t",
     );
     dead_letter_all(&streams, &server, 2);
+
     let stored = ids(&server, DEAD_LETTERS);
     for (id, expected) in stored.iter().zip(["(none)", "source=web; a=\\t"]) {
         let text = dead_letters(&server, "show", &[id]).stdout(0);
@@ -131,6 +135,7 @@ fn show_includes_headers() {
             "{text}"
         );
     }
+
     assert_eq!(
         dead_letters(&server, "show", &[&stored[1], "--json"]).object(0)["headers"],
         serde_json::json!([{ "name": "source", "value": "web" }, { "name": "a", "value": "\t" }])
@@ -142,6 +147,7 @@ fn replay_reaches_only_the_consumer_that_failed_by_default() {
     let server = with_dead_letters(2);
     let refused = dead_letters(&server, "replay", &["--all"]).stderr(3);
     assert!(refused.contains("this consumer only"), "{refused}");
+
     dead_letters(&server, "replay", &["--all", "--yes"]).stdout(0);
     assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 2);
 
@@ -174,6 +180,7 @@ fn replay_requires_confirmation_and_publishes_once() {
         (&one["replayed"], &one["not_found"]),
         (&1.into(), &1.into())
     );
+
     let text = dead_letters(
         &server,
         "replay",
@@ -181,6 +188,7 @@ fn replay_requires_confirmation_and_publishes_once() {
     )
     .stdout(0);
     assert!(text.contains("replayed 3, already replayed 1,"), "{text}");
+
     let stream = ids(&server, "re:s:{lost}:0");
     assert_eq!(stream.len(), 8);
     let listed = dead_letters(&server, "list", &["--json"]).objects(0);
@@ -218,6 +226,7 @@ fn delete_requires_confirmation_and_removes_selected_ids() {
         ids(&server, DEAD_LETTERS),
         [&stored[..1], &stored[2..]].concat()
     );
+
     let missed = dead_letters(&server, "delete", &[&stored[1], "--yes", "--json"])
         .expect_stderr(&format!("dead letter {} not found", stored[1]));
     assert_eq!(missed.object(1)["deleted"], 0);
@@ -262,6 +271,7 @@ fn show_prints_external_payload_or_reports_it_missing() {
     for key in query(&server, "KEYS re:x:*").items() {
         query(&server, &format!("DEL {}", key.text()));
     }
+
     let body = "y".repeat(80_000);
     publisher.publish("k", "T", &body).unwrap();
     dead_letter_all(&streams, &server, 2);
@@ -270,6 +280,7 @@ fn show_prints_external_payload_or_reports_it_missing() {
     let gone = "body           missing: 70000 bytes, stored externally, expired or deleted\n";
     assert!(text(&stored[0]).contains(gone), "{}", text(&stored[0]));
     assert!(text(&stored[1]).contains(&format!("body           {body}\n")));
+
     let listed = dead_letters(&server, "list", &["--json"]).objects(0);
     let payload = |n: usize| (&listed[n]["payload"], &listed[n]["body"]);
     assert_eq!(payload(0), (&"missing".into(), &().into()));

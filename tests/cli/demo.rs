@@ -24,7 +24,8 @@ fn command(args: &[&str]) -> Command {
 /// Asserts the exit status and an empty stderr, and returns stdout.
 #[track_caller]
 fn text(out: &Output, status: i32) -> &str {
-    let (stdout, stderr) = (&out.stdout, String::from_utf8_lossy(&out.stderr));
+    let stdout = &out.stdout;
+    let stderr = String::from_utf8_lossy(&out.stderr);
     let stdout = str::from_utf8(stdout).unwrap();
     assert_eq!(out.status.code(), Some(status), "{stdout}{stderr}");
     assert_eq!(stderr, "", "{stdout}");
@@ -46,6 +47,7 @@ fn demo_verifies_all_messages_and_fits_80_columns() {
     ] {
         assert!(text.contains(words), "{words:?} is missing:\n{text}");
     }
+
     for line in text.lines() {
         assert!(line.chars().count() < 80, "{line}");
     }
@@ -58,6 +60,7 @@ fn demo_json_totals_are_consistent() {
     assert_eq!(report["ok"], true);
     assert_eq!(report["verdict"]["published"], 3333);
     assert_eq!(report["verdict"]["handled"], 3333);
+
     let [single, batches] = &report["phases"].as_array().unwrap()[..] else {
         panic!("{report}")
     };
@@ -65,6 +68,7 @@ fn demo_json_totals_are_consistent() {
         (&single["messages"], &batches["messages"]),
         (&301.into(), &3032.into())
     );
+
     for phase in [single, batches] {
         for rate in ["published_per_s", "handled_per_s"] {
             assert!(phase[rate].as_u64().unwrap() > 0, "{phase}");
@@ -75,10 +79,12 @@ fn demo_json_totals_are_consistent() {
             assert!(0 < p50 && p50 <= p99 && p99 <= p99_9, "{phase}");
         }
     }
+
     let positions = report["positions"].as_array().unwrap();
     assert_eq!(positions.len(), 4);
     let handled: u64 = positions.iter().filter_map(|p| p["handled"].as_u64()).sum();
     assert_eq!(handled, 3333);
+
     for p in positions {
         assert_eq!(p["stored"], p["last_handled"], "{report}");
     }
@@ -126,6 +132,7 @@ fn demo_deletes_its_topic_unless_keep_is_passed() {
         assert!(!text.contains("p@ss") && !text.contains("p%40ss"), "{text}");
         assert_eq!(count(), Some(0), "{url}");
     }
+
     text(&demo(&["--url", &server.url(), "--keep"]), 0);
     let kept = server.command(&["KEYS", "re:s:{demo-*}:?"]).unwrap();
     let kept = kept.items().iter().map(|key| {
@@ -147,6 +154,7 @@ fn demo_reports_server_crash_and_verifies_partial_results() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
+
     // Wait until messages are being handled.
     let handling = || {
         let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
@@ -155,13 +163,16 @@ fn demo_reports_server_crash_and_verifies_partial_results() {
         reads > Some(100) && stats.contains("cmdstat_xadd")
     };
     assert!(eventually(Duration::from_secs(20), handling));
+
     server.kill();
     let out = demo.wait_with_output().unwrap();
     let [stdout, stderr] = [&out.stdout, &out.stderr].map(|b| String::from_utf8_lossy(b));
+
     // The status is 2 instead of 1 because deleting the topic also fails.
     assert_eq!(out.status.code(), Some(2), "{stdout}{stderr}");
     assert!(stdout.contains("compared id by id"), "{stdout}");
     assert!(stdout.contains("FAILED"), "{stdout}");
+
     for words in ["error: publish on re:s:", "could not be deleted"] {
         assert!(stderr.contains(words), "{words:?} is missing: {stderr}");
     }
@@ -180,17 +191,20 @@ fn startup_errors_do_not_reveal_passwords() {
         assert!(stderr.contains(words), "{stderr}");
         assert!(!stderr.contains("hush"), "{stderr}");
     };
+
     let mut without_server = command(&[]);
     without_server
         .env("PATH", "/nowhere")
         .env_remove("STREAMLANE_TEST_SERVER");
     failing(2, without_server, "apt-get install redis-server");
+
     for (url, words) in [
         ("redis+unix:///nowhere?pass=hush", "/nowhere"),
         ("http://:hush@localhost", "scheme"),
     ] {
         failing(2, command(&["--url", url]), words);
     }
+
     failing(64, command(&["--keep"]), "--url");
     failing(64, command(&["--messages", "0"]), "--messages");
 }

@@ -24,6 +24,7 @@ fn doctor_passes_a_well_configured_server() {
     let before = query(&server, "INFO keyspace").text();
     let findings = run(&server, &["doctor", "--json"]).objects(0);
     let info = query(&server, "INFO server").text();
+
     let version = |name: &str| {
         let line = info.lines().find_map(|l| l.strip_prefix(name))?;
         line.strip_prefix(':').map(|v| v.trim().to_owned())
@@ -37,6 +38,7 @@ fn doctor_passes_a_well_configured_server() {
             .unwrap()
             .ends_with(&version)
     );
+
     for check in [
         "version",
         "role",
@@ -56,6 +58,7 @@ fn doctor_passes_a_well_configured_server() {
         }
     }
     assert_eq!(findings_for(&findings, "acl").len(), 4);
+
     for check in ["latency", "blocking"] {
         assert!(
             findings_for(&findings, check)[0]["message"]
@@ -64,11 +67,13 @@ fn doctor_passes_a_well_configured_server() {
                 .contains("(p99)")
         );
     }
+
     let text = run(&server, &["doctor"]).stdout(0);
     assert!(
         text.contains("ok      version") && text.contains("No errors found"),
         "{text}"
     );
+
     // The command must not create keys.
     assert_eq!(query(&server, "INFO keyspace").text(), before);
 }
@@ -83,6 +88,7 @@ fn doctor_reports_settings_that_lose_data() {
     for setting in ["maxmemory 100mb", "maxmemory-policy allkeys-lru"] {
         query(&server, &format!("CONFIG SET {setting}"));
     }
+
     query(&server, "PEXPIRE re:s:{fading}:1 3600000");
     let findings = run(&server, &["doctor", "fading", "nowhere", "--json"]).objects(1);
     for (check, words, fix) in [
@@ -102,6 +108,7 @@ fn doctor_reports_settings_that_lose_data() {
         );
         assert!(found["fix"].as_str().unwrap().contains(fix), "{found}");
     }
+
     assert!(
         findings_for(&findings, "topic")
             .iter()
@@ -142,10 +149,12 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
     ] {
         query(&server, &format!("ACL SETUSER {rule}"));
     }
+
     let fixes = |findings: &[Value]| -> Vec<String> {
         let fix = |f: &&Value| f["fix"].as_str().unwrap_or_default().to_owned();
         findings_for(findings, "acl").iter().map(fix).collect()
     };
+
     let findings = run(&server, &["doctor", "--json", "--user", "svc"]).objects(1);
     assert!(
         fixes(&findings)[0].starts_with("ACL SETUSER svc +xadd and"),
@@ -158,10 +167,12 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             .count(),
         0
     );
+
     let weak = run(&server, &["doctor", "--user", "weak"]).stdout(0);
     for effect in ["can duplicate a resent message", "a resend can reorder"] {
         assert!(weak.contains(effect), "{weak}");
     }
+
     // This user can access only a different key prefix.
     let findings = run(&server, &["doctor", "--json", "--user", "narrow"]).objects(1);
     assert!(
@@ -172,6 +183,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
             == 4,
         "{findings:?}"
     );
+
     run(
         &server,
         &["doctor", "--user", "svc", "--key-prefix", "re:x:"],
@@ -186,6 +198,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
         AclRole::Admin,
     ];
     topic(&server, "t", 1);
+
     for (i, role) in roles.into_iter().enumerate() {
         query(&server, "ACL SETUSER one reset on >pw ~re:topics ~re:*{t}*");
         for command in role.commands().chain(AclRole::FieldExpiry.commands()) {
@@ -214,6 +227,7 @@ fn doctor_checks_permissions_with_and_without_acl_dryrun() {
         }
     }
     assert!(!fixes.iter().any(|f| f.contains("+xread ")), "{fixes:?}");
+
     for check in ["version", "persistence", "memory", "clock"] {
         assert_eq!(
             findings_for(&findings, check)[0]["status"],
@@ -234,6 +248,7 @@ fn doctor_checks_the_permissions_for_packed_topics_only_if_one_is_checked() {
     for command in AclRole::Publisher.commands() {
         query(&server, &format!("ACL SETUSER svc +{command}"));
     }
+
     let url = format!("{}?user=svc&pass=pw", server.url());
     let check = |topic, status| {
         let out = program(&["doctor", topic, "--json", "--url", &url]).output();
@@ -245,6 +260,7 @@ fn doctor_checks_the_permissions_for_packed_topics_only_if_one_is_checked() {
     let found = check("ticks", 0).unwrap();
     let fix = found["fix"].as_str().unwrap();
     assert!(fix.contains(" +xdel +xsetid "), "{found}");
+
     query(&server, "ACL SETUSER svc +xdel +xsetid");
     assert_eq!(check("ticks", 0).unwrap()["status"], "ok");
 

@@ -124,6 +124,7 @@ fn missing_topic_exits_1_with_its_name() {
         assert_eq!(output.status, 1, "{args}: {output:?}");
         assert!((output.out + &output.err).contains("\"nowhere\""), "{args}");
     }
+
     topic(&server, "here", 2);
     for args in [
         "tail here --partition 2 --id 1-0",
@@ -155,6 +156,7 @@ fn wrong_password_exits_2_and_is_not_printed() {
             assert!(!error.contains("hush"), "{args:?}: {error}");
         }
     }
+
     // URL parse errors must not reveal the password either.
     let out = program(&["status", "t", "c", "--url", "nonsense://:hush-hush@h"])
         .output()
@@ -186,6 +188,7 @@ fn server_and_prefix_are_read_from_environment_or_file() {
         assert_eq!(output.status, 1, "{output:?}");
         output.out.lines().count()
     };
+
     let url = server.url();
     let nowhere = "unix:///nowhere";
     assert_eq!(
@@ -200,10 +203,12 @@ fn server_and_prefix_are_read_from_environment_or_file() {
         partitions(&["--url", &url], &[("STREAMLANE_URL", nowhere)]),
         2
     );
+
     let file = server.dir().join("settings.toml");
     let text = format!("port = 1\n[streamlane]\nurl = '{url}'\nkey_prefix = 'other:'");
     std::fs::write(&file, text).unwrap();
     let file = file.to_str().unwrap();
+
     // The topic does not exist under the file's prefix.
     assert_eq!(
         partitions(&["--settings", file], &[("REDIS_URL", nowhere)]),
@@ -213,6 +218,7 @@ fn server_and_prefix_are_read_from_environment_or_file() {
         partitions(&["--settings", file, "--key-prefix", "re:"], &[]),
         2
     );
+
     std::fs::write(file, format!("url = '{nowhere}'")).unwrap();
     assert_eq!(
         partitions(&["--settings", file], &[("STREAMLANE_URL", &url)]),
@@ -225,6 +231,7 @@ fn server_and_prefix_are_read_from_environment_or_file() {
     )
     .stderr(64);
     assert!(error.contains("/nowhere.toml"), "{error}");
+
     for (text, expected) in [
         ("pasword = 'hush'", "did you mean password?"),
         ("\npassword = 'hush", "invalid TOML in line 2"),
@@ -279,6 +286,7 @@ fn broken_pipe_exits_successfully() {
         .spawn()
         .unwrap();
     drop(child.stdout.take());
+
     let mut stdin = child.stdin.take().unwrap();
     let _ = std::io::Write::write_all(&mut stdin, "line\n".repeat(20_000).as_bytes());
     drop(stdin);

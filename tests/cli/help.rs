@@ -6,7 +6,8 @@ use crate::support::*;
 
 /// Discovers all subcommands from the help output.
 fn commands() -> Vec<Vec<String>> {
-    let (mut found, mut open) = (Vec::new(), vec![Vec::new()]);
+    let mut found = Vec::new();
+    let mut open = vec![Vec::new()];
     while let Some(command) = open.pop() {
         let help = help(&command);
         let listed = help.split_once("Commands:\n").map_or("", |(_, rest)| rest);
@@ -21,6 +22,7 @@ fn commands() -> Vec<Vec<String>> {
         }
         found.push(command);
     }
+
     found.sort();
     found
 }
@@ -43,6 +45,7 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
         for line in short.lines().chain(long.lines()) {
             assert!(line.chars().count() < 80, "{command:?}: {line}");
         }
+
         let lines: Vec<_> = long.lines().collect();
         let is_text = |line: &str| !line.is_empty() && !line.starts_with(' ');
         for around in lines
@@ -51,6 +54,7 @@ fn help_fits_into_80_columns_and_each_command_has_an_example() {
         {
             assert!(around[1].len() > 20, "{command:?} is ragged: {around:?}");
         }
+
         let name = command.join(" ");
         let has_example = long.contains(&format!("streamlane {name}")) || name.starts_with("demo");
         assert!(has_example, "{name}: no example in\n{long}");
@@ -73,13 +77,16 @@ fn cli_reference_matches_help_output() {
         // List the global options only once.
         let (own, global) = help.split_once("\nGlobal options:\n").unwrap();
         let name = format!("streamlane {}", command.join(" "));
-        let (name, own) = (name.trim(), trimmed(own));
+        let name = name.trim();
+        let own = trimmed(own);
         let _ = write!(page, "\n## `{name}`\n\n```text\n{own}\n```\n");
+
         if command.is_empty() {
             let global = trimmed(global);
             let _ = write!(page, "\nGlobal options:\n\n```text\n{global}\n```\n");
         }
     }
+
     if env::var_os("STREAMLANE_WRITE").is_some() {
         fs::write(&path, &page).unwrap();
     }
@@ -112,6 +119,7 @@ fn completions_include_commands_and_flags() {
             assert!(text.contains(words), "{shell}: {words} is missing");
         }
     }
+
     let output = CliOutput::of(&program(&["completions", "cobol"]).output().unwrap());
     assert!(output.stderr(64).contains("bash"));
 }

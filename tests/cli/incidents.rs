@@ -379,7 +379,8 @@ fn abandon(s: &mut Scene) {
     s.cli("topics alter orders --max-backlog 10");
     let streams = seed_topic(&s.server, "carts", 1, 1);
     s.total += 1;
-    let (orders, body) = (streams.publisher("orders").unwrap(), s.total.to_string());
+    let orders = streams.publisher("orders").unwrap();
+    let body = s.total.to_string();
     let forward = move |_: &Message<'_>| Ok(orders.publish("k", "T", &body).map(drop)?);
     let checkout = streams.consumer("carts").name("checkout").handler(forward);
     s.consumers.push(checkout.start().unwrap());
@@ -408,10 +409,12 @@ impl Scene {
         for user in ["app", "ops"] {
             scene.redis(&format!("ACL SETUSER {user} on >hunter2 ~* +@all"));
         }
+
         drop(fill_topic(&scene.server, "orders", 0));
         if incident.is_transactional {
             drop(fill_topic(&scene.server, "receipts", 0));
         }
+
         scene.add(MESSAGES);
         scene
     }
@@ -443,8 +446,10 @@ impl Scene {
         let settings = Settings::default().url(format!("{url}?user=app&pass=hunter2"));
         let settings = settings.with_topic("orders", TopicSettings::default().partitions(1));
         let builder = Streams::open(settings).unwrap().consumer("orders");
-        let (is_cleared, applied) = (Arc::clone(&self.is_cleared), Arc::clone(&self.applied));
+        let is_cleared = Arc::clone(&self.is_cleared);
+        let applied = Arc::clone(&self.applied);
         let fault = self.incident.fault;
+
         let attempt = move |m: &Message<'_>| {
             let n = str::from_utf8(m.body())?.parse()?;
             while !is_cleared.load(Relaxed) {
@@ -456,6 +461,7 @@ impl Scene {
             }
             Ok(n)
         };
+
         let builder = (self.incident.configure)(builder.name("billing"));
         let builder = if self.incident.is_transactional {
             builder.transactional_handler(
@@ -490,6 +496,7 @@ impl Scene {
         let is_blocked = |value: &streamlane::testing::Reply| value.text().contains("blocked");
         self.wait("the report", || report().items().iter().any(is_blocked));
         drop(relay);
+
         // Makes the last report 20 s older, instead of waiting.
         let [field, value] = [0, 1].map(|i| report().items()[i].text());
         let mut value: serde_json::Value = serde_json::from_str(&value).unwrap();
@@ -544,8 +551,14 @@ impl Scene {
             .map(|letter| str::from_utf8(letter.body().unwrap()).unwrap());
         let mut all: Vec<u32> = bodies.map(|body| body.parse().unwrap()).collect();
         all.extend(self.applied.lock().iter().chain(self.incident.lost));
+
         let effects = query(&self.server, "LRANGE applied 0 -1");
-        all.extend((effects.items().iter()).map(|n| n.text().parse::<u32>().unwrap()));
+        all.extend(
+            effects
+                .items()
+                .iter()
+                .map(|n| n.text().parse::<u32>().unwrap()),
+        );
         all.sort_unstable();
         all
     }
@@ -563,6 +576,7 @@ fn paste(line: &str) {
     shell
         .env("PATH", directory)
         .env("STREAMLANE_URL", "redis://127.0.0.1:1");
+
     let output = CliOutput::of(
         &shell
             .env("STREAMLANE_PASSWORD", "hunter2")
@@ -579,6 +593,7 @@ fn check(incident: Incident) {
     let is_diagnosed = |text: &str| {
         text.starts_with(incident.first) && incident.words.iter().all(|w| text.contains(w))
     };
+
     let mut text = String::new();
     scene.wait("the diagnosis", || {
         let output = scene.status();
@@ -596,6 +611,7 @@ fn check(incident: Incident) {
     );
     let blames_message = incident.first.contains(" blocked: ");
     assert_eq!(text.contains(" skip "), blames_message, "{text}");
+
     let ui = Dashboard::start(&scene.server);
     scene.wait("the dashboard", || is_diagnosed(&ui.problems()));
     drop(ui);
@@ -610,6 +626,7 @@ fn check(incident: Incident) {
             .is_none_or(|line| !line.contains("--dry-run")),
         "{text}"
     );
+
     commands.iter().copied().for_each(paste);
     scene.is_cleared.store(true, Relaxed);
     (incident.clear)(&mut scene);
@@ -620,6 +637,7 @@ fn check(incident: Incident) {
     for consumer in std::mem::take(&mut scene.consumers) {
         consumer.drain(PATIENCE).unwrap();
     }
+
     // A restart applies a reset that is still pending.
     scene.start();
     scene.consumers.remove(0).drain(PATIENCE).unwrap();
@@ -639,14 +657,13 @@ fn each_incident_is_diagnosed_and_its_suggestions_lose_and_repeat_nothing() {
 
 /// Starts a proxy that closes each connection on which the server has sent nothing for `idle`. Returns its URL.
 fn impatient_proxy(server: &PrivateServer, idle: Duration) -> String {
-    let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), server.port());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = server.port();
     let url = format!("redis://{}", listener.local_addr().unwrap());
     thread::spawn(move || -> io::Result<()> {
         loop {
-            let (client, server) = (
-                listener.accept()?.0,
-                TcpStream::connect(("127.0.0.1", port))?,
-            );
+            let client = listener.accept()?.0;
+            let server = TcpStream::connect(("127.0.0.1", port))?;
             server.set_read_timeout(Some(idle))?;
             let replies = (server.try_clone()?, client.try_clone()?);
             for (mut from, mut to) in [replies, (client, server)] {
@@ -674,6 +691,7 @@ fn healthy_mixed_workload_shows_no_problem() {
         // The bursts wait for the limit, and use at most 41% of it.
         |b| b.name("limited").rate_limit(1, Duration::from_millis(41)),
     ];
+
     let work = |_: &Message<'_>| {
         thread::sleep(Duration::from_millis(2));
         Ok(())
@@ -684,6 +702,7 @@ fn healthy_mixed_workload_shows_no_problem() {
             .start()
             .unwrap()
     });
+
     drop(seed_topic(&server, "quiet", 1, 1));
     let proxied = Streams::connect(impatient_proxy(&server, Duration::from_secs(6))).unwrap();
     let _idle = modes.map(|mode| {
@@ -692,6 +711,7 @@ fn healthy_mixed_workload_shows_no_problem() {
             .start()
             .unwrap()
     });
+
     query(
         &server,
         &format!("XGROUP CREATE {STREAM} python $ MKSTREAM"),
@@ -700,12 +720,14 @@ fn healthy_mixed_workload_shows_no_problem() {
     let is_healthy = || [&streams, &proxied].map(|s| s.health().cause) == [Cause::Healthy; 2];
     assert!(eventually(TIMEOUT, || is_healthy()
         && run(&server, &["status"]).status == 0));
+
     let started = Instant::now();
     while started.elapsed().as_secs() < seconds {
         query(&server, &read);
         for key in ["a", "b", "c", "a", "b"] {
             publisher.publish(key, "T", "x").unwrap();
         }
+
         let text = run(&server, &["status"]).stdout(0);
         assert!(
             text.starts_with("orders / ") && text.contains("server memory: "),
@@ -721,6 +743,7 @@ fn commands_in_library_errors_and_logs_work_as_printed() {
     // Unquoted, the first would turn `--dry-run` into a comment, and the second is an option.
     const TOPIC: &str = "orders #1";
     const CONSUMER: &str = "-it's; exit 3";
+
     logs::capture_logs();
     let server = PrivateServer::builder().tcp().password("hunter2");
     let server = server.start().unwrap();
@@ -741,6 +764,7 @@ fn commands_in_library_errors_and_logs_work_as_printed() {
             let builder = set(streams.consumer(TOPIC).name(name));
             builder.handler(|_: &Message<'_>| Ok(())).start().map(drop)
         };
+
         let refusal = |result: streamlane::Result<()>| result.unwrap_err().to_string();
         let limited = |hours| {
             TopicSettings::default()
@@ -750,6 +774,7 @@ fn commands_in_library_errors_and_logs_work_as_printed() {
         let streams = open(limited(2));
         start(&streams, CONSUMER, |c| c).unwrap();
         start(&open(limited(1)), CONSUMER, |c| c).unwrap();
+
         let ignored = logs::wait_for_log(&["retention_setting_ignored", TOPIC]);
         let existing = open(TopicSettings::default().stream_keys(["other"]));
         let texts = [
@@ -767,6 +792,7 @@ fn commands_in_library_errors_and_logs_work_as_printed() {
             assert!(!text.contains("hunter2"), "{text}");
             paste(text.split('`').nth(1).unwrap());
         }
+
         let consumers = streams.admin().consumers(TOPIC).unwrap();
         assert_eq!(consumers.len(), 1, "a preview changes nothing");
     }

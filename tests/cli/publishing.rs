@@ -104,6 +104,7 @@ fn delay_flag_schedules_the_message() {
     assert!(delayed["due"].as_str().unwrap().ends_with('Z'), "{delayed}");
     assert!(!delayed["delayed"].as_str().unwrap().is_empty());
     assert_eq!(number(&server, "ZCARD re:dl:{later}"), 1);
+
     let text = run(
         &server,
         &["publish", "later", "--type", "T", "--delay", "90m", "x"],
@@ -150,6 +151,7 @@ fn keyless_messages_are_spread_within_and_across_runs() {
     let args = |last| ["publish", "jobs", "--type", "Job", last];
     run_with(&server, &args("--lines"), lines.as_bytes()).stdout(0);
     assert_eq!(lengths().collect::<Vec<_>>(), [40; 8]);
+
     for _ in 0..16 {
         run(&server, &args("job")).stdout(0);
     }
@@ -164,6 +166,7 @@ fn key_needs_explicit_partition_with_custom_partitioner() {
         &["topics", "create", "output", "--partitioner", "tenant"],
     )
     .stdout(0);
+
     let args = ["publish", "output", "--type", "Note", "hello"];
     let publish = |more: &[&str]| run(&server, &[&args, more].concat());
     let refusal = publish(&["--key", "k"]).stderr(2);
@@ -204,11 +207,13 @@ fn publish_reads_what_tail_writes() {
     ] {
         publisher.send(&record).unwrap();
     }
+
     topic(&server, "b", 1);
     let lines = run(&server, &["tail", "a", "--from", "start", "--json"]).stdout(0);
     let publish =
         |input: &str| run_with(&server, &["publish", "b", "--from-json"], input.as_bytes());
     publish(&lines).stdout(0);
+
     for (line, error) in [
         ("text", "line 1 is not JSON"),
         (
@@ -223,6 +228,7 @@ fn publish_reads_what_tail_writes() {
     ] {
         assert!(publish(line).stderr(64).contains(error), "{line}");
     }
+
     let [original, copy] = ["a", "b"].map(|topic| {
         let entries = query(&server, &format!("XRANGE re:s:{{{topic}}}:0 - +"));
         let fields = entries.items().iter().map(|entry| {
@@ -254,6 +260,7 @@ fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
         ],
     )
     .stdout(0);
+
     let output = run_with(
         &server,
         &["publish", "t", "--type", "T", "--lines"],
@@ -264,6 +271,7 @@ fn publishing_lines_to_a_full_topic_names_the_lines_that_are_missing() {
         (output.status, output.out.lines().collect::<Vec<_>>()),
         (2, stored.iter().map(|id| &**id).collect())
     );
+
     let missing = format!("not published: lines {}-", stored.len() + 1);
     assert!(
         output.err.contains(&missing) && !output.err.contains("possibly"),

@@ -56,10 +56,12 @@ impl Runbook {
         for (name, replacement) in &self.names {
             line = line.replace(name, replacement);
         }
+
         assert!(
             line.starts_with("redis-cli ") || !line.contains(['"', '\'', '$', '#', '|', '\\']),
             "shell syntax is not supported: {line}"
         );
+
         let words: Vec<_> = line.split_whitespace().collect();
         let output = |more: &[&str]| {
             let args = [&words[1..], more].concat();
@@ -72,8 +74,10 @@ impl Runbook {
                     command
                 }
             };
+
             CliOutput::of(&command.env(VARIABLE, &url).output().unwrap())
         };
+
         let first = output(&[]);
         if first.status == 3 {
             assert!(first.err.contains("--yes"), "{line}: {first:?}");
@@ -118,7 +122,8 @@ fn section() -> &'static str {
 
 fn runbooks() -> Vec<Runbook> {
     let mut all: Vec<Runbook> = Vec::new();
-    let (mut title, mut inside) = ("", false);
+    let mut title = "";
+    let mut inside = false;
     for line in section().lines() {
         if let Some(name) = line.strip_prefix("### ") {
             title = name;
@@ -140,6 +145,7 @@ fn runbooks() -> Vec<Runbook> {
             all.last_mut().unwrap().lines.push((line.to_owned(), false));
         }
     }
+
     all
 }
 
@@ -150,6 +156,7 @@ fn runbook_commands_work_as_documented() {
     let titles: Vec<_> = all.iter().map(|r| &*r.title).collect();
     let covered: Vec<_> = SCENARIOS.iter().map(|p| p.0).collect();
     assert_eq!(titles, covered, "every runbook needs a test scenario");
+
     for (runbook, (title, scenario)) in all.iter_mut().zip(SCENARIOS) {
         println!("{title}");
         let needs_cli = runbook
@@ -164,6 +171,7 @@ fn runbook_commands_work_as_documented() {
             eprintln!("SKIPPED: {title}: redis-cli is not installed");
             continue;
         }
+
         scenario(runbook);
         for (line, ran) in &runbook.lines {
             assert!(ran, "{title}: command was not run: {line:?}");
@@ -243,9 +251,11 @@ fn replay(runbook: &mut Runbook) {
     for (partition, id) in all {
         add(&server, partition, id, "x");
     }
+
     let ids = all.map(|(_, id)| id);
     let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &ids);
+
     drop(consumer);
     let ends = ["1769846400000-1", "1769850000000-0"];
     let positions = || [0, 1].map(|p| position(&server, "billing", p));
@@ -262,6 +272,7 @@ fn replay(runbook: &mut Runbook) {
         "{shown}"
     );
     assert_eq!(positions(), ends);
+
     runbook.preview_and_apply(&server, 1, "--repeat");
     assert_eq!(query(&server, "XLEN re:s:{orders}:0").int(), Some(3));
 
@@ -276,11 +287,13 @@ fn owners(runbook: &mut Runbook) {
     let id = add(&server, 1, "*", "x");
     let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &[&id]);
+
     let all_leased = || {
         let leased = |p| number(&server, &format!("HEXISTS re:o:{{orders}}:billing {p}")) == 1;
         (0..3).all(leased)
     };
     assert!(eventually(TIMEOUT, all_leased));
+
     let text = runbook.run_unconfirmed(&server, 0, 0);
     for partition in 0..3 {
         let lease = query(
@@ -296,6 +309,7 @@ fn owners(runbook: &mut Runbook) {
             "{lease}: {line}"
         );
     }
+
     let listed = runbook.run_unconfirmed(&server, 1, 0);
     let line = listed.lines().find(|l| l.starts_with("billing"));
     assert!(line.is_some(), "{listed}");
@@ -318,17 +332,20 @@ fn pause(runbook: &mut Runbook) {
     assert!(eventually(TIMEOUT, || is_paused(
         runbook.run_unconfirmed(&server, 1, 0)
     )));
+
     // The status shows a stored pause before the instance has read it.
     assert!(eventually(TIMEOUT, || streams.health().cause == Cause::Paused));
     let id = add(&server, 0, "*", "x");
     let health = streams.health();
     assert!(health.is_ready() && health.is_live(), "{health}");
+
     run(
         &server,
         &["resume", "orders", "billing", "--partition", "0"],
     )
     .stderr(2);
     assert!(handled.lock().is_empty());
+
     runbook.run_unconfirmed(&server, 2, 0);
     wait_for(&handled, &[&id]);
 }
@@ -340,11 +357,13 @@ fn move_topic(runbook: &mut Runbook) {
     for (n, body) in [(1, "x"), (2, "poison"), (3, "retry")] {
         add(&old, n % 2, &format!("172600000000{n}-0"), body);
     }
+
     let (billing, handled) = consume(&streams, "billing");
     wait_for(
         &handled,
         &["1726000000001-0", "1726000000002-0", "1726000000003-0"],
     );
+
     let queue = streams
         .consumer("orders")
         .name("mail it")
@@ -362,6 +381,7 @@ fn move_topic(runbook: &mut Runbook) {
     let progress = |streams: &Streams| streams.admin().progress("orders", "mail it").unwrap();
     let has_failed = |p: ConsumerProgress| (p.retries, p.dead_letters, p.pending()) == (1, 1, 0);
     assert!(eventually(TIMEOUT, || has_failed(progress(&streams))));
+
     drop((billing, queue, streams));
     run(
         &old,
@@ -383,6 +403,7 @@ fn move_topic(runbook: &mut Runbook) {
             .run_unconfirmed(&old, 3, 1)
             .contains("1726000000003-0")
     );
+
     runbook.preview_and_apply(&old, 4, "--discard");
     assert_eq!(
         run(&old, &["topics", "list", "--json"]).object(0)["topic"],
@@ -404,6 +425,7 @@ fn stuck(runbook: &mut Runbook) {
     for (id, body) in [(0, "x"), (5, "bad"), (6, "y"), (7, "z")] {
         add(&server, 3, &format!("172600000000{id}-0"), body);
     }
+
     let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &["1726000000000-0"]);
     let is_blocked = || {
@@ -444,28 +466,34 @@ fn full(runbook: &mut Runbook) {
     let body = "x".repeat(20_000);
     let id = |n: u32| format!("1726000000{n:03}-0");
     add(&server, 0, &id(0), "x");
+
     // One abandoned consumer, and one that is nearly caught up.
     let (old, handled) = consume(&streams, "old-billing");
     wait_for(&handled, &[&id(0)]);
+
     drop(old);
     for n in 1..200 {
         add(&server, 0, &id(n), &body);
     }
+
     let read: Vec<_> = (0..200).map(id).collect();
     let read: Vec<_> = read.iter().map(|id| &**id).collect();
     let (billing, handled) = consume(&streams, "billing");
     wait_for(&handled, &read);
+
     drop(billing);
     let mut unread: Vec<_> = (200..203).map(|n| add(&server, 0, &id(n), &body)).collect();
     unread.push(add(&server, 0, "*", "young"));
     let memory = query(&server, "INFO memory").text();
     let used = memory.lines().find_map(|l| l.strip_prefix("used_memory:"));
+
     // The usage still includes client buffers that are about to be freed.
     let limit = used.unwrap().parse::<u64>().unwrap() * 9 / 10;
     query(&server, &format!("CONFIG SET maxmemory {limit}"));
     let publish = ["publish", "orders", "--type", "T", "--key", "k", "x"];
     let refused = run(&server, &publish);
     assert_eq!(refused.status, 2, "{refused:?}");
+
     // The abandoned consumer prevents trimming.
     let trim = ["trim", "orders", "--older-than", "7d", "--yes"];
     run(&server, &trim).stdout(0);
@@ -484,11 +512,13 @@ fn full(runbook: &mut Runbook) {
             .run_unconfirmed(&server, 3, 0)
             .contains("old-billing")
     );
+
     runbook.preview_and_apply(&server, 4, "--discard --repeat");
     assert_eq!(number(&server, "EXISTS re:p:{orders}:old-billing"), 0);
     assert_eq!(number(&server, "HEXISTS re:c:{orders} old-billing"), 0);
     assert_eq!(number(&server, "EXISTS re:p:{orders}:billing"), 1);
     runbook.run_confirmed(&server, 5);
+
     // The entry at the committed position is kept too.
     unread.insert(0, id(199));
     assert_eq!(ids(&server, "re:s:{orders}:0"), unread);
@@ -497,10 +527,12 @@ fn full(runbook: &mut Runbook) {
 
 fn dead_letters(runbook: &mut Runbook) {
     const LETTERS: &str = "re:d:{orders}:billing";
+
     let (server, streams) = orders(1);
     for body in ["first", "second"] {
         add(&server, 0, "*", body);
     }
+
     let consumer = streams
         .consumer("orders")
         .name("billing")
@@ -511,10 +543,12 @@ fn dead_letters(runbook: &mut Runbook) {
     let all_stored = || number(&server, &format!("XLEN {LETTERS}")) == 2;
     assert!(eventually(TIMEOUT, all_stored));
     drop(consumer);
+
     // Recreate the dead letters with the IDs that the runbook uses.
     let stored = ids(&server, LETTERS).into_iter();
     let stored: Vec<_> = stored.map(|id| fields(&server, LETTERS, &id)).collect();
     query(&server, &format!("DEL {LETTERS}"));
+
     let names = ["1726000000000-0", "1726000000001-0"];
     for (id, fields) in names.iter().zip(&stored) {
         let mut command = vec!["XADD", LETTERS, id];
@@ -527,11 +561,13 @@ fn dead_letters(runbook: &mut Runbook) {
     for word in ["no such account", names[0], names[1]] {
         assert!(listed.contains(word), "{word}: {listed}");
     }
+
     let shown = runbook.run_unconfirmed(&server, 1, 0);
     assert!(
         shown.contains("first") && !shown.contains("second"),
         "{shown}"
     );
+
     runbook.preview_and_apply(&server, 2, "");
     assert_eq!(number(&server, "XLEN re:s:{orders}:0"), 2);
     let replays = ids(&server, "re:rt:{orders}:billing");
@@ -542,6 +578,7 @@ fn dead_letters(runbook: &mut Runbook) {
     let recorded = meta.items().iter().map(Reply::text);
     assert_eq!(recorded.filter(|v| v.ends_with(&replays[0])).count(), 1);
     assert_eq!(ids(&server, LETTERS), names);
+
     runbook.preview_and_apply(&server, 3, "--discard");
     assert_eq!(number(&server, &format!("XLEN {LETTERS}")), 0);
     assert_eq!(ids(&server, "re:rt:{orders}:billing"), replays);
@@ -554,6 +591,7 @@ fn cluster(runbook: &mut Runbook) {
     for (n, body) in [(1, "x"), (2, "poison"), (3, "x")] {
         add(&server, n % 2, &format!("172600000000{n}-0"), body);
     }
+
     let consumer = streams
         .consumer("orders")
         .name("billing")
@@ -581,6 +619,7 @@ fn cluster(runbook: &mut Runbook) {
             .run_unconfirmed(&server, 0, 1)
             .contains("unassigned")
     );
+
     let keys = query(&server, "DBSIZE").int();
     runbook.run_unconfirmed(&server, 1, 0);
     assert_eq!(
@@ -590,6 +629,7 @@ fn cluster(runbook: &mut Runbook) {
     );
     let key_count = |n: &PrivateServer| query(n, "DBSIZE").int().unwrap();
     assert_eq!(Some(cluster.nodes().iter().map(key_count).sum()), keys);
+
     // `doctor` exits with 1 because the test cluster has persistence disabled.
     assert!(
         runbook
@@ -605,6 +645,7 @@ fn cluster(runbook: &mut Runbook) {
     let streams = Streams::connect(cluster.url()).unwrap();
     let (consumer, handled) = consume(&streams, "billing");
     wait_for(&handled, &[&unread]);
+
     streams
         .publisher("orders")
         .unwrap()

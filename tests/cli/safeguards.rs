@@ -36,6 +36,7 @@ fn publish_respects_the_topics_limit_and_alter_lowers_it() {
         "topics create t --partitions 1 --max-len 1000000 --when-full drop_oldest",
     )
     .stdout(0);
+
     let fill = "for i = 1, 50000 do redis.call('XADD', KEYS[1], '*', 'b', 'x') end";
     server.command(&["EVAL", fill, "1", "re:s:{t}:0"]).unwrap();
     cli(&server, "publish t --type T x").stdout(0);
@@ -47,9 +48,11 @@ fn publish_respects_the_topics_limit_and_alter_lowers_it() {
             .err
             .contains("event=trimming_suspended")
     );
+
     refused(&server, "topics alter t --max-len 2 --discard", 3);
     let preview = refused(&server, "topics alter t --max-len 2 --dry-run --json -y", 0);
     assert_eq!(preview.object(0)["deleted"], 50_000);
+
     cli(
         &server,
         "topics alter t --max-len 2 --trim exact --retention 1h -y --discard",
@@ -86,6 +89,7 @@ fn unknown_names_are_refused_unless_creation_is_requested() {
     ] {
         refused(&server, line, 1);
     }
+
     cli(&server, "reset t new --to end -y --create").stdout(0);
     assert_eq!(
         cli(&server, "consumers list t --json").object(0)["registered"],
@@ -116,6 +120,7 @@ fn discarding_unprocessed_messages_needs_its_flag() {
     const PENDING: &str = "XREADGROUP GROUP c gone#0a1b2c3d STREAMS re:s:{t}:0 >";
     const RETRY: &str = "ZADD re:r:{t}:c 1 item";
     const DUE_RETRY: &str = "XADD re:rt:{t}:c * b x";
+
     let server = server();
     for (setup, line) in [
         (&[BEHIND][..], "reset t c --to end"),
@@ -148,9 +153,11 @@ fn discarding_unprocessed_messages_needs_its_flag() {
         for n in 1..=3 {
             query(&server, &format!("XADD re:s:{{t}}:0 {n}-0 b x"));
         }
+
         for command in setup {
             query(&server, command);
         }
+
         let output = refused(&server, &format!("{line} -y"), 2);
         assert!(output.err.contains("--discard"), "{line}: {output:?}");
         let line = if line.contains("delete") || line.starts_with("reset") {
@@ -180,6 +187,7 @@ fn repeating_processed_messages_needs_its_flag() {
             ] {
                 query(&server, command);
             }
+
             let output = refused(&server, &format!("{line} -y --discard --force"), 2);
             assert!(output.err.contains("--repeat"), "{line}: {output:?}");
             cli(&server, &format!("{line} -y --repeat")).stdout(0);
@@ -220,17 +228,16 @@ fn messages_that_workers_finished_after_the_position_count_as_processed() {
 #[test]
 fn changes_during_the_prompt_do_not_add_to_the_confirmed_effect() {
     const PUBLISH: &str = "XADD re:s:{lost}:0 * b x t T";
+
     const COPY: &str = "local old = redis.call('XRANGE', KEYS[1], '-', '+')[1]
         return redis.call('XADD', KEYS[1], '*', unpack(old[2]))";
+
     let words = |line: &'static str| line.split(' ').collect::<Vec<_>>();
-    let (letters, messages) = (
-        "dead-letters list lost billing --count",
-        "topics list --json",
-    );
-    let (lag, unregister) = (
-        "consumers list lost --json",
-        words("HDEL re:c:{lost} billing"),
-    );
+    let letters = "dead-letters list lost billing --count";
+    let messages = "topics list --json";
+    let lag = "consumers list lost --json";
+
+    let unregister = words("HDEL re:c:{lost} billing");
     let add_letter = vec!["EVAL", COPY, "1", DEAD_LETTERS];
     let unreplayed = "dead-letters list lost billing --count --unreplayed";
     for (line, change, status, check, expected) in [
@@ -277,7 +284,8 @@ fn changes_during_the_prompt_do_not_add_to_the_confirmed_effect() {
             "\"entries\":1,",
         ),
     ] {
-        let (server, terminal) = (with_dead_letters(2), Terminal::new());
+        let server = with_dead_letters(2);
+        let terminal = Terminal::new();
         let mut command = program_for(&server, &words(line));
         command.stdin(terminal.stdio()).stdout(terminal.stdio());
         let mut child = command.stderr(terminal.stdio()).spawn().unwrap();
@@ -326,6 +334,7 @@ fn skip_changes_nothing_unless_the_message_is_waiting() {
         let output = refused(&server, &format!("skip lost {arguments}"), status);
         assert!((output.out + &output.err).contains(text), "{arguments}");
     }
+
     cli(
         &server,
         "consumers delete lost billing --discard --repeat -y",
@@ -381,6 +390,7 @@ fn deleting_unreplayed_dead_letters_needs_its_flag() {
     ] {
         refused(&server, line, 2);
     }
+
     cli(
         &server,
         "dead-letters replay lost billing --all --to everyone -y",
@@ -398,12 +408,14 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
             &server,
             "HSET re:m:{lost} maxLen 10 trim Exact whenFull drop_oldest",
         );
+
         let catch_up = |id: &str| {
             for name in ["billing", consumer] {
                 query(&server, &format!("HSET re:p:{{lost}}:{name} 0 {id}"));
             }
         };
         catch_up(&ids(&server, "re:s:{lost}:0")[11]);
+
         let replay = "dead-letters replay lost billing --to everyone --rate 1000 -y";
         let last = &ids(&server, DEAD_LETTERS)[11];
         for length in [17, 22] {
@@ -417,15 +429,18 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
             assert_eq!(stored.len(), length);
             catch_up(&stored[length - 1]);
         }
+
         query(&server, "ACL SETUSER default -scan");
         let error = cli(&server, &format!("{replay} --all")).stderr(2);
         assert!(error.contains("NOPERM"), "{error}");
+
         query(&server, "ACL SETUSER default +scan");
         query(&server, "CONFIG RESETSTAT");
         let rest = ids(&server, DEAD_LETTERS)[10..].join(" ");
         cli(&server, &format!("{replay} {rest}")).stdout(0);
         let stats = query(&server, "INFO commandstats").text();
         assert!(stats.contains("cmdstat_scan:calls=1,"), "{stats}");
+
         cli(&server, &format!("{replay} --all")).stdout(0);
         assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 24);
     }
@@ -439,6 +454,7 @@ fn reset_uses_the_stored_layout_of_a_configured_topic() {
         "topics create t --partitions 1 --co-locate-partitions=false",
     )
     .stdout(0);
+
     query(&server, "XADD re:s:t:0 5-0 b x t T");
     query(&server, "HSET re:p:{t}:c 0 1-0");
     let mut reset = program_for(
@@ -448,6 +464,7 @@ fn reset_uses_the_stored_layout_of_a_configured_topic() {
     let expected = CliOutput::of(&reset.output().unwrap());
     let file = server.dir().join("settings.toml");
     std::fs::write(&file, "topics.t.max_len = 10000").unwrap();
+
     let configured = reset.arg("--settings").arg(file).output();
     assert_eq!(
         CliOutput::of(&configured.unwrap()).stdout(0),

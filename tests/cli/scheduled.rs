@@ -27,6 +27,7 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
             let line = format!("{kind} {verb} {names} {rest}");
             run(&server, &line.split_whitespace().collect::<Vec<_>>())
         };
+
         let topic = TopicSettings::default()
             .partitions(2)
             .co_locate_partitions(co_located)
@@ -46,7 +47,9 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
             ("retries", 1) => Err("not yet".into()),
             _ => Ok(handled.send(m.body().to_vec())?),
         });
-        let (_queue, publisher) = (queue.start().unwrap(), streams.publisher("t").unwrap());
+        let _queue = queue.start().unwrap();
+
+        let publisher = streams.publisher("t").unwrap();
         for (n, body) in (0..).zip(bodies) {
             let record = Record::new("T", body).key("k").partition(n % 2);
             if kind == "delayed" {
@@ -57,10 +60,12 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
                 publisher.send(&record).unwrap();
             }
         }
+
         let list = || cli("list", "--json").objects(0);
         assert!(eventually(TIMEOUT, || list().len() == bodies.len()));
         let listed = list();
         assert!(listed.is_sorted_by_key(|entry| entry["due"].as_str().unwrap().to_owned()));
+
         let ids: Vec<_> = (0..)
             .zip(bodies)
             .map(|(n, body)| {
@@ -74,6 +79,7 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
             })
             .collect();
         assert!(cli("list", "--limit 3").stdout(0).contains("truncated"));
+
         let admin = streams.admin();
         let schedule = if kind == "delayed" {
             admin.delayed("t")
@@ -104,6 +110,7 @@ fn scheduled_messages_are_listed_shown_run_and_cancelled() {
             "only one was still scheduled"
         );
         assert_eq!(cli("run", "--all -y --json").object(0)["count"], 2);
+
         let mut rest = [(); 2].map(|()| received.recv_timeout(TIMEOUT).unwrap());
         rest.sort();
         assert_eq!(rest, [b"2", b"3"]);
@@ -121,6 +128,7 @@ fn running_delayed_messages_keeps_their_order() {
         let time = DeliveryTime::After(HOUR * hours);
         publisher.schedule(&record, time).unwrap();
     }
+
     run(&server, &["delayed", "run", "t", "--all", "-y"]).stdout(0);
     assert!(eventually(TIMEOUT, || ids(&server, "re:s:{t}:0").len() == 4));
     let bodies = run(&server, &["tail", "t", "--raw"]).stdout(0);

@@ -14,12 +14,14 @@ fn commands_reach_the_primary_through_a_sentinel() {
         let words: Vec<_> = line.split(' ').chain(["--url", url]).collect();
         CliOutput::of(&program(&words).output().unwrap())
     };
+
     let host = format!("127.0.0.1:{}", sentinel.port());
     run(
         &format!("redis+sentinel://{host}/main"),
         "topics create orders --partitions 1",
     )
     .stdout(0);
+
     run(
         &format!("{host},serviceName=main"),
         "publish orders --type T body",

@@ -41,6 +41,7 @@ fn status_matches_stored_positions() {
         .messages(|_| noop)
         .start()
         .unwrap();
+
     let caught_up = || {
         let lines = run(&server, &["status", "far", "billing", "--json"]);
         lines.status == 0 && lines.out.matches("\"lag\":0").count() == 2
@@ -50,6 +51,7 @@ fn status_matches_stored_positions() {
         "{:?}",
         status(&server, "far", 0)
     );
+
     for (p, line) in status(&server, "far", 0).iter().enumerate() {
         let stream = format!("re:s:{{far}}:{p}");
         let stored = query(&server, &format!("HGET re:p:{{far}}:billing {p}")).text();
@@ -63,12 +65,14 @@ fn status_matches_stored_positions() {
             "{lease} {line}"
         );
     }
+
     let everything = run(&server, &["status"]).stdout(0);
     assert!(everything.starts_with("far / billing\n"), "{everything}");
     assert_eq!(
         run(&server, &["status", "far", "--json"]).objects(0).len(),
         2
     );
+
     // A paused consumer falls behind.
     consumer.pause();
     let publisher = streams.publisher("far").unwrap();
@@ -77,6 +81,7 @@ fn status_matches_stored_positions() {
             .send(&Record::new("T", "x").partition(1).key(format!("{n}")))
             .unwrap();
     }
+
     assert!(eventually(TIMEOUT, || states(&status(&server, "far", 0))
         == ["paused"; 2]));
     let lines = status(&server, "far", 0);
@@ -84,6 +89,7 @@ fn status_matches_stored_positions() {
     let all = ids(&server, "re:s:{far}:1");
     assert_eq!(lines[1]["oldest"], *all[all.len() - 7]);
     assert!(lines[0]["oldest"].is_null());
+
     let text = run(&server, &["status", "far", "billing"]).stdout(0);
     assert!(
         text.contains("1 member(s), lag 7, dead letters 0"),
@@ -111,11 +117,13 @@ fn status_reports_gap_and_position_ahead() {
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() >= 40;
     assert!(eventually(TIMEOUT, handled));
     drop(consumer);
+
     // Trim unread entries.
     let publisher = streams.publisher("odd").unwrap();
     for _ in 0..10 {
         publisher.send(&Record::new("T", "x").partition(0)).unwrap();
     }
+
     query(&server, "XTRIM re:s:{odd}:0 MAXLEN 3");
     query(&server, "HSET re:p:{odd}:billing 1 9999999999999-0");
     let lines = status(&server, "odd", 1);
@@ -138,6 +146,7 @@ fn status_matches_consumer_group_state() {
         .name("billing")
         .delivery(Delivery::WorkQueue)
         .batch_size(5);
+
     let blocked = |m: &Message<'_>| -> HandlerResult {
         if m.partition() == 1 {
             Err("the ledger is down").or_block()?;
@@ -149,6 +158,7 @@ fn status_matches_consumer_group_state() {
         |p: u32| query(&server, &format!("XPENDING re:s:{{work}}:{p} billing")).items()[0].int();
     let is_blocked = || run(&server, &["status", "work", "billing"]).status == 1;
     assert!(eventually(TIMEOUT, || is_blocked() && pending(0) == Some(0)));
+
     let lines = status(&server, "work", 1);
     assert_eq!(states(&lines), ["ok", "blocked"]);
     assert_eq!(lines[1]["pending"].as_i64(), pending(1));
@@ -162,19 +172,23 @@ fn status_matches_consumer_group_state() {
         .collect();
     let delivered = group.iter().position(|f| f == "last-delivered-id").unwrap() + 1;
     assert_eq!(lines[1]["position"], *group[delivered]);
+
     let text = run(&server, &["status", "work", "billing"]).stdout(1);
     assert!(
         text.contains("retries 0") && text.contains("1 member(s)"),
         "{text}"
     );
+
     drop(consumer);
     assert!(states(&status(&server, "work", 1)).contains(&"unassigned"));
+
     // The lag is still exact after a trim.
     let delivered = &group[delivered];
     query(&server, &format!("XTRIM re:s:{{work}}:1 MINID {delivered}"));
     for n in 0..7 {
         query(&server, &format!("XADD re:s:{{work}}:1 * b {n} t T"));
     }
+
     let left = query(&server, &format!("XRANGE re:s:{{work}}:1 ({delivered} +"));
     let line = &status(&server, "work", 1)[1];
     assert_eq!(line["lag"], left.items().len());
@@ -191,6 +205,7 @@ fn watch_prints_one_sample_after_another() {
     let text = run(&server, &args).stdout(1);
     assert_eq!(text.matches("partition  state").count(), 3, "{text}");
     assert!(!text.contains('\x1b'), "{text:?}");
+
     let lines = run(&server, &[&args[..], &["--json"]].concat()).objects(1);
     assert_eq!(lines.len(), 9);
     assert_eq!(lines[3]["partition"], 0);
@@ -206,6 +221,7 @@ fn unreadable_topic_or_consumer_does_not_hide_the_others() {
     for topic in ["a", "b"] {
         drop(seed_topic(&server, topic, 1, 1));
     }
+
     query(&server, "SET re:s:{a}:0 text");
     query(&server, "HSET re:c:{b} broken positions intact positions");
     query(&server, "SET re:p:{b}:broken text");
@@ -237,12 +253,14 @@ fn status_distinguishes_unknown_from_stopped_consumer() {
     let text = run(&server, &["status"]).stdout(0);
     assert!(text.contains("topics adopt"), "{text}");
     assert_eq!(run(&server, &["status", "--json"]).stdout(0), "");
+
     let streams = seed_topic(&server, "names", 1, 3);
     let known = |name: &str| {
         let text = run(&server, &["status", "names", name]).stdout(1);
         assert!(text.contains("unassigned"), "{text}");
         !text.contains("not found")
     };
+
     let consumer = streams.consumer("names").name("billing");
     let consumer = consumer.messages(|_| noop).start().unwrap();
     consumer.drain(TIMEOUT).unwrap();
@@ -260,6 +278,7 @@ fn waiting_retries_and_orphaned_leases_are_reported() {
         &server,
         &format!("HSET re:o:{{t}}:billing i:{id} {id}|pod#00000002"),
     );
+
     let lines = status(&server, "t", 0);
     assert_eq!(states(&lines), ["ok"]);
     assert_eq!(lines[0]["retries"], 1);
@@ -292,21 +311,27 @@ fn status_endpoint_and_cli_agree() {
         .start()
         .unwrap();
     let http = streams.serve_http("127.0.0.1:0").unwrap();
+
     let get = || -> Value {
-        let (mut socket, mut text) = (TcpStream::connect(http.addr()).unwrap(), String::new());
+        let mut socket = TcpStream::connect(http.addr()).unwrap();
+        let mut text = String::new();
         socket.write_all(b"GET /status HTTP/1.1\r\n\r\n").unwrap();
         socket.read_to_string(&mut text).unwrap();
         serde_json::from_str(text.split_once("\r\n\r\n").unwrap().1).unwrap()
     };
+
     let shared = "topic consumer partition lag oldest_age_ms pending position tail length";
     let agree = || {
-        let (cli, http) = (&status(&server, "t", 0)[0], &get()["partitions"][0]);
+        let cli = &status(&server, "t", 0)[0];
+        let http = &get()["partitions"][0];
         shared
             .split(' ')
             .all(|key| cli.get(key).unwrap() == http.get(key).unwrap())
     };
     assert!(eventually(TIMEOUT, agree), "{}", get());
-    let (cli, http) = (&status(&server, "t", 0)[0], &get()["ownership"][0]);
+
+    let cli = &status(&server, "t", 0)[0];
+    let http = &get()["ownership"][0];
     assert_eq!(
         (&cli["owner"], &cli["members"]),
         (&http["partitions"][0]["owner"], &http["members"])
@@ -359,6 +384,7 @@ fn status_reports_the_gap_of_a_queue_in_another_slot() {
         queue.handler(noop).start().unwrap().drain(TIMEOUT).unwrap();
         add();
         add();
+
         assert_eq!(
             causes(&status(&server, "t", 1)[0]),
             ["unassigned", "lost"],
@@ -371,6 +397,7 @@ fn status_reports_the_gap_of_a_queue_in_another_slot() {
 #[test]
 fn a_new_instance_keeps_the_reports_of_instances_that_may_have_a_lease() {
     const KEY: &str = "re:st:{t}:billing";
+
     let server = server();
     let streams = seed_topic(&server, "t", 1, 0);
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
@@ -378,6 +405,7 @@ fn a_new_instance_keeps_the_reports_of_instances_that_may_have_a_lease() {
         let report = format!(r#"{{"at":{},"lanes":[]}}"#, (now - age) * 1000);
         server.command(&["HSET", KEY, field, &report]).unwrap();
     }
+
     let consumer = streams.consumer("t").name("billing");
     let consumer = consumer.lease_ttl(Duration::from_hours(1)).handler(noop);
     let _consumer = consumer.start().unwrap();
@@ -399,6 +427,7 @@ fn status_suggests_a_replay_until_every_dead_letter_is_replayed() {
     let text = || run(&server, &["status", "lost"]).out;
     let is_reported = || text().contains("3 dead letters");
     assert!(eventually(TIMEOUT, is_reported), "{}", text());
+
     // The record of a dead letter that has expired.
     query(&server, &format!("HSET {DEAD_LETTERS}:meta 1-0 replayed"));
     for id in ids(&server, DEAD_LETTERS).iter().rev() {
@@ -417,6 +446,7 @@ fn status_does_not_call_a_drained_instance_stale() {
     let consumer = consumer.start().unwrap();
     let has_reported = || number(&server, "HLEN re:st:{far}:billing") == 1;
     assert!(eventually(TIMEOUT, has_reported));
+
     consumer.drain(TIMEOUT).unwrap();
     let text = run(&server, &["status", "far"]).stdout(1);
     assert!(
@@ -432,8 +462,10 @@ fn status_repeats_the_connection_options_without_secrets() {
     let consumer = streams.consumer("far").name("billing").handler(noop);
     consumer.start().unwrap().drain(TIMEOUT).unwrap();
     query(&server, "ACL SETUSER ops on >hunter2 ~* +@all");
+
     let login = |password| format!("{}?user=ops&pass={password}", server.url());
-    let (url, secret) = (server.url(), login("hunter2"));
+    let url = server.url();
+    let secret = login("hunter2");
     for (args, options) in [
         (vec![], format!(" --url='{}'", login("***"))),
         (vec!["--url", &url], format!(" --url={url}")),
@@ -452,6 +484,7 @@ fn status_repeats_the_connection_options_without_secrets() {
             "{text}"
         );
     }
+
     let text = run(&server, &["status", "--key-prefix", "app:"]).stdout(0);
     assert!(text.contains(" --key-prefix=app: topics adopt"), "{text}");
     let output = program(&["status", "--url", &login("***")])

@@ -40,10 +40,12 @@ fn tail_applies_range_and_filters_without_writing() {
     };
     assert_eq!(ids_of(&newest), stored[50..]);
     assert_eq!(ids_of(&tail(&["-n", "25"])), stored[35..]);
+
     let from_start = tail(&["--from", "start"]);
     let mut sorted = ids_of(&from_start);
     sorted.sort_by_key(|id| id.parse::<streamlane::StreamId>().unwrap());
     assert_eq!(sorted, stored);
+
     for p in [0, 1] {
         let lines: Vec<_> = from_start
             .iter()
@@ -56,6 +58,7 @@ fn tail_applies_range_and_filters_without_writing() {
             ids_of(&lines)
         );
     }
+
     assert_eq!(tail(&["--from", "1h"]).len(), 60);
     assert_eq!(tail(&["--from", "end"]).len(), 0);
     assert_eq!(tail(&["--from", "start", "-n", "7"]).len(), 7);
@@ -73,6 +76,7 @@ fn tail_applies_range_and_filters_without_writing() {
         ],
     )
     .stdout(0);
+
     run(
         &server,
         &[
@@ -119,6 +123,7 @@ fn tail_follow_prints_new_messages() {
         (next()["body"].clone(), next()["body"].clone()),
         ("1".into(), "2".into())
     );
+
     let publisher = streams.publisher("grow").unwrap();
     for n in 10..40 {
         let id = publisher.publish("one key", "T", n.to_string()).unwrap();
@@ -128,6 +133,7 @@ fn tail_follow_prints_new_messages() {
             (&n.to_string().into(), &id.to_string().into())
         );
     }
+
     // New partitions are followed too.
     run(&server, &["topics", "grow", "grow", "3", "--yes"]).stdout(0);
     let id = query(&server, "XADD re:s:{grow}:2 * b new t T").text();
@@ -136,6 +142,7 @@ fn tail_follow_prints_new_messages() {
         (&line["body"], &line["partition"], &line["id"]),
         (&"new".into(), &2.into(), &id.into())
     );
+
     child.kill().unwrap();
     child.wait().unwrap();
 }
@@ -157,6 +164,7 @@ fn an_entry_is_shown_with_all_its_fields() {
     for words in ["entry 7-1  partition 0", "Note", "hello", "5 bytes"] {
         assert!(text.contains(words), "{words}: {text}");
     }
+
     let object = run(
         &server,
         &["tail", "single", "--partition", "0", "--id", &id, "--json"],
@@ -166,6 +174,7 @@ fn an_entry_is_shown_with_all_its_fields() {
         (&object["body"], &object["type"], &object["key"]),
         (&"hello".into(), &"Note".into(), &"key".into())
     );
+
     let pairs: Vec<_> = object["fields"]
         .as_array()
         .unwrap()
@@ -178,6 +187,7 @@ fn an_entry_is_shown_with_all_its_fields() {
         })
         .collect();
     assert_eq!(pairs, fields(&server, "re:s:{single}:0", &id));
+
     server
         .command(&[
             &b"XADD"[..],
@@ -189,6 +199,7 @@ fn an_entry_is_shown_with_all_its_fields() {
             b"\x1b[2J",
         ])
         .unwrap();
+
     let object = run(
         &server,
         &[
@@ -208,6 +219,7 @@ fn an_entry_is_shown_with_all_its_fields() {
     );
     let text = run(&server, &["tail", "single", "--from", "start"]).stdout(0);
     assert!(!text.contains('\x1b'), "{text:?}");
+
     run(
         &server,
         &["tail", "single", "--partition", "0", "--id", "9-9"],
@@ -236,6 +248,7 @@ fn external_payloads_are_shown_or_reported_missing() {
     let publish = |n, bytes| publisher.publish("k", "T", body(n, bytes)).unwrap();
     let sizes = [5, 70_000, 2_000_000, 80_000];
     let ids: Vec<_> = (0..).zip(sizes).map(|(n, b)| publish(n, b)).collect();
+
     let reference = fields(&server, "re:s:{apart}:0", &ids[3].to_string());
     let reference = &reference.iter().find(|(name, _)| name == "x").unwrap().1;
     let payload = format!("re:x:{{apart}}:{}", reference.split(' ').next().unwrap());
@@ -248,8 +261,10 @@ fn external_payloads_are_shown_or_reported_missing() {
         states,
         [None, Some("fetched"), Some("fetched"), Some("missing")]
     );
+
     let bodies: Vec<_> = lines.iter().map(|l| l["body"].as_str()).collect();
-    let (small, large) = (body(0, 5), body(1, 70_000));
+    let small = body(0, 5);
+    let large = body(1, 70_000);
     let huge = body(2, 2_000_000);
     assert!(bodies == [Some(&*small), Some(&*large), Some(&*huge), None]);
     let text = run(&server, &["tail", "apart", "--from", "start"]).stdout(0);
@@ -257,6 +272,7 @@ fn external_payloads_are_shown_or_reported_missing() {
     assert!(lines[1].ends_with(&format!(" T k {large}")), "{}", lines[1]);
     assert!(lines[2].ends_with(&huge));
     assert!(lines[3].ends_with("(missing: 80000 bytes, stored externally, expired or deleted)"));
+
     let raw = run(&server, &["tail", "apart", "--from", "start", "--raw"]);
     assert_eq!(
         (raw.status, raw.out),
@@ -279,6 +295,7 @@ fn external_payloads_are_shown_or_reported_missing() {
             ],
         )
     };
+
     assert_eq!(one(2, "--raw").stdout(0), body(2, 2_000_000));
     assert_eq!(one(2, "--json").object(0)["body"], body(2, 2_000_000));
     assert!(
@@ -318,6 +335,7 @@ fn existing_stream_is_shown_and_survives_topic_deletion() {
         .unwrap()
         .drain(std::time::Duration::from_secs(30))
         .unwrap();
+
     query(&server, "XADD cdc * key 2 value []");
     let lines = cli("tail cdc --from start --json").objects(0);
     assert_eq!(bodies(&lines), ["{}", "[]"]);

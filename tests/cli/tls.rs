@@ -14,6 +14,7 @@ fn connects_with_a_ca_file_or_the_system_roots() {
             .env("SSL_CERT_FILE", system_roots);
         CliOutput::of(&command.args(options.split_whitespace()).output().unwrap())
     };
+
     let name = "?sslHost=db.test";
     for (query, options, remedy) in [
         (name, "", "tls_ca"),
@@ -23,6 +24,7 @@ fn connects_with_a_ca_file_or_the_system_roots() {
         let error = run("certificate.pem", query, options).stderr(2);
         assert!(error.contains(remedy), "{error}");
     }
+
     run(
         "ca.pem",
         name,

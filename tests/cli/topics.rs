@@ -30,6 +30,7 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     .object(0);
     assert_eq!(created["created"], true);
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 3);
+
     topics(&["create", "orders", "--partitions", "9"]).stdout(1);
     assert_eq!(number(&server, "HGET re:m:{orders} partitions"), 3);
     topics(&["create", "another"]).stdout(0);
@@ -37,18 +38,21 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
     assert_eq!(topics(&["list", "--json"]).objects(0)[1]["topic"], "orders");
 
     for n in 0..20 {
-        let (key, body) = (format!("k{n}"), n.to_string());
+        let key = format!("k{n}");
+        let body = n.to_string();
         run(
             &server,
             &["publish", "orders", "--type", "T", "--key", &key, &body],
         )
         .stdout(0);
     }
+
     let described = topics(&["describe", "orders", "--json"]).object(0);
     assert_eq!(
         (&described["entries"], &described["has_metadata"]),
         (&20.into(), &true.into())
     );
+
     for (p, partition) in described["partitions"]
         .as_array()
         .unwrap()
@@ -64,6 +68,7 @@ fn topics_can_be_created_listed_described_grown_and_deleted() {
             stored.last().map(String::as_str)
         );
     }
+
     let text = topics(&["describe", "orders"]).stdout(0);
     assert!(
         text.contains("orders: 3 partitions, 20 entries") && text.contains("consumers: none"),
@@ -122,12 +127,14 @@ fn topic_with_running_consumer_is_not_deleted() {
         .messages(|_| noop)
         .start()
         .unwrap();
+
     let refused = run(&server, &["topics", "delete", "used", "--yes"]);
     assert!(
         refused.status == 2 && refused.err.contains("--force"),
         "{refused:?}"
     );
     assert_eq!(number(&server, "XLEN re:s:{used}:0"), 5);
+
     drop(consumer);
     run(&server, &["topics", "delete", "used", "--yes"]).stdout(0);
 }
@@ -147,6 +154,7 @@ fn trim_keeps_unread_messages() {
     let preview = run(&server, &[&args[..], &["--dry-run"]].concat()).stdout(0);
     assert!(preview.contains("needs --discard"), "{preview}");
     assert_eq!(lengths(), [first, second]);
+
     // Rewind a consumer so that every message is unread.
     let consumer = streams
         .consumer("long")
@@ -156,6 +164,7 @@ fn trim_keeps_unread_messages() {
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() == 100;
     assert!(eventually(TIMEOUT, handled));
+
     drop(consumer);
     run(
         &server,
@@ -164,6 +173,7 @@ fn trim_keeps_unread_messages() {
         ],
     )
     .stdout(0);
+
     let lines = run(&server, &[&args[..], &["--yes", "--json"]].concat()).objects(0);
     assert_eq!(
         lines
@@ -188,6 +198,7 @@ fn trim_keeps_unread_messages() {
         ],
     )
     .stdout(0);
+
     let lines = run(
         &server,
         &[&args[..], &["--yes", "--json", "--partition", "0"]].concat(),
@@ -199,6 +210,7 @@ fn trim_keeps_unread_messages() {
     let text = run(&server, &[&args[..], &["--yes", "--discard"]].concat()).stdout(0);
     assert!(text.contains("were deleted"), "{text}");
     assert_eq!(lengths(), [10, 10]);
+
     run(&server, &["trim", "long", "--older-than", "1h", "--yes"]).stdout(0);
     assert_eq!(lengths(), [10, 10]);
     assert_eq!(run(&server, &["trim", "long"]).status, 64);
@@ -220,12 +232,14 @@ fn pending_matches_xpending() {
     let lines = run(&server, &["pending", "hands", "sender", "--json"]).objects(0);
     let pending = pending();
     assert_eq!(lines.len(), pending.items().len());
+
     for (line, reply) in lines.iter().zip(pending.items()) {
         let reply = reply.items();
         assert_eq!(line["id"], *reply[0].text());
         assert_eq!(line["member"], *reply[1].text());
         assert_eq!(line["deliveries"].as_i64(), reply[3].int());
     }
+
     let text = run(
         &server,
         &["pending", "hands", "sender", "--limit", "2", "--by", "idle"],
@@ -244,6 +258,7 @@ fn pending_matches_xpending() {
         .len(),
         0
     );
+
     run(&server, &["pending", "hands", "nobody"]).stderr(1);
     drop(consumer);
 }
@@ -260,6 +275,7 @@ fn consumers_can_be_listed_and_deleted() {
         .unwrap();
     let handled = || consumer.partitions().iter().map(|p| p.handled).sum::<u64>() == 10;
     assert!(eventually(TIMEOUT, handled));
+
     query(&server, "XGROUP CREATE re:s:{read}:0 foreign 0");
     let lines = run(&server, &["consumers", "list", "read", "--json"]).objects(0);
     let names: Vec<_> = lines
@@ -272,6 +288,7 @@ fn consumers_can_be_listed_and_deleted() {
         (&1.into(), &true.into())
     );
     assert_eq!(lines[1]["registered"], false);
+
     let text = run(&server, &["consumers", "list", "read"]).stdout(0);
     assert!(
         text.starts_with("consumer") && text.contains("billing"),
@@ -286,6 +303,7 @@ fn consumers_can_be_listed_and_deleted() {
         refused.status == 2 && refused.err.contains("--force"),
         "{refused:?}"
     );
+
     drop(consumer);
     let refused = run(
         &server,
@@ -296,6 +314,7 @@ fn consumers_can_be_listed_and_deleted() {
         "{refused:?}"
     );
     assert_eq!(number(&server, "EXISTS re:p:{read}:billing"), 1);
+
     let reply = run(
         &server,
         &[
@@ -324,6 +343,7 @@ fn consumers_can_be_listed_and_deleted() {
         0
     );
     assert_eq!(number(&server, "HEXISTS re:c:{read} billing"), 0);
+
     run(
         &server,
         &[
@@ -336,6 +356,7 @@ fn consumers_can_be_listed_and_deleted() {
         ],
     )
     .stdout(0);
+
     assert_eq!(
         query(&server, "XINFO GROUPS re:s:{read}:0")
             .items()
@@ -344,6 +365,7 @@ fn consumers_can_be_listed_and_deleted() {
             .count(),
         0
     );
+
     run(
         &server,
         &["consumers", "delete", "read", "billing", "--yes"],
@@ -357,6 +379,7 @@ fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
     query(&server, "XADD re:s:{shared}:0 1-1 b x t T");
     query(&server, "HSET re:p:{shared}:dotnet 0 1-1");
     query(&server, "HSET re:o:{shared}:dotnet i:1 pod 0 pod");
+
     for command in [
         &["status"][..],
         &["topics", "describe"],
@@ -365,12 +388,14 @@ fn redisevents_consumers_are_listed_and_grow_warns_about_them() {
         let out = run(&server, &[command, &["shared"]].concat()).stdout(0);
         assert!(out.contains("dotnet"), "{command:?}: {out}");
     }
+
     let grown = run(&server, &["topics", "grow", "shared", "2", "--yes"]);
     let warning = "event=grow_with_foreign_members topic=shared members=dotnet/pod";
     assert!(
         grown.status == 0 && grown.err.contains(warning),
         "{grown:?}"
     );
+
     query(&server, "DEL re:o:{shared}:dotnet");
     run(&server, &["topics", "grow", "shared", "3", "--yes"]).stdout(0);
 }
@@ -386,6 +411,7 @@ fn pending_sorts_before_applying_the_limit() {
         &server,
         &format!("XCLAIM re:s:{{t}}:0 c m 0 {last} IDLE 9000000"),
     );
+
     for order in ["idle", "deliveries"] {
         let args = ["pending", "t", "c", "--limit", "1", "--json", "--by", order];
         assert_eq!(run(&server, &args).object(0)["id"], *last);
@@ -419,11 +445,13 @@ fn full_backlog_is_reported_and_can_be_raised() {
     for _ in 0..4 {
         publish().stdout(0);
     }
+
     assert!(
         cli("status t")
             .stdout(0)
             .contains("warning: t[0]: full: the backlog is 80% full")
     );
+
     publish().stdout(0);
     assert!(publish().stderr(2).contains("streamlane status"));
     assert!(cli("status t").stdout(1).contains("100% full"));

@@ -7,7 +7,8 @@ const HOSTILE: &str = "a\nforged\u{1b}[2J\u{9b}\u{2028}\u{202e}";
 #[test]
 fn stored_names_and_fields_cannot_control_the_terminal() {
     let server = with_dead_letters(1);
-    let (stream, owner) = ("re:s:{lost}:0", format!("{HOSTILE}#0123abcd"));
+    let stream = "re:s:{lost}:0";
+    let owner = format!("{HOSTILE}#0123abcd");
     let header = format!("1:h{}:{HOSTILE}", HOSTILE.len());
     let id = "9999999999999-0";
     for command in [
@@ -31,6 +32,7 @@ fn stored_names_and_fields_cannot_control_the_terminal() {
     ] {
         server.command(command).unwrap();
     }
+
     for command in [
         "topics list",
         "topics describe lost",
@@ -58,6 +60,7 @@ fn stored_names_and_fields_cannot_control_the_terminal() {
         }
         assert!(shows_data, "{command}");
     }
+
     // The invalid name does not hide the other topic.
     let listed = run(&server, &["topics", "list", "--json"]);
     assert!(

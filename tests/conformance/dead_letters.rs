@@ -31,11 +31,13 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
         assert_eq!(letter.error, "the ledger is down");
         assert_eq!((letter.omitted, &letter.replayed), (0, &None));
+
         let mut fields = letter.fields.clone();
         fields.retain(|(name, _)| name != b"u"); // `Call` omits the token.
         for call in case.calls.all() {
             assert_eq!((call.partition, call.id, &call.fields), (1, id, &fields));
         }
+
         let times = [
             id.timestamp() - SECOND,
             letter.first_failure,
@@ -62,6 +64,7 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
                 "then replay or delete",
             ],
         );
+
         if mode.is_queue() {
             queue::assert_drained(&case.server, &case.topic, 2);
         }
@@ -78,6 +81,7 @@ pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode)
             replaying(dead_letter_admin(&case.streams, &case.topic), to_all)
                 .replay(&[letter.id])
                 .unwrap();
+
             let again = wait_for_dead_letters(&case.streams, &case.topic, 2).remove(1);
             assert_eq!(case.attempts("fail"), [1, 2, 1, 2]);
             assert_eq!(
@@ -114,12 +118,14 @@ pub fn replay_reaches_only_the_consumer_that_failed(mode: Mode) {
     let lengths = if mode.is_retry { [0, 0] } else { [20, 10] };
     assert_eq!([0, 1].map(length), lengths);
 
-    let (replay_ids, first) = (Seen::default(), case.calls.all());
+    let replay_ids = Seen::default();
+    let first = case.calls.all();
     let record = replay_ids.clone();
     let handler = move |m: &Message<'_>| {
         record.push((m.body() == b"a", m.replay_id().is_some()));
         Ok(())
     };
+
     case.publish(1, &["b"]);
     case.start_as("a", |b| b, handler).unwrap().finish();
     let mut calls = case.processed.all();
@@ -132,6 +138,7 @@ pub fn replay_reaches_only_the_consumer_that_failed(mode: Mode) {
             .iter()
             .all(|c| c.attempt == 1 && c.fields == first[0].fields)
     );
+
     for (is_replay, has_id) in replay_ids.all() {
         assert_eq!(has_id, is_replay && !mode.is_queue());
     }
@@ -158,6 +165,7 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
     let ids = case.publish(1, &["a", "deferred", "b", "unseen", "c"]);
     let admin = case.streams.admin();
     let skip = |n: usize| admin.skip(&case.topic, "c", 1, ids[n]);
+
     let apply = |n| {
         let state = skip(n).apply().unwrap();
         // A busy machine can take longer than the call waits.
@@ -168,11 +176,13 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
         });
         assert_ne!(state, SkipState::Passed);
     };
+
     // A request survives a stop and a resume.
     case.redis(&format!(
         "HSET re:pa:{{{}}}:c all 1 skip:1:{} 1",
         case.topic, ids[3]
     ));
+
     let handler = |m: &Message<'_>| match m.body() {
         b"deferred" if m.replay_id().is_none() => Err(LedgerDown).or_retry_after(HOUR),
         b"deferred" => Err(LedgerDown).or_block(),
@@ -182,6 +192,7 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
     admin.resume(&case.topic, "c", None).unwrap();
     wait_until("the deferral", || !case.attempts("deferred").is_empty());
     assert_eq!(skip(1).preview().unwrap(), SkipState::Waiting);
+
     apply(1);
     let letters = case.dead_letters();
     assert_eq!(
@@ -194,6 +205,7 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
             .all(|l| l.reason == Some(DeadLetterReason::Operator))
     );
     instance.wait_until_committed();
+
     for n in 0..ids.len() {
         assert_eq!(skip(n).apply().unwrap(), SkipState::Passed);
     }
@@ -205,6 +217,7 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
         .replay_all(1000)
         .unwrap();
     wait_until("the replay", || case.attempts("deferred").len() > calls);
+
     apply(1);
     case.processed.wait_for(4);
     instance.finish();
@@ -216,12 +229,11 @@ pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
 pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
     for (body, caller_waits) in [("ok", false), ("no", false), ("ok", true)] {
         let case = Case::for_replays(mode, 2);
-        let (id, key) = (
-            case.publish(1, &[body])[0],
-            format!("re:pa:{{{}}}:c", case.topic),
-        );
+        let id = case.publish(1, &[body])[0];
+        let key = format!("re:pa:{{{}}}:c", case.topic);
         let (release, released) = std::sync::mpsc::channel::<()>();
         let released = parking_lot::Mutex::new(released);
+
         let handler = move |m: &Message<'_>| {
             let _ = released.lock().recv();
             (m.body() == b"ok")
@@ -231,16 +243,20 @@ pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
         };
         let instance = case.start_as("a", |b| b, handler).unwrap();
         wait_until("the call", || !case.attempts(body).is_empty());
+
         let skip = case.streams.admin().skip(&case.topic, "c", 1, id);
         let caller = caller_waits.then(|| std::thread::spawn(move || skip.apply().unwrap()));
         if !caller_waits {
             case.redis(&format!("HSET {key} skip:1:{id} 1"));
         }
+
         let is_stored = || case.redis(&format!("HEXISTS {key} skip:1:{id}")).int() == Some(1);
         wait_until("the request", is_stored);
+
         // The instance reads a pause together with the request.
         case.redis(&format!("HSET {key} 0 1"));
         instance.wait_for_cause(Cause::Paused);
+
         drop(release);
         wait_until("the request to be deleted", || !is_stored());
         assert_ne!(
@@ -269,6 +285,7 @@ pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
     let mut ids = case.publish(0, &["dead"; 2]);
     let instance = case.start(|b| b.dead_letters_max_len(4).dead_letters_max_age(HOUR));
     instance.wait_for_cause(Cause::DeadLetters);
+
     ids.extend(case.publish(0, &["dead"; 3]));
     let lane = instance.wait_for_state(LaneState::Blocked);
     assert_contains(&lane.reason, &["dead_letters_max_len", "delete"]);
@@ -280,6 +297,7 @@ pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
     let admin = dead_letter_admin(&case.streams, &case.topic);
     admin.delete_all().unwrap();
     instance.wait_for_cause(Cause::Healthy);
+
     instance.finish();
     let stored = first.into_iter().chain(case.dead_letters());
     assert_eq!(sorted(stored.map(|l| l.first_id).collect()), ids);
@@ -294,6 +312,7 @@ pub fn waiting_for_room_occupies_no_worker(mode: Mode) {
     let instance = case.start(|b| b.dead_letters_max_len(5));
     case.calls.wait_for(failed.len());
     instance.wait_for_cause(Cause::DeadLetters);
+
     send("a", "other");
     case.processed.wait_for(1);
     wait_until("the refused dead letters to count as errors", || {
@@ -319,10 +338,12 @@ pub fn evicted_dead_letters_are_reported(mode: Mode) {
             .dead_letters_max_age(HOUR)
             .dead_letters_evict(true)
     });
+
     // A worker that exits resets the shared log throttle.
     wait_until("the dead letters", || {
         instance.total(|p| p.dead_lettered) == 30
     });
+
     instance.finish();
     let kept = case.dead_letters().len() as u64;
     assert!((10..=15).contains(&kept), "{kept}");
@@ -341,12 +362,14 @@ pub fn message_stays_unprocessed_until_its_dead_letter_is_stored(mode: Mode) {
         assert_contains(&lane.reason, &["dead letter", "WRONGTYPE", &key]);
         assert_eq!(instance.total(|p| p.dead_lettered), 0);
         instance.wait_for_cause(Cause::Refused);
+
         if restarts {
             instance.stop();
             case.redis(&format!("DEL {key}"));
             assert_eq!(bodies(&case.restart()), ["dead"]);
             continue;
         }
+
         case.publish(0, &["a"]);
         case.redis(&format!("DEL {key}"));
         instance.finish();
@@ -365,14 +388,17 @@ pub fn failed_messages_are_stored_on_a_full_server(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["hold", "dead", "fail", "a"]);
     let policy = retrying_policies(mode).last().unwrap();
-    let (gate, handler) = (case.gate.clone(), case.handler());
+    let gate = case.gate.clone();
+    let handler = case.handler();
     let held = move |m: &Message<'_>| gate.enter(m).and_then(|()| handler(m));
     let instance = case.start_as("a", retrying(policy, 1), held).unwrap();
     case.gate.wait_for(0);
+
     case.redis("CONFIG SET maxmemory 1");
     case.server.command(&["SET", "other", "1"]).unwrap_err();
     case.gate.open();
     wait_for_dead_letters(&case.streams, &case.topic, 2);
+
     instance.finish();
     assert_eq!(
         bodies(&case.calls.all()),
@@ -385,19 +411,24 @@ pub fn lost_reply_stores_a_failed_message_once(mode: Mode) {
         let mut case = Case::new(mode, 1);
         let relay = Arc::new(Relay::to(&case.server).unwrap());
         case.settings = case.settings.clone().url(relay.url());
-        let (fault, handler) = (Arc::clone(&relay), case.handler());
+        let fault = Arc::clone(&relay);
+        let handler = case.handler();
+
         let handler = move |m: &Message<'_>| {
             if m.body() == b"fail b" && m.attempt() == 1 {
                 fault.fault_existing(Direction::Replies, Fault::Swallow);
             }
             handler(m)
         };
+
         let retries = u32::from(policy == OnError::Retry);
         let configure = |b| retrying(policy, retries)(b).read_timeout(SECOND);
         let instance = case.start_as("a", configure, handler).unwrap();
+
         // The first message caches the scripts.
         let mut ids = case.publish(0, &["fail a"]);
         wait_for_dead_letters(&case.streams, &case.topic, 1);
+
         ids.extend(case.publish(0, &["fail b", "fail c"]));
         wait_for_dead_letters(&case.streams, &case.topic, 3);
         instance.finish();

@@ -46,6 +46,7 @@ pub fn each_partition_is_delivered_in_order(mode: Mode) {
         |b| retrying(OnError::DeadLetter, 2)(b).batch_size(4),
         &[Processed; 32],
     );
+
     for partition in 0..3 {
         let calls = case
             .calls
@@ -61,7 +62,8 @@ pub fn each_partition_is_delivered_in_order(mode: Mode) {
 }
 
 pub fn message_has_the_published_contents_in_every_attempt(mode: Mode) {
-    let (case, seen) = (Case::new(mode, 2), Seen::default());
+    let case = Case::new(mode, 2);
+    let seen = Seen::default();
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let record = Record::new("Order\0", b"\xff\r\n")
         .key("k")
@@ -69,23 +71,23 @@ pub fn message_has_the_published_contents_in_every_attempt(mode: Mode) {
         .correlation_id("d");
     let id = case.send(&record.traceparent(trace).max_attempts(7).partition(1));
     let record = seen.clone();
+
     let handler = move |m: &Message<'_>| {
-        let (header, trace) = (m.headers().get("a")?.unwrap(), m.traceparent().unwrap());
-        let (origin, limit) = (
-            (m.topic(), m.consumer(), m.partition(), m.id()),
-            m.max_attempts(),
-        );
-        let (body, header) = (m.body().escape_ascii(), header.escape_ascii());
-        let (kind, key, correlation) = (
-            m.message_type().as_bytes().escape_ascii(),
-            m.key(),
-            m.correlation_id(),
-        );
+        let header = m.headers().get("a")?.unwrap();
+        let trace = m.traceparent().unwrap();
+        let origin = (m.topic(), m.consumer(), m.partition(), m.id());
+        let limit = m.max_attempts();
+        let body = m.body().escape_ascii();
+        let header = header.escape_ascii();
+        let kind = m.message_type().as_bytes().escape_ascii();
+        let key = m.key();
+        let correlation = m.correlation_id();
         record.push(format!(
             "{origin:?} {kind} {body} {key} {header} {correlation} {trace} {limit:?}"
         ));
         Err(LedgerDown)?
     };
+
     let policy = retrying_policies(mode).last().unwrap();
     assert_eq!(case.consume(retrying(policy, 1), handler), 1);
     let origin = (&case.topic, "c", 1, id);
@@ -94,7 +96,8 @@ pub fn message_has_the_published_contents_in_every_attempt(mode: Mode) {
 }
 
 pub fn filter_delivers_exact_types_and_commits_the_rest(mode: Mode) {
-    let (yes, no) = (Processed, Filtered);
+    let yes = Processed;
+    let no = Filtered;
     for (filter, expected) in [
         (&["A", "B", "", "A"][..], [yes, no, no, yes, no, yes, no]),
         (&["X"], [no; 7]),
@@ -116,6 +119,7 @@ pub fn failed_message_between_filtered_ones_is_retried(mode: Mode) {
             &[Filtered, Processed, Filtered, DeadLettered, Filtered],
         );
     }
+
     let case = Case::new(mode, 1);
     case.publish(0, &["x", "stop"]);
     case.expect(|b| b.filter(["stop"]), &[Filtered, PartitionStopped]);
@@ -129,6 +133,7 @@ pub fn external_payload_reaches_every_attempt_and_the_dead_letter(mode: Mode) {
         for body in &large {
             case.send(&Record::new("T", body).partition(0));
         }
+
         case.expect(
             retrying(policy, 1),
             &[Processed, Processed, DeadLettered, Processed],
@@ -152,6 +157,7 @@ pub fn missing_payload_fails_without_a_call_or_retry(mode: Mode) {
         case.append(0, "b first t T");
         case.append_fields(0, &["b", "", "t", "T", "x", &reference]);
         case.append(0, "b last t T");
+
         let end = if policy == OnError::Skip {
             Skipped
         } else {
@@ -162,6 +168,7 @@ pub fn missing_payload_fails_without_a_call_or_retry(mode: Mode) {
             1
         );
         assert_eq!(bodies(&case.calls.all()), ["first", "last"]);
+
         // The test consumer stores no dead letter, so it logs the failure only at debug level.
         let level = if mode.is_double { "" } else { "ERROR" };
         case.only_line(&[level, "2000 bytes", "claim_check_ttl"]);
@@ -186,6 +193,7 @@ pub fn fields_of_an_existing_stream_are_mapped(mode: Mode) {
         case.append(0, "key 1 op insert value a b fail t delete");
         case.append(0, "key 2 op delete value b t insert");
         case.append(0, "key 3 op insert value fail");
+
         let configure = |b| retrying(policy, 1)(b).filter(["insert"]);
         case.expect(configure, &[Processed, Filtered, DeadLettered]);
         let calls = case
@@ -234,6 +242,7 @@ pub fn instances_share_the_messages_without_duplicates(mode: Mode) {
                 }
         });
     }
+
     publish_numbers(&case, 4, 100);
     case.processed.wait_for(100);
     for instance in &instances {
@@ -269,14 +278,17 @@ pub fn slow_instance_leaves_jobs_to_others(mode: Mode) {
 pub fn max_in_flight_limits_calls_and_starves_no_partition(mode: Mode) {
     let case = Case::new(mode, 12);
     publish_numbers(&case, 12, 36);
-    let (running, peak) = (AtomicU32::new(0), Arc::new(AtomicU32::new(0)));
+    let running = AtomicU32::new(0);
+    let peak = Arc::new(AtomicU32::new(0));
     let highest = Arc::clone(&peak);
+
     let handler = move |_: &Message<'_>| {
         highest.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
         thread::sleep(ms(5));
         running.fetch_sub(1, SeqCst);
         Ok(())
     };
+
     let limit = if mode.has_pool {
         ConsumerBuilder::concurrency
     } else {
@@ -314,13 +326,16 @@ pub fn running_consumer_follows_a_reset(mode: Mode) {
         };
         reset.apply().unwrap();
     };
+
     let ids = case.publish(0, &["a", "b", "c"]);
     let instance = case.start(|b| b);
     instance.wait_until_committed();
+
     reset(ResetTo::Id(ids[0]));
     case.processed.wait_for(5);
     instance.finish();
     assert_eq!(bodies(&case.calls.all()), ["a", "b", "b", "c", "c"]);
+
     case.publish(0, &["d"]);
     reset(ResetTo::End);
     assert_eq!(case.restart().len(), 0);
@@ -331,6 +346,7 @@ pub fn reset_during_a_call_is_not_undone_by_its_commit(mode: Mode) {
     case.publish(0, &["a"]);
     let instance = case.start(|b| b);
     instance.wait_until_committed();
+
     case.publish(0, &["hold"]);
     case.gate.wait_for(0);
     let reset = case
@@ -346,6 +362,7 @@ pub fn reset_during_a_call_is_not_undone_by_its_commit(mode: Mode) {
     };
     reset.apply().unwrap();
     case.gate.open();
+
     wait_until("both messages again", || {
         case.attempts("a").len() >= 2 && case.attempts("hold").len() >= 2
     });
@@ -353,15 +370,18 @@ pub fn reset_during_a_call_is_not_undone_by_its_commit(mode: Mode) {
 }
 
 pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
-    let (case, gaps) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let gaps = Seen::default();
     case.publish(0, &["a"]);
     case.start(|b| b).finish();
     case.publish(0, &["b", "c", "d"]);
+
     let first = case.publish(0, &["e", "f"])[0];
     case.redis(&format!(
         "XTRIM {} MINID {first}",
         stream_key(&case.topic, 0)
     ));
+
     let record = gaps.clone();
     let instance = case.start(|b| {
         b.on_gap(move |gap| {
@@ -371,6 +391,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
     });
     gaps.wait_for(1);
     instance.wait_for_cause(Cause::Lost);
+
     instance.finish();
     assert_eq!(gaps.all(), [(0, Some(3), GapCause::Removed)]);
     assert_eq!(
@@ -378,6 +399,7 @@ pub fn trimmed_messages_are_reported_as_a_gap(mode: Mode) {
         (1, 3)
     );
     assert_eq!(bodies(&case.calls.all()), ["a", "e", "f"]);
+
     case.only_line(&["event=gap_detected"]);
     case.only_line(&["ERROR", "event=panicked"]);
 }
@@ -386,14 +408,17 @@ pub fn message_that_is_trimmed_during_its_call_is_still_retried(mode: Mode) {
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
         case.publish(0, &["fail 1"]);
-        let (gate, handler) = (case.gate.clone(), case.handler());
+        let gate = case.gate.clone();
+        let handler = case.handler();
         let held = move |m: &Message<'_>| gate.enter(m).and_then(|()| handler(m));
         let instance = case.start_as("a", retrying(policy, 1), held).unwrap();
         case.gate.wait_for(0);
+
         case.redis(&format!("XTRIM {} MAXLEN 0", stream_key(&case.topic, 0)));
         case.gate.open();
         case.processed.wait_for(1);
         instance.wait_for_all(LaneState::Running);
+
         instance.stop();
         assert_eq!(instance.total(|p| p.lost), 0);
     }

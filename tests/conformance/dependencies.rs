@@ -45,7 +45,9 @@ fn fail_unless_replayed(mode: Mode, m: &Message<'_>) -> HandlerResult {
 fn wait_for_reason(case: &Case, instance: &Instance, cause: Cause, text: &str) {
     wait_until(&format!("{cause} with {text:?}"), || {
         let reasons = instance.streams.health().reasons;
-        (reasons.iter()).any(|r| r.cause == cause && r.message.contains(text))
+        reasons
+            .iter()
+            .any(|r| r.cause == cause && r.message.contains(text))
     });
     wait_until("the lane report", || {
         let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
@@ -65,6 +67,7 @@ pub fn run_of_failures_slows_the_consumer_down(mode: Mode) {
         .start_as("a", |b| slowest(b).retries(0), handler)
         .unwrap();
     wait_for_reason(&case, &instance, Cause::Failing, "in a row");
+
     thread::sleep(SHORT);
     assert!(instance.streams.health().is_live());
     assert_prompt("the stop", || instance.stop());
@@ -75,13 +78,15 @@ pub fn run_of_failures_slows_the_consumer_down(mode: Mode) {
 }
 
 pub fn first_success_ends_the_slowdown(mode: Mode) {
-    let (case, calls) = (Case::new(mode, 1), AtomicU32::new(0));
+    let case = Case::new(mode, 1);
+    let calls = AtomicU32::new(0);
     publish_with_own_keys(&case, 100);
     let handler = move |_: &Message<'_>| match calls.fetch_add(1, Relaxed) {
         ..12 => Err(LedgerDown)?,
         _ => Ok(()),
     };
     let instance = case.start_as("a", |b| b.retries(0), handler).unwrap();
+
     // At the last delay, the remaining messages would take longer than this wait.
     case.processed.wait_for(88);
     instance.finish();
@@ -106,6 +111,7 @@ pub fn isolated_failures_retries_and_invalid_messages_cost_no_wait(mode: Mode) {
         b"json" => Ok(m.json()?),
         _ => obey(m),
     };
+
     let policy = retrying_policies(mode).last().unwrap();
     assert_eq!(
         case.consume(|b| slowest(retrying(policy, 1)(b)), handler),
@@ -156,6 +162,7 @@ pub fn skip_and_redis_events_defaults_never_slow_down(mode: Mode) {
         if policy == OnError::DeadLetter {
             use_redis_events_defaults(&mut case);
         }
+
         publish_with_own_keys(&case, 20);
         let retries = |b| match policy {
             OnError::Skip => slowest(b),
@@ -167,7 +174,8 @@ pub fn skip_and_redis_events_defaults_never_slow_down(mode: Mode) {
 }
 
 pub fn failed_batch_is_followed_by_single_messages(mode: Mode) {
-    let (case, sizes) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let sizes = Seen::default();
     publish_with_own_keys(&case, 12);
     let record = sizes.clone();
     let dead_letters = case.run(|b| {
@@ -191,6 +199,7 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
     case.redis("ACL SETUSER default -xadd");
     let mut errors = vec![publisher.publish("k", "T", "x").unwrap_err()];
     case.redis("ACL SETUSER default +xadd");
+
     if mode.is_double {
         // The test consumer does not wait, so it can afford more causes.
         let closed = case.streams.buffered("output").unwrap();
@@ -198,6 +207,7 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
         errors.push(closed.enqueue(&Record::new("T", "x")).unwrap_err());
         errors.push(Streams::connect("no URL://").unwrap_err());
     }
+
     let id = case.publish(0, &["a"])[0].to_string();
     let is_fixed = Switch::default();
     let handler = {
@@ -208,6 +218,7 @@ pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
             None => Err(errors[0].clone())?,
         }
     };
+
     if mode.is_double {
         case.consume(|b| b.retries(0), handler);
         case.assert_retry_delays("a", &[SECOND, 2 * SECOND, 4 * SECOND]);
@@ -232,7 +243,8 @@ pub fn timeout_cancels_a_call_and_its_failure_uses_an_attempt(mode: Mode) {
 }
 
 pub fn hung_call_is_reported_and_only_a_pool_ignores_its_result(mode: Mode) {
-    let (case, is_released) = (Case::new(mode, 1), Switch::default());
+    let case = Case::new(mode, 1);
+    let is_released = Switch::default();
     let id = case.publish(0, &["a", "hang", "b"])[1].to_string();
     let handler = {
         let is_released = is_released.clone();
@@ -241,6 +253,7 @@ pub fn hung_call_is_reported_and_only_a_pool_ignores_its_result(mode: Mode) {
             Ok(())
         }
     };
+
     let abandons = mode.has_pool && mode.is_queue();
     let configure = |b: ConsumerBuilder| {
         let b = if abandons { b.concurrency(1) } else { b };
@@ -253,16 +266,19 @@ pub fn hung_call_is_reported_and_only_a_pool_ignores_its_result(mode: Mode) {
     });
     let health = instance.streams.health();
     assert!(health.status == Status::Degraded && health.is_live());
+
     if abandons {
         instance.finish();
         assert_eq!(bodies(&case.processed.all()), ["a", "b"]);
         assert_contains(&case.dead_letters()[0].error, &["handler_timeout"]);
     }
+
     is_released.turn_on();
     case.processed.wait_for(3);
     if !abandons {
         instance.finish();
     }
+
     let failed = u64::from(abandons);
     let totals = (
         instance.total(|p| p.handled),
@@ -273,7 +289,8 @@ pub fn hung_call_is_reported_and_only_a_pool_ignores_its_result(mode: Mode) {
 
 #[test]
 fn liveness_fails_while_a_pool_has_too_many_abandoned_calls() {
-    let (case, is_released) = (Case::new(Mode::named("pool"), 1), Switch::default());
+    let case = Case::new(Mode::named("pool"), 1);
+    let is_released = Switch::default();
     publish_with_own_keys(&case, 30);
     let handler = {
         let is_released = is_released.clone();
@@ -282,13 +299,16 @@ fn liveness_fails_while_a_pool_has_too_many_abandoned_calls() {
             Ok(())
         }
     };
+
     let configure = |b: ConsumerBuilder| b.retries(0).handler_timeout(SOON).slow_down(ms(0));
     let instance = case.start_as("a", configure, handler).unwrap();
     case.calls.wait_for(16 + WORKERS as usize);
+
     thread::sleep(SHORT);
     assert_eq!(case.calls.len(), 16 + WORKERS as usize);
     let failures = instance.streams.health().liveness_failures;
     assert_contains(&failures[0], &["16 calls", "handler_timeout"]);
+
     is_released.turn_on();
     wait_until("liveness", || instance.streams.health().is_live());
     instance.finish();

@@ -36,8 +36,11 @@ pub fn cancelled_call_does_not_commit_unseen_messages(mode: Mode) {
 fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
     let case = Case::new(mode, 1);
     case.publish(0, &["slow", "b", "c"]);
-    let (started, cancelled) = (Switch::default(), Switch::default());
-    let (on_start, on_cancel) = (started.clone(), cancelled.clone());
+    let started = Switch::default();
+    let cancelled = Switch::default();
+    let on_start = started.clone();
+    let on_cancel = cancelled.clone();
+
     let handler = move |m: &Message<'_>| {
         if m.body() != b"slow" || on_cancel.is_on() {
             return Ok(());
@@ -48,18 +51,21 @@ fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
         thread::sleep(ms(2500));
         result()
     };
+
     let configure = |b: ConsumerBuilder| {
         let b = b.lease_ttl(leases::TTL).lease_renew(leases::RENEW);
         b.on_error(OnError::DeadLetter).retries(0)
     };
     let instance = case.start_as("a", configure, handler).unwrap();
     wait_until("the first call", || started.is_on());
+
     case.server.pause().unwrap();
     wait_until("the cancellation", || cancelled.is_on());
     case.server.resume().unwrap();
     wait_until("all messages to be processed", || {
         BTreeSet::from_iter(bodies(&case.processed.all())).len() == 3
     });
+
     instance.finish();
     assert!(case.dead_letters().is_empty());
     case
@@ -69,6 +75,7 @@ fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
 pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
     const CHILD: &str = "STREAMLANE_CRASHING_CONSUMER";
     const OTHER: &str = "other";
+
     if let Ok(job) = env::var(CHILD) {
         let (url, topic) = job.split_once(' ').unwrap();
         let settings = Settings::default().url(url).instance_name("a");
@@ -86,9 +93,11 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
             };
             Instance::start(mode, streams.clone(), builder, handler).unwrap()
         };
+
         let instances = [start(Mode::named("ordered"), OTHER), start(mode, topic)];
         return instances.iter().for_each(|i| drop(i.finish()));
     }
+
     let case = Case::new(mode, 2);
     let poison = case.publish(0, &["poison"]);
     case.publish(1, &["slow"]);
@@ -97,6 +106,7 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
     let run = || Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
     let exits: Vec<_> = (0..6).map(|_| run().0.wait().unwrap().code()).collect();
     assert_eq!(exits, [9, 9, 9, 9, 9, 0].map(Some));
+
     let letters = case.dead_letters();
     assert_eq!(
         letters.iter().map(|l| l.first_id).collect::<Vec<_>>(),
@@ -108,6 +118,7 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
 /// The leases of the first process outlast the test, and the second has another name.
 pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: Mode) {
     const CHILD: &str = "STREAMLANE_HUNG_CONSUMER";
+
     if let Ok(job) = env::var(CHILD) {
         let (url, topic) = job.split_once(' ').unwrap();
         let streams = Streams::open(Settings::default().url(url)).unwrap();
@@ -115,6 +126,7 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
         let builder = builder.commit_interval(NEVER).shutdown_timeout(2 * SECOND);
         let calls = Seen::default();
         let record = calls.clone();
+
         let handler = move |m: &Message<'_>| {
             record.push(());
             if m.body() == b"hang" {
@@ -124,10 +136,12 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
         };
         let _instance = Instance::start(mode, streams.clone(), builder, handler).unwrap();
         calls.wait_for(21);
+
         let _ = streams.stop();
         process::exit(0);
     }
     let case = Case::new(mode, 1);
+
     // Workers also process the messages after the hung one.
     let before = if mode.has_pool { 10 } else { 20 };
     case.publish(0, &numbers(0..before));
@@ -136,6 +150,7 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
     let job = format!("{} {}", case.server.url(), case.topic);
     let mut child = Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
     assert!(child.0.wait().unwrap().success());
+
     let calls = if mode.is_keyed() {
         // Only an instance with `concurrency` skips the processed ranges.
         case.consume(|b| b, |_| Ok(()));
@@ -144,6 +159,7 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
         case.restart()
     };
     let repeated = bodies(&calls);
+
     // A transaction or a batch is unfinished as a whole.
     if mode.is_transactional || mode.is_polled || mode.has_batch_handler && mode.is_queue() {
         assert!(repeated.contains(&"hang"));
@@ -156,11 +172,13 @@ pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
     let case = Case::new(mode, WORKERS);
     let topic = &case.topic;
     for p in 0..WORKERS {
-        let (mut key, mut fields) = (stream_key(topic, p), "b hold t T k k".to_owned());
+        let mut key = stream_key(topic, p);
+        let mut fields = "b hold t T k k".to_owned();
         if mode.is_retry {
             key = format!("re:rt:{{{topic}}}:c");
             fields = format!("! 3 !partition {p} !first 1-{p} {fields}");
         }
+
         let id = case.redis(&format!("XADD {key} * {fields}")).text();
         if mode.is_queue() {
             let _ = case.server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
@@ -168,10 +186,12 @@ pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
             case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT 2"));
         } else {
             let meta = format!("{}:meta", positions_key(topic));
-            let (field, count) = (format!("{p}:deliveries"), format!("0-0 {id} 2"));
+            let field = format!("{p}:deliveries");
+            let count = format!("0-0 {id} 2");
             run_command(&case.server, &["HSET", &meta, &field, &count]);
         }
     }
+
     let _instance = case.start(|b| b);
     let calls = case.calls.wait_for(WORKERS as usize);
     assert!(calls[1].started - calls[0].started > Duration::from_secs(5));
@@ -184,15 +204,20 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
     let violations = Seen::default();
     let start = |pod: &'static str| {
         let owned = Arc::<Mutex<BTreeSet<u32>>>::default();
-        let (assigned, revoked) = (Arc::clone(&owned), Arc::clone(&owned));
+        let assigned = Arc::clone(&owned);
+        let revoked = Arc::clone(&owned);
         let configure = |b: ConsumerBuilder| {
             b.lease_renew(leases::RENEW)
                 .on_assigned(move |p| assert!(assigned.lock().insert(p)))
                 .on_revoked(move |p, _| assert!(revoked.lock().remove(&p)))
         };
-        let (running, violations, obey) = (running.clone(), violations.clone(), case.handler());
+
+        let running = running.clone();
+        let violations = violations.clone();
+        let obey = case.handler();
         let handler = move |m: &Message<'_>| {
-            let (p, is_owner) = (m.partition(), || owned.lock().contains(&m.partition()));
+            let p = m.partition();
+            let is_owner = || owned.lock().contains(&m.partition());
             let is_exclusive = running[p as usize].fetch_add(1, SeqCst) == 0 && is_owner();
             thread::sleep(SOON);
             if !is_exclusive || !is_owner() {
@@ -203,6 +228,7 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
         };
         case.start_as(pod, configure, handler).unwrap()
     };
+
     let publish = || (0..4).for_each(|p| drop(case.publish(p, &["later 1"; 10])));
     let a = start("a");
     publish();
@@ -210,11 +236,13 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
     wait_until("a balanced assignment", || {
         [&a, &b].iter().all(|i| i.with(Consumer::owned).len() == 2)
     });
+
     publish();
     case.processed.wait_for(80);
     publish();
     b.stop();
     case.processed.wait_for(120);
+
     a.finish();
     assert_eq!(violations.all(), []);
     assert_eq!(case.processed.len(), 120);
@@ -222,13 +250,16 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
 
 pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
     const AHEAD: &str = "9999999999999-0";
+
     let case = Case::new(mode, 1);
-    let (topic, key) = (&*case.topic, stream_key(&case.topic, 0));
+    let topic = &*case.topic;
+    let key = stream_key(&case.topic, 0);
     case.redis(&if mode.is_queue() {
         format!("XGROUP CREATE {key} c {AHEAD} MKSTREAM")
     } else {
         format!("HSET {} 0 {AHEAD}", positions_key(topic))
     });
+
     publish_to(&case.streams, topic, 0, &["a"; 20]);
     let instance = case.start(|b| b);
     let reason = instance.wait_for_state(LaneState::Ahead).reason;
@@ -243,6 +274,7 @@ pub fn position_ahead_of_the_stream_is_unhealthy_until_it_is_moved(mode: Mode) {
     reset.apply().unwrap();
     let instance = case.start(|b| b);
     case.processed.wait_for(20);
+
     if mode.is_queue() {
         instance.finish();
         let instance = case.start(|b| b);

@@ -36,6 +36,7 @@ pub fn idle_lanes_are_woken_by_a_pause_and_a_replay(mode: Mode) {
 
     wait_until_idle(&instance.streams);
     instance.with(Consumer::pause);
+
     // A blocked read would take jobs that other instances could process.
     wait_up_to(WAKE_LIMIT, "the reads to end", || {
         !case.redis("CLIENT LIST").text().contains(" flags=b")

@@ -29,6 +29,7 @@ pub fn stop_interrupts_blocking_reads(mode: Mode) {
             instance.with(Consumer::pause);
             case.publish(0, &["a"]);
         }
+
         let reports = assert_prompt("stopping from several threads", || {
             thread::scope(|s| {
                 let waiting = s.spawn(|| instance.streams.wait());
@@ -42,6 +43,7 @@ pub fn stop_interrupts_blocking_reads(mode: Mode) {
         assert!(reports[0].still_running.is_empty() && reports[0].uncommitted.is_empty());
         instance.wait_for_all(LaneState::Stopped);
     }
+
     assert_eq!(case.calls.len(), 0);
     let builder = mode
         .configure(case.streams.consumer(unique_topic()))
@@ -65,16 +67,20 @@ pub fn stop_commits_processed_messages_and_starts_no_more_calls(mode: Mode) {
         for p in 0..2 {
             case.publish(p, &numbers(round * 80 + p * 40..round * 80 + p * 40 + 40));
         }
+
         let instance = case
             .start_as("a", |b| b.commit_interval(NEVER), slow)
             .unwrap();
         case.calls.wait_for(case.calls.len() + 10);
+
         instance.stop();
         let calls = case.calls.len();
         assert_eq!(case.processed.len(), calls);
+
         thread::sleep(SOON);
         assert_eq!(case.calls.len(), calls);
     }
+
     let all = [case.calls.all(), case.restart()].concat();
     assert_eq!(bodies(&all), sorted(numbers(0..240)));
     assert_eq!(case.logged(&["WARN"]), [""; 0]);
@@ -93,6 +99,7 @@ pub fn messages_pass_a_deferred_one_and_are_not_repeated_by_the_next_owner(mode:
         instance.stop();
     }
     assert_eq!(bodies(&case.processed.all()), sorted(numbers(0..300)));
+
     case.consume(|b| b, |_| Ok(()));
     assert_eq!(bodies(&case.processed.all()[300..]), ["later"; 3]);
 }
@@ -103,6 +110,7 @@ pub fn error_of_a_cancelled_call_is_not_a_failure(mode: Mode) {
     case.publish(0, &["a", "hold"]);
     case.processed.wait_for(1);
     case.gate.wait_for(0);
+
     instance.stop();
     assert_eq!(
         (
@@ -126,6 +134,7 @@ pub fn handler_can_stop_its_own_consumer(mode: Mode) {
     let instance = case.start_as("a", |b| b, handler).unwrap();
     client.set(instance.streams.clone()).unwrap();
     case.publish(0, &["a", "b", "c"]);
+
     instance.wait_for_all(LaneState::Stopped);
     assert_prompt("stop", || instance.stop());
     assert!(case.calls.len() == 1 || mode.has_pool);
@@ -165,21 +174,25 @@ fn stuck_until(switch: &Switch) -> impl Fn(&Message<'_>) -> HandlerResult + use<
 }
 
 pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
-    let (case, release) = (Case::new(mode, 2), Switch::default());
+    let case = Case::new(mode, 2);
+    let release = Switch::default();
     case.publish(1, &["a"]);
     let instance = case
         .start_as("a", |b| b.shutdown_timeout(SECOND), stuck_until(&release))
         .unwrap();
     case.calls.wait_for(1);
+
     // Repeated stops share one timeout.
     assert_prompt("stop", || {
         (0..30).for_each(|_| instance.streams.stop().unwrap());
     });
+
     case.only_line(&[
         "WARN",
         "event=shutdown_timed_out",
         &format!("-{}\"", case.topic),
     ]);
+
     // A polling loop that holds a batch cannot call `stop`.
     if !mode.is_polled {
         let lane = if mode.is_retry {
@@ -187,6 +200,7 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
         } else {
             1
         };
+
         // The owner of a partition also waits for its retry.
         let waiting =
             (mode.is_retry && mode.delivery == config::Delivery::LeasedQueue).then_some(1);
@@ -195,6 +209,7 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
             waiting.into_iter().chain([lane]).collect::<Vec<_>>()
         );
     }
+
     release.turn_on();
     instance.wait_for_all(LaneState::Stopped);
     assert!(instance.stop().still_running.is_empty());
@@ -210,6 +225,7 @@ pub fn stalled_handler_is_reported(mode: Mode) {
     assert!(instance.metric("streams.handler.busy_ms") >= 1000);
     assert_eq!(instance.metric("streams.in_flight"), 1);
     wait_for_log(&["ERROR", "event=handler_stalled", &case.topic]);
+
     case.gate.open();
     instance.wait_for_cause(Cause::Healthy);
     assert!(instance.streams.health().is_live());
@@ -219,15 +235,18 @@ pub fn paused_consumer_starts_no_calls_and_stays_healthy(mode: Mode) {
     let case = Case::new(mode, 2);
     let instance = case.start(|b| b);
     instance.wait_for_all(LaneState::Running);
+
     instance.with(Consumer::pause);
     case.publish(0, &["a"]);
     case.publish(1, &["b"]);
     instance.wait_for_all(LaneState::Paused);
+
     thread::sleep(3 * SHORT); // Longer than a read.
     assert_eq!(
         (case.calls.len(), instance.streams.health().cause),
         (0, Cause::Healthy)
     );
+
     instance.with(Consumer::resume);
     instance.finish();
     assert_eq!(bodies(&case.calls.all()), ["a", "b"]);
@@ -245,11 +264,13 @@ pub fn pause_during_a_backlog_repeats_and_loses_nothing(mode: Mode) {
     for calls in [7, 33] {
         case.calls.wait_for(calls);
         instance.with(Consumer::pause);
+
         // A call that has passed its check for a pause is not counted yet.
         thread::sleep(SHORT);
         wait_until("the calls to end", || {
             instance.with(Consumer::in_flight) == 0
         });
+
         let idle_since = Instant::now();
         thread::sleep(SHORT);
         assert!(
@@ -260,6 +281,7 @@ pub fn pause_during_a_backlog_repeats_and_loses_nothing(mode: Mode) {
         );
         instance.with(Consumer::resume);
     }
+
     instance.finish();
     assert_eq!(bodies(&case.calls.all()), sorted(numbers(0..60)));
 }
@@ -269,11 +291,13 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
     let instance = case.start(|b| b.batch_size(1));
     instance.wait_for_all(LaneState::Running);
     assert!(instance.with(|c| c.pause_partition(0) && !c.pause_partition(2)));
+
     case.publish(0, &numbers(0..5));
     for n in 1..=2 {
         case.publish(1, &["a"]);
         case.processed.wait_for(n);
     }
+
     thread::sleep(3 * SHORT); // Longer than a read.
     assert_eq!(bodies(&case.calls.all()), ["a", "a"]);
     let lanes = instance.streams.partitions();
@@ -282,9 +306,11 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
         [LaneState::Paused, LaneState::Running]
     );
     assert_eq!(instance.streams.health().cause, Cause::Healthy);
+
     // Only the read in progress may take a message from other instances.
     assert!(!mode.is_queue() || pending_count(&case.server, &stream_key(&case.topic, 0)) <= 1);
     assert!(instance.with(|c| c.resume_partition(0) && !c.resume_partition(2)));
+
     instance.finish();
     assert_eq!(
         bodies(&case.calls.all()),
@@ -295,7 +321,8 @@ pub fn paused_partition_does_not_hold_up_others(mode: Mode) {
 
 pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
     let case = Case::new(mode, 2);
-    let (admin, topic) = (case.streams.admin(), &case.topic);
+    let admin = case.streams.admin();
+    let topic = &case.topic;
     let are_paused = || {
         admin
             .progress(topic, "c")
@@ -305,11 +332,13 @@ pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
             .map(|p| p.lanes.iter().any(|lane| lane.cause == Cause::Paused))
             .collect::<Vec<_>>()
     };
+
     let first = case.start(|b| b);
     admin.pause(topic, "c", Some(1)).unwrap();
     wait_until("the instance to report the pause", || {
         are_paused() == [false, true]
     });
+
     admin.pause(topic, "c", None).unwrap();
     first.stop();
     case.publish(0, &["a"]);
@@ -319,12 +348,14 @@ pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
     wait_until("the next instance to report the pause", || {
         are_paused() == [true; 2]
     });
+
     let health = second.streams.health();
     assert!(
         health.cause == Cause::Paused && health.is_ready() && health.is_live(),
         "{health}"
     );
     assert_eq!(case.calls.len(), 0);
+
     admin.resume(topic, "c", None).unwrap();
     second.finish();
     assert_eq!(bodies(&case.calls.all()), ["a", "b"]);
@@ -352,9 +383,11 @@ pub fn drain_times_out_while_a_message_is_unprocessed(mode: Mode) {
         let case = Case::new(mode, 2);
         let instance = case.start(|b| b);
         instance.wait_for_all(LaneState::Running);
+
         if is_paused {
             instance.with(Consumer::pause);
         }
+
         case.publish(1, &["block"]);
         let lane = instance.wait_for_state(if is_paused {
             LaneState::Paused
@@ -363,6 +396,7 @@ pub fn drain_times_out_while_a_message_is_unprocessed(mode: Mode) {
         });
         let e = instance.with(|c| c.drain(5 * SHORT)).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Timeout, "{e}");
+
         if !is_paused {
             assert_contains(
                 &e.to_string(),
@@ -378,7 +412,8 @@ fn with_hooks(
     pod: &'static str,
     events: &Seen<String>,
 ) -> ConsumerBuilder {
-    let (assigned, revoked) = (events.clone(), events.clone());
+    let assigned = events.clone();
+    let revoked = events.clone();
     builder
         .lease_renew(SHORT)
         .on_assigned(move |_| {
@@ -392,10 +427,12 @@ fn with_hooks(
 }
 
 pub fn rebalance_hooks_surround_the_calls_of_each_owner(mode: Mode) {
-    let (case, events) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let events = Seen::default();
     case.publish(0, &["a"]);
     let start = |pod| {
-        let (record, gate) = (events.clone(), case.gate.clone());
+        let record = events.clone();
+        let gate = case.gate.clone();
         let handler = move |m: &Message<'_>| {
             record.push(format!("{pod} called"));
             let result = gate.enter(m);
@@ -406,12 +443,14 @@ pub fn rebalance_hooks_surround_the_calls_of_each_owner(mode: Mode) {
         case.start_as(pod, |b| with_hooks(b, pod, &events), handler)
             .unwrap()
     };
+
     let first = start("a");
     case.gate.wait_for(0);
     let second = start("b");
     first.stop();
     case.gate.open();
     case.processed.wait_for(1);
+
     second.stop();
     let of =
         |pod| ["assigned", "called", "returned", "Released"].map(|event| format!("{pod} {event}"));
@@ -419,9 +458,11 @@ pub fn rebalance_hooks_surround_the_calls_of_each_owner(mode: Mode) {
 }
 
 pub fn expired_lease_is_revoked_as_lost_and_assigned_again(mode: Mode) {
-    let (case, events) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let events = Seen::default();
     let _instance = case.start(|b| with_hooks(b.lease_ttl(2 * SECOND), "a", &events));
     events.wait_for(1);
+
     case.redis("CLIENT PAUSE 60000 WRITE");
     events.wait_for(2);
     case.redis("CLIENT UNPAUSE");
@@ -432,9 +473,12 @@ pub fn expired_lease_is_revoked_as_lost_and_assigned_again(mode: Mode) {
 }
 
 pub fn nothing_is_delivered_until_on_assigned_succeeds(mode: Mode) {
-    let (case, events) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let events = Seen::default();
     case.publish(0, &["a"]);
-    let (hook, record) = (events.clone(), events.clone());
+    let hook = events.clone();
+    let record = events.clone();
+
     let configure = |b: ConsumerBuilder| {
         b.on_revoked(|_, _| panic!("cannot save the state"))
             .on_assigned(move |_| {
@@ -442,12 +486,14 @@ pub fn nothing_is_delivered_until_on_assigned_succeeds(mode: Mode) {
                 assert!(hook.len() > 1, "cannot load the state");
             })
     };
+
     let handler = move |_: &Message<'_>| {
         record.push("called");
         Ok(())
     };
     let instance = case.start_as("a", configure, handler).unwrap();
     assert_eq!(events.wait_for(3), ["assigned", "assigned", "called"]);
+
     instance.stop();
     case.only_line(&["event=panicked", "on_revoked"]);
 }

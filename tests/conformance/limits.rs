@@ -48,6 +48,7 @@ pub fn deferral_neither_resets_nor_avoids_the_retry_limit(mode: Mode) {
             wait_for_dead_letters(&case.streams, &case.topic, 1);
         }
         assert_eq!(case.attempts("a"), [1, 2, 3, 4]);
+
         for letter in case.dead_letters() {
             assert_eq!((letter.attempts, letter.deliveries), (1, 4));
         }
@@ -61,6 +62,7 @@ pub fn deferred_message_stays_unprocessed(mode: Mode) {
         case.expect(|b| b, &[Blocked]);
         return;
     }
+
     let instance = case.start(|b| b);
     case.calls.wait_for(2);
     instance.stop();
@@ -77,6 +79,7 @@ pub fn rate_limit_counts_the_calls_and_retries_of_all_instances(mode: Mode) {
         );
     }
     let policy = retrying_policies(mode).last().unwrap();
+
     // A batch counts as one call.
     let is_batched = mode.has_batch_handler || mode.is_polled;
     let size = if is_batched { 1 } else { 100 };
@@ -89,10 +92,12 @@ pub fn rate_limit_counts_the_calls_and_retries_of_all_instances(mode: Mode) {
         case.expect(|b| configure(b, HOUR), &[Processed; 18]); // It does not wait.
         return;
     }
+
     let configure = |b| configure(b, SECOND).lease_renew(SHORT);
     let started = Instant::now();
     let _instances = ["a", "b"].map(|pod| case.start_as(pod, configure, case.handler()).unwrap());
     case.processed.wait_for(18);
+
     let calls = case.calls.all();
     for (n, time) in (0..).zip(sorted(calls.iter().map(|c| c.started - started).collect())) {
         assert!(time + ms(2) >= ms(50) * n, "call {n} after {time:?}");
@@ -111,14 +116,17 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
             b
         }
     };
+
     case.publish(0, &["a", "a", "a"]);
     let mut instance = case.start(configure);
     case.processed.wait_for(1);
+
     let other = case.start_as("b", configure, case.handler()).unwrap();
     thread::sleep(2 * SECOND);
     assert_eq!(instance.streams.health().cause, Cause::Healthy);
     assert_eq!(instance.metric("streams.in_flight"), 0);
     assert_eq!(instance.total(|p| p.is_rate_limited.into()), 1);
+
     other.stop();
     for _ in 0..3 {
         let report = assert_prompt("stop", || instance.stop());
@@ -126,9 +134,11 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
         instance = case.start(configure);
         instance.wait_for_all(LaneState::Running);
     }
+
     instance.stop();
     let attempts: Vec<_> = case.restart().iter().map(|call| call.attempt).collect();
     assert_eq!((case.calls.len(), attempts.len()), (1, 2));
+
     // Redis counts one read of a queue that a stop cuts off.
     assert!(attempts.iter().all(|n| *n <= 2), "{attempts:?}");
     assert_eq!(case.logged(&["WARN"]), [""; 0]);
@@ -143,6 +153,7 @@ pub fn no_call_starts_while_the_rate_limit_cannot_be_checked(mode: Mode) {
     let lane = instance.wait_for_state(LaneState::Refused);
     assert_contains(&lane.reason, &["rate limit", "WRONGTYPE", &key]);
     assert_eq!(case.calls.len(), 0);
+
     // This is also the state after the server's clock was set back.
     case.redis(&format!("SET {key} 9000000000000000"));
     assert_eq!(case.processed.wait_for(1)[0].attempt, 1);

@@ -22,6 +22,7 @@ fn check_recovery(mode: Mode, fault: &str, fix: &str) {
             instance.wait_for_all(LaneState::Running);
             instance.with(Consumer::pause);
         }
+
         case.publish(0, &numbers(0..30));
         case.redis(fault);
         thread::scope(|scope| {
@@ -36,6 +37,7 @@ fn check_recovery(mode: Mode, fault: &str, fix: &str) {
                     });
                 }
             }
+
             case.redis(fix);
             let instance = later.join().unwrap().or(earlier).unwrap();
             wait_until("the backlog", || {
@@ -78,17 +80,20 @@ pub fn paused_writes_stay_unhealthy(mode: Mode) {
     let instance = case.start(|b| b.lease_ttl(HOUR).read_timeout(SECOND));
     case.publish(0, &["hold"]);
     case.gate.wait_for(0);
+
     case.redis("CLIENT PAUSE 60000 WRITE");
     case.gate.release(1);
     wait_until("a commit to time out", || {
         let failed = |p: &PartitionStatus| p.commit_error.is_some() || !p.reason.is_empty();
         instance.streams.partitions().iter().any(failed)
     });
+
     let until = Instant::now() + 3 * SECOND;
     while Instant::now() < until {
         assert_eq!(instance.streams.health().cause, Cause::Unreachable);
         thread::sleep(SHORT);
     }
+
     case.redis("CLIENT UNPAUSE");
     instance.wait_for_cause(Cause::Healthy);
 }
@@ -111,15 +116,18 @@ pub fn lost_registration_is_restored(mode: Mode) {
     let instance = case.start(|b| b);
     let commit_mode = registered();
     assert_ne!(commit_mode, "");
+
     let mut faults = vec![format!("DEL {key}"), "FLUSHALL".into()];
     if commit_mode == "positions" {
         // After a restart, an instance that does not commit has registered the name first.
         faults.push(format!("HSET {key} c nothing"));
     }
+
     for fault in &faults {
         case.redis(fault);
         wait_until("the registration", || registered() == commit_mode);
     }
+
     // The publisher keeps the topic in use.
     let _publisher = instance.streams.publisher(&case.topic).unwrap();
     instance.with(Consumer::stop);
@@ -139,6 +147,7 @@ pub fn closed_connections_repeat_no_message(mode: Mode) {
         case.gate.release(1);
         case.processed.wait_for(2 * (round + 1));
     }
+
     instance.finish();
     assert_eq!((case.calls.len(), case.restart().len()), (6, 0));
 }
@@ -152,6 +161,7 @@ pub fn backlog_is_handled_on_a_full_server(mode: Mode) {
         for n in 0..40 {
             case.append(0, &format!("b {n} t T"));
         }
+
         let instance = earlier.unwrap_or_else(|| case.start(|b| b));
         instance.wait_for_all(LaneState::Running);
         instance.finish();
@@ -186,6 +196,7 @@ pub fn cut_off_reads_are_not_deliveries(mode: Mode) {
     let start = || case.start(|b| b.max_deliveries(1));
     let mut instance = start();
     instance.wait_for_all(LaneState::Running);
+
     limit_replies(&case, "200kb");
     append_large(&case, 400_000);
     for _ in 0..3 {
@@ -194,6 +205,7 @@ pub fn cut_off_reads_are_not_deliveries(mode: Mode) {
         drop(instance);
         instance = start();
     }
+
     limit_replies(&case, "0");
     assert_eq!(case.processed.wait_for(1)[0].body.len(), 400_000);
 }

@@ -50,9 +50,11 @@ pub fn message_is_dead_lettered_after_its_retries(mode: Mode) {
         );
         assert_eq!(failures, u64::from(retries) + 1);
         assert_eq!(case.attempts("fail"), (1..=retries + 1).collect::<Vec<_>>());
+
         for letter in case.dead_letters() {
             assert_eq!((letter.attempts, letter.deliveries), (retries, retries + 1));
         }
+
         let lines = case.logged(&["handler failed"]);
         assert_eq!(lines.len() as u64, failures, "{lines:#?}");
         for (attempt, line) in (1..).zip(&lines) {
@@ -120,6 +122,7 @@ pub fn retryable_library_error_blocks_and_uses_no_attempt(mode: Mode) {
         5 => Err(LedgerDown)?,
         _ => Ok(()),
     };
+
     let policy = retrying_policies(mode).last().unwrap();
     if mode.is_double {
         case.consume(retrying(policy, 1), handler);
@@ -147,6 +150,7 @@ pub fn library_error_follows_the_policy_if_it_is_permanent_or_classified(mode: M
         b"full" => Err(full.clone())?,
         _ => Err(invalid.clone())?,
     };
+
     let configure = |b| default_policy(b).classify(classify);
     assert_eq!(case.consume(configure, handler), 2);
 }
@@ -163,11 +167,13 @@ pub fn redis_events_defaults_skip_every_ordinary_error(mode: Mode) {
     let e = out_of_memory(&case);
     case.publish(0, &["fail", "full", "a"]);
     let obey = case.handler();
+
     let handler = move |m: &Message<'_>| match m.body() {
         b"full" => Err(e.clone())?,
         _ => obey(m),
     };
     let dead_letters = case.consume(default_policy, handler);
+
     // RedisEvents has no leased queues.
     if mode.delivery == Delivery::LeasedQueue {
         assert_eq!((dead_letters, case.calls.len()), (2, 13));
@@ -202,6 +208,7 @@ pub fn queue_reads_no_new_jobs_while_too_many_retries_wait(mode: Mode) {
     let lane = instance.wait_for_state(LaneState::Blocked);
     assert_contains(&lane.reason, &["retries are waiting", "the limit is 3"]);
     instance.wait_for_cause(Cause::Failing);
+
     thread::sleep(3 * SHORT);
     let in_flight = if mode.has_pool { WORKERS + 1 } else { 0 };
     let calls = case.calls.len() as u32;
@@ -227,6 +234,7 @@ pub fn requested_dead_letter_overrides_the_policy(mode: Mode) {
             case.expect(|b| b.on_error(policy).classify(classify), &expected),
             2
         );
+
         for letter in case.dead_letters() {
             let history = (letter.attempts, letter.deliveries, letter.reason);
             assert_eq!(history, (0, 1, Some(DeadLetterReason::Handler)));
@@ -245,9 +253,11 @@ pub fn retry_does_not_wait_for_a_blocking_read(mode: Mode) {
 
 pub fn custom_backoff_receives_the_retry_number(mode: Mode) {
     for policy in retrying_policies(mode) {
-        let (case, numbers) = (Case::new(mode, 1), Seen::default());
+        let case = Case::new(mode, 1);
+        let numbers = Seen::default();
         case.publish(0, &["fail 3"]);
         let record = numbers.clone();
+
         let backoff = move |nth| {
             record.push(nth);
             assert!(nth != 2, "no delay");
@@ -273,10 +283,12 @@ pub fn publisher_can_only_lower_the_retry_limit(mode: Mode) {
         for garbage in ["", "-1", "x", "99999999999999999999999"] {
             case.send(&record("fail odd").header("streamlane-max-attempts", garbage));
         }
+
         if policy == OnError::Skip {
             assert_eq!(case.expect(|b| b.on_error(policy), &[Skipped; 7]), 7);
             continue;
         }
+
         case.expect(retrying(policy, 2), &[DeadLettered; 7]);
         let calls =
             ["none", "one", "more", "odd"].map(|s| case.attempts(&format!("fail {s}")).len());
@@ -347,6 +359,7 @@ pub fn stopped_partition_is_reported(mode: Mode) {
             &[cause, &id, "LedgerDown", "the ledger is down"],
         );
         instance.wait_for_cause(Cause::Stopped);
+
         let health = instance.streams.health();
         assert_eq!(health.status, Status::Degraded);
         assert_contains(&health.description, &[&lane.to_string()]);
@@ -367,11 +380,13 @@ pub fn blocked_partition_is_reported_and_retried_with_backoff(mode: Mode) {
     case.processed.wait_for(2);
     assert_eq!(case.attempts("fail 2"), [1, 2, 3]);
     case.assert_retry_delays("fail 2", &[SECOND, 2 * SECOND]);
+
     // A flaky dependency blocks and recovers repeatedly, which must not bypass the log throttle.
     case.publish(0, &["fail 1"]);
     case.processed.wait_for(3);
     instance.wait_for_all(LaneState::Running);
     instance.wait_for_cause(Cause::Healthy);
+
     instance.finish();
     assert_eq!(instance.total(|p| p.failures), 3);
     let recovery = case.only_line(&["INFO", "recovered after"]);
@@ -400,6 +415,7 @@ pub fn fail_policy_stops_all_consumers_and_wait_returns_the_error(mode: Mode) {
     let other = other.handler(|_| Ok(())).start().unwrap();
     case.gate.open();
     case.processed.wait_for(1);
+
     let id = case.publish(0, &["fail"])[0].to_string();
     let [e, again] = [(); 2].map(|()| instance.streams.wait().unwrap_err());
     assert_eq!(
@@ -428,9 +444,12 @@ pub fn fail_policy_stops_all_consumers_and_wait_returns_the_error(mode: Mode) {
 }
 
 pub fn on_fail_hook_runs_once_and_only_its_consumer_stops(mode: Mode) {
-    let (case, errors, seen) = (Case::new(mode, 2), Seen::default(), Seen::default());
+    let case = Case::new(mode, 2);
+    let errors = Seen::default();
+    let seen = Seen::default();
     case.publish(0, &["fail"]);
     case.publish(1, &["fail"]);
+
     let record = errors.clone();
     let instance = case.start(|b| {
         b.on_error(OnError::Fail)
@@ -438,6 +457,7 @@ pub fn on_fail_hook_runs_once_and_only_its_consumer_stops(mode: Mode) {
     });
     errors.wait_for(1);
     instance.wait_for_all(LaneState::Stopped);
+
     let topic = unique_topic();
     let _other = recording(instance.streams.consumer(&topic).name("c"), &seen)
         .start()
@@ -465,9 +485,11 @@ pub fn panic_affects_only_its_message(mode: Mode) {
         );
         return assert_eq!((case.attempts("a"), dead_letters), (vec![1, 1], 0));
     }
+
     case.publish(0, &["a", "panic", "b"]);
     let expected = [Processed, Skipped, Processed];
     assert_eq!(case.expect(|b| b.on_error(OnError::Skip), &expected), 1);
+
     case.only_line(&["ERROR", "the handler panicked: out of ink"]);
     for policy in retrying_policies(mode) {
         let case = Case::new(mode, 1);
@@ -480,12 +502,15 @@ pub fn panic_affects_only_its_message(mode: Mode) {
 }
 
 pub fn handler_state_lasts_until_a_panic(mode: Mode) {
-    let (case, seen) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let seen = Seen::default();
     case.publish(0, &["a", "b", "panic", "c", "d"]);
     let record = seen.clone();
+
     // Each call records the bodies that its handler has received.
     let factory = move |_| {
-        let (state, record) = (Mutex::new(String::new()), record.clone());
+        let state = Mutex::new(String::new());
+        let record = record.clone();
         move |m: &Message<'_>| -> HandlerResult {
             state.lock().unwrap().push_str(&body_text(m));
             record.push(state.lock().unwrap().clone());
@@ -493,6 +518,7 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
             Ok(())
         }
     };
+
     case.run(|b| match b.on_error(OnError::Skip) {
         b if mode.has_batch_handler => b.batches(move |p| {
             let handler = factory(p);
@@ -500,6 +526,7 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
         }),
         b => b.messages(factory),
     });
+
     if mode.has_pool {
         assert_eq!(
             seen.all()
@@ -516,10 +543,12 @@ pub fn handler_state_lasts_until_a_panic(mode: Mode) {
 
 pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
     for policy in retrying_policies(mode) {
-        let (case, seen) = (Case::new(mode, 1), Seen::default());
+        let case = Case::new(mode, 1);
+        let seen = Seen::default();
         for (body, limit) in [("a", 9), ("b", 1), ("c", 9)] {
             case.send(&Record::new("T", body).partition(0).max_attempts(limit));
         }
+
         let record = seen.clone();
         let dead_lettered = case.run(|b| {
             retrying(policy, 3)(b).batch_handler(move |batch| {
@@ -528,6 +557,7 @@ pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
             })
         });
         assert_eq!(dead_lettered, 3);
+
         // The lowest limit applies. Scheduled retries may form other batches.
         let calls = |body| seen.all().iter().filter(|seen| *seen == body).count();
         assert!(
@@ -539,7 +569,8 @@ pub fn batch_without_progress_marks_fails_as_a_whole(mode: Mode) {
 }
 
 pub fn undecodable_body_fails_without_a_call(mode: Mode) {
-    let (case, seen) = (Case::new(mode, 1), Seen::default());
+    let case = Case::new(mode, 1);
+    let seen = Seen::default();
     case.publish(0, &["1", "two", "3"]);
     let record = seen.clone();
     let handler = move |n: u8, _: &Message<'_>| {
@@ -575,6 +606,7 @@ pub fn malformed_entry_fails_without_a_call_unless_it_is_in_a_batch(mode: Mode) 
         );
         return;
     }
+
     for policy in retrying_policies(mode).chain([OnError::Skip]) {
         let case = Case::new(mode, 1);
         add_malformed(&case);
@@ -595,6 +627,7 @@ pub fn malformed_entry_fails_without_a_call_unless_it_is_in_a_batch(mode: Mode) 
         let mut reasons = case.dead_letters().into_iter().map(|letter| letter.reason);
         assert!(reasons.all(|reason| reason == Some(DeadLetterReason::Malformed)));
     }
+
     let case = Case::new(mode, 1);
     case.append(0, "t T");
     case.expect(|b| b.on_error(OnError::StopPartition), &[PartitionStopped]);

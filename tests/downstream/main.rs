@@ -62,13 +62,15 @@ fn connect() -> (PrivateServer, Streams) {
 /// Publishes [`PRICE`] with each codec and checks that a consumer receives it.
 fn assert_round_trip(streams: &Streams, topic: &str) {
     let (sender, received) = mpsc::channel();
-    let (json, packed) = (format!("{topic}-json"), format!("{topic}-packed"));
+    let json = format!("{topic}-json");
+    let packed = format!("{topic}-packed");
     let handler = move |price: Price, _: &streamlane::Message<'_>| Ok(sender.send(price)?);
     let codec = MessagePack::new().compress_above(Some(0));
     let publisher = |topic| streams.publisher(topic).unwrap();
     publisher(&json)
         .send(&Record::typed(&PRICE).unwrap())
         .unwrap();
+
     let mut scratch = Scratch::default();
     publisher(&packed)
         .publish("k", "Price", scratch.encode(&codec, &PRICE).unwrap())
@@ -82,6 +84,7 @@ fn assert_round_trip(streams: &Streams, topic: &str) {
         .messages(move |_| typed_owned(codec.clone(), handler.clone()))
         .start()
         .unwrap();
+
     for _ in 0..2 {
         assert_eq!(received.recv_timeout(TIMEOUT), Ok(PRICE));
     }
@@ -135,6 +138,7 @@ fn json_numbers_are_exact() {
         let amount = text.parse().unwrap();
         assert_eq!(tagged, Some(Price::Fixed { amount }), "{text}");
     }
+
     let mixed = r#"["1, \"2\\", true, null, 7, {"3": 0.3}, 0.7]"#;
     let expected = (
         "1, \"2\\".to_owned(),
@@ -171,6 +175,7 @@ fn stored_events_and_views_round_trip() {
     enum Change {
         Priced { price: Price },
     }
+
     let event = Change::Priced { price: PRICE };
     let (name, body) = event.to_parts().unwrap();
     assert_eq!(
@@ -192,6 +197,7 @@ fn status_fields_are_sorted() {
     let mut socket = TcpStream::connect(http.addr()).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(b"GET /status HTTP/1.0\r\n\r\n").unwrap();
+
     let mut response = String::new();
     socket.read_to_string(&mut response).unwrap();
     let status: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();

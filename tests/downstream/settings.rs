@@ -86,6 +86,7 @@ fn file_is_loaded_and_all_errors_are_reported() {
         );
         assert!(!e.contains("hunter2"), "{e}");
     }
+
     let e = toml::from_str::<Settings>("ur = 'redis://:hunter2@h'").unwrap_err();
     assert!(!e.to_string().contains("hunter2"), "{e}");
 }
@@ -102,6 +103,7 @@ fn environment_overrides_the_file() {
         let report = String::from_utf8(output.unwrap().stdout).unwrap();
         return assert!(report.contains("ok. 1 passed"), "{report}");
     }
+
     for load in [with_config as Load, with_figment] {
         let s = load(FILE).unwrap().streamlane;
         s.check().unwrap();

@@ -150,6 +150,7 @@ fn handlers_can_be_boxed() {
         [Box::new(NoopHandler), Box::new(|_: &Message<'_>| Ok(()))];
     sendable(batches);
     sendable(messages);
+
     let typed = typed::<Number>(Json::default(), |n: u64, _: &Message<'_>| {
         assert!(n > 0);
         Ok(())
@@ -170,7 +171,8 @@ impl Schema for Number {
 /// Lines that users write out of habit.
 #[test]
 fn habitual_lines_compile_and_work() -> HandlerResult {
-    let (publisher, ttl) = (MemoryPublisher::new(1), Duration::from_secs(1));
+    let publisher = MemoryPublisher::new(1);
+    let ttl = Duration::from_secs(1);
     let input = TestMessage::new("ann", "Order", "tea");
     let m = input.message();
     publisher.publish(m.key(), m.message_type(), m.body())?;
@@ -188,6 +190,7 @@ fn habitual_lines_compile_and_work() -> HandlerResult {
                 .header("c", "3"),
         );
     }
+
     records.push(Record::json(m.message_type(), &[1])?);
     assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
     let stored = publisher.messages();
@@ -219,12 +222,14 @@ fn habitual_lines_compile_and_work() -> HandlerResult {
             .send(&records[0])
             .commit()
     };
+
     let _ = |outbox: Outbox| {
         outbox.update(|update| {
             update.send(&records[0]);
             Ok::<_, Error>(())
         })
     };
+
     let _ = |streams: Streams| serde_json::to_string(&streams.health());
     TestConsumer::new("orders", |c| c.handler(|_| Ok(())).batch_size(1).name("c"))?;
     Ok(())
@@ -355,6 +360,7 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
             .definition
             .as_ref()
             .and_then(|d| library.declaration(d));
+
         export.path[0] != "testing"
             && declaration.is_some_and(|item| {
                 (item.keyword == "enum" || item.has_only_public_fields)
@@ -364,6 +370,7 @@ fn public_enums_and_plain_structs_are_non_exhaustive() {
             })
     });
     assert_eq!(paths(exhaustive), EXHAUSTIVE);
+
     // The two macros add the attribute.
     for name in ["choices", "causes"] {
         let declares = |source: &String| source.contains(&format!("macro_rules! {name} "));

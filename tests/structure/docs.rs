@@ -29,6 +29,7 @@ fn sources(kind: &str) -> Vec<(PathBuf, String)> {
             files.push((path, code));
         }
     }
+
     files
 }
 
@@ -60,7 +61,8 @@ fn documented_events() -> BTreeSet<String> {
 
 /// Returns the macro call at the start of `code`, up to its closing parenthesis.
 fn macro_call(code: &str) -> &str {
-    let (mut depth, mut in_string) = (0, false);
+    let mut depth = 0;
+    let mut in_string = false;
     let mut chars = code.char_indices();
     while let Some((index, c)) = chars.next() {
         match c {
@@ -90,7 +92,8 @@ fn every_documented_event_exists() {
 
 #[test]
 fn every_warning_and_error_has_an_event_name() {
-    let (mut calls, mut unnamed) = (0, Vec::new());
+    let mut calls = 0;
+    let mut unnamed = Vec::new();
     for (path, code) in sources("rs") {
         for name in [
             "log::warn!(",
@@ -136,6 +139,7 @@ fn only_the_importer_has_the_setting_names_of_redis_events() {
         .filter(|name| !types.contains(name))
         .collect();
     assert!(names.len() > 30, "{names:?}");
+
     names.extend([
         "ASPNETCORE",
         "DOTNET_",
@@ -143,6 +147,7 @@ fn only_the_importer_has_the_setting_names_of_redis_events() {
         "Streams__",
         "Streams:Topics",
     ]);
+
     let readme = ("README.md".into(), include_str!("../../README.md").into());
     let mut found = Vec::new();
     for (path, text) in [sources("rs"), sources("md"), vec![readme]].concat() {
@@ -208,6 +213,7 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
         .with_topic("requests", topic())
         .with_topic("replies", topic());
     let streams = Streams::open(settings).unwrap();
+
     let start = |topic| {
         let (sender, receiver) = mpsc::channel();
         let builder = streams.consumer(topic).name("rust").handler(move |m| {
@@ -216,11 +222,14 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
         });
         (builder.start().unwrap(), receiver)
     };
-    let ((_first, requests), (_second, replies)) = (start("requests"), start("replies"));
+    let (_first, requests) = start("requests");
+    let (_second, replies) = start("replies");
     let timeout = Duration::from_mins(1);
 
-    let (vectors, mut sent) = (partition_vectors(), BTreeSet::new());
+    let vectors = partition_vectors();
+    let mut sent = BTreeSet::new();
     assert_eq!(vectors.len(), 5);
+
     let publisher = streams.publisher("requests").unwrap();
     for &(key, hash, partition) in &vectors {
         assert_eq!(xxhash_rust::xxh3::xxh3_64(key.as_bytes()), hash, "{key}");
@@ -236,8 +245,10 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
     let Some(python) = python() else {
         return eprintln!("SKIPPED: python3 with redis and xxhash is not installed");
     };
+
     let client = OTHER_LANGUAGES.split("```python").nth(1).unwrap();
     let program = client.split("```").next().unwrap().to_owned() + PYTHON_ECHO;
+
     // If a message is missing, the server stops at the end of the test, and the client then fails.
     let mut echo = Command::new(python)
         .args(["-c", &program, &sent.len().to_string()])
@@ -247,6 +258,7 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
         )
         .spawn()
         .unwrap();
+
     let received = sent
         .iter()
         .map_while(|_| replies.recv_timeout(timeout).ok());

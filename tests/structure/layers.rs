@@ -82,14 +82,17 @@ fn default_features_have_no_async_runtime() {
         .args(["tree", "-e", "normal", "--offline", "--prefix", "none"])
         .output()
         .unwrap();
-    let (out, err) = (tree.stdout, tree.stderr);
+    let out = tree.stdout;
+    let err = tree.stderr;
     assert!(tree.status.success(), "{}", String::from_utf8_lossy(&err));
+
     let out = String::from_utf8(out).unwrap();
     let names: BTreeSet<&str> = out.lines().filter_map(|l| l.split(' ').next()).collect();
     assert!(
         names.contains("streamlane") && names.contains("redis"),
         "{names:?}"
     );
+
     for runtime in ASYNC_CRATES {
         assert!(!names.contains(runtime), "{runtime} is in the default tree");
     }
@@ -137,6 +140,7 @@ fn cycle_check_reports_every_form_of_import() {
     ] {
         assert_eq!(cyclic_imports(&fixture(code)).len(), 2, "{code}");
     }
+
     assert_eq!(
         cyclic_imports(&fixture("use super::c::C;")),
         [
@@ -227,6 +231,7 @@ fn sibling_imports(tree: &SourceTree) -> BTreeMap<Edge, Imports> {
             let Some(depth) = path.iter().zip(&target.module).position(|(a, b)| a != b) else {
                 continue; // One module contains the other.
             };
+
             let edge = Edge {
                 parent: path[..depth].to_vec(),
                 from: path[depth].clone(),
@@ -240,6 +245,7 @@ fn sibling_imports(tree: &SourceTree) -> BTreeMap<Edge, Imports> {
                 .insert(target.name.unwrap_or_else(|| target.module.join("::")));
         }
     }
+
     edges
 }
 
@@ -250,6 +256,7 @@ fn layer_violations(tree: &SourceTree, layers: &[&str]) -> Vec<String> {
         .keys()
         .filter(|path| path.len() == 1 && layer(&path[0]).is_none())
         .map(|path| format!("{} is not in LAYERS", path[0]));
+
     let upward = sibling_imports(tree)
         .into_iter()
         .filter(|(edge, _)| edge.parent.is_empty() && layer(&edge.from) < layer(&edge.to))
@@ -263,12 +270,14 @@ fn cyclic_imports(tree: &SourceTree) -> Vec<String> {
     let mut violations = Vec::new();
     for (edge, imports) in &edges {
         let siblings: Vec<_> = edges.keys().filter(|e| e.parent == edge.parent).collect();
-        let (mut reachable, mut pending) = (BTreeSet::new(), vec![&edge.to]);
+        let mut reachable = BTreeSet::new();
+        let mut pending = vec![&edge.to];
         while let Some(module) = pending.pop() {
             if reachable.insert(module) {
                 pending.extend(siblings.iter().filter(|e| e.from == *module).map(|e| &e.to));
             }
         }
+
         if reachable.contains(&edge.from) {
             let parent = [&["crate".to_owned()], &edge.parent[..]]
                 .concat()
@@ -276,6 +285,7 @@ fn cyclic_imports(tree: &SourceTree) -> Vec<String> {
             violations.push(format!("cycle in {parent}: {}", edge.describe(imports)));
         }
     }
+
     violations
 }
 
@@ -292,6 +302,7 @@ fn misplaced_impls(tree: &SourceTree) -> Vec<String> {
             let Some(target) = tree.resolve(path, self_type) else {
                 continue;
             };
+
             let is_alias = tree
                 .declaration(&target)
                 .is_some_and(|item| item.keyword == "type");
@@ -304,6 +315,7 @@ fn misplaced_impls(tree: &SourceTree) -> Vec<String> {
             }
         }
     }
+
     violations
 }
 
@@ -324,5 +336,6 @@ fn glob_imports(tree: &SourceTree) -> Vec<String> {
             }
         }
     }
+
     violations
 }

@@ -113,11 +113,14 @@ impl Case {
         if mode.is_packed {
             of_topic = of_topic.format(EntryFormat::Packed);
         }
-        let (server, topic) = (server(), unique_topic());
+
+        let server = server();
+        let topic = unique_topic();
         let settings = Settings::default().url(server.url());
         let settings = settings.with_topic(&topic, of_topic.clone());
         let streams = Streams::open(settings.clone()).unwrap();
         streams.admin().create(&topic, of_topic).unwrap();
+
         Self {
             mode,
             topic,
@@ -142,6 +145,7 @@ impl Case {
         if !self.mode.is_packed {
             return records.iter().map(|record| self.send(record)).collect();
         }
+
         let acks = self
             .streams
             .publisher(&self.topic)
@@ -166,6 +170,7 @@ impl Case {
         if self.mode.is_retry || self.mode.is_double {
             return self.add(message);
         }
+
         let id = self
             .streams
             .publisher(&self.topic)
@@ -185,17 +190,20 @@ impl Case {
     pub fn append_fields(&self, partition: u32, fields: &[&str]) -> StreamId {
         const XADD: &str = "#!lua flags=allow-oom
             return redis.call('XADD', KEYS[1], '*', unpack(ARGV))";
+
         const PACK: &str = r"#!lua flags=allow-oom
             local ms, offset = string.match(redis.call('XINFO', 'STREAM', KEYS[1])[8], '(%d+)-(%d+)')
             local block = '*' .. #ARGV .. '\r\n'
             for _, arg in ipairs(ARGV) do block = block .. '$' .. #arg .. '\r\n' .. arg .. '\r\n' end
             local id = math.max(ms, redis.call('TIME')[1] * 1000) .. '-' .. offset + 1
             return redis.call('XADD', KEYS[1], id, 'packed', 1, 'messages', block)";
+
         let message = TestMessage::from_fields(fields.chunks(2).map(|pair| (pair[0], pair[1])));
         let message = message.with_partition(partition);
         if self.mode.is_retry || self.mode.is_double {
             return self.add(message);
         }
+
         let existing = self.settings.topics[&self.topic]
             .stream_keys
             .get(partition as usize);
@@ -217,9 +225,11 @@ impl Case {
             redis.call('HSET', KEYS[2], ARGV[2], cmsgpack.pack({'1', '', '~', '!', '4', '!partition', ARGV[1],
                 '!first', ARGV[2], '!attempts', '0', unpack(ARGV, 4)}))
             redis.call('ZADD', KEYS[1], ARGV[3], ARGV[2])";
+
         let nth = self.published.len() as u64 + 1;
         let id = StreamId::new(PAST_MS + nth, 0);
-        let (topic, m) = (&self.topic, message.message());
+        let topic = &self.topic;
+        let m = message.message();
         if self.mode.is_retry {
             let words = format!(
                 "2 re:r:{{{topic}}}:c re:ri:{{{topic}}}:c {} {id} {nth}",
@@ -232,6 +242,7 @@ impl Case {
             let command: Vec<_> = start.chain(m.fields().flat_map(<[_; 2]>::from)).collect();
             self.server.command(&command).unwrap();
         }
+
         self.published.push(message.with_id(id));
         id
     }
@@ -276,7 +287,9 @@ impl Case {
         pod: &str,
         handler: H,
     ) -> impl Fn(&Message<'_>) -> HandlerResult + Send + Sync + use<H> {
-        let (pod, calls, processed) = (pod.to_owned(), self.calls.clone(), self.processed.clone());
+        let pod = pod.to_owned();
+        let calls = self.calls.clone();
+        let processed = self.processed.clone();
         move |m| {
             let call = Call::new(&pod, m);
             calls.push(call.clone());
@@ -295,10 +308,12 @@ impl Case {
             consumer.drain(WAIT_TIMEOUT).unwrap();
             return self.dead_letters().len();
         }
+
         let mut consumer =
             TestConsumer::with_settings(&self.settings, &self.topic, configure).unwrap();
         let reports = consumer.deliver_all(&self.published.all()).into_iter();
         let reports = reports.inspect(|report| self.reports.push(report.clone()));
+
         reports
             .filter(|r| r.disposition == Disposition::DeadLettered)
             .count()
@@ -331,6 +346,7 @@ impl Case {
         expected: &[Disposition],
     ) -> u64 {
         use Disposition::*;
+
         let published = self.published.all();
         assert_eq!(published.len(), expected.len());
         if self.mode.is_double {
@@ -342,6 +358,7 @@ impl Case {
             );
             return reports.iter().map(|r| r.errors.len() as u64).sum();
         }
+
         let with = |wanted: &[Disposition]| {
             let matching = published
                 .iter()
@@ -353,6 +370,7 @@ impl Case {
                     .collect(),
             )
         };
+
         let instance = self.start(configure);
         let counts = [Processed, Filtered, Skipped, DeadLettered].map(|d| with(&[d]).len() as u64);
         let counters = || {
@@ -366,6 +384,7 @@ impl Case {
         };
         testing::eventually(WAIT_TIMEOUT, || counters() == counts);
         assert_eq!(counters(), counts, "{:?}", self.calls.all());
+
         for (wanted, state) in [
             (&[Blocked][..], LaneState::Blocked),
             (&[PartitionStopped, ConsumerFailed], LaneState::Stopped),
@@ -377,11 +396,13 @@ impl Case {
                 });
             }
         }
+
         let report = instance.stop();
         assert!(report.uncommitted.is_empty() && report.still_running.is_empty());
         assert_eq!(counters(), counts);
         let ids = |calls: Vec<Call>| sorted(calls.iter().map(|c| (c.partition, c.id)).collect());
         assert_eq!(ids(self.processed.all()), with(&[Processed]));
+
         if self.mode.is_transactional {
             let counts = self.redis("HGETALL re:{effects}:state:counts");
             let counts = counts.items().chunks(2);
@@ -390,13 +411,16 @@ impl Case {
             let once = once.map(|(partition, id)| format!("{partition} {id} 1"));
             assert_eq!(sorted(counts.collect()), sorted(once.collect()));
         }
+
         let letters = self
             .dead_letters()
             .into_iter()
             .map(|l| (l.partition, l.first_id));
         assert_eq!(sorted(letters.collect()), with(&[DeadLettered]));
+
         let unprocessed = with(&[Blocked, PartitionStopped, ConsumerFailed, Pending]);
         let mut redelivered = ids(self.restart());
+
         // A position cannot be between a filtered message and an unprocessed one.
         redelivered.retain(|id| unprocessed.is_empty() || !with(&[Filtered]).contains(id));
         if self.mode.is_keyed() {
@@ -424,6 +448,7 @@ impl Case {
         } else {
             mode.configure(streams.consumer(&self.topic))
         };
+
         let calls = Seen::default();
         let record = calls.clone();
         let handler = move |m: &Message<'_>| {
@@ -455,6 +480,7 @@ impl Case {
             .into_iter()
             .filter(|call| call.body == body);
         let calls: Vec<_> = calls.collect();
+
         // Redis measures the delay in whole milliseconds.
         let mut delays = calls
             .windows(2)
@@ -468,6 +494,7 @@ impl Case {
                 .position(|m| m.message().id() == calls[0].id);
             delays = self.reports.all().swap_remove(index.unwrap()).retry_delays;
         }
+
         let are_long_enough = delays.iter().zip(minimums).all(|(delay, min)| delay >= min);
         assert!(
             delays.len() == minimums.len() && are_long_enough,

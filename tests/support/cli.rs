@@ -107,6 +107,7 @@ pub(crate) fn run_with(server: &PrivateServer, args: &[&str], input: &[u8]) -> C
         .spawn()
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
+
     // The tool may exit before reading all input; callers check its output.
     let _ = stdin.write_all(input);
     drop(stdin);
@@ -170,7 +171,8 @@ pub(crate) fn seed_topic(
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(topic).unwrap();
     for n in 0..messages {
-        let (key, body) = (format!("k{}", n % 10), n.to_string());
+        let key = format!("k{}", n % 10);
+        let body = n.to_string();
         publisher.publish(&key, "T", body).unwrap();
     }
     streams
@@ -182,7 +184,8 @@ pub(crate) fn fill_topic(server: &PrivateServer, topic: &str, messages: u32) -> 
     let settings = streams.settings().topic(topic);
     streams.admin().create(topic, settings).unwrap();
     let fill = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
-    let (key, count) = (format!("re:s:{{{topic}}}:0"), messages.to_string());
+    let key = format!("re:s:{{{topic}}}:0");
+    let count = messages.to_string();
     server.command(&["EVAL", fill, "1", &key, &count]).unwrap();
     streams
 }
@@ -212,6 +215,7 @@ impl Terminal {
         tcsetwinsize(&controller, size).unwrap();
         let name = ptsname(&controller, Vec::new()).unwrap();
         let mut options = File::options();
+
         // Do not make it the controlling terminal of the test process.
         let options = options.custom_flags(OFlags::NOCTTY.bits().cast_signed());
         let device = options.read(true).write(true);
@@ -232,7 +236,8 @@ impl Terminal {
 
     /// Reads output until it contains the given text or the terminal closes.
     pub(crate) fn read_until(&self, words: &str) -> String {
-        let (mut seen, mut buf) = (String::new(), [0; 4096]);
+        let mut seen = String::new();
+        let mut buf = [0; 4096];
         while !seen.contains(words) {
             match (&self.controller).read(&mut buf) {
                 Ok(n) if n > 0 => seen += &String::from_utf8_lossy(&buf[..n]),

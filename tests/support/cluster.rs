@@ -47,6 +47,7 @@ pub fn publish_with(streams: &Streams, disturb: impl FnOnce()) {
     let queue = queue.start().unwrap();
     let stop = AtomicBool::new(false);
     let apis = publish_apis(streams, "orders").len();
+
     let publish = |api: usize| {
         let (name, send) = publish_apis(streams, "orders").swap_remove(api);
         let mut sent = Vec::new();
@@ -60,8 +61,10 @@ pub fn publish_with(streams: &Streams, disturb: impl FnOnce()) {
             send(message).unwrap_or_else(|e| panic!("{name}: {e}"));
             sent.push(body);
         }
+
         sent
     };
+
     let publish = &publish;
     let sent: Vec<Vec<String>> = thread::scope(|s| {
         let threads: Vec<_> = (0..apis).map(|api| s.spawn(move || publish(api))).collect();
@@ -76,7 +79,9 @@ pub fn publish_with(streams: &Streams, disturb: impl FnOnce()) {
     for consumer in [&billing, &queue] {
         consumer.drain(LONG).unwrap();
     }
-    let (ordered, shared) = (ordered.all(), sorted(shared.all()));
+
+    let ordered = ordered.all();
+    let shared = sorted(shared.all());
     for sent in sent {
         let api = sent[0].rsplit_once(' ').unwrap().0;
         let mut read: Vec<_> = ordered.iter().filter(|b| b.starts_with(api)).collect();

@@ -55,6 +55,7 @@ pub fn entries(server: &PrivateServer, topic: &str, partition: u32) -> Vec<(Stri
             .filter(|pair| pair[0].text() != "u");
         pairs.flatten().map(Reply::text).collect()
     };
+
     let range = range.unwrap();
     let pair = |e: &Reply| (e.items()[0].text(), text(&e.items()[1]));
     range.items().iter().map(pair).collect()
@@ -117,6 +118,7 @@ pub fn add_many(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) 
                 id.len()
             );
         }
+
         client.send_bytes(bytes.as_bytes()).unwrap();
         for _ in at..end {
             client.receive().unwrap();
@@ -159,6 +161,7 @@ impl Monitor {
             if words.iter().any(|w| w == "that-is-all") {
                 return found;
             }
+
             if words.len() > start.len()
                 && words
                     .iter()

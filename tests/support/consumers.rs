@@ -120,7 +120,9 @@ pub fn partition_status(streams: &Streams, topic: &str, partition: u32) -> Optio
 /// Waits for the second new sample, which is certain to have been requested after this call.
 #[track_caller]
 pub fn fresh_sample(streams: &Streams, topic: &str, p: u32) -> PartitionStatus {
-    let (mut before, mut new, mut shown) = (None, 0, None);
+    let mut before = None;
+    let mut new = 0;
+    let mut shown = None;
     wait_until("a sample", || {
         let status = partition_status(streams, topic, p);
         let age = status.as_ref().and_then(|s| s.sample_age);

@@ -47,6 +47,7 @@ impl Instance {
         } else {
             Handle::Handler(mode.set_handler(builder, handler).start()?)
         };
+
         Ok(Self {
             streams,
             stopped_at: Seen::default(),

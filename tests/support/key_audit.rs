@@ -48,6 +48,7 @@ pub fn assert_only_documented_keys(server: &PrivateServer, topic: &str, consumer
     let keys = server.command(&["KEYS", "*"]).unwrap();
     let keys: Vec<_> = keys.items().iter().map(Reply::text).collect();
     assert!(keys.len() > 3, "{keys:?}");
+
     for key in &keys {
         let pattern = KEY_PATTERNS.iter().find(|(pattern, _)| {
             consumers
@@ -57,9 +58,11 @@ pub fn assert_only_documented_keys(server: &PrivateServer, topic: &str, consumer
         let Some((pattern, expiry)) = pattern else {
             panic!("{key} is not documented: {keys:#?}");
         };
+
         let ttl = int(&["PTTL", key]);
         assert_eq!(ttl >= 0, *expiry == Expiry::Ttl, "{key}: PTTL {ttl}");
         assert_ne!(*expiry, Expiry::WhenEmpty, "{key} is still there");
+
         if pattern.starts_with("re:rt:") {
             assert_eq!(int(&["XLEN", key]), 0, "{key} is not empty");
         }

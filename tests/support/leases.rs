@@ -68,6 +68,7 @@ pub fn join_as(
         ));
         Ok(())
     });
+
     Member {
         consumer: consumer.start().unwrap(),
         streams,
@@ -91,6 +92,7 @@ pub fn wait_until_balanced(members: &[&Member]) {
             && covers_all(&lanes)
             && sizes().max().unwrap() - sizes().min().unwrap() <= 1
     };
+
     let initial: Vec<_> = members.iter().map(|m| m.consumer.owned()).collect();
     let in_time = testing::eventually(WAIT_TIMEOUT, is_balanced);
     assert!(
@@ -136,7 +138,8 @@ impl SlowMember {
     /// Waits for the next handler call and returns the elapsed time.
     #[track_caller]
     pub fn wait_for_call(&self) -> Duration {
-        let (begun, before) = (Instant::now(), self.calls.len());
+        let begun = Instant::now();
+        let before = self.calls.len();
         wait_until("a call", || self.calls.len() > before);
         begun.elapsed()
     }
@@ -160,6 +163,7 @@ pub fn slow_member_with(
         work();
         Ok(())
     });
+
     SlowMember {
         consumer: consumer.start().unwrap(),
         streams,

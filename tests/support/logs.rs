@@ -57,6 +57,7 @@ pub fn logged(texts: &[&str]) -> Vec<String> {
         /// The number of lines searched and the matches so far, by query.
         static SEARCHES: RefCell<HashMap<String, (usize, Vec<String>)>> = RefCell::default();
     }
+
     // Tests poll this function. Searching the whole log under the lock would stall every thread
     // that logs.
     SEARCHES.with_borrow_mut(|searches| {
@@ -66,6 +67,7 @@ pub fn logged(texts: &[&str]) -> Vec<String> {
             .or_insert((start, Vec::new()));
         let new = LOG.0.lock().unwrap()[*searched..].to_vec();
         *searched += new.len();
+
         let wanted = new
             .iter()
             .filter(|line| texts.iter().all(|t| line.contains(t)));

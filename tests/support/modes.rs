@@ -136,6 +136,7 @@ impl Mode {
         if self.has_batch_handler {
             return builder.batch_handler(move |batch| batch.each(&handler));
         }
+
         if self.is_transactional {
             return builder.transactional_handler(move |m, tx| {
                 let count = Command::new("HINCRBY").key("re:{effects}:state:counts");
@@ -143,6 +144,7 @@ impl Mode {
                 handler(m)
             });
         }
+
         builder.handler(handler)
     }
 }

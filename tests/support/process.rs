@@ -12,9 +12,11 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 /// descriptors or memory without interference from other tests.
 pub fn run_isolated(test: impl FnOnce()) {
     const MARKER: &str = "STREAMLANE_TEST_ISOLATED";
+
     if env::var_os(MARKER).is_some() {
         return test();
     }
+
     // The test harness names each thread after its test.
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", thread::current().name().unwrap()])

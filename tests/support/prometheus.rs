@@ -24,6 +24,7 @@ pub fn promtool(args: &[&str], input: &str) {
         }
         child => child.expect("cannot run promtool"),
     };
+
     let written = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success() && written.is_ok(), "{output:?}");
@@ -52,12 +53,14 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
     if !text.is_empty() && !text.ends_with('\n') {
         return Err("missing final newline".into());
     }
+
     for line in text.lines() {
         let fail = |why: &str| Err(format!("{why}: {line}"));
         if let Some(help) = line.strip_prefix("# HELP ") {
             let Some((name, help)) = help.split_once(' ') else {
                 return fail("no help");
             };
+
             check_name(name, ':')?;
             name.clone_into(&mut current);
             let family = Family {
@@ -71,6 +74,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             let Some((name, kind)) = kind.split_once(' ') else {
                 return fail("no type");
             };
+
             let family = families.get_mut(name).filter(|_| name == current);
             let Some(family) = family.filter(|f| f.kind.is_empty() && f.series.is_empty()) else {
                 return fail("misplaced TYPE line");
@@ -87,6 +91,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             let Some(family) = families.get_mut(&current) else {
                 return fail("sample before the first HELP line");
             };
+
             let rest = name.strip_prefix(&*current);
             let belongs = match &*family.kind {
                 "histogram" => matches!(rest, Some("_bucket" | "_sum" | "_count")),
@@ -104,6 +109,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             family.series.push((name, (labels, value)));
         }
     }
+
     for (name, family) in &families {
         if family.kind.is_empty() || family.series.is_empty() || family.help.is_empty() {
             return Err(format!("{name} is not complete"));
@@ -112,6 +118,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             check_histogram(name, family)?;
         }
     }
+
     Ok(families)
 }
 
@@ -148,6 +155,7 @@ fn sample(line: &str) -> Result<(String, BTreeMap<String, String>, f64), String>
             {
                 return Err("duplicate label".into());
             }
+
             match after.as_bytes().get(1) {
                 Some(b',') => rest = &after[2..],
                 Some(b'}') => {
@@ -158,6 +166,7 @@ fn sample(line: &str) -> Result<(String, BTreeMap<String, String>, f64), String>
             }
         }
     }
+
     let value = rest
         .strip_prefix(' ')
         .ok_or("missing space before the value")?;
@@ -183,6 +192,7 @@ fn unescape(text: &str, quotes: bool) -> Result<String, String> {
             _ => out.push(c),
         }
     }
+
     Ok(out)
 }
 
@@ -206,6 +216,7 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
             _ => return Err(format!("unexpected histogram sample {line}")),
         }
     }
+
     for (labels, (buckets, sum, count)) in by_labels {
         let grows = buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
         let last = buckets.last().copied();
@@ -215,5 +226,6 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
             ));
         }
     }
+
     Ok(())
 }

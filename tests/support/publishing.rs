@@ -66,8 +66,9 @@ pub fn assert_publish_fails<T: std::fmt::Debug>(
 
 /// Returns all messages of a partition.
 pub fn stored_messages(streams: &Streams, topic: &str, partition: u32) -> Result<Vec<StoredEntry>> {
-    let (entries, mut all, mut from) =
-        (streams.admin().entries(topic, partition), Vec::new(), None);
+    let entries = streams.admin().entries(topic, partition);
+    let mut all = Vec::new();
+    let mut from = None;
     loop {
         let page = entries.page(from, 10_000)?;
         all.extend(page.items);
@@ -109,9 +110,12 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// Returns a named publish function for each API.
 pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, PublishFn)> {
     let publisher = || streams.publisher(topic).unwrap();
-    let (shared, batch, once) = (publisher(), publisher(), publisher());
+    let shared = publisher();
+    let batch = publisher();
+    let once = publisher();
     let dedicated = RefCell::new(publisher().dedicated());
-    let (client, name) = (streams.clone(), topic.to_owned());
+    let client = streams.clone();
+    let name = topic.to_owned();
     let buffered = RefCell::new(streams.buffered(topic).unwrap());
 
     let next = || NEXT_ID.fetch_add(1, Relaxed);
@@ -126,6 +130,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
             None => p.send(&draft).map(StreamId::from),
         }
     };
+
     let only = |mut results: Vec<Result<publisher::PublishAck>>| {
         assert_eq!(results.len(), 1);
         results.remove(0).map(StreamId::from)
@@ -159,6 +164,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                         buffered.replace(client.buffered(&*name).unwrap());
                         result = Some(Err(e));
                     }
+
                     result.is_some()
                 });
                 result.unwrap()
@@ -173,11 +179,10 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
     {
         return apis;
     }
+
     let outbox = streams.outbox(topic).unwrap();
-    let (store, forwarder) = (
-        streams.event_store(topic).unwrap(),
-        streams.forwarder(topic).unwrap(),
-    );
+    let store = streams.event_store(topic).unwrap();
+    let forwarder = streams.forwarder(topic).unwrap();
     apis.extend::<[(_, PublishFn); 3]>([
         (
             "outbox",

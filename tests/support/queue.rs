@@ -91,6 +91,7 @@ pub fn assert_drained(server: &PrivateServer, topic: &str, partitions: u32) {
             summary.is_ok_and(|summary| summary.items()[0].int() == Some(0))
         });
     }
+
     let length = server.command(&["XLEN", &retries]).unwrap();
     assert_eq!(length, Reply::Int(0), "{retries}");
     for key in ["r", "ri"].map(|kind| format!("re:{kind}:{{{topic}}}:c")) {
@@ -129,6 +130,7 @@ pub fn recording_handler(
                 .map(own)
                 .collect(),
         });
+
         if fails(m) {
             Err("no such account")?;
         }
@@ -224,7 +226,8 @@ pub fn add_pending_for(
     let script =
         "for n = ARGV[2], ARGV[3] - 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end
         redis.call('XREADGROUP', 'GROUP', 'c', ARGV[1], 'STREAMS', KEYS[1], '>')";
-    let (from, to) = (bodies.start.to_string(), bodies.end.to_string());
+    let from = bodies.start.to_string();
+    let to = bodies.end.to_string();
     let add_pending_for = ["EVAL", script, "1", key, member, &from, &to];
     server.command(&add_pending_for).unwrap();
 }

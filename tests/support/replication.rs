@@ -75,6 +75,7 @@ impl Replicated {
         let link = Relay::to(&primary).unwrap();
         let port = link.addr().port().to_string();
         run_command(&replica, &["REPLICAOF", "127.0.0.1", &port]);
+
         let pair = Self {
             primary,
             replica,

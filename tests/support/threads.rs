@@ -9,7 +9,8 @@ use std::{
 /// Returns the count and total CPU time of threads whose name ends in `-{topic}`. Linux truncates
 /// thread names to 15 bytes.
 pub fn lane_threads(topic: &str) -> (usize, Duration) {
-    let (mut n, mut used) = (0, Duration::ZERO);
+    let mut n = 0;
+    let mut used = Duration::ZERO;
     for task in fs::read_dir("/proc/self/task").unwrap().flatten() {
         // The thread may have exited since the directory was listed.
         let Ok(name) = fs::read_to_string(task.path().join("comm")) else {
@@ -22,6 +23,7 @@ pub fn lane_threads(topic: &str) -> (usize, Duration) {
             used += Duration::from_nanos(ns.unwrap_or(0));
         }
     }
+
     (n, used)
 }
 

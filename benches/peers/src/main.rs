@@ -99,6 +99,7 @@ impl Bench {
         #[cfg(feature = "nats")]
         let nats = peers::nats::Server::start(server.dir())?;
         placement.for_client()?;
+
         Ok(Self {
             #[cfg(feature = "nats")]
             nats,
@@ -130,10 +131,12 @@ impl Bench {
                     self.publish(&workload, method)?;
                 }
             }
+
             #[cfg(feature = "nats")]
             self.nats.clear(&filled)?;
             filled.clear(&self.server)?;
         }
+
         Ok(unreliable)
     }
 
@@ -148,6 +151,7 @@ impl Bench {
                 meter.results_with_checksum(filled.sum)
             })
         });
+
         let title = format!(
             "drain: {}, {workload}, batches of {}",
             self.engine, workload.batch
@@ -181,6 +185,7 @@ fn run() -> BenchResult<()> {
         println!("{}", options::HELP);
         return Ok(());
     };
+
     let placement = Placement::new(options.cores)?;
     println!("$ {COMMAND}{} -- {}", FEATURES.concat(), args.join(" "));
     println!("{}", versions::clients());
@@ -190,6 +195,7 @@ fn run() -> BenchResult<()> {
         peers::nats::server_version()?,
         versions::of("async-nats")
     );
+
     println!(
         "{}",
         machine::describe_environment(options.rounds, &placement)
@@ -198,10 +204,12 @@ fn run() -> BenchResult<()> {
         "the bare socket and streamlane read at most 256 KiB per request, regardless of \
      batch size"
     );
+
     let mut unreliable = 0;
     for engine in &options.engines {
         unreliable += Bench::start(engine, &placement, &options)?.measure()?;
     }
+
     if unreliable > 0 {
         println!("\n{unreliable} table(s) are unreliable; rerun on an idle machine.");
     }

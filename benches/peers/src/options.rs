@@ -90,9 +90,11 @@ impl Options {
                 _ => return Err(format!("{arg}: no such option; see --help").into()),
             }
         }
+
         if o.rounds == 0 {
             return Err("--rounds must be at least 1".into());
         }
+
         if o.engines.is_empty() {
             let named = env::var_os("STREAMLANE_TEST_SERVER");
             o.engines

@@ -26,10 +26,12 @@ pub(crate) fn compare(
     let Some(((name, main), others)) = columns.split_first().filter(|_| !cases.is_empty()) else {
         return Ok(None);
     };
+
     let samples = measure(options.rounds, &mut cases)?;
     let find = |label| cases.iter().position(|w| w.label == label);
     let base = |label| Some(column(&samples[find(label)?], *main));
-    let (typed, baseline) = (base(TYPED), base(BASELINE));
+    let typed = base(TYPED);
+    let baseline = base(BASELINE);
 
     println!("\n**{title}**\n");
     let ratios = [format!("x {TYPED}"), format!("x {BASELINE}")];
@@ -39,6 +41,7 @@ pub(crate) fn compare(
         .chain(ratios)
         .chain(names));
     println!("|{}", "---|".repeat(columns.len() + 3));
+
     for (case, values) in cases.iter().zip(&samples) {
         let results = column(values, *main);
         let ratios = [
@@ -49,6 +52,7 @@ pub(crate) fn compare(
         let first = [case.label.clone(), spread(&results)];
         row(first.into_iter().chain(ratios).chain(others));
     }
+
     Ok(baseline
         .zip(typed)
         .map(|(baseline, typed)| ratio(&baseline, &typed)))

@@ -105,11 +105,14 @@ impl FilledStream {
     /// Appends messages with random bodies in pipelines of 1000.
     pub(crate) fn new(server: &PrivateServer, size: usize, entries: u64) -> BenchResult<Self> {
         const CHUNK_SIZE: u64 = 1000;
+
         let topic = format!("drain-{size}");
         let key = baseline::stream(&topic);
         let head: [&[u8]; 3] = [b"XADD", key.as_bytes(), b"*"];
         let mut connection = RawConnection::unix(&server.socket_path())?;
-        let (mut bodies, mut sum) = (Bodies::new(size), 0_u64);
+
+        let mut bodies = Bodies::new(size);
+        let mut sum = 0_u64;
         let mut left = entries;
         while left > 0 {
             let n = left.min(CHUNK_SIZE);
@@ -123,6 +126,7 @@ impl FilledStream {
             connection.ids(n as usize)?;
             left -= n;
         }
+
         // sea-streamer does not accept colons in keys, so it reads a copy.
         server.command(&["COPY", &key, &topic])?;
         Ok(Self {

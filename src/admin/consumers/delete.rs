@@ -100,10 +100,13 @@ impl fmt::Display for DeleteConsumerReport {
         if self.is_empty() {
             return f.write_str("no stored state");
         }
+
         for key in &self.keys {
             writeln!(f, "key {}", Escaped(key))?;
         }
-        let (groups, dead_letters) = (self.groups.len(), self.dead_letters);
+
+        let groups = self.groups.len();
+        let dead_letters = self.dead_letters;
         write!(
             f,
             "groups in {groups} partitions, {dead_letters} dead letters"
@@ -157,7 +160,8 @@ impl DeleteConsumer {
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
     /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
     pub fn check(&self, preview: &DeleteConsumerReport) -> Result<()> {
-        (self.operation).check([&preview.alive, &preview.unprocessed, &preview.repeated])
+        self.operation
+            .check([&preview.alive, &preview.unprocessed, &preview.repeated])
     }
 
     /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
@@ -168,20 +172,25 @@ impl DeleteConsumer {
     /// [existing stream](crate::guide::existing_streams), also fails if the group is not this topic's. Some state
     /// may already be deleted after other errors. Safe to retry.
     pub fn apply(&self) -> Result<DeleteConsumerReport> {
-        let (operation, consumer) = (&self.operation, self.operation.consumer());
+        let operation = &self.operation;
+        let consumer = self.operation.consumer();
         operation.run("delete consumer", |client| {
             let streams = client.streams()?;
             let found = self.inspect(client, &streams)?;
             for partition in &found.groups {
                 require_own_group(client, operation, &streams[*partition as usize])?;
             }
+
             self.check(&found)?;
             for partition in &found.groups {
                 destroy_group(client, &streams[*partition as usize], consumer)?;
             }
+
             client.run_all(&found.keys, commands::unlink)?;
-            let (names, timeout) = ((client.topic, Some(consumer)), client.timeout());
+            let names = (client.topic, Some(consumer));
+            let timeout = client.timeout();
             leave_streams(client.connection, client.keys, names, &streams, timeout)?;
+
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);
             client.run(&commands::hdel(registry, consumer))?;
@@ -195,10 +204,14 @@ impl DeleteConsumer {
         client: &mut TopicClient<'_>,
         streams: &[String],
     ) -> Result<DeleteConsumerReport> {
-        let (keys, topic, name) = (client.keys, client.topic, self.operation.consumer());
+        let keys = client.keys;
+        let topic = client.topic;
+        let name = self.operation.consumer();
         let members = Leases::load(client, name)?.members;
         let mut alive: Vec<_> = members.iter().map(|m| m.as_str().to_owned()).collect();
-        let (mut groups, mut pending) = (Vec::new(), 0);
+
+        let mut groups = Vec::new();
+        let mut pending = 0;
         let mode = client.registered()?.remove(name);
         for ((partition, stream), group) in (0..).zip(streams).zip(client.group(streams, name)?) {
             let Some(group) = group else { continue };
@@ -211,6 +224,7 @@ impl DeleteConsumer {
             members.retain(|member| !alive.contains(member));
             alive.extend(members);
         }
+
         let sizes = [
             commands::xlen(keys.dead_letters(topic, name)),
             commands::zcard(keys.retry_queue(topic, name)),
@@ -222,6 +236,7 @@ impl DeleteConsumer {
         if pending > 0 {
             discarded.insert(0, format!("{pending} pending messages"));
         }
+
         let mut own = vec![
             keys.positions(topic, name),
             keys.positions_meta(topic, name),
@@ -242,11 +257,13 @@ impl DeleteConsumer {
                 own.push(key);
             }
         }
+
         own.extend((0..streams.len() as u32).map(|p| keys.mark(topic, name, p)));
         if self.dead_letters {
             own.push(keys.dead_letters(topic, name));
             own.push(keys.dead_letters_meta(topic, name));
         }
+
         let mut exists = client.run_all(&own, commands::exists)?.into_iter();
         own.retain(|_| exists.next() == Some(true));
         let mut report = DeleteConsumerReport {
@@ -275,7 +292,9 @@ fn add_progress(
     report: &mut DeleteConsumerReport,
 ) -> Result<()> {
     let state = ConsumerLoader::new(client, 0, streams)?.load(client, name)?;
-    let (mut unread, mut processed, mut about) = (0, 0, "");
+    let mut unread = 0;
+    let mut processed = 0;
+    let mut about = "";
     let until = Deadline::after(client.timeout() / 2);
     for (stream, progress) in streams.iter().zip(state.partitions) {
         let info = client.stream_info(stream)?;
@@ -291,6 +310,7 @@ fn add_progress(
             .length()
             .saturating_sub(n + progress.pending.unwrap_or(0));
     }
+
     let text = format!("{about}{unread} unread messages");
     report.unprocessed.splice(..0, (unread > 0).then_some(text));
     let text = format!("{about}{processed} processed messages if the consumer starts again");

@@ -73,6 +73,7 @@ impl Admin {
                 let foreign = leases.members.iter().filter(|m| m.is_foreign());
                 members.extend(foreign.map(|m| format!("{name}/{}", m.pod())));
             }
+
             let groups = client.run_all(&streams, commands::xinfo_groups)?;
             for (stream, groups) in streams.iter().zip(groups) {
                 for group in groups.iter().filter(|g| g.members <= MAX_LISTED_MEMBERS) {
@@ -81,6 +82,7 @@ impl Admin {
                     members.extend(active.iter().map(|member| format!("{name}/{member}")));
                 }
             }
+
             Ok(members.into_iter().collect())
         })
     }

@@ -22,18 +22,21 @@ impl Admin {
         topic: impl AsRef<str>,
         consumer: impl AsRef<str>,
     ) -> Result<Ownership> {
-        let (topic, consumer) = (topic.as_ref(), consumer.as_ref());
+        let topic = topic.as_ref();
+        let consumer = consumer.as_ref();
         let operation = Operation::new(self, topic).with_consumer(consumer);
         let (leases, record) = operation.run("read leases", |client| {
             let leases = Leases::load(client, consumer)?;
             Ok((leases, client.run(&read_metadata(client.keys, topic))?))
         })?;
 
-        let (topic, consumer) = (topic.into(), consumer.into());
+        let topic = topic.into();
+        let consumer = consumer.into();
         let mut ownership =
             Ownership::initial(&topic, &consumer, Assignment::Lease, None, Duration::ZERO);
         ownership.lease_state = LeaseState::Held;
         ownership.members = leases.members.iter().map(Member::from).collect();
+
         let owners = leases.owners;
         let leased = owners.keys().last().map_or(0, |p| p + 1);
         let n = record.partitions.unwrap_or(leased).max(leased);

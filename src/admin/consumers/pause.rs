@@ -29,15 +29,11 @@ impl Admin {
     ) -> Result<()> {
         let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
         operation.run("pause a consumer", |client| {
-            let (key, field) = (
-                pause_key(client, &operation, partition)?,
-                Pauses::field(partition),
-            );
+            let key = pause_key(client, &operation, partition)?;
+            let field = Pauses::field(partition);
             let now_ms = client.run(&commands::time())?;
-            let (write, timeout) = (
-                commands::hsetnx(&key, (&field, now_ms)).into_cmd(),
-                client.timeout(),
-            );
+            let write = commands::hsetnx(&key, (&field, now_ms)).into_cmd();
+            let timeout = client.timeout();
             write_despite_oom(client.connection, key.as_bytes(), &[write], timeout)?;
             log::warn!(
                 "consumer paused on request (event=admin_change {operation} partition={field})"
@@ -68,12 +64,14 @@ impl Admin {
                 // The hash also holds the skip requests.
                 return client.run(&commands::hdel(key, (Pauses::field(None), pauses.fields())));
             }
+
             if pauses.since(None).is_some() {
                 let message = format!(
                     "the whole consumer is paused ({operation}); resume it without a partition"
                 );
                 return Err(Error::new(ErrorKind::Argument, "resume", message));
             }
+
             client.run(&commands::hdel(key, Pauses::field(partition)))
         })
     }

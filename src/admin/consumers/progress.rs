@@ -237,11 +237,13 @@ impl Admin {
 }
 
 fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<ConsumerProgress> {
-    let (keys, topic) = (client.keys, client.topic);
+    let keys = client.keys;
+    let topic = client.topic;
     let layout = client.layout()?;
     let first_due = unprocessed::first_due_ms(client, &layout)?;
     let streams = layout.streams;
     let state = ConsumerLoader::new(client, 0, &streams)?.load(client, consumer)?;
+
     // After the partitions, so that a message that fails in between is not missed in both places.
     let (scheduled, due, dead_letters, now) = client.pipeline((
         commands::zcard(keys.retry_queue(topic, consumer)),
@@ -256,8 +258,12 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         CommitMode::Group | CommitMode::DeletingGroup => ConsumerKind::Group,
         CommitMode::Positions => ConsumerKind::Positions,
     };
-    let (is_group, leases, stored) = (state.mode.is_group(), state.leases, state.partitions);
+
+    let is_group = state.mode.is_group();
+    let leases = state.leases;
+    let stored = state.partitions;
     let members: Vec<_> = leases.members.iter().map(Member::from).collect();
+
     let infos = client.stream_infos(&streams)?;
     let until = Deadline::after(COUNT_TIMEOUT);
     let mut partitions = Vec::with_capacity(streams.len());
@@ -279,6 +285,7 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         partitions.push(progress);
     }
     find_oldest(client, consumer, &mut partitions, &streams)?;
+
     // Other libraries have no heartbeats, and Redis 7.0 does not count an empty read as activity.
     let is_recent =
         |at: Option<SystemTime>| at.is_some_and(|at| at + MAX_MEMBER_IDLE > clock::wall());
@@ -288,6 +295,7 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
             p.causes.extend((!is_new).then_some(Cause::Unassigned));
         }
     }
+
     let mut progress = ConsumerProgress {
         topic: topic.into(),
         consumer: consumer.into(),
@@ -318,11 +326,13 @@ fn is_fully_replayed(client: &mut TopicClient<'_>, consumer: &str, count: u64) -
     if !(count..=COUNT_LIMIT).contains(&client.run(&commands::hlen(&records))?) {
         return Ok(false);
     }
+
     let stream = client.keys.dead_letters(client.topic, consumer);
     let (first, fields) = client.pipeline((
         commands::first_id(stream, StreamId::MIN, StreamId::MAX),
         commands::hkeys(records),
     ))?;
+
     // A record can outlive a dead letter that was trimmed.
     let ids = fields.iter().filter_map(|field| StreamId::parse(field));
     Ok(ids.filter(|id| Some(*id) >= first).count() as u64 >= count)
@@ -338,6 +348,7 @@ fn last_seen(
     if streams.is_empty() {
         return Ok(None);
     }
+
     if state.mode.is_group() {
         // A group with very many members would block the server.
         let partitions = streams.iter().zip(&state.partitions);
@@ -347,6 +358,7 @@ fn last_seen(
         let idle = members.iter().flatten().map(|member| member.idle).min();
         return Ok(idle.and_then(|idle| clock::wall().checked_sub(idle)));
     }
+
     let parse = |text: &[u8]| parse_timestamp(str::from_utf8(text).ok()?).ok();
     let updated = client.position_metadata(name, 0..streams.len() as u32, "updatedUtc", parse)?;
     Ok(updated.into_iter().flatten().max())
@@ -354,7 +366,9 @@ fn last_seen(
 
 /// Adds the pauses and the reports of the instances, and completes the causes of each partition.
 fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) -> Result<()> {
-    let (keys, topic, consumer) = (client.keys, client.topic, &progress.consumer);
+    let keys = client.keys;
+    let topic = client.topic;
+    let consumer = &progress.consumer;
     let (reports, pauses): (Vec<(Vec<u8>, Vec<u8>)>, _) = client.pipeline((
         commands::hgetall(keys.states(topic, consumer)),
         Pauses::read(&keys.pauses(topic, consumer)),
@@ -366,6 +380,7 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
         let Some((at, lanes)) = report.filter(|_| is_live || progress.members.is_empty()) else {
             continue;
         };
+
         let is_stale = !is_live
             || progress
                 .at
@@ -383,17 +398,21 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
         }
         progress.silent.extend(is_stale.then_some((member, at)));
     }
+
     progress.silent.sort_by_key(|(_, at)| Reverse(*at));
     let is_silent = |member: &Member| progress.silent.iter().any(|(silent, _)| silent == member);
     let are_all_silent = progress.members.iter().all(is_silent);
     rank_lanes(&mut progress.retry_lanes, |_| false);
+
     for p in &mut progress.partitions {
         p.paused = pauses.since(Some(p.partition));
         let age = |id: Option<StreamId>| progress.at.duration_since(id?.checked_timestamp()?).ok();
+
         // One message can be in flight, and a queue's pending entries do not wait.
         let has_waiting = p.lag.or(p.lag_above) > Some(p.pending.is_none().into());
         let wait = age(p.oldest.max(p.position)).filter(|_| has_waiting);
         let is_late = |time| time > Some(Thresholds::default().degraded_lag);
+
         // Workers continue past a message that holds the position.
         rank_lanes(&mut p.lanes, |lane| {
             is_late(wait) || wait >= Some(MIN_LAG) && lane.message_id.is_none()
@@ -404,18 +423,22 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
                 .map(|lane| lane.cause)
                 .filter(|cause| *cause != Cause::Healthy),
         );
+
         p.causes.extend(p.paused.map(|_| Cause::Paused));
         if !progress.members.is_empty() && p.owner.as_ref().map_or(are_all_silent, is_silent) {
             p.causes.push(Cause::Unassigned);
         }
+
         // Other libraries do not reclaim a forgotten pending entry.
         if p.causes.is_empty() && (is_late(wait) || !progress.registered && is_late(age(p.oldest)))
         {
             p.causes.push(Cause::Lagging);
         }
+
         p.causes.sort();
         p.causes.dedup();
     }
+
     Ok(())
 }
 
@@ -456,6 +479,7 @@ fn find_oldest(
             partition.oldest = reply.ok().flatten();
         }
     }
+
     Ok(())
 }
 
@@ -476,6 +500,7 @@ fn progress_of(
         is_ahead.then_some(Cause::Stopped),
         has_gap.then_some(Cause::Lost),
     ];
+
     PartitionProgress {
         partition,
         owner,
@@ -531,6 +556,7 @@ mod tests {
     #[test]
     fn stored_progress_determines_the_causes_and_the_lag() {
         use Cause::{Lost, Stopped, Unassigned};
+
         let pending = |n, pending| StoredProgress {
             pending: Some(pending),
             ..at(n, n)
@@ -540,7 +566,9 @@ mod tests {
             pending: Some(0),
             ..at(n, None)
         };
-        let (none, moment) = (StoredProgress::default(), Some(id(9).before()));
+
+        let none = StoredProgress::default();
+        let moment = Some(id(9).before());
         let moment = StoredProgress {
             position: moment,
             ..none

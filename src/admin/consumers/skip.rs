@@ -98,32 +98,41 @@ impl Skip {
     ///
     /// Same as [`preview`](Self::preview). Safe to retry.
     pub fn apply(&self) -> Result<SkipState> {
-        let (operation, field) = (&self.operation, self.request.field());
+        let operation = &self.operation;
+        let field = self.request.field();
         operation.run("skip a message", |client| {
-            let (keys, topic, consumer) = (client.keys, client.topic, operation.consumer());
+            let keys = client.keys;
+            let topic = client.topic;
+            let consumer = operation.consumer();
             let key = keys.pauses(topic, consumer);
             let withdraw = commands::hdel(&key, &field).map(|()| SkipState::Passed);
             if self.locate(client)?.is_none() {
                 return client.run(&withdraw);
             }
+
             let last_letter = client.run(&commands::last_id(keys.dead_letters(topic, consumer)))?;
-            let (write, timeout) = (commands::hset(&key, (&field, 1)), client.timeout());
+            let write = commands::hset(&key, (&field, 1));
+            let timeout = client.timeout();
             write_despite_oom(
                 client.connection,
                 key.as_bytes(),
                 &[write.into_cmd()],
                 timeout,
             )?;
+
             let SkipRequest { partition, id } = self.request;
             log::warn!(
                 "skip requested (event=admin_change {operation} partition={partition} id={id})"
             );
+
             for _ in 0..ROUNDS {
-                let (round, mut is_stored) = (Deadline::after(ROUND), true);
+                let round = Deadline::after(ROUND);
+                let mut is_stored = true;
                 while is_stored && !round.remaining().is_zero() {
                     Interrupt::default().pause(POLL_INTERVAL);
                     is_stored = client.run(&self.request.is_stored(&key))?;
                 }
+
                 let location = is_stored.then(|| self.locate(client)).transpose()?;
                 match location.flatten() {
                     Some(Location::Stream) => {}
@@ -144,20 +153,25 @@ impl Skip {
                     }
                 }
             }
+
             Ok(SkipState::Waiting)
         })
     }
 
     /// Returns `None` if the message has passed. Searches in the order in which a failing message moves.
     fn locate(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
-        let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
+        let keys = client.keys;
+        let topic = client.topic;
+        let consumer = self.operation.consumer();
         let SkipRequest { partition, id } = self.request;
         let layout = client.layout()?;
         client.select(layout.partitions, Some(partition))?;
         self.operation.require_registered(client)?;
         let streams = &layout.streams[partition as usize..][..1];
         let state = ConsumerLoader::new(client, partition, streams)?.load(client, consumer)?;
-        let (stream, info) = (&streams[0], client.stream_info(&streams[0])?);
+        let stream = &streams[0];
+
+        let info = client.stream_info(&streams[0])?;
         let position = state.partitions[0].position;
         let is_unread = position.is_none_or(|p| p < id || !info.is_valid_position(p));
         if is_unread && !client.processed(consumer, partition)?.contains(id) {
@@ -169,6 +183,7 @@ impl Skip {
             let message = format!("no such message (topic={topic} partition={partition} id={id})");
             return Err(Error::new(ErrorKind::NotFound, "skip", message));
         }
+
         let pending = commands::xpending(stream, consumer, (id, id), 1, None).allow_missing();
         if state.mode.is_group() && !client.run(&pending)?.is_empty() {
             return Ok(Some(Location::Stream));
@@ -178,10 +193,14 @@ impl Skip {
             ("!partition", partition.to_string()),
             ("!first", id.to_string()),
         ];
+
         let is_copy = move |fields: &[(Vec<u8>, Vec<u8>)]| {
             let get = |name: &str| FieldMap::find(None, fields, name.as_bytes());
-            (origin.iter()).all(|(name, value)| get(name) == Some(value.as_bytes()))
+            origin
+                .iter()
+                .all(|(name, value)| get(name) == Some(value.as_bytes()))
         };
+
         let items = keys.retry_items(topic, consumer);
         for ids in client.run(&commands::hkeys(&items))?.chunks(PAGE_LEN) {
             let page = client.run(&commands::hmget(&items, ids))?;
@@ -193,7 +212,9 @@ impl Skip {
                 )));
             }
         }
-        let (retries, mut from) = (keys.retries(topic, consumer), StreamId::MIN);
+
+        let retries = keys.retries(topic, consumer);
+        let mut from = StreamId::MIN;
         loop {
             let page = client.run(&commands::xrange(&retries, from, StreamId::MAX, PAGE_LEN))?;
             match page.last() {

@@ -118,8 +118,14 @@ impl DeadLetterFilter {
     fn matches(&self, letter: &DeadLetter) -> bool {
         let of_type = self.message_type.as_deref();
         of_type.is_none_or(|t| letter.message_type() == Some(t))
-            && (self.key.as_deref()).is_none_or(|key| letter.key().unwrap_or_default() == key)
-            && (self.error.as_deref()).is_none_or(|text| letter.error.contains(text))
+            && self
+                .key
+                .as_deref()
+                .is_none_or(|key| letter.key().unwrap_or_default() == key)
+            && self
+                .error
+                .as_deref()
+                .is_none_or(|text| letter.error.contains(text))
             && self.reason.is_none_or(|r| letter.reason == Some(r))
             && self.partition.is_none_or(|p| letter.partition == p)
             && !(self.unreplayed && letter.replayed.is_some())
@@ -247,6 +253,7 @@ impl fmt::Display for DeadLetter {
             DisplayTime(self.last_failure),
             Escaped(&self.error),
         )?;
+
         match &self.replayed {
             Some(replayed) => write!(f, "  replayed as {replayed}"),
             None => Ok(()),
@@ -362,7 +369,8 @@ impl DeadLetters {
     /// letter.
     pub fn page(&self, from: Option<StreamId>, limit: usize) -> Result<Page<DeadLetter>> {
         self.operation.run("list dead letters", |client| {
-            let (mut entries, mut bytes) = (Vec::new(), 0);
+            let mut entries = Vec::new();
+            let mut bytes = 0;
             let mut cursor = self.cursor(from);
             let next = loop {
                 match cursor.next(client)? {
@@ -373,6 +381,7 @@ impl DeadLetters {
                     next => break next.map(|letter| letter.id),
                 }
             };
+
             Ok(Page {
                 items: entries,
                 next,
@@ -401,7 +410,8 @@ impl DeadLetters {
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
         self.operation.run("count dead letters", |client| {
-            let (key, last) = (self.keys().0, self.filter.last);
+            let key = self.keys().0;
+            let last = self.filter.last;
             if self.filter
                 == (DeadLetterFilter {
                     last,
@@ -413,7 +423,9 @@ impl DeadLetters {
                     return Ok(n);
                 }
             }
-            let (mut cursor, mut n) = (self.cursor(None), 0);
+
+            let mut cursor = self.cursor(None);
+            let mut n = 0;
             while cursor.next(client)?.is_some() {
                 n += 1;
             }
@@ -445,12 +457,14 @@ impl DeadLetters {
     pub fn delete_all(&self) -> Result<u64> {
         self.operation.run("delete dead letters", |client| {
             let mut cursor = self.bounded_cursor(client)?;
-            let (mut n, mut ids) = (0, Vec::with_capacity(MAX_COUNT));
+            let mut n = 0;
+            let mut ids = Vec::with_capacity(MAX_COUNT);
             loop {
                 let letter = cursor.next(client)?;
                 if !client.context.report_progress(n) {
                     return Ok(n);
                 }
+
                 let at_end = letter.is_none();
                 ids.extend(letter.map(|letter| letter.id));
                 if ids.len() == MAX_COUNT || at_end && !ids.is_empty() {
@@ -495,7 +509,8 @@ impl DeadLetters {
     /// one minute.
     pub fn replay(&self, ids: &[StreamId]) -> Result<ReplaySummary> {
         self.operation.run("replay a dead letter", |client| {
-            let (mut done, mut budget) = (ReplaySummary::default(), ReplayBudget::default());
+            let mut done = ReplaySummary::default();
+            let mut budget = ReplayBudget::default();
             for id in ids {
                 if !client.context.report_progress(done.total()) {
                     break;
@@ -505,6 +520,7 @@ impl DeadLetters {
                     None => done.not_found.push(*id),
                 }
             }
+
             Ok(done)
         })
     }
@@ -531,8 +547,10 @@ impl DeadLetters {
         self.operation.run("replay dead letters", |client| {
             let mut cursor = self.bounded_cursor(client)?;
             let interval = Duration::from_secs(1) / per_second;
-            let (pause, mut due) = (Interrupt::default(), clock::now());
-            let (mut done, mut budget) = (ReplaySummary::default(), ReplayBudget::default());
+            let pause = Interrupt::default();
+            let mut due = clock::now();
+            let mut done = ReplaySummary::default();
+            let mut budget = ReplayBudget::default();
             while let Some(letter) = cursor.next(client)? {
                 let was_replayed = letter.replayed.is_some();
                 if !was_replayed {
@@ -545,12 +563,14 @@ impl DeadLetters {
                     done.already_replayed += 1;
                     continue;
                 }
+
                 let result = self.replay_counted(client, &letter, &mut budget)?;
                 if result == ReplayResult::Replayed {
                     due = clock::now().max(due) + interval;
                 }
                 done.add(result);
             }
+
             Ok(done)
         })
     }
@@ -558,7 +578,8 @@ impl DeadLetters {
     /// Returns the keys of the dead-letter stream and of its replay records.
     fn keys(&self) -> (String, String) {
         let keys = &self.operation.admin.context.keys;
-        let (topic, consumer) = (&self.operation.topic, self.operation.consumer());
+        let topic = &self.operation.topic;
+        let consumer = self.operation.consumer();
         (
             keys.dead_letters(topic, consumer),
             keys.dead_letters_meta(topic, consumer),
@@ -596,12 +617,14 @@ impl DeadLetters {
         if entries.is_empty() {
             return Ok(Vec::new());
         }
+
         let ids = entries.iter().map(|(id, _)| id.to_string());
         let (records, existing) = client.pipeline((
             commands::hmget(records, ids),
             read_existing(client.keys, client.topic),
         ))?;
         let existing = existing.map(Arc::new);
+
         let parse = |((id, fields), record): (StreamEntry, Option<Vec<u8>>)| {
             let Some(letter) = ParsedDeadLetter::parse(fields) else {
                 let message = "the reply contains an entry that is not a dead letter";
@@ -653,6 +676,7 @@ impl DeadLetterCursor<'_> {
             let Some(range) = self.from.zip(self.end).filter(|(from, end)| from <= end) else {
                 return Ok(None);
             };
+
             let letters = self.query.read(client, range, self.count)?;
             self.from = letters.get(self.count - 1).map(|last| last.id.next());
             let sizes = letters

@@ -124,6 +124,7 @@ impl DeadLetters {
                 self.update_metrics(|counts| counts.replay_failures += 1);
             }
         }
+
         done
     }
 
@@ -136,12 +137,14 @@ impl DeadLetters {
         payload: Option<&ReplayPayload<'_>>,
         entry: (&str, &[BorrowedField<'_>]),
     ) -> Result<Vec<u8>> {
-        let (id, timeout) = (id.to_string(), client.timeout());
+        let id = id.to_string();
+        let timeout = client.timeout();
         let state: Vec<u8> =
             REPLAY_DEAD_LETTER.invoke(client.connection, self.keys(), &id, timeout)?;
         if state != b"n" || !client.run(&commands::exists(stream))? {
             return Ok(state);
         }
+
         let prefix = client
             .keys
             .dedupe_marker_prefix(&String::from_utf8_lossy(hash_tag(stream.as_bytes())));
@@ -157,6 +160,7 @@ impl DeadLetters {
             entry,
         );
         let new_id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, timeout)?;
+
         REPLAY_DEAD_LETTER.invoke(
             client.connection,
             self.keys(),
@@ -174,7 +178,9 @@ impl DeadLetters {
         if letter.lost_body().is_some() && !self.allow_missing_payload {
             return Ok(ReplayResult::PayloadMissing);
         }
-        let (keys, to) = (client.keys, self.replay_to);
+
+        let keys = client.keys;
+        let to = self.replay_to;
         let existing = letter
             .existing
             .as_ref()
@@ -187,6 +193,7 @@ impl DeadLetters {
             }
             (_, None) => !client.is_co_located()?,
         };
+
         let (fields, stream) = match to {
             ReplayTo::AllConsumers => {
                 let stream = existing
@@ -199,13 +206,16 @@ impl DeadLetters {
                 (retry_fields(letter), stream)
             }
         };
+
         let Some(mut fields) = fields else {
             return Ok(ReplayResult::Malformed);
         };
+
         // Publishers do not trim retry streams or existing streams.
         if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
             budget.reserve(client, letter.partition, &stream, &self.scan)?;
         }
+
         let mut new_id = if to == ReplayTo::ThisConsumer {
             "create"
         } else {
@@ -218,16 +228,19 @@ impl DeadLetters {
                 new_id = "last";
             }
         }
+
         if to == ReplayTo::AllConsumers && budget.is_packed(client)? {
             (new_id, fields) = ("packed", pack_fields(&fields));
         }
         let tag = if is_spread { &stream } else { client.topic };
+
         // A lane of a spread topic fetches payloads only from the slot of its partition.
         let payload = match to {
             ReplayTo::ThisConsumer if !client.is_co_located()? => None,
             _ => externalize_body(client, tag, letter, &mut fields),
         };
         let (letters, records) = self.keys();
+
         let script_keys = (&letters, records, &stream, payload.as_ref().map(|p| &p.key));
         let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
         let fields: Vec<_> = fields
@@ -246,6 +259,7 @@ impl DeadLetters {
             let args = (letter.id.to_string(), body, new_id, fields);
             REPLAY_DEAD_LETTER.invoke(client.connection, script_keys, args, client.timeout())
         };
+
         let reply: Vec<u8> = reply.map_err(|e| e.with_key(&stream))?;
         match reply.first() {
             Some(b'd') => Ok(ReplayResult::Replayed),
@@ -289,11 +303,13 @@ fn externalize_body<'a>(
     if letter.existing.is_some() {
         return None;
     }
+
     let topic = client.context.settings.topic(client.topic);
     let (_, body) = fields.iter_mut().rfind(|(name, _)| *name == b"b")?;
     if body.is_empty() || !letter.had_external_payload && body.len() <= topic.max_inline() {
         return None;
     }
+
     let reference = PayloadRef::generate(body.len());
     let payload = ReplayPayload {
         key: [client.keys.payload(tag).as_bytes(), reference.id()].concat(),
@@ -358,12 +374,14 @@ fn copy_fields<'a>(
         // Other applications read the stream, so the entry must be an exact copy.
         return (letter.omitted == 0).then_some(fields);
     }
+
     fields.retain(|(name, _)| name != TOKEN);
     letter.message_type()?;
     let lost = letter.lost_body();
     if lost.is_none() && (letter.body().is_none() || letter.reference().is_some()) {
         return None;
     }
+
     // If a field is duplicated, consumers use the last value.
     let at = fields.iter().rposition(|(name, _)| *name == b"h");
     let block = at.map_or(&b""[..], |at| &letter.fields[at].1);
@@ -374,15 +392,18 @@ fn copy_fields<'a>(
     if added.is_empty() {
         return Some(fields);
     }
+
     let mut block = block.to_vec();
     for (name, value) in &added {
         pack_one(&mut block, name.as_bytes());
         pack_one(&mut block, value.as_bytes());
     }
+
     match at {
         Some(at) => fields[at].1 = block.into(),
         None => fields.push((b"h", block.into())),
     }
+
     if lost.is_some() {
         fields.retain(|(name, _)| name != REFERENCE);
     }
@@ -397,15 +418,18 @@ mod tests {
     #[test]
     fn stale_replay_records_are_pruned_incrementally() {
         const STALE: i64 = 2000;
+
         let server = PrivateServer::start().unwrap();
         server.command(&["XADD", "s", "1-1", "b", ""]).unwrap();
         let stale = (0..STALE).map(|n| [format!("7-{n}"), "1 1-0".to_owned()]);
         let stale: Vec<String> = stale.flatten().collect();
         let head = ["HSET", "marks", "p0", "8-0 9-0"].map(str::to_owned);
         server.command(&[&head[..], &stale].concat()).unwrap();
+
         let records = || server.command(&["HLEN", "marks"]).unwrap().int().unwrap();
         for n in 1..=5 {
-            let (id, before) = (format!("9-{n}"), records());
+            let id = format!("9-{n}");
+            let before = records();
             server.command(&["XADD", "letters", &id, "!", "1"]).unwrap();
             let replay = [
                 "EVAL",
@@ -419,9 +443,11 @@ mod tests {
             let replay = [&replay[..], &["*", "b", "body"]].concat();
             assert!(server.command(&replay).unwrap().text().starts_with('d'));
             assert!((before - 99..before).contains(&records()), "{}", records());
+
             // The second replay is detected as a duplicate.
             assert!(server.command(&replay).unwrap().text().starts_with('a'));
         }
+
         // Partition fields and the records of existing dead letters are kept.
         let kept = ["HMGET", "marks", "p0", "9-1", "9-5"];
         let kept = server.command(&kept).unwrap();

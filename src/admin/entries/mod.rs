@@ -192,15 +192,16 @@ fn read_range(
     newest_first: bool,
     limit: usize,
 ) -> Result<Page<StoredEntry>> {
-    let (key, field_map) = (
-        &*layout.streams[partition as usize],
-        layout.field_map.as_ref(),
-    );
-    let (mut entries, mut bytes, mut count) = (Vec::new(), 0, INITIAL_COUNT);
+    let key = &*layout.streams[partition as usize];
+    let field_map = layout.field_map.as_ref();
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut count = INITIAL_COUNT;
     loop {
         count = count.min(limit - entries.len());
         let reply = if layout.format.is_packed() {
-            let (range, by) = ((since, until), client.deadline());
+            let range = (since, until);
+            let by = client.deadline();
             commands::read_packed(
                 client.connection,
                 key.as_bytes(),
@@ -214,11 +215,13 @@ fn read_range(
         } else {
             client.run(&commands::xrange(key, since, until, count))?
         };
+
         let last = reply.last().filter(|_| reply.len() == count);
         let next = last.and_then(|(id, _)| next_cursor(*id, newest_first));
         let next = next.filter(|next| (since..=until).contains(next));
         let reply_bytes: usize = reply.iter().map(|(_, fields)| fields_size(fields)).sum();
         bytes += reply_bytes;
+
         let parse = |entry| {
             parse_entry(
                 client.keys,
@@ -231,6 +234,7 @@ fn read_range(
                 entry,
             )
         };
+
         entries.extend(reply.into_iter().map(parse));
         match next.filter(|_| entries.len() < limit && bytes < MAX_PAGE_BYTES) {
             None => {
@@ -257,11 +261,14 @@ fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredE
         .filter_map(|(info, p)| Some((info?.newest?, p)))
         .collect();
     ends.sort_unstable_by_key(|end| Reverse(*end));
-    let (mut newest, mut min_id) = (Vec::new(), StreamId::MIN);
+
+    let mut newest = Vec::new();
+    let mut min_id = StreamId::MIN;
     for (end, p) in ends {
         if end <= min_id {
             break;
         }
+
         let source = (&layout, p);
         newest.extend(read_range(client, source, (min_id, StreamId::MAX), true, limit)?.items);
         newest.sort_by_key(|e| Reverse((e.id, e.partition)));
@@ -271,6 +278,7 @@ fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredE
             min_id = newest[n - 1].id;
         }
     }
+
     if client.context.fetch_payloads {
         fetch_page(client.connection, &mut newest, client.timeout())?;
     }

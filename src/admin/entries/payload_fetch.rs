@@ -118,7 +118,8 @@ pub(super) fn fetch(
     timeout: Duration,
 ) -> Result<()> {
     while !left.is_empty() {
-        let (mut cmds, mut bytes) = (Vec::new(), 0);
+        let mut cmds = Vec::new();
+        let mut bytes = 0;
         for payload in &left {
             let (from, n) = payload.next_chunk();
             bytes += n;
@@ -127,6 +128,7 @@ pub(super) fn fetch(
             }
             cmds.push(payload.range(from, n));
         }
+
         let replies = commands::run_each(c, cmds, timeout)?;
         for (payload, reply) in left.iter_mut().zip(replies) {
             let chunk = payload.bytes_of(reply, payload.next_chunk().1)?;
@@ -137,5 +139,6 @@ pub(super) fn fetch(
         }
         left.retain(|payload| payload.is_unfetched());
     }
+
     Ok(())
 }

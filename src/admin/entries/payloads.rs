@@ -79,6 +79,7 @@ impl Admin {
         let Some(first) = payloads.find(|p| p.is_unfetched()) else {
             return Ok(entries.len());
         };
+
         let key = first.key().to_vec();
         let mut fetch = || {
             let deadline = self.context.deadline();

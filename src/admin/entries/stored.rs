@@ -58,6 +58,7 @@ pub(in crate::admin) fn parse_entry(
         let prefix = keys.payload(if is_co_located { topic } else { &key });
         entry.payload = Some(PayloadFetch::new(&prefix, reference));
     }
+
     entry
 }
 
@@ -120,7 +121,8 @@ impl StoredEntry {
     /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         Scratch::default().decode(self.body()).map_err(|e| {
-            let (id, bytes) = (self.id, self.body().len());
+            let id = self.id;
+            let bytes = self.body().len();
             let description = format!("entry {id}: cannot decode JSON of {bytes} bytes");
             Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
         })
@@ -215,7 +217,8 @@ impl StoredEntry {
 
 impl fmt::Display for StoredEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, partition) = (self.id, self.partition);
+        let id = self.id;
+        let partition = self.partition;
         write!(f, "entry {id}  partition {partition}")?;
         if let Some(time) = id.checked_timestamp() {
             write!(f, "  {}", DisplayTime(time))?;
@@ -223,6 +226,7 @@ impl fmt::Display for StoredEntry {
         if self.is_from_existing_stream() {
             return self.write_fields(f);
         }
+
         let (message, headers) = match self.message() {
             Ok(message) => message,
             Err(reason) => {
@@ -230,6 +234,7 @@ impl fmt::Display for StoredEntry {
                 return self.write_fields(f);
             }
         };
+
         let mut line =
             |label: &str, value: &[u8]| write!(f, "\n{label:<9} {}", escape_control(value));
         line("type", message.message_type)?;
@@ -244,6 +249,7 @@ impl fmt::Display for StoredEntry {
             let shown = format_args!("{:?}", Headers::new(message.headers));
             write!(f, "\n{:<9} {headers}  {}", "headers", Escaped(shown))?;
         }
+
         match (self.payload(), self.available_body()) {
             (Some(payload), None) => write!(f, "\n{:<9} {payload}", "body")?,
             (_, body) => {
@@ -251,6 +257,7 @@ impl fmt::Display for StoredEntry {
                 write!(f, "\n{:<9} {body}", "body")?;
             }
         }
+
         match self.reference().and_then(PayloadRef::parse) {
             Some(reference) => {
                 let id = reference.id().escape_ascii();
@@ -276,16 +283,19 @@ impl fmt::Display for Preview<'_> {
         } else {
             ""
         };
+
         write!(f, "{} bytes", self.0.len())?;
         if shown.is_empty() {
             return Ok(());
         }
+
         let is_text = |text: &&str| !text.contains(|c: char| c.is_control() && !c.is_whitespace());
         if let Some(text) = str::from_utf8(self.0).ok().filter(is_text) {
             let shown: String = text.chars().take(PREVIEW_CHARS).collect();
             let more = if shown.len() < text.len() { "…" } else { "" };
             return write!(f, "\n{:<9} {}{more}", "", Escaped(shown));
         }
+
         write!(f, "\n{:<9} {}", "", hex::encode(shown))?;
         write!(f, "{more}\n{:<9} ", "")?;
         for byte in shown {
@@ -337,6 +347,7 @@ mod tests {
              \x20         7b226964223a00317d\n\
              \x20         {\"id\":.1}"
         );
+
         let plain = entry(&[("b", b""), ("t", b"T")]).to_string();
         assert!(
             plain.ends_with("\ntype      T\nkey       \nbody      0 bytes"),
@@ -348,6 +359,7 @@ mod tests {
             long.contains("49 bytes") && long.ends_with(&format!("{x}…")),
             "{long}"
         );
+
         let exact = entry(&[("b", &[0xff; 48]), ("t", b"T")]).to_string();
         assert!(exact.ends_with(&x), "{exact}");
         let external = b"0123456789abcdef0123456789abcdef 65537";

@@ -69,6 +69,7 @@ impl Admin {
                 }
             });
             let positions = positions.collect::<Result<_>>()?;
+
             Ok(Tail {
                 context: Arc::clone(&self.context),
                 topic: topic.clone(),
@@ -149,7 +150,8 @@ impl Tail {
             self.next_refresh = Deadline::after(REFRESH_INTERVAL);
         }
 
-        let (mut entries, mut read) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut read = 0;
         for (key, mut reply) in read_streams(
             connection,
             (&self.streams, &self.positions),
@@ -165,6 +167,7 @@ impl Tail {
                         .filter(|m| m.0 > self.positions[partition])
                         .collect();
                 }
+
                 let source = PartitionStream {
                     topic: &self.topic,
                     partition: partition as u32,
@@ -175,14 +178,17 @@ impl Tail {
                 entries.extend(reply.into_iter().map(parse));
             }
         }
+
         entries.sort_by_key(|e| (e.id, e.partition));
         if self.context.fetch_payloads {
             let n = fetch_page(connection, &mut entries, self.context.timeout)?;
             entries.truncate(n); // the next call rereads the rest
         }
+
         for entry in &entries {
             self.positions[entry.partition as usize] = entry.id;
         }
+
         if !entries.is_empty() {
             let bytes: usize = entries.iter().map(StoredEntry::size).sum();
             self.count = next_count(bytes * self.streams.len(), read.min(entries.len()));
@@ -214,6 +220,7 @@ fn read_streams(
             entries => return entries,
         }
     }
+
     let requests = streams
         .chunks(1)
         .zip(after.chunks(1))

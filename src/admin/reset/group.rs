@@ -33,7 +33,10 @@ pub(super) fn reset_group(
     reset: &super::PartitionReset,
     pending: Option<PendingPolicy>,
 ) -> Result<()> {
-    let (key, id, stream) = (&*reset.key, reset.target, &reset.stream);
+    let key = &*reset.key;
+    let id = reset.target;
+    let stream = &reset.stream;
+
     // Without the ordinal, trimming of the next unread entries cannot be detected.
     let half = Deadline::after(client.timeout() / 2);
     let (unread, exact) = client.count(key, (id, stream.last), stream, COUNT_LIMIT, half)?;
@@ -52,9 +55,11 @@ pub(super) fn reset_group(
     } else {
         client.run(&set_id)
     };
+
     match moved {
         Err(e) if is_group_missing(&e) => {
-            let (start, timeout) = (GroupStart::After(id), client.timeout());
+            let start = GroupStart::After(id);
+            let timeout = client.timeout();
             if !create_group(client.connection, key.as_bytes(), group, start, timeout)? {
                 // A member created the group concurrently, at a different position.
                 client.run(&set_id)?;
@@ -62,6 +67,7 @@ pub(super) fn reset_group(
         }
         moved => moved?,
     }
+
     // Store the checkpoint now, in case the group is lost before a member stores one.
     let kept = client.run(&commands::xpending_summary(key, group))?;
     let [checkpoint, count] = checkpoint_fields(LaneId::Partition(reset.partition));

@@ -186,7 +186,11 @@ impl Reset {
 
     /// Moves no partition beyond its target in `preview`, so that messages that have arrived since are not skipped.
     pub fn limit_to(mut self, preview: &ResetPreview) -> Self {
-        self.limits = (preview.partitions.iter().map(|p| (p.partition, p.target))).collect();
+        self.limits = preview
+            .partitions
+            .iter()
+            .map(|p| (p.partition, p.target))
+            .collect();
         self
     }
 
@@ -227,6 +231,7 @@ impl Reset {
             let partitions = resets
                 .into_iter()
                 .map(|reset| self.preview_of(client, reset, half));
+
             Ok(ResetPreview {
                 topic: self.operation.topic.clone(),
                 consumer: self.operation.consumer().into(),
@@ -264,14 +269,17 @@ impl Reset {
             } else if client.context.report_progress(0) {
                 if is_new {
                     let names = (client.topic, operation.consumer());
-                    let (streams, keys) = (client.layout()?.streams, client.keys);
-                    let (mode, timeout) = (CommitMode::Positions, client.timeout());
+                    let streams = client.layout()?.streams;
+                    let keys = client.keys;
+                    let mode = CommitMode::Positions;
+                    let timeout = client.timeout();
                     register_consumer(client.connection, keys, names, &streams, mode, timeout)?;
                 }
                 self.write(client, &resets)?;
             } else {
                 resets.clear();
             }
+
             let moved: Vec<_> = resets.iter().map(|p| (p.partition, p.target)).collect();
             log::warn!(
                 "consumer reset requested (event=admin_change {operation} positions={moved:?})"
@@ -295,7 +303,8 @@ impl Reset {
     /// Reads the current state and computes the target of each selected partition.
     /// Also returns whether the consumer has to be created.
     fn plan(&self, client: &mut TopicClient<'_>) -> Result<(Vec<PartitionReset>, bool)> {
-        let (keys, settings) = (client.keys, &client.context.settings);
+        let keys = client.keys;
+        let settings = &client.context.settings;
         let consumer = self.operation.consumer();
         let layout = client.layout()?;
         let count = match layout.partitions {
@@ -303,6 +312,7 @@ impl Reset {
             n => n,
         };
         let partitions = client.select(count, self.partition)?;
+
         let key = |p| match layout.streams.get(p as usize) {
             Some(key) => key.clone(),
             None => keys.stream(client.topic, p, layout.co_located),
@@ -311,6 +321,7 @@ impl Reset {
         let state =
             ConsumerLoader::new(client, partitions.start, &streams)?.load(client, consumer)?;
         let is_new = self.check_consumer(client, &state)?;
+
         let infos = client.stream_infos(&streams)?;
         let mut resets = Vec::with_capacity(streams.len());
         for (i, (partition, key)) in partitions.zip(streams).enumerate() {
@@ -321,16 +332,20 @@ impl Reset {
                 );
                 return Err(Error::config(message));
             }
+
             let stream = infos[i].unwrap_or_default();
             if matches!(self.to, ResetTo::Date(_)) {
                 require_time_ids(keys, key.as_bytes(), &stream)?;
             }
+
             let mut owner = state.leases.owners.get(&partition);
-            let (current, mut pending) = (state.partitions[i].position, None);
+            let current = state.partitions[i].position;
+            let mut pending = None;
             if state.mode.is_group() {
                 pending = Some(state.partitions[i].pending.unwrap_or(0));
                 owner = owner.or(state.leases.members.first());
             }
+
             let valid = current.filter(|id| stream.is_valid_position(*id));
             resets.push(PartitionReset {
                 partition,
@@ -347,13 +362,16 @@ impl Reset {
                 stream,
             });
         }
+
         Ok((resets, is_new))
     }
 
     /// Fails if the consumer cannot be reset, and returns whether it has to be created. Consumers of other
     /// implementations are not registered; they are recognized by their group, positions or leases.
     fn check_consumer(&self, client: &mut TopicClient<'_>, state: &ConsumerState) -> Result<bool> {
-        let (keys, topic, consumer) = (client.keys, client.topic, self.operation.consumer());
+        let keys = client.keys;
+        let topic = client.topic;
+        let consumer = self.operation.consumer();
         if state.mode == CommitMode::Untracked {
             let message = format!(
                 "the consumer has commit = \"never\" and would ignore a reset (topic={topic} consumer={consumer}); \
@@ -361,6 +379,7 @@ impl Reset {
             );
             return Err(Error::new(ErrorKind::Argument, "reset", message));
         }
+
         let is_known = state.is_registered
             || state.mode.is_group()
             || state.leases.exist
@@ -368,6 +387,7 @@ impl Reset {
         if is_known || self.create {
             return Ok(!is_known);
         }
+
         let message = format!(
             "unknown consumer (topic={topic} consumer={consumer}); check the name, or create it \
              (--create)"
@@ -378,12 +398,17 @@ impl Reset {
     /// Like [`plan`](Self::plan), but fails if the reset has an effect that was not allowed.
     fn plan_checked(&self, client: &mut TopicClient<'_>) -> Result<(Vec<PartitionReset>, bool)> {
         let (resets, is_new) = self.plan(client)?;
-        let (mut owners, mut discarded, mut repeated) = (Vec::new(), Vec::new(), Vec::new());
+        let mut owners = Vec::new();
+        let mut discarded = Vec::new();
+        let mut repeated = Vec::new();
         for reset in resets.iter().filter(|_| !is_new) {
-            let (key, current, target) = (&reset.key, reset.baseline, reset.target);
+            let key = &reset.key;
+            let current = reset.baseline;
+            let target = reset.target;
             if reset.pending.is_some() {
                 require_own_group(client, &self.operation, key)?;
             }
+
             owners.extend(reset.owner.clone().filter(|owner| !owners.contains(owner)));
             let between = (current.min(target), current.max(target).next());
             let has_entries = current != target && client.has_entry_between(key, between)?;
@@ -394,21 +419,22 @@ impl Reset {
             if drops || has_entries && current < target {
                 discarded.push(reset.partition);
             }
+
             let finished = client.processed(self.operation.consumer(), reset.partition)?;
             let rewinds = has_entries && target < current && reset.current == Some(current);
             if rewinds || finished.ends_after(target) {
                 repeated.push(reset.partition);
             }
         }
+
         let describe = |kind, partitions: Vec<u32>| {
             (!partitions.is_empty())
                 .then(|| format!("{kind} messages in partitions {}", Ranges(&partitions)))
         };
-        let (discarded, repeated) = (
-            describe("unprocessed", discarded),
-            describe("processed", repeated),
-        );
-        (self.operation).check([&owners, discarded.as_slice(), repeated.as_slice()])?;
+        let discarded = describe("unprocessed", discarded);
+        let repeated = describe("processed", repeated);
+        self.operation
+            .check([&owners, discarded.as_slice(), repeated.as_slice()])?;
         self.require_pending_policy(&resets)?;
         Ok((resets, is_new))
     }
@@ -419,10 +445,13 @@ impl Reset {
         reset: PartitionReset,
         until: Deadline,
     ) -> Result<PartitionPreview> {
-        let (stream, baseline, target) = (reset.stream, reset.baseline, reset.target);
+        let stream = reset.stream;
+        let baseline = reset.baseline;
+        let target = reset.target;
         let between = (baseline.min(target), baseline.max(target));
         let (entries, exact) =
             client.count(&reset.key, between, &stream, self.count_limit, until)?;
+
         Ok(PartitionPreview {
             partition: reset.partition,
             current: reset.current,
@@ -463,6 +492,7 @@ impl Reset {
             if !client.context.report_progress(i as u64) {
                 return Ok(i);
             }
+
             group::reset_group(client, self.operation.consumer(), reset, self.pending).map_err(
                 |e| {
                     let moved: Vec<_> = resets[..i].iter().map(|p| p.partition).collect();
@@ -475,15 +505,19 @@ impl Reset {
                 },
             )?;
         }
+
         Ok(resets.len())
     }
 
     /// Writes markers and positions with one `HSET`, so that they become visible together.
     fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
-        let (operation, now) = (&self.operation, clock::wall());
-        let (mut positions, mut meta) = (Vec::new(), Vec::new());
+        let operation = &self.operation;
+        let now = clock::wall();
+        let mut positions = Vec::new();
+        let mut meta = Vec::new();
         for reset in resets {
-            let (partition, target) = (reset.partition, reset.target);
+            let partition = reset.partition;
+            let target = reset.target;
             let marker = ResetMarker {
                 target,
                 issued: Some(now),
@@ -495,12 +529,18 @@ impl Reset {
             let position = position.encode(&mut [0; MAX_POSITION_BYTES]).to_vec();
             let marker_field = format!("{}{partition}", ResetMarker::FIELD);
             positions.push((marker_field, marker.to_string(), partition, position));
-            let (updated, writer) = (IsoTimestamp(now).to_string(), InstanceId::ADMIN.to_string());
+
+            let updated = IsoTimestamp(now).to_string();
+            let writer = InstanceId::ADMIN.to_string();
             meta.push((format!("{partition}:updatedUtc"), updated));
             meta.push((format!("{partition}:instanceId"), writer));
         }
-        let (keys, topic, consumer) = (client.keys, client.topic, operation.consumer());
+
+        let keys = client.keys;
+        let topic = client.topic;
+        let consumer = operation.consumer();
         client.run(&commands::hset(keys.positions(topic, consumer), positions))?;
+
         // The metadata is only diagnostic, so a failure here does not fail the reset.
         if let Err(e) = client.run(&commands::hset(keys.positions_meta(topic, consumer), meta)) {
             log::warn!(
@@ -508,6 +548,7 @@ impl Reset {
              (event=reset_metadata_failed {operation})"
             );
         }
+
         Ok(())
     }
 }

@@ -86,9 +86,11 @@ impl fmt::Display for ResetPreview {
         if let ResetTo::Date(time) = self.to {
             write!(f, "  from {}", DisplayTime(time))?;
         }
+
         for p in &self.partitions {
             write!(f, "\n{p}")?;
         }
+
         for p in &self.partitions {
             if let Some(owner) = &p.owner {
                 let n = p.partition;
@@ -99,6 +101,7 @@ impl fmt::Display for ResetPreview {
                 )?;
             }
         }
+
         Ok(())
     }
 }
@@ -110,13 +113,16 @@ impl fmt::Display for PartitionPreview {
             Some(id) => write!(f, "{id}")?,
             None => write!(f, "(none, assuming {})", self.from)?,
         }
+
         let direction = match self.target.cmp(&self.from) {
             Ordering::Equal => "none",
             Ordering::Less => "rewind",
             Ordering::Greater => "skip",
         };
         let at_least = if self.exact { "" } else { "≥" };
-        let (target, entries, length) = (self.target, self.entries, self.length);
+        let target = self.target;
+        let entries = self.entries;
+        let length = self.length;
         write!(
             f,
             " -> {target}  {direction} {at_least}{entries} of {length}  oldest "
@@ -125,6 +131,7 @@ impl fmt::Display for PartitionPreview {
             Some(id) => write!(f, "{id}")?,
             None => f.write_str("(empty)")?,
         }
+
         if let Some(pending) = self.pending {
             write!(f, "  pending {pending}")?;
         }
@@ -157,6 +164,7 @@ mod tests {
             pending: None,
             owner: Some("1b3a|svc-0".into()),
         };
+
         let second = PartitionPreview {
             partition: 1,
             current: None,

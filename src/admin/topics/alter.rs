@@ -159,12 +159,15 @@ impl AlterTopic {
             let topic = client.topic;
             let preview = self.count(client, [stored, changes])?;
             self.check(&preview)?;
+
             // A timestamp keeps increasing even if the metadata was lost in between.
             let version = Some(client.run(&commands::time())?).max(stored.version.map(|v| v + 1));
             let fields = RetentionRecord { version, ..changes }.fields();
-            let (meta, timeout) = (client.keys.topic_meta(topic), client.timeout());
+            let meta = client.keys.topic_meta(topic);
+            let timeout = client.timeout();
             let write = commands::hset(&meta, fields).into_cmd();
             write_despite_oom(client.connection, meta.as_bytes(), &[write], timeout)?;
+
             let after = preview.after;
             log::warn!(
                 "changed the topic's retention \
@@ -176,6 +179,7 @@ impl AlterTopic {
             if after.rejects() {
                 return self.trim_processed(client, &after);
             }
+
             // The check above has passed, but consumers may have fallen behind since.
             let Operation { admin, discard, .. } = &self.operation;
             let admin = admin.timeout(client.timeout());
@@ -201,17 +205,19 @@ impl AlterTopic {
         client: &mut TopicClient<'_>,
         limits: &RetentionLimits,
     ) -> Result<u64> {
-        let trim = (self.operation.admin).trim(client.topic, TrimTo::Length(limits.max_len));
+        let trim = self
+            .operation
+            .admin
+            .trim(client.topic, TrimTo::Length(limits.max_len));
         let mut deleted = 0;
         for plan in trim.plan(client)? {
             let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
-            let (stream, timeout) = (
-                (plan.stream.as_bytes(), plan.info.is_packed),
-                client.timeout(),
-            );
+            let stream = (plan.stream.as_bytes(), plan.info.is_packed);
+            let timeout = client.timeout();
             let bounds = (low, limits.max_len);
             deleted += trim_processed(client.connection, stream, bounds, true, timeout)?;
         }
+
         Ok(deleted)
     }
 
@@ -220,7 +226,8 @@ impl AlterTopic {
         &self,
         f: impl FnOnce(&mut TopicClient<'_>, [RetentionRecord; 2]) -> Result<T>,
     ) -> Result<T> {
-        let (topic, mut changes) = (&self.operation.topic, self.changes);
+        let topic = &self.operation.topic;
+        let mut changes = self.changes;
         check_topic(topic)?;
         let limits = changes.limits();
         let mut ranges = TopicSettings::default()
@@ -230,6 +237,7 @@ impl AlterTopic {
         ranges.max_backlog = changes.max_backlog;
         ranges.max_backlog_bytes = changes.max_backlog_bytes;
         Settings::default().with_topic(topic, ranges).check()?;
+
         self.operation.run(OPERATION, |client| {
             client.streams()?;
             if changes.when_full == Some(WhenFull::Reject)
@@ -237,10 +245,12 @@ impl AlterTopic {
             {
                 return Err(read_only_error(topic));
             }
+
             let stored = client.retention()?;
             if changes.max_len.is_some() && stored.trim == Some(Trim::None) {
                 changes.trim.get_or_insert(Trim::Approx);
             }
+
             let sets_limit = changes.max_len.is_some() || limits.retention.is_some();
             if sets_limit && changes.or(stored).trim == Some(Trim::None) {
                 return Err(Error::config(format!(
@@ -248,6 +258,7 @@ impl AlterTopic {
                      choose another trim mode (--trim)"
                 )));
             }
+
             f(client, [stored, changes])
         })
     }
@@ -257,13 +268,18 @@ impl AlterTopic {
         client: &mut TopicClient<'_>,
         [stored, changes]: [RetentionRecord; 2],
     ) -> Result<AlterPreview> {
-        let (before, after) = (stored.limits(), changes.or(stored).limits());
-        let (mut deleted, mut unprocessed, mut exact) = (0, 0, true);
+        let before = stored.limits();
+        let after = changes.or(stored).limits();
+        let mut deleted = 0;
+        let mut unprocessed = 0;
+        let mut exact = true;
         let to = TrimTo::Length(after.max_len);
         let trim = self.operation.admin.trim(client.topic, to);
         let plans = trim.plan(client)?;
+
         let now = client.run(&commands::time())?;
-        let (keys, until) = (client.keys, Deadline::after(client.timeout() / 2));
+        let keys = client.keys;
+        let until = Deadline::after(client.timeout() / 2);
         for plan in plans {
             let length = plan.info.length();
             let is_shared = !before.rejects() && !plan.info.is_packed;
@@ -275,12 +291,14 @@ impl AlterTopic {
                 );
                 return Err(Error::new(ErrorKind::Argument, OPERATION, message));
             }
+
             let mut count_up_to = |id, cap| -> Result<u64> {
                 let range = (StreamId::MIN, id);
                 let (n, all) = client.count(&plan.stream, range, &plan.info, cap, until)?;
                 exact &= all || n >= cap;
                 Ok(n)
             };
+
             let mut excess = if self.trims_by_length(after) {
                 length.saturating_sub(after.max_len)
             } else {
@@ -296,17 +314,20 @@ impl AlterTopic {
             if after.rejects() {
                 excess = excess.min(processed);
             }
+
             if let Some(policy) = policy {
                 require_time_ids(keys, plan.stream.as_bytes(), &plan.info)?;
                 let expired = count_up_to(policy.cutoff(now).before(), length)?;
                 excess = excess.max(policy.limits.deletable(length, processed, expired));
             }
+
             deleted += excess;
             unprocessed += match plan.low_watermark {
                 Some(_) => excess.saturating_sub(processed),
                 None => excess,
             };
         }
+
         Ok(AlterPreview {
             before,
             after,

@@ -103,8 +103,10 @@ impl DeletePreview {
 
 impl fmt::Display for DeletePreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, partitions) = (&self.topic, self.partitions);
-        let (entries, pending) = (self.entries, self.pending);
+        let topic = &self.topic;
+        let partitions = self.partitions;
+        let entries = self.entries;
+        let pending = self.pending;
         write!(
             f,
             "delete {topic}  {partitions} partitions, {entries} entries, {pending} pending, {} keys",
@@ -113,6 +115,7 @@ impl fmt::Display for DeletePreview {
         for (kind, n) in &self.deleted {
             write!(f, "\n  {kind}  {n}")?;
         }
+
         for (kind, n) in &self.kept {
             write!(f, "\n  kept: {}  {n}", Escaped(kind))?;
         }
@@ -166,7 +169,8 @@ impl DeleteTopic {
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
     /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
     pub fn check(&self, preview: &DeletePreview) -> Result<()> {
-        (self.operation).check([&preview.alive, &preview.unprocessed, &preview.repeated])
+        self.operation
+            .check([&preview.alive, &preview.unprocessed, &preview.repeated])
     }
 
     /// Deletes the topic and returns the number of deleted keys.
@@ -182,7 +186,8 @@ impl DeleteTopic {
     }
 
     fn delete(&self, client: &mut TopicClient<'_>) -> Result<u64> {
-        let (topic, layout) = (client.topic, client.layout()?);
+        let topic = client.topic;
+        let layout = client.layout()?;
         let found = self.inspect(client, &layout)?;
         self.check(&found)?;
         let n = self.delete_keys(client, &layout)?;
@@ -210,7 +215,8 @@ impl DeleteTopic {
         layout: &StoredLayout,
     ) -> Result<DeletePreview> {
         let mut key_counts = BTreeMap::<KeyKind, u64>::new();
-        let (mut with_leases, mut with_failures) = (BTreeSet::new(), BTreeSet::new());
+        let mut with_leases = BTreeSet::new();
+        let mut with_failures = BTreeSet::new();
         scan_keys(client, layout, |_, keys| {
             for (name, _) in keys {
                 *key_counts.entry(name.kind).or_default() += 1;
@@ -223,8 +229,10 @@ impl DeleteTopic {
                 };
                 consumers.insert(name.consumer.to_owned());
             }
+
             Ok(true)
         })?;
+
         let patterns = |deleted| -> Vec<_> {
             let kinds = key_counts
                 .iter()
@@ -233,6 +241,7 @@ impl DeleteTopic {
                 .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern.into(), *n))
                 .collect()
         };
+
         let existing = layout
             .streams
             .iter()
@@ -255,6 +264,7 @@ impl DeleteTopic {
             let text = "the processed messages of the existing streams if a consumer starts again";
             preview.repeated.push(text.into());
         }
+
         match self.find_usage(client, layout, [&with_leases, &with_failures], &mut preview) {
             // A corrupt key must not prevent the deletion.
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::WrongType) => {
@@ -264,6 +274,7 @@ impl DeleteTopic {
             }
             checked => checked?,
         }
+
         preview.alive.sort();
         preview.alive.dedup();
         Ok(preview)
@@ -284,6 +295,7 @@ impl DeleteTopic {
                 .alive
                 .extend(holders.map(|holder| format!("{consumer}: {}", holder.as_str())));
         }
+
         let own = if layout.has_existing_streams() {
             &[]
         } else {
@@ -291,6 +303,7 @@ impl DeleteTopic {
         };
         let infos = client.stream_infos(own)?;
         preview.entries = infos.iter().flatten().map(StreamInfo::length).sum();
+
         let groups = client.run_all(own, commands::xinfo_groups)?;
         for (stream, groups) in own.iter().zip(groups) {
             for group in groups {
@@ -306,6 +319,7 @@ impl DeleteTopic {
                     .extend(members.iter().map(|member| format!("{name}: {member}")));
             }
         }
+
         let discarded = &mut preview.unprocessed;
         if preview.entries > 0 {
             let unread = unprocessed::partitions(client, layout, 0)?;
@@ -314,10 +328,12 @@ impl DeleteTopic {
                 discarded.push(format!("unprocessed messages in partitions {list}"));
             }
         }
+
         let delayed = unprocessed::delayed(client, layout)?;
         if delayed > 0 {
             discarded.push(format!("{delayed} delayed messages"));
         }
+
         for consumer in with_failures {
             let admin = &self.operation.admin;
             let failed = unprocessed::failed_messages(admin, client, consumer, self.dead_letters)?;
@@ -328,11 +344,14 @@ impl DeleteTopic {
 
     /// Deletes the metadata last, so that an interrupted deletion can be retried.
     fn delete_keys(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<u64> {
-        let (context, keys, timeout) = (client.context, client.keys, self.operation.timeout());
+        let context = client.context;
+        let keys = client.keys;
+        let timeout = self.operation.timeout();
         let mut n = 0;
         let completed = scan_keys(client, layout, |c, ours| {
             let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);
             let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));
+
             // Partition 0 is deleted last, because a retry detects a spread topic by that key.
             let ours = ours.filter(|(name, _)| {
                 (name.kind, name.partition) != (KeyKind::SpreadStream, Some(0))
@@ -345,6 +364,7 @@ impl DeleteTopic {
                 let deleted = commands::run_all(c, chunk.iter().map(commands::unlink), timeout)?;
                 n += deleted.iter().sum::<u64>();
             }
+
             Ok(context.report_progress(n))
         })?;
         if !completed {
@@ -353,6 +373,7 @@ impl DeleteTopic {
         if !layout.co_located && !layout.has_existing_streams() {
             n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
         }
+
         let names = (client.topic, None);
         leave_streams(client.connection, keys, names, &layout.streams, timeout)?;
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
@@ -378,12 +399,15 @@ fn scan_keys(
     layout: &StoredLayout,
     mut visit: impl FnMut(&mut Connection, Vec<(KeyName<'_>, &[u8])>) -> Result<bool>,
 ) -> Result<bool> {
-    let (keys, timeout) = (client.keys, client.timeout());
-    let (prefix, topic) = (escape_glob(keys.prefix()), escape_glob(client.topic));
+    let keys = client.keys;
+    let timeout = client.timeout();
+    let prefix = escape_glob(keys.prefix());
+    let topic = escape_glob(client.topic);
     let co_located = format!("{prefix}*{{{topic}}}*");
     let spread = format!("{prefix}*s:{topic}:*");
     commands::require_stable_slot(client.connection, &keys.topic_meta(client.topic), timeout)?;
     let name = client.topic;
+
     let mut scan = |c: &mut Connection, pattern: &str| {
         commands::scan(c, pattern, timeout, |c, found| {
             let ours = |key| parse_topic_key(keys, name, key).map(|name| (name, key));
@@ -402,10 +426,12 @@ fn scan_keys(
                 return Ok(false);
             }
         }
+
         if is_existing {
             return Ok(true);
         }
     }
+
     scan(client.connection, &co_located)
 }
 
@@ -427,6 +453,7 @@ mod tests {
         ] {
             assert!(ours(key), "{key}");
         }
+
         for key in [
             "re:s:{orders2}:0",
             "re:s:orders:2:0",

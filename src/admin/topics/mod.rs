@@ -136,11 +136,13 @@ impl Admin {
             .run(&mut c, deadline)
             .map_err(|e| e.with_operation("list topics"))?;
         self.context.release(c);
+
         let names = found.iter().map(|n| String::from_utf8_lossy(n).into());
         let mut topics: Vec<String> = names.collect();
         let is_more = topics.len() > limit;
         topics.truncate(limit);
         let next = topics.last().filter(|_| is_more).cloned();
+
         Ok(Page {
             items: topics,
             next,
@@ -172,7 +174,9 @@ impl Admin {
             if !limits.rejects() {
                 return Ok(Vec::new());
             }
-            let (streams, scanned) = (client.streams()?, client.discover_consumers()?);
+
+            let streams = client.streams()?;
+            let scanned = client.discover_consumers()?;
             let measure = |(partition, stream): (u32, &String)| {
                 let readers = client.readers(partition, stream, &scanned)?;
                 client.backlog(partition, stream, &readers, &limits, streams.len())
@@ -195,18 +199,22 @@ impl Admin {
         let topic = topic.as_ref();
         check_topic(topic)?;
         let mut all = self.context.settings.clone();
-        (all.consumers, all.publishers) = (Vec::new(), Vec::new());
+        all.consumers = Vec::new();
+        all.publishers = Vec::new();
         all = all.with_topic(topic, settings);
         all.check()?;
+
         Operation::new(self, topic).run("create a topic", |client| {
             let layout = client.layout()?;
-            let (is_new, mut settings) = (!layout.has_metadata, all.topic(topic));
+            let is_new = !layout.has_metadata;
+            let mut settings = all.topic(topic);
             if layout.partitions > 0 && !layout.has_existing_streams() {
                 settings.co_locate_partitions = layout.co_located;
             }
             if is_new {
                 ensure(client, &settings)?;
             }
+
             client.run_on_registry(&register_topic(client.keys, topic))?;
             Ok(is_new)
         })
@@ -233,6 +241,7 @@ impl Admin {
             if layout.has_existing_streams() {
                 return Err(read_only_error(topic));
             }
+
             if partitions < previous {
                 let unread = unprocessed::partitions(client, &layout, partitions)?;
                 let detail = match &unread[..] {
@@ -245,6 +254,7 @@ impl Admin {
                 );
                 return Err(Error::new(ErrorKind::Argument, "grow a topic", message));
             }
+
             let settings = self.context.settings.topic(topic);
             let settings = settings
                 .partitions(partitions)
@@ -253,6 +263,7 @@ impl Admin {
             client.run_on_registry(&register_topic(client.keys, topic))?;
             Ok(previous)
         })?;
+
         let members = self.foreign_members(topic);
         let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
         if !members.is_empty() {
@@ -263,6 +274,7 @@ impl Admin {
                 members.escape_debug()
             );
         }
+
         Ok(before)
     }
 
@@ -281,6 +293,7 @@ impl Admin {
         let mut registry = self.context.connect_to_registry(deadline())?;
         let mut adopted = BTreeSet::new();
         let pattern = format!("{}[ms]:*", escape_glob(keys.prefix()));
+
         let mut adopt = |_: &mut Connection, found: Vec<Vec<u8>>| {
             let mut topics: Vec<&str> = found.iter().filter_map(|k| topic_of(keys, k)).collect();
             topics.sort_unstable();
@@ -294,6 +307,7 @@ impl Admin {
             }
             Ok(true)
         };
+
         let mut scan_nodes = || -> Result<()> {
             for node in self.context.target.nodes() {
                 let mut c = self.context.connect_to(&node, deadline())?;
@@ -331,6 +345,7 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
     if layout.partitions == 0 {
         return Ok(None);
     }
+
     let infos = client.stream_infos(&layout.streams)?;
     let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
     let memory = client.run_each(&layout.streams, commands::memory_usage)?;
@@ -349,6 +364,7 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
             memory: memory.ok(),
         }
     });
+
     let score = commands::zscore(client.keys.topics(), client.topic);
     let listed = match client.run_on_registry(&score) {
         Err(e) if e.is_connection_reusable() => false, // this field is only informational
@@ -356,6 +372,7 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
     };
     let server =
         commands::if_available(client.run(&commands::server_memory(layout.streams[0].as_bytes())))?;
+
     Ok(Some(TopicDescription {
         server_memory: server
             .filter(|(used, _)| *used > 0)

@@ -34,6 +34,7 @@ fn main() -> ExitCode {
             };
         }
     };
+
     stderr::install_logger(cli.is_verbose());
     match cli.run() {
         Ok(exit) => exit.code(),

@@ -16,10 +16,12 @@ pub(crate) struct RecordedTopic {
 
 /// Reads a topic's properties. Unlike `Admin::describe`, needs only a publisher's permissions.
 pub(crate) fn read(streams: &Streams, topic: &str, timeout: Duration) -> Result<RecordedTopic> {
-    let (prefix, mut session) = (&streams.settings().key_prefix, streams.admin().session()?);
+    let prefix = &streams.settings().key_prefix;
+    let mut session = streams.admin().session()?;
     let hget = Command::new("HGET").key(format!("{prefix}m:{{{topic}}}"));
     let partitions = session.call(&hget.clone().arg("partitions"), timeout)?;
     let name = session.call(&hget.arg("partitioner"), timeout)?;
+
     // After an error, the publisher checks the layout itself.
     let mut has_stream = |tag: &str| {
         let exists = Command::new("EXISTS").key(format!("{prefix}s:{tag}:0"));

@@ -40,6 +40,7 @@ impl Settings {
         let named = |e: Error| e.with_operation(format!("settings in {}", path.display()));
         let json = fs::read_to_string(path)
             .map_err(|e| named(Error::config("the file cannot be read").with_source(e)))?;
+
         let mut variables = Vec::new();
         for (name, value) in env::vars_os() {
             let name = name.to_string_lossy().into_owned();
@@ -53,6 +54,7 @@ impl Settings {
                 }
             }
         }
+
         Self::import_redis_events_with(&json, variables).map_err(named)
     }
 
@@ -107,6 +109,7 @@ impl Import {
         for (path, value) in others {
             self.add(&path, value);
         }
+
         for (mut path, value) in topics {
             let used = self.consumers.values().chain(self.producers.values());
             let known = self.topics.keys().map(String::as_str);
@@ -115,6 +118,7 @@ impl Import {
                 .collect();
             known.sort_unstable();
             known.dedup();
+
             if !known.contains(&&*path[1]) {
                 known.retain(|topic| are_lookalikes(topic, &path[1]));
                 match known[..] {
@@ -129,6 +133,7 @@ impl Import {
             }
             self.add(&path, value);
         }
+
         for (name, variable) in [
             ("Instances:Count", "STREAMS_INSTANCE_COUNT"),
             ("Instances:Index", "STREAMS_INSTANCE_INDEX"),
@@ -136,6 +141,7 @@ impl Import {
             let Some(value) = self.variable(variable) else {
                 continue;
             };
+
             for entry in self
                 .consumers
                 .values_mut()
@@ -171,6 +177,7 @@ impl Import {
             ),
             _ => (&mut self.root, names::ROOT, path.split_at(0)),
         };
+
         let key = key.join(":");
         let found = rows.iter().find_map(|(name, _, conversion)| {
             let (key, item) = match conversion {
@@ -206,6 +213,7 @@ impl Import {
             let text = "is off, but streamlane only supports keys with hash tags; use a topic that has them";
             self.problems.reject("STREAMS_HASH_TAG".into(), text);
         }
+
         let mut s = Settings::default();
         s.has_redis_events_defaults = true;
         s.key_prefix = self.variable("STREAMS_KEY_PREFIX").unwrap_or(s.key_prefix);
@@ -216,6 +224,7 @@ impl Import {
             // RedisEvents derives the same instance ID.
             s.instance_name = Some(format!("{}#{index}", host_name()));
         }
+
         let mut converter = Converter {
             problems: &mut self.problems,
             warnings: Vec::new(),
@@ -228,6 +237,7 @@ impl Import {
                             ASPNETCORE_ENVIRONMENT or DOTNET_ENVIRONMENT is Development";
                 converter.problems.reject(format!("{at}Trim"), text);
             }
+
             let topic = TopicSettings::default().background_trim_interval(Duration::ZERO);
             let topic = converter.convert(topic, &at, entry, names::TOPICS);
             if topic.retention.is_some() && topic.background_trim_interval == Some(Duration::ZERO) {
@@ -238,11 +248,10 @@ impl Import {
             }
             s.topics.insert(name.clone(), topic);
         }
+
         for (i, entry) in &self.consumers {
-            let (consumer, at) = (
-                ConsumerSettings::default(),
-                format!("Streams:Consumers:{i}:"),
-            );
+            let consumer = ConsumerSettings::default();
+            let at = format!("Streams:Consumers:{i}:");
             converter.require_topic(&at, entry);
             if entry.ignores_stored_position() {
                 converter.warnings.push(format!(
@@ -250,15 +259,18 @@ impl Import {
                      start; use StartFromWhenMissing, or set Persist to None"
                 ));
             }
+
             s.consumers
                 .push(converter.convert(consumer, &at, entry, names::CONSUMERS));
         }
+
         for (i, entry) in &self.producers {
             let at = format!("Streams:Producers:{i}:");
             let publisher = PublisherSettings::new(converter.require_topic(&at, entry));
             s.publishers
                 .push(converter.convert(publisher, &at, entry, names::PRODUCERS));
         }
+
         s.import_warnings = converter.warnings;
         self.problems.into_result().map(|()| s)
     }
@@ -284,6 +296,7 @@ impl Converter<'_> {
             let (Some(items), path) = (entry.0.get(name), format!("{at}{name}")) else {
                 continue;
             };
+
             let converted = match (conversion, entry.get(name)) {
                 _ if names::is_ignored_by_work_queue(entry, setting) => {
                     Converted::Ignored("this is a work queue")
@@ -304,6 +317,7 @@ impl Converter<'_> {
                     Converted::Value((*value).into())
                 }
             };
+
             match converted {
                 Converted::Nothing => {}
                 Converted::Ignored(reason) => self
@@ -322,6 +336,7 @@ impl Converter<'_> {
                 }
             }
         }
+
         section
     }
 }

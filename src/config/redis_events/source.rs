@@ -15,11 +15,13 @@ pub(super) fn from_json(text: &str) -> Result<Vec<Pair>> {
             "invalid JSON: the top-level value must be an object",
         ));
     };
+
     let find = |key: &str| {
         sections
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(key))
     };
+
     let keys = [
         "ConnectionString",
         "Consumer",
@@ -66,6 +68,7 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
         out[..3].fill(b' ');
     }
     let mut i = 0;
+
     // The last two significant bytes, and the offset of the last.
     let mut last = (b' ', b' ', 0);
     while i < out.len() {
@@ -90,11 +93,13 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
                 let Some(len) = rest.windows(2).position(|w| w == b"*/") else {
                     break; // The JSON parser reports the unterminated comment.
                 };
+
                 for b in &mut out[i..i + len + 4] {
                     if *b != b'\n' {
                         *b = b' ';
                     }
                 }
+
                 i += len + 4;
                 continue;
             }
@@ -107,9 +112,11 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
             }
             _ => i += 1,
         }
+
         if !out[start].is_ascii_whitespace() {
             last = (last.1, out[start], start);
         }
     }
+
     out
 }

@@ -50,7 +50,9 @@ fn file_is_converted() {
     let s = Settings::import_redis_events(&file).unwrap();
     assert_eq!(s.check().unwrap(), [""; 0]);
     assert_eq!((s.url, s.consumer_name), (Some("h:1".into()), None));
-    let (ms, seconds) = (Duration::from_millis, Duration::from_secs);
+
+    let ms = Duration::from_millis;
+    let seconds = Duration::from_secs;
     let topic = TopicSettings::default()
         .partitions(8)
         .max_len(9)
@@ -60,6 +62,7 @@ fn file_is_converted() {
         .background_trim_interval(seconds(5));
     let topic = topic.co_locate_partitions(false).state_metadata(true);
     assert_eq!(s.topics["t"], topic.clamp_release_threshold(0.5));
+
     let consumer = ConsumerSettings::new("t")
         .name("c")
         .batch_size(5)
@@ -100,11 +103,13 @@ fn defaults_are_those_of_redis_events() {
     );
     assert_eq!(s.topic("t").trim_interval(Duration::MAX), None);
     assert!(s.check().unwrap()[0].contains("only to manual trims"));
+
     let consumer = ConsumerSettings::new("t").resolved(s.has_redis_events_defaults);
     assert_eq!(
         (consumer.on_error, consumer.max_deliveries),
         (OnError::Skip, 0)
     );
+
     let json = r#"{"Producers": [{"Topic": "listed"}, {"Topic": "immediate", "MaxWaitMs": 0}]}"#;
     let s = import(json, &[]).unwrap();
     for (topic, ms) in [("listed", 20), ("unlisted", 20), ("immediate", 0)] {
@@ -134,6 +139,7 @@ fn keys_without_effect_are_warnings() {
 #[test]
 fn start_from_warns_if_its_meaning_changes() {
     use StartFrom::{Beginning, Now};
+
     for (keys, from, warnings) in [
         (r#""StartFromWhenMissing": "Now""#, Now, 0),
         (r#""StartFrom": "Now""#, Now, 1),
@@ -183,6 +189,7 @@ fn environment_overrides_the_file() {
             .background_trim_interval(Duration::ZERO)
     );
     assert_eq!(s.topic("refunds").trim, Some(Trim::None));
+
     // The code names a topic that the file does not.
     let e = s.check_topic("unlisted").unwrap_err();
     assert!(
@@ -197,6 +204,7 @@ fn environment_overrides_the_file() {
     );
     assert_eq!(s.consumers[1], ConsumerSettings::new("refunds"));
     assert_eq!(s.instance_name, Some(format!("{}#2", host_name())));
+
     let s = import(json, &variables[..variables.len() - 1]).unwrap();
     assert_eq!(
         s.consumers[0].assignment,
@@ -229,12 +237,14 @@ fn all_errors_are_reported_with_the_names_of_redis_events() {
         "Producers:0:Topic: is missing",
     ];
     assert_eq!(e.message().lines().count(), expected.len(), "{e}");
+
     for (line, start) in e.message().lines().zip(expected) {
         assert!(
             line.starts_with(&format!("Streams:{start}")) && !line.contains("hunter2"),
             "{line}"
         );
     }
+
     let two_spellings = r#"{"Producers": [{"Topic": "ab"}, {"Topic": "Ab"}]}"#;
     let e = import(two_spellings, &[("STREAMS__TOPICS__AB__MAXLEN", "1")]).unwrap_err();
     assert!(e.message().contains("could mean any of"), "{e}");
@@ -290,6 +300,7 @@ fn invalid_json_error_has_line_column_and_path() {
     ] {
         assert!(import(bad, &[]).is_err(), "{bad:.20}");
     }
+
     let e = Settings::import_redis_events("/no-such-file.json")
         .unwrap_err()
         .to_string();

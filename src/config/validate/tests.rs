@@ -25,9 +25,11 @@ fn assert_errors(section: &str, cases: &[(Value, &[&str])]) {
         if section == "consumers" && entry.get("topic").is_none() {
             entry["topic"] = "t".into();
         }
+
         let lines =
             error_lines(&Settings::deserialize(json!({ section: { "x": entry } })).unwrap());
         assert_eq!(lines.len(), expected.len(), "{entry}: {lines:#?}");
+
         for (line, expected) in lines.iter().zip(*expected) {
             let (key, text) = expected.split_once(": ").unwrap();
             let is_match = line.starts_with(&format!("{section}.x.{key}: ")) && line.contains(text);
@@ -111,6 +113,7 @@ fn values_from_code_are_checked_and_all_errors_are_reported_together() {
         )
         .with_publisher(PublisherSettings::new("t").batch_size(0))
         .with_publisher(PublisherSettings::new("t"));
+
     let lines = error_lines(&s);
     let paths: Vec<_> = lines
         .iter()
@@ -150,6 +153,7 @@ fn entry_with_another_spelling_is_an_error_when_its_topic_is_used() {
             );
         }
     }
+
     let s = s.with_topic("orders", TopicSettings::default());
     for topic in ["orders", "ORDERS", "eu_ticks", "other"] {
         s.check_topic(topic).unwrap();
@@ -158,7 +162,8 @@ fn entry_with_another_spelling_is_an_error_when_its_topic_is_used() {
 
 #[test]
 fn defaults_follow_from_other_settings() {
-    let (c, ms) = (|| ConsumerSettings::new("t"), Duration::from_millis);
+    let c = || ConsumerSettings::new("t");
+    let ms = Duration::from_millis;
     let queue = || c().delivery(Delivery::WorkQueue);
     for (entry, policy, retries, initial, max) in [
         (c(), OnError::DeadLetter, 0, 100, 10_000),
@@ -187,6 +192,7 @@ fn defaults_follow_from_other_settings() {
             (ms(initial), ms(max))
         );
     }
+
     let s = queue()
         .lease_ttl(ms(900))
         .claim_idle(ms(2000))

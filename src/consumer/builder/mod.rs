@@ -178,7 +178,8 @@ impl ConsumerBuilder {
     where
         F: Fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult + Send + Sync + 'static,
     {
-        let (topic, context) = (self.topic.clone(), Arc::clone(&self.context));
+        let topic = self.topic.clone();
+        let context = Arc::clone(&self.context);
         let shared = Arc::new((handle, context.keys.clone(), topic.clone()));
         let mut builder = self.with_handler(Arc::new(move |_| {
             let shared = Arc::clone(&shared);
@@ -204,11 +205,13 @@ impl ConsumerBuilder {
             let message = "a polling consumer never calls its handler; remove it, or call `start`";
             return Err(Error::new(ErrorKind::Config, "start", message));
         }
+
         if settings.concurrency.is_some() {
             let message =
                 "concurrency has no effect on a polling consumer; remove it, or set a handler";
             return Err(Error::new(ErrorKind::Config, "start", message));
         }
+
         PollingConsumer::start(|handler| {
             startup::start(&self.context, &settings, handler, self.hooks)
         })

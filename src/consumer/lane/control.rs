@@ -226,11 +226,13 @@ impl Control {
             if bits & PAUSE == 0 || self.is_worker() {
                 return Ok(());
             }
+
             // An error state takes precedence over Paused.
             let was_running = self.stats().state() == LaneState::Running;
             if was_running {
                 self.stats().set_state(LaneState::Paused, "");
             }
+
             on_pause();
             self.spec.interrupt.wait_clear(PAUSE, INTERRUPTS);
             if was_running {
@@ -249,7 +251,8 @@ impl Control {
 
     /// Blocks until the lease is valid again or the lane is stopped.
     pub(super) fn wait_for_lease(&self) {
-        let (fence, interrupt) = (&self.resources.fence, &self.spec.interrupt);
+        let fence = &self.resources.fence;
+        let interrupt = &self.spec.interrupt;
         while !fence.is_valid_strict() && !interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {}
     }
 
@@ -262,11 +265,13 @@ impl Control {
         if io.is_connected() {
             return Ok(false);
         }
+
         self.stats().set_connecting(true);
         io.connect()?;
         self.stats().set_connecting(false);
         self.stats().add(LaneCounter::Connects, 1);
         self.connected_ms.set(clock::coarse_ms());
+
         let timeout = self.env.settings.read_timeout.max(self.env.timeout);
         self.verify_history(io.connection("connect")?, timeout)
             .inspect_err(|_| io.disconnect())?;
@@ -291,12 +296,14 @@ impl Control {
                 .history
                 .verify(connection, self.env.group(), timeout)?
         };
+
         if is_valid {
             return Ok(());
         }
         if !is_worker {
             self.interrupt(Interruption::HistoryChanged);
         }
+
         let e = Error::new(
             ErrorKind::Connect,
             "connect",
@@ -313,6 +320,7 @@ impl Control {
             log::info!("the server changed, messages may be redelivered ({self})");
             return;
         };
+
         let gap = Gap {
             topic: Arc::clone(&spec.topic),
             consumer: Arc::clone(&spec.consumer),
@@ -323,6 +331,7 @@ impl Control {
             cause: GapCause::Failover,
             resumes_after,
         };
+
         spec.history
             .tails()
             .record_loss(&spec.topic, partition, position);
@@ -382,6 +391,7 @@ impl Control {
         if self.has_signal(INTERRUPTS) {
             return;
         }
+
         if self.is_worker()
             && e.is_node_failure()
             && self.env.target.for_key(self.key()).outage().is_some()
@@ -390,6 +400,7 @@ impl Control {
             self.is_unreachable.set(true);
             return;
         }
+
         let lived = clock::coarse_ms().saturating_sub(self.connected_ms.get());
         let short = lived < SHORT_LIVED_MS;
         let is_routine = matches!(e.server_code(), Some("MOVED" | "NOSCRIPT"));
@@ -400,11 +411,13 @@ impl Control {
             io.disconnect();
             return;
         }
+
         let state = self.report_failure(e, state);
         let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
         if !reusable || io.is_outstanding() {
             io.disconnect();
         }
+
         // The circuit breaker already delays failed connects. A long-lived connection is replaced
         // immediately.
         let at_once = match e.kind() {
@@ -413,6 +426,7 @@ impl Control {
             ErrorKind::Io | ErrorKind::Timeout => !(short && self.short_lived.replace(true)),
             _ => false,
         };
+
         if !at_once {
             self.sleep(jittered(RETRY_DELAY));
         }
@@ -431,6 +445,7 @@ impl Control {
         } else {
             self.stats().set_state(state, &e.to_string());
         }
+
         let errors = &self.env.counters.errors;
         errors.count(ErrorAction::Transport, e.kind().name());
         log::error_throttled!(
@@ -461,6 +476,7 @@ impl Control {
              to it, so nothing would be read; {remedy}",
         );
         let operation = "resume from the stored position";
+
         self.error_at(
             self.key(),
             Error::new(ErrorKind::Config, operation, description),
@@ -473,6 +489,7 @@ impl Control {
         if !e.is_wrong_type() || io.is_outstanding() {
             return e;
         }
+
         let found = io
             .connection("read")
             .and_then(|c| commands::key_type(self.key()).run(c, self.env.settings.read_timeout))

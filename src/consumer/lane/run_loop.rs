@@ -47,6 +47,7 @@ impl<R: Reader> Lane<R> {
             let Some(mut lane) = unwind::catch(|| make_reader().map(new))? else {
                 return Ok(LaneExit::Stopped);
             };
+
             let end = unwind::catch(|| lane.run_loop());
             let is_lost = lane.control.has_signal(LOST) || !resources.fence.is_valid_strict();
             let cause = if is_lost {
@@ -55,10 +56,12 @@ impl<R: Reader> Lane<R> {
                 RevokeCause::Released
             };
             lane.rebalance.revoke(spec, cause);
+
             // Dropping the handler runs user code. A panic there must not restart the lane.
             let _ = unwind::catch(|| drop(lane));
             end
         };
+
         loop {
             let description = match run() {
                 Ok(end) => return end,
@@ -69,6 +72,7 @@ impl<R: Reader> Lane<R> {
                 log_throttle,
                 "{description} (event=panicked {spec}){suppressed}; the lane restarts"
             );
+
             if spec.interrupt.sleep(RETRY_DELAY, STOP) {
                 return LaneExit::Stopped;
             }
@@ -81,7 +85,9 @@ impl<R: Reader> Lane<R> {
         {
             on_start(partition);
         }
-        let (env, control) = (&resources.env, Control::new(resources, spec.clone()));
+
+        let env = &resources.env;
+        let control = Control::new(resources, spec.clone());
         Self {
             fetcher: new_fetcher(&control),
             batch: FetchedBatch::new(env, &resources.arenas),
@@ -99,16 +105,22 @@ impl<R: Reader> Lane<R> {
             let Err(cause) = self.fetch_and_deliver() else {
                 continue;
             };
+
             if matches!(cause, Interruption::LeaseExpired) {
                 let reason = "the lease may have expired and has not been renewed yet";
-                (self.control.stats()).set_state(LaneState::LeaseExpired, reason);
+                self.control
+                    .stats()
+                    .set_state(LaneState::LeaseExpired, reason);
             }
-            (self.reader).close(&mut self.fetcher.io, &self.batch, &self.control, &cause);
+
+            self.reader
+                .close(&mut self.fetcher.io, &self.batch, &self.control, &cause);
             match cause {
                 Interruption::Exit(exit) => break exit,
                 Interruption::LeaseExpired => {
                     self.rebuild();
-                    (self.rebalance).revoke(self.control.spec(), RevokeCause::Lost);
+                    self.rebalance
+                        .revoke(self.control.spec(), RevokeCause::Lost);
                     self.control.wait_for_lease();
                 }
                 Interruption::MarkLost(e) => {
@@ -118,14 +130,17 @@ impl<R: Reader> Lane<R> {
                 _ => self.rebuild(),
             }
         };
+
         if self.control.spec().history.divergence().is_some() {
             self.rebuild(); // The final commit must not store progress from the old server.
         }
+
         let spec = self.control.spec();
         if let Some(partition) = spec.id.partition() {
             spec.history
                 .on_lane_exit(partition, &self.control.env().target);
         }
+
         self.dispatcher.close(&self.control);
         exit
     }
@@ -133,7 +148,8 @@ impl<R: Reader> Lane<R> {
     /// Discards the connection, the cursor and the reader's session. The next fetch resumes from the state in Redis.
     #[cold]
     fn rebuild(&mut self) {
-        let (control, history) = (&self.control, &self.control.spec().history);
+        let control = &self.control;
+        let history = &self.control.spec().history;
         let divergence = history.divergence();
         self.fetcher = new_fetcher(control);
         self.reader
@@ -142,6 +158,7 @@ impl<R: Reader> Lane<R> {
             history.accept(divergence);
             control.report_history_change(divergence.lost, divergence.common);
         }
+
         control.stats().set_failed_calls(0);
         control.stats().end_read(false);
         control.clear_interruption();
@@ -154,7 +171,10 @@ impl<R: Reader> Lane<R> {
             self.rebalance.assign(self.control.spec());
             self.poll_signals()?;
         }
-        let (reader, fetcher, control) = (&mut self.reader, &mut self.fetcher, &mut self.control);
+
+        let reader = &mut self.reader;
+        let fetcher = &mut self.fetcher;
+        let control = &mut self.control;
         if reader.has_replays() && !fetcher.io.is_outstanding() {
             return reader.deliver_replay(&mut self.dispatcher, &mut fetcher.io, control);
         }
@@ -163,9 +183,11 @@ impl<R: Reader> Lane<R> {
         let requested_ms = clock::coarse_ms();
         control.stats().start_read(requested_ms);
         let fetched = reader.fetch(fetcher, &mut self.batch, control);
-        let (was_idle, is_cancelled) = (fetcher.io.is_idle(), fetcher.io.end_idle());
+        let was_idle = fetcher.io.is_idle();
+        let is_cancelled = fetcher.io.end_idle();
         let is_caught_up = matches!(fetched, Ok(Fetched::Empty)) && !reader.has_unprocessed();
         control.stats().end_read(is_caught_up);
+
         match fetched {
             Ok(Fetched::Batch { prefetch }) => {
                 if was_idle {
@@ -179,7 +201,9 @@ impl<R: Reader> Lane<R> {
                 self.deliver()?;
             }
             Ok(Fetched::Empty) => {
-                (control.stats()).add(LaneCounter::EmptyReads, is_caught_up.into());
+                control
+                    .stats()
+                    .add(LaneCounter::EmptyReads, is_caught_up.into());
                 control.on_empty_read(fetcher.block_timeout(), requested_ms);
                 fetcher.randomize_block();
             }
@@ -188,6 +212,7 @@ impl<R: Reader> Lane<R> {
             Err(e) if was_idle && e.kind() == ErrorKind::Io => fetcher.io.disconnect(),
             Err(e) => self.back_off(e),
         }
+
         Ok(())
     }
 
@@ -195,14 +220,16 @@ impl<R: Reader> Lane<R> {
     #[cold]
     fn back_off(&mut self, e: Error) {
         let e = self.fetcher.with_default_context(e);
-        let (io, control) = (&mut self.fetcher.io, &self.control);
+        let io = &mut self.fetcher.io;
+        let control = &self.control;
         let e = control.explain_wrong_type(io, e);
         control.back_off(io, &e, self.reader.fetch_error_state());
     }
 
     /// Sends the next read early, unless payload requests would have to queue behind it.
     fn prefetch(&mut self) -> Step {
-        let (io, batch) = (&mut self.fetcher.io, &mut self.batch);
+        let io = &mut self.fetcher.io;
+        let batch = &mut self.batch;
         if !batch.is_ready() {
             fetch_payloads(self.reader.tracker(), io, batch, &self.control, 0)?;
         }
@@ -220,12 +247,17 @@ impl<R: Reader> Lane<R> {
         self.control
             .stats()
             .add(LaneCounter::Filtered, filtered.into());
-        (self.reader).start_batch(&mut self.fetcher, &mut self.batch, &self.control);
-        let (io, batch, control) = (&mut self.fetcher.io, &mut self.batch, &self.control);
+        self.reader
+            .start_batch(&mut self.fetcher, &mut self.batch, &self.control);
+
+        let io = &mut self.fetcher.io;
+        let batch = &mut self.batch;
+        let control = &self.control;
         if !self.reader.offer_to_workers(io, batch, control)? {
             self.dispatcher
                 .deliver(self.reader.tracker(), io, batch, control)?;
         }
+
         self.reader.end_batch(batch, control);
         Ok(())
     }
@@ -233,14 +265,17 @@ impl<R: Reader> Lane<R> {
     /// Checks the signals and the fence, and blocks while the lane is paused.
     #[inline]
     fn poll_signals(&mut self) -> Step {
-        let (io, control) = (&mut self.fetcher.io, &self.control);
+        let io = &mut self.fetcher.io;
+        let control = &self.control;
         control.poll(|| self.reader.before_pause(io, control))
     }
 }
 
 fn new_fetcher(control: &Control) -> Fetcher {
-    let (env, spec) = (&control.resources().env, control.spec());
-    let (target, name) = (env.target.for_key(&spec.key), spec.client_name.clone());
+    let env = &control.resources().env;
+    let spec = control.spec();
+    let target = env.target.for_key(&spec.key);
+    let name = spec.client_name.clone();
     let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
     Fetcher::new(env, io, spec.key.clone())
 }

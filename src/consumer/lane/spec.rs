@@ -70,20 +70,25 @@ pub(crate) struct LaneSpec {
 
 impl fmt::Display for LaneSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, id, consumer) = (&self.topic, self.id, &self.consumer);
+        let topic = &self.topic;
+        let id = self.id;
+        let consumer = &self.consumer;
         write!(f, "topic={topic} partition={id} consumer={consumer}")
     }
 }
 
 impl LaneSpec {
     pub(crate) fn new(env: &ConsumerEnv, histories: &ReadHistories, id: LaneId) -> Self {
-        let (topic, consumer, keys) = (&env.topic, &env.name, &env.key_names);
+        let topic = &env.topic;
+        let consumer = &env.name;
+        let keys = &env.key_names;
         let (key, name) = match id {
             LaneId::Partition(partition) => (env.stream_key(partition), format!("p{partition}")),
             LaneId::Retry => (env.keys.retries.clone(), "retries".into()),
         };
         let is_co_located = env.topic_settings.co_locate_partitions || id == LaneId::Retry;
         let tag = if is_co_located { topic } else { &*key };
+
         Self {
             topic: Arc::clone(topic),
             consumer: Arc::clone(consumer),

@@ -55,6 +55,7 @@ impl Task for Driver {
         if self.renewer.mailbox().is_aborted() {
             return None;
         }
+
         if self.release_deadline.is_none() && self.is_renewal_due() {
             // Clear first, so that later signals cause another step.
             self.renewer.mailbox().interrupt().clear(RENEW_NOW | NOTIFY);
@@ -64,11 +65,13 @@ impl Task for Driver {
                 self.renew();
             }
         }
+
         if let Some(deadline) = self.release_deadline {
             self.renewer.mailbox().interrupt().clear(NOTIFY);
             let is_waiting = self.renewer.release_late() && clock::now() < deadline;
             return is_waiting.then(|| NextStep::at(deadline, STOP | NOTIFY));
         }
+
         let sleep = self.renewer.before_sleep().max(Duration::from_millis(1));
         let due = self.next_renewal.min(clock::now() + sleep);
         Some(NextStep::at(due, STOP | NOTIFY | self.renewal_signals()))
@@ -114,6 +117,7 @@ impl Driver {
         if let Some(on_started) = self.callbacks.on_started.take() {
             on_started(result.map(drop));
         }
+
         let next = clock::now() + delay.min(self.renewer.lease().renew());
         self.next_renewal = self
             .shutdown_deadline

@@ -68,15 +68,18 @@ mod tests {
 
     #[test]
     fn only_uninterrupted_faults_count_and_the_cooldown_ends() {
-        let (start, ttl) = (clock::now(), Duration::from_secs(30));
+        let start = clock::now();
+        let ttl = Duration::from_secs(30);
         let at = |seconds| start + Duration::from_secs(seconds);
         let faults = BTreeMap::from([(3, ReadFault::Connect)]);
         let mut tracker = FaultTracker::default();
         assert!(!tracker.update(&faults, at(0), ttl));
+
         tracker.reset();
         for (seconds, changed) in [(10, false), (19, false), (20, true), (21, false)] {
             assert_eq!(tracker.update(&faults, at(seconds), ttl), changed);
         }
+
         tracker.start_cooldown(at(21), ttl);
         assert!(tracker.update(&BTreeMap::new(), at(22), ttl));
         assert!(tracker.declines_more(at(320)));

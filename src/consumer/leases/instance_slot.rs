@@ -23,7 +23,8 @@ impl InstanceSlot {
         if self.index >= self.count {
             return partitions..partitions;
         }
-        let (each, remainder) = (partitions / self.count, partitions % self.count);
+        let each = partitions / self.count;
+        let remainder = partitions % self.count;
         let start = self.index * each + self.index.min(remainder);
         start..start + each + u32::from(self.index < remainder)
     }
@@ -51,6 +52,7 @@ mod tests {
             ["svc-0", " a-b-12 ", "svc--3"].map(index),
             [0, 12, 3].map(Some)
         );
+
         for pod in [
             "svc",
             "svc-",

@@ -47,6 +47,7 @@ impl Lease {
         } else {
             Fence::expired()
         };
+
         Self {
             mailbox: Mailbox::new(env, &token),
             fence: Arc::new(fence),

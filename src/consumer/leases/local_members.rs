@@ -45,7 +45,9 @@ impl LocalMembers {
         if !self.own_field.is_empty() {
             return;
         }
-        let (pid, name) = (std::process::id(), token.process_field(ttl_ms));
+
+        let pid = std::process::id();
+        let name = token.process_field(ttl_ms);
         self.scope = os::pid_scope().map(|scope| format!("{:016x}", hash_of(scope.as_bytes())));
         self.own_field = match (&self.scope, os::start_time(pid)) {
             (Some(scope), Some(start)) => format!("{name},{server_ms}:{scope}:{pid}:{start}"),
@@ -71,6 +73,7 @@ impl LocalMembers {
             };
             (is_local && !self.released.contains(token)).then_some(member)
         };
+
         let others = fields.iter().filter(|(field, _)| *field != self.own_field);
         self.members = others.filter_map(parse).collect();
     }
@@ -96,14 +99,18 @@ mod tests {
 
     #[test]
     fn member_has_exited_only_if_its_process_is_gone_from_this_scope() {
-        let (me, other) = (LeaseHolder::read(b"a#1"), LeaseHolder::read(b"b#2"));
+        let me = LeaseHolder::read(b"a#1");
+        let other = LeaseHolder::read(b"b#2");
         let connected = || {
             let mut members = LocalMembers::default();
             members.on_connect(&me, 1, 1);
             members
         };
-        let (scope, pid) = (connected().scope.unwrap(), std::process::id());
-        let (start, unused) = (os::start_time(pid).unwrap(), i32::MAX);
+        let scope = connected().scope.unwrap();
+
+        let pid = std::process::id();
+        let start = os::start_time(pid).unwrap();
+        let unused = i32::MAX;
         for (case, process, has_exited) in [
             ("running", format!(":{scope}:{pid}:{start}"), false),
             ("gone", format!(":{scope}:{unused}:{start}"), true),

@@ -83,7 +83,8 @@ pub(crate) struct Mailbox {
 
 impl Mailbox {
     pub(super) fn new(env: &ConsumerEnv, me: &LeaseHolder) -> Self {
-        let (mode, renew) = (env.settings.assignment, env.settings.lease_renew);
+        let mode = env.settings.assignment;
+        let renew = env.settings.lease_renew;
         let ownership = Ownership::initial(&env.topic, &env.name, mode, Some(me), renew);
         Self {
             interrupt: Arc::default(),

@@ -137,6 +137,7 @@ impl Rebalancer {
             .iter()
             .filter(|(_, kept)| kept.is_active(now, self.offer_time(timing)))
             .map(|(p, _)| *p);
+
         let others_are_waiting = self
             .deleted
             .as_ref()
@@ -184,9 +185,11 @@ impl Rebalancer {
             missing.extend(self.deleted.take().into_iter().flat_map(|d| d.missing));
             self.deleted = Some(Deleted { at: now, missing });
         }
+
         if let Some(deleted) = &mut self.deleted {
             deleted.missing.retain(|p| !owned(p));
         }
+
         let others = view.owners.keys().filter(|p| !view.held.contains(p));
         self.others = others.copied().collect();
         let adoptable = self.adoptable(now, timing);
@@ -195,6 +198,7 @@ impl Rebalancer {
                 kept.since.take_if(|_| !view.held.contains(p));
                 view.held.contains(p) || !owned(p) // Otherwise another member acquired it.
             });
+
             let acquired = adoptable.intersection(&view.held);
             for p in acquired.filter(|p| !self.held.contains(p)) {
                 let failed_offers = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
@@ -326,10 +330,12 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut surplus = view(&[0, 1, 2, 3], &[], &["me", "other"]);
         surplus.surplus = set(&[2, 3]);
+
         let mut less = view(&[0, 1, 3], &[2], &["me", "other"]);
         less.surplus = set(&[1, 3]);
         let mut dying = view(&[0], &[1, 2, 3], &["me", "other"]);
         dying.next_expiry = Some(Duration::from_millis(2300));
+
         let steps: [(u64, RenewalView, RebalanceActions); 7] = [
             (
                 0,
@@ -379,6 +385,7 @@ mod tests {
             rebalancer.on_renewed(&too_much, 2, now, TIMING).revoked,
             set(&[1])
         );
+
         rebalancer.mark_released(&set(&[1]));
         assert_eq!(
             rebalancer.held(),
@@ -399,7 +406,8 @@ mod tests {
             renew: second,
             ttl: 3 * second,
         };
-        let (start, mut rebalancer) = (clock::now(), Rebalancer::default());
+        let start = clock::now();
+        let mut rebalancer = Rebalancer::default();
         let mut view = view(&[0], &[], &["me"]);
         view.members.insert(LeaseHolder::read(b"foreign"));
         rebalancer.on_renewed(&view, 2, start, timing);
@@ -434,14 +442,18 @@ mod tests {
         let mut rebalancer = Rebalancer::default();
         rebalancer.on_renewed(&view(&[0], &[1], &["me", "other"]), 4, now, TIMING);
         assert_eq!(rebalancer.adoptable(at(9), TIMING), set(&[]));
+
         // Partition 2 was briefly owned, so its timer restarts.
         rebalancer.on_renewed(&view(&[0], &[1, 2], &["me", "other"]), 4, at(9), TIMING);
         assert_eq!(rebalancer.adoptable(at(10), TIMING), set(&[3]));
+
         rebalancer.on_renewed(&view(&[0, 3], &[1], &["me", "other"]), 4, at(10), TIMING);
         assert_eq!(rebalancer.adoptable(at(19), TIMING), set(&[3]));
         assert_eq!(rebalancer.adoptable(at(20), TIMING), set(&[2, 3]));
+
         rebalancer.on_renewed(&view(&[0, 3], &[1, 2], &["me", "other"]), 4, at(20), TIMING);
         assert_eq!(rebalancer.adoptable(at(99), TIMING), set(&[3]));
+
         // The same number of members, but a different set.
         rebalancer.on_renewed(&view(&[0, 3], &[1, 2], &["me", "third"]), 4, at(99), TIMING);
         assert_eq!(rebalancer.adoptable(at(199), TIMING), set(&[]));
@@ -457,6 +469,7 @@ mod tests {
             let mut gone = view(&[0], &[], &["me"]);
             gone.restored = set(&[0]);
             gone.presence_gone = true;
+
             let step = rebalancer.on_renewed(&gone, 3, now, TIMING);
             assert_eq!(
                 (step.assigned, step.lost),
@@ -465,6 +478,7 @@ mod tests {
             );
             rebalancer
         };
+
         let mut back = deleted();
         back.on_renewed(&view(&[0], &[1], &["me", "other"]), 3, at(500), TIMING);
         for (ms, may) in [(500, false), (1999, false), (2000, true)] {
@@ -474,6 +488,7 @@ mod tests {
                 "all leases restored, {ms} ms"
             );
         }
+
         let missing = deleted();
         for (ms, may) in [(2000, false), (29_999, false), (30_000, true)] {
             assert_eq!(
@@ -482,9 +497,11 @@ mod tests {
                 "lease 1 missing, {ms} ms"
             );
         }
+
         for (ms, adoptable) in [(39_999, set(&[])), (40_000, set(&[1, 2]))] {
             assert_eq!(missing.adoptable(at(ms), TIMING), adoptable, "{ms} ms");
         }
+
         // A second deletion restarts the delay.
         let mut again = deleted();
         let mut gone = view(&[0], &[], &["me"]);
@@ -507,7 +524,8 @@ mod tests {
     #[test]
     fn adoption_time_doubles_until_membership_changes() {
         let now = clock::now();
-        let (mut rebalancer, mut unassigned) = (Rebalancer::default(), 0);
+        let mut rebalancer = Rebalancer::default();
+        let mut unassigned = 0;
         let mut held = vec![0, 1];
         let members = |n| if n < 1000 { "other" } else { "third" };
         for n in 0..1012 {
@@ -519,6 +537,7 @@ mod tests {
             held.extend(rebalancer.adoptable(at + RENEW, TIMING));
             unassigned += u32::from(held.len() == 1);
         }
+
         assert!((8..=10).contains(&unassigned), "{unassigned} times of 1012");
         assert_eq!(
             held,

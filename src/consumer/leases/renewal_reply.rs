@@ -23,6 +23,7 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
     if let [Value::BulkString(tag), Value::BulkString(successor)] = reply.as_sequence()? {
         return (tag == b"superseded").then(|| Renewal::Superseded(LeaseHolder::read(successor)));
     }
+
     let (held, surplus, restored, times, fields): (String, String, String, String, Value) =
         redis::from_redis_value(reply).ok()?;
     let fields: Vec<(Vec<u8>, Vec<u8>)> = redis::from_redis_value(fields).ok()?;
@@ -39,6 +40,7 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
     let OwnerEntries { owners, members } = OwnerEntries::parse(fields);
     let mut times = times.split(' ');
     let next_expiry_ms: f64 = times.next()?.parse().ok()?;
+
     Some(Renewal::Renewed(RenewalView {
         held: parse_partitions(&held)?,
         surplus: parse_partitions(&surplus)?,

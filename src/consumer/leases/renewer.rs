@@ -132,10 +132,12 @@ impl Renewer {
         self.release()?;
         self.release_exited()?;
         let (mut sent, mut renewal) = self.send_renewal()?;
+
         // The first reply lists the previous process. Take over before the consumer reports its start.
         if self.first && self.release_exited()? {
             (sent, renewal) = self.send_renewal()?;
         }
+
         // If the fence expired during the request, the lanes have already abandoned their
         // partitions.
         self.check_expiry();
@@ -144,14 +146,18 @@ impl Renewer {
             Renewal::Renewed(view) => view,
         };
         self.lease.fence().extend(sent, self.lease.ttl());
+
         if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
             return Err(self.lease.with_context(e));
         }
-        (self.first, self.superseded) = (false, false);
+
+        self.first = false;
+        self.superseded = false;
         let outage = self.outage.end();
         let next = self.apply(&view);
+
         if let Some(outage) = outage {
             log::log!(
                 outage.recovery_level(),
@@ -159,6 +165,7 @@ impl Renewer {
                 self.lease
             );
         }
+
         Ok(next)
     }
 
@@ -175,6 +182,7 @@ impl Renewer {
                 self.lease
             );
         }
+
         Rebalancer::retry_delay(self.timing())
     }
 
@@ -184,8 +192,10 @@ impl Renewer {
 
         let running = self.lanes.running();
         let held = self.rebalancer.held();
-        let (free, stuck) = (held - &running, held & &running);
+        let free = held - &running;
+        let stuck = held & &running;
         self.unreleased = stuck;
+
         let result = self
             .connect()
             .and_then(|()| self.delete_leases(&free, true));
@@ -193,6 +203,7 @@ impl Renewer {
         self.rebalancer.clear();
         self.mailbox().set_state(LeaseState::Joining, Vec::new());
         on_released();
+
         match result {
             Ok(()) => log::debug!(
                 "released partitions at shutdown ({lease} partitions={})",
@@ -231,7 +242,8 @@ impl Renewer {
     /// Runs after each sleep. Returns `true` to renew early.
     pub(crate) fn poll(&mut self) -> bool {
         self.release_stalled();
-        let (faults, now) = (self.lanes.faults(), clock::now());
+        let faults = self.lanes.faults();
+        let now = clock::now();
         self.faults.update(&faults, now, self.lease.ttl())
             || now >= self.next_poll && self.has_changed()
     }
@@ -254,13 +266,16 @@ impl Renewer {
 
     /// Starts and stops lanes according to a renewal's result.
     fn apply(&mut self, view: &RenewalView) -> Duration {
-        let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
-        let (partitions, now) = (lanes.partitions(), clock::now());
+        let lease = Arc::clone(&self.lease);
+        let lanes = Arc::clone(&self.lanes);
+        let partitions = lanes.partitions();
+        let now = clock::now();
         self.length = Some(view.length);
         self.takeover_delay.update(view, partitions, now);
         self.next_poll = clock::now() + self.timing().poll_interval();
         let timing = self.timing();
         let actions = self.rebalancer.on_renewed(view, partitions, now, timing);
+
         // Act before logging, because the logger is user code and may block.
         actions.lost.iter().for_each(|p| lanes.on_lost(*p));
         for p in &actions.revoked {
@@ -268,6 +283,7 @@ impl Renewer {
                 self.mailbox().mark_releasable(*p);
             }
         }
+
         // Start no lanes during shutdown. The final release covers these partitions.
         // If the previous reply was not applied, a partition can be both assigned and revoked.
         for &p in actions.assigned.difference(&actions.revoked) {
@@ -275,6 +291,7 @@ impl Renewer {
                 self.on_start_failed(p);
             }
         }
+
         let changed = self.mailbox().update_ownership(|ownership| {
             let owner = |p| view.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
@@ -282,6 +299,7 @@ impl Renewer {
             ownership.owned = view.held.iter().copied().collect();
             ownership.lease_state = LeaseState::Held;
         });
+
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
                 "leases were deleted on the server and restored from memory \
@@ -289,6 +307,7 @@ impl Renewer {
                 ranges(&view.restored)
             );
         }
+
         for p in &actions.lost {
             let owner = view.owners.get(p).map(Member::from);
             let to = owner.map_or("none".into(), |m| format!("{m} owner_epoch={:?}", m.epoch));
@@ -298,6 +317,7 @@ impl Renewer {
                 lease.token().incarnation()
             );
         }
+
         if !actions.revoked.is_empty() {
             let to = ranges(&actions.revoked);
             log::info!(
@@ -305,9 +325,11 @@ impl Renewer {
              partitions={to})"
             );
         }
+
         if let Some(ownership) = changed {
             log::info!("{ownership} ({lease})");
         }
+
         self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
         self.warn_of_missing_instances();
@@ -320,6 +342,7 @@ impl Renewer {
         // Partitions that no other instance takes are still worth a try.
         let is_needed =
             ownership.unowned_for > Some(2 * self.lease.renew().max(Duration::from_secs(1)));
+
         let accepts = |p: &u32| {
             let keeps = self.rebalancer.held().contains(p) && !self.rebalancer.is_releasing(*p);
             let reads = keeps && !self.faults.unreadable().contains(p);
@@ -332,10 +355,12 @@ impl Renewer {
 
     /// Starts the cooldown and logs a warning if unreadable partitions are among those being released.
     fn record_fault_handover(&mut self, releasing: &BTreeSet<u32>) {
-        let (unreadable, lease) = (releasing & self.faults.unreadable(), &self.lease);
+        let unreadable = releasing & self.faults.unreadable();
+        let lease = &self.lease;
         if unreadable.is_empty() {
             return;
         }
+
         self.faults.start_cooldown(clock::now(), lease.ttl());
         log::warn_throttled!(
             self.fault_throttle,
@@ -354,6 +379,7 @@ impl Renewer {
         let Some((p, owner)) = orphaned.first().and_then(|p| view.owners.get_key_value(p)) else {
             return;
         };
+
         let remaining = self.remaining_lease(*p, view.now_ms);
         let lease = &self.lease;
         let remaining = remaining.unwrap_or(lease.ttl());
@@ -406,8 +432,10 @@ impl Renewer {
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
         self.expire_all();
-        let (lease, successor) = (&self.lease, Member::from(successor));
+        let lease = &self.lease;
+        let successor = Member::from(successor);
         self.mailbox().set_state(LeaseState::Superseded, Vec::new());
+
         if !std::mem::replace(&mut self.superseded, true) {
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
@@ -417,6 +445,7 @@ impl Renewer {
                 lease.token().incarnation()
             );
         }
+
         self.lease.renew()
     }
 
@@ -446,11 +475,13 @@ impl Renewer {
         {
             return;
         }
+
         for p in &own {
             self.lanes.on_lost(*p);
             self.rebalancer.begin_release(*p);
             self.mailbox().mark_releasable(*p);
         }
+
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
              as set by release_stalled (event=handler_stalled {} \
@@ -495,6 +526,7 @@ impl Renewer {
         for p in self.mailbox().take_start_failures() {
             self.on_start_failed(p);
         }
+
         // Ignore stale events for partitions that were reacquired since.
         let released = self
             .mailbox()
@@ -510,6 +542,7 @@ impl Renewer {
                 ranges(&released)
             );
         }
+
         Ok(())
     }
 
@@ -529,9 +562,11 @@ impl Renewer {
                     member.pid
                 );
             }
+
             self.local_members.mark_released(token);
             found = true;
         }
+
         Ok(found)
     }
 
@@ -566,7 +601,9 @@ impl Renewer {
         if self.probed.take().is_none() || open.is_none() {
             self.faults.reset();
         }
-        let (lease, timeout) = (&self.lease, self.timeout());
+
+        let lease = &self.lease;
+        let timeout = self.timeout();
         let connection = self.connection.get_or_connect(timeout)?;
         let id = connection.id();
         let has_field_ttl = lease.probe_field_ttl(connection, timeout)?;
@@ -575,6 +612,7 @@ impl Renewer {
             .time(connection, timeout)
             .map_err(|e| e.with_operation("renew leases"))?;
         self.server = ServerClock { ms, requested_ms };
+
         let ttl_ms = clock::ceil_ms(lease.ttl());
         self.local_members
             .on_connect(self.lease.token(), ttl_ms, ms);
@@ -584,27 +622,34 @@ impl Renewer {
     }
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
-        let (lease, lanes) = (Arc::clone(&self.lease), Arc::clone(&self.lanes));
+        let lease = Arc::clone(&self.lease);
+        let lanes = Arc::clone(&self.lanes);
         let me = lease.token();
-        let (now, timing, n) = (clock::now(), self.timing(), lanes.partitions());
+        let now = clock::now();
+        let timing = self.timing();
+        let n = lanes.partitions();
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures
             .retain(|_, then| now.duration_since(*then) < lease.renew());
         let mut excluded: BTreeSet<u32> = (0..n).filter(|p| !lease.is_eligible(*p, n)).collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());
+
         // A static instance does not wait for the plan or for foreign members, which ignore its range.
         let (adoptable, deferred) = match lease.slot {
             Some(slot) => (slot.range(n).collect(), BTreeSet::new()),
             None => (
                 self.rebalancer.adoptable(now, timing),
-                (self.takeover_delay).deferred(n, now, lease.env.settings.shutdown_timeout),
+                self.takeover_delay
+                    .deferred(n, now, lease.env.settings.shutdown_timeout),
             ),
         };
+
         let adoptable = &adoptable - self.faults.unreadable();
         if self.faults.declines_more(now) {
             excluded.extend(self.declined(&adoptable));
         }
+
         let may_acquire = !self.mailbox().is_closing() && self.rebalancer.may_acquire(now, timing);
         let (phase, valid) = match (self.first, is_valid) {
             (true, _) => ("first", String::new()),
@@ -626,7 +671,9 @@ impl Renewer {
             space_separated(&deferred),
         );
         let args = (args, self.local_members.own_field().to_owned());
-        let (sent, requested_ms) = (RenewalTime::now(), clock::boot_ms());
+        let sent = RenewalTime::now();
+        let requested_ms = clock::boot_ms();
+
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
         let invalid = || lease.with_context(Error::script_reply("renew leases"));
         let renewal = parse_renewal(reply).ok_or_else(invalid)?;
@@ -637,6 +684,7 @@ impl Renewer {
             };
             self.local_members.update(&view.processes);
         }
+
         Ok((sent, renewal))
     }
 
@@ -648,10 +696,13 @@ impl Renewer {
         args: impl ToRedisArgs,
         operation: &'static str,
     ) -> Result<Value> {
-        let (lease, timeout, server) = (&self.lease, self.timeout(), self.server);
+        let lease = &self.lease;
+        let timeout = self.timeout();
+        let server = self.server;
         let Some(connection) = self.connection.current() else {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
+
         let keys = (&lease.env.keys.ownership, &lease.env.keys.expiries);
         let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
         reply.map_err(|e| {

@@ -49,6 +49,7 @@ impl TakeoverDelay {
                 .is_none_or(|o| view.members.contains(o));
             is_live && !view.owners.contains_key(p)
         });
+
         for (p, owner) in view.owners.iter().filter(|(_, owner)| owner.is_foreign()) {
             let lease = ForeignLease {
                 owner: Some(owner.clone()),

@@ -50,11 +50,13 @@ impl PositionCheckpoint {
             return Ok(None);
         }
         let presence = find_entry(c, control.key(), (stored.id, None), changed, timeout)?;
+
         // A position without an ordinal may come from a reset, and need not be the ID of an entry.
         let is_lost = presence == Presence::Missing && stored.ordinal.is_some();
         if presence == Presence::Trimmed || !changed && !is_lost {
             return Ok(None);
         }
+
         let saved: Option<Vec<u8>> =
             hget(&*control.spec().checkpoints_key, &self.position_field).run(c, timeout)?;
         let saved = saved
@@ -74,8 +76,10 @@ impl PositionCheckpoint {
     ) -> Result<()> {
         let key = control.spec().checkpoints_key.as_bytes();
         let timeout = control.settings().read_timeout;
-        let (server, mut buf) = (history_id(c, timeout)?, [0; MAX_ID_BYTES]);
-        let (field, value) = (self.position_field.as_bytes(), id.encode(&mut buf));
+        let server = history_id(c, timeout)?;
+        let mut buf = [0; MAX_ID_BYTES];
+        let field = self.position_field.as_bytes();
+        let value = id.encode(&mut buf);
         if self.saved.is_none_or(|(earlier, _)| earlier != server) {
             write_despite_oom(c, key, &[hset(key, (field, value)).into_cmd()], timeout)?;
             let history = hset(
@@ -88,6 +92,7 @@ impl PositionCheckpoint {
                 resp::encode_command(out, &[b"HSET", key, field, value]);
             })?;
         }
+
         self.saved = Some((server, id));
         Ok(())
     }

@@ -139,7 +139,8 @@ impl Committer {
     }
 
     pub(super) fn discard_uncommitted(&mut self) {
-        (self.pending_commit, self.pending_reset) = (None, None);
+        self.pending_commit = None;
+        self.pending_reset = None;
         self.writer.mark_committed(self.writer.load().version);
     }
 
@@ -162,8 +163,10 @@ impl Committer {
                 self.max_loaded = Some(common);
             }
         }
+
         if let Some(marker) = self.resets.take() {
-            let (from, to) = (self.position().id, marker.start().id);
+            let from = self.position().id;
+            let to = marker.start().id;
             // A reset that skips a blocked message keeps its ordinal, so that a gap behind it is counted.
             let target = in_flight.iter().find(|record| record.id == to);
             let ordinal = target.and_then(|record| self.ordinal(record.nth));
@@ -192,6 +195,7 @@ impl Committer {
         if !was_demoted(connection, control.settings().read_timeout)? {
             return Ok(());
         }
+
         self.has_unverified_commits = true;
         io.disconnect();
         let e = Error::new(
@@ -207,6 +211,7 @@ impl Committer {
         if self.persist == Commit::Never || self.shares_history(control) {
             return Ok(());
         }
+
         let connection = io.connection("store a checkpoint")?;
         let checkpoint = self
             .checkpoint
@@ -227,7 +232,8 @@ impl Committer {
         fetcher: &mut Fetcher,
         control: &Control,
     ) -> Result<ProcessedRanges> {
-        let (p, slack) = (control.partition(), control.settings().read_timeout);
+        let p = control.partition();
+        let slack = control.settings().read_timeout;
         let connection = fetcher.io.connection("load position")?;
         let loaded = self.store.load(connection, p..p + 1, slack)?;
         self.has_mark = loaded.has_mark;
@@ -235,9 +241,11 @@ impl Committer {
         let was_applied = self.resets.applied().is_some();
         self.resets.init(self.pending_reset.as_ref());
         self.checkpoint = None; // Another owner may have overwritten it.
+
         match (&self.pending_reset, loaded.positions[0]) {
             (Some(marker), _) => {
-                let (reset, start) = (marker.reset, marker.start());
+                let reset = marker.reset;
+                let start = marker.start();
                 if !was_applied {
                     log::warn!(
                         "reset marker found at lane start: {reset} (event=reset_found_at_start \
@@ -256,6 +264,7 @@ impl Committer {
                         stored,
                     )?;
                 }
+
                 match self.max_loaded.filter(|id| *id < stored.id) {
                     Some(id) => {
                         self.rewind(&mut fetcher.io, control, ReadPosition { id, ordinal: None })?;
@@ -273,8 +282,10 @@ impl Committer {
                 self.set(known.id, known.ordinal);
             }
         }
+
         let is_valid = self.pending_reset.is_none() && self.max_loaded.is_none();
-        (self.pending_commit, self.max_loaded) = (None, None);
+        self.pending_commit = None;
+        self.max_loaded = None;
         self.seek(fetcher, control);
         Ok(loaded.processed.filter(|_| is_valid).unwrap_or_default())
     }
@@ -290,7 +301,8 @@ impl Committer {
         control: &Control,
         has_mark: bool,
     ) -> Result<()> {
-        let (c, timeout) = (io.connection("load position")?, control.env().timeout);
+        let c = io.connection("load position")?;
+        let timeout = control.env().timeout;
         let result = self.store.store_as_owner(
             c,
             control.partition(),
@@ -326,6 +338,7 @@ impl Committer {
         let Some(marker) = &self.pending_reset else {
             return Ok(());
         };
+
         let position = self.position();
         if self.force_commit(io, control, Some(marker), position.id)? {
             self.writer.mark_committed(position.version);
@@ -337,6 +350,7 @@ impl Committer {
         } else {
             log::info!("a newer reset is pending and will be applied next ({control})");
         }
+
         self.pending_reset = None;
         self.resets.mark_committed();
         Ok(())
@@ -367,7 +381,9 @@ impl Committer {
         if self.persist == Commit::Never {
             return Ok(true);
         }
-        let (partition, slack) = (control.partition(), control.settings().read_timeout);
+
+        let partition = control.partition();
+        let slack = control.settings().read_timeout;
         let connection = io.connection("move the position")?;
         let result = self
             .store
@@ -390,9 +406,11 @@ impl Committer {
         let Some(position) = self.pending_commit else {
             return Ok(());
         };
+
         let connection = io.connection("store position")?;
         let timeout = control.env().reply_timeout();
-        let (positions, mut result) = ([(control.partition(), position)], PositionCommit::Stored);
+        let positions = [(control.partition(), position)];
+        let mut result = PositionCommit::Stored;
         self.store
             .commit(connection, &positions, timeout, |_, r| result = r)
             .map_err(|e| control.error_at(self.store.key(), e.with_operation("store position")))?;
@@ -410,7 +428,8 @@ impl Committer {
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Result<FetchResult> {
-        let (store, partition) = (&mut self.store, control.partition());
+        let store = &mut self.store;
+        let partition = control.partition();
         let mut before = 0;
         if !fetcher.io.is_outstanding() {
             fetcher.request(!control.has_just_caught_up(), |out| {
@@ -419,6 +438,7 @@ impl Committer {
                 }
             })?;
         }
+
         let mut result = PositionCommit::Stored;
         let fetched = fetcher.receive(batch, before, Some(store.key()), |nth, reply| {
             if nth > 0 {
@@ -430,6 +450,7 @@ impl Committer {
                 result => Err(commit_error(result)),
             }
         });
+
         self.on_commit_result(control, result);
         if before > 0 && fetcher.is_confirmed() {
             self.mark_committed(); // The commit succeeded even if the read failed.
@@ -447,16 +468,21 @@ impl Committer {
         letter: &PendingDeadLetter<'_>,
     ) -> Result<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
-        let (id, ordinal) = (record.id, self.ordinal(record.nth));
+
+        let id = record.id;
+        let ordinal = self.ordinal(record.nth);
         let position = (self.persist != Commit::Never).then_some(Position {
             id,
             ordinal,
             version: 0,
         });
-        let (store, timeout) = (&self.store, control.env().reply_timeout());
+
+        let store = &self.store;
+        let timeout = control.env().reply_timeout();
         let connection = io.connection(OPERATION)?;
         self.resets.record_commit(id);
         control.spec().history.record_effects();
+
         let (result, stored) = store
             .dead_letter(connection, letter, position, timeout)
             .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;
@@ -509,7 +535,8 @@ pub(super) fn commit_error(result: PositionCommit) -> Error {
 /// Waits until a replica has the latest dead letter, if it can be on another cluster node than the stream. The lane
 /// would not notice a failover of that node, and its next commit would pass the message.
 pub(super) fn wait_for_dead_letter(io: &mut LaneIo, control: &Control) -> Result<()> {
-    let (env, key) = (control.env(), &control.env().keys.dead_letters);
+    let env = control.env();
+    let key = &control.env().keys.dead_letters;
     if !env.target.is_cross_slot(control.key()) {
         return Ok(());
     }

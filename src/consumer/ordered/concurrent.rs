@@ -86,6 +86,7 @@ impl Shared {
             None if oldest.is_none() => return,
             None => self.blocked.remove(&sequence),
         };
+
         if oldest != self.blocked.keys().next().copied() {
             self.clear_report(); // Restarts the time in the state.
         }
@@ -118,7 +119,10 @@ impl WindowSender {
             stats: spec.stats.for_waiting_messages(),
             ..Shared::default()
         }));
-        let (of_task, store, crashes) = (Arc::clone(&shared), store.clone(), crashes.clone());
+        let of_task = Arc::clone(&shared);
+        let store = store.clone();
+        let crashes = crashes.clone();
+
         let new_task = move || KeyedTask {
             shared: Arc::clone(&of_task),
             store: store.clone(),
@@ -141,7 +145,8 @@ impl WindowSender {
         committer: &mut Committer,
         mut earlier: ProcessedRanges,
     ) -> Result<()> {
-        let (c, timeout) = (io.connection("load position")?, control.env().timeout);
+        let c = io.connection("load position")?;
+        let timeout = control.env().timeout;
         let anchor = (earlier.anchor.0, Some(earlier.anchor.1));
         if !earlier.ranges.is_empty()
             && find_entry(c, control.key(), anchor, true, timeout)? == Presence::Identical
@@ -150,9 +155,14 @@ impl WindowSender {
         } else {
             earlier = ProcessedRanges::default();
         }
+
         *committer.store().processed(control.partition()) = earlier.clone();
-        let (id, ordinal) = (committer.position().id, committer.base());
-        (self.shared.lock().window).start(ReadPosition { id, ordinal }, earlier);
+        let id = committer.position().id;
+        let ordinal = committer.base();
+        self.shared
+            .lock()
+            .window
+            .start(ReadPosition { id, ordinal }, earlier);
         Ok(())
     }
 
@@ -186,11 +196,16 @@ impl WindowSender {
         for record in batch.records() {
             window.push(batch.bytes(), record, committer.ordinal(record.nth));
         }
+
         if let Some(id) = batch.index().last() {
             let ordinal = committer.ordinal(batch.index().read());
             let last = batch.index().last_fields(batch.bytes()).map(|f| (id, f));
-            let unfiltered =
-                || (batch.records().last()).map(|r| (r.id, r.extract(batch.bytes()).1));
+            let unfiltered = || {
+                batch
+                    .records()
+                    .last()
+                    .map(|r| (r.id, r.extract(batch.bytes()).1))
+            };
             let anchor = last.or_else(unfiltered).map(|(id, f)| (id, fingerprint(f)));
             window.end_read(ReadPosition { id, ordinal }, anchor);
         }
@@ -206,19 +221,27 @@ impl WindowSender {
         let shared = &mut *self.shared.lock();
         let skips = &control.resources().skips;
         if skips.has_any() {
-            (shared.window).end_delays(|r| skips.find(control.partition(), &[r]).is_some());
+            shared
+                .window
+                .end_delays(|r| skips.find(control.partition(), &[r]).is_some());
         }
+
         shared.offer(&self.workers.lane, control);
         let is_valid = !shared.has_expired && control.resources().fence.is_valid_strict();
         if !is_valid || control.has_signal(RESET | LOST) {
             return;
         }
-        let (window, now) = (&mut shared.window, clock::now());
+
+        let window = &mut shared.window;
+        let now = clock::now();
         let has_changed = window.advance(control.env().arena_bytes());
         if has_changed {
             shared.list_at.get_or_insert(now + CHECK_INTERVAL);
         }
-        let due = (shared.list_at).take_if(|at| shared.is_suspended || *at <= now);
+
+        let due = shared
+            .list_at
+            .take_if(|at| shared.is_suspended || *at <= now);
         if due.is_some() {
             window.list_processed(&mut committer.store().processed(control.partition()));
         }
@@ -245,7 +268,8 @@ impl WindowSender {
         shared.window.clear();
         shared.blocked.clear();
         shared.clear_report();
-        (shared.has_expired, shared.list_at) = (false, None);
+        shared.has_expired = false;
+        shared.list_at = None;
         control.stats().set_held_by(None);
     }
 }
@@ -282,12 +306,15 @@ impl Task for KeyedTask {
         let Some((sequence, mut retry)) = self.take(lane, batch, control) else {
             return;
         };
-        (self.taken, self.is_processed) = (Some(sequence), false);
+
+        self.taken = Some(sequence);
+        self.is_processed = false;
         let result = dispatcher.resume(&mut retry, self, io, batch, control);
         if self.is_counted {
             set_counted(self, io, batch, control, 0, false); // The dispatcher does this only for a suspect.
             self.is_counted = false;
         }
+
         let has_expired = matches!(result, Err(Interruption::LeaseExpired));
         let mut retry_delay = None;
         match result {
@@ -300,7 +327,9 @@ impl Task for KeyedTask {
         self.taken = None;
         shared.has_expired |= has_expired;
         if self.is_processed {
-            (shared.window).finish(sequence, control.spec().failure_run.is_slowed());
+            shared
+                .window
+                .finish(sequence, control.spec().failure_run.is_slowed());
             shared.set_blocked(sequence, None);
         } else if let Some(delay) = retry_delay {
             shared.window.put_back(sequence, retry, clock::after(delay));
@@ -311,10 +340,12 @@ impl Task for KeyedTask {
             let delay = RETRY_DELAY * u32::from(control.has_stale_ids());
             shared.window.put_back(sequence, retry, clock::after(delay));
         }
+
         shared.offer(lane, control);
         drop(shared);
         stats.set_state(LaneState::Running, "");
         stats.set_failed_calls(0);
+
         if self.is_processed || has_expired {
             control.spec().interrupt.wake();
         }
@@ -340,6 +371,7 @@ impl KeyedTask {
             control.set_worker_generation(control.spec().history.generation());
             next = Some((taken.sequence, taken.retry));
         }
+
         shared.offer(lane, control);
         next
     }
@@ -349,7 +381,8 @@ impl Drop for KeyedTask {
     fn drop(&mut self) {
         // The worker has panicked outside the handler.
         if let Some(sequence) = self.taken {
-            let (retry, at) = (RetryState::default(), clock::after(RETRY_DELAY));
+            let retry = RetryState::default();
+            let at = clock::after(RETRY_DELAY);
             self.shared.lock().window.put_back(sequence, retry, at);
         }
     }
@@ -407,6 +440,7 @@ impl Tracker for KeyedTask {
         message: &FailedMessage<'_>,
     ) -> Step<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
+
         control.spec().history.record_effects();
         let unfinished = self.crashes.unfinished(message.record.id).unwrap_or(0);
         let stored = retry(self, io, control, |Self { store, .. }, io| {

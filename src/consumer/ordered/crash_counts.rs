@@ -50,6 +50,7 @@ impl CrashRecord {
         let pair = |pair: &[&str]| Some((id(pair[0])?, pair.get(1)?.parse().ok()?));
         let mut pairs = words[1..].chunks(2).map(pair);
         let (through, count) = pairs.next()??;
+
         Some(Self {
             after: id(words[0])?,
             through,
@@ -61,7 +62,8 @@ impl CrashRecord {
     /// Forgets the messages up to `position`, or all messages if it was moved before the range.
     fn advance(&mut self, position: StreamId) {
         if !(self.after..self.through).contains(&position) {
-            (self.through, self.count) = (position, 0);
+            self.through = position;
+            self.count = 0;
             self.suspects.clear();
         }
         self.suspects.retain(|id, _| *id > position);
@@ -70,14 +72,19 @@ impl CrashRecord {
     /// Returns the unfinished deliveries of a suspect. The count of the range never exceeds the `threshold`.
     fn unfinished(&self, id: StreamId, threshold: u32) -> Option<u32> {
         let is_suspect = id <= self.through && self.count >= threshold.max(1);
-        (self.suspects.get(&id).copied()).max(is_suspect.then_some(threshold))
+        self.suspects
+            .get(&id)
+            .copied()
+            .max(is_suspect.then_some(threshold))
     }
 }
 
 impl fmt::Display for CrashRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.after, self.through, self.count)?;
-        (self.suspects.iter()).try_for_each(|(id, count)| write!(f, " {id} {count}"))
+        self.suspects
+            .iter()
+            .try_for_each(|(id, count)| write!(f, " {id} {count}"))
     }
 }
 
@@ -108,7 +115,8 @@ impl Probation {
     }
 
     pub(super) fn is_over(&self, position: StreamId) -> bool {
-        (self.end).is_some_and(|(id, time)| position >= id && clock::now() >= time)
+        self.end
+            .is_some_and(|(id, time)| position >= id && clock::now() >= time)
     }
 }
 
@@ -148,7 +156,10 @@ impl CrashCounts {
     pub(super) fn unfinished(&self, id: StreamId) -> Option<u32> {
         let state = self.state.lock();
         let is_counted = state.counts_calls && id <= state.earlier.through;
-        (state.earlier.unfinished(id, self.threshold)).or(is_counted.then_some(0))
+        state
+            .earlier
+            .unfinished(id, self.threshold)
+            .or(is_counted.then_some(0))
     }
 
     /// Loads the record for a lane that starts at `position`. An operator's reset clears it.
@@ -159,20 +170,24 @@ impl CrashCounts {
         position: StreamId,
         is_reset: bool,
     ) -> Result<Probation> {
-        let (partition, timeout) = (control.partition(), control.settings().read_timeout);
+        let partition = control.partition();
+        let timeout = control.settings().read_timeout;
         let stored = self.store.load_crash_record(c, partition, timeout)?;
         let stored = stored.and_then(|text| CrashRecord::parse(&text));
         let state = &mut *self.state.lock();
+
         // This lane's own deliveries did not crash.
         if is_reset || stored.is_none() || !state.written.contains(&stored) {
             *state = State::default();
             state.earlier = stored.filter(|_| !is_reset).unwrap_or_default();
         }
+
         state.running.clear();
         state.counts_calls = false;
         let earlier = &mut state.earlier;
         earlier.advance(position);
         earlier.after = position;
+
         if earlier.count >= self.threshold.max(1) {
             log::warn!(
                 "the process may have crashed in these messages, delivering them one at a time \
@@ -180,6 +195,7 @@ impl CrashCounts {
                 earlier.through
             );
         }
+
         Ok(Probation {
             follows_crash: earlier.count > 0 || !earlier.suspects.is_empty(),
             end: None,
@@ -198,10 +214,13 @@ impl CrashCounts {
     ) -> Result<()> {
         let state = &mut *self.state.lock();
         state.earlier.advance(position);
-        (state.read, probation.read) = (Some(last), Some(last));
+        state.read = Some(last);
+        probation.read = Some(last);
         let intervals = PROBATION_INTERVALS * u32::from(probation.follows_crash);
         let time = clock::after(control.settings().commit_interval * intervals);
-        (probation.end).get_or_insert((last.max(state.earlier.through), time));
+        probation
+            .end
+            .get_or_insert((last.max(state.earlier.through), time));
         self.write(state, c, control, control.settings().read_timeout)
     }
 
@@ -229,7 +248,9 @@ impl CrashCounts {
         last: StreamId,
     ) -> Result<()> {
         let state = &mut *self.state.lock();
-        (state.earlier.count, state.read, state.counts_calls) = (0, None, true);
+        state.earlier.count = 0;
+        state.read = None;
+        state.counts_calls = true;
         state.earlier.through = state.earlier.through.max(last);
         self.write(state, c, control, control.settings().read_timeout)
     }
@@ -263,14 +284,17 @@ impl CrashCounts {
             (record.through, record.count) =
                 (record.through.max(last), record.count.saturating_add(1));
         }
+
         for &id in &state.running {
             let earlier = state.earlier.unfinished(id, self.threshold).unwrap_or(0);
             record.suspects.insert(id, earlier.saturating_add(1));
         }
+
         let text = record.to_string();
         state.written[1] = Some(record);
         let result =
-            (self.store).store_as_owner(c, control.partition(), (CRASH_FIELD, &text), timeout)?;
+            self.store
+                .store_as_owner(c, control.partition(), (CRASH_FIELD, &text), timeout)?;
         if result == PositionCommit::Stored {
             state.written[0] = state.written[1].take();
         }
@@ -301,6 +325,7 @@ mod tests {
             let found = [5, 6, 7].map(|ms| record.unfinished(StreamId::new(ms, 0), 2));
             assert_eq!(found, expected, "{text} at {position}");
         }
+
         for invalid in ["", "2-0", "2-0 3", "2-0 6-0 x", "2-0 6-0 1 5-0"] {
             assert_eq!(CrashRecord::parse(invalid.as_bytes()), None, "{invalid}");
         }

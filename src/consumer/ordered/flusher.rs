@@ -98,6 +98,7 @@ impl Flusher {
             // Connect early so that the first commit is fast. A failure is reported when a commit fails.
             let _ = self.connection.get_or_connect(self.timeout);
         }
+
         self.next_group.get_or_insert(0);
         let mut interval = self.env.settings.commit_interval;
         if self.outage.is_failing() {
@@ -107,6 +108,7 @@ impl Flusher {
                 self.env.counters.clear_commit_error(); // The error does not apply to later positions.
             }
         }
+
         let pause = (interval / groups as u32).max(Duration::from_millis(1));
         NextStep::at(clock::now() + pause, FLUSH | wake_on)
     }
@@ -149,12 +151,14 @@ impl Flusher {
             let now = self.uncommitted(p);
             self.dirty.extend(now.map(|now| (p, now)));
         }
+
         if self.dirty.is_empty() {
             return true;
         }
         if !self.store.lease().fence().is_valid_strict() {
             return false; // The leases may have expired.
         }
+
         self.results.clear();
         let mut all_valid = true;
         let written = self.with_connection("store positions", |f, connection| {
@@ -165,11 +169,13 @@ impl Flusher {
             let each = |_, result| f.results.push(result);
             f.store.commit(connection, &f.dirty, f.timeout, each)
         });
+
         self.was_invalid = !all_valid;
         if !all_valid {
             // This connection may be the one that still reaches the old primary.
             self.connection.close();
         }
+
         match written {
             Ok(()) => {
                 self.log_recovery();
@@ -194,6 +200,7 @@ impl Flusher {
             else {
                 continue;
             };
+
             let loaded = history.load_if_valid(connection, self.timeout, || self.uncommitted(p))?;
             all_valid &= loaded.is_some();
             if history.must_reconnect() {
@@ -203,17 +210,20 @@ impl Flusher {
                 // No lane will rebuild this position, and the partition's release waits for it.
                 self.table.mark_committed(p, self.dirty[i].1.version);
             }
+
             if let Some(position) = loaded.flatten() {
                 self.dirty[i].1 = position;
             } else {
                 self.dirty.remove(i);
             }
         }
+
         Ok(all_valid)
     }
 
     fn apply_results(&mut self, group: usize) {
-        let (mut reset, mut lease_lost) = (false, false);
+        let mut reset = false;
+        let mut lease_lost = false;
         for ((p, written), commit_result) in self.dirty.iter().zip(&self.results) {
             match commit_result {
                 PositionCommit::Stored => self.table.mark_committed(*p, written.version),
@@ -223,6 +233,7 @@ impl Flusher {
                     if self.resets.lane_commit(*p) > written.id {
                         continue; // Our own lane committed it, for example with a dead letter.
                     }
+
                     log::warn_throttled!(
                         self.stale_throttle,
                         "commit skipped: another writer stored a later position \
@@ -240,6 +251,7 @@ impl Flusher {
                     lease_lost = true;
                 }
             }
+
             if *commit_result != PositionCommit::Stored {
                 log::debug!(
                     "commit rejected: {1} ({0} partition={p})",
@@ -248,6 +260,7 @@ impl Flusher {
                 );
             }
         }
+
         if lease_lost {
             self.store.lease().mailbox().request_renewal();
         }
@@ -264,11 +277,15 @@ impl Flusher {
                 self.owned.push(p);
             }
         }
+
         if self.owned.is_empty() {
             return;
         }
+
         let polled = self.with_connection("look for reset markers", |f, connection| {
-            let (name, owned, resets) = (&f.env, &f.owned, &f.resets);
+            let name = &f.env;
+            let owned = &f.owned;
+            let resets = &f.resets;
             let found = |i: usize, value: &[u8]| {
                 let p = owned[i];
                 if let Some(reset) = resets.offer(p, value) {

@@ -60,22 +60,26 @@ pub(crate) fn check_gap(
             ordinal: Some(ordinal),
         },
     };
+
     // The stream extended at least to the read position.
     let earlier = observed
         .previous
         .map(|previous| previous.grown_to(id, ordinal.unwrap_or_default()));
+
     // If nothing was ever removed, the entries already read must still exist.
     let may_be_trimmed = now.removed > 0 || ordinal.is_none_or(|n| n == 0);
     let same_stream = match now.first {
         Some(first) if id < first && !may_be_trimmed => false,
         _ => !observed.position_lost && earlier.is_none_or(|earlier| now.is_same_stream(&earlier)),
     };
+
     // Counters only decrease if the tail was lost or the stream was recreated.
     let rollback_cause = if now.added > 0 && same_stream {
         GapCause::TailLost
     } else {
         GapCause::Recreated
     };
+
     // All `upto` entries up to `end` were either read or removed.
     let compare = |upto: u64, first: Option<StreamId>, end: StreamId| match ordinal {
         Some(n) if n == upto => GapCheck::NoGap(ordinal),
@@ -83,6 +87,7 @@ pub(crate) fn check_gap(
         Some(_) => gap(rollback_cause, None, first, end, upto),
         None => gap(GapCause::Uncounted, None, first, end, upto),
     };
+
     // The start of a stream is valid in its replacement too, so only the earlier state shows the loss.
     if let Some(previous) = observed.previous.filter(|p| p.first.is_some())
         && (id == StreamId::MIN && !observed.has_new_history)
@@ -90,6 +95,7 @@ pub(crate) fn check_gap(
     {
         return gap(rollback_cause, None, now.first, id, now.removed);
     }
+
     if id == StreamId::MIN && ordinal.is_none() {
         if observed.has_new_history && now.removed > 0 {
             // The lane cannot determine whether it had read all the removed entries.
@@ -98,6 +104,7 @@ pub(crate) fn check_gap(
         // A new consumer starts with the remaining entries.
         return GapCheck::NoGap(Some(now.removed));
     }
+
     if id > now.last {
         let beginning = || {
             gap(
@@ -108,6 +115,7 @@ pub(crate) fn check_gap(
                 now.removed,
             )
         };
+
         let tail = || gap(GapCause::TailLost, None, None, now.last, now.added);
         return match ordinal {
             // The position is a start time later than all messages.
@@ -120,12 +128,14 @@ pub(crate) fn check_gap(
             _ => beginning(),
         };
     }
+
     if id == now.last {
         return match ordinal {
             None => GapCheck::NoGap(Some(now.added)),
             Some(_) => compare(now.added, None, id),
         };
     }
+
     match now.first {
         // The stream is empty.
         None => compare(now.added, None, now.last),
@@ -235,6 +245,7 @@ mod tests {
     fn counts_removed_unread_entries() {
         use GapCause::{Removed, Uncounted};
         use GapCheck::NoGap;
+
         let hundred = info(1, 100, 100, 100);
         assert_checks(&[
             // No gap.
@@ -336,6 +347,7 @@ mod tests {
     #[test]
     fn read_resumes_at_stream_end_when_newest_entries_are_lost() {
         use GapCause::TailLost;
+
         let hundred = info(1, 100, 100, 100);
         assert_checks(&[
             (
@@ -383,6 +395,7 @@ mod tests {
     #[test]
     fn recreated_stream_is_read_from_beginning() {
         use GapCause::Recreated;
+
         let hundred = info(1, 100, 100, 100);
         assert_checks(&[
             (
@@ -490,6 +503,7 @@ mod tests {
             cause,
             resumes_after: id(95),
         };
+
         let text = gap(Some(85), Some(id(96)), GapCause::Removed).to_string();
         assert_eq!(
             text,
@@ -568,6 +582,7 @@ mod tests {
             if let Some(previous) = self.previous {
                 assert!(now.is_same_stream(&previous), "{now:?} {previous:?}");
             }
+
             self.previous = Some(now);
             let at = match check_gap(position, &now, &observed) {
                 GapCheck::NoGap(ordinal) => ReadPosition {
@@ -583,6 +598,7 @@ mod tests {
                 }
                 GapCheck::Ahead => panic!("the position cannot be ahead in this model"),
             };
+
             self.reader = at.id.ms();
             self.counted = at.ordinal;
             assert_eq!(

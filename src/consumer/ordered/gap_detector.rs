@@ -156,6 +156,7 @@ impl GapDetector {
                 if self.last_info.is_some_and(|earlier| earlier != now) {
                     committer.check_history(&mut fetcher.io, control)?;
                 }
+
                 self.last_info = self.last_info.or(results.saved_info);
                 self.apply_gap_check(
                     fetcher,
@@ -173,6 +174,7 @@ impl GapDetector {
             }
             Err(e) => self.disable_gap_detection(control, &e),
         }
+
         if results.is_stored == Some(false) {
             self.restore_position(control, committer);
         }
@@ -186,20 +188,24 @@ impl GapDetector {
         control: &Control,
         committer: &mut Committer,
     ) -> Result<CheckReplies> {
-        let (store, settings) = (committer.store(), control.settings());
+        let store = committer.store();
+        let settings = control.settings();
         let encode = |out: &mut Vec<u8>| {
             StreamInfo::encode_request(out, control.key());
             resp::encode_command(out, &[b"PTTL", control.key()]);
             if settings.commit == Commit::Never {
                 return 2;
             }
+
             store.encode_position_exists(out, control.partition());
             if self.validity == PositionValidity::Valid {
                 return 3;
             }
+
             store.encode_load_stream_info(out, control.partition());
             4
         };
+
         let mut results = CheckReplies {
             info: Ok(StreamInfo::default()),
             ttl: None,
@@ -207,10 +213,12 @@ impl GapDetector {
             saved_info: None,
         };
         let connection = io.connection("check the stream")?;
+
         // `XINFO STREAM` includes entries, which can be large.
         connection
             .exchange_without_long_strings(settings.read_timeout, encode, |i, reply| {
-                let (text, reply) = (reply.contents(), reply.bytes());
+                let text = reply.contents();
+                let reply = reply.bytes();
                 match i {
                     0 => {
                         results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default);
@@ -219,6 +227,7 @@ impl GapDetector {
                     2 => results.is_stored = decimal::parse(text).map(|n| n != 0),
                     _ => results.saved_info = StreamInfo::parse(text),
                 }
+
                 Ok(())
             })
             .map_err(|e| control.error_at(control.key(), e))?;
@@ -249,6 +258,7 @@ impl GapDetector {
             GapCheck::NoGap(ordinal) => {
                 let learned = committer.base().is_none() && ordinal.is_some();
                 let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
+
                 // A consumer that was reset to the start has seen the stream before.
                 if starts_late && observed.previous.is_none() && !control.env().is_live() {
                     let spec = control.spec();
@@ -266,6 +276,7 @@ impl GapDetector {
                         now.removed
                     );
                 }
+
                 committer.set_base(control, ordinal);
                 if learned && !has_unprocessed {
                     // The flusher commits the ordinal later; delivery need not wait.
@@ -286,6 +297,7 @@ impl GapDetector {
                     control.spec().history.truncate(at.id);
                     control.interrupt(Interruption::StreamReplaced);
                 }
+
                 self.checks_until_save = 0;
                 let gap = Gap {
                     topic: control.spec().topic.clone(),
@@ -302,6 +314,7 @@ impl GapDetector {
                 if cause == GapCause::Recreated {
                     control.spec().history.truncate(StreamId::MIN);
                 }
+
                 committer.set_base(control, at.ordinal);
                 if at.id != position.id {
                     fetcher.move_to(at.id);
@@ -316,6 +329,7 @@ impl GapDetector {
                 return Err(control.position_ahead_error(position.id, now.last));
             }
         }
+
         self.validity = PositionValidity::Valid;
         self.last_info = Some(*now);
         Ok(())
@@ -337,9 +351,11 @@ impl GapDetector {
             self.checks_until_save = left;
             return;
         }
+
         self.checks_until_save = SAVE_EVERY;
         if let Ok(connection) = io.connection("check the stream") {
-            let (store, partition) = (committer.store(), control.partition());
+            let store = committer.store();
+            let partition = control.partition();
             let encode = |out: &mut Vec<u8>| store.encode_save_stream_info(out, partition, now);
             // The next read reports a broken connection.
             let _ = connection.request(control.settings().read_timeout, encode);

@@ -71,7 +71,9 @@ impl Mark {
 
 impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, replay, failing) = (self.id, self.replay, self.failing.unwrap_or_default());
+        let id = self.id;
+        let replay = self.replay;
+        let failing = self.failing.unwrap_or_default();
         write!(f, "{id} {replay} {failing} {} {}", self.reset, self.owner)?;
         self.ordinal.map_or(Ok(()), |n| write!(f, " {n}"))
     }
@@ -95,7 +97,9 @@ impl MarkStore {
     pub(super) fn new(scope: &TransactionScope, control: &Control) -> Self {
         let env = control.env();
         Self {
-            key: (env.key_names).mark(&env.topic, &env.name, control.partition()),
+            key: env
+                .key_names
+                .mark(&env.topic, &env.name, control.partition()),
             scope: scope.clone(),
             transaction: None,
             topics: Vec::new(),
@@ -158,11 +162,13 @@ impl MarkStore {
         self.check_server(&mut fetcher.io, control)?;
         let read = self.read_command();
         self.expected = self.transaction()?.call(&read)?;
+
         // Between the read and the write, so that a former owner cannot claim the mark after its successor.
         committer.store_has_mark(&mut fetcher.io, control, committer.has_mark())?;
         let field = |i: usize| self.expected.items().get(i).and_then(Reply::text);
         let stored = field(0).and_then(Mark::parse);
         let error = field(1).map(|text| Escaped(String::from_utf8_lossy(text)).to_string());
+
         let Some(mut mark) = self.choose_start(stored, control, committer)? else {
             let key = &self.key;
             self.stop(
@@ -171,12 +177,14 @@ impl MarkStore {
             );
             return Ok(());
         };
+
         if let Some(error) = error.filter(|_| stored.unwrap_or_default().reset == mark.reset) {
             committer.resume_at(fetcher, control, mark.position())?;
             self.mark = mark;
             self.stop(control, error);
             return Ok(());
         }
+
         mark.failing = None;
         mark.owner = u64::from_ne_bytes(random::bytes());
         let clear = Command::new("HDEL").key(&self.key).arg("error");
@@ -184,6 +192,7 @@ impl MarkStore {
         if !committer.has_mark() {
             committer.store_has_mark(&mut fetcher.io, control, true)?;
         }
+
         log::debug!("resuming at the high-water mark ({control} id={})", mark.id);
         committer.resume_at(fetcher, control, mark.position())
     }
@@ -209,7 +218,8 @@ impl MarkStore {
         control: &Control,
         committer: &Committer,
     ) -> Result<Option<Mark>> {
-        let (id, ordinal) = (committer.position().id, committer.position().ordinal);
+        let id = committer.position().id;
+        let ordinal = committer.position().ordinal;
         let position = ReadPosition { id, ordinal };
         if let Some(marker) = committer.pending_reset() {
             // A failover can restore a marker that was applied. Without a time, two resets can have equal markers.
@@ -222,6 +232,7 @@ impl MarkStore {
                 return Ok(Some(Mark { reset, ..mark }.at(position)));
             }
         }
+
         let Some(mark) = stored else {
             let (c, deadline) = self.transaction()?.connection();
             let server = history_id(c, deadline.remaining())?;
@@ -234,6 +245,7 @@ impl MarkStore {
             history.set_mark_origin(server, start.id);
             return Ok(Some(Mark::default().at(start)));
         };
+
         // Since another lane wrote the mark, a handler without transactions has owned the partition.
         let is_outdated = !committer.has_mark() && mark.owner != self.mark.owner && mark.id < id;
         Ok(Some(mark.at(match mark.failing {
@@ -255,7 +267,8 @@ impl MarkStore {
         committer: &Committer,
         is_rewound: bool,
     ) -> Result<()> {
-        let (id, ordinal) = (committer.position().id, committer.position().ordinal);
+        let id = committer.position().id;
+        let ordinal = committer.position().ordinal;
         let result = if id < self.mark.id && !is_rewound {
             Err(mark_changed(&self.key))
         } else if id != self.mark.id || self.mark.ordinal.is_none() && ordinal.is_some() {
@@ -265,6 +278,7 @@ impl MarkStore {
         } else {
             Ok(())
         };
+
         result.inspect_err(|e| self.interrupt(control, e))
     }
 
@@ -276,7 +290,8 @@ impl MarkStore {
             failing,
             ..self.mark
         };
-        (self.write(mark, &[])).inspect_err(|e| self.interrupt(control, e))
+        self.write(mark, &[])
+            .inspect_err(|e| self.interrupt(control, e))
     }
 
     /// Fails if the mark has changed.
@@ -324,7 +339,8 @@ impl MarkStore {
             Ok(BatchResult::Conflict) => self.check().map(|()| false),
             Ok(BatchResult::PartlyFailed(id, e)) => {
                 let reply = e.server_reply().unwrap_or_default();
-                let (name, key) = (e.operation(), e.key().unwrap_or_default());
+                let name = e.operation();
+                let key = e.key().unwrap_or_default();
                 self.store_error(
                     control,
                     format!("Redis rejected {name} {key} of message {id}: {reply}"),
@@ -336,6 +352,7 @@ impl MarkStore {
             }
             Err(e) => Err(e),
         };
+
         confirmed.inspect_err(|e| self.interrupt(control, e))
     }
 
@@ -372,7 +389,7 @@ impl MarkStore {
     #[cold]
     fn store_error(&mut self, control: &Control, reason: String) {
         let set = Command::new("HSET").key(&self.key).arg("error");
-        if let Err(e) = (self.transaction()).and_then(|t| t.call(&set.arg(&reason))) {
+        if let Err(e) = self.transaction().and_then(|t| t.call(&set.arg(&reason))) {
             log::debug!("cannot store why the partition stops: {e}");
         }
         self.stop(control, Escaped(reason).to_string());

@@ -45,6 +45,8 @@ impl ProcessedRanges {
 impl fmt::Display for ProcessedRanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.anchor.0, self.anchor.1)?;
-        (self.ranges.iter()).try_for_each(|(after, through)| write!(f, " {after} {through}"))
+        self.ranges
+            .iter()
+            .try_for_each(|(after, through)| write!(f, " {after} {through}"))
     }
 }

@@ -92,15 +92,20 @@ impl ReplayScan {
     ) -> Result<Option<Replay>> {
         let raised = signal.raised.load(Relaxed);
         let mut batch = Fetcher::read_replays(io, control, self.after, PAGE_LEN)?;
+
         // The instances that own other partitions may have other filters, so the partition is checked first.
-        let (mut page, key) = (Index::default(), control.env().keys.retries.as_bytes());
+        let mut page = Index::default();
+        let key = control.env().keys.retries.as_bytes();
         let _ = page.advance(batch.bytes(), key, self.after, &Filter::default()); // Cannot fail: it was already parsed.
+
         let own = page.records().iter().copied().find_map(|mut record| {
             let origin = RetryMetadata::strip(batch.bytes(), &mut record)?;
             (origin.partition == control.partition()).then_some((record, origin.first))
         });
         if let Some((stripped, id)) = own {
-            let (entry, fields, pairs) = (stripped.id, stripped.fields, stripped.pairs);
+            let entry = stripped.id;
+            let fields = stripped.fields;
+            let pairs = stripped.pairs;
             let accepted = batch.records().iter().find(|r| r.id == entry);
             let record = accepted.map(|r| IndexEntry {
                 id,
@@ -111,6 +116,7 @@ impl ReplayScan {
             batch.load_records(record.as_slice());
             return Ok(Some(Replay { entry, batch }));
         }
+
         match batch.index().last() {
             Some(last) => self.after = last,
             None => self.seen = raised,
@@ -128,8 +134,10 @@ pub(crate) fn has_replay(c: &mut Connection, env: &ConsumerEnv, partition: u32) 
         let Some((last, _)) = page.last() else {
             return Ok(false);
         };
-        let mut fields =
-            (page.iter()).filter_map(|(_, all)| all.iter().find(|f| f.0 == b"!partition"));
+
+        let mut fields = page
+            .iter()
+            .filter_map(|(_, all)| all.iter().find(|f| f.0 == b"!partition"));
         if fields.any(|(_, value)| parse_partition(value) == Some(partition)) {
             return Ok(true);
         }
@@ -154,16 +162,23 @@ impl Replay {
             unfinished: 0,
             is_processed: false,
         };
-        if (tracker.lane.transactions()).is_some_and(|t| self.entry <= t.marks.mark().replay) {
+        if tracker
+            .lane
+            .transactions()
+            .is_some_and(|t| self.entry <= t.marks.mark().replay)
+        {
             return tracker.update(io, control, "remove").map(drop); // It has taken effect.
         }
+
         let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
             return Ok(()); // A previous owner has just removed it.
         };
+
         tracker.unfinished = u32::try_from(count).unwrap_or(u32::MAX);
         dispatcher.set_replay_id(Some(self.entry));
         let result = dispatcher.deliver(&mut tracker, io, &mut self.batch, control);
         dispatcher.set_replay_id(None);
+
         let result = result.and_then(|()| tracker.update(io, control, "remove").map(drop));
         if result.is_err() {
             // A signal may have closed the lane's own connection.
@@ -172,13 +187,16 @@ impl Replay {
             } else {
                 "count"
             };
-            let (args, timeout) = (tracker.count_args(false), FINAL_WRITE_TIMEOUT);
-            let written = (control.dial_separate(io, timeout))
+            let args = tracker.count_args(false);
+            let timeout = FINAL_WRITE_TIMEOUT;
+            let written = control
+                .dial_separate(io, timeout)
                 .and_then(|mut c| tracker.run_script(&mut c, control, operation, &args, timeout));
             if let Err(e) = written {
                 log::debug!("cannot update a replayed message: {e} ({control})");
             }
         }
+
         result
     }
 }
@@ -220,7 +238,8 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
         args: &[Vec<u8>],
     ) -> Step<Vec<u8>> {
         let reply = retry(self, io, control, |tracker, io| {
-            let (connection, timeout) = (io.connection(OPERATION)?, control.env().timeout);
+            let connection = io.connection(OPERATION)?;
+            let timeout = control.env().timeout;
             tracker.run_script(connection, control, operation, args, timeout)
         })?;
         if control.has_outage() {
@@ -244,7 +263,8 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
         let leases = (&k.ownership, &k.expiries);
         let keys = (&k.retries, leases, &k.dead_letters, &k.dead_letters_meta);
         let args = (self.lease_args, control.partition(), operation, args);
-        (UPDATE_REPLAY.invoke(connection, keys, args, timeout))
+        UPDATE_REPLAY
+            .invoke(connection, keys, args, timeout)
             .map_err(|e| control.error_at(k.retries.as_bytes(), e.with_operation(OPERATION)))
     }
 }
@@ -266,8 +286,10 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         _: usize,
         is_counted: bool,
     ) -> Result<()> {
-        let (args, timeout) = (self.count_args(is_counted), control.env().timeout);
-        (self.run_script(io.connection(OPERATION)?, control, "count", &args, timeout)).map(drop)
+        let args = self.count_args(is_counted);
+        let timeout = control.env().timeout;
+        self.run_script(io.connection(OPERATION)?, control, "count", &args, timeout)
+            .map(drop)
     }
 
     fn plan_call(&self, _: &ResolvedSettings, _: usize) -> CallPlan {

@@ -77,6 +77,7 @@ impl Resets {
         if slot.stage.marker().is_some_and(|m| *m.value == *value) {
             return None;
         }
+
         let marker = StoredMarker::parse(value)?;
         let reset = marker.reset;
         slot.stage = Stage::Found(marker);
@@ -86,7 +87,10 @@ impl Resets {
 
     /// Ends the idle read of a partition's lane.
     pub(crate) fn wake(&self, partition: u32) {
-        (self.slot(partition).lane.iter()).for_each(|lane| lane.set(WAKE));
+        self.slot(partition)
+            .lane
+            .iter()
+            .for_each(|lane| lane.set(WAKE));
     }
 
     pub(crate) fn has_lane(&self, partition: u32) -> bool {
@@ -133,6 +137,7 @@ impl LaneResets {
         if let Some(lane) = &slot.lane {
             lane.clear(RESET);
         }
+
         match mem::take(&mut slot.stage) {
             Stage::Found(marker) => {
                 slot.stage = Stage::Applied(marker.clone());
@@ -190,7 +195,8 @@ mod tests {
     use crate::wire::StreamId;
 
     fn slot() -> (Arc<Resets>, Arc<Interrupt>, LaneResets) {
-        let (resets, interrupt) = (Arc::<Resets>::default(), Arc::default());
+        let resets = Arc::<Resets>::default();
+        let interrupt = Arc::default();
         let lane = resets.join(1, &interrupt);
         (resets, interrupt, lane)
     }
@@ -213,6 +219,7 @@ mod tests {
         assert!(!interrupt.is_aborted() && resets.is_in_progress(1));
         assert!(lane.take().is_none() && resets.offer(1, b"5-0|when").is_none());
         assert_eq!(target(lane.applied()), Some(StreamId::new(5, 0)));
+
         lane.mark_committed();
         assert!(!resets.is_in_progress(1) && lane.applied().is_none());
     }
@@ -228,6 +235,7 @@ mod tests {
             "the poll started before the commit"
         );
         assert!(resets.begin_poll(1));
+
         // In a new poll, an identical marker without a timestamp is a new reset.
         assert!(resets.offer(1, b"5-0").is_some());
     }
@@ -239,6 +247,7 @@ mod tests {
         resets.offer(1, b"5-0|b");
         assert_eq!(*lane.take().unwrap().value, *b"5-0|b");
         assert!(resets.offer(1, b"3-0").is_some() && interrupt.is_aborted());
+
         lane.mark_committed();
         assert!(
             resets.is_in_progress(1),
@@ -254,6 +263,7 @@ mod tests {
         for unreadable in [&b""[..], b"5", b"not-an-id"] {
             assert!(resets.offer(1, unreadable).is_none());
         }
+
         resets.offer(1, b"5-0");
         lane.take();
         drop(lane);
@@ -262,6 +272,7 @@ mod tests {
             resets.is_in_progress(1),
             "the final flush must not undo the reset"
         );
+
         let last = resets.join(1, &interrupt);
         assert!(!resets.is_in_progress(1));
         let _next = resets.join(1, &Arc::default());

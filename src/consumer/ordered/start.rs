@@ -65,7 +65,8 @@ impl Positions {
             starts.fill((0, ReadPosition::default()));
         } else {
             store_initial(connection, &self.store, &mut starts, timeout)?;
-            (self.store).store_partition_count(connection, added.end, timeout)?;
+            self.store
+                .store_partition_count(connection, added.end, timeout)?;
         }
         self.starts.lock().extend(starts.iter().map(|s| s.1));
         Ok(())
@@ -97,13 +98,16 @@ fn resolve(
     let Some(store) = store else {
         return initial_positions(connection, env, streams);
     };
+
     let partitions = streams.len() as u32;
     let LoadedPositions {
         positions,
         known_partitions: known,
         ..
     } = store.load(connection, 0..partitions, env.timeout)?;
-    let (mut missing, mut gone) = (Vec::new(), Vec::new());
+
+    let mut missing = Vec::new();
+    let mut gone = Vec::new();
     let mut starts = Vec::with_capacity(positions.len());
     for ((p, stored), key) in (0..).zip(positions).zip(streams) {
         starts.push(match stored {
@@ -122,6 +126,7 @@ fn resolve(
             }
         });
     }
+
     if !gone.is_empty() {
         log::error!(
             "stored positions have disappeared, messages may be redelivered or missed \
@@ -130,10 +135,12 @@ fn resolve(
             env.settings.start_from,
         );
     }
+
     store_initial(connection, store, &mut missing, env.timeout)?;
     for (p, start) in missing {
         starts[p as usize] = start;
     }
+
     if known != Some(partitions) {
         store.store_partition_count(connection, partitions, env.timeout)?;
     }
@@ -164,13 +171,16 @@ fn store_initial(
                 is_new = true;
             }
         }
+
         if let Some(entries) = start.ordinal.filter(|_| is_new) {
-            let (id, mut buf) = (start.id, [0; MAX_ORDINAL_BYTES]);
+            let id = start.id;
+            let mut buf = [0; MAX_ORDINAL_BYTES];
             let ordinal = Ordinal { id, entries }.encode(&mut buf);
             let set = commands::hset(store.meta_key(), (format!("{p}:ordinal"), ordinal));
             follow_up.push(set.into_cmd());
         }
     }
+
     if !follow_up.is_empty() {
         write_despite_oom(connection, store.meta_key(), &follow_up, timeout)?;
     }
@@ -186,16 +196,19 @@ fn initial_positions(
     if let Some(ids) = &env.settings.start_after {
         // A reader that started before its topic existed can have surplus partitions, which stay empty.
         let unused = ids.iter().rev().take_while(|id| **id == StreamId::MIN);
-        let (given, count) = (ids.len() - unused.count(), streams.len());
+        let given = ids.len() - unused.count();
+        let count = streams.len();
         if given > count {
             let topic = &env.topic;
             let message =
                 format!("start_after has {given} IDs, but topic {topic:?} has {count} partitions");
             return Err(Error::config(message));
         }
+
         let given = ids.iter().map(|&id| ReadPosition { id, ordinal: None });
         return Ok(given.chain(iter::repeat(ADDED)).take(count).collect());
     }
+
     let each = (0..).zip(streams);
     each.map(|(p, key)| initial_position(connection, env, p, key))
         .collect()

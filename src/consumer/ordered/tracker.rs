@@ -78,10 +78,14 @@ impl PositionTracker {
         let resets = Arc::new(positions.resets.join(spec.id.number(), &spec.interrupt));
         let reacquire = writer.reacquirer();
         let mut first = Some(writer);
+
         move || {
-            let (writer, store) = (first.take().or_else(&reacquire)?, positions.store.clone());
+            let writer = first.take().or_else(&reacquire)?;
+            let store = positions.store.clone();
             Some(Self {
-                window: (pool.as_ref()).map(|pool| WindowSender::new(pool, spec, &store, &crashes)),
+                window: pool
+                    .as_ref()
+                    .map(|pool| WindowSender::new(pool, spec, &store, &crashes)),
                 committer: Committer::new(writer, store, Arc::clone(&resets), env.settings.commit),
                 crashes: crashes.clone(),
                 replays: positions.replays.clone(),
@@ -95,35 +99,39 @@ impl PositionTracker {
     /// Starts a session: loads the position, claims the high-water mark and loads the crash counts.
     #[cold]
     fn open(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        let (settings, scope) = (control.settings(), &control.resources().hooks.transactions);
+        let settings = control.settings();
+        let scope = &control.resources().hooks.transactions;
         self.committer.seek(fetcher, control);
         self.connect(&mut fetcher.io, control)?;
         let mut processed = ProcessedRanges::default();
         if settings.commit != Commit::Never && (!self.is_loaded.get() || scope.is_some()) {
             processed = self.committer.load(fetcher, control)?;
         }
+
         if let Some(window) = &self.window {
             if self.is_loaded.get() {
                 processed.clone_from(&self.committer.store().processed(control.partition()));
             }
             window.open(&mut fetcher.io, control, &mut self.committer, processed)?;
         }
+
         if let Some(scope) = scope {
             let new = || Box::new(Transactions::new(scope, control));
             let marks = &mut self.transactions.get_or_insert_with(new).marks;
             marks.claim(fetcher, control, &mut self.committer)?;
             marks.transaction()?; // Fails if the partition stops.
         } else if self.committer.has_mark() {
-            (self.committer).store_has_mark(&mut fetcher.io, control, false)?;
+            self.committer
+                .store_has_mark(&mut fetcher.io, control, false)?;
         }
+
         if settings.max_deliveries > 0 {
-            let (c, position) = (
-                fetcher.io.connection("load position")?,
-                self.committer.position().id,
-            );
+            let c = fetcher.io.connection("load position")?;
+            let position = self.committer.position().id;
             let is_reset = self.committer.pending_reset().is_some();
             self.session.probation = Some(self.crashes.load(c, control, position, is_reset)?);
         }
+
         self.is_loaded.set(true);
         self.session.is_open = true;
         Ok(())
@@ -131,13 +139,19 @@ impl PositionTracker {
 
     /// Checks the stream for lost entries, and saves the checkpoint. No read may be outstanding.
     fn check_stream(&mut self, fetcher: &mut Fetcher, control: &Control) -> Result<()> {
-        let (cursor, has_unprocessed) = (fetcher.cursor(), self.has_unprocessed());
+        let cursor = fetcher.cursor();
+        let has_unprocessed = self.has_unprocessed();
         let checked =
-            (self.session.gaps).check(fetcher, control, &mut self.committer, has_unprocessed);
+            self.session
+                .gaps
+                .check(fetcher, control, &mut self.committer, has_unprocessed);
+
         if let Some(window) = &self.window {
-            let (id, ordinal) = (fetcher.cursor(), self.committer.base());
+            let id = fetcher.cursor();
+            let ordinal = self.committer.base();
             window.set_end(ReadPosition { id, ordinal });
         }
+
         checked?;
         self.update_mark(control, fetcher.cursor() < cursor)?;
         self.committer.save_checkpoint(&mut fetcher.io, control)
@@ -179,15 +193,22 @@ impl PositionTracker {
     /// Returns `true` if an earlier lane may have crashed in the messages that are read next.
     #[inline]
     fn follows_crash(&self) -> bool {
-        (self.session.probation.as_ref()).is_some_and(|p| p.follows_crash)
+        self.session
+            .probation
+            .as_ref()
+            .is_some_and(|p| p.follows_crash)
     }
 
     /// Ends the probation if it is over. Otherwise, after a crash, makes the next read carry a commit.
     #[cold]
     fn review_probation(&mut self) {
-        let (probation, position) = (&mut self.session.probation, self.committer.position().id);
+        let probation = &mut self.session.probation;
+        let position = self.committer.position().id;
         probation.take_if(|p| p.is_over(position));
-        if (probation.as_ref()).is_some_and(|p| p.follows_crash && p.has_started()) {
+        if probation
+            .as_ref()
+            .is_some_and(|p| p.follows_crash && p.has_started())
+        {
             self.committer.require_commit();
         }
     }
@@ -204,16 +225,24 @@ impl PositionTracker {
 
     /// Call when the lane has nothing more to read, or no room for it.
     fn end_backlog(&mut self) {
-        (self.session.probation.iter_mut()).for_each(Probation::end_backlog);
+        self.session
+            .probation
+            .iter_mut()
+            .for_each(Probation::end_backlog);
     }
 
     /// Ends the probation if each message of the backlog is processed or waits for a retry.
     fn pass_probation(&mut self, io: &mut LaneIo, control: &Control) {
-        let last = (self.session.probation.as_ref()).and_then(Probation::backlog_end);
+        let last = self
+            .session
+            .probation
+            .as_ref()
+            .and_then(Probation::backlog_end);
         let has_passed = |last: &StreamId| self.window.as_ref().is_none_or(|w| w.only_waits(*last));
         let Some(last) = last.filter(has_passed) else {
             return;
         };
+
         self.session.probation = None;
         if self.has_unprocessed() {
             self.write_count(io, control, |this, c| {
@@ -229,7 +258,8 @@ impl PositionTracker {
         write: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
     ) {
         io.cancel_read();
-        let written = (self.connect(io, control))
+        let written = self
+            .connect(io, control)
             .and_then(|()| write(self, io.connection("count a delivery")?));
         if let Err(e) = written {
             log::debug!("cannot store a delivery count: {e} ({control})");
@@ -281,6 +311,7 @@ impl PositionTracker {
                 break;
             }
         }
+
         let result = f(self);
         self.window.iter().for_each(|w| w.set_suspended(false));
         result
@@ -318,6 +349,7 @@ impl Reader for PositionTracker {
                 self.pass_probation(&mut fetcher.io, control); // A busy partition has no empty reads.
             }
         }
+
         if self.committer.needs_separate_commit(control) {
             self.committer.commit(&mut fetcher.io, control)?;
         }
@@ -333,14 +365,17 @@ impl Reader for PositionTracker {
             self.pass_probation(&mut fetcher.io, control);
             return Ok(Fetched::Empty);
         };
+
         if self.session.probation.is_some() {
             // A truncated reply closes the connection.
-            let (last, is_at_end) = (fetcher.cursor(), !full && fetcher.io.is_connected());
+            let last = fetcher.cursor();
+            let is_at_end = !full && fetcher.io.is_connected();
             self.count_read(&mut fetcher.io, control, last);
             if is_at_end {
                 self.end_backlog();
             }
         }
+
         // The other requests need a connection with no outstanding read.
         let prefetch = full
             && control.settings().reads_ahead()
@@ -370,11 +405,12 @@ impl Reader for PositionTracker {
     ) -> Step {
         let found = retry(self, io, control, |tracker, io| {
             tracker.committer.commit(io, control)?; // No read will carry it.
-            (tracker.session.replays).step(&tracker.replays, io, control)
+            tracker.session.replays.step(&tracker.replays, io, control)
         })?;
         let Some(replay) = found else { return Ok(()) };
         let (token, mode) = self.committer.store().lease_args();
         let token = token.to_owned();
+
         // A worker may have a message with the same key.
         let deliver = |this: &mut Self| match &this.window {
             Some(window) if !window.poll_idle() => Ok(()), // The next scan finds the replay again.
@@ -399,7 +435,9 @@ impl Reader for PositionTracker {
         batch: &FetchedBatch,
         _: &Control,
     ) -> Step<bool> {
-        (self.window.iter()).for_each(|w| w.push(batch, &self.committer));
+        self.window
+            .iter()
+            .for_each(|w| w.push(batch, &self.committer));
         Ok(self.window.is_some())
     }
 
@@ -426,7 +464,8 @@ impl Reader for PositionTracker {
             Interruption::Exit(_) => {
                 let _ = self.update_mark(control, false); // Otherwise the next owner skips the same messages again.
                 // The stop signal has closed the lane's own connection.
-                let (position, timeout) = (self.committer.position().id, SHUTDOWN_WRITE_TIMEOUT);
+                let position = self.committer.position().id;
+                let timeout = SHUTDOWN_WRITE_TIMEOUT;
                 let connect = || control.dial_separate(io, timeout);
                 if let Err(e) = self.crashes.undo(control, position, timeout, connect) {
                     log::debug!("cannot undo a delivery count: {e} ({control})");
@@ -438,7 +477,8 @@ impl Reader for PositionTracker {
 
     fn rebuild(&mut self, batch: &FetchedBatch, control: &Control, common: Option<StreamId>) {
         let in_flight = (self.session.is_delivering && common.is_none()).then(|| batch.records());
-        (self.committer).rebuild(control, common, in_flight.unwrap_or_default());
+        self.committer
+            .rebuild(control, common, in_flight.unwrap_or_default());
         self.session = Session {
             gaps: self.session.gaps.successor(common.is_some()),
             ..Session::default()
@@ -510,7 +550,8 @@ impl Tracker for PositionTracker {
         control: &Control,
         call: &mut TransactionCall<'_>,
     ) -> (usize, HandlerResult) {
-        let (source, start) = (Source::Stream(self.committer.base()), range.start);
+        let source = Source::Stream(self.committer.base());
+        let start = range.start;
         let transactions = self
             .transactions
             .as_mut()
@@ -554,10 +595,13 @@ impl Tracker for PositionTracker {
             if let Some(marks) = tracker.marks() {
                 marks.confirm(control, Some(record.id))?;
             }
-            let stored = (tracker.committer).dead_letter(io, control, record, &letter)?;
+            let stored = tracker
+                .committer
+                .dead_letter(io, control, record, &letter)?;
             wait_for_dead_letter(io, control)?;
             Ok(stored)
         })?;
+
         self.advance_to(record.id, record.nth);
         self.committer.mark_committed(); // The script committed the position.
         let _ = self.update_mark(control, false); // A failure interrupts the lane.

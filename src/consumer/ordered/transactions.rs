@@ -62,7 +62,7 @@ impl Transactions {
         let env = control.env();
         Self {
             marks: MarkStore::new(scope, control),
-            lock_key: (env.key_names).priority_lock(&env.topic, &env.name),
+            lock_key: env.key_names.priority_lock(&env.topic, &env.name),
             lock_token: hex::encode(random::bytes::<8>()),
             limit: MAX_MESSAGES,
             conflicts: 0,
@@ -93,6 +93,7 @@ impl Transactions {
                 return (0, Ok(()));
             }
         }
+
         let started_ms = clock::coarse_ms();
         let mut attempt = Attempt {
             next: self.marks.mark(),
@@ -106,14 +107,18 @@ impl Transactions {
             end: None,
         };
         let result = attempt.run(source, call);
-        let (committed, pending, mut end) = (attempt.committed, attempt.pending, attempt.end);
+        let committed = attempt.committed;
+        let pending = attempt.pending;
+        let mut end = attempt.end;
         self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
+
         let is_stuck = committed == 0 && matches!(end, Some(End::Conflict));
         self.conflicts = if is_stuck { self.conflicts + 1 } else { 0 };
         if self.conflicts == MAX_CONFLICTS {
             let e = conflict("another client keeps changing a value that the handler reads");
             (self.conflicts, end) = (0, Some(End::Failed(block(control, e))));
         }
+
         if let Ok(transaction) = self.marks.transaction() {
             transaction.clear();
             if needs_lock && self.conflicts == 0 {
@@ -122,6 +127,7 @@ impl Transactions {
                 let _ = commands::lock::release(&self.lock_key, &self.lock_token).run(c, deadline);
             }
         }
+
         match end {
             None => {
                 self.limit = MAX_MESSAGES.min(2 * self.limit);
@@ -188,7 +194,8 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Returns the failure of the handler, which applies only if `end` stays `None`.
     fn run(&mut self, source: Source, call: &mut TransactionCall<'_>) -> HandlerResult {
-        let (until_ms, mut result) = (clock::coarse_ms() + MAX_OPEN_MS, Ok(()));
+        let until_ms = clock::coarse_ms() + MAX_OPEN_MS;
+        let mut result = Ok(());
         for index in self.remaining.clone() {
             self.remaining.start = index;
             let record = &self.batch.records()[index];
@@ -196,30 +203,38 @@ impl Attempt<'_> {
             let (None, Ok(transaction)) = (&self.end, self.lane.marks.transaction()) else {
                 return result;
             };
+
             transaction.complete(result.is_ok().then_some(record.id));
             if result.is_err() {
                 break;
             }
+
             let is_due = transaction.completed_bytes() >= MAX_BYTES;
             self.add_pending(source, index);
             if is_due || clock::coarse_ms() >= until_ms || !self.control.may_deliver() {
                 break;
             }
         }
+
         let _ = self.commit(); // Sets `end`.
         result
     }
 
     fn add_pending(&mut self, source: Source, index: usize) {
-        let (batch, record) = (self.batch, &self.batch.records()[index]);
+        let batch = self.batch;
+        let record = &self.batch.records()[index];
         if self.pending == 0 {
             self.pending_ids.0 = record.id;
         }
-        (self.pending, self.pending_ids.1) = (self.pending + 1, record.id);
+
+        self.pending = self.pending + 1;
+        self.pending_ids.1 = record.id;
         match source {
             Source::Replay(entry) => self.next.replay = entry,
             Source::Stream(base) => {
-                let (id, nth) = (batch.last_before(index + 1)).unwrap_or((record.id, record.nth));
+                let (id, nth) = batch
+                    .last_before(index + 1)
+                    .unwrap_or((record.id, record.nth));
                 let ordinal = base.map(|n| n + u64::from(nth));
                 self.next = self.next.at(ReadPosition { id, ordinal });
             }
@@ -232,14 +247,18 @@ impl Attempt<'_> {
         if self.pending == 0 && lane.marks.transaction().is_ok_and(|t| t.is_empty()) {
             return Ok(());
         }
+
         let token = lane.lock_token.clone();
         let is_unlocked = Condition::check(Command::new("GET").key(&lane.lock_key), move |reply| {
             reply.text().is_none_or(|holder| holder == token.as_bytes())
         });
-        let result = (lane.marks).commit(self.control, self.next, is_unlocked, self.pending_ids);
+        let result = lane
+            .marks
+            .commit(self.control, self.next, is_unlocked, self.pending_ids);
         if matches!(result, Ok(true)) {
             self.committed += std::mem::take(&mut self.pending);
         }
+
         self.end = Some(match result {
             _ if !lane.marks.is_claimed() => End::Interrupted,
             Ok(true) => return Ok(()),
@@ -275,6 +294,7 @@ impl Attempt<'_> {
         if self.end.is_some() {
             return Err(conflict(ENDED));
         }
+
         let result = self.lane.marks.transaction().and_then(f);
         match &result {
             Err(e) if requires_reconnect(e) && e.kind() != ErrorKind::TooLarge => {
@@ -286,6 +306,7 @@ impl Attempt<'_> {
             }
             _ => {}
         }
+
         result
     }
 }
@@ -295,8 +316,13 @@ impl TransactionBackend for Attempt<'_> {
         if key.bytes.len() > MIN_SERVER_LIMIT {
             self.check_read(&Command::new("GET").key(&key.bytes))?;
         }
-        let (batch, remaining) = (self.batch, self.remaining.clone());
-        let mut keys = (batch.records()[remaining].iter()).map(|r| r.key.of(batch.bytes()));
+
+        let batch = self.batch;
+        let remaining = self.remaining.clone();
+        let mut keys = batch.records()[remaining]
+            .iter()
+            .map(|r| r.key.of(batch.bytes()));
+
         // The following messages probably read this state for their own keys too.
         let is_own = keys.next() == Some(key.split().1);
         self.with_transaction(|t| t.load_state(key, keys.take_while(|_| is_own)))?;

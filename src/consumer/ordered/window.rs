@@ -68,7 +68,8 @@ pub(super) struct Taken<'a> {
 impl Window {
     /// Starts an empty window at `position`. The messages in `earlier` are skipped.
     pub(super) fn start(&mut self, position: ReadPosition, earlier: ProcessedRanges) {
-        (self.end, self.earlier) = (position, earlier);
+        self.end = position;
+        self.earlier = earlier;
     }
 
     /// Returns the number of unprocessed messages and their size in bytes.
@@ -88,11 +89,13 @@ impl Window {
 
     /// Appends a copy of a message of `reply`, unless the previous owner has processed it.
     pub(super) fn push(&mut self, reply: &[u8], record: &IndexEntry, ordinal: Option<u64>) {
-        let (id, sequence) = (record.id, self.next_sequence);
+        let id = record.id;
+        let sequence = self.next_sequence;
         let before = mem::replace(&mut self.end, ReadPosition { id, ordinal });
         if self.earlier.contains(id) {
             return;
         }
+
         let (record, bytes) = record.extract(reply);
         let key = (record.key.len > 0).then(|| xxh3_64(record.key.of(bytes)));
         let previous = key.and_then(|key| self.newest.insert(key, sequence));
@@ -100,6 +103,7 @@ impl Window {
             Some(previous) => previous.next = Some(sequence),
             None => self.ready.push(Reverse(sequence)),
         }
+
         self.slots.push_back(Slot {
             sequence,
             record,
@@ -120,7 +124,8 @@ impl Window {
     /// Call after the messages of a read were pushed. `anchor` is its last entry that has a fingerprint.
     pub(super) fn end_read(&mut self, end: ReadPosition, anchor: Option<(StreamId, u64)>) {
         self.earlier.anchor = self.earlier.anchor.max(anchor.unwrap_or_default());
-        (self.end, self.has_changed) = (end, true);
+        self.end = end;
+        self.has_changed = true;
     }
 
     /// Records that the cursor has moved without a read.
@@ -133,8 +138,11 @@ impl Window {
     /// Returns `true` if every unprocessed message up to `last` waits for a retry or is behind one.
     pub(super) fn only_waits(&self, last: StreamId) -> bool {
         let len = self.slots.partition_point(|slot| slot.record.id <= last);
-        let next = (self.slots.get(len)).map_or(self.next_sequence, |slot| slot.sequence);
-        (self.ready.peek()).is_none_or(|oldest| oldest.0 >= next)
+        let next = self
+            .slots
+            .get(len)
+            .map_or(self.next_sequence, |slot| slot.sequence);
+        self.ready.peek().is_none_or(|oldest| oldest.0 >= next)
             && !self.slots.range(..len).any(|slot| slot.is_taken)
     }
 
@@ -159,6 +167,7 @@ impl Window {
         let slot = self.slot(sequence)?;
         slot.is_taken = true;
         let bytes = slot.start..slot.start + slot.len;
+
         Some(Taken {
             sequence,
             record: slot.record,
@@ -170,7 +179,8 @@ impl Window {
     /// Returns a message that can be taken again from the time `at`. It keeps holding its key.
     pub(super) fn put_back(&mut self, sequence: u64, retry: RetryState, at: Instant) {
         if let Some(slot) = self.slot(sequence) {
-            (slot.retry, slot.is_taken) = (retry, false);
+            slot.retry = retry;
+            slot.is_taken = false;
             self.delayed.push(Reverse((at, sequence)));
         }
     }
@@ -191,7 +201,9 @@ impl Window {
         let Some(slot) = self.slot(sequence) else {
             return;
         };
-        (slot.is_taken, slot.is_processed) = (false, true);
+
+        slot.is_taken = false;
+        slot.is_processed = true;
         let len = slot.len;
         match (slot.next, slot.key) {
             (Some(next), _) if is_failing => self.delayed.push(Reverse((clock::now(), next))),
@@ -199,7 +211,9 @@ impl Window {
             (None, Some(key)) => _ = self.newest.remove(&key),
             (None, None) => {}
         }
-        (self.size, self.has_changed) = ((self.size.0 - 1, self.size.1 - len), true);
+
+        self.size = (self.size.0 - 1, self.size.1 - len);
+        self.has_changed = true;
     }
 
     /// Removes the leading processed messages, and all others once they use half of the memory. Returns `true` if
@@ -208,16 +222,19 @@ impl Window {
         while self.slots.front().is_some_and(|slot| slot.is_processed) {
             self.slots.pop_front();
         }
+
         if self.slots.len() > 2 * self.size.0 || self.bytes.len() > 2 * self.size.1 {
             self.slots.retain(|slot| !slot.is_processed);
             let mut end = 0;
             for slot in &mut self.slots {
-                (self.bytes).copy_within(slot.start..slot.start + slot.len, end);
+                self.bytes
+                    .copy_within(slot.start..slot.start + slot.len, end);
                 (slot.start, end) = (end, end + slot.len);
             }
             self.bytes.truncate(end);
             self.bytes.shrink_to(keep_bytes.max(4 * end));
         }
+
         mem::take(&mut self.has_changed)
     }
 
@@ -230,8 +247,14 @@ impl Window {
     pub(super) fn list_processed(&self, out: &mut ProcessedRanges) {
         let unprocessed = self.slots.iter().filter(|slot| !slot.is_processed);
         let ends = unprocessed.clone().skip(1).map(|slot| slot.before.id);
-        let own = (unprocessed.map(|slot| slot.record.id)).zip(ends.chain([self.end.id]));
-        let earlier = (self.earlier.ranges.iter()).map(|r| (r.0.max(self.end.id), r.1));
+        let own = unprocessed
+            .map(|slot| slot.record.id)
+            .zip(ends.chain([self.end.id]));
+        let earlier = self
+            .earlier
+            .ranges
+            .iter()
+            .map(|r| (r.0.max(self.end.id), r.1));
         out.anchor = self.earlier.anchor;
         out.ranges.clear();
         out.ranges.extend(own.chain(earlier).filter(|r| r.0 < r.1));

@@ -125,6 +125,7 @@ impl AckBuffer {
         if reply.len() != self.in_flight || codes.iter().any(|b| !b"dxy".contains(b)) {
             return Err(Error::script_reply("acknowledge"));
         }
+
         let first_late = codes.iter().position(|code| *code == b'x');
         let mut found = AckResult {
             acked: self.in_flight as u64 - late,
@@ -138,6 +139,7 @@ impl AckBuffer {
                 ..AckResult::default()
             };
         }
+
         self.ids.lock().drain(..self.in_flight);
         self.in_flight = 0;
         Ok(found)
@@ -201,6 +203,7 @@ impl AckBuffer {
             })?;
             self.record(control, result);
         }
+
         Ok(())
     }
 

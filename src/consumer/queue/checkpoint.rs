@@ -53,7 +53,8 @@ impl GroupCheckpoint {
     /// Parses the format written by [`CHECKPOINT`](crate::net::scripts::CHECKPOINT).
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
         let blank = text.iter().position(|b| *b == b' ')?;
-        let (pending, delivered) = (&text[..blank], &text[blank + 1..]);
+        let pending = &text[..blank];
+        let delivered = &text[blank + 1..];
         let first_pending = match pending {
             b"" => None,
             id => Some(StreamId::parse(id)?),

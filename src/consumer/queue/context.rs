@@ -100,7 +100,8 @@ impl GroupContext {
 
     /// Returns a new buffer, which [`unacked`](Self::unacked) includes until it is dropped.
     pub(super) fn register_ack_buffer(&self, lane: LaneId) -> Arc<UnackedIds> {
-        let (ids, mut buffers) = (Arc::default(), self.ack_buffers.lock());
+        let ids = Arc::default();
+        let mut buffers = self.ack_buffers.lock();
         buffers.retain(|(_, ids)| ids.strong_count() > 0);
         buffers.push((lane, Arc::downgrade(&ids)));
         ids
@@ -109,7 +110,9 @@ impl GroupContext {
     /// Returns the buffered IDs of a lane and its workers.
     pub(super) fn unacked(&self, lane: LaneId) -> BTreeSet<StreamId> {
         let buffers = self.ack_buffers.lock();
-        let own = (buffers.iter()).filter_map(|(of, ids)| ids.upgrade().filter(|_| *of == lane));
+        let own = buffers
+            .iter()
+            .filter_map(|(of, ids)| ids.upgrade().filter(|_| *of == lane));
         own.flat_map(|ids| ids.lock().clone()).collect()
     }
 
@@ -161,7 +164,9 @@ impl GroupContext {
             cause: GapCause::Recreated,
             resumes_after: StreamId::MIN,
         };
-        (self.deletions.lock()).insert(LaneId::Partition(partition), gap);
+        self.deletions
+            .lock()
+            .insert(LaneId::Partition(partition), gap);
     }
 
     pub(super) fn take_deletion(&self, lane: LaneId) -> Option<Gap> {
@@ -201,6 +206,7 @@ impl GroupContext {
         let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
         let holders = summary.run(connection, timeout)?.members;
         let is_exclusive = self.lease.is_some() && stream != self.env.keys.retries.as_bytes();
+
         let is_live = |name: &str| {
             members
                 .iter()
@@ -296,9 +302,11 @@ impl GroupContext {
         for key in keys {
             resp::arg(out, key);
         }
+
         for key in more_keys {
             resp::arg(out, key.as_bytes());
         }
+
         resp::arg(out, self.env.name.as_bytes());
         resp::arg(out, self.env.member.as_bytes());
         resp::arg(out, token.as_bytes());

@@ -121,12 +121,14 @@ impl Deliveries {
         let find = |id: &StreamId| self.pending_counts.binary_search_by_key(id, |(id, _)| *id);
         let ids = batch.records().iter().map(|record| record.id);
         let unknown: Vec<_> = ids.filter(|id| find(id).is_err()).collect();
+
         // A skipped entry needs no count, but it may have displaced an entry that does.
         let skipped = batch.index().skipped().iter().map(|(id, _)| id);
         let unknown_skipped = skipped.filter(|id| find(id).is_err());
         let Some(&first) = unknown_skipped.chain(unknown.first()).min() else {
             return false;
         };
+
         batch.records_mut().1.retain(|record| record.id < first);
         let restored = io
             .connection("set delivery counts")
@@ -163,6 +165,7 @@ impl Deliveries {
                 counts.push(PendingUpdate::new(entry.id, count.unwrap_or(u32::MAX)));
             }
         }
+
         self.store_counts(connection, control, &counts, true)
     }
 
@@ -172,6 +175,7 @@ impl Deliveries {
         if !is_reread && lane != LaneId::Retry {
             return;
         }
+
         let (bytes, records) = batch.records_mut();
         let counts = mem::take(&mut self.pending_counts);
         for record in records {
@@ -193,7 +197,8 @@ impl Deliveries {
 
     /// Starts a batch of `len` entries. A worker passes a part of its lane's [`batch_info`](Self::batch_info).
     pub(super) fn load(&mut self, len: usize, info: &[DeliveryInfo], is_reread: bool) {
-        (self.is_reread, self.is_counted) = (is_reread, !is_reread);
+        self.is_reread = is_reread;
+        self.is_counted = !is_reread;
         self.unprocessed = 0..len;
         info.clone_into(&mut self.info);
     }
@@ -263,10 +268,12 @@ impl Deliveries {
         let Some(first) = self.info.get(index) else {
             return CallPlan::FIRST;
         };
+
         let origin = first.origin;
         let compatible = self.info[index..].iter().take_while(|info| {
             info.origin.partition == origin.partition && info.origin.attempts == origin.attempts
         });
+
         CallPlan {
             max_messages: compatible.count(),
             partition: Some(origin.partition),
@@ -285,11 +292,10 @@ impl Deliveries {
         control: &Control,
         checked_out: &BTreeSet<StreamId>,
     ) -> Result<()> {
-        let (env, settings) = (control.env(), control.settings());
-        let (range, max) = (
-            (fetcher.cursor().next(), StreamId::MAX),
-            settings.batch_size as usize + checked_out.len(),
-        );
+        let env = control.env();
+        let settings = control.settings();
+        let range = (fetcher.cursor().next(), StreamId::MAX);
+        let max = settings.batch_size as usize + checked_out.len();
         let pending = commands::xpending(control.key(), &env.name, range, max, Some(&env.member))
             .run(
             fetcher.io.connection("list pending entries")?,
@@ -301,15 +307,18 @@ impl Deliveries {
             fetcher.move_to(last.id);
         }
         let pending = rest.split(is_taken).next().unwrap_or_default();
+
         // Read no more than these entries: the reclaimer may claim others meanwhile, whose counts are unknown.
         if pending.is_empty() {
             fetcher.end_reread();
             return Ok(());
         }
+
         let clamp = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
         let counts = pending.iter().map(|e| (e.id, clamp(e.deliveries)));
         self.pending_counts = counts.collect();
-        let (counts, threshold) = (&self.pending_counts, suspicion_threshold(settings));
+        let counts = &self.pending_counts;
+        let threshold = suspicion_threshold(settings);
         let suspect = counts.iter().position(|(_, n)| *n >= threshold);
         fetcher.set_max_count(suspect.unwrap_or(counts.len()).max(1) as u32);
 
@@ -317,6 +326,7 @@ impl Deliveries {
         let counts: Vec<_> = next
             .map(|&(id, n)| PendingUpdate::new(id, n.saturating_sub(1)))
             .collect();
+
         self.store_counts(
             fetcher.io.connection("set delivery counts")?,
             control,
@@ -378,6 +388,7 @@ impl Deliveries {
                 control.report_loss(Loss::Pending(&ids.collect::<Vec<_>>()));
             }
         }
+
         Ok(())
     }
 }

@@ -54,6 +54,7 @@ impl GapCheckSchedule {
             }
             _ => MIN_CHECK_INTERVAL_MS + (size / BYTES_PER_MS) as u64,
         };
+
         self.sent = self.has_checkpoint && now.saturating_sub(self.last_ms) >= interval;
         if self.sent {
             self.last_ms = now;
@@ -77,6 +78,7 @@ impl CheckpointReply {
         let mut word = || words.next();
         let id = |word: &str| StreamId::parse(word.as_bytes());
         let count = word()?.parse().ok()?;
+
         Some(Self {
             checkpoint: GroupCheckpoint {
                 pending_count: count,
@@ -123,6 +125,7 @@ pub(super) fn encode_check(
     ] {
         resp::arg(out, word);
     }
+
     for field in in_flight.fields() {
         resp::arg(out, field.as_bytes());
     }
@@ -136,6 +139,7 @@ pub(super) fn apply_check(group: &GroupContext, in_flight: &InFlight, reply: &[u
     if reply.is_empty() || ahead.is_some() {
         return Ok(());
     }
+
     let invalid_reply = || Error::script_reply("check the group");
     let CheckpointReply {
         checkpoint,
@@ -155,6 +159,7 @@ pub(super) fn apply_check(group: &GroupContext, in_flight: &InFlight, reply: &[u
             resumes_after: checkpoint.delivered,
         });
     }
+
     Ok(())
 }
 

@@ -29,7 +29,10 @@ pub(crate) fn check_shared_group(
         let Some(member) = members.iter().find(|m| !is_streamlane_member(&m.name)) else {
             continue;
         };
-        let (topic, key, member) = (&settings.topic, stream.escape_ascii(), &member.name);
+
+        let topic = &settings.topic;
+        let key = stream.escape_ascii();
+        let member = &member.name;
         if !settings.filter.is_empty() {
             return Err(Error::config(format!(
                 "Filter would discard messages of another application, which has the member \
@@ -37,12 +40,14 @@ pub(crate) fn check_shared_group(
                  remove unused members with XGROUP DELCONSUMER"
             )));
         }
+
         log::warn!(
             "another application uses the same consumer group, so each receives only some of the \
              messages (event=group_shared topic={topic} consumer={group} key={key} \
              member={member:?}); to receive all, use another consumer name"
         );
     }
+
     Ok(())
 }
 

@@ -87,7 +87,10 @@ impl JobSender {
             batch: Mutex::default(),
             waiting: Mutex::new(WaitingJobs::new(&spec.stats)),
         });
-        let (group, shared, lane) = (Arc::clone(group), Arc::clone(&jobs), spec.id);
+        let group = Arc::clone(group);
+        let shared = Arc::clone(&jobs);
+        let lane = spec.id;
+
         let new_task = move || JobTask {
             jobs: Arc::clone(&shared),
             tracker: AckTracker::new(&group, lane),
@@ -129,9 +132,11 @@ impl JobSender {
         if batch.is_offered {
             self.workers.lane.offer(None);
         }
+
         drop(batch);
         self.workers.release_reservation();
         wait_until(control, || !self.jobs.batch.lock().is_offered);
+
         let mut batch = self.jobs.batch.lock();
         if mem::take(&mut batch.is_offered) {
             self.jobs.offer_waiting(&self.workers.lane, &batch);
@@ -178,6 +183,7 @@ impl Task for JobTask {
                 return;
             }
         }
+
         let mut result = self.deliver(lane, dispatcher, io, batch, control);
         if let Err(Interruption::RetryAfter(_)) = result {
             self.put_waiting(lane, dispatcher.take_attempts(), io, batch, control);
@@ -201,6 +207,7 @@ impl JobTask {
         if let Err(Interruption::Exit(exit)) = result {
             lane.stop(exit);
         }
+
         let is_processed = self.tracker.flush_until_stopped(io, control) && is_delivered;
         if is_processed {
             control.mark_recovered();
@@ -210,6 +217,7 @@ impl JobTask {
             }
             control.stats().set_state(LaneState::Running, "");
         }
+
         control.stats().set_failed_calls(0);
         self.release(is_processed);
         is_processed
@@ -227,8 +235,10 @@ impl JobTask {
         if takes_batches {
             self.jobs.read_limit.disable();
         }
+
         let max = if takes_batches { usize::MAX } else { 1 };
-        let (started, mut calls) = (clock::now(), 0);
+        let started = clock::now();
+        let mut calls = 0;
         while self.take(lane, max, batch, control) {
             if calls == 1 {
                 // A commit between calls needs a connection. The final flush reports any failure.
@@ -237,14 +247,17 @@ impl JobTask {
             if calls > 0 {
                 self.tracker.commit(io, control)?;
             }
+
             self.tracker.frees_worker = !takes_batches && self.jobs.waiting.lock().has_room();
             let was_slowed = control.spec().failure_run.is_slowed();
             dispatcher.deliver(&mut self.tracker, io, batch, control)?;
             calls += 1;
+
             if was_slowed || control.spec().failure_run.is_slowed() {
                 break; // The next checkout waits, or wakes the other workers after a success.
             }
         }
+
         self.jobs.read_limit.record_work(calls, started.elapsed());
         Ok(())
     }
@@ -261,6 +274,7 @@ impl JobTask {
         if !batch.is_offered || self.sequence.is_some_and(|held| held != batch.sequence) {
             return false;
         }
+
         let is_first = self.sequence.replace(batch.sequence).is_none();
         let is_signalled = control.has_signal(INTERRUPTS | PAUSE);
         if !is_signalled {
@@ -272,23 +286,27 @@ impl JobTask {
                 // The lane cannot start a new generation while it offers a batch.
                 control.set_worker_generation(control.spec().history.generation());
             }
+
             fetched.load_records(records);
             deliveries.load(
                 records.len(),
                 batch.deliveries.get(range).unwrap_or_default(),
                 batch.is_reread,
             );
+
             let taken = self.ids.len();
             self.ids
                 .extend((0..records.len()).map(|i| deliveries.entry_id(records, i)));
             self.jobs.in_flight.add_checked_out(&self.ids[taken..]);
         }
+
         if is_signalled || batch.next == batch.records.len() {
             batch.is_offered = false;
             self.jobs.offer_waiting(lane, &batch);
             drop(batch);
             control.spec().interrupt.wake();
         }
+
         // Each worker wakes one more. Fast jobs are processed before many workers have copied the batch.
         if is_first {
             lane.wake_next_worker();
@@ -335,6 +353,7 @@ impl JobTask {
             record.body.at = fields.len() as u32; // An external payload, which can expire in Redis.
             bytes.extend_from_slice(original.body.of(fetched.bytes()));
         }
+
         let job = WaitingJob {
             id,
             bytes,

@@ -42,6 +42,7 @@ impl ProcessedIds {
         if clock::coarse_ms() > self.until_ms {
             self.ids = Vec::new();
         }
+
         records.retain(|record| {
             let found = self.ids.iter().position(|id| *id == record.id);
             if let Some(at) = found {
@@ -74,6 +75,7 @@ mod tests {
             removed,
             ..StreamInfo::default()
         };
+
         let processed = [id(7, 0), id(5, 1), id(9, 0)];
         for (info, another) in [
             (holds(None, 0), true),

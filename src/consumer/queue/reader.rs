@@ -113,7 +113,8 @@ impl GroupReader {
     /// Blocks while too many retries are waiting. If they cannot be counted, the next read reports the outage.
     #[cold]
     fn wait_for_retries(&mut self, io: &mut LaneIo, control: &Control, scheduled: u64) -> Step {
-        let (limit, timeout) = (control.settings().retry_max_waiting, control.env().timeout);
+        let limit = control.settings().retry_max_waiting;
+        let timeout = control.env().timeout;
         while io.is_connected() && !io.is_outstanding() {
             let connection = io.connection("count retries");
             match connection.and_then(|c| self.group.count_retries(c, timeout)) {
@@ -139,6 +140,7 @@ impl GroupReader {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -157,17 +159,18 @@ impl GroupReader {
                 self.group.lease.is_some() && self.lane != LaneId::Retry;
             self.session.gap_checks = GapCheckSchedule::default();
         }
+
         if !fetcher.io.is_outstanding() {
             self.prepare_read(fetcher, control)?;
             self.ack_and_request(fetcher, batch, control)?;
         }
+
         let was_reading_pending = fetcher.is_reading_pending();
-        let (sent_acks, sent_check) = (
-            self.tracker.acks.is_in_flight(),
-            self.session.gap_checks.sent,
-        );
+        let sent_acks = self.tracker.acks.is_in_flight();
+        let sent_check = self.session.gap_checks.sent;
         let before = usize::from(sent_acks) + usize::from(sent_check);
-        let (mut acked, acks) = (AckResult::default(), &mut self.tracker.acks);
+        let mut acked = AckResult::default();
+        let acks = &mut self.tracker.acks;
 
         let fetched = fetcher.receive(batch, before, None, |nth, reply| {
             if !sent_acks || nth > 0 {
@@ -178,6 +181,7 @@ impl GroupReader {
         });
         self.tracker.acks.record(control, acked);
         self.report_gap(control);
+
         match fetched {
             // The server rejected a command before the read.
             Err(e)
@@ -210,16 +214,20 @@ impl GroupReader {
                 .deliveries
                 .store_abandoned(connection, control)?;
         }
+
         if !self.session.gap_checks.has_checkpoint || self.in_flight.ahead().is_some() {
             self.initial_check(&mut fetcher.io, control)?;
         }
+
         let has_ended = self.lost_read_end.take_if(|end| *end <= clock::now());
         let mut max_block = self.lost_read_end.map_or(Duration::MAX, clock::until);
         if self.lane == LaneId::Retry {
             let throttle = &mut self.retry_move_throttle;
             let next_due = move_due_retries(&mut fetcher.io, control, throttle)?;
-            max_block = (next_due.unwrap_or(max_block))
+            max_block = next_due
+                .unwrap_or(max_block)
                 .clamp(Duration::from_millis(1), MAX_RETRY_CHECK_INTERVAL);
+
             if control.settings().on_error == OnError::Retry {
                 // A retry that is scheduled during the read is then not due before the read ends.
                 max_block = max_block.min(
@@ -229,6 +237,7 @@ impl GroupReader {
                         .max(MIN_RETRY_CHECK_INTERVAL),
                 );
             }
+
             if let Some(locks) = &control.resources().partition_locks {
                 max_block = max_block.min(self.claim_retries(fetcher, control, locks)?);
                 self.session.retry_router.set_next_due(next_due);
@@ -236,6 +245,7 @@ impl GroupReader {
         } else if !self.session.has_claimed && self.group.lease.is_some() {
             self.claim_partition_pending(&mut fetcher.io, control)?;
         }
+
         if self
             .pool
             .as_ref()
@@ -243,6 +253,7 @@ impl GroupReader {
         {
             max_block = Duration::ZERO;
         }
+
         fetcher.set_max_block(max_block);
         self.session.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
         if self.session.must_read_pending || !self.tracker.acks.can_pipeline() {
@@ -253,6 +264,7 @@ impl GroupReader {
             self.session.must_read_pending = false;
             fetcher.reread_pending();
         }
+
         if fetcher.is_reading_pending() {
             return self.tracker.deliveries.prepare_reread(
                 fetcher,
@@ -261,6 +273,7 @@ impl GroupReader {
             );
         }
         let idle_workers = self.pool.as_ref().map_or(0, |pool| pool.workers.share());
+
         // A slowed lane leaves the jobs to other instances, whose dependencies may work.
         let is_slowed = control.spec().failure_run.is_slowed();
         let max = self.read_limit.get().max(idle_workers);
@@ -283,6 +296,7 @@ impl GroupReader {
                     .acks
                     .encode(EvalMode::EvalSha, out, control.key());
             }
+
             if self.session.gap_checks.sent {
                 encode_check(
                     &self.group,
@@ -316,6 +330,7 @@ impl GroupReader {
         let connection = io.connection("claim pending messages")?;
         let mut all = ClaimedEntries::default();
         let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
+
         if all.entries > 0 {
             log::info!(
                 "claimed pending messages of previous owners ({control} \
@@ -323,6 +338,7 @@ impl GroupReader {
                 all.entries
             );
         }
+
         control.report_loss(Loss::Pending(&all.deleted));
         self.session.must_read_pending = true;
         taken?;
@@ -340,7 +356,8 @@ impl GroupReader {
         if self.session.must_read_pending || fetcher.is_reading_pending() {
             return Ok(Duration::ZERO);
         }
-        let (router, mut claimed) = (&mut self.session.retry_router, ClaimedEntries::default());
+        let router = &mut self.session.retry_router;
+        let mut claimed = ClaimedEntries::default();
         let max_block = router.claim(&self.group, &mut fetcher.io, control, locks, &mut claimed);
         self.session.must_read_pending = router.has_claimed(); // Even a failed request may have claimed entries.
         control.report_loss(Loss::Pending(&claimed.deleted));
@@ -354,6 +371,7 @@ impl GroupReader {
         io.disconnect_if_broken(e);
         self.tracker.connect(io, control)?;
         let connection = io.connection("recreate the consumer group")?;
+
         recover_group(&self.group, connection, control, e, |stream| {
             let mut processed = self.processed.borrow_mut();
             processed.extend(self.tracker.acks.take_all());
@@ -385,8 +403,11 @@ impl GroupReader {
         let (Some(first), false) = (batch.records().first(), fetcher.is_reading_pending()) else {
             return true;
         };
-        let (env, io) = (control.env(), &mut fetcher.io);
-        let pending = (io.connection("list pending entries"))
+
+        let env = control.env();
+        let io = &mut fetcher.io;
+        let pending = io
+            .connection("list pending entries")
             .and_then(|c| commands::xpending_summary(control.key(), &*env.name).run(c, env.timeout))
             .inspect_err(|e| io.disconnect_if_broken(e));
         let is_oldest = pending.is_ok_and(|p| p.first.is_none_or(|oldest| oldest >= first.id));
@@ -417,10 +438,12 @@ impl Reader for GroupReader {
         if takes_batches || self.group.lease.is_some() {
             self.read_limit.disable();
         }
+
         let scheduled = self.group.scheduled_retries.load(Relaxed);
         if scheduled != self.session.checked_retries && self.lane != LaneId::Retry {
             self.wait_for_retries(io, control, scheduled)?;
         }
+
         // A starting or failing lane reads at once, because only a read can update its state.
         while let Some(pool) = &mut self.pool
             && control.stats().state() == LaneState::Running
@@ -431,6 +454,7 @@ impl Reader for GroupReader {
             }
             poll_signals(&mut self.tracker, io, control)?;
         }
+
         Ok(())
     }
 
@@ -450,6 +474,7 @@ impl Reader for GroupReader {
         if !matches!(result, Ok(FetchResult::Entries { .. })) {
             self.release_worker();
         }
+
         match result {
             // Prefetched entries would accumulate idle time and could be claimed.
             Ok(FetchResult::Entries { .. }) => return Ok(Fetched::Batch { prefetch: false }),
@@ -461,6 +486,7 @@ impl Reader for GroupReader {
                 return Err(e);
             }
         }
+
         Ok(Fetched::Empty)
     }
 
@@ -477,6 +503,7 @@ impl Reader for GroupReader {
                 deleted.push(*id);
             }
         }
+
         self.processed
             .borrow_mut()
             .filter(batch.records_mut().1, |id| self.tracker.acks.add(id));
@@ -489,21 +516,32 @@ impl Reader for GroupReader {
             self.session.must_read_pending = true; // Flushes the acknowledgements before the next read.
             fetcher.reread_pending();
         }
+
         self.tracker
             .deliveries
             .start_batch(batch, self.lane, fetcher.is_reading_pending());
+
         // Forward the whole batch, so that the other instances do not wait for this one's handler.
         let must_forward = self.lane == LaneId::Retry
-            && (control.resources().partition_locks.as_ref()).is_some_and(|locks| {
-                !(self.tracker.deliveries.batch_info().iter())
-                    .all(|i| locks.is_available(i.origin.partition))
-            });
+            && control
+                .resources()
+                .partition_locks
+                .as_ref()
+                .is_some_and(|locks| {
+                    !self
+                        .tracker
+                        .deliveries
+                        .batch_info()
+                        .iter()
+                        .all(|i| locks.is_available(i.origin.partition))
+                });
         if must_forward
             || self.session.must_check_order && !self.check_order(fetcher, batch, control)
         {
             self.tracker.deliveries.end_batch(batch.records(), control);
             batch.records_mut().1.clear();
         }
+
         let records = batch.records();
         self.in_flight
             .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
@@ -520,6 +558,7 @@ impl Reader for GroupReader {
         let Some(pool) = &mut self.pool else {
             return Ok(false);
         };
+
         pool.load(batch, &self.tracker.deliveries, control);
         loop {
             let taken = pool.offer(control);

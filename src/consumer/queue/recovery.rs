@@ -73,6 +73,7 @@ pub(crate) fn create_groups(
             Err(e) if e.is_node_failure() && lane.partition() < known => continue,
             reset => reset?,
         }
+
         let info = match StreamInfo::without_bodies(connection, stream, group.env.timeout) {
             Err(e) if e.is_wrong_type() => {
                 defer_group(group, connection, lane, stream)?;
@@ -80,6 +81,7 @@ pub(crate) fn create_groups(
             }
             info => info?,
         };
+
         if let Some(RecreatedGroup {
             after,
             reason,
@@ -88,11 +90,13 @@ pub(crate) fn create_groups(
         {
             let how =
                 format!("while no member was running and was recreated after {after}, {reason}");
-            let (key, name) = (stream.escape_ascii(), &group.env.name);
+            let key = stream.escape_ascii();
+            let name = &group.env.name;
             let context = format_args!("key={key} group={name:?} {checkpoint}");
             report_loss(Loss::Group(&how), None, context);
         }
     }
+
     let partitions = streams.len() as u32;
     if known.is_none_or(|known| known < partitions) {
         let meta = group.env.keys.meta.as_bytes();
@@ -153,6 +157,7 @@ pub(crate) fn reject_other_groups(
             return Err(Error::new(ErrorKind::Config, "start", description));
         }
     }
+
     Ok(())
 }
 
@@ -198,6 +203,7 @@ fn create_lane_group(
             group.env.timeout,
         )?;
     }
+
     Ok(created)
 }
 struct RecreatedGroup {
@@ -228,6 +234,7 @@ fn recreate_group(
         group.reset_reported_losses(lane);
     }
     let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
+
     // The stored checkpoint is replicated with its stream. The in-memory copy lacks the progress of other members.
     let checkpoint = stored.or_else(|| group.checkpoint(lane));
     let fresh = match lane {
@@ -241,6 +248,7 @@ fn recreate_group(
             start => start,
         },
     };
+
     let (mut start, mut reason) = match checkpoint {
         Some(checkpoint) => (
             GroupStart::After(checkpoint.acked_up_to()),
@@ -251,10 +259,12 @@ fn recreate_group(
             "according to start_from, because no checkpoint exists",
         ),
     };
+
     if checkpoint.is_some_and(|checkpoint| checkpoint.acked_up_to() > info.last) {
         start = GroupStart::After(StreamId::MIN);
         reason = "at the beginning, because the stream was recreated";
     }
+
     let created = create_lane_group(group, connection, (lane, stream), start)?;
     if let Some(position) = last_read.max(checkpoint.map(|c| c.delivered))
         && let Some(partition) = lane.partition()
@@ -267,6 +277,7 @@ fn recreate_group(
             group.record_deletion(partition, position, info.first);
         }
     }
+
     let is_first_start = created && checkpoint.is_none();
     if is_first_start
         && start == GroupStart::After(StreamId::MIN)
@@ -280,6 +291,7 @@ fn recreate_group(
             info.removed,
         );
     }
+
     Ok(created.then(|| RecreatedGroup {
         after: start.text(),
         reason,
@@ -295,13 +307,16 @@ pub(super) fn recover_group(
     e: &Error,
     on_attempt: impl FnOnce(&StreamInfo),
 ) -> Result<()> {
-    let (lane, key) = (control.spec().id, control.key());
+    let lane = control.spec().id;
+    let key = control.key();
     let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
     let known = known_partitions(group, connection)?;
     let last_read = control.spec().history.last_id().unwrap_or_default();
     let recreated = recreate_group(connection, group, lane, key, &info, known, Some(last_read));
     on_attempt(&info);
-    let (name, code) = (&group.env.name, e.server_code().unwrap_or("none"));
+
+    let name = &group.env.name;
+    let code = e.server_code().unwrap_or("none");
     let context = format!(
         "{control} group={name:?} key={} code={code}",
         key.escape_ascii()
@@ -344,13 +359,16 @@ pub(super) fn resolve_ahead(
     in_flight: &InFlight,
     delivered: StreamId,
 ) -> Result<()> {
-    let (spec, key) = (control.spec(), control.key());
+    let spec = control.spec();
+    let key = control.key();
     let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
     if spec.id != LaneId::Retry {
         return Err(control.position_ahead_error(delivered, info.last));
     }
+
     // The retry stream holds only unprocessed entries.
-    let (id, ordinal) = (StreamId::MIN, info.removed);
+    let id = StreamId::MIN;
+    let ordinal = info.removed;
     let name = &group.env.name;
     commands::xgroup_setid(key, name, id, ordinal.cast_signed())
         .run(connection, group.env.timeout)?;

@@ -44,7 +44,9 @@ pub(super) fn send_reject(
     if !group.is_spread(control.spec().id) {
         return run_script(group, io, control, message, info);
     }
-    let (env, range) = (&group.env, (info.entry, info.entry));
+
+    let env = &group.env;
+    let range = (info.entry, info.entry);
     let pending = xpending(control.key(), &env.name, range, 1, Some(&env.member));
     match pending.run(io.connection(OPERATION)?, group.env.timeout) {
         Ok(entries) if entries.is_empty() => return Ok(RejectResult::NotOwner),
@@ -52,9 +54,11 @@ pub(super) fn send_reject(
         entries => drop(entries?),
     }
     let settings = required_durability(group, io.connection(OPERATION)?)?;
+
     // Do not store another copy on each attempt while the replicas are missing.
     wait_until_durable(group, &settings, io)?;
     let result = run_script(group, io, control, message, info)?;
+
     // Otherwise a failover could lose the copy and keep the acknowledgement.
     wait_until_durable(group, &settings, io)?;
     Ok(result)
@@ -100,7 +104,8 @@ fn run_script(
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
 ) -> Result<RejectResult> {
-    let (stream, lane) = (control.key(), control.spec().id);
+    let stream = control.key();
+    let lane = control.spec().id;
     let (script, keys, args) = match message.retry_after {
         Some(delay) => (
             &RETRY_AND_ACK,
@@ -113,7 +118,9 @@ fn run_script(
             dead_letter_args(control, message, info),
         ),
     };
-    let (connection, timeout) = (io.connection(OPERATION)?, control.settings().read_timeout);
+
+    let connection = io.connection(OPERATION)?;
+    let timeout = control.settings().read_timeout;
     let reply = eval(connection, timeout, |out, mode| {
         group.begin_script((script, mode), out, (lane, stream), &keys, args.len());
         for arg in &args {
@@ -127,6 +134,7 @@ fn run_script(
             .map(|stored| RejectResult::Done(Some(stored)))
             .ok_or_else(|| Error::script_reply(OPERATION)),
     });
+
     result.or_else(|e| {
         group.check_lease_error(&e);
         let key = match e.server_code() {
@@ -143,7 +151,8 @@ fn dead_letter_args(
     message: &FailedMessage<'_>,
     info: &DeliveryInfo,
 ) -> Vec<Vec<u8>> {
-    let (mut letter, failures) = (message.dead_letter(control), message.failures);
+    let mut letter = message.dead_letter(control);
+    let failures = message.failures;
     letter.metadata.partition = info.origin.partition;
     letter.metadata.last = info.entry;
     letter.metadata.attempts = info.origin.attempts.saturating_add(failures.attempts);
@@ -161,10 +170,14 @@ fn retry_args(
 ) -> Vec<Vec<u8>> {
     let origin = RetryMetadata {
         since_ms: info.failed_since_ms(message.failures),
-        attempts: (info.origin.attempts).saturating_add(message.failures.used_attempts()),
+        attempts: info
+            .origin
+            .attempts
+            .saturating_add(message.failures.used_attempts()),
         deliveries: info.deliveries(message.failures),
         ..info.origin
     };
+
     // The prefix prevents collisions between IDs of the retry stream and of the partition.
     let prefix = match lane {
         LaneId::Retry => "r",
@@ -176,6 +189,7 @@ fn retry_args(
     for (name, value) in origin.pairs() {
         args.extend([name.into(), value]);
     }
+
     let args = args.into_iter().map(String::into_bytes);
     let fields = message.fields.iter().cloned().flat_map(<[_; 2]>::from);
     args.chain(fields).collect()

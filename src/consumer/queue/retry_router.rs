@@ -54,21 +54,26 @@ impl RetryRouter {
         if std::mem::take(&mut self.has_claimed) {
             return Ok(Duration::ZERO);
         }
+
         let connection = io.connection("claim retries")?;
         let summary = commands::xpending_summary(control.key(), &*group.env.name);
         let members = summary.run(connection, group.env.timeout)?.members;
         let waiting = members.iter().filter_map(|member| held_partition(member));
         let available = waiting.filter(|p| locks.is_available(*p));
         if let Some(partition) = available.min_by_key(|p| (*p <= self.last, *p)) {
-            (self.last, self.has_claimed) = (partition, true);
-            let (source, from) = ((LaneId::Retry, control.key()), holding_member(partition));
+            self.last = partition;
+            self.has_claimed = true;
+            let source = (LaneId::Retry, control.key());
+            let from = holding_member(partition);
             claim_pending(connection, group, source, (&from, 1), claimed)?;
             return Ok(Duration::ZERO);
         }
+
         let may_be_forwarded = self.next_due.is_some_and(|due| due <= clock::now())
             || members
                 .iter()
                 .any(|member| held_partition(member).is_none());
+
         Ok(if may_be_forwarded {
             POLL_INTERVAL
         } else {

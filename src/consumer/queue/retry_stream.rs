@@ -21,13 +21,15 @@ pub(super) fn move_due_retries(
     control: &Control,
     throttle: &mut LogThrottle,
 ) -> Result<Option<Duration>> {
-    let (keys, timeout) = (&control.env().keys, control.settings().read_timeout);
+    let keys = &control.env().keys;
+    let timeout = control.settings().read_timeout;
     let connection = io.connection("move due retries")?;
     if control.has_just_caught_up()
         && !commands::exists(&keys.retry_queue).run(connection, timeout)?
     {
         return Ok(None);
     }
+
     // The constant part of the dead letter for a corrupt item. It may exceed the length limit.
     let letter = [
         ["!", DEAD_LETTER_FIELDS],
@@ -57,6 +59,7 @@ pub(super) fn move_due_retries(
     if let Some(e) = moved.error {
         return Err(e.with_key(keys.retries.as_bytes()));
     }
+
     for (item, reason) in &moved.postponed {
         log::error_throttled!(
             throttle,
@@ -65,5 +68,6 @@ pub(super) fn move_due_retries(
             keys.retry_queue,
         );
     }
+
     Ok(moved.next)
 }

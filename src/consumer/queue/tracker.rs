@@ -63,6 +63,7 @@ impl AckTracker {
             // The server may have closed the connection while the worker was idle, which is not an outage.
             self.acks.try_flush(io, control);
         }
+
         while !self.acks.is_empty() {
             if control.has_stale_ids() {
                 self.acks.take_all();
@@ -71,6 +72,7 @@ impl AckTracker {
             if control.has_signal(STOP) {
                 return false;
             }
+
             let connected = self.connect(io, control);
             match connected.and_then(|()| self.acks.flush(io, control)) {
                 Ok(()) => {}
@@ -79,6 +81,7 @@ impl AckTracker {
                 Err(e) => control.back_off(io, &e, None),
             }
         }
+
         !control.has_stale_ids()
     }
 
@@ -93,7 +96,8 @@ impl AckTracker {
         self.deliveries.end_batch(batch.records(), control);
         let timeout = control.env().timeout;
         if self.deliveries.has_abandoned()
-            && let Err(e) = (control.dial_separate(io, timeout))
+            && let Err(e) = control
+                .dial_separate(io, timeout)
                 .and_then(|mut c| self.deliveries.store_abandoned(&mut c, control))
         {
             log::debug!("cannot update delivery counts: {e} ({control})");
@@ -161,6 +165,7 @@ impl Tracker for AckTracker {
         self.mark_processed(batch, message.index);
         let info = self.deliveries.info(self.lane, message);
         let mut maybe_applied = false;
+
         // After a server restart, buffered acknowledgements are valid only if the last entry still exists.
         let must_flush =
             self.group.deletes_from(self.lane) && message.index + 1 == batch.records().len();
@@ -171,6 +176,7 @@ impl Tracker for AckTracker {
             {
                 return Err(e);
             }
+
             let result = send_reject(&tracker.group, io, control, message, &info)
                 .inspect_err(|e| maybe_applied |= e.outcome() != Outcome::NotApplied);
             match result {
@@ -184,10 +190,12 @@ impl Tracker for AckTracker {
             control.stats().block(Fault::new(Cause::of(&e), None, e));
             Interruption::RetryAfter(RETRY_DELAY)
         })?;
+
         self.deliveries.mark_acked(message.index + 1);
         if !matches!(result, RejectResult::GroupMissing) {
             control.mark_recovered();
         }
+
         match result {
             RejectResult::Done(stored) => {
                 if self.group.is_spread(self.lane) {
@@ -196,6 +204,7 @@ impl Tracker for AckTracker {
                 } else {
                     self.acks.count(control, 1);
                 }
+
                 if message.retry_after.is_some() {
                     control.stats().add(LaneCounter::Retried, 1);
                     self.group.scheduled_retries.fetch_add(1, Relaxed);
@@ -209,6 +218,7 @@ impl Tracker for AckTracker {
             RejectResult::NotOwner => self.acks.report_late(control, 1, Some(message.record.id)),
             RejectResult::GroupMissing => {}
         }
+
         Ok(None)
     }
 

@@ -76,7 +76,9 @@ impl WaitingJobs {
     pub(super) fn take(&mut self) -> Option<WaitingJob> {
         self.next_try().filter(|at| *at <= clock::now())?;
         self.next_try = clock::after(RETRY_DELAY);
-        (self.jobs.pop_front()).inspect(|job| self.bytes -= job.bytes.len())
+        self.jobs
+            .pop_front()
+            .inspect(|job| self.bytes -= job.bytes.len())
     }
 
     /// Records that a taken job no longer waits.

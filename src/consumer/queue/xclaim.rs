@@ -38,6 +38,7 @@ pub(super) fn claim_pending(
     claimed: &mut ClaimedEntries,
 ) -> Result<()> {
     const OPERATION: &str = "claim pending messages";
+
     let args = [other, &MAX_CLAIMS_PER_REQUEST.to_string()];
     for _ in 0..rounds {
         let reply: Vec<String> = with_eval_fallback(|eval| {
@@ -51,9 +52,11 @@ pub(super) fn claim_pending(
         claimed.entries += found.saturating_sub(deleted.len() as u64);
         claimed.deleted.extend(deleted.filter_map(StreamId::parse));
         claimed.more = found >= MAX_CLAIMS_PER_REQUEST;
+
         if !claimed.more {
             break;
         }
     }
+
     Ok(())
 }

@@ -13,8 +13,8 @@ use signal_hook::{
 use streamlane::{
     HandlerResult, Message, MessageType, OrAction, Record, Settings, Streams,
     consumer::ConsumerBuilder,
-    state::{HandlerTransaction, KeyedState},
     publisher::{Enqueue, Publish},
+    state::{HandlerTransaction, KeyedState},
 };
 
 #[derive(Serialize, Deserialize)]
@@ -65,6 +65,7 @@ fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult
     } else {
         return Ok(());
     };
+
     let account = message.key().as_str()?;
     let before = tx.get(CREDIT, account)?.unwrap_or(0);
     tx.set(CREDIT, account, &(before + change))?;
@@ -74,6 +75,7 @@ fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult
         };
         tx.send("alerts", &Record::typed(&alert)?.key(account))?;
     }
+
     Ok(())
 }
 
@@ -130,6 +132,7 @@ fn main() -> anyhow::Result<()> {
             }
         }
     };
+
     println!("probes are at {}", http.addr());
     thread::scope(|scope| {
         scope.spawn(|| serve("ann"));
@@ -154,6 +157,7 @@ mod tests {
         for _ in 0..101 {
             record_request(&usage, "ann")?;
         }
+
         usage.flush(Duration::ZERO).into_result()?;
         let mut messages = usage.take_messages();
         messages.push(TestMessage::new("ann", "UnknownType", "?"));

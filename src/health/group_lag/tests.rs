@@ -35,6 +35,7 @@ fn lag_is_exact_or_unknown() {
         deleted: Some(id(10)),
         ..stream(1, 10, 10, 8)
     };
+
     let without = |n| StreamInfo {
         deleted: Some(id(n)),
         ..stream(1, 10, 10, 9)
@@ -85,10 +86,12 @@ fn group_lag_is_tracked_from_last_anchor() {
         (anchor.and_then(|a| a.unread(s)), anchor)
     };
     let ten = stream(1, 10, 10, 10);
+
     // Without trimming, `entries-read` is correct.
     assert_eq!(unread(&ten, &group(0, None), None).0, Some(10));
     assert_eq!(unread(&ten, &group(4, 4), None).0, Some(6));
     assert_eq!(unread(&ten, &group(10, None), None).0, Some(0));
+
     // `entries-read` is unavailable.
     assert_eq!(unread(&ten, &group(4, None), None).0, None);
 
@@ -96,9 +99,12 @@ fn group_lag_is_tracked_from_last_anchor() {
     let trimmed = stream(5, 5, 5, 1);
     assert_eq!(unread(&trimmed, &group(1, 1), None).0, Some(1));
     assert_eq!(unread(&trimmed, &group(5, 2), None).0, Some(0));
+
     // Without an anchor, the lag in a trimmed stream is unknown.
-    let (many, after) = (stream(4, 9, 9, 6), group(6, 3));
+    let many = stream(4, 9, 9, 6);
+    let after = group(6, 3);
     assert_eq!(unread(&many, &after, None).0, None);
+
     // A position before the first entry provides an anchor.
     let (n, certain) = unread(&many, &group(1, 1), None);
     assert_eq!(n, Some(6));
@@ -107,8 +113,10 @@ fn group_lag_is_tracked_from_last_anchor() {
     let grown = stream(4, 12, 12, 9);
     let (n, again) = unread(&grown, &group(11, 9), again.as_ref());
     assert_eq!((n, again.unwrap().ordinal), (Some(1), 11));
+
     // An unchanged position does not need `entries-read`.
     assert_eq!(unread(&grown, &group(11, None), again.as_ref()).0, Some(1));
+
     // Without `entries-read`, a new position has a known lag only at the end of the stream.
     assert_eq!(unread(&grown, &group(12, None), again.as_ref()).0, Some(0));
     let more = stream(4, 14, 14, 11);
@@ -122,14 +130,17 @@ fn trimmed_unread_entries_invalidate_anchor() {
         let a = anchor(&s, &group(5, 5), None);
         (s, a.unwrap())
     };
+
     // Entries 1 to 4 are trimmed, all of which were read.
     let s = stream(5, 20, 20, 16);
     let a = anchor(&s, &group(12, 12), Some(&last)).unwrap();
     assert_eq!(a.unread(&s), Some(8));
+
     // Entries 1 to 8 are trimmed, and 6 to 8 may have been unread.
     let s = stream(9, 20, 20, 12);
     assert_eq!(anchor(&s, &group(12, 9), Some(&last)), None);
     assert_eq!(anchor(&s, &group(12, 12), Some(&last)), None);
+
     // The group was rewound.
     let s = stream(1, 20, 20, 20);
     assert_eq!(
@@ -149,7 +160,8 @@ fn parses_group_from_resp2_and_resp3() {
             name.len()
         )
     };
-    let (a, b) = (facts("other", ":1"), facts("mine", ":6"));
+    let a = facts("other", ":1");
+    let b = facts("mine", ":6");
     for (all, each) in [("*2", "*12"), ("~2", "%6")] {
         let reply = format!("{all}\r\n{each}\r\n{a}{each}\r\n{b}");
         let group = parse_group(reply.as_bytes(), b"mine").unwrap();
@@ -161,6 +173,7 @@ fn parses_group_from_resp2_and_resp3() {
         assert_eq!(group, want);
         assert_eq!(parse_group(reply.as_bytes(), b"nobody"), None);
     }
+
     let nil = format!("*1\r\n*12\r\n{}", facts("mine", "$-1"));
     assert_eq!(parse_group(nil.as_bytes(), b"mine").unwrap().read, None);
     for invalid in [
@@ -184,10 +197,12 @@ fn pending_summary_reports_maxima() {
     assert_eq!(parse_pending(reply.as_bytes()), want);
     let released = parse_pending(b"*1\r\n*4\r\n$3\r\n1-1\r\n$0\r\n\r\n:-1\r\n:1\r\n");
     assert_eq!(released.oldest_idle, Some(Duration::ZERO));
+
     let id = StreamId::starting_at(clock::wall() - Duration::from_mins(5));
     let old = format!("*1\r\n*4\r\n+{id}\r\n+\r\n:-1\r\n:1\r\n");
     let age = parse_pending(old.as_bytes()).oldest_idle.unwrap();
     assert!((300..600).contains(&age.as_secs()), "{age:?}");
+
     for none in [
         "*0\r\n",
         "-ERR no\r\n",

@@ -89,6 +89,7 @@ impl HttpConnection {
                 return Ok(n > 0 && *ignored < MAX_DRAIN_BYTES);
             }
         }
+
         Ok(true)
     }
 }
@@ -108,5 +109,6 @@ pub(super) fn respond(head: &[u8], route: &impl Fn(&str) -> HttpResponse) -> Opt
         }
         Ok(_) => HttpResponse::text("405 Method Not Allowed", "only GET and HEAD are allowed\n"),
     };
+
     Some(response.encode(request.method != Some("HEAD")))
 }

@@ -70,6 +70,7 @@ impl HttpServer {
             clients: Vec::with_capacity(MAX_CLIENTS),
         };
         let thread = spawn("http", move || serving.run()).map_err(failed)?;
+
         Ok(Self {
             addr,
             stop,
@@ -120,6 +121,7 @@ impl HttpLoop {
                     return;
                 }
             };
+
             let now = clock::now();
             let routes = &*self.routes;
             let mut ready = ready.into_iter();
@@ -141,6 +143,7 @@ impl HttpLoop {
         if backoff_until.is_none_or(|until| until <= now) {
             fds.push(PollFd::new(&self.listener, PollFlags::IN));
         }
+
         let first = fds.len();
         fds.extend(self.clients.iter().map(HttpConnection::poll_fd));
         let deadlines = self.clients.iter().map(HttpConnection::deadline);
@@ -152,9 +155,11 @@ impl HttpLoop {
             Err(rustix::io::Errno::INTR) => return Ok(Some(Vec::new())),
             Err(e) => return Err(e.into()),
         }
+
         if !fds[0].revents().is_empty() {
             return Ok(None);
         }
+
         let ready = fds[first..].iter().map(|fd| !fd.revents().is_empty());
         Ok(Some(ready.collect()))
     }
@@ -169,13 +174,16 @@ impl HttpLoop {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(e),
             };
+
             stream.set_nonblocking(true)?;
             if self.clients.len() == MAX_CLIENTS {
                 self.clients.remove(0);
             }
+
             self.clients
                 .push(HttpConnection::new(stream, now + CLIENT_TIMEOUT));
         }
+
         Ok(())
     }
 }

@@ -27,7 +27,9 @@ impl HttpResponse {
     }
 
     pub(super) fn encode(&self, with_body: bool) -> Vec<u8> {
-        let (status, content_type, length) = (self.status, self.content_type, self.body.len());
+        let status = self.status;
+        let content_type = self.content_type;
+        let length = self.body.len();
         let body = if with_body { &self.body } else { "" };
         format!(
             "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {length}\r\n\

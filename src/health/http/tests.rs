@@ -54,6 +54,7 @@ fn requests_get_expected_status_codes() {
     for (request, expected) in table {
         assert_eq!(status(request).as_deref(), expected, "{request:.60}");
     }
+
     let junk = respond(b"\xff\xfe\n\n", &|path| route(&test_routes, path)).unwrap();
     assert!(junk.starts_with(b"HTTP/1.1 400"));
 }
@@ -75,6 +76,7 @@ fn slow_clients_do_not_block_others_or_shutdown() {
     let addr = server.addr();
     let taken = HttpServer::start(addr, Arc::new(test_routes)).unwrap_err();
     assert!(taken.to_string().contains("listen for HTTP"), "{taken}");
+
     // Slow clients send nothing, send a partial request, or never read the response.
     let mut slow = Vec::new();
     for n in 0..3 * MAX_CLIENTS {
@@ -87,11 +89,13 @@ fn slow_clients_do_not_block_others_or_shutdown() {
         slow.push(stream);
         assert!(get(addr, "/fine").ends_with("\r\n\r\nfine\n"));
     }
+
     assert_eq!(
         get(addr, "/large").split_once("\r\n\r\n").unwrap().1.len(),
         4 << 20
     );
     assert!(get(addr, "/panics").starts_with("HTTP/1.1 503"));
+
     // A request with a body still gets its response.
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.write_all(b"POST /fine HTTP/1.1\r\n\r\n").unwrap();
@@ -100,6 +104,7 @@ fn slow_clients_do_not_block_others_or_shutdown() {
     stream.shutdown(std::net::Shutdown::Write).unwrap();
     stream.read_to_string(&mut text).unwrap();
     assert!(text.starts_with("HTTP/1.1 405"), "{text}");
+
     drop(server);
     assert!(
         TcpStream::connect(addr).is_err(),

@@ -90,6 +90,7 @@ impl Fixture {
             },
             ..PartitionStatus::default()
         };
+
         let state = self.tracker.state.lock();
         let now = (now_ms, WALL + now_ms);
         state.fill_status(&self.tracker, self.lane, &mut status, now);
@@ -112,6 +113,7 @@ fn sampled_fields_are_unknown_before_first_sample() {
     assert_eq!((s.stream_exists, s.behind_for), (None, None));
     assert!(!s.caught_up && !s.sample_is_fresh);
     assert_eq!(s.position_unchanged, seconds(7));
+
     // Without a position, the lag is unknown too.
     w = Fixture::new(false);
     w.position = Position::default();
@@ -122,7 +124,8 @@ fn sampled_fields_are_unknown_before_first_sample() {
 #[test]
 fn starting_lane_has_lag_only_after_a_sample_shows_unread_entries() {
     let mut w = Fixture::new(false);
-    (w.running, w.lane.is_reading) = (LaneState::Starting, false);
+    w.running = LaneState::Starting;
+    w.lane.is_reading = false;
     w.position = at(5 * S, 1);
     w.position.ordinal = None;
     w.record_progress(6 * S);
@@ -139,26 +142,32 @@ fn behind_timer_runs_while_position_is_stuck() {
     w.record_progress(5 * S);
     w.sample(stream(5 * S, 5 * S, 1), 6 * S);
     assert_eq!(w.status(90 * S / 10).behind_for, None);
+
     // The timer starts when a new entry is seen, not when the idle period began.
     w.sample(stream(5 * S, 100 * S, 2), 105 * S);
     assert_eq!(w.status(105 * S).behind_for, seconds(0));
     assert_eq!(w.status(120 * S).behind_for, seconds(15));
+
     // Further entries do not restart the timer.
     w.sample(stream(5 * S, 119 * S, 3), 120 * S);
     assert_eq!(w.status(130 * S).behind_for, seconds(25));
     assert_eq!(w.status(130 * S).lag_entries, Some(2));
+
     // Any position change restarts the timer.
     w.position = at(100 * S, 2);
     w.record_progress(131 * S);
     assert_eq!(w.status(132 * S).behind_for, seconds(1));
     assert_eq!(w.status(132 * S).position_unchanged, seconds(1));
+
     w.position = at(5 * S, 1);
     w.record_progress(140 * S);
     assert_eq!(w.status(142 * S).behind_for, seconds(2));
+
     // Reaching the tail clears the timer.
     w.position = at(119 * S, 3);
     w.record_progress(143 * S);
     assert_eq!(w.status(150 * S).behind_for, None);
+
     w.position = at(500 * S, 3);
     w.record_progress(151 * S);
     assert_eq!(w.status(152 * S).behind_for, None, "past the end");
@@ -174,8 +183,10 @@ fn stale_sample_is_ignored_without_resetting_timers() {
     let s = w.status(70 * S + 1);
     assert_eq!((s.behind_for, s.sample_is_fresh), (None, false));
     assert_eq!(s.sample_age, Some(Duration::from_millis(60_001)));
+
     w.sample(stream(S, 2 * S, 2), 100 * S);
     assert_eq!(w.status(100 * S).behind_for, seconds(90));
+
     // A longer interval keeps samples fresh for longer.
     w.tracker.fresh_ms = LagTracker::new(false, Duration::from_mins(10)).fresh_ms;
     assert!(w.status(100 * S + 40 * 60 * S).sample_is_fresh);
@@ -188,10 +199,12 @@ fn empty_or_missing_stream_has_no_lag() {
     w.record_progress(0);
     w.sample(stream(S, 2 * S, 2), 10 * S);
     assert_eq!(w.status(11 * S).behind_for, seconds(1));
+
     w.sample(stream(0, 2 * S, 0), 20 * S);
     let s = w.status(30 * S);
     assert_eq!((s.behind_for, s.lag_entries), (None, Some(0)));
     assert_eq!(s.tail, Some(StreamId::MIN));
+
     let reply = ServerSample::default();
     let position = Some((StreamId::MIN, None));
     w.tracker
@@ -214,6 +227,7 @@ fn rejected_sample_clears_lag_and_is_logged_once() {
     assert_eq!((s.lag_entries, s.tail, s.stream_length), (None, None, None));
     assert_eq!((s.behind_for, s.sample_age), (None, None));
     assert!(!w.tracker.is_due(29 * S) && w.tracker.is_due(30 * S));
+
     w.tracker
         .record_sample(w.position, &ServerSample::default(), 0);
     assert!(
@@ -233,11 +247,13 @@ fn caught_up_uses_last_read_or_sample_when_paused() {
     let s = w.status(12 * S);
     assert!(s.caught_up, "the empty read is newer than the sample");
     assert_eq!((s.lag_entries, s.lag), (Some(0), seconds(0)));
+
     // The empty read one second ago bounds the lag.
     w.lane.last_read_empty = false;
     let s = w.status(12 * S);
     assert_eq!((s.caught_up, s.lag), (false, seconds(1)));
     assert_eq!(s.lag_entries, Some(1), "as of the sample");
+
     // Without an empty read, the position's timestamp bounds the lag.
     w.lane.last_empty_read_ms = None;
     assert_eq!(w.status(12 * S).lag, seconds(10));
@@ -247,13 +263,16 @@ fn caught_up_uses_last_read_or_sample_when_paused() {
     assert_eq!(w.status(600 * S).lag, seconds(590));
     w.sample(stream(S, 9 * S, 3), 598 * S);
     assert_eq!(w.status(600 * S).lag, seconds(2));
+
     w.sample(stream(S, 9 * S, 3), 12 * S);
     w.position = at(2 * S, 2);
 
     // The last read of a paused lane is ignored.
-    (w.running, w.lane.is_reading) = (LaneState::Paused, false);
+    w.running = LaneState::Paused;
+    w.lane.is_reading = false;
     w.lane.last_read_empty = true;
     assert!(!w.status(13 * S).caught_up);
+
     w.position = at(9 * S, 3);
     assert!(w.status(13 * S).caught_up);
     assert!(!w.status(200 * S).caught_up, "the sample is stale");
@@ -265,12 +284,14 @@ fn lag_is_measured_from_position_or_first_entry() {
     w.position = at(2 * S, 2);
     w.record_progress(0);
     assert_eq!(w.status(20 * S).lag, seconds(18));
+
     w.sample(stream(15 * S, 19 * S, 3), 20 * S);
     assert_eq!(
         w.status(20 * S).lag,
         seconds(5),
         "older entries were trimmed"
     );
+
     // No entry has been processed yet.
     w.position = Position {
         id: StreamId::MIN,
@@ -289,6 +310,7 @@ fn group_reports_undelivered_and_pending_separately() {
         pending,
         read: Some(read),
     };
+
     // One entry is undelivered, then becomes pending.
     w.sample_group(stream(S, S, 1), group(0, 0, 0), 10 * S);
     let s = w.status(11 * S);
@@ -298,6 +320,7 @@ fn group_reports_undelivered_and_pending_separately() {
     );
     assert_eq!((s.lag, s.caught_up), (seconds(9), false));
     assert_eq!(s.behind_for, seconds(1));
+
     w.sample_group(stream(S, S, 1), group(S, 1, 1), 20 * S);
     let s = w.status(21 * S);
     assert_eq!(
@@ -306,13 +329,16 @@ fn group_reports_undelivered_and_pending_separately() {
     );
     assert_eq!((s.lag, s.behind_for), (seconds(0), None));
     assert_eq!(s.position_unchanged, seconds(1));
+
     // An empty read means caught up, even with pending entries.
     let mut w = w;
     w.sample_group(stream(S, 9 * S, 3), group(S, 1, 1), 30 * S);
     assert_eq!(w.status(30 * S).unread, Some(2));
+
     w.lane.last_read_empty = true;
     let s = w.status(31 * S);
     assert_eq!((s.caught_up, s.unread, s.pending), (true, Some(0), Some(1)));
+
     // The counts of a deleted group are unknown.
     w.lane.last_read_empty = false;
     let reply = ServerSample {
@@ -323,6 +349,7 @@ fn group_reports_undelivered_and_pending_separately() {
         .state
         .lock()
         .apply_sample(None, &reply, 40 * S, WALL);
+
     let s = w.status(41 * S);
     assert_eq!(
         (s.unread, s.pending, s.stream_length),
@@ -340,13 +367,16 @@ fn dead_letters_count_for_ten_minutes() {
     assert_eq!(r.sum(minute(104)), 5);
     assert_eq!(r.sum(minute(109)), 5);
     assert_eq!(r.sum(minute(110)), 2);
+
     r.update(5, minute(110));
     assert_eq!(r.sum(minute(110)), 2);
     r.update(6, minute(113));
     assert_eq!((r.sum(minute(113)), r.sum(minute(114))), (3, 1));
     assert_eq!(r.sum(minute(123)), 0);
+
     r.update(7, minute(1000));
     assert_eq!(r.sum(minute(1000)), 1);
+
     // The first update may have a nonzero time and total.
     let mut r = WindowCounter::default();
     r.update(4, 5);

@@ -25,11 +25,13 @@ fn priority_cases() -> Vec<Row> {
         lags(Running, 120_001, None),
         p(Blocked, 301),
     ];
+
     let without_the_first = |n: usize| {
         let mut order = [2, 0, 1].map(|i| many[i].clone()).to_vec();
         order.drain(..n);
         order
     };
+
     let lagging = || vec![lags(Running, 120_001, None)];
     let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
     vec![
@@ -138,6 +140,7 @@ fn highest_priority_rule_determines_status() {
         assert_eq!(h.reasons.is_empty(), cause == Cause::Healthy, "{shown}");
         covered.insert(cause);
     }
+
     let all: BTreeSet<_> = Cause::ALL.iter().copied().collect();
     assert_eq!(covered, all, "every rule needs a test case");
 }
@@ -181,10 +184,12 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
             })
             .collect::<Vec<_>>()
     };
+
     let of = |consumer: &str, p: PartitionStatus| PartitionStatus {
         consumer: consumer.into(),
         ..p
     };
+
     let quiet = || idle_partition(0, 61_000);
     assert_eq!(silent(&[]), []);
     let expected = [("orders/billing".to_owned(), s(61))];
@@ -194,11 +199,13 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
         expected,
         "the shortest idle time is reported"
     );
+
     // Consumers are evaluated independently.
     let other = of("other", idle_partition(0, 5));
     assert_eq!(silent(&[other.clone(), quiet()]), expected);
     let loud = of("other", idle_partition(1, 70_000));
     assert_eq!(silent(&[other, quiet(), loud]), expected);
+
     for (name, change) in [
         (
             "off",
@@ -216,6 +223,7 @@ fn consumer_is_idle_only_if_all_partitions_are_caught_up() {
         change(&mut p);
         assert_eq!(silent(&[quiet(), p]), [], "{name}");
     }
+
     // The retry lane is ignored.
     let retries = PartitionStatus {
         partition: PartitionStatus::RETRIES,
@@ -238,12 +246,14 @@ fn description_includes_partition_duration_and_reason() {
         h.description,
         "orders[3]/billing has been blocked for 301.0 s: why; unhealthy_blocked is 5m"
     );
+
     let mut frozen = behind(Running, 3040);
     frozen.position = Position {
         id: StreamId::new(7, 1),
         ..Position::default()
     };
     frozen.tail = Some(StreamId::new(9, 0));
+
     let text = description(&[frozen]);
     for part in [
         "behind the tail for 3.0 s",
@@ -253,10 +263,12 @@ fn description_includes_partition_duration_and_reason() {
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
+
     // Each rule appears once, in priority order.
     let gap = with(Running, |p| {
         p.since_gap = Some(s(1));
-        (p.gaps, p.lost) = (2, 85);
+        p.gaps = 2;
+        p.lost = 85;
     });
     let all = [
         gap,
@@ -270,6 +282,7 @@ fn description_includes_partition_duration_and_reason() {
          of messages waiting, the oldest for up to 121.0 s; degraded_lag is 2m; orders[3]/billing: found a \
          gap 1.0 s ago; 2 gaps since start lost 85 messages, plus any that cannot be counted"
     );
+
     let causes: Vec<_> = evaluate(&all, &one)
         .reasons
         .iter()
@@ -287,10 +300,12 @@ fn outage_and_idleness_do_not_fail_liveness() {
         let h = evaluate(partitions, context);
         (h.is_live(), h.is_ready())
     };
+
     let one = consumers(1, 1);
     let worst = [behind(Running, 9999), in_state(Stopped, 9)];
     assert_eq!(live(&worst, &down()), (true, false), "Redis is unreachable");
     assert_eq!(live(&worst, &one), (false, false));
+
     // A lane can detect an outage before any connection attempt has failed.
     let disconnected = [behind(Running, 9999), in_state(Disconnected, 0)];
     assert_eq!(live(&disconnected, &one), (true, false));
@@ -314,7 +329,8 @@ fn outage_and_idleness_do_not_fail_liveness() {
 
 #[test]
 fn only_exited_or_stalled_lanes_fail_liveness() {
-    let (limit, second) = (Duration::from_mins(5), Duration::from_secs(1));
+    let limit = Duration::from_mins(5);
+    let second = Duration::from_secs(1);
     for state in LaneState::ALL {
         for (has_exited, call, limit, is_live) in [
             (false, None, limit, true),
@@ -324,7 +340,8 @@ fn only_exited_or_stalled_lanes_fail_liveness() {
             (false, Some(limit * 9), Duration::ZERO, true),
         ] {
             let mut p = in_state(state, 0);
-            (p.handler_elapsed, p.thresholds.degraded_stalled) = (call, limit);
+            p.handler_elapsed = call;
+            p.thresholds.degraded_stalled = limit;
             let failure = liveness_failure(&p, has_exited);
             assert_eq!(failure.is_none(), is_live, "{state:?} {call:?} {failure:?}");
         }
@@ -344,6 +361,7 @@ fn documented_causes_match_code() {
     documented.dedup();
     let names: Vec<_> = Cause::ALL.iter().map(|cause| cause.name()).collect();
     assert_eq!(documented, names);
+
     let keys = settings_table();
     let mut thresholds = 0;
     for row in &rows {
@@ -352,6 +370,7 @@ fn documented_causes_match_code() {
             assert!(["", "15 minutes", "10", "100"].contains(&row[3]), "{row:?}");
             continue;
         };
+
         thresholds += 1;
         let key = key.trim_matches('`');
         let default = default.trim_matches(['(', ')']).trim_end_matches(": off");
@@ -443,6 +462,7 @@ fn worsen(p: &PartitionStatus, how: usize, by: Duration) -> PartitionStatus {
         9 => p.lag_entries = p.lag_entries.map(|n| n + 1),
         _ => p.state = Disconnected,
     }
+
     p
 }
 

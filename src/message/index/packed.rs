@@ -32,9 +32,14 @@ impl Unpacker<'_> {
     /// See [`Index::unpack`].
     pub(super) fn run(mut self, arena: &mut Arena) -> u32 {
         let entries = mem::replace(&mut self.index.records, mem::take(&mut self.index.spare));
-        let (total, last) = (self.index.read, self.index.last.take());
-        (self.index.read, self.index.filtered, self.index.external) = (0, 0, 0);
-        let (max_bytes, mut used) = (arena.received().len() + self.options.max_bytes, 0);
+        let total = self.index.read;
+        let last = self.index.last.take();
+        self.index.read = 0;
+        self.index.filtered = 0;
+        self.index.external = 0;
+
+        let max_bytes = arena.received().len() + self.options.max_bytes;
+        let mut used = 0;
         let mut has_room = true;
         for entry in &entries {
             self.add_filtered(entry.nth - 1 - used);
@@ -44,21 +49,27 @@ impl Unpacker<'_> {
                 at: entry.fields,
                 len,
             });
+
             if entry.malformed == Some(DecodeError::Packed) {
                 self.unpack_entry(arena, entry);
             } else {
                 self.push_whole(entry, 1);
             }
+
             has_room =
                 self.index.read < self.options.max_messages && arena.received().len() < max_bytes;
             if !has_room {
                 break;
             }
         }
+
         if has_room && used < total {
             self.add_filtered(total - used);
-            (self.index.last, self.index.last_fields, used) = (last, None, total);
+            self.index.last = last;
+            self.index.last_fields = None;
+            used = total;
         }
+
         self.index.spare = entries;
         self.index.spare.clear();
         used
@@ -85,6 +96,7 @@ impl Unpacker<'_> {
         let Some(first) = packed::first_id(entry.id, text().of(bytes), text().of(bytes)) else {
             return self.push_whole(entry, 1);
         };
+
         let block = match (entry.pairs, text().of(bytes), text()) {
             (2.., MESSAGES, block) => Some(block),
             (2.., LZ4, block) => arena.append_with(MAX_BLOCK_BYTES, |bytes, out| {
@@ -92,13 +104,15 @@ impl Unpacker<'_> {
             }),
             _ => None,
         };
+
         let start = first.max(self.index.last.unwrap_or(self.options.cursor).next());
-        let (len, counts) = (
-            self.index.records.len(),
-            (self.index.read, self.index.filtered, self.index.external),
-        );
+        let len = self.index.records.len();
+        let counts = (self.index.read, self.index.filtered, self.index.external);
         let ids = [first, start, entry.id];
-        if (block.and_then(|block| self.index_block(arena.received(), block, ids))).is_none() {
+        if block
+            .and_then(|block| self.index_block(arena.received(), block, ids))
+            .is_none()
+        {
             self.index.records.truncate(len);
             (self.index.read, self.index.filtered, self.index.external) = counts;
             self.push_whole(entry, (entry.id.seq() - start.seq()) as u32 + 1);
@@ -122,14 +136,14 @@ impl Unpacker<'_> {
                 || offset > start.seq() && self.index.read < self.options.max_messages
             {
                 let id = StreamId::new(last.ms(), offset);
-                (self
-                    .index
-                    .message(&mut c, bytes, id, (pairs, false), self.options.filter))
-                .ok()?;
+                self.index
+                    .message(&mut c, bytes, id, (pairs, false), self.options.filter)
+                    .ok()?;
             } else {
                 (0..2 * pairs).try_for_each(|_| c.text().map(drop)).ok()?;
             }
         }
+
         (c.at() == bytes.len()).then_some(())
     }
 }

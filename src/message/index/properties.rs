@@ -22,6 +22,7 @@ fn parse_fragmented(
         let before = index.at();
         let progress = index.advance(&bytes[..until], KEY, AFTER, &Filter::default())?;
         assert!(before <= index.at() && index.at() <= until);
+
         match progress {
             ParseProgress::Complete(end) => {
                 assert_eq!(end, index.at());
@@ -30,9 +31,11 @@ fn parse_fragmented(
             ParseProgress::ErrorReply(text) => return Ok(Some((vec![format!("{text:?}")], 0))),
             ParseProgress::Partial(need) => assert!(need > until, "{need} of {until}"),
         }
+
         if until == bytes.len() {
             return Ok(None);
         }
+
         until = bytes
             .len()
             .min(until + sizes.next().copied().unwrap_or(1).max(1));
@@ -71,6 +74,7 @@ mod oracle {
             Value::Nil => Vec::new(),
             _ => return None,
         };
+
         let mut fields = Vec::new();
         for pair in values.chunks_exact(2) {
             fields.push((
@@ -78,6 +82,7 @@ mod oracle {
                 text(&pair[1])?.unwrap_or_default(),
             ));
         }
+
         Some((id, fields, !values.len().is_multiple_of(2)))
     }
 
@@ -98,12 +103,16 @@ mod oracle {
                 .collect(),
             _ => return None,
         };
+
         let several = streams.len() > 1;
-        let (mut read, mut found, mut nils) = (Vec::new(), false, 0);
+        let mut read = Vec::new();
+        let mut found = false;
+        let mut nils = 0;
         for (name, entries) in &streams {
             if several && text(name)?? != key {
                 continue;
             }
+
             text(name)??;
             found = true;
             match entries {
@@ -119,6 +128,7 @@ mod oracle {
                 _ => return None,
             }
         }
+
         let lost = several && !found || nils > 0 && read.is_empty();
         (!lost).then_some(read)
     }
@@ -145,6 +155,7 @@ fn expected_description(fields: &[(Vec<u8>, Vec<u8>)], odd: bool) -> String {
             Some(_) => " Reference",
         }
     };
+
     let text = |name| last(name).unwrap_or_default().escape_ascii().to_string();
     let body = text(if reason == " apart" { b"x" } else { b"b" });
     format!("{}{reason}", [body, text(b"t"), text(b"k")].join(","))
@@ -168,6 +179,7 @@ fn some_fields() -> impl Strategy<Value = Vec<u8>> {
             .map(|(n, v)| [n, v].concat())
             .collect::<Vec<_>>()
     });
+
     (
         pairs,
         select(vec!['*', '*', '*', '%']),
@@ -192,6 +204,7 @@ fn some_entry() -> impl Strategy<Value = (u64, Vec<u8>)> {
         "*1\r\n$3\r\n9-9\r\n",
         "*0\r\n",
     ]);
+
     prop_oneof![
         30 => (1..3u64, some_fields()),
         1 => (0..1u64, some_fields()),

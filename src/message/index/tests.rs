@@ -85,11 +85,13 @@ fn assert_rejected(bytes: &[u8], expected: &str) {
 fn resp2_and_resp3_layouts_are_equivalent() {
     let entries = array(&[good("1-0"), good("1-1")]);
     let want = ["1-0 #1 B,T,K", "1-1 #2 B,T,K"];
-    let (key, pair) = (bulk(KEY), [bulk(KEY), entries.clone()]);
+    let key = bulk(KEY);
+    let pair = [bulk(KEY), entries.clone()];
     assert_parses(&array(&[array(&pair)]), &want);
     assert_parses(&array(&pair), &want);
     assert_parses(&sized('%', 1, &pair), &want);
     assert_parses(&sized('~', 1, &[sized('~', 2, &pair)]), &want);
+
     let verbatim = sized('%', 1, &[b"=14\r\ntxt:re:s:{t}:0\r\n".to_vec(), entries]);
     assert_parses(&verbatim, &want);
     let as_map = array(&[bulk("7-7"), sized('%', 2, &["b", "B", "t", "T"].map(bulk))]);
@@ -108,6 +110,7 @@ fn all_empty_reply_forms_yield_no_messages() {
             assert_parses(&sized('%', 1, &[key.clone(), none]), &[]);
         }
     }
+
     let index = scan(b"*-1\r\n").unwrap();
     assert_eq!((index.last(), index.read(), index.filtered()), (None, 0, 0));
 }
@@ -115,13 +118,15 @@ fn all_empty_reply_forms_yield_no_messages() {
 #[test]
 fn requested_stream_is_selected_among_several() {
     let stream = |key: &str, id| [bulk(key), array(&[good(id)])];
-    let (ours, other) = (stream("re:s:{t}:0", "2-0"), stream("other", "1-0"));
+    let ours = stream("re:s:{t}:0", "2-0");
+    let other = stream("other", "1-0");
     let want = ["2-0 #1 B,T,K"];
     for pair in [[&ours, &other], [&other, &ours]] {
         assert_parses(&array(&pair.map(|s| array(s))), &want);
         assert_parses(&array(&pair.map(|s| s.concat())).replace_count(4), &want);
         assert_parses(&sized('%', 2, &pair.map(|s| s.concat())), &want);
     }
+
     let unrelated = [array(&other), array(&stream("third", "1-0"))];
     assert_rejected(&array(&unrelated), "not the requested one");
     let name = "a single stream should be accepted under any name";
@@ -183,6 +188,7 @@ fn unexpected_reply_shape_is_an_error() {
     ] {
         assert_rejected(&nested(&[good("0-9"), entries]), expected);
     }
+
     let entries = array(&[good("1-0")]);
     let stream = array(&[bulk(KEY), entries.clone()]);
     assert_rejected(&array(&[array(&[stream])]), "not a pair of key and entries");
@@ -197,6 +203,7 @@ fn unexpected_reply_shape_is_an_error() {
         &array(&[array(&[array(&[]), entries])]),
         "other than a string",
     );
+
     for scalar in ["+OK\r\n", ":7\r\n", "$1\r\nx\r\n", "#t\r\n", ",1.5\r\n"] {
         assert_rejected(scalar.as_bytes(), "a scalar instead of");
     }
@@ -208,11 +215,13 @@ fn ids_must_increase_after_cursor() {
         let cursor = StreamId::parse(cursor.as_bytes()).unwrap();
         scan_with(&nested(entries), cursor, &Filter::default()).map(|i| i.last())
     };
+
     let max = "18446744073709551615-18446744073709551615";
     assert_eq!(
         after("4-9", &[good("5-0"), good(max)]),
         Ok(StreamId::parse(max.as_bytes()))
     );
+
     for (cursor, entries) in [
         ("5-0", &[good("5-0")][..]),
         ("5-1", &[good("5-0")]),
@@ -255,6 +264,7 @@ fn malformed_entries_are_flagged_in_order() {
             &["1-0 #1 B,T,K", &format!("2-0 #2 {want}"), "3-0 #3 B,T,K"],
         );
     }
+
     let bare = array(&[bulk("2-0"), b"*-1\r\n".to_vec()]);
     assert_parses(&nested(&[bare]), &["2-0 #1 ,, NoBody"]);
     let nil = || b"$-1\r\n".to_vec();
@@ -294,12 +304,15 @@ fn valid_payload_reference_is_detected_and_invalid_one_flagged() {
             (want == external).then_some(70_000)
         );
         assert!(index.reference(1, &reply).is_none());
+
         index.clear(0);
         assert!(!index.has_external_payloads());
     }
+
     let mut index = scan(&nested(&[of("", good)])).unwrap();
     index.set_payload(0, None);
     assert_eq!(index.records()[0].location, BodyLocation::Missing);
+
     let body = ByteRange { at: 9, len: 70_000 };
     index.set_payload(0, Some(body));
     assert_eq!(
@@ -322,10 +335,12 @@ fn many_fields_and_binary_values_are_accepted() {
         bulk("k"),
         bulk(&all),
     ]);
+
     let reply = nested(&[array(&[bulk("1-0"), array(&fields)])]);
     let index = scan(&reply).unwrap();
     let r = index.records()[0];
     assert_eq!((r.pairs, r.malformed), (10_003, None));
+
     for span in [r.body, r.message_type, r.key] {
         assert_eq!(span.of(&reply), all);
     }
@@ -342,6 +357,7 @@ fn filter_keeps_listed_types_and_counts_others() {
         entry("6-0", &["b", "6", "t", ""]),
         entry("7-0", &["b", "7", "t", "A.On"]),
     ]);
+
     let kept = |types: &[&str]| {
         let index = scan_with(&reply, AFTER, &Filter::new(types.iter().copied())).unwrap();
         assert_eq!(
@@ -353,6 +369,7 @@ fn filter_keeps_listed_types_and_counts_others() {
         assert_eq!((index.read(), index.filtered()), (7, 7 - kept.len() as u32));
         kept
     };
+
     assert_eq!(
         kept(&["A.On"]),
         [1, 7],
@@ -360,6 +377,7 @@ fn filter_keeps_listed_types_and_counts_others() {
     );
     assert_eq!(kept(&["B", "A.Ones", "A.On", "A.On", " "]), [1, 2, 4, 7]);
     assert_eq!(kept(&["nobody"]), [0u32; 0]);
+
     for all in [&[][..], &["", "  "]] {
         assert_eq!(kept(all), [1, 2, 3, 4, 5, 6, 7]);
     }
@@ -375,6 +393,7 @@ fn error_replies_are_detected_and_pushes_skipped() {
             other => panic!("{other:?}"),
         }
     }
+
     let mut reply = b">2\r\n+invalidate\r\n*1\r\n+k\r\n|2\r\n+a\r\n:1\r\n+b\r\n:2\r\n".to_vec();
     reply.extend(nested(&[good("1-0")]));
     assert_parses(&reply, &["1-0 #1 B,T,K"]);

@@ -10,6 +10,7 @@ fn reply(entries: &[(&str, &[&[u8]])]) -> Vec<u8> {
     resp::command(&mut out, 2);
     resp::arg(&mut out, b"s");
     resp::command(&mut out, entries.len());
+
     for (id, fields) in entries {
         resp::command(&mut out, 2);
         resp::arg(&mut out, id.as_bytes());
@@ -73,6 +74,7 @@ fn accessors_return_all_message_fields() {
             m.timestamp(),
             SystemTime::UNIX_EPOCH + std::time::Duration::from_millis(1500)
         );
+
         let bare = batch.messages().next_back().unwrap();
         assert!(bare.key().is_empty() && bare.correlation_id().is_empty());
         assert_eq!(
@@ -154,6 +156,7 @@ fn each_marks_progress_and_stops_on_error_or_cancellation() {
         assert_eq!((batch.each(stop), batch.progress()), (Ok(()), Some(2)));
         assert!(batch.is_cancelled() && batch.get(0).unwrap().is_cancelled());
     });
+
     with_batch(&[("1-0", BARE)], &context, |batch| {
         let never =
             |_: &Message<'_>| -> Result<(), ()> { unreachable!("the batch is already cancelled") };
@@ -176,6 +179,7 @@ fn owned_copies_match_and_outlive_arena() {
         (&*copy.topic, copy.partition, copy.messages.len()),
         ("orders", 3, 3)
     );
+
     let m = &copy.messages[0];
     assert_eq!((m.id, m.partition), (StreamId::new(1, 0), 3));
     assert_eq!(
@@ -183,6 +187,7 @@ fn owned_copies_match_and_outlive_arena() {
         [&b"{}"[..], b"T", b"K", b"c-1"]
     );
     assert_eq!(m.traceparent.as_deref(), Some(&b"00-ab"[..]));
+
     let header = || -> (Box<[u8]>, Box<[u8]>) { ((*b"a").into(), (*b"b").into()) };
     assert_eq!(m.headers, [header()]);
     assert_eq!(copy.messages[1].traceparent, None);
@@ -231,6 +236,7 @@ fn decode_json_leaves_body_unchanged() {
             let read: std::collections::BTreeMap<&str, &str> = m.decode_json(&mut scratch).unwrap();
             assert_eq!(read["a"], "x");
         }
+
         assert_eq!(m.body(), br#"{"a":"x"}"#);
         let e = batch
             .get(1)

@@ -97,9 +97,11 @@ mod tests {
         for n in 0..100 {
             errors.count(ErrorAction::Block, name(n));
         }
+
         errors.count(ErrorAction::Transport, last);
         let found = errors.snapshot();
         assert_eq!(found.len(), MAX_TYPES + 2);
+
         let of = |type_name, action| {
             let mut of = found.iter().filter(|c| c.type_name == type_name);
             of.find(|c| c.action == action).map(|c| c.count)

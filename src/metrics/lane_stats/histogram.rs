@@ -111,13 +111,15 @@ mod tests {
         for bounds in [&DURATION_BOUNDS, &SIZE_BOUNDS] {
             assert!(bounds.is_sorted_by(|a, b| a < b));
             let h = Histogram::default();
-            let (mut expected, mut sum) = (HistogramSnapshot::default(), 0);
+            let mut expected = HistogramSnapshot::default();
+            let mut sum = 0;
             for (i, bound) in bounds.iter().enumerate() {
                 h.record(bounds, *bound);
                 h.record_shared(bounds, bound + 1);
                 expected.add(bounds, *bound);
                 expected.add(bounds, bound + 1);
                 sum += 2 * bound + 1;
+
                 let snapshot = h.snapshot();
                 assert_eq!(snapshot, expected);
                 assert_eq!(
@@ -127,6 +129,7 @@ mod tests {
                 assert_eq!((snapshot.sum, snapshot.total()), (sum, 2 * i as u64 + 2));
             }
         }
+
         let h = Histogram::default();
         h.record(&SIZE_BOUNDS, 0);
         h.record(&SIZE_BOUNDS, u64::MAX);

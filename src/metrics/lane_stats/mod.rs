@@ -358,7 +358,8 @@ impl LaneStats {
     /// Records that the lane polls, and sleeps for `delay` before its next read.
     pub(crate) fn allow_delay(&self, delay: Duration) {
         if self.is_caught_up() {
-            (self.caught_up_until_ms).fetch_add(clock::ceil_ms(delay), Relaxed);
+            self.caught_up_until_ms
+                .fetch_add(clock::ceil_ms(delay), Relaxed);
         }
     }
 
@@ -506,12 +507,14 @@ mod tests {
             m.set_state(state, "why");
             assert_eq!(m.state(), state);
         }
+
         let since = m.since_ms.load(Relaxed);
         m.set_state(LaneState::Stopped, "another reason");
         assert_eq!(
             (m.reason().as_str(), m.since_ms.load(Relaxed)),
             ("another reason", since)
         );
+
         m.set_state(LaneState::Stopped, "");
         assert_eq!(m.reason(), "another reason");
         m.set_state(LaneState::Running, "");
@@ -524,9 +527,11 @@ mod tests {
         assert_eq!(m.attempt(), 0);
         m.start_call(7);
         assert_eq!(m.attempt(), 1);
+
         m.end_call();
         m.set_failed_calls(1);
         assert_eq!(m.attempt(), 1, "should report the failed attempt");
+
         m.start_call(8);
         assert_eq!(m.attempt(), 2);
         m.end_call();

@@ -52,7 +52,9 @@ impl CallTimer {
 
     /// Returns the running call if it has exceeded its timeout.
     pub(crate) fn overdue_call(&self) -> Option<TimedCall> {
-        (self.call.lock()).filter(|call| clock::now() >= call.deadline)
+        self.call
+            .lock()
+            .filter(|call| clock::now() >= call.deadline)
     }
 
     /// Logs and returns an overdue call, and forgets any call that `has_returned`. `lane` is the log context.
@@ -62,6 +64,7 @@ impl CallTimer {
         let overdue = overdue.map(|c| (c.id, std::mem::replace(&mut c.is_logged, true)));
         running.take_if(|_| has_returned);
         drop(running);
+
         let (id, is_logged) = overdue?;
         let reason = format!("the call for message {id} has exceeded handler_timeout");
         if !is_logged {
@@ -70,6 +73,7 @@ impl CallTimer {
                 "{reason}, and is cancelled (event=handler_timed_out {lane} id={id}){suppressed}"
             );
         }
+
         Some(Fault::new(Cause::Stalled, Some(id), reason))
     }
 }

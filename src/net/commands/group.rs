@@ -43,6 +43,7 @@ pub(crate) fn xpending(
             deliveries,
         })
     };
+
     let args = (key.as_ref(), group, bound(min), bound(max), count, member);
     request("XPENDING", args).try_map(move |all: Vec<_>| all.into_iter().map(parse).collect())
 }

@@ -33,6 +33,7 @@ pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool>
     let Some(earlier @ HistoryId::Known(_)) = c.history_id() else {
         return Ok(false);
     };
+
     let reply = c.request(timeout, |out| {
         resp::encode_command(out, &[b"INFO", b"replication"]);
     });
@@ -40,6 +41,7 @@ pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool>
         return Ok(false);
     };
     let info = str::from_utf8(info).unwrap_or_default();
+
     // A primary also changes its ID for its first replica, but then has no previous ID.
     Ok(HistoryId::from_info(info).has_changed_from(earlier)
         && (info.contains("role:slave") || !info.contains("second_repl_offset:-1")))
@@ -117,9 +119,11 @@ pub(crate) fn find_entry(
             Some(_) => Presence::Missing,
         });
     }
+
     let Some(info) = if_available(StreamInfo::without_bodies(c, key, timeout))? else {
         return Ok(Presence::Unknown);
     };
+
     let has_older = info.first.is_some_and(|first| first <= id);
     Ok(match info.removed {
         0 if !has_older && !server_changed => Presence::Unknown,

@@ -28,16 +28,19 @@ mod tests {
 
     #[test]
     fn lock_is_exclusive_until_its_holder_releases_it() {
-        let (server, minute) = (PrivateServer::start().unwrap(), Duration::from_mins(1));
+        let server = PrivateServer::start().unwrap();
+        let minute = Duration::from_mins(1);
         let target = Target::parse(&server.url()).unwrap();
         let c = &mut target.connect("test", None, minute).unwrap();
         let holds = |c: &mut _, token| acquire("lock", token, minute).run(c, minute).unwrap();
         assert_eq!(["a", "a", "b"].map(|t| holds(c, t)), [true, true, false]);
+
         // As if the server's clock was set back by an hour.
         server.command(&["PEXPIRE", "lock", "3660000"]).unwrap();
         assert!(!holds(c, "b"));
         let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();
         assert!((1..=60_000).contains(&ttl), "{ttl}");
+
         for token in ["b", "a"] {
             release("lock", token).run(c, minute).unwrap();
             assert_eq!(holds(c, "b"), token == "a");

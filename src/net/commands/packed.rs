@@ -61,8 +61,10 @@ pub(crate) fn read_packed(
     by: Deadline,
 ) -> Result<Vec<StreamEntry>> {
     let containing = first_entry(key, max, max).run(c, by)?;
-    let (mut from, mut to) = (min, containing.map_or(max, |(_, (id, _))| id));
-    let (mut messages, mut page_len) = (Vec::new(), 1);
+    let mut from = min;
+    let mut to = containing.map_or(max, |(_, (id, _))| id);
+    let mut messages = Vec::new();
+    let mut page_len = 1;
     while messages.len() < count && from <= to {
         let page = if newest_first {
             xrevrange(key, to, from, page_len).run(c, by)?
@@ -70,6 +72,7 @@ pub(crate) fn read_packed(
             xrange(key, from, to, page_len).run(c, by)?
         };
         let last = page.get(page_len - 1).map(|(id, _)| *id);
+
         for entry in page {
             let mut unpacked = packed::unpack(entry);
             unpacked.retain(|(id, _)| (min..=max).contains(id));
@@ -78,6 +81,7 @@ pub(crate) fn read_packed(
             }
             messages.append(&mut unpacked);
         }
+
         match last {
             Some(last) if newest_first => to = last.before(),
             Some(last) if last < to => from = last.next(),
@@ -85,6 +89,7 @@ pub(crate) fn read_packed(
         }
         page_len = MAX_PAGE_LEN.min(2 * page_len);
     }
+
     messages.truncate(count);
     Ok(messages)
 }

@@ -48,6 +48,7 @@ pub(crate) fn scan(
         if next == 0 {
             return Ok(true);
         }
+
         cursor = next;
         pause.sleep(took, 0);
     }

@@ -78,6 +78,7 @@ impl StreamInfo {
         if self.deleted.is_some_and(|deleted| deleted > id) {
             return None;
         }
+
         // `id` is between the first and last entry. A result outside that range means the ordinal
         // is from a different stream.
         let ordinal = ordinal.or(self.is_packed.then_some(id.seq()));
@@ -111,8 +112,15 @@ impl StreamInfo {
     }
 
     fn from_pairs(mut c: Cursor<'_>, bytes: &[u8], pairs: usize) -> Result<Self> {
-        let (mut first, mut newest, mut first_packed, mut newest_packed) = (None, None, None, None);
-        let (mut last, mut added, mut length, mut deleted) = (None, None, None, None);
+        let mut first = None;
+        let mut newest = None;
+        let mut first_packed = None;
+        let mut newest_packed = None;
+        let mut last = None;
+
+        let mut added = None;
+        let mut length = None;
+        let mut deleted = None;
         for _ in 0..pairs {
             let mut value = |c: &mut Cursor<'_>| -> Result<(), ParseError> {
                 let name = c.text()?.map_or(&b""[..], |name| name.of(bytes));
@@ -132,32 +140,39 @@ impl StreamInfo {
                         let packed = id.filter(|_| n > 1);
                         let packed = packed.and_then(|id| first_packed_id(id, at_value, bytes));
                         if name == b"last-entry" {
-                            (newest, newest_packed) = (id, packed);
+                            newest = id;
+                            newest_packed = packed;
                         } else {
-                            (first, first_packed) = (id, packed);
+                            first = id;
+                            first_packed = packed;
                         }
                     }
                     _ => {}
                 }
+
                 Ok(())
             };
             value(&mut c).map_err(|_| invalid_reply("invalid field-value pairs"))?;
         }
+
         let (Some(last), Some(added), Some(length)) = (last, added, length) else {
             return Err(invalid_reply(
                 "no entries-added, length or last-generated-id",
             ));
         };
+
         if (length > 0) != first.is_some() || length > added {
             return Err(invalid_reply(
                 "a length that is inconsistent with its other fields",
             ));
         }
         let first_packed = first_packed.filter(|id| id.seq() - 1 <= added - length);
+
         // A packed stream can start with a plain or corrupt entry, which counts as one message.
         let is_packed = first_packed.is_some() || newest_packed.is_some() && last.seq() == added;
         let first = first_packed.or(first);
         let offset = first.filter(|_| is_packed).map_or(u64::MAX, StreamId::seq);
+
         Ok(Self {
             first,
             is_packed,
@@ -181,6 +196,7 @@ impl StreamInfo {
             }
             keys.len()
         };
+
         let mut infos = Vec::with_capacity(keys.len());
         connection.exchange_without_long_strings(timeout, encode, |_, reply| {
             infos.push(Self::from_reply(reply.bytes())?);
@@ -215,6 +231,7 @@ impl StreamInfo {
             Self::encode_without_bodies(out, key);
             1
         };
+
         let mut info = Ok(None);
         connection.exchange_without_long_strings(timeout, encode, |_, reply| {
             info = Self::from_reply(reply.bytes());
@@ -228,8 +245,10 @@ impl StreamInfo {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let mut words = std::str::from_utf8(text).ok()?.split(' ');
         let mut id = || StreamId::parse(words.next()?.as_bytes());
-        let (first, last) = (id()?, id()?);
+        let first = id()?;
+        let last = id()?;
         let mut n = || words.next()?.parse().ok();
+
         Some(Self {
             first: (first > StreamId::MIN).then_some(first),
             last,

@@ -169,6 +169,7 @@ mod tests {
             pending: 3,
             read: None,
         };
+
         // The Redis 6.2 encoding, and one that other servers may use.
         for (as_text, pending) in [
             (bulk as fn(&str) -> Value, Value::Int(3)),
@@ -187,6 +188,7 @@ mod tests {
                 assert!(groups.iter().all(|g| *g == want), "{groups:?}");
                 assert_eq!(groups.len(), 2 * fields.len());
             }
+
             fields.push((bulk("entries-read"), Value::Int(9)));
             let groups = parse_groups(Value::Array(vec![Value::Map(fields)])).unwrap();
             assert_eq!(groups[0].read, Some(9));
@@ -202,6 +204,7 @@ mod tests {
             (bulk("name"), bulk("m")),
             (bulk("pending"), Value::Int(0)),
         ]);
+
         let members = parse_members(Value::Array(shuffled(&fields))).unwrap();
         let want = MemberInfo {
             name: "m".into(),

@@ -58,8 +58,10 @@ pub(crate) fn trim(
     if strategy == TrimStrategy::MinId(StreamId::MIN) {
         return Ok(0);
     }
+
     let mut all = 0;
     let bounded = xtrim(stream, strategy, "~").arg(("LIMIT", MAX_TRIM_STEP));
+
     // A node larger than LIMIT is only removed under the server's default limit.
     for cmd in [bounded, xtrim(stream, strategy, "~")] {
         loop {
@@ -73,9 +75,11 @@ pub(crate) fn trim(
             }
         }
     }
+
     if !exact {
         return Ok(all);
     }
+
     // If a node ends with entries that `XDEL` removed and an exact trim removes the rest, some servers keep the empty
     // node and then cannot load their own dump.
     if let TrimStrategy::MinId(id) = strategy
@@ -89,6 +93,7 @@ pub(crate) fn trim(
             }
         }
     }
+
     let exact = xtrim(stream, strategy, "=");
     Ok(all + exact.run(connection, timeout)?)
 }
@@ -111,6 +116,7 @@ pub(crate) fn trim_oldest(
             break;
         }
     }
+
     // The remainder is less than a node.
     while left > 0 && should_continue(max - left) {
         let count = left.min(MAX_XDEL_IDS as u64) as usize;
@@ -120,6 +126,7 @@ pub(crate) fn trim_oldest(
             break;
         }
     }
+
     Ok(max - left)
 }
 

@@ -95,6 +95,7 @@ impl Channel {
             );
             Error::new(ErrorKind::Timeout, "call", message).with_endpoint(self.node.endpoint())
         };
+
         e.with_outcome(Outcome::Unknown)
     }
 }

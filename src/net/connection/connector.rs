@@ -51,6 +51,7 @@ impl Connector<'_> {
             CircuitBreaker::of(address, self.options)
         };
         let deadline = clock::after(timeout);
+
         let reserve = (timeout / DIAL_RESERVE_DIVISOR).min(Duration::from_secs(1));
         let interrupt = self.interrupt;
         let permit = breaker.acquire(interrupt, clock::after(timeout.saturating_sub(reserve)))?;
@@ -61,6 +62,7 @@ impl Connector<'_> {
             let e = Error::new(ErrorKind::Connect, "connect", description);
             return Err(e.with_endpoint(breaker.endpoint()));
         }
+
         let demotions = breaker.demotions();
         let result = dial::connect(address, interrupt, deadline, timeout).and_then(|socket| {
             let socket = Arc::new(socket);
@@ -70,6 +72,7 @@ impl Connector<'_> {
             if let Some(tls) = &self.options.tls {
                 dial::start_tls(&socket, address, tls, deadline, timeout)?;
             }
+
             let cache = self.credentials;
             let login = cache.map(|c| c.login(interrupt, deadline)).transpose()?;
             let provided = login

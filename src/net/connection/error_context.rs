@@ -60,5 +60,6 @@ pub(in crate::net) fn key_of<'a>(name: &str, args: &[&'a [u8]]) -> Option<&'a [u
         }
         _ => 1,
     };
+
     args.get(at).copied()
 }

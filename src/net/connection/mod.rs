@@ -354,6 +354,7 @@ impl Connection {
         let count = encode(&mut out);
         let sent = self.send(&out, deadline.io_timeout());
         self.out = out;
+
         sent.map(|()| count).map_err(|e| match count {
             // Redis never executes a partially written command.
             1 => self.add_context(e.with_outcome(Outcome::NotApplied), 0),
@@ -388,7 +389,9 @@ impl Connection {
     /// errors close the connection.
     #[inline(always)]
     pub(crate) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
-        let (channel, spin, mut is_first) = (&mut self.channel, self.spin, true);
+        let channel = &mut self.channel;
+        let spin = self.spin;
+        let mut is_first = true;
         let read = self.reader.read(|buf| {
             // A reply that has already arrived is read even after the deadline.
             let timeout = deadline.io_timeout();
@@ -400,6 +403,7 @@ impl Connection {
         if let Err(e) = read {
             return Err(self.fail_read(e));
         }
+
         let reply = self.reader.reply();
         if let Head::Error(_) = reply.head() {
             self.on_error_reply(reply.contents());
@@ -488,6 +492,7 @@ impl Connection {
         let (deadline, Some(first)) = (deadline.into(), cmds.first()) else {
             return Ok(Vec::new());
         };
+
         self.check_idle().map_err(|e| add_context(e, first))?;
         self.send_commands(deadline, |out| {
             for cmd in cmds {
@@ -495,6 +500,7 @@ impl Connection {
             }
             cmds.len()
         })?;
+
         let results = cmds.iter().map(|cmd| match self.read_value(deadline) {
             Ok(reply) => Ok(reply.map_err(|e| add_context(e, cmd))),
             Err(e) => Err(add_context(e.with_outcome(Outcome::Unknown), cmd)),

@@ -85,13 +85,17 @@ impl NodeConnection {
         let Some(credentials) = self.login.as_mut().and_then(|login| login.renew()) else {
             return Ok(());
         };
-        let (mut auth, timeout) = (Vec::new(), timeout.min(MAX_AUTH_TIMEOUT));
+
+        let mut auth = Vec::new();
+        let timeout = timeout.min(MAX_AUTH_TIMEOUT);
         let user = credentials.username().as_bytes();
         resp::encode_command(&mut auth, &[b"AUTH", user, credentials.reveal()]);
-        let (deadline, mut reader) = (clock::after(timeout), ReplyReader::default());
+        let deadline = clock::after(timeout);
+        let mut reader = ReplyReader::default();
         let sent = self.socket.send_all(&auth, timeout).map_err(|e| e.source);
         let read =
             sent.and_then(|()| Ok(reader.read(|buf| self.socket.recv_until(buf, deadline))?));
+
         // The caller's command has not been sent, so each failure is `NotApplied`.
         read.map_err(|e| self.fail(e, timeout))?;
         match reader.reply() {
@@ -178,6 +182,7 @@ impl NodeConnection {
         } else {
             self.socket.shutdown();
         }
+
         let e = match source.kind() {
             _ if self.socket.is_retired() => {
                 let message = "connection closed because the server is no longer the only primary";
@@ -199,12 +204,14 @@ impl NodeConnection {
             }
             _ => Error::io("call", source),
         };
+
         let e = e.with_endpoint(self.endpoint());
         match e.kind() {
             _ if closed_locally => {}
             ErrorKind::Timeout => self.breaker.on_timeout(e.to_string()),
             _ => self.breaker.on_connection_lost(),
         }
+
         match &self.server.client {
             Some(client) => e.with_details(client.clone()),
             None => e,

@@ -53,6 +53,7 @@ struct TestServer {
 impl TestServer {
     fn start(args: &[&'static str]) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
+
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let name = format!("streamlane-net-{}-{count}", std::process::id());
         let dir = std::env::temp_dir().join(name);
@@ -178,11 +179,13 @@ fn special_character_passwords_work_and_database_is_selected() {
     let plain = Settings::default()
         .url(encoded.endpoint())
         .password("p@s#s/%25+:=?&x");
+
     let with_query = |query| {
         plain
             .clone()
             .url(format!("unix://{}?{query}", encoded.endpoint()))
     };
+
     let dial_with = |settings: &Settings| dial(&Target::new(settings.connect_options().unwrap()));
     let mut con = dial(&encoded).unwrap();
     assert!(con.server_version().unwrap().starts_with("7.0."));
@@ -217,6 +220,7 @@ fn handshake_tolerates_denied_optional_commands() {
     let mut con = target.connect("ein Name mit Lücken", None, LONG).unwrap();
     let user = con.call(cmd("ACL").arg("WHOAMI"), LONG).unwrap();
     assert_eq!(user, Value::BulkString(b"bob".to_vec()));
+
     let e = con.call(cmd("CLIENT").arg("ID"), LONG).unwrap_err();
     assert_eq!(
         (e.server_error_kind(), e.key()),
@@ -249,6 +253,7 @@ fn error_reply_keeps_connection_and_names_command() {
     ];
     let replies = con.pipeline(&cmds, LONG).unwrap();
     assert_eq!(replies[0].as_ref().unwrap(), &Value::Int(1));
+
     let e = replies[1].as_ref().unwrap_err();
     assert_eq!((e.operation(), e.key()), ("XREAD", Some("k")));
     assert_eq!(
@@ -264,7 +269,10 @@ fn connection_that_the_kernel_timed_out_is_lost_without_an_outage() {
     let server = TestServer::start(&[]);
     let target = server.target("");
     let con = dial(&target).unwrap();
-    let e = (con.channel.node).fail(rustix::io::Errno::TIMEDOUT.into(), Duration::ZERO);
+    let e = con
+        .channel
+        .node
+        .fail(rustix::io::Errno::TIMEDOUT.into(), Duration::ZERO);
     assert_eq!((e.kind(), target.outage()), (ErrorKind::Io, None), "{e}");
 }
 
@@ -276,6 +284,7 @@ fn frozen_server_times_out_and_late_reply_is_discarded() {
     con.call(cmd("MSET").arg("a").arg("1").arg("b").arg("2"), LONG)
         .unwrap();
     server.signal("-STOP");
+
     let started = clock::now();
     let e = con.call(cmd("GET").arg("a"), SHORT).unwrap_err();
     assert!(started.elapsed() < LONG);
@@ -291,6 +300,7 @@ fn frozen_server_times_out_and_late_reply_is_discarded() {
         (e.kind(), e.message()),
         (ErrorKind::Connect, "no reply to HELLO within 200 ms")
     );
+
     server.signal("-CONT");
     let e = con.call(cmd("GET").arg("b"), LONG).unwrap_err();
     assert!(con.is_broken());
@@ -317,6 +327,7 @@ fn connection_closed_while_idle_fails_before_sending() {
             .arg("normal")
             .arg("SKIPME")
             .arg("yes");
+
         admin.call(&kill, LONG).unwrap();
         let e = con.call(cmd("INCR").arg("n"), LONG).unwrap_err();
         assert_eq!(
@@ -324,12 +335,14 @@ fn connection_closed_while_idle_fails_before_sending() {
             (ErrorKind::Io, Outcome::NotApplied),
             "{e}"
         );
+
         dial(&target)
             .unwrap()
             .call(cmd("INCR").arg("n"), LONG)
             .unwrap();
         assert_eq!(attempts(&target), before + 1);
     }
+
     let n = admin.call(cmd("GET").arg("n"), LONG).unwrap();
     assert_eq!(n, Value::BulkString(b"50".to_vec()));
 }
@@ -341,6 +354,7 @@ fn reconnect_attempts_are_shared_during_outage() {
     let mut cons: Vec<_> = (0..17).map(|_| dial(&target).unwrap()).collect();
     let before = attempts(&target);
     server.kill();
+
     let died = clock::now();
     thread::scope(|s| {
         let lanes: Vec<_> = cons
@@ -355,15 +369,18 @@ fn reconnect_attempts_are_shared_during_outage() {
                 })
             })
             .collect();
+
         while attempts(&target) < before + 3 {
             assert!(died.elapsed() < LONG);
             sleep_briefly();
         }
+
         server.restart();
         for lane in lanes {
             lane.join().unwrap();
         }
     });
+
     // One attempt per second during the outage, then one per thread.
     let spent = attempts(&target) - before;
     assert!(spent <= died.elapsed().as_secs() + 2 + 17, "{spent}");
@@ -429,6 +446,7 @@ fn incomplete_reply_has_unknown_outcome() {
             silence(peer);
         })
     };
+
     let reset = after_a_command(|peer| {
         let peer = socket2::Socket::from(peer);
         peer.set_linger(Some(Duration::ZERO)).unwrap();
@@ -450,6 +468,7 @@ fn incomplete_reply_has_unknown_outcome() {
         let target = stub(vec![script]);
         let mut con = dial(&target).unwrap();
         assert!(breaker(&target).is_healthy());
+
         let started = clock::now();
         let e = con.call(cmd("INCR").arg("n"), SHORT).unwrap_err();
         assert_eq!((e.kind(), e.outcome()), (kind, Outcome::Unknown), "{e}");
@@ -473,6 +492,7 @@ fn maxclients_and_loading_errors_are_retryable() {
         peer.write_all(b"-ERR max number of clients reached\r\n")
             .unwrap();
     };
+
     let loading = |mut peer: TcpStream| {
         read_handshake(&mut peer);
         let text = b"-LOADING Redis is loading the dataset in memory\r\n";
@@ -489,6 +509,7 @@ fn maxclients_and_loading_errors_are_retryable() {
         e.is_retryable() && e.message().contains("maxclients"),
         "{e}"
     );
+
     let e = dial(&target).unwrap_err();
     assert_eq!(
         (e.server_error_kind(), e.is_retryable()),
@@ -501,7 +522,9 @@ fn maxclients_and_loading_errors_are_retryable() {
 fn readonly_error_invalidates_all_connections_to_server() {
     let server = TestServer::start(&[]);
     let target = server.target("");
-    let (mut one, mut other) = (dial(&target).unwrap(), dial(&target).unwrap());
+    let mut one = dial(&target).unwrap();
+    let mut other = dial(&target).unwrap();
+
     let role = |c: &mut Connection, host: &str, port: &str| {
         let mut role = cmd("REPLICAOF");
         c.call(role.arg(host).arg(port), LONG).unwrap();
@@ -509,6 +532,7 @@ fn readonly_error_invalidates_all_connections_to_server() {
     role(&mut one, "127.0.0.1", "1");
     let reads = |c: &mut Connection| c.call(cmd("EXISTS").arg("k"), LONG).is_ok();
     assert!(reads(&mut other), "reads should still succeed on a replica");
+
     let e = one.call(cmd("SET").arg("k").arg("v"), LONG).unwrap_err();
     assert_eq!(
         e.server_error_kind(),
@@ -516,6 +540,7 @@ fn readonly_error_invalidates_all_connections_to_server() {
         "{e}"
     );
     assert!(one.is_outdated() && other.is_outdated());
+
     let e = other.check_idle().unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
@@ -529,6 +554,7 @@ fn readonly_error_invalidates_all_connections_to_server() {
     operator.read_exact(&mut [0; 5]).unwrap();
     let mut new = dial(&target).unwrap();
     assert!(!new.is_outdated());
+
     one.on_error_reply(e.message().as_bytes());
     one.on_error_reply(b"READONLY of old");
     assert!(
@@ -548,6 +574,7 @@ fn exchange_reads_all_replies_and_names_the_first_failed_command() {
         resp::encode_command(out, &[b"STRLEN", b"text"]);
         4
     };
+
     let mut seen = Vec::new();
     let exchanged = con.exchange(LONG, encode, |i, reply| {
         seen.push((i, reply.text()?.to_vec()));
@@ -572,6 +599,7 @@ fn raw_send_and_receive() {
         let n = con.recv(&mut buf, spin, LONG).unwrap();
         assert_eq!(&buf[..n], b"+PONG\r\n");
     }
+
     con.check_idle().unwrap();
     let e = con.recv(&mut buf, Duration::ZERO, SHORT).unwrap_err();
     assert_eq!(

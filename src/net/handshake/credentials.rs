@@ -81,10 +81,12 @@ impl CredentialsCache {
         if fallback().is_some() {
             deadline = clock::after(clock::until(deadline) / 2);
         }
+
         let failure = self.refresher.request(interrupt, deadline).err();
         let login = failure
             .as_ref()
             .map_or_else(|| self.latest(), |_| fallback());
+
         login.ok_or_else(|| {
             let message = format!("the credentials provider {}", failure.unwrap_or_default());
             Error::new(ErrorKind::Connect, "connect", message)
@@ -124,10 +126,12 @@ impl CredentialsRefresher {
                 .map_err(|e| format!("thread could not be started: {e}"))?;
             state.has_thread = true;
         }
+
         state.waiting.push(Arc::clone(interrupt));
         let call = Arc::clone(&state.next_call);
         drop(state);
         self.interrupt.set(REQUESTED);
+
         let result = loop {
             let seen = interrupt.wakes();
             match call.get() {
@@ -141,6 +145,7 @@ impl CredentialsRefresher {
                 None => interrupt.wait(seen, deadline),
             }
         };
+
         let waiting = &mut self.state.lock().waiting;
         if let Some(at) = waiting.iter().position(|w| Arc::ptr_eq(w, interrupt)) {
             waiting.swap_remove(at);
@@ -159,6 +164,7 @@ impl CredentialsRefresher {
             if self.interrupt.next_round(wait, REQUESTED).is_none() {
                 return;
             }
+
             let call = std::mem::take(&mut self.state.lock().next_call);
             let result = self.provider.call().inspect_err(|e| self.log_failure(e));
             let mut state = self.state.lock();
@@ -171,6 +177,7 @@ impl CredentialsRefresher {
                 refresh_at = refresh_at.into_iter().chain(own).min();
                 state.latest = Some(credentials);
             }));
+
             for waiter in &state.waiting {
                 waiter.wake();
             }

@@ -75,11 +75,13 @@ impl Handshake<'_> {
     /// the peer is not a Redis server, and otherwise [`ErrorKind::Connect`].
     pub(super) fn run(mut self, client_name: &str) -> Result<HelloReply> {
         let mut common = Vec::new();
-        let (db, name) = (self.options.db, wire::client_name(&[client_name]));
+        let db = self.options.db;
+        let name = wire::client_name(&[client_name]);
         if db != 0 {
             resp::encode_command(&mut common, &[b"SELECT", db.to_string().as_bytes()]);
         }
         resp::encode_command(&mut common, &[b"CLIENT", b"SETNAME", name.as_bytes()]);
+
         // Of these commands, only `PING` reports `LOADING`.
         resp::encode_command(&mut common, &[b"PING"]);
 
@@ -87,6 +89,7 @@ impl Handshake<'_> {
         if let Some((user, password)) = self.options.credentials() {
             hello.extend([b"AUTH", user.as_bytes(), password]);
         }
+
         self.send(&hello, &common);
         let mut server = match self.read_hello(&name)? {
             Some(server) => server,
@@ -94,6 +97,7 @@ impl Handshake<'_> {
         };
         self.check_mode(&server)?;
         self.read_select()?;
+
         if let Some(version) = server.version.as_deref()
             && self.required_role != RequiredRole::Sentinel
             && server_bugs::is_unsupported(version)
@@ -103,6 +107,7 @@ impl Handshake<'_> {
             );
             return Err(Error::new(ErrorKind::Config, "connect", message));
         }
+
         let replica_allowed = self.required_role == RequiredRole::PrimaryOrReplica
             || self.required_role == RequiredRole::AnyNode && server.is_in_cluster();
         if let Some("replica" | "slave") = server.role.as_deref().filter(|_| !replica_allowed) {
@@ -112,9 +117,11 @@ impl Handshake<'_> {
                     .with_message("the server is a replica and does not accept writes"),
             );
         }
+
         if !self.check_setname()? {
             server.client = None;
         }
+
         self.check_ping()?;
         Ok(server)
     }
@@ -131,6 +138,7 @@ impl Handshake<'_> {
             }
             _ => return Ok(()),
         };
+
         Err(Error::new(ErrorKind::Config, "connect", message))
     }
 
@@ -140,12 +148,14 @@ impl Handshake<'_> {
         for _ in 0..commands_sent {
             self.read_reply("HELLO")?;
         }
+
         let mut auth: Vec<&[u8]> = Vec::new();
         if let Some((_, password)) = self.options.credentials() {
             auth.push(b"AUTH");
             auth.extend(self.options.username.as_deref().map(str::as_bytes));
             auth.push(password);
         }
+
         self.send(&auth, common);
         if !auth.is_empty() {
             let reply = self.read_reply("AUTH")?;
@@ -153,6 +163,7 @@ impl Handshake<'_> {
                 return Err(self.rejection_error("AUTH", text));
             }
         }
+
         Ok(HelloReply::default())
     }
 
@@ -169,11 +180,13 @@ impl Handshake<'_> {
                 ServerErrorKind::Other => text.starts_with(b"ERR") || text.starts_with(b"NOPROTO"),
                 _ => false,
             };
+
             if needs_fallback {
                 return Ok(None);
             }
             return Err(self.rejection_error("HELLO", text));
         }
+
         let server = parse_hello(&reply, name).ok_or_else(|| self.not_redis_error(&reply))?;
         Ok(Some(server))
     }
@@ -183,15 +196,18 @@ impl Handshake<'_> {
         if db == 0 {
             return Ok(());
         }
+
         let step = format!("SELECT {db}");
         let reply = self.read_reply(&step)?;
         let Some(text) = error_text(&reply) else {
             return Ok(());
         };
+
         let e = self.rejection_error(&step, text);
         if e.server_error_kind() != Some(ServerErrorKind::Other) {
             return Err(e);
         }
+
         let reason = format!(
             "the server has no database {db} ({}): choose another, or raise its `databases`",
             String::from_utf8_lossy(text)
@@ -254,6 +270,7 @@ impl Handshake<'_> {
         if source.kind() == std::io::ErrorKind::InvalidData || is_tls(received) {
             return self.not_redis_error(received);
         }
+
         let message = match source.kind() {
             std::io::ErrorKind::TimedOut => {
                 let ms = clock::ceil_ms(self.timeout);
@@ -272,6 +289,7 @@ impl Handshake<'_> {
             }
             _ => format!("the connection was lost before the reply to {step}"),
         };
+
         Error::io("connect", source)
             .with_kind(ErrorKind::Connect)
             .with_message(message)
@@ -290,6 +308,7 @@ impl Handshake<'_> {
             Some(ServerErrorKind::Loading) => ": the server is loading its data from disk",
             _ => "",
         };
+
         e.with_message(format!("{step} was refused{hint}: {text}"))
     }
 
@@ -317,6 +336,7 @@ impl Handshake<'_> {
                 received.escape_debug()
             )
         };
+
         Error::new(ErrorKind::Protocol, "connect", message)
     }
 }
@@ -345,6 +365,7 @@ fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
                 let (Head::Scalar(id) | Head::Text(id)) = cursor.head().ok()? else {
                     return None;
                 };
+
                 let id = str::from_utf8(id.of(reply)).ok()?.parse().ok();
                 let name = client_name.to_owned();
                 server.client = id.map(|id| ClientId {
@@ -359,9 +380,11 @@ fn parse_hello(reply: &[u8], client_name: &str) -> Option<HelloReply> {
                 continue;
             }
         };
+
         let text = cursor.text().ok()?;
         *value = text.map(|t| String::from_utf8_lossy(t.of(reply)).into());
     }
+
     server.version.is_some().then_some(server)
 }
 
@@ -396,9 +419,11 @@ mod tests {
                         break;
                     }
                 }
+
                 theirs.shutdown();
                 String::from_utf8(sent).unwrap()
             });
+
             let handshake = Handshake {
                 required_role: RequiredRole::Primary,
                 socket: &ours,
@@ -446,6 +471,7 @@ mod tests {
                 "{sent}"
             );
         }
+
         let first = "-ERR unknown command\r\n+OK\r\n+PONG\r\n";
         run_handshake("redis://h", first, "+OK\r\n+PONG\r\n")
             .0
@@ -455,6 +481,7 @@ mod tests {
     #[test]
     fn rejection_reports_step_and_class_without_password() {
         use ErrorKind::{Config, Connect};
+
         let unknown = "-ERR unknown command 'AUTH', with args beginning with: 's3cret'\r\n";
         let select = format!("{MASTER}-ERR DB index is out of range\r\n+OK\r\n+PONG\r\n");
         let loading = format!("{MASTER}+OK\r\n+OK\r\n-LOADING Redis is loading\r\n");
@@ -542,6 +569,7 @@ mod tests {
                 "{text}"
             );
         }
+
         let first = "-NOAUTH HELLO must be called with the client already authenticated\r\n";
         let e = run_handshake("redis://h", first, "").0.unwrap_err();
         assert!(e.message().contains("password is required"), "{e}");
@@ -563,11 +591,13 @@ mod tests {
             assert_eq!(e.kind(), ErrorKind::Protocol, "{e}");
             assert!(e.message().contains(expected), "{e}");
         }
+
         let e = run_handshake("redis://h", "", "").0.unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
         for cause in ["restarting", "rediss://", "twemproxy"] {
             assert!(e.message().contains(cause), "{e}");
         }
+
         let e = run_handshake("redis://h", &format!("{MASTER}+O"), "")
             .0
             .unwrap_err();

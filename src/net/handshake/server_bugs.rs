@@ -104,6 +104,7 @@ mod tests {
             let found = KnownServerBug::for_version(version);
             assert_eq!(found.map(|t| t.fixed_in), fixed_in, "{version}");
         }
+
         let [old, new] = KNOWN_BUGS else {
             panic!("update this test for the new table entry");
         };

@@ -60,8 +60,10 @@ impl ErrorListener for Cluster {
         let Some(redirect) = reply.redirect() else {
             return;
         };
+
         let source = reply.endpoint().unwrap_or_default();
         source.clone_into(&mut self.state.lock().redirected_by);
+
         // `ASK` concerns one key during a migration. The slot's owner has not changed yet.
         if !redirect.is_ask {
             self.detected.store(true, Relaxed);
@@ -121,10 +123,12 @@ impl Cluster {
         if *self.map.lock() != view.map {
             self.update(|map| map.clone_from(&view.map));
         }
+
         let previous = state.view.as_ref();
         let replaced = previous.map_or_else(Vec::new, |old| old.map.replaced_in(&view.map));
         state.view = Some(view);
         self.detected.store(true, Relaxed);
+
         for (node, attempt) in &state.connecting {
             if replaced.iter().any(|(old, _)| old == node)
                 && let Some(attempt) = attempt.upgrade()
@@ -132,6 +136,7 @@ impl Cluster {
                 attempt.abort(STOP);
             }
         }
+
         replaced
     }
 
@@ -169,6 +174,7 @@ impl Cluster {
                         .with_endpoint(connector.options.endpoint())
                 }
             };
+
             if self.owner(slot) == owner {
                 e = delay_error(e, connector, deadline);
             }
@@ -186,7 +192,8 @@ impl Cluster {
         connector: &Connector<'_>,
         timeout: Duration,
     ) -> Result<Connection> {
-        let (deadline, attempt) = (Deadline::after(timeout), connector.interrupt.child());
+        let deadline = Deadline::after(timeout);
+        let attempt = connector.interrupt.child();
         let origin = self.begin_attempt(node, &attempt);
         let is_configured = connector.options.addresses.contains(node);
         let own = Connector {
@@ -200,6 +207,7 @@ impl Cluster {
         if connector.interrupt.is_aborted() {
             return Err(circuit_breaker::stopped(&node.to_string()));
         }
+
         if attempt.is_aborted() {
             let e = Error::new(
                 ErrorKind::Connect,
@@ -208,6 +216,7 @@ impl Cluster {
             );
             return Err(e.with_endpoint(node.to_string()));
         }
+
         let mut connection = result?;
         connection.attach(connector.interrupt);
         Ok(connection)
@@ -222,10 +231,12 @@ impl Cluster {
         state
             .connecting
             .push((node.clone(), Arc::downgrade(attempt)));
+
         let source = match &state.view {
             Some(view) if view.map.nodes().contains(node) => view.source.to_string(),
             _ => state.redirected_by.clone(),
         };
+
         format!(
             "{source} announced this address; if it is wrong, check cluster-announce-ip, \
              cluster-announce-port, cluster-announce-hostname and cluster-preferred-endpoint-type"
@@ -261,6 +272,7 @@ impl Cluster {
             }
             _ => None,
         };
+
         let (mut state, now) = (self.state.lock(), clock::now());
         state
             .rejected
@@ -269,6 +281,7 @@ impl Cluster {
             state.connections.insert(&c);
             return Ok(c);
         };
+
         if !connector.interrupt.is_aborted() {
             state
                 .rejected
@@ -319,6 +332,7 @@ mod tests {
             cluster.on_error_reply(&error_reply(text));
             assert_eq!(cluster.owner(slot), owner, "{text}");
         }
+
         for slot in [1, 49, 51, 98] {
             assert_eq!(cluster.owner(slot), Some(at("a", 1)), "{slot}");
         }

@@ -37,8 +37,11 @@ pub(super) fn start(
     options: &ConnectOptions,
     credentials: Option<&Arc<CredentialsCache>>,
 ) -> Worker {
-    let (cluster, options) = (Arc::clone(cluster), options.clone());
-    let (credentials, interrupt) = (credentials.cloned(), Arc::<Interrupt>::default());
+    let cluster = Arc::clone(cluster);
+    let options = options.clone();
+    let credentials = credentials.cloned();
+    let interrupt = Arc::<Interrupt>::default();
+
     Worker::start(Arc::clone(&interrupt), move || {
         let mut monitor = ClusterMonitor {
             connector: Connector {
@@ -89,7 +92,8 @@ impl ClusterMonitor<'_> {
         let mut connection = connection.or_else(|| connect().ok())?;
         let view = View::read(&mut connection, REPLY_TIMEOUT).ok();
         let view = view.filter(|view| self.cluster.includes(view))?;
-        (self.node, self.connection) = (Some(node), Some(connection));
+        self.node = Some(node);
+        self.connection = Some(connection);
         Some(view)
     }
 
@@ -115,6 +119,7 @@ impl ClusterMonitor<'_> {
         if clock::now() < self.next_survey {
             return None;
         }
+
         let seeds = &self.connector.options.addresses;
         let mut hosts = self.cluster.nodes();
         hosts.retain(|node| !seeds.contains(node));
@@ -124,7 +129,8 @@ impl ClusterMonitor<'_> {
 
         let is_member = |view: &View| self.cluster.includes(view);
         let by = Deadline::after(POLL_TIMEOUT);
-        let (mut members, mut others) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut others = Vec::new();
         for (host, result) in survey(&self.connector, &hosts, AnyNode, by, View::read, is_member) {
             match result {
                 Ok(view) if is_member(&view) => members.push(view),
@@ -132,6 +138,7 @@ impl ClusterMonitor<'_> {
                 _ => {}
             }
         }
+
         let member = View::newest(members.iter()).cloned();
         let view = member.or_else(|| self.find_rebuilt_cluster(&others));
         self.node = view.as_ref().map(|view| view.source.clone());
@@ -149,6 +156,7 @@ impl ClusterMonitor<'_> {
         if views.is_empty() || self.cluster.source().is_none() {
             return None;
         }
+
         let (view, votes) = View::elect(views).ok()?;
         let is_majority = 2 * votes > self.connector.options.addresses.len();
         (is_majority || clock::now() >= since + MINORITY_DELAY).then(|| {
@@ -170,11 +178,13 @@ impl ClusterMonitor<'_> {
         if replaced.is_empty() {
             return;
         }
+
         let hosts: Vec<_> = replaced.iter().map(|(old, _)| old.clone()).collect();
         let by = Deadline::after(REPLY_TIMEOUT);
         let mut informed = survey(&self.connector, &hosts, AnyNode, by, View::read, |_| false);
         let is_current = |view: &View| view.epoch >= epoch && self.cluster.includes(view);
         informed.retain(|(_, result)| result.as_ref().is_ok_and(is_current));
+
         for (old, new) in replaced {
             if !informed.iter().any(|(host, _)| **host == old) {
                 self.cluster.close_connections(&old);

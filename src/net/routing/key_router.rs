@@ -139,11 +139,13 @@ impl KeyRouter {
             let link = is_unpinned.then(|| self.route(home, &first, b"", by).0);
             self.transaction = link.flatten().or(Some(HOME));
         }
+
         if let Some(link) = self.transaction {
             self.transaction
                 .take_if(|_| matches!(name, "EXEC" | "DISCARD" | "UNWATCH"));
             return (Some(link), Follow::Nothing);
         }
+
         let slot = match (self.routing, key_of(name, args).map(slot_of)) {
             (Routing::Home, _) => return (Some(HOME), Follow::Ask),
             _ if matches!(name, "WAIT" | "WAITAOF") => return (None, Follow::All),
@@ -151,8 +153,10 @@ impl KeyRouter {
             (Routing::Pinned, Some(slot)) if slot != self.home_slot => slot,
             (Routing::Pinned, _) => return (Some(HOME), Follow::Ask),
         };
+
         let link = self.link_of(slot);
         self.open(home, link, by);
+
         // The slot map may have named a successor during a failed attempt.
         let current = self.link_of(slot);
         if current != link {
@@ -166,9 +170,11 @@ impl KeyRouter {
         let generation = self.router.cluster().generation();
         if self.generation != generation {
             // A command must follow the outstanding commands for its key to stay in order.
-            let (links, cluster) = (&self.links, self.router.cluster());
+            let links = &self.links;
+            let cluster = self.router.cluster();
             let is_current = |slot: u16, link: usize| cluster.is_owner(slot, links[link].address());
             self.routes.retain(|_, link| !links[*link].is_idle());
+
             if self
                 .routes
                 .iter()
@@ -203,10 +209,12 @@ impl KeyRouter {
 
     /// Connects a link if necessary. The link returns a failure in place of each reply.
     fn open(&mut self, home: &mut NodeConnection, link: usize, by: Deadline) {
-        let (is_pinned, link) = (self.is_pinned(link), &mut self.links[link]);
+        let is_pinned = self.is_pinned(link);
+        let link = &mut self.links[link];
         if is_pinned || !link.is_idle() || link.check_open(home) {
             return;
         }
+
         let limit = match self.router.is_down(link.address()) {
             true if link.is_backing_off() => return,
             true => PROBE_TIMEOUT,
@@ -271,6 +279,7 @@ impl KeyRouter {
                     matches!(e.server_code(), Some("TRYAGAIN" | "CLUSTERDOWN"));
                 break;
             };
+
             self.router.cluster().on_error_reply(&e);
             let is_allowed =
                 command.follow == Follow::All || is_ask && command.follow == Follow::Ask;
@@ -279,6 +288,7 @@ impl KeyRouter {
             if self.has_returned_redirect {
                 break;
             }
+
             redirects += 1;
             link = self.link_to(node, Link::is_idle);
             self.open(home, link, by);
@@ -287,16 +297,19 @@ impl KeyRouter {
                 target.push(ASKING);
             }
             target.push(&self.commands[command.bytes.clone()]);
+
             // `read` returns the failures. If `ASKING` is denied, the command is redirected again.
             let _ = target.flush(home, by.io_timeout());
             let asking = is_ask.then(|| target.reply(home, by).ok()).flatten();
             let is_denied = asking.is_some_and(|reply| reply.starts_with(b"-NOPERM"));
             self.read(home, link, command.follow, by)?;
+
             if is_denied && self.reply.starts_with(b"-MOVED") {
                 self.reply =
                     b"-TRYAGAIN the slot is migrating; grant the ACL permission +asking\r\n".into();
             }
         }
+
         Ok(link)
     }
 
@@ -315,6 +328,7 @@ impl KeyRouter {
         } else {
             self.wait(home, command.bytes, by)?;
         }
+
         self.returned = 0;
         Ok(())
     }
@@ -328,44 +342,53 @@ impl KeyRouter {
         by: Deadline,
     ) -> Result<()> {
         self.has_waited = true;
-        let (mut waiting, mut result) = (SmallVec::<[usize; 32]>::new(), Ok(()));
+        let mut waiting = SmallVec::<[usize; 32]>::new();
+        let mut result = Ok(());
         for link in 0..self.links.len() {
             match self.links[link].needs_wait() {
                 Ok(has_writes) => waiting.extend(has_writes.then_some(link)),
                 Err(e) => result = Err(self.fail(e, (link, Follow::All))),
             }
         }
+
         if waiting.is_empty() && result.is_ok() {
             waiting.push(HOME);
         }
+
         for link in &waiting {
             let link = &mut self.links[*link];
             debug_assert!(link.is_idle(), "WAIT must end its pipeline");
             link.push(&self.commands[command.clone()]);
             let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
         }
+
         let required = required_counts(&self.commands[command]);
-        let (mut lowest, mut is_waiting) = (SmallVec::<[u8; 32]>::new(), false);
+        let mut lowest = SmallVec::<[u8; 32]>::new();
+        let mut is_waiting = false;
         for link in waiting {
             if let Err(e) = self.read(home, link, Follow::All, by) {
                 result = result.and(Err(e));
                 continue;
             }
+
             let found = counts(&self.reply);
             let is_confirmed = found.len() == required.len()
                 && found.iter().zip(&required).all(|(n, min)| n >= min);
             if is_confirmed {
                 self.links[link].clear_writes();
             }
+
             // A reply that confirms the writes of its link must not hide one that does not.
             if lowest.is_empty() || !is_confirmed && (!is_waiting || found < counts(&lowest)) {
                 lowest = self.reply[..].into();
             }
             is_waiting |= !is_confirmed;
         }
+
         if !is_waiting {
             result?;
         }
+
         self.reply.clear();
         self.reply.extend_from_slice(&lowest);
         Ok(())
@@ -420,13 +443,16 @@ impl CommandRouter for KeyRouter {
         if mem::take(&mut self.has_failed) {
             self.discard_pending(home, by);
         }
+
         if self.pending.is_empty() {
-            (self.has_returned_redirect, self.returned) = (false, 0);
+            self.has_returned_redirect = false;
+            self.returned = 0;
             for buffer in [&mut self.commands, &mut self.reply] {
                 buffer.clear();
                 buffer.shrink_to(MAX_RETAINED_BYTES);
             }
         }
+
         self.update_routes();
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -438,10 +464,12 @@ impl CommandRouter for KeyRouter {
             if is_write && mem::take(&mut self.has_waited) {
                 self.forget_writes();
             }
+
             let (link, follow) = self.route(home, &args, &rest[len..], by);
             if let Some(link) = link {
                 self.links[link].push(&rest[..len]);
             }
+
             self.pending.push_back(RoutedCommand {
                 bytes: self.commands.len()..self.commands.len() + len,
                 link,
@@ -451,6 +479,7 @@ impl CommandRouter for KeyRouter {
             self.commands.extend_from_slice(&rest[..len]);
             rest = &rest[len..];
         }
+
         // The home node is first, so that its failure has the outcome of the whole call.
         for link in 0..self.links.len() {
             if let Err(e) = self.links[link].flush(home, by.io_timeout())
@@ -459,6 +488,7 @@ impl CommandRouter for KeyRouter {
                 return Err(self.fail(e, (link, Follow::Nothing)));
             }
         }
+
         Ok(())
     }
 
@@ -474,6 +504,7 @@ impl CommandRouter for KeyRouter {
                 let received = self.links[self.last.0].recv(home, buf, spin, by);
                 return received.map_err(|e| self.fail(e, self.last));
             };
+
             if let (1, Some(link)) = (self.pending.len(), command.link)
                 && let Some(n) = self.links[link].start_last_reply(home, buf, spin, by)
             {
@@ -487,6 +518,7 @@ impl CommandRouter for KeyRouter {
             }
             self.next_reply(home, by)?;
         }
+
         let n = buf.len().min(self.reply.len() - self.returned);
         buf[..n].copy_from_slice(&self.reply[self.returned..][..n]);
         self.returned += n;
@@ -503,12 +535,14 @@ fn parse_command<'a>(
     let Head::Array(count @ 1..) = cursor.aggregate().ok()? else {
         return None;
     };
+
     for i in 0..count {
         let arg = cursor.text().ok()??;
         if i < MAX_ROUTING_ARGS {
             args.push(arg.of(bytes));
         }
     }
+
     Some(cursor.at())
 }
 

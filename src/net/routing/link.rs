@@ -225,7 +225,8 @@ impl Link {
     }
 
     pub(super) fn clear_writes(&mut self) {
-        (self.has_writes, self.wait_error) = (false, None);
+        self.has_writes = false;
+        self.wait_error = None;
     }
 
     #[cold]

@@ -119,6 +119,7 @@ impl Monitor {
             state: Arc::default(),
             grace_end: clock::after(STARTUP_GRACE),
         });
+
         // The first selection waits for all hosts, so they are added before any thread starts.
         let add = |address: &Address| HostPoller::add(&shared, discovery, address);
         let pollers: Vec<_> = options.addresses.iter().map(add).collect();
@@ -146,7 +147,9 @@ impl MonitorState {
         let since = problem
             .as_ref()
             .map_or_else(clock::now, |(_, since, _)| *since);
-        *problem = (selection.problem).map(|problem| (problem, since, polled_at >= since));
+        *problem = selection
+            .problem
+            .map(|problem| (problem, since, polled_at >= since));
         let new = self.primary.address()?;
         let old = self.last_primary.lock().replace(new.clone())?;
         (old != new).then_some((old, new))
@@ -225,6 +228,7 @@ impl<D: Discovery> HostPoller<D> {
             let gone = running.extract_if(.., |(a, ..)| !found.is_empty() && !found.contains(a));
             removed.extend(gone.map(|(_, interrupt, _)| interrupt));
             found.retain(|address| !running.iter().any(|(known, ..)| known == address));
+
             let add = |address| Self::add(&self.shared, &self.discovery, address);
             let added: Vec<_> = found.iter().map(add).collect();
             let is_removed = |h: &Host<_>| removed.iter().any(|i| Arc::ptr_eq(i, &h.interrupt));
@@ -247,7 +251,9 @@ impl<D: Discovery> HostPoller<D> {
             {
                 return self.follow_name(found);
             }
-            let (started, next_poll) = (clock::now(), clock::after(POLL_INTERVAL));
+
+            let started = clock::now();
+            let next_poll = clock::after(POLL_INTERVAL);
             let result = match self.poll() {
                 // Sentinel closes the client connections of a server whose role it changes.
                 Err(e) if e.kind() == ErrorKind::Io => self.poll(),
@@ -256,11 +262,13 @@ impl<D: Discovery> HostPoller<D> {
             if self.interrupt.is_aborted() {
                 return;
             }
+
             // A primary that resumes after a pause may have been replaced since the last polls.
             if result.is_ok() && (has_failed || clock::now() > next_poll) {
                 let hosts = self.shared.hosts.lock();
                 hosts.iter().for_each(|host| host.interrupt.set(POLL_NOW));
             }
+
             has_failed = result.is_err();
             if let Some((old, new)) = self.record(result, started) {
                 log::warn!(
@@ -268,6 +276,7 @@ impl<D: Discovery> HostPoller<D> {
                      to={new})"
                 );
             }
+
             self.shared.state.log_problem();
             if self
                 .interrupt
@@ -289,6 +298,7 @@ impl<D: Discovery> HostPoller<D> {
             origin: None,
             is_probe: false,
         };
+
         let address = &self.address;
         self.connection.take_if(|c| c.check_idle().is_err());
         let connection = match &mut self.connection {
@@ -309,6 +319,7 @@ impl<D: Discovery> HostPoller<D> {
         let host = hosts.iter_mut().find(is_own)?;
         host.error = result.map(|report| host.report = Some(report)).err();
         host.polled_at = started;
+
         let selection = D::select(&hosts, state.primary.address().as_ref());
         let is_complete = hosts
             .iter()
@@ -317,6 +328,7 @@ impl<D: Discovery> HostPoller<D> {
         if !is_complete && !is_usable {
             return None;
         }
+
         let polls = hosts
             .iter()
             .filter(|h| h.is_reachable())

@@ -60,7 +60,9 @@ impl Primary {
                 interrupt.abort(REROUTE);
             }
         }
-        (state.selected, state.origin) = (Some(selected), origin);
+
+        state.selected = Some(selected);
+        state.origin = origin;
     }
 
     /// Connects to the primary. If it has become unreachable, waits for it or for its successor.
@@ -90,6 +92,7 @@ impl Primary {
             if let Some(at) = connecting.position(|i| Arc::ptr_eq(i, interrupt)) {
                 state.connecting.swap_remove(at);
             }
+
             interrupt.clear(REROUTE);
             let (e, should_retry) = match result {
                 _ if state.generation != generation => (timeout_error(connector, deadline), true),
@@ -106,10 +109,12 @@ impl Primary {
                     (e, is_discovering || is_outage)
                 }
             };
+
             drop(state);
             if interrupt.is_aborted() {
                 return Err(circuit_breaker::stopped(e.endpoint().unwrap_or_default()));
             }
+
             // A command sent just before the deadline would time out with an unknown outcome.
             if !should_retry || deadline.remaining() <= deadline.timeout() / 8 {
                 return Err(e);

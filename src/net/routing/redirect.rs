@@ -73,6 +73,7 @@ impl RedirectState {
         if !self.back_off(&e, deadline) {
             return Some(e);
         }
+
         self.last_redirect = Some(e);
         None
     }
@@ -105,6 +106,7 @@ impl RedirectState {
             Some("ASK" | "TRYAGAIN") => self.moves = 0,
             _ => {}
         }
+
         self.backoffs += 1;
         Some(exponential(self.backoffs, MIN_BACKOFF, MAX_BACKOFF, 25))
     }

@@ -50,11 +50,13 @@ impl RoleReport {
             fields => fields?.remove("role"),
         };
         let role = role.and_then(|role| redis::from_redis_value::<String>(role).ok());
+
         // The addresses of one name may be load balancers for one server.
         let name = match c.address() {
             Address::Resolved { host, .. } => host,
             _ => c.endpoint(),
         };
+
         Ok(Self {
             is_primary: role.as_ref().is_none_or(|role| role == "master"),
             id: role.map_or_else(String::new, |_| name.to_owned()),
@@ -80,6 +82,7 @@ impl Discovery for Replication {
             }
             self.polls_until_info = INFO_RETRY_POLLS;
         }
+
         self.polls_until_info -= 1;
         RoleReport::from_hello(c)
     }
@@ -88,13 +91,16 @@ impl Discovery for Replication {
     fn select(hosts: &[Host<RoleReport>], current: Option<&Address>) -> PrimarySelection {
         let reports = hosts.iter().filter_map(|h| Some((h, h.report.as_ref()?)));
         let primaries: Vec<_> = reports.filter(|(_, report)| report.is_primary).collect();
+
         // An unreachable successor counts, so that the client never returns to a replaced primary.
         let has_successor = |id| {
             let mut others = primaries.iter();
             others.any(|(_, other)| other.promoted_from.as_ref() == Some(id))
         };
+
         let mut candidates = primaries.clone();
         candidates.retain(|(_, report)| !has_successor(&report.id));
+
         // An unreachable primary stays selected until there is another, because it may only be slow.
         let best = candidates
             .iter()
@@ -128,6 +134,7 @@ impl Discovery for Replication {
                 };
                 let states: Vec<_> = hosts.iter().map(describe).collect();
                 let message = format!("no listed server is a primary: {}", states.join("; "));
+
                 // A replica may be promoted soon, so startup waits unless an error is permanent.
                 let replica = hosts.iter().any(Host::is_reachable);
                 let replica = replica.then(|| Error::server("connect", b"READONLY no primary"));
@@ -139,6 +146,7 @@ impl Discovery for Replication {
                 (Err(e), None)
             }
         };
+
         PrimarySelection {
             primary,
             origin: None,
@@ -187,6 +195,7 @@ mod tests {
                 host.error = text.ends_with('?').then(|| Error::config("down"));
                 host
             };
+
             let hosts: Vec<_> = servers.split(' ').enumerate().map(host).collect();
             let selection = Replication::select(&hosts, Some(&address(0)));
             assert_eq!(selection.primary.ok(), expected.map(address), "{servers}");

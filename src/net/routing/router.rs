@@ -98,6 +98,7 @@ impl Router {
                 || Monitor::start(&Sentinel::new(service), &self.options.for_sentinels(), None);
             self.monitor.get_or_init(start);
         }
+
         if !self.is_monitored() && !self.cluster.is_detected() {
             let only = self.connect_to_only_server(&connector, deadline)?;
             if let Some(connection) = only.filter(|c| !c.is_in_cluster()) {
@@ -108,9 +109,11 @@ impl Router {
             *self.detection_error.lock() = detected.as_ref().err().map(ToString::to_string);
             detected.map_err(|e| delay_error(e, &connector, deadline))?;
         }
+
         if let Some(monitor) = self.monitor.get() {
             return monitor.primary().connect(&connector, deadline);
         }
+
         let start = || cluster_monitor::start(&self.cluster, &self.options, connector.credentials);
         self.cluster_monitor.get_or_init(start);
         self.cluster.connect(slot, &connector, deadline)
@@ -125,7 +128,9 @@ impl Router {
         let [address] = &self.options.addresses[..] else {
             return Ok(None);
         };
-        let (mut timeout, started) = (deadline.timeout(), clock::now());
+
+        let mut timeout = deadline.timeout();
+        let started = clock::now();
         if !self.has_one_server.load(Relaxed) {
             let found = resolver::addresses_of(address, started + timeout / 2, connector.interrupt);
             if resolver::are_several_servers(&found) {
@@ -134,6 +139,7 @@ impl Router {
             timeout =
                 timeout.saturating_sub(Duration::from_millis(started.elapsed().as_millis() as u64));
         }
+
         let result = connector.connect(address, RequiredRole::AnyNode, timeout);
         self.has_one_server.store(result.is_ok(), Relaxed);
         result.map(Some)
@@ -148,17 +154,22 @@ impl Router {
                 Ok(View::standalone(c.address()))
             }
         };
-        let (seeds, role) = (&self.options.addresses, RequiredRole::PrimaryOrReplica);
-        let (mut views, mut errors) = (Vec::new(), Vec::new());
+
+        let seeds = &self.options.addresses;
+        let role = RequiredRole::PrimaryOrReplica;
+        let mut views = Vec::new();
+        let mut errors = Vec::new();
         for (_, result) in survey(connector, seeds, role, deadline, read, |view| !view.is_down) {
             match result {
                 Ok(view) => views.push(view),
                 Err(e) => errors.push(e),
             }
         }
+
         if let Some(e) = most_specific(errors.iter()).filter(|_| views.is_empty()) {
             return Err(e.clone());
         }
+
         let (view, _) = View::elect(&views)?;
         for other in views.iter().filter(|other| !view.includes(other)) {
             log::warn!(
@@ -167,12 +178,16 @@ impl Router {
                 other.source
             );
         }
+
         if !view.is_cluster {
-            let (discovery, credentials) = (Replication::default(), connector.credentials);
-            (self.monitor).get_or_init(|| Monitor::start(&discovery, &self.options, credentials));
+            let discovery = Replication::default();
+            let credentials = connector.credentials;
+            self.monitor
+                .get_or_init(|| Monitor::start(&discovery, &self.options, credentials));
         } else if !self.cluster.is_detected() {
             self.cluster.set_view(view.clone());
         }
+
         Ok(())
     }
 

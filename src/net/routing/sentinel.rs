@@ -51,6 +51,7 @@ impl Sentinel {
             c.query(&command("GET-MASTER-ADDR-BY-NAME"), POLL_TIMEOUT)?;
         let epoch = state.get("config-epoch").and_then(|n| n.parse().ok());
         let host = host.into();
+
         Ok(Announcement {
             primary: Address::Tcp { host, port },
             epoch: epoch.unwrap_or(0),
@@ -89,6 +90,7 @@ impl Discovery for Sentinel {
             .collect();
         let epoch = votes.iter().map(|(_, a)| a.epoch).max();
         votes.retain(|(_, a)| Some(a.epoch) == epoch);
+
         let support = |a: &Announcement| {
             let mut agreeing = votes.iter().filter(|(_, b)| a.agrees_with(b));
             (
@@ -96,7 +98,9 @@ impl Discovery for Sentinel {
                 agreeing.any(|(h, _)| h.is_reachable()),
             )
         };
-        let best = (votes.iter()).max_by_key(|(_, a)| (support(a), Some(&a.primary) == current));
+        let best = votes
+            .iter()
+            .max_by_key(|(_, a)| (support(a), Some(&a.primary) == current));
         let Some((source, best)) = best else {
             return PrimarySelection {
                 primary: Err(discovery_error(hosts)),
@@ -104,6 +108,7 @@ impl Discovery for Sentinel {
                 problem: None,
             };
         };
+
         let rivals = || votes.iter().filter(|(_, a)| !a.agrees_with(best));
         let conflict = |action: &str| {
             let describe =
@@ -115,7 +120,9 @@ impl Discovery for Sentinel {
                 votes.join(", ")
             )
         };
-        let (mut primary, mut problem) = (Ok(best.primary.clone()), None);
+
+        let mut primary = Ok(best.primary.clone());
+        let mut problem = None;
         if rivals().any(|(_, a)| support(a) == support(best)) {
             let message = conflict("all commands are refused");
             let e = Error::new(ErrorKind::Connect, "connect", message.clone());
@@ -131,11 +138,13 @@ impl Discovery for Sentinel {
             );
             problem = Some(TopologyProblem::SentinelsDown(message));
         }
+
         let origin = Some(format!(
             "the sentinel {} announced this address; if it is wrong, check sentinel monitor, \
              sentinel announce-hostnames, replica-announce-ip and replica-announce-port",
             source.address
         ));
+
         PrimarySelection {
             primary,
             origin,
@@ -147,10 +156,12 @@ impl Discovery for Sentinel {
 /// Returns the most specific error of the sentinels, with a remedy.
 fn discovery_error(hosts: &[Host<Announcement>]) -> Error {
     const SUMMARY: &str = "no sentinel reports a primary";
+
     let errors = hosts.iter().filter_map(|h| h.error.as_ref());
     let Some(e) = most_specific(errors) else {
         return Error::new(ErrorKind::Connect, "connect", SUMMARY);
     };
+
     let remedy = match e.server_error_kind() {
         Some(ServerErrorKind::Auth) => "; check sentinelUser and sentinelPassword".into(),
         Some(ServerErrorKind::NoPermission) => format!(
@@ -159,10 +170,12 @@ fn discovery_error(hosts: &[Host<Announcement>]) -> Error {
         ),
         _ => String::new(),
     };
+
     let kind = match e.kind() {
         kind @ (ErrorKind::Config | ErrorKind::Protocol) => kind,
         _ => ErrorKind::Connect,
     };
+
     e.clone()
         .with_kind(kind)
         .with_outcome(Outcome::NotApplied)
@@ -198,6 +211,7 @@ mod tests {
                 host.error = text.ends_with('?').then(|| Error::config("down"));
                 host
             };
+
             let hosts: Vec<_> = sentinels.split(' ').map(host).collect();
             let selection = Sentinel::select(&hosts, Some(&address("a")));
             assert_eq!(selection.primary.ok(), expected.map(address), "{sentinels}");

@@ -39,11 +39,14 @@ impl SlotMap {
             let [first, last, nodes @ ..] = as_array(range)? else {
                 return None;
             };
-            let (first, last) = (as_u16(first)?, as_u16(last)?);
+
+            let first = as_u16(first)?;
+            let last = as_u16(last)?;
             for (i, node) in nodes.iter().enumerate() {
                 let [host, port, rest @ ..] = as_array(node)? else {
                     return None;
                 };
+
                 let id = rest.first().map(redis::from_redis_value_ref::<String>);
                 map.ids.extend(id.and_then(Result::ok));
                 let port = as_u16(port)?;
@@ -60,6 +63,7 @@ impl SlotMap {
                 }
             }
         }
+
         Some(map)
     }
 
@@ -98,6 +102,7 @@ impl SlotMap {
         if self.owner(slot) == Some(&to) {
             return;
         }
+
         let old = self
             .ranges
             .iter()
@@ -109,6 +114,7 @@ impl SlotMap {
             let rest = before.into_iter().chain(after);
             self.ranges.extend(rest.map(|slots| (slots, from.clone())));
         }
+
         if !self.nodes.contains(&to) {
             self.nodes.push(to.clone());
         }
@@ -174,6 +180,7 @@ mod tests {
             range(13, 13, vec![node(text("?"), 7002)]),
             range(20, 16_383, vec![node(text("redis-2"), 7001)]),
         ]);
+
         let map = SlotMap::parse(&reply, "[::1]:7000").unwrap();
         let owner = |slot| map.owner(slot).cloned();
         let local = Some(at("::1", 7000));

@@ -40,6 +40,7 @@ pub(super) fn survey<'a>(
     };
     let no_thread = |e| Error::io("connect", e).with_kind(ErrorKind::Connect);
     let (sender, receiver) = crossbeam_channel::unbounded();
+
     thread::scope(|scope| {
         // Sending cannot fail, because the receiver outlives the threads.
         for host in hosts {
@@ -50,6 +51,7 @@ pub(super) fn survey<'a>(
                 if !resolver::are_several_servers(&found) {
                     return drop(results.send((host, query(host))));
                 }
+
                 for address in found {
                     let own = results.clone();
                     let run = move || drop(own.send((host, query(&address))));
@@ -58,12 +60,15 @@ pub(super) fn survey<'a>(
                     }
                 }
             };
+
             if let Err(e) = spawn_scoped(scope, "discovery", query_host) {
                 let _ = sender.send((host, Err(no_thread(e))));
             }
         }
+
         drop(sender);
-        let (mut results, mut end) = (Vec::new(), None);
+        let mut results = Vec::new();
+        let mut end = None;
         while let Some((host, result)) = match end {
             Some(end) => receiver.recv_deadline(end).ok(),
             None => receiver.recv().ok(),
@@ -73,6 +78,7 @@ pub(super) fn survey<'a>(
             }
             results.push((host, result));
         }
+
         interrupt.abort(STOP);
         results
     })

@@ -196,6 +196,7 @@ impl Target {
             .router
             .connect(self.slot, client_name, &interrupt, timeout)?;
         connection.set_acl(self.acl.as_ref());
+
         if connection.is_in_cluster() {
             let home = (self.slot, connection.address().clone());
             let router = KeyRouter::new(Arc::clone(&self.router), home, client_name, interrupt);

@@ -40,6 +40,7 @@ fn each_address_of_a_name_is_a_candidate() {
         .unwrap();
     let state = || node.command(&["CLUSTER", "INFO"]).unwrap().text();
     assert!(eventually(4 * TIMEOUT, || state().contains("state:ok")));
+
     frozen.pause().unwrap();
     let sentinel = sentinel(&primary);
     for (name, options, servers, expected) in [
@@ -58,6 +59,7 @@ fn each_address_of_a_name_is_a_candidate() {
         let is_reached = || reached(&target).is_ok_and(|port| port == expected.port());
         assert!(eventually(TIMEOUT, is_reached), "{name}");
     }
+
     define("two.test", &[&primary, &other].map(address));
     let e = reached(&Target::parse("two.test").unwrap()).unwrap_err();
     assert!(e.to_string().contains("several servers"), "{e}");
@@ -70,11 +72,13 @@ fn addresses_of_a_name_can_change() {
     let sentinels = [&old, &new].map(sentinel);
     define("moving.test", &[&frozen, &sentinels[0]].map(address));
     define("growing.test", &[address(&old)]);
+
     let targets = ["moving.test,serviceName=main", "growing.test"];
     let targets = targets.map(|text| Target::parse(text).unwrap());
     for target in &targets {
         assert_eq!(reached(target).unwrap(), old.port());
     }
+
     define("moving.test", &[&frozen, &sentinels[1]].map(address));
     define("growing.test", &[&old, &new].map(address));
     old.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();

@@ -46,6 +46,7 @@ impl View {
             Error::new(ErrorKind::Protocol, "connect", message).with_endpoint(c.endpoint())
         };
         let [info, slots] = <[_; 2]>::try_from(replies).map_err(|_| invalid())?;
+
         // `CLUSTER INFO` is optional, because the ACL may deny it.
         let info = info.ok().and_then(|v| InfoDict::from_redis_value(v).ok());
         let field = |name| info.as_ref()?.get::<String>(name);
@@ -65,12 +66,14 @@ impl View {
                 return Err(e.with_message(description));
             }
         };
+
         if is_alone && field("cluster_slots_assigned").as_deref() != Some("0") {
             map = map.into_single_node(c.address());
         }
         if map.nodes().is_empty() {
             return Err(cluster_down(c.address(), "no slot with a known address"));
         }
+
         let epoch = field("cluster_current_epoch").and_then(|n| n.parse().ok());
         Ok(Self {
             source: c.address().clone(),
@@ -86,7 +89,8 @@ impl View {
     ///
     /// One shared ID is not always enough, because a removed node can take its ID to another cluster.
     pub(super) fn includes(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.map.ids(), other.map.ids());
+        let ours = self.map.ids();
+        let theirs = other.map.ids();
         if ours.is_empty() || theirs.is_empty() {
             return ours == theirs && self.is_cluster == other.is_cluster;
         }
@@ -116,6 +120,7 @@ impl View {
             let e = Error::new(ErrorKind::Connect, "connect", message);
             return Err(e.with_endpoint(best.source.to_string()));
         }
+
         if best.is_down {
             return Err(cluster_down(&best.source, "cluster_state:fail"));
         }
@@ -146,12 +151,14 @@ mod tests {
             let nodes = ids.trim_end_matches('!').chars().map(node);
             let range = [Value::Int(0), Value::Int(9)].into_iter().chain(nodes);
             let slots = Value::Array(vec![Value::Array(range.collect())]);
+
             View {
                 map: SlotMap::parse(&slots, "h:1").unwrap(),
                 is_alone: ids.ends_with('!'),
                 ..View::standalone(&Address::Unix("s".into()))
             }
         };
+
         for (known, other, expected) in [
             ("abc", "abx", true),
             ("abc", "c", true),

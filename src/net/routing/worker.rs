@@ -36,6 +36,7 @@ impl Worker {
                  (event=thread_spawn_failed thread={THREAD_NAME})"
             );
         });
+
         Self {
             interrupt,
             process: Process::default(),
@@ -65,8 +66,12 @@ impl Drop for Worker {
             return fork::leak(self.thread.take());
         }
         self.interrupt.abort(STOP);
+
         // The thread may drop the last reference itself, and cannot join itself.
-        if let Some(handle) = (self.thread).take_if(|t| t.thread().id() != thread::current().id()) {
+        if let Some(handle) = self
+            .thread
+            .take_if(|t| t.thread().id() != thread::current().id())
+        {
             let _ = handle.join(); // Panics were already caught and logged.
         }
     }
@@ -89,13 +94,16 @@ mod tests {
             tx.send(clock::now()).expect("receiver should be alive");
             assert!(interrupt.bits() & STOP != 0, "injected panic");
         });
+
         let next = || {
             calls
                 .recv_timeout(Duration::from_secs(30))
                 .expect("worker should run")
         };
-        let (first, second) = (next(), next());
+        let first = next();
+        let second = next();
         assert!(second - first >= RESTART_DELAY, "{:?}", second - first);
+
         drop(worker);
         assert!(calls.len() <= 1, "drop should interrupt the restart delay");
     }

@@ -58,7 +58,9 @@ pub(crate) const NO_ARGS: &[&str] = &[];
 /// Removes comment lines, blank lines and indentation, because some scripts are sent with every
 /// call. Pads the result with spaces.
 pub(super) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N] {
-    let (mut code, mut len, mut in_comment) = ([b' '; N], 0, false);
+    let mut code = [b' '; N];
+    let mut len = 0;
+    let mut in_comment = false;
     while let [byte, rest @ ..] = source {
         if !in_comment {
             code[len] = *byte;
@@ -70,6 +72,7 @@ pub(super) const fn strip_comments<const N: usize>(mut source: &[u8]) -> [u8; N]
             in_comment = matches!(source, [b'-', b'-', ..]);
         }
     }
+
     code
 }
 
@@ -118,7 +121,8 @@ impl Script {
         args: impl ToRedisArgs,
     ) -> Cmd {
         let (name, script) = self.command_and_script(mode);
-        let (mut cmd, keys) = (redis::cmd(name), keys.to_redis_args());
+        let mut cmd = redis::cmd(name);
+        let keys = keys.to_redis_args();
         cmd.arg(script).arg(keys.len()).arg(keys).arg(args);
         cmd
     }
@@ -160,6 +164,7 @@ mod tests {
             (done.unwrap(), &*forms),
             (7, &[EvalMode::EvalSha, EvalMode::Eval][..])
         );
+
         for other in ["OOM no memory", "ERR NOSCRIPT"] {
             let mut calls = 0;
             let refused: Result<()> = with_eval_fallback(|_| {
@@ -168,6 +173,7 @@ mod tests {
             });
             assert_eq!((refused.unwrap_err().kind(), calls), (ErrorKind::Server, 1));
         }
+
         let always_missing: Result<()> = with_eval_fallback(|_| Err(noscript()));
         assert!(always_missing.unwrap_err().is_retryable());
     }

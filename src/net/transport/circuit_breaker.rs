@@ -70,9 +70,11 @@ impl DialLimiter {
             self.last_success = None;
             self.next = now;
         }
+
         if now < self.next {
             return Err(self.next);
         }
+
         self.next = now + spacing;
         Ok(())
     }
@@ -105,6 +107,7 @@ impl DialLimiter {
             self.last_success = None;
             self.next = now + spacing;
         }
+
         let down = self.down.get_or_insert_with(|| ServerOutage {
             since: started_at,
             since_wall: clock::wall(),
@@ -160,6 +163,7 @@ impl CircuitBreaker {
     /// one can be evicted a minute after its last attempt.
     pub(in crate::net) fn of(address: &Address, options: &ConnectOptions) -> Arc<Self> {
         static BREAKERS: PerProcess<Mutex<Breakers>> = PerProcess::new();
+
         let mut breakers = BREAKERS.get_or_init(Mutex::default).lock();
         // A keyed hash identifies the credentials without retaining them.
         let identity = (options.credentials(), &options.provider, &options.tls);
@@ -168,6 +172,7 @@ impl CircuitBreaker {
         if let Some(breaker) = breakers.get(&key) {
             return Arc::clone(breaker);
         }
+
         let now = clock::now();
         let is_recent = |b: &Self| now < b.state.lock().last_attempt + Duration::from_mins(1);
         breakers.retain(|_, breaker| Arc::strong_count(breaker) > 1 || is_recent(breaker));
@@ -222,12 +227,14 @@ impl CircuitBreaker {
 
     /// Describes the current outage, if any.
     pub(in crate::net) fn outage(&self) -> Option<String> {
-        let (now, state) = (clock::now(), self.state.lock());
+        let now = clock::now();
+        let state = self.state.lock();
         let Some(down) = &state.limiter.down else {
             let (at, reason) = state.last_timeout.as_ref()?;
             let fresh = now.saturating_duration_since(*at) < TIMEOUT_PENALTY;
             return fresh.then(|| reason.clone());
         };
+
         let seconds = now.saturating_duration_since(down.since).as_secs_f64();
         Some(format!(
             "{} has been unreachable for {seconds:.1} s: {}",
@@ -274,7 +281,8 @@ impl CircuitBreaker {
         if now >= state.last_attempt + ABANDONED_OUTAGE {
             state.limiter.down = None;
         }
-        (self.may_be_down).store(state.limiter.down.is_some(), Ordering::Relaxed);
+        self.may_be_down
+            .store(state.limiter.down.is_some(), Ordering::Relaxed);
     }
 
     /// Whether the last dial succeeded and no connection was lost since.
@@ -299,6 +307,7 @@ impl CircuitBreaker {
             if interrupt.is_aborted() {
                 break Err(stopped(&self.endpoint));
             }
+
             let now = clock::now();
             let mut state = self.state.lock();
             let next = match state.limiter.try_acquire(now, jittered(RETRY_INTERVAL)) {
@@ -316,13 +325,16 @@ impl CircuitBreaker {
                 }
                 Err(next) => next,
             };
+
             if !state.waiting.iter().any(|w| Arc::ptr_eq(w, interrupt)) {
                 state.waiting.push(Arc::clone(interrupt));
                 is_waiting = true;
             }
+
             drop(state);
             interrupt.wait(seen, next.min(deadline));
         };
+
         if is_waiting {
             let mut state = self.state.lock();
             state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));
@@ -346,6 +358,7 @@ impl CircuitBreaker {
                 "waited {waited} ms for another connection attempt that is still in progress"
             ),
         };
+
         let e = Error::new(ErrorKind::Connect, "connect", message).with_endpoint(&*self.endpoint);
         match &limiter.down {
             Some(down) => e.with_reply_of(&down.last_error),
@@ -386,6 +399,7 @@ impl DialPermit<'_> {
             state.last_timeout = None;
             (ended_outage, std::mem::take(&mut state.waiting))
         };
+
         wake(waiting);
         if let Some(down) = ended_outage {
             log::warn!(
@@ -428,6 +442,7 @@ impl DialPermit<'_> {
             self.breaker.may_be_down.store(true, Ordering::Relaxed);
             state.log.permit().filter(|_| !self.breaker.is_private)
         };
+
         match permit {
             None => log::debug!("connection failed: {reason}"),
             Some(suppressed) => log::error!(
@@ -478,6 +493,7 @@ mod tests {
         );
         breaker.on_reply();
         assert!(breaker.outage().is_some());
+
         breaker.state.lock().last_attempt -= ABANDONED_OUTAGE;
         breaker.on_reply();
         assert_eq!(breaker.outage(), None);
@@ -500,7 +516,8 @@ mod tests {
         let back = start + Duration::from_mins(1);
         let mut dialling: Vec<Option<(Instant, Instant)>> = vec![None; threads];
         let mut connected = vec![false; threads];
-        let (mut attempts, mut now) = (0, start);
+        let mut attempts = 0;
+        let mut now = start;
         while connected.contains(&false) {
             for i in 0..threads {
                 match dialling[i] {
@@ -532,6 +549,7 @@ mod tests {
             }
             now += TICK;
         }
+
         (attempts, now - back)
     }
 
@@ -543,6 +561,7 @@ mod tests {
             assert!((40..=60).contains(&attempts), "{attempts}");
             assert!(took < Duration::from_millis(1500), "{took:?}");
         }
+
         // The server was healthy just before all connections were lost.
         let mut lost = DialLimiter::new(start);
         lost.succeeded(start);
@@ -566,6 +585,7 @@ mod tests {
         let mut p = DialLimiter::new(t);
         p.try_acquire(t, RETRY_INTERVAL).unwrap();
         p.succeeded(t);
+
         for ms in 0..5000 {
             let now = t + Duration::from_millis(ms);
             // Simulate an occasional `CLIENT KILL`.
@@ -586,10 +606,12 @@ mod tests {
             p.try_acquire(t + TICK, RETRY_INTERVAL),
             Err(t + RETRY_INTERVAL)
         );
+
         p.abandoned(t + TICK);
         p.try_acquire(t + TICK, RETRY_INTERVAL).unwrap();
         p.succeeded(t + TICK);
         assert!(!p.failed(t, t + 2 * TICK, RETRY_INTERVAL, &Error::config("timed out")));
+
         p.try_acquire(t + 2 * TICK, RETRY_INTERVAL).unwrap();
         assert!(p.failed(
             t + 2 * TICK,
@@ -622,6 +644,7 @@ mod tests {
                 })
                 .collect();
             first.succeeded();
+
             for o in others {
                 o.join().unwrap();
             }
@@ -638,6 +661,7 @@ mod tests {
         let permit = breaker.acquire(&idle, clock::now() + LONG).unwrap();
         let e = breaker.acquire(&idle, clock::now()).unwrap_err();
         assert!(e.message().contains("another connection attempt"), "{e}");
+
         drop(permit);
         let e = breaker.acquire(&idle, clock::now()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
@@ -682,7 +706,8 @@ mod tests {
     }
     #[test]
     fn request_timeout_marks_server_down_until_reconnect() {
-        let (breaker, idle) = (CircuitBreaker::new("h:1", clock::now()), Arc::default());
+        let breaker = CircuitBreaker::new("h:1", clock::now());
+        let idle = Arc::default();
         let dial = || {
             breaker
                 .acquire(&idle, clock::now() + LONG)
@@ -693,6 +718,7 @@ mod tests {
         breaker.on_timeout("no answer".to_owned());
         assert_eq!(breaker.outage().as_deref(), Some("no answer"));
         assert!(!breaker.is_healthy());
+
         dial();
         assert_eq!(breaker.outage(), None);
     }

@@ -54,6 +54,7 @@ pub(in crate::net) fn connect(
             .map(SockAddr::from)
             .collect(),
     };
+
     connect_any(&addresses, deadline, interrupt).map_err(|e| failed("connecting", e))
 }
 
@@ -99,6 +100,7 @@ fn connect_any(
             }
         }
     }
+
     if addresses.len() > 1 {
         return Err(io::Error::new(last.kind(), failures));
     }
@@ -127,6 +129,7 @@ fn connect_one(address: &SockAddr, deadline: Instant, interrupt: &Interrupt) -> 
             Err(e) => return Err(e),
         }
     }
+
     inner.set_nonblocking(false)?;
     if address.domain() != Domain::UNIX {
         // Reject a TCP self-connect, where the ephemeral port equals the closed target port. It
@@ -141,6 +144,7 @@ fn connect_one(address: &SockAddr, deadline: Instant, interrupt: &Interrupt) -> 
             .with_retries(KEEPALIVE_COUNT);
         inner.set_tcp_keepalive(&keepalive)?;
     }
+
     os::configure_socket(&inner, address.domain())?;
     Ok(Socket::new(inner))
 }
@@ -209,6 +213,7 @@ mod tests {
             KEEPALIVE_INTERVAL
         );
         assert_eq!(s.inner().tcp_keepalive_retries().unwrap(), KEEPALIVE_COUNT);
+
         #[cfg(target_os = "linux")]
         assert_eq!(
             s.inner().tcp_user_timeout().unwrap(),
@@ -221,9 +226,11 @@ mod tests {
     fn all_addresses_are_tried_and_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let good = listener.local_addr().unwrap().into();
-        let (bad, worse) = (dead_address(), SockAddr::unix("/nonexistent/sock").unwrap());
+        let bad = dead_address();
+        let worse = SockAddr::unix("/nonexistent/sock").unwrap();
         let go = |all: &[SockAddr]| connect_any(all, clock::now() + LONG, &Interrupt::default());
         go(&[bad.clone(), worse.clone(), good]).unwrap();
+
         let e = go(&[bad.clone(), worse]).unwrap_err().to_string();
         assert!(
             e.contains(&format_address(&bad)) && e.contains("/nonexistent/sock: "),
@@ -247,6 +254,7 @@ mod tests {
         let dial = |time, i: &Interrupt| {
             connect_any(std::slice::from_ref(&address), clock::now() + time, i)
         };
+
         let idle = Interrupt::default();
         let mut held = Vec::new();
         let refused = loop {

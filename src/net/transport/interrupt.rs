@@ -68,12 +68,14 @@ impl Interrupt {
         if bits & STOP != 0 {
             state.abort_children();
         }
+
         if bits & state.idle_bits != 0 {
             state.idle_bits = 0;
             for socket in state.sockets.iter().filter_map(Weak::upgrade) {
                 socket.shutdown();
             }
         }
+
         state.wake_observer();
         self.woken.notify_all();
     }
@@ -104,6 +106,7 @@ impl Interrupt {
             self.woken.notify_all();
             std::mem::take(&mut state.sockets)
         };
+
         for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.shutdown();
         }
@@ -111,7 +114,8 @@ impl Interrupt {
 
     /// Returns an interrupt that is aborted with this one, and can also be aborted alone.
     pub(in crate::net) fn child(&self) -> Arc<Self> {
-        let (child, mut state) = (Arc::<Self>::default(), self.state.lock());
+        let child = Arc::<Self>::default();
+        let mut state = self.state.lock();
         state.children.retain(|child| child.strong_count() > 0);
         state.children.push(Arc::downgrade(&child));
         if self.is_aborted_locked(&state) {
@@ -235,6 +239,7 @@ mod tests {
         interrupt.set(RESET);
         assert!(interrupt.sleep(LONG, RESET));
         assert!(!interrupt.sleep(Duration::from_millis(5), STOP));
+
         interrupt.clear(RESET);
         assert!(!interrupt.sleep(Duration::from_millis(5), RESET));
 
@@ -292,13 +297,16 @@ mod tests {
 
     #[test]
     fn set_closes_sockets_only_during_an_idle_read() {
-        let (interrupt, socket) = (Interrupt::default(), Arc::new(Socket::pair().0));
+        let interrupt = Interrupt::default();
+        let socket = Arc::new(Socket::pair().0);
         interrupt.attach(&socket);
         assert!(interrupt.begin_idle(RESET));
+
         interrupt.set(RESET << 1);
         assert!(!interrupt.end_idle());
         interrupt.set(RESET);
         assert!(!interrupt.begin_idle(RESET));
+
         interrupt.set(RESET);
         assert!(!socket.is_shut_down());
 
@@ -387,6 +395,7 @@ mod model {
                 i.wait(seen, clock::now() + LONG);
             }
         };
+
         let set_then_wake = |i: &Interrupt| {
             i.bits.fetch_or(STOP, Ordering::Release);
             i.wake();
@@ -403,12 +412,14 @@ mod model {
             let t = thread::spawn(move || other.abort(PAUSE));
             let [first, second] = [Socket::pair().0, Socket::pair().0].map(Arc::new);
             interrupt.attach(&first);
+
             let seen = interrupt.is_aborted();
             interrupt.attach(&second);
             assert!(
                 !seen || second.is_shut_down(),
                 "a socket attached after the abort should be closed"
             );
+
             t.join().unwrap();
             assert!(
                 second.is_shut_down(),

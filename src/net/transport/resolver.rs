@@ -38,6 +38,7 @@ pub(in crate::net) fn addresses_of(
     if host.parse::<IpAddr>().is_ok() {
         return Vec::new();
     }
+
     let mut found = resolve(host, *port, deadline, interrupt).unwrap_or_default();
     found.sort_unstable();
     found.dedup();
@@ -103,8 +104,10 @@ impl Resolver {
         if let Some(job) = jobs.iter().find(|j| &*j.host == host && j.port == port) {
             return Ok(Arc::clone(job));
         }
+
         let job = LookupJob::new(host, port);
-        let (running, lookup) = (Arc::clone(&job), self.lookup);
+        let running = Arc::clone(&job);
+        let lookup = self.lookup;
         spawn("resolver", move || running.run(lookup)).map_err(|e| {
             let message = format!("the resolver thread could not be started: {e}");
             io::Error::new(e.kind(), message)
@@ -141,6 +144,7 @@ impl LookupJob {
                 "the name has no address",
             ));
         }
+
         self.result.get_or_init(|| (clock::now(), result));
         for waiter in self.waiting.lock().drain(..) {
             waiter.wake();
@@ -218,6 +222,7 @@ mod tests {
     fn blocked_lookup_honours_deadlines_and_is_shared() {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         static GATE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+
         let resolver = Resolver::new(|_, port| {
             STARTED.fetch_add(1, Ordering::SeqCst);
             let mut open = GATE.0.lock();
@@ -236,6 +241,7 @@ mod tests {
             while STARTED.load(Ordering::SeqCst) == 0 {
                 thread::yield_now();
             }
+
             let e = request("stuck", SHORT, &idle).unwrap_err();
             assert_eq!(e.kind(), io::ErrorKind::TimedOut);
             let stopped = Arc::new(Interrupt::default());
@@ -244,10 +250,12 @@ mod tests {
 
             callers.extend((0..4).map(|_| spawn_caller()));
             let job = resolver.join("stuck", 1).unwrap();
+
             // The two callers that already returned are still listed.
             while job.waiting.lock().len() < 5 + 2 {
                 thread::yield_now();
             }
+
             *GATE.0.lock() = true;
             GATE.1.notify_all();
             for p in callers {

@@ -138,6 +138,7 @@ impl Socket {
                 r => return r,
             }
         }
+
         loop {
             self.poll_until(PollFlags::IN, deadline)?;
             match self.recv_with(buf, RecvFlags::DONTWAIT) {
@@ -172,6 +173,7 @@ impl Socket {
             !buf.is_empty(),
             "an empty read is indistinguishable from EOF"
         );
+
         let recv = |buf: &mut [u8], flags| match rustix::net::recv(&self.inner, buf, flags)? {
             (_, 0) => Err(io::ErrorKind::UnexpectedEof.into()),
             (_, n) => Ok(n),
@@ -206,6 +208,7 @@ impl Socket {
             };
             return Err(SendError { written, source });
         }
+
         Ok(())
     }
 
@@ -339,6 +342,7 @@ mod tests {
             assert_eq!(e.kind(), io::ErrorKind::TimedOut);
             assert!(started.elapsed() >= timeout / 2);
         }
+
         let e = s.recv_until(&mut buf, clock::now() + SHORT).unwrap_err();
         assert_eq!(e.kind(), io::ErrorKind::TimedOut);
         let e = s.recv_spin(&mut buf, SHORT, SHORT).unwrap_err();
@@ -366,6 +370,7 @@ mod tests {
         let e = s.send_all(&big, SHORT).unwrap_err();
         assert_eq!(e.source.kind(), io::ErrorKind::TimedOut);
         assert!(e.written > 0 && e.written < big.len());
+
         s.shutdown();
         let mut got = Vec::new();
         peer.read_to_end(&mut got).unwrap();

@@ -183,6 +183,7 @@ impl Accounting {
             self.late.push(oldest);
             return None;
         }
+
         self.taken += 1;
         let dropped = Totals {
             dropped: 1,
@@ -240,6 +241,7 @@ impl Accounting {
         if self.in_flight > 0 {
             return;
         }
+
         let reached = |f: &&mut PendingFlush| f.result.is_none() && f.offset <= self.taken;
         for flush in self.flushes.iter_mut().filter(reached) {
             flush.result = Some(FlushResult {
@@ -331,17 +333,21 @@ mod tests {
         let second = accounting.flush();
         put(&queue, 1);
         assert!(accounting.has_pending_flush() && accounting.queued() == 6);
+
         accounting.take_into(&mut batch, 100);
         assert_eq!(batch.len(), 3, "the batch should end at the first flush");
         accounting.take_into(&mut batch, 100);
         assert_eq!(batch.len(), 3);
         assert!(!accounting.is_flush_complete(first));
+
         batch.clear();
         accounting.complete(stored(3), None, None);
         assert!(accounting.is_flush_complete(first) && !accounting.is_flush_complete(second));
+
         accounting.take_into(&mut batch, 1);
         accounting.take_into(&mut batch, 100);
         assert_eq!(batch.len(), 2);
+
         let mut lost = stored(1);
         lost.count_failure(Outcome::NotApplied);
         accounting.complete(lost, Some(io_error()), None);
@@ -362,6 +368,7 @@ mod tests {
         put(&queue, 9);
         accounting.take_into(&mut batch, 3);
         assert_eq!(accounting.finish_flush(number).queued, 5);
+
         accounting.complete(stored(1), None, None);
         let number = accounting.flush();
         assert_eq!(accounting.finish_flush(number).queued, 13);
@@ -369,6 +376,7 @@ mod tests {
             !accounting.has_pending_flush(),
             "no flush should be pending"
         );
+
         let number = accounting.flush();
         accounting.complete(stored(2), None, None);
         assert!(!accounting.is_flush_complete(number));
@@ -393,6 +401,7 @@ mod tests {
             !accounting.is_flush_complete(number),
             "two messages are still in flight"
         );
+
         accounting.complete(stored(2), None, None);
         let result = accounting.finish_flush(number);
         assert_eq!((result.totals.stored, result.totals.dropped), (2, 2));

@@ -135,6 +135,7 @@ impl FlushReport {
         if self.is_clean() {
             return Ok(());
         }
+
         let (kind, description) = match self.queued {
             0 => {
                 let description = format!("{} message(s) returned unsent", self.returned);
@@ -142,6 +143,7 @@ impl FlushReport {
             }
             n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
         };
+
         let incomplete = Error::new(kind, "flush", description);
         let is_lost = self.lost() > 0;
         Err(match self.error {
@@ -211,7 +213,9 @@ impl BufferedPublisher {
     pub(crate) fn flush_for_shutdown(&self, start: Instant) -> Result<()> {
         let timeout = self.shared().settings.shutdown_timeout;
         let result = self.flush(timeout.saturating_sub(start.elapsed()));
-        (result.into_result()).map_err(|e| self.context().add_context(e))
+        result
+            .into_result()
+            .map_err(|e| self.context().add_context(e))
     }
 
     /// Returns the topic name.
@@ -313,6 +317,7 @@ impl BufferedPublisher {
                 unknown: Vec::new(),
             };
         }
+
         let (result, returned) = self.handle.close(timeout);
         let (unknown, undelivered) = returned.into_iter().partition(|m| m.may_be_stored);
         CloseReport {
@@ -344,6 +349,7 @@ impl BufferedPublisher {
         let new = totals - *before;
         *before = totals;
         drop(before);
+
         let error = if new.refused + new.unknown > 0 {
             result.error
         } else if new.dropped > 0 {
@@ -353,6 +359,7 @@ impl BufferedPublisher {
         } else {
             None
         };
+
         FlushReport {
             stored: new.stored,
             refused: new.refused,
@@ -394,10 +401,12 @@ impl SenderHandle {
     fn close(&self, timeout: Duration) -> (FlushResult, Vec<BoxedMessage>) {
         self.shared.close(timeout);
         let mut accounting = self.shared.accounting.lock();
-        let (unsent, sender_exited) = (accounting.take_unsent(), accounting.sender_exited);
+        let unsent = accounting.take_unsent();
+        let sender_exited = accounting.sender_exited;
         let queued = accounting.queued();
         let result = accounting.snapshot(queued);
         drop(accounting);
+
         let thread = self.thread.lock().take();
         if let Some(thread) = thread.filter(|_| sender_exited) {
             // A panic has already been logged.
@@ -412,6 +421,7 @@ impl Drop for SenderHandle {
         if self.shared.context.target.process().is_forked() {
             return fork::leak(self.thread.get_mut().take());
         }
+
         let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
         if !unsent.is_empty() {
             let reason = self
@@ -488,6 +498,7 @@ mod tests {
             let flushed = flusher.join().unwrap();
             assert_eq!((flushed.unknown, flushed.returned), (2, 3), "{flushed:?}");
         });
+
         for (i, receipt) in tracked.iter_mut().enumerate() {
             let e = receipt
                 .wait(LONG)
@@ -496,6 +507,7 @@ mod tests {
             let outcome = [Outcome::NotApplied, Outcome::Unknown][usize::from(i < 2)];
             assert_eq!((e.kind(), e.outcome()), (ErrorKind::Stopped, outcome));
         }
+
         let e = publisher.enqueue(&m).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Stopped);
         assert!(publisher.flush(LONG).error.is_some());
@@ -509,7 +521,8 @@ mod tests {
     fn parts(m: &Record<'_>) -> String {
         let texts = [&*m.key, &m.message_type, &m.body, &m.correlation_id];
         let headers: Vec<_> = m.headers().collect();
-        let (trace, p) = (&m.traceparent, m.partition);
+        let trace = &m.traceparent;
+        let p = m.partition;
         format!("{texts:?} {trace:?} {headers:?} {p:?}")
     }
 
@@ -529,11 +542,13 @@ mod tests {
         for m in &given {
             publisher.enqueue(m).unwrap();
         }
+
         let back = publisher.reclaim();
         assert_eq!(back.len(), given.len());
         for (m, back) in given.iter().zip(&back) {
             assert_eq!(parts(m), parts(back));
         }
+
         let debug = format!("{:?}", back[0]);
         assert!(
             debug.contains("body_len: 5") && !debug.contains("$1") && !debug.contains('k'),
@@ -546,6 +561,7 @@ mod tests {
     fn enqueue_during_close_never_removes_another_callers_message() {
         let shared = shared(PublisherSettings::new("orders"));
         let publisher = handle(&shared);
+
         // The first half of `enqueue`; `reject_if_late` is the second.
         let push = |body: &str| {
             let mut message = shared.pool.take();
@@ -555,6 +571,7 @@ mod tests {
             shared.context.counts.add(PublishCounter::Queued, 1);
             shared.queue.try_send(message).unwrap();
         };
+
         let step = std::sync::Barrier::new(2);
         thread::scope(|s| {
             let early = s.spawn(|| {
@@ -563,12 +580,14 @@ mod tests {
                 step.wait();
                 shared.reject_if_late()
             });
+
             step.wait();
             shared.on_sender_exit([].into_iter());
             push("late");
             step.wait();
             early.join().unwrap().unwrap();
         });
+
         assert_eq!(
             shared.reject_if_late().unwrap_err().kind(),
             ErrorKind::Stopped
@@ -596,6 +615,7 @@ mod tests {
                 .map(|t| t.join().unwrap())
                 .collect::<Vec<_>>()
         });
+
         // The final drain may have included some of the late messages.
         let seen = 1 + late.iter().filter(|r| r.is_ok()).count();
         let refused = late.iter().filter_map(|r| r.as_ref().err());
@@ -605,6 +625,7 @@ mod tests {
                 (ErrorKind::Stopped, Outcome::NotApplied)
             );
         }
+
         let closed = publisher.close(LONG);
         assert_eq!(
             (closed.report.returned, closed.undelivered.len()),

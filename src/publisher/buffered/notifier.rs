@@ -51,7 +51,9 @@ impl Notifier {
         if len < threshold {
             return false;
         }
-        let (to, ordering) = (BUSY, Ordering::Relaxed);
+
+        let to = BUSY;
+        let ordering = Ordering::Relaxed;
         match self
             .threshold
             .compare_exchange(threshold, to, ordering, ordering)
@@ -59,6 +61,7 @@ impl Notifier {
             Ok(_) => self.wake(),
             Err(now) => return now == EXITED,
         }
+
         false
     }
 
@@ -101,17 +104,20 @@ mod tests {
             !notifier.on_enqueue(|| 1000),
             "a busy sender needs no wakeup"
         );
+
         notifier.threshold.store(3, Ordering::Relaxed);
         let woken = || interrupt.bits() == WAKE;
         for n in 1..3 {
             assert!(!notifier.on_enqueue(|| n) && !woken());
         }
         assert!(!notifier.on_enqueue(|| 3) && woken());
+
         interrupt.clear(WAKE);
         assert!(
             !notifier.on_enqueue(|| 4) && !woken(),
             "should wake only once"
         );
+
         notifier.mark_exited();
         assert!(notifier.on_enqueue(|| 1));
     }
@@ -173,6 +179,7 @@ mod model {
                     assert!(!other.0.on_enqueue(|| other.1.len()));
                 }
             });
+
             while shared.1.len() < 2 {
                 shared.0.wait(2, LONG, || shared.1.len());
             }
@@ -196,6 +203,7 @@ mod model {
             if shared.1.len() < 2 {
                 shared.0.wait(2, LONG, || shared.1.len());
             }
+
             for other in others {
                 other.join().unwrap();
             }
@@ -213,6 +221,7 @@ mod model {
                     other.1.take_all();
                 }
             });
+
             shared.0.mark_exited();
             shared.1.take_all();
             t.join().unwrap();

@@ -60,9 +60,11 @@ pub(super) enum OverflowPolicy {
 
 impl SharedQueue {
     pub(super) fn new(context: PublishContext, settings: PublisherSettings) -> Self {
-        let (capacity, batch) = (settings.buffer_size as usize, settings.batch_size as usize);
+        let capacity = settings.buffer_size as usize;
+        let batch = settings.batch_size as usize;
         let (queue, messages) = bounded(capacity);
         let interrupt = Arc::<Interrupt>::default();
+
         Self {
             pool: BufferPool::new(capacity + batch + SPARE_BUFFERS),
             notifier: Notifier::new(Arc::clone(&interrupt)),
@@ -92,7 +94,8 @@ impl SharedQueue {
         receipt: Option<Sender<Result<StreamId>>>,
         policy: OverflowPolicy,
     ) -> Result<()> {
-        let (mut queued, is_tracked) = (self.pool.take(), receipt.is_some());
+        let mut queued = self.pool.take();
+        let is_tracked = receipt.is_some();
         let filled = self
             .validate(m)
             .and_then(|()| queued.fill(&self.context, m, receipt));
@@ -103,6 +106,7 @@ impl SharedQueue {
         if is_tracked {
             self.note_wait();
         }
+
         // Count first, because the sender may complete the message immediately.
         self.context.counts.add(PublishCounter::Queued, 1);
         if let Err((mut queued, e)) = self.push(queued, policy) {
@@ -111,6 +115,7 @@ impl SharedQueue {
             self.pool.put(queued);
             return Err(self.record_rejection(e));
         }
+
         if self.notifier.on_enqueue(|| self.queue.len()) {
             return self.reject_if_late();
         }
@@ -161,6 +166,7 @@ impl SharedQueue {
                 }
             };
             self.note_wait();
+
             match policy {
                 OverflowPolicy::DropOldest => self.drop_oldest(),
                 OverflowPolicy::Fail => return Err((queued, self.full_error(Duration::ZERO))),
@@ -179,6 +185,7 @@ impl SharedQueue {
         let Some(mut oldest) = self.accounting.lock().drop_oldest() else {
             return;
         };
+
         self.completed.notify_all();
         oldest.complete(|| Err(self.dropped_error()));
         self.pool.put(oldest);
@@ -197,7 +204,8 @@ impl SharedQueue {
     /// from the backlog limits, because only the caller's progress can make room for them.
     fn note_wait(&self) {
         if self.context.topic.id.is_handled_by_this_thread() {
-            (self.handler_wait_ms).store(clock::coarse_ms(), Ordering::Relaxed);
+            self.handler_wait_ms
+                .store(clock::coarse_ms(), Ordering::Relaxed);
         }
     }
 
@@ -230,6 +238,7 @@ impl SharedQueue {
             *count += 1;
             m.complete(|| Err(self.returned_error().with_outcome(outcome)));
         }
+
         let counts = &self.context.counts;
         counts.sub(PublishCounter::Queued, totals.sum());
         counts.add(PublishCounter::Returned, totals.returned);
@@ -324,6 +333,7 @@ impl SharedQueue {
         if exits_within(timeout) {
             return;
         }
+
         self.interrupt.abort(STOP);
         if !exits_within(GRACE) {
             log::error!(

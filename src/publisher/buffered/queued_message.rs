@@ -84,9 +84,12 @@ impl QueuedMessage {
             None if context.topic.settings.custom_partitioner.is_some() => Route::Custom,
             None => Route::Key(hash_of(&m.key)),
         };
+
         self.queued_ms = clock::coarse_ms();
         self.queued_by = Some(THREAD_ID.with(|id| *id));
-        (self.failed_sends, self.doubt, self.may_be_stored) = (0, None, false);
+        self.failed_sends = 0;
+        self.doubt = None;
+        self.may_be_stored = false;
         self.receipt = receipt;
         Ok(())
     }
@@ -151,6 +154,7 @@ impl QueuedMessage {
         for (name, value) in Headers::new(entry.headers).iter().flatten() {
             record = record.header(name, value);
         }
+
         if let Route::Partition(p) = self.route {
             record = record.partition(p);
         }
@@ -226,16 +230,19 @@ mod tests {
         };
         (0..50).for_each(|_| pool.put(of(1000)));
         assert_eq!(pool.put.len(), 50);
+
         (0..50).for_each(|_| pool.put(of(1 << 20)));
         assert_eq!(pool.put.len(), 50, "large buffers should be discarded");
         (0..60).for_each(|_| pool.put(of(10)));
         assert_eq!(pool.put.len(), 100);
+
         (0..100).for_each(|_| assert!(pool.take().capacity() > 0));
         assert_eq!(
             pool.take().capacity(),
             0,
             "an empty pool should create a new buffer"
         );
+
         (0..50).for_each(|_| pool.put(of(1 << 20)));
         assert!((10..=20).contains(&pool.put.len()), "{}", pool.put.len());
     }

@@ -43,6 +43,7 @@ impl Receipt {
                 }
             };
         }
+
         self.cached.clone()
     }
 }

@@ -59,7 +59,8 @@ pub(super) struct BatchSender {
 
 impl BatchSender {
     pub(super) fn new(shared: Arc<SharedQueue>) -> Self {
-        let (context, interrupt) = (Arc::clone(&shared.context), Arc::clone(&shared.interrupt));
+        let context = Arc::clone(&shared.context);
+        let interrupt = Arc::clone(&shared.interrupt);
         Self {
             connection: TopicConnection::background(context, interrupt),
             batch: Vec::with_capacity(shared.settings.batch_size as usize),
@@ -88,6 +89,7 @@ impl BatchSender {
             );
             self.batch.iter_mut().for_each(|m| m.may_be_stored = true);
         }
+
         self.deferred.return_to(&mut self.batch);
         for message in &mut self.batch {
             message.may_be_stored |= message.doubt.is_some();
@@ -120,6 +122,7 @@ impl BatchSender {
                 self.deferred.return_to(&mut self.batch);
                 return true;
             }
+
             let closing = shared.is_closing();
             let flush_now = {
                 let mut accounting = shared.accounting.lock();
@@ -128,6 +131,7 @@ impl BatchSender {
                 }
                 accounting.has_pending_flush() || closing
             };
+
             let (more, wait) = match self.batch.first() {
                 None if self.deferred.is_active() => {
                     shared.interrupt.sleep(OUTAGE_POLL_INTERVAL, STOP);
@@ -145,11 +149,13 @@ impl BatchSender {
                     (max - self.batch.len(), left)
                 }
             };
+
             if !self.batch.is_empty() && (flush_now || more == 0 || wait.is_zero()) {
                 return true;
             }
             shared.notifier.wait(more, wait, || shared.queue.len());
         }
+
         false
     }
 
@@ -165,6 +171,7 @@ impl BatchSender {
                         return;
                     }
                 }
+
                 if self.batch.iter().any(|message| message.doubt.is_some()) {
                     self.resolve_doubts(&encoder);
                 } else {
@@ -175,6 +182,7 @@ impl BatchSender {
                         self.exchange(&encoder);
                     }
                 }
+
                 self.defer_failed_partitions(&encoder, deadline.started_ms());
                 true
             }
@@ -192,6 +200,7 @@ impl BatchSender {
                 false
             }
         };
+
         self.connection.mark_idle();
         if let Some(e) = self.complete(is_connected)
             && !self.is_stopped()
@@ -209,7 +218,9 @@ impl BatchSender {
             .batch
             .iter_mut()
             .map_while(|message| message.doubt.take());
-        (self.results).extend(doubts.map(|d| (d.stamp.partition, SendResult::InDoubt(d))));
+        self.results
+            .extend(doubts.map(|d| (d.stamp.partition, SendResult::InDoubt(d))));
+
         // A node that cannot be connected to already has its own, shorter limit.
         let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
         let timeout = if encoder.is_spread() && errors.all(|e| e.kind() != ErrorKind::Connect) {
@@ -231,6 +242,7 @@ impl BatchSender {
             if self.pipeline.is_full(message.len()) {
                 break;
             }
+
             let routed = if self.deferred.is_active() {
                 self.deferred.route(message, encoder)
             } else {
@@ -239,7 +251,9 @@ impl BatchSender {
             let admitted = routed.map_err(|e| (0, e)).and_then(|p| {
                 if message.queued_ms > exempt_until_ms {
                     let c = &mut self.connection;
-                    (self.pipeline.admit(c, encoder, p, deadline)).map_err(|e| (p, e))?;
+                    self.pipeline
+                        .admit(c, encoder, p, deadline)
+                        .map_err(|e| (p, e))?;
                 }
                 Ok(p)
             });
@@ -247,6 +261,7 @@ impl BatchSender {
                 Ok(partition) => message.push_to(&mut self.pipeline, encoder, partition),
                 Err((partition, e)) => self.pipeline.push_rejected(partition, e),
             }
+
             if message.is_external(encoder) {
                 break; // Its script can fail alone, and must not be overtaken.
             }
@@ -257,13 +272,15 @@ impl BatchSender {
     #[cold]
     fn with_span(&mut self, exchange: impl FnOnce(&mut Self)) {
         let shared = Arc::clone(&self.shared);
-        let (topic, trace) = (&shared.context.topic.name, &shared.context.trace);
+        let topic = &shared.context.topic.name;
+        let trace = &shared.context.trace;
         let chunk = self.batch[..self.pipeline.len()].iter();
         let entries = chunk.map(|message| message.entry());
         let message_type = entries.clone().next().unwrap_or_default().message_type;
         let parents = entries.map(|entry| entry.traceparent.unwrap_or_default());
         let span = trace.start_send(topic, message_type, &parents);
         exchange(self);
+
         let failed = self.results.iter().find_map(|(_, result)| result.error());
         if let Some(span) = span {
             span.end(failed.map(|e| e as _));
@@ -274,7 +291,8 @@ impl BatchSender {
     fn exchange(&mut self, encoder: &Encoder) {
         let timeout = self.shared.context.timeout * (1 << self.timeouts);
         let timeouts = timeouts(&self.shared, encoder, timeout);
-        (self.pipeline).run(&mut self.connection, encoder, timeouts, &mut self.results);
+        self.pipeline
+            .run(&mut self.connection, encoder, timeouts, &mut self.results);
         let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
         self.timeouts = if errors.any(|e| e.kind() == ErrorKind::Timeout) {
             MAX_DOUBLINGS.min(self.timeouts + 1)
@@ -290,6 +308,7 @@ impl BatchSender {
             let Some(e) = result.error().filter(|_| !failed.contains(partition)) else {
                 continue;
             };
+
             if e.kind() == ErrorKind::TopicFull || e.is_wrong_type() {
                 failed.insert(*partition);
             } else if e.is_node_failure()
@@ -301,6 +320,7 @@ impl BatchSender {
                 );
             }
         }
+
         for partition in failed {
             let took = Duration::from_millis(clock::coarse_ms().saturating_sub(started_ms));
             self.deferred.add_partition(partition, took);
@@ -315,7 +335,10 @@ impl BatchSender {
             .settings
             .delivery_timeout
             .map_or(u64::MAX, clock::ceil_ms);
-        let (mut totals, mut lost, mut retry_error) = (Totals::default(), None, None);
+        let mut totals = Totals::default();
+
+        let mut lost = None;
+        let mut retry_error = None;
         let tried = self.batch.drain(..self.results.len());
         for (mut message, (_, mut result)) in tried.zip(self.results.drain(..)) {
             if let SendResult::Stored(ack) = result {
@@ -324,9 +347,11 @@ impl BatchSender {
                 shared.pool.put(message);
                 continue;
             }
+
             if is_connected {
                 result.limit_sends(message.len(), &mut message.failed_sends);
             }
+
             let is_refused =
                 matches!(&result, SendResult::Unsent(e) if is_connected && is_permanent(e));
             if !is_refused && message.age_ms() < retry_ms {
@@ -335,24 +360,28 @@ impl BatchSender {
                 self.retries.push(message);
                 continue;
             }
+
             let Err(mut e) = result.into_result() else {
                 unreachable!("the message is not stored")
             };
             if message.may_be_stored {
                 e = e.with_outcome(Outcome::Unknown);
             }
+
             totals.count_failure(e.outcome());
             shared.context.counts.count_failure(&e);
             message.complete(|| Err(e.clone()));
             shared.pool.put(message);
             lost = Some(e);
         }
+
         if !self.retries.is_empty() {
             self.batch.splice(0..0, self.retries.drain(..));
         }
         if totals.stored > 0 {
             self.backoff.reset();
         }
+
         if let Some(e) = &lost {
             log::error_throttled!(
                 self.failure_log,
@@ -362,10 +391,12 @@ impl BatchSender {
                 totals.lost()
             );
         }
+
         shared
             .context
             .counts
             .sub(PublishCounter::Queued, totals.sum());
+
         // An interruption must not replace the error that delayed the messages.
         let tried = retry_error
             .as_ref()
@@ -385,12 +416,14 @@ impl BatchSender {
              (event=buffered_publish_retry topic={} queued={queued}){suppressed}",
             self.shared.context.topic.name
         );
+
         if e.is_node_failure()
             || e.is_wrong_type()
             || matches!(e.kind(), ErrorKind::TopicFull | ErrorKind::NotDurable)
         {
             return; // Only the deferred partitions wait, or the attempt has already waited.
         }
+
         let delay = jittered(self.backoff.next_delay());
         self.shared.interrupt.sleep(delay, STOP);
     }
@@ -405,6 +438,7 @@ fn timeouts(shared: &SharedQueue, encoder: &Encoder, timeout: Duration) -> Timeo
         (true, false) => REPLICA_WAIT,
         (true, true) => FSYNC_WAIT,
     };
+
     let reply = Deadline::after(timeout);
     Timeouts {
         reply,
@@ -437,7 +471,8 @@ fn keep_for_retry(shared: &SharedQueue, message: &mut QueuedMessage, result: Sen
         SendResult::InDoubt(doubt) => message.doubt = Some(doubt),
         SendResult::Undecided(e) => {
             message.may_be_stored = true;
-            let (counts, topic) = (&shared.context.counts, &shared.context.topic.name);
+            let counts = &shared.context.counts;
+            let topic = &shared.context.topic.name;
             counts.add(PublishCounter::PossibleDuplicates, 1);
             log::warn_throttled!(
                 counts.resend_log.lock(),

@@ -139,6 +139,7 @@ impl<T: Transport> Multiplexer<T> {
         if !matches!(s.status, ConnectionStatus::Open) {
             return None;
         }
+
         let call = Call { waiter, deadline };
         let check_idle = s.pending.is_empty() && s.end_idle() > IDLE_CHECK_MS;
         s.queued += command.len() as u64;
@@ -147,6 +148,7 @@ impl<T: Transport> Multiplexer<T> {
             end,
             waiter: Some(Arc::clone(waiter)),
         });
+
         if s.has_writer {
             s.queue.extend_from_slice(command);
         } else if self.returning.load(Ordering::Relaxed) > 0 {
@@ -162,6 +164,7 @@ impl<T: Transport> Multiplexer<T> {
             s = self.write(s, command, deadline, check_idle);
             s = self.write_queue(s, &call);
         }
+
         let result = self.wait_for_reply(s, &call);
         self.returning.fetch_sub(1, Ordering::Relaxed);
         Some(result)
@@ -188,6 +191,7 @@ impl<T: Transport> Multiplexer<T> {
         let mut s = self.state.lock();
         let taken = sent.as_ref().map_or_else(|(n, _)| *n, |()| bytes.len());
         s.written += taken as u64;
+
         if let Err((_, e)) = sent {
             // The unwritten bytes are no longer in flight.
             s.submitted = s.written;
@@ -196,6 +200,7 @@ impl<T: Transport> Multiplexer<T> {
             // The reader saw a failure during this write and left these requests to the writer.
             self.fail_pending(&mut s);
         }
+
         s
     }
 
@@ -214,14 +219,17 @@ impl<T: Transport> Multiplexer<T> {
                 next.condvar.notify_one();
                 return s;
             }
+
             let spare = mem::take(&mut s.spare);
             let mut bytes = mem::replace(&mut s.queue, spare);
             s = self.write(s, &bytes, call.deadline, false);
             bytes.clear();
+
             if bytes.capacity() <= MAX_RETAINED_BYTES {
                 s.spare = bytes;
             }
         }
+
         s.has_writer = false;
         s
     }
@@ -236,11 +244,13 @@ impl<T: Transport> Multiplexer<T> {
             if let WaiterState::Done(result) = call.waiter.take() {
                 return result;
             }
+
             if !s.has_reader && !s.has_writer {
                 s.has_reader = true;
                 drop(s);
                 return self.read(call);
             }
+
             call.waiter.set(WaiterState::Parked);
             drop(s);
             let waiter_state = call.waiter.wait(call.deadline);
@@ -261,12 +271,14 @@ impl<T: Transport> Multiplexer<T> {
         if let WaiterState::Done(result) = waiter_state {
             return result;
         }
+
         let outcome = s.abandon(call.waiter, call.deadline);
         match waiter_state {
             WaiterState::Write => s = self.write_queue(s, call),
             WaiterState::Read => self.stop_reading(&mut s, call),
             WaiterState::Busy | WaiterState::Parked | WaiterState::Done(_) => {}
         }
+
         drop(s);
         Err(self.timeout_error(call, outcome))
     }
@@ -295,26 +307,31 @@ impl<T: Transport> Multiplexer<T> {
                 }
                 Err(e) => Some(e),
             };
+
             if let Some(e) = failed {
                 self.fail(&mut s, e);
             }
+
             let Some(result) = own_reply else {
                 if !s.is_dead() && !call.deadline.remaining().is_zero() {
                     drop(s);
                     reader_state.wake();
                     continue;
                 }
+
                 reader_state.wake();
                 drop(reader_state);
                 if s.is_dead() {
                     // The call has already failed, or its command is in the current write.
                     return self.wait_for_reply(s, call);
                 }
+
                 let outcome = s.abandon(call.waiter, call.deadline);
                 self.stop_reading(&mut s, call);
                 drop(s);
                 return Err(self.timeout_error(call, outcome));
             };
+
             let next = s.pass_reader_role();
             drop(s);
             reader_state.wake();
@@ -352,15 +369,18 @@ impl<T: Transport> Multiplexer<T> {
             let Some(waiter) = request.waiter else {
                 continue;
             };
+
             let reply = reader_state.replies.reply();
             let (result, should_close) = self.transport.parse_reply(reply.head(), reply.contents());
             let error = result.as_ref().err();
+
             // After a protocol error, later replies cannot be matched to requests.
             let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
             let protocol_error = protocol_error.cloned();
             if should_close {
                 s.close();
             }
+
             if Arc::ptr_eq(&waiter, reader) {
                 self.returning.fetch_add(1, Ordering::Relaxed);
                 *own_reply = Some(result);
@@ -372,10 +392,12 @@ impl<T: Transport> Multiplexer<T> {
                 );
                 reader_state.to_wake.push(waiter);
             }
+
             if let Some(e) = protocol_error {
                 return Err(e);
             }
         }
+
         if s.pending.is_empty() && !reader_state.replies.is_empty() {
             return Err(unsolicited_reply());
         }
@@ -387,6 +409,7 @@ impl<T: Transport> Multiplexer<T> {
         if let Some(next) = s.pass_reader_role() {
             next.condvar.notify_one();
         }
+
         // With no waiters left, close a silent connection or one stalled mid-reply. Keep one that
         // is only slow.
         let is_silent = call.deadline.is_mostly_after(s.last_active_ms);
@@ -424,10 +447,12 @@ impl<T: Transport> Multiplexer<T> {
         let ConnectionStatus::Dead(reason) = &s.status else {
             return;
         };
+
         s.pending.retain_mut(|t| {
             if in_flight.contains(&(t.end - 1)) {
                 return true;
             }
+
             let outcome = if t.end <= s.written {
                 Outcome::Unknown
             } else {

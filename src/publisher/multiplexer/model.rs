@@ -110,6 +110,7 @@ impl Transport for Echo {
                 self.changed.notify_all();
                 return Err((n, Self::broken()));
             }
+
             pipe.taken.push(*letter);
             if pipe.left > 0 {
                 pipe.left -= 1;
@@ -117,6 +118,7 @@ impl Transport for Echo {
                 self.changed.notify_all();
             }
         }
+
         Ok(())
     }
 
@@ -126,6 +128,7 @@ impl Transport for Echo {
             if pipe.shut {
                 return Err(Self::broken());
             }
+
             let has_data = !pipe.replies.is_empty();
             if has_data && !(self.is_slow && timeout.is_zero()) {
                 let n = pipe.replies.len();
@@ -133,6 +136,7 @@ impl Transport for Echo {
                 pipe.replies.clear();
                 return Ok(Some(n));
             }
+
             if pipe.left == 0 && pipe.then == AfterReplies::HangUp {
                 return Err(Self::broken());
             }
@@ -233,6 +237,7 @@ fn run_callers_bounded<const N: usize>(
                 thread::spawn(move || call(&mux, b'a' + n as u8, times[n]))
             })
             .collect();
+
         let mut results = vec![call(&mux, b'a', times[0])];
         results.extend(others.into_iter().map(|t| t.join().unwrap()));
         assert_idle(&mux);
@@ -451,6 +456,7 @@ fn model_writer_yields_for_batching() {
         for long_call in long_call {
             long_call.join().unwrap().unwrap().unwrap();
         }
+
         mux.returning.fetch_sub(1, Ordering::Relaxed);
         assert_idle(&mux);
     });

@@ -114,16 +114,19 @@ impl<A> MultiplexerState<A> {
         if deadline.is_mostly_after(self.last_active_ms) {
             self.close();
         }
+
         let is_own =
             |t: &PendingRequest<A>| t.waiter.as_ref().is_some_and(|s| Arc::ptr_eq(s, waiter));
         let Some(at) = self.pending.iter().position(is_own) else {
             return Outcome::Unknown;
         };
+
         let end = self.pending[at].end;
         if end <= self.submitted {
             self.pending[at].waiter = None;
             return Outcome::Unknown;
         }
+
         let before = at.checked_sub(1).map_or(0, |b| self.pending[b].end);
         let start = before.max(self.submitted);
         let queue_index = |offset| (offset - self.submitted) as usize;

@@ -64,6 +64,7 @@ impl Transport for MockTransport {
         s.writes.push(bytes.to_vec());
         let number = s.writes.len();
         self.changed.notify_all();
+
         let by = clock::now() + timeout;
         while s.is_stuck && number > s.passes && !s.is_shut {
             if self.changed.wait_until(&mut s, by).timed_out() {
@@ -71,6 +72,7 @@ impl Transport for MockTransport {
                 return Err((0, late.with_outcome(Outcome::Unknown)));
             }
         }
+
         match s.breaks {
             Some((at, n)) if at == number => Err((n, broken())),
             _ if s.is_shut || s.is_disconnected => Err((0, broken())),
@@ -88,6 +90,7 @@ impl Transport for MockTransport {
                 s.replies.clear();
                 return Ok(Some(n));
             }
+
             if s.is_shut || s.is_disconnected {
                 return Err(broken());
             }
@@ -155,6 +158,7 @@ fn call(
         let by = Deadline::after(within);
         let _ = tx.send(shared.call(&Arc::default(), command.as_bytes(), by));
     };
+
     let named = thread::Builder::new().name("caller".to_owned());
     named.spawn(call).expect("a thread");
     let deadline = clock::now() + LONG;
@@ -165,6 +169,7 @@ fn call(
         );
         thread::yield_now();
     }
+
     rx
 }
 
@@ -230,6 +235,7 @@ fn calls_queued_during_write_share_next_write() {
     let others = ["b", "c", "d"].map(|c| call(&mux, c, LONG));
     unblock_writes(&mux);
     assert_written(&mux, &["a", "bcd"]);
+
     mux.transport.push_reply("+1\r\n-ERR no\r\n+3\r\n+4\r\n");
     assert_eq!(result_of(&a).unwrap(), "1");
     assert_eq!(
@@ -265,6 +271,7 @@ fn reading_behind_another() -> (
     let [x, y] = ["x", "y"].map(|c| call(&mux, c, LONG));
     mux.transport.update(|s| s.passes = 2);
     assert_written(&mux, &["r", "w", "xy"]);
+
     mux.transport.push_reply("+r\r\n");
     assert_eq!(result_of(&reader).expect("call should succeed"), "r");
     unblock_writes(&mux);
@@ -277,6 +284,7 @@ fn reading_behind_another() -> (
         );
         thread::yield_now();
     }
+
     (mux, [w, x, y])
 }
 
@@ -305,6 +313,7 @@ fn partial_write_gives_each_caller_correct_outcome() {
     let others = ["bb", "cc", "dd"].map(|c| call(&mux, c, LONG));
     mux.transport.update(|s| s.breaks = Some((2, 3)));
     unblock_writes(&mux);
+
     for (rx, fully_written) in others.iter().zip([true, false, false]) {
         let e = result_of(rx).unwrap_err();
         let outcome = if fully_written {
@@ -326,6 +335,7 @@ fn writer_determines_outcome_when_read_fails_mid_write() {
     mux.transport.until(|s| s.writes.len() == 2);
     let queued = call(&mux, "q", LONG);
     mux.transport.push_reply("?\r\n");
+
     for (rx, outcome) in [
         (reader, Outcome::Unknown),
         (writer, Outcome::NotApplied),
@@ -347,6 +357,7 @@ fn idle_connection_is_checked_before_write() {
     mux.transport.push_reply("+1\r\n+2\r\n");
     assert_eq!(result_of(&a).unwrap(), "1");
     assert_eq!(result_of(&while_another_waits).unwrap(), "2");
+
     wait_ms(IDLE_CHECK_MS + 1);
     mux.transport.update(|s| s.is_disconnected = true);
     assert_eq!(outcome(&call(&mux, "c", LONG)), Outcome::NotApplied);
@@ -367,6 +378,7 @@ fn reply_to_timed_out_call_is_discarded() {
         (e.kind(), e.outcome()),
         (ErrorKind::Timeout, Outcome::Unknown)
     );
+
     mux.transport.push_reply("+2\r\n+3\r\n");
     assert_eq!(result_of(&long_call).unwrap(), "3");
     assert!(!mux.is_closed());
@@ -381,6 +393,7 @@ fn silent_connection_rejects_new_calls() {
     let another = call(&mux, "a", LONG);
     assert_eq!(outcome(&short_call), Outcome::Unknown);
     assert!(closed(&mux));
+
     mux.transport.push_reply("+1\r\n+2\r\n+3\r\n");
     assert_eq!(result_of(&long_call).unwrap(), "2");
     assert_eq!(result_of(&another).unwrap(), "3");
@@ -407,6 +420,7 @@ fn parked_caller_times_out() {
     mux.transport.push_reply("+1\r\n"); // The call with the long timeout becomes the reader.
     assert_eq!(result_of(&first).unwrap(), "1");
     assert_eq!(outcome(&short_call), Outcome::Unknown);
+
     mux.transport.push_reply("+2\r\n+3\r\n");
     assert_eq!(result_of(&long_call).unwrap(), "2");
     let next = call(&mux, "n", LONG);
@@ -445,6 +459,7 @@ fn slow_connection_stays_open() {
     assert_eq!(result_of(&first).unwrap(), "1");
     assert_eq!(outcome(&short_call), Outcome::Unknown);
     assert!(!mux.is_closed());
+
     let next = call(&mux, "n", LONG);
     mux.transport.push_reply("+2\r\n+3\r\n");
     assert_eq!(result_of(&next).unwrap(), "3");

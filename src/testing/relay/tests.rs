@@ -34,6 +34,7 @@ fn forwards_data_without_faults() {
         crate::testing::Reply::Bulk(big)
     );
     assert_eq!((relay.accepted(), relay.open()), (1, 1));
+
     drop(client);
     assert!(eventually(LONG, || relay.open() == 0));
     assert!(relay.url().starts_with("redis://127.0.0.1:"));
@@ -53,15 +54,18 @@ fn black_hole_affects_only_existing_connections() {
     for way in [Direction::Requests, Direction::Replies] {
         relay.fault_existing(way, Fault::BlackHole);
     }
+
     old.send(&["PING"]).unwrap();
     assert_silent(&mut old);
     let mut new = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut new).unwrap(), "PONG");
+
     // A black hole also holds back the close.
     relay.fault_existing(Direction::Requests, Fault::BlackHole);
     drop(new);
     let noticed = eventually(Duration::from_millis(100), || relay.open() < 2);
     assert!(!noticed);
+
     relay.heal();
     assert_eq!(old.receive().unwrap().text(), "PONG");
     assert!(eventually(LONG, || relay.open() == 1));
@@ -93,13 +97,16 @@ fn command_is_applied_when_reply_is_discarded() {
 #[test]
 fn delays_hold_bytes_back_and_can_be_lifted() {
     let (_server, relay, mut client) = setup();
-    let (start, delay) = (clock::now(), Duration::from_millis(60));
+    let start = clock::now();
+    let delay = Duration::from_millis(60);
     relay.fault(Direction::Replies, Fault::Delay(delay));
     ping(&mut client).unwrap();
     assert!(start.elapsed() >= delay);
+
     relay.fault(Direction::Requests, Fault::Delay(Duration::from_hours(1)));
     client.send(&["PING"]).unwrap();
     assert_silent(&mut client);
+
     relay.heal();
     assert_eq!(client.receive().unwrap().text(), "PONG");
 }
@@ -107,7 +114,8 @@ fn delays_hold_bytes_back_and_can_be_lifted() {
 #[test]
 fn a_trickle_passes_byte_by_byte() {
     let (_server, relay, mut client) = setup();
-    let (start, each) = (clock::now(), Duration::from_millis(5));
+    let start = clock::now();
+    let each = Duration::from_millis(5);
     relay.fault(Direction::Replies, Fault::Trickle(each));
     assert_eq!(ping(&mut client).unwrap(), "PONG");
     assert!(start.elapsed() >= each * "+PONG\r\n".len() as u32);
@@ -118,11 +126,13 @@ fn cut_after_closes_at_byte_limit() {
     let (_server, relay, mut client) = setup();
     relay.fault(Direction::Replies, Fault::CutAfter(7 + 3));
     assert_eq!(ping(&mut client).unwrap(), "PONG");
+
     client.send(&["PING"]).unwrap();
     for want in [Some(b'+'), Some(b'P'), Some(b'O'), None] {
         assert_eq!(client.byte().unwrap(), want);
     }
     assert!(eventually(LONG, || relay.open() == 0));
+
     // The limit is per connection.
     let mut next = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut next).unwrap(), "PONG");
@@ -134,6 +144,7 @@ fn closing_and_resetting_look_different_to_the_client() {
     ping(&mut client).unwrap();
     relay.close();
     assert_eq!(client.byte().unwrap(), None);
+
     let mut client = Client::connect(relay.addr()).unwrap();
     ping(&mut client).unwrap();
     relay.reset();
@@ -154,12 +165,14 @@ fn reset_does_not_block_on_client_that_stopped_reading() {
         .unwrap();
     client.send(&["GET", "k"]).unwrap();
     assert_eq!(client.byte().unwrap(), Some(b'$'));
+
     // All buffers are full once the server's output buffer stops shrinking.
     let waiting = || {
         let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
         let (_, omem) = list.split_once(" omem=").unwrap();
         omem.split(' ').next().unwrap().parse::<u64>().unwrap()
     };
+
     let mut before = 0;
     let full = || {
         sleep(Duration::from_millis(50));
@@ -167,6 +180,7 @@ fn reset_does_not_block_on_client_that_stopped_reading() {
         std::mem::replace(&mut before, now) == now && now > 0
     };
     assert!(eventually(LONG, full));
+
     let start = clock::now();
     relay.reset();
     assert!(start.elapsed() < LONG);
@@ -181,11 +195,13 @@ fn new_connections_can_be_refused_for_a_while() {
     let rejected = Client::connect(relay.addr()).unwrap_err();
     assert_eq!(rejected.kind(), ErrorKind::ConnectionRefused);
     assert_eq!(ping(&mut old).unwrap(), "PONG");
+
     relay.refuse_new(false).unwrap();
     relay.refuse_new(false).unwrap();
     let mut new = Client::connect(relay.addr()).unwrap();
     assert_eq!(ping(&mut new).unwrap(), "PONG");
     assert_eq!(relay.accepted(), 2);
+
     // If the server is down, the connection is accepted and then closed.
     server.kill();
     let mut none = Client::connect(relay.addr()).unwrap();

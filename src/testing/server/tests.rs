@@ -14,7 +14,8 @@ fn server_replies_and_is_cleaned_up_on_drop() {
     assert!(server.url().starts_with("redis+unix:///"));
     let rejected = server.command(&["NOSUCH"]).unwrap_err().to_string();
     assert!(rejected.contains("unknown command"), "{rejected}");
-    let (dir, pid) = (server.dir().to_owned(), server.pid().unwrap());
+    let dir = server.dir().to_owned();
+    let pid = server.pid().unwrap();
     drop(server);
     assert!(!dir.exists());
     assert!(!is_running(pid));
@@ -23,18 +24,22 @@ fn server_replies_and_is_cleaned_up_on_drop() {
 #[test]
 fn aof_data_survives_kill() {
     let server = aof().tcp().start().unwrap();
-    let (port, pid) = (server.port(), server.pid());
+    let port = server.port();
+    let pid = server.pid();
     server.command(&["SET", "k", "v"]).unwrap();
     server.kill();
     assert_eq!(server.pid(), None);
     assert!(server.command(&["PING"]).is_err());
     assert!(server.pause().is_err());
+
     server.restart().unwrap();
     assert_ne!(server.pid(), pid);
     let mut tcp = Client::connect(([127, 0, 0, 1], port).into()).unwrap();
     assert_eq!(tcp.command(&["GET", "k"]).unwrap().text(), "v");
+
     server.stop().unwrap();
     assert!(server.log().contains("bye bye"), "{}", server.log());
+
     // Restarting a running server kills it first.
     server.restart().unwrap();
     server.restart().unwrap();
@@ -45,12 +50,15 @@ fn aof_data_survives_kill() {
 fn script_is_atomic_across_a_kill_during_its_write() {
     let server = aof().start().unwrap();
     let script = "redis.call('SET', 'first', 1) redis.call('SETRANGE', 'last', 0, ARGV[1])";
-    let (mut client, large) = (server.client().unwrap(), "x".repeat(32 << 20));
+    let mut client = server.client().unwrap();
+    let large = "x".repeat(32 << 20);
     client.send(&["EVAL", script, "0", &large]).unwrap();
+
     let file = server.dir().join("appendonlydir/appendonly.aof.1.incr.aof");
     let is_writing = || fs::metadata(&file).unwrap().len() > 0;
     assert!(eventually(TIMEOUT, is_writing));
     server.restart().unwrap();
+
     // The next transaction would complete one that the kill had cut short.
     let next = "redis.call('SET', 'a', 1) redis.call('SET', 'b', 1)";
     server.command(&["EVAL", next, "0"]).unwrap();
@@ -66,15 +74,18 @@ fn restart_with_returns_while_loading() {
     for n in 0..2000 {
         client.send(&["SET", &n.to_string(), "x"]).unwrap();
     }
+
     for _ in 0..2000 {
         client.receive().unwrap();
     }
+
     client.command(&["BGREWRITEAOF"]).unwrap();
     let rewritten = || {
         let info = server.command(&["INFO", "persistence"]).unwrap().text();
         info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0")
     };
     assert!(eventually(TIMEOUT, rewritten));
+
     let slowly = [
         "--key-load-delay",
         "1000",
@@ -84,6 +95,7 @@ fn restart_with_returns_while_loading() {
     server.restart_with(&slowly).unwrap();
     let rejected = server.command(&["PING"]).unwrap_err().to_string();
     assert!(rejected.starts_with("LOADING"), "{rejected}");
+
     server.restart().unwrap();
     assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(2000));
 }
@@ -96,9 +108,11 @@ fn paused_server_replies_after_resume() {
     server.pause().unwrap();
     let silent = client.command(&["PING"]).unwrap_err();
     assert_eq!(silent.kind(), ErrorKind::WouldBlock);
+
     server.resume().unwrap();
     client.set_timeout(TIMEOUT).unwrap();
     assert_eq!(client.receive().unwrap().text(), "PONG");
+
     // A paused server can also be stopped.
     server.pause().unwrap();
     server.stop().unwrap();
@@ -113,6 +127,7 @@ fn password_can_contain_special_characters() {
     let mut anonymous = Client::connect_unix(server.socket_path()).unwrap();
     let rejected = anonymous.command(&["PING"]).unwrap_err().to_string();
     assert!(rejected.starts_with("NOAUTH"), "{rejected}");
+
     for url in [server.url(), server.tcp_url()] {
         let (_, rest) = url.split_once("p%40s%23s%2F%2525").unwrap();
         assert!(rest.starts_with("%2B%3A%3D%3F%26x%20%22%5C%27"), "{url}");
@@ -159,11 +174,13 @@ fn can_run_as_cluster_node() {
 fn server_exits_when_test_process_is_killed() {
     // The child reruns this test: it starts a server, prints its PID and waits to be killed.
     const CHILD: &str = "STREAMLANE_TEST_GUARD_CHILD";
+
     if env::var_os(CHILD).is_some() {
         let server = PrivateServer::start().unwrap();
         println!("\nat {} {}", server.pid().unwrap(), server.dir().display());
         sleep(TIMEOUT * 10);
     }
+
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "--nocapture"])
         .arg(std::thread::current().name().unwrap())
@@ -177,10 +194,12 @@ fn server_exits_when_test_process_is_killed() {
         .map_while(Result::ok)
         .find(|l| l.starts_with("at "))
         .unwrap();
+
     let mut at = at.split(' ').skip(1);
     let pid: u32 = at.next().unwrap().parse().unwrap();
     let dir = PathBuf::from(at.next().unwrap());
     assert!(is_running(pid) && dir.exists());
+
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(eventually(TIMEOUT, || !is_running(pid) && !dir.exists()));

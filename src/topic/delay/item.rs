@@ -69,6 +69,7 @@ mod tests {
     fn encoding_matches_server_cmsgpack() {
         let server = PrivateServer::start().unwrap();
         let mut client = server.client().unwrap();
+
         // The script copies 40 MB several times.
         client
             .set_timeout(std::time::Duration::from_mins(2))
@@ -90,6 +91,7 @@ mod tests {
             b"\r\n$-1\r\n",
         ];
         let few: Vec<_> = texts.iter().map(|t| (*t, *t)).collect();
+
         let one: &[u8] = b"1";
         let many = vec![(one, one); 3000];
         let largest = vec![(&b""[..], one); 33_000]; // requires a 32-bit array length
@@ -98,6 +100,7 @@ mod tests {
             let owned = fields.iter().map(|(n, v)| (n.to_vec(), v.to_vec()));
             assert!(parse(&bytes) == Some((3, owned.collect())));
             assert!(parse(&bytes[..bytes.len() - 1]).is_none());
+
             // Returns the length-prefixed strings, and whether repacking reproduces the item.
             let script = "local parts = cmsgpack.unpack(ARGV[1])
                 local out = {}
@@ -112,6 +115,7 @@ mod tests {
                 expected.extend(format!("{}:", part.len()).into_bytes());
                 expected.extend(part);
             }
+
             let [texts, same, n] = reply.items() else {
                 panic!("{reply:?}")
             };

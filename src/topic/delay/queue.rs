@@ -94,6 +94,7 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
             Some((Trim::Exact, n)) => ("=", n),
             Some((Trim::None, _)) | None => ("", 0),
         };
+
         let flag = |is_full: &bool| if *is_full { '1' } else { '0' };
         let full: String = self.skip.is_full.iter().map(flag).collect();
         let args = (
@@ -103,6 +104,7 @@ impl<K: AsRef<[u8]>> DelayQueue<'_, K> {
             &self.skip.last,
             dead_letter_args,
         );
+
         parse_reply(&PUBLISH_DUE.invoke(connection, &keys, args, timeout)?).ok_or_else(|| {
             let e = Error::script_reply("publish due messages");
             e.with_outcome(Outcome::Unknown).with_key(self.queue)
@@ -121,6 +123,7 @@ fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
     else {
         return None;
     };
+
     let mut result = PublishDueResult {
         published: u64::try_from(*published).ok()?,
         bytes: u64::try_from(*bytes).ok()?,
@@ -139,5 +142,6 @@ fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
             result.postponed.push((text(id), text(reason)));
         }
     }
+
     Some(result)
 }

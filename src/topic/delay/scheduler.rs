@@ -124,6 +124,7 @@ impl QueueState {
                 Err(e) => return Err(e),
             });
         }
+
         if is_full != self.skip.is_full || self.next_rescan <= clock::now() {
             self.skip = Skip {
                 is_full,
@@ -131,6 +132,7 @@ impl QueueState {
             };
             self.next_rescan = clock::now() + RESCAN_INTERVAL;
         }
+
         Ok(())
     }
 
@@ -156,7 +158,8 @@ impl TopicQueues {
         if !topic.settings.co_locate_partitions {
             let added = &self.streams[self.queues.len()..];
             let tags = added.iter().map(|key| String::from_utf8_lossy(key));
-            (self.queues).extend(tags.map(|tag| QueueState::new(topic, &tag, token)));
+            self.queues
+                .extend(tags.map(|tag| QueueState::new(topic, &tag, token)));
         } else if self.queues.is_empty() {
             self.queues.push(QueueState::new(topic, &topic.name, token));
         }
@@ -175,7 +178,9 @@ impl Service for DelayScheduler {
 
     fn run_round(&mut self, round: &mut Round, is_woken: bool) {
         let has_queues = |topic: &Topic| !topic.settings.has_existing_streams();
-        let mut unused = (self.topics).sync(|t| has_queues(t).then(TopicQueues::default));
+        let mut unused = self
+            .topics
+            .sync(|t| has_queues(t).then(TopicQueues::default));
         release_locks(
             round,
             unused.iter_mut().flat_map(TopicQueues::locks).collect(),
@@ -199,7 +204,10 @@ impl Service for DelayScheduler {
     }
 
     fn locks(&mut self) -> Vec<&mut BackgroundLock> {
-        (self.topics.states_mut().flat_map(TopicQueues::locks)).collect()
+        self.topics
+            .states_mut()
+            .flat_map(TopicQueues::locks)
+            .collect()
     }
 }
 
@@ -220,14 +228,19 @@ impl DelayScheduler {
 
     /// Polls all queues and updates their locks and due times.
     fn poll(&mut self, round: &mut Round, is_woken: bool) {
-        let (counts, timeout, now) = (&self.counts, round.timeout(), clock::now());
+        let counts = &self.counts;
+        let timeout = round.timeout();
+        let now = clock::now();
         let mut topics = self.topics.select(|_| true);
         for ServedTopic { topic, state } in &mut topics {
             state.add_partitions(topic, topic.count(), &self.token);
             for queue in &mut state.queues {
-                (queue.suspended_until).take_if(|until| is_woken || *until <= now);
+                queue
+                    .suspended_until
+                    .take_if(|until| is_woken || *until <= now);
             }
         }
+
         let failed =
             round.for_each_server(&mut topics, ServedTopic::server, |c, topics, errors| {
                 check_for_items(c, topics, counts, errors, timeout)?;
@@ -242,10 +255,15 @@ impl DelayScheduler {
 
     /// Publishes one batch from each queue that has due items.
     fn publish_due(&mut self, round: &mut Round) {
-        let (counts, timeout) = (&self.counts, round.timeout());
-        let mut topics = (self.topics).select(|t| t.queues.iter().any(QueueState::is_due));
+        let counts = &self.counts;
+        let timeout = round.timeout();
+        let mut topics = self
+            .topics
+            .select(|t| t.queues.iter().any(QueueState::is_due));
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
-            (topics.iter_mut()).try_for_each(|t| publish_due_items(c, t, counts, timeout))
+            topics
+                .iter_mut()
+                .try_for_each(|t| publish_due_items(c, t, counts, timeout))
         });
         forget_locks(failed);
     }
@@ -261,7 +279,9 @@ fn select_queues<'a>(
     topics: &'a mut [ScheduledTopic<'_>],
     filter: impl Fn(&QueueState) -> bool,
 ) -> Vec<(&'a Topic, &'a mut QueueState)> {
-    let all = (topics.iter_mut()).flat_map(|t| iter::repeat(&*t.topic).zip(&mut t.state.queues));
+    let all = topics
+        .iter_mut()
+        .flat_map(|t| iter::repeat(&*t.topic).zip(&mut t.state.queues));
     all.filter(|(_, queue)| filter(queue)).collect()
 }
 
@@ -287,6 +307,7 @@ fn check_for_items(
             }
         }
     }
+
     // One pipeline per node, because a pipeline fails as a whole if one of its nodes is down.
     for queues in group_by_server(&mut queues, |(_, queue)| &queue.node) {
         let requests = queues.iter().map(|(_, q)| commands::exists(&q.keys.queue));
@@ -299,7 +320,9 @@ fn check_for_items(
                 queue.forget_lock();
             }
             let Err(e) = reply else { continue };
-            let e = (e.with_operation("poll delayed messages")).with_key(&queue.keys.queue);
+            let e = e
+                .with_operation("poll delayed messages")
+                .with_key(&queue.keys.queue);
             if !queue.suspend_if_denied(&e) {
                 errors.check::<()>(Err(e))?;
             } else if has_scheduled_messages(counts, topic) {
@@ -311,6 +334,7 @@ fn check_for_items(
             }
         }
     }
+
     Ok(())
 }
 
@@ -328,8 +352,10 @@ fn acquire_locks(
         queue.forget_lock();
         errors.add(e);
     };
+
     let queues = select_queues(topics, |queue| queue.has_items);
-    let (server_ms, now) = (commands::time().run(c, timeout)?, clock::now());
+    let server_ms = commands::time().run(c, timeout)?;
+    let now = clock::now();
     let requests = queues.iter().map(|(_, queue)| first_due_ms(&queue.keys));
     let replies = run_each(c, requests, timeout)?;
     let mut due_soon = Vec::new();
@@ -343,6 +369,7 @@ fn acquire_locks(
             Err(e) => on_error(topic, queue, e),
         }
     }
+
     let requests = due_soon.iter().map(|(_, q)| q.lock.acquire(LOCK_TTL));
     let replies = run_each(c, requests, timeout)?;
     for ((topic, queue), reply) in due_soon.into_iter().zip(replies) {
@@ -351,6 +378,7 @@ fn acquire_locks(
             Err(e) => on_error(topic, queue, e),
         }
     }
+
     Ok(())
 }
 
@@ -362,7 +390,8 @@ fn refresh_partitions(
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
-    let topics: Vec<_> = (topics.iter_mut())
+    let topics: Vec<_> = topics
+        .iter_mut()
         .filter(|t| t.topic.settings.co_locate_partitions && t.state.has_items())
         .collect();
     let requests = topics.iter().map(|t| read_partition_count(&t.topic));
@@ -373,6 +402,7 @@ fn refresh_partitions(
             Err(e) => errors.add(e),
         }
     }
+
     Ok(())
 }
 
@@ -388,14 +418,16 @@ fn publish_due_items(
         if !queue.is_due() {
             continue;
         }
+
         let deadline = Deadline::after(timeout);
         let targets = if topic.settings.co_locate_partitions {
             0..streams.len() as u32
         } else {
             i as u32..i as u32 + 1
         };
+
         let mut publish = || {
-            let limits = (topic.limits).load(c, streams.len() as u32, deadline)?;
+            let limits = topic.limits.load(c, streams.len() as u32, deadline)?;
             queue.update_skip(c, topic, targets.clone(), deadline)?;
             let due = DelayQueue {
                 queue: queue.keys.queue.as_bytes(),
@@ -406,6 +438,7 @@ fn publish_due_items(
                 skip: &queue.skip,
             };
             let result = due.publish(c, timeout)?;
+
             // Some items may have been handled before a general error ended the run.
             record_result(topic, &mut state.log_throttle, counts, &result);
             if limits.rejects() {
@@ -414,17 +447,20 @@ fn publish_due_items(
                     messages: result.published,
                     bytes: result.bytes,
                 };
-                (targets.clone()).for_each(|p| topic.credit(p).debit(size));
+                targets.clone().for_each(|p| topic.credit(p).debit(size));
             }
+
             if result.next == Some(Duration::ZERO) && result.last_skipped != queue.skip.last {
                 // Starting again before the end would never reach the items of the other partitions.
                 queue.next_rescan = clock::now() + RESCAN_INTERVAL;
             }
+
             queue.skip.last = result.last_skipped;
             let recheck = (!queue.skip.last.is_empty()).then_some(FULL_POLL_INTERVAL);
             let next = result.next.into_iter().chain(recheck).min();
             result.error.map_or(Ok(next), Err)
         };
+
         let next_due = publish();
         let should_release = match next_due {
             Ok(wait) => {
@@ -447,10 +483,12 @@ fn publish_due_items(
             }
             Err(e) => return Err(e),
         };
+
         if should_release {
             queue.lock.release(c, timeout)?;
         }
     }
+
     Ok(())
 }
 
@@ -477,6 +515,7 @@ fn record_result(
             counts.record_failure(format_args!("delayed message {id}: {reason}"));
         }
     }
+
     for (id, reason) in &result.postponed {
         log::error_throttled!(
             log_throttle,

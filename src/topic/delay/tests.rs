@@ -129,6 +129,7 @@ fn due_items_are_published_by_time_then_id() {
         None,
         "the queue should be empty"
     );
+
     let now = w.now_ms();
     for (id, ms, target, body) in [
         ("2", -5, 1, "third"),
@@ -139,6 +140,7 @@ fn due_items_are_published_by_time_then_id() {
     ] {
         w.add_at(id, now + ms, &item(target, body.as_bytes()));
     }
+
     let moved = w.run(2, None).unwrap();
     assert_eq!((moved.published, moved.postponed.len()), (4, 0));
     let next = moved.next.unwrap();
@@ -160,6 +162,7 @@ fn script_call_is_limited_by_count_and_bytes() {
     for n in 0..250 {
         w.add_at(&format!("{n:03}"), now, &item(0, n.to_string().as_bytes()));
     }
+
     let moved: Vec<_> = (0..3).map(|_| w.run(1, None).unwrap()).collect();
     let counts: Vec<_> = moved.iter().map(|m| m.published).collect();
     assert_eq!(counts, [100, 100, 50]);
@@ -172,9 +175,11 @@ fn script_call_is_limited_by_count_and_bytes() {
     let all: Vec<_> = (0..250).map(|n| n.to_string()).collect();
     assert_eq!(w.texts(0), all);
     assert_eq!(w.command(&["EXISTS", QUEUE, ITEMS]).int(), Some(0));
+
     for n in 0..5 {
         w.add(&n.to_string(), -1000, &item(0, &vec![b'x'; 600_000]));
     }
+
     let counts: Vec<_> = (0..3).map(|_| w.run(1, None).unwrap().published).collect();
     assert_eq!(counts, [2, 2, 1]);
 }
@@ -194,6 +199,7 @@ fn binary_and_large_items_are_preserved() {
         item::write_string(&mut many, format!("field-{n}").as_bytes());
         item::write_string(&mut many, if n % 2 == 0 { b"" } else { &all });
     }
+
     w.add("4", -1, &many);
     while w.run(1, None).unwrap().next.is_some() {}
     let bodies = w.bodies(0);
@@ -202,6 +208,7 @@ fn binary_and_large_items_are_preserved() {
     let last = w.command(&["XREVRANGE", "re:s:{t}:0", "+", "-", "COUNT", "1"]);
     let fields = last.items()[0].items()[1].items();
     assert_eq!(fields.len(), 6000);
+
     for n in 0..3000 {
         assert_eq!(fields[2 * n], Reply::bulk(format!("field-{n}")));
         let value: &[u8] = if n % 2 == 0 { b"" } else { &all };
@@ -229,6 +236,7 @@ fn corrupt_item_does_not_block_others() {
     let good = item(0, b"good");
     let mut cut = good.clone();
     cut.pop();
+
     let mut more = good.clone();
     more.push(0xc0);
     let bad: [(&str, &[u8]); 9] = [
@@ -245,12 +253,14 @@ fn corrupt_item_does_not_block_others() {
     for (i, (_, bytes)) in bad.iter().enumerate() {
         w.add(&format!("0{i}"), -10, bytes);
     }
+
     w.add("10", -9, &item(1, b"wrong type"));
     w.add("11", -9, &item(7, b"unknown"));
     w.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
     w.add("13", -9, &item(1, b"wrong type"));
     w.command(&["ZADD", QUEUE, "5", "20"]); // without an item
     w.add("30", -1, &good);
+
     let moved = w.run(2, None).unwrap();
     assert_eq!(
         (moved.published, moved.postponed.len()),
@@ -258,6 +268,7 @@ fn corrupt_item_does_not_block_others() {
         "{moved:?}"
     );
     assert_eq!(w.texts(0), ["good"]);
+
     let reason = |id: &str| {
         let found = moved.postponed.iter().find(|(i, _)| i == id);
         found.unwrap().1.clone()
@@ -268,9 +279,11 @@ fn corrupt_item_does_not_block_others() {
             "{description}"
         );
     }
+
     assert!(reason("10").starts_with("WRONGTYPE"), "{}", reason("10"));
     assert!(reason("11").contains("partition"));
     assert!(reason("20").contains("missing"));
+
     for (id, description) in [
         (
             "00",
@@ -284,6 +297,7 @@ fn corrupt_item_does_not_block_others() {
     }
     assert!(!reason("20").contains("again"), "{}", reason("20"));
     assert!(!reason("13").is_empty());
+
     // Failed items are postponed by a minute, or by a second for an unknown partition.
     assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (13, 13));
     let now = w.now_ms();
@@ -310,6 +324,7 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     );
     let kept = "the item is corrupt; dead-lettered";
     assert_eq!(moved.postponed[0].1, kept);
+
     let letters = w.command(&["XRANGE", DEAD_LETTERS, "-", "+"]);
     let fields = letters.items()[0].items()[1].items();
     let pairs = fields.chunks(2).map(|pair| match pair {
@@ -326,6 +341,7 @@ fn corrupt_item_is_dead_lettered_if_configured() {
         letter.reason,
         Some(crate::wire::DeadLetterReason::Malformed)
     );
+
     // The item stays queued if dead-lettering fails.
     w.command(&["SET", DEAD_LETTERS, "no stream"]);
     w.add("3", -2, b"\xc1\xff");
@@ -346,12 +362,14 @@ fn items_stay_queued_when_server_rejects_writes() {
     w.add("2", -1, &item(0, b"two"));
     w.command(&["CONFIG", "SET", "maxmemory", "1"]); // Does not prevent the final run.
     w.command(&["REPLICAOF", "127.0.0.1", "1"]);
+
     let e = w.run(1, None).unwrap_err();
     assert_eq!(
         e.server_error_kind(),
         Some(ServerErrorKind::ReadOnly),
         "{e}"
     );
+
     w.command(&["REPLICAOF", "NO", "ONE"]);
     let mut w = fixture_with(w.server);
     assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (2, 2));
@@ -376,6 +394,7 @@ fn items_stay_queued_without_xadd_permission() {
         }
         Err(e) => e,
     };
+
     assert!(refused.is_connection_reusable(), "{refused}");
     assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (1, 1));
     let due = w.command(&["ZSCORE", QUEUE, "1"]).int().unwrap();
@@ -417,11 +436,13 @@ fn ids_with_equal_due_time_sort_in_insertion_order() {
     let members = w.command(&["ZRANGE", QUEUE, "0", "-1"]);
     let members: Vec<_> = members.items().iter().map(Reply::text).collect();
     assert_eq!(members, ids);
+
     // The order also holds after the clock has moved backwards.
     let ahead = "9000000000000000-00000000000000ff";
     w.command(&["ZADD", QUEUE, &due, ahead]);
     let next = schedule(&w, "at", &due, &token(0));
     assert!(next.contains("9000000000000001-"), "{next}");
+
     w.command(&["ZREM", QUEUE, ahead]);
     while w.run(1, None).unwrap().next.is_some() {}
     assert_eq!(w.count("XLEN", "re:s:{t}:0"), 501);
@@ -436,6 +457,7 @@ fn scheduling_earliest_imminent_item_takes_the_lease() {
     assert_eq!(holder(), "", "no item is due soon");
     assert!(schedule(&w, "after", "1500", &one).ends_with('!'));
     assert_eq!(holder(), one);
+
     let ttl = w.count("PTTL", "re:dl:{t}:mover");
     assert!(ttl > 0 && ttl <= 3000, "{ttl}");
     assert!(!schedule(&w, "after", "1900", &two).contains('!'));

@@ -77,24 +77,32 @@ fn make_room(
     if renew_small(c, topic, &[partition], by)?.is_empty() {
         return Ok(None);
     }
+
     let mut state = Partition::renew(c, topic, partition, by)?;
-    let processed = (state.usage.stored.messages).saturating_sub(state.backlog.messages);
+    let processed = state
+        .usage
+        .stored
+        .messages
+        .saturating_sub(state.backlog.messages);
     let is_overdue = topic.scan_expiry().is_none()
         && (state.backlog.is_full() || processed / 2 > state.limits.max_len);
     if is_overdue {
         scan_now(c, topic, by.remaining() / 2)?;
         state = Partition::renew(c, topic, partition, by)?;
     }
+
     let lacks_memory = state.backlog.is_full() && state.backlog.is_low_on_memory();
     if is_overdue || lacks_memory {
         // Limit the delay of the publish.
         let Partition { usage, limits, .. } = &mut state;
-        limits.max_len =
-            (limits.max_len).max(usage.stored.messages.saturating_sub(limits.max_backlog));
+        limits.max_len = limits
+            .max_len
+            .max(usage.stored.messages.saturating_sub(limits.max_backlog));
         if if_available(state.trim(c, topic, by.io_timeout()))? > Some(0) {
             state = Partition::renew(c, topic, partition, by)?;
         }
     }
+
     if lacks_memory {
         topic.credit(partition).request_renewal(); // The janitor trims the other partitions.
     }
@@ -117,7 +125,9 @@ pub(crate) fn admit_delayed(
         let key = topic
             .keys
             .delay_items(if is_shared { &topic.name } else { &stream });
-        let (debited, mut amount) = (credit.delayed.debited(), MAX_DELAYED_CREDIT);
+        let debited = credit.delayed.debited();
+
+        let mut amount = MAX_DELAYED_CREDIT;
         let not_applied = |e: Error| e.with_outcome(Outcome::NotApplied);
         let memory = Memory::read(c, key.as_bytes(), topic.partitions_in_use(), by);
         if let Some(memory) = memory.map_err(not_applied)? {
@@ -136,6 +146,7 @@ pub(crate) fn admit_delayed(
         }
         credit.delayed.renew(debited, amount);
     }
+
     credit.delayed.debit(Size::of_messages(1, bytes).bytes);
     Ok(())
 }
@@ -154,10 +165,12 @@ pub(crate) fn renew_small(
     partitions: &[u32],
     by: Deadline,
 ) -> Result<Vec<u32>> {
-    let (limits, mut rest) = (topic.limits.current(), Vec::new());
+    let limits = topic.limits.current();
+    let mut rest = Vec::new();
     if !limits.rejects() {
         return Ok(rest);
     }
+
     for (partition, usage) in partitions
         .iter()
         .zip(Usage::read(c, topic, partitions, by)?)
@@ -170,6 +183,7 @@ pub(crate) fn renew_small(
             _ => rest.push(*partition),
         }
     }
+
     Ok(rest)
 }
 
@@ -179,6 +193,7 @@ fn grant_credit(topic: &Topic, usage: &Usage, backlog: Backlog, limits: &Retenti
             .saturating_sub(used)
             .min(limit.div_ceil(CREDIT_DIVISOR))
     };
+
     let memory = usage
         .memory
         .map_or(u64::MAX, |m| m.credit(usage.stored.bytes));
@@ -186,7 +201,10 @@ fn grant_credit(topic: &Topic, usage: &Usage, backlog: Backlog, limits: &Retenti
         messages: room(backlog.messages, limits.max_backlog),
         bytes: room(backlog.bytes, limits.max_backlog_bytes).min(memory),
     };
-    (topic.credit(usage.partition)).renew(usage.debited, amount, backlog);
+    topic
+        .credit(usage.partition)
+        .renew(usage.debited, amount, backlog);
+
     if usage.scarce_memory().is_some() {
         let credit = delay_queue_credit(topic, usage.partition);
         credit.delayed.renew(credit.delayed.debited(), 0); // It may date from when more memory was free.
@@ -210,8 +228,10 @@ impl Partition {
         partition: u32,
         by: Deadline,
     ) -> Result<Self> {
-        let (limits, timeout) = (topic.limits.current(), by.io_timeout());
+        let limits = topic.limits.current();
+        let timeout = by.io_timeout();
         let usage = Usage::read(c, topic, &[partition], by)?.remove(0)?;
+
         // The positions can be unreadable while the stream is not, for example on another cluster node.
         let (readers, error): (Vec<PartitionReader>, _) =
             match readers_of(c, topic, partition, timeout) {
@@ -220,17 +240,21 @@ impl Partition {
                 }
                 readers => (readers?, None),
             };
+
         let low = slowest(&readers).map_or(StreamId::MIN, |(low, _)| low);
         let mut backlog = usage.describe(&topic.name, usage.stored, &readers, &limits);
+
         // Far from the limits, this upper bound is precise enough.
         if backlog.percent >= 50 || backlog.is_high() || usage.is_processed(low) {
             let unprocessed =
                 usage.unprocessed(c, topic.stream(partition).as_bytes(), &readers, timeout)?;
             backlog = usage.describe(&topic.name, unprocessed, &readers, &limits);
         }
+
         if let Some(e) = error.filter(|_| backlog.is_full()) {
             return Err(e);
         }
+
         grant_credit(topic, &usage, backlog.clone(), &limits);
         Ok(Self {
             usage,
@@ -256,23 +280,30 @@ impl Partition {
         if *low == StreamId::MIN {
             return Ok(0);
         }
-        let (stream, stored) = ((key.as_bytes(), topic.is_packed()), usage.stored);
+
+        let stream = (key.as_bytes(), topic.is_packed());
+        let stored = usage.stored;
         let mut deleted = 0;
         if limits.trim != Trim::None && stored.messages > limits.max_len {
             let exact = limits.trim == Trim::Exact;
             deleted = trim_processed(c, stream, (*low, limits.max_len), exact, timeout)?;
         }
+
         // A RedisEvents consumer that is not registered yet relies on `max_len`.
         let has_scanned = topic
             .scan_expiry()
             .is_some_and(|expiry| expiry > clock::now());
         if let Some(memory) = usage.scarce_memory().filter(|_| has_scanned) {
-            let kept_bytes = (stored.bytes.saturating_sub(memory.excess())).max(memory.kept());
+            let kept_bytes = stored
+                .bytes
+                .saturating_sub(memory.excess())
+                .max(memory.kept());
             let mut trim = |keep| trim_processed(c, stream, (low.next(), keep), false, timeout);
             let mut freed = trim(kept_bytes / stored.mean())?;
             if deleted + freed == 0 && self.backlog.exceeds_reserve && memory.is_full() {
                 freed = trim(0)?; // The kept messages are larger than the average, and would block the partition.
             }
+
             if freed > 0 {
                 log::warn_throttled!(
                     topic.memory_log.lock(),
@@ -284,6 +315,7 @@ impl Partition {
             }
             deleted += freed;
         }
+
         topic.trims(usage.partition).add(TrimReason::MinId, deleted);
         Ok(deleted)
     }
@@ -306,6 +338,7 @@ pub(crate) fn trim_processed(
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
         exact = info.deleted < info.first;
     }
+
     let mut deleted = 0;
     loop {
         let args = (low.to_string(), keep, if exact { "=" } else { "~" });

@@ -53,9 +53,14 @@ impl Discovery {
     /// Returns when the next step or scan may start.
     pub(super) fn next_step(&self, is_urgent: bool) -> Option<Instant> {
         let factor = if is_urgent { 1 } else { COOLDOWN_FACTOR };
-        let next_scan =
-            (self.complete.as_ref()).map(|scan| scan.cursor.next + scan.interval(factor));
-        (self.running.as_ref().map(|scan| scan.cursor.next)).or(next_scan)
+        let next_scan = self
+            .complete
+            .as_ref()
+            .map(|scan| scan.cursor.next + scan.interval(factor));
+        self.running
+            .as_ref()
+            .map(|scan| scan.cursor.next)
+            .or(next_scan)
     }
 
     /// Starts or continues a scan, if that is due. A scan that the ACL denies counts as complete.
@@ -69,6 +74,7 @@ impl Discovery {
         if self.next_step(is_urgent) > Some(clock::now()) {
             return Ok(());
         }
+
         let mut scan = self.running.take().unwrap_or_else(|| Scan {
             cursor: ConsumerScan::new(keys, None),
             began: clock::now(),
@@ -90,6 +96,7 @@ impl Discovery {
                 }
             }
         }
+
         if scan.cursor.done {
             self.complete = Some(scan);
         } else {
@@ -113,9 +120,11 @@ impl Discovery {
         else {
             return Ok(());
         };
+
         if let Some(names) = scan.found.get(&topic.name) {
             register_found(c, &topic.keys, &topic.name, names, timeout)?;
         }
+
         topic.note_scan(scan.cursor.next + scan.interval(COOLDOWN_FACTOR) + SCAN_GRACE);
         *applied = Some(scan.began);
         Ok(())
@@ -124,9 +133,12 @@ impl Discovery {
 
 /// Scans on the caller's thread for at most about `limit`, and returns whether the scan is complete.
 pub(super) fn scan_now(c: &mut Connection, topic: &Topic, limit: Duration) -> Result<bool> {
-    let (mut discovery, mut applied) = (Discovery::default(), None);
-    let (until, timeout) = (clock::after(limit), limit.max(MIN_SCAN_INTERVAL));
+    let mut discovery = Discovery::default();
+    let mut applied = None;
+    let until = clock::after(limit);
+    let timeout = limit.max(MIN_SCAN_INTERVAL);
     topic.note_scan(clock::now());
+
     loop {
         discovery.step(c, &topic.keys, false, timeout)?;
         match &mut discovery.running {
@@ -134,6 +146,7 @@ pub(super) fn scan_now(c: &mut Connection, topic: &Topic, limit: Duration) -> Re
             _ => break,
         }
     }
+
     match discovery.apply(c, topic, &mut applied, timeout) {
         Err(e) if !e.is_connection_reusable() => Err(e),
         _ => Ok(applied.is_some()), // The janitor reports an error.

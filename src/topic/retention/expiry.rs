@@ -48,9 +48,13 @@ impl Baseline {
         } else {
             None
         };
-        let server_ms = (policy.map(|_| commands::time().run(c, timeout))).transpose()?;
+        let server_ms = policy
+            .map(|_| commands::time().run(c, timeout))
+            .transpose()?;
         let cutoff = policy.zip(server_ms).map(|(policy, ms)| policy.cutoff(ms));
-        let (deletes_acked, mut partitions) = (deletes_acknowledged(topic), Vec::new());
+        let deletes_acked = deletes_acknowledged(topic);
+
+        let mut partitions = Vec::new();
         let reachable: Vec<_> = topic.reachable_partitions().collect();
         let lengths = run_each(
             c,
@@ -71,8 +75,13 @@ impl Baseline {
                 partitions.push((partition, info.last));
             }
         }
+
         // `immediate` must notice another consumer even while the topic is empty.
-        let is_immediate = (topic.cleanups().iter()).any(|c| c.ack_delete == AckDelete::Immediate);
+        let is_immediate = topic
+            .cleanups()
+            .iter()
+            .any(|c| c.ack_delete == AckDelete::Immediate);
+
         Ok((is_immediate || !partitions.is_empty()).then(|| Self {
             taken: clock::now(),
             server_ms,
@@ -93,7 +102,8 @@ impl Baseline {
         let policy = self.server_ms.map(|_| load_policy(c, topic, timeout));
         let policy = policy.transpose()?.flatten().zip(self.server_ms);
         for &(partition, last) in &self.partitions {
-            let (key, counts) = (topic.stream(partition), topic.trims(partition));
+            let key = topic.stream(partition);
+            let counts = topic.trims(partition);
             let mut trim_partition = || -> Result<()> {
                 if deletes_acknowledged(topic)
                     && let Some((low, _)) = slowest(&readers_of(c, topic, partition, timeout)?)
@@ -101,9 +111,11 @@ impl Baseline {
                     let deleted = delete_before(c, &key, low.min(last).next(), timeout)?;
                     counts.add(TrimReason::Ack, deleted);
                 }
+
                 let Some((policy, server_ms)) = policy else {
                     return Ok(());
                 };
+
                 let mut job = TrimJob {
                     connection: c,
                     keys: &topic.keys,
@@ -123,13 +135,17 @@ impl Baseline {
             };
             errors.check(trim_partition().map_err(|e| e.with_key(&key)))?;
         }
+
         Ok(())
     }
 }
 
 /// Returns whether a consumer in this process has `ack_delete`.
 pub(super) fn deletes_acknowledged(topic: &Topic) -> bool {
-    (topic.cleanups().iter()).any(|c| c.ack_delete != AckDelete::None)
+    topic
+        .cleanups()
+        .iter()
+        .any(|c| c.ack_delete != AckDelete::None)
 }
 
 /// Reloads a topic's limits and partition count. Returns `None` if it has no age limit.
@@ -151,6 +167,7 @@ fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration)
         exact: true,
         timeout,
     };
+
     trim(
         c,
         key.as_bytes(),
@@ -187,6 +204,7 @@ pub(super) fn update_deleting_on_ack(
         if cleanup.ack_delete != AckDelete::Immediate {
             continue;
         }
+
         let other = find_other_consumer(c, topic, &cleanup, timeout)?;
         cleanup.set_deletes_on_ack(other.is_none());
         if let Some(other) = other {
@@ -201,6 +219,7 @@ pub(super) fn update_deleting_on_ack(
             );
         }
     }
+
     Ok(())
 }
 
@@ -234,6 +253,7 @@ pub(super) fn expire_dead_letters(
     let Some(age) = *dead_letters_max_age else {
         return Ok(());
     };
+
     let key = topic.keys.dead_letters(&topic.name, consumer);
     let cutoff = expiry_cutoff(commands::time().run(c, timeout)?, age);
     let count = delete_before(c, &key, cutoff, timeout).map_err(|e| e.with_key(&key))?;
@@ -245,5 +265,6 @@ pub(super) fn expire_dead_letters(
             topic.name
         );
     }
+
     Ok(())
 }

@@ -153,11 +153,14 @@ impl Janitor {
         {
             check = Check::All;
         }
+
         self.topics.sync(|_| Some(TopicState::default()));
-        let (mut topics, timeout) = (self.topics.select(|_| true), round.timeout());
+        let mut topics = self.topics.select(|_| true);
+        let timeout = round.timeout();
         topics.retain_mut(|t| {
             t.state.select_partitions(&t.topic, check) || is_due(t.state.next_step(&t.topic))
         });
+
         let mut is_any_low = false;
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
             let is_low = is_low_on_memory(c, topics, timeout)?;
@@ -165,11 +168,13 @@ impl Janitor {
             for ServedTopic { topic, state } in &mut *topics {
                 state.find_work(c, topic, is_low, timeout)?;
             }
+
             let discovery = self.discoveries.entry(c.endpoint().into()).or_default();
             if discovery.is_running() || topics.iter().any(|t| t.state.needs_scan()) {
                 let is_urgent = topics.iter().any(|t| t.state.is_urgent(&t.topic));
                 discovery.step(c, &topics[0].topic.keys, is_urgent, timeout)?;
             }
+
             for ServedTopic { topic, state } in topics {
                 state.delete(c, topic, discovery, &self.dead_letters, timeout)?;
                 state.log(topic);
@@ -181,10 +186,12 @@ impl Janitor {
             state.settled.clear();
             stop_deleting_on_ack(topic);
         }
+
         if is_any_low {
             let delay = SHORT_INTERVAL * u32::from(check == Check::All);
             self.next_memory_check.get_or_insert(clock::after(delay));
         }
+
         let topics = self.topics.select(|_| true);
         let steps = topics.iter().filter_map(|t| t.state.next_step(&t.topic));
         self.next_step = steps.chain(self.next_memory_check).min();
@@ -218,10 +225,10 @@ impl TopicState {
         let last = &self.last;
         let baselines = [last.age_due(topic), last.acknowledged_due(topic)];
         let baselines = baselines.into_iter().filter(|_| self.baseline.is_none());
-        (baselines
+        baselines
             .chain([self.scan_due, last.dead_letters_due(topic)])
-            .flatten())
-        .min()
+            .flatten()
+            .min()
     }
 
     fn needs_scan(&self) -> bool {
@@ -239,6 +246,7 @@ impl TopicState {
         if mem::replace(&mut self.limits, limits) != limits {
             self.settled.clear();
         }
+
         self.due = topic.take_renewal_requests();
         if limits.is_none() {
             self.due.clear();
@@ -246,18 +254,22 @@ impl TopicState {
         } else if check == Check::Requested {
             return !self.due.is_empty();
         }
+
         // The nodes of a spread topic have their own memory, so its partitions are always measured.
         if !topic.settings.co_locate_partitions && topic.target.is_in_cluster() {
             self.settled.clear();
         }
+
         let checks_idle = check == Check::All || topic.has_consumer();
         let is_idle = |p: &u32| {
-            (self.settled.get(p)).is_some_and(|s| s.debited == topic.credit(*p).debited())
+            self.settled
+                .get(p)
+                .is_some_and(|s| s.debited == topic.credit(*p).debited())
         };
-        self.due = (topic
+        self.due = topic
             .reachable_partitions()
-            .filter(|p| checks_idle || !is_idle(p)))
-        .collect();
+            .filter(|p| checks_idle || !is_idle(p))
+            .collect();
         true
     }
 
@@ -279,6 +291,7 @@ impl TopicState {
             let baseline = Baseline::take(c, topic, by_age, &mut self.errors, timeout);
             self.baseline = self.errors.check(baseline)?.flatten();
         }
+
         Ok(())
     }
 
@@ -293,6 +306,7 @@ impl TopicState {
         let (Some(limits), partitions) = (self.limits, mem::take(&mut self.due)) else {
             return Ok(());
         };
+
         let debits: Vec<_> = partitions
             .iter()
             .map(|p| topic.credit(*p).debited())
@@ -310,12 +324,14 @@ impl TopicState {
             if self.settled.insert(partition, state) == Some(state) {
                 continue;
             }
+
             if limits.trim != Trim::None && length > limits.max_len {
                 self.due.push(partition);
             } else {
                 short.push(partition);
             }
         }
+
         let rest = renew_small(c, topic, &short, timeout.into());
         self.due.extend(rest.inspect_err(|_| self.settled.clear())?);
         Ok(())
@@ -334,6 +350,7 @@ impl TopicState {
             let applied = discovery.apply(c, topic, &mut self.scanned, timeout);
             is_registered = self.errors.check(applied)?.is_some();
         }
+
         for partition in mem::take(&mut self.due) {
             let settled = self.settled.remove(&partition);
             let mut serve = || -> Result<_> {
@@ -348,10 +365,12 @@ impl TopicState {
             let settled = self.errors.check(serve())?.flatten();
             self.settled.extend(settled.map(|state| (partition, state)));
         }
+
         if !is_registered {
             self.baseline = None;
             stop_deleting_on_ack(topic);
         }
+
         if let Some(baseline) = self.baseline.take_if(|b| Some(b.taken) <= self.scanned) {
             let updated = update_deleting_on_ack(c, topic, &mut self.deferred_log, timeout);
             self.errors
@@ -359,8 +378,9 @@ impl TopicState {
             let trimmed = baseline.trim(c, topic, &mut self.report_log, &mut self.errors, timeout);
             self.errors.check(trimmed)?;
         }
+
         let waits = self.baseline.is_some() || discovery.is_running();
-        self.scan_due = (discovery.next_step(self.is_urgent(topic))).filter(|_| waits);
+        self.scan_due = discovery.next_step(self.is_urgent(topic)).filter(|_| waits);
         if is_due(self.last.dead_letters_due(topic)) {
             self.last.dead_letters = clock::now();
             for cleanup in topic.cleanups() {
@@ -373,6 +393,7 @@ impl TopicState {
                 ))?;
             }
         }
+
         Ok(())
     }
 
@@ -389,6 +410,7 @@ impl TopicState {
                 topic.name
             );
         }
+
         for backlog in topic.backlogs().into_iter().map(|m| m.backlog) {
             if !backlog.is_high() {
                 self.high.remove(&backlog.partition);

@@ -55,6 +55,7 @@ pub(crate) fn readers(
         let name = name.to_owned();
         readers.push(PartitionReader { name, progress });
     };
+
     let mut positions = Vec::new();
     for (name, mode) in &modes {
         match mode {
@@ -67,17 +68,17 @@ pub(crate) fn readers(
             }
         }
     }
+
     for name in unregistered.iter().filter(|n| !modes.contains_key(*n)) {
         found.entry(name.clone()).or_insert(true);
     }
+
     positions.extend(found.iter().map(|(name, is_new)| (name, false, *is_new)));
     let requests: Vec<_> = positions
         .iter()
         .flat_map(|(name, _, is_new)| {
-            let (key, meta) = (
-                keys.positions(topic, name),
-                keys.positions_meta(topic, name),
-            );
+            let key = keys.positions(topic, name);
+            let meta = keys.positions_meta(topic, name);
             // A consumer holds leases before it stores its first position.
             let is_group = groups.iter().any(|g| g.name == name.as_bytes());
             let leases = (*is_new && !is_group).then(|| keys.ownership(topic, name));
@@ -91,7 +92,8 @@ pub(crate) fn readers(
     let mut replies = connection.pipeline(&requests, timeout)?.into_iter();
     for (name, has_registered, _) in positions {
         let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
-        let (exists, position) = (reply()?, reply()?);
+        let exists = reply()?;
+        let position = reply()?;
         match parse_progress(&position, reply().ok().as_ref()) {
             Some(progress) => add(name, progress),
             None if has_registered || matches!(exists, Value::Int(1..)) => {
@@ -101,16 +103,19 @@ pub(crate) fn readers(
             None => {}
         }
     }
+
     for group in &groups {
         let progress = group_progress(connection, stream, group, timeout)?;
         add(&group.display_name(), progress);
     }
+
     let mut first = keys.first_stream(topic, partition, stream);
     if keys.is_existing(stream) {
         let recorded = read_existing(keys, topic).run(connection, timeout)?;
         first = recorded
             .and_then(|e| e.keys.into_iter().next())
             .unwrap_or(first);
+
         for user in stream_users(connection, stream, timeout)? {
             let progress = match user.mode {
                 _ if user.is_of_topic(keys, topic) => continue,
@@ -124,21 +129,25 @@ pub(crate) fn readers(
                 _ if groups.iter().any(|g| g.name == user.consumer.as_bytes()) => continue,
                 _ => ReaderProgress::Missing,
             };
+
             add(
                 &format!("{} of {user}", user.consumer.escape_debug()),
                 progress,
             );
         }
     }
+
     if partition > 0 {
         // An unregistered group may not exist yet on a partition that was added later.
         for group in commands::xinfo_groups(first).run(connection, timeout)? {
-            let (name, progress) = (group.display_name(), ReaderProgress::Missing);
+            let name = group.display_name();
+            let progress = ReaderProgress::Missing;
             if readers.iter().all(|reader| reader.name != name) {
                 readers.push(PartitionReader { name, progress });
             }
         }
     }
+
     // Query the stream last, so that a concurrent commit does not appear to be beyond its end.
     let info = StreamInfo::without_bodies(connection, stream, timeout)?;
     for reader in &mut readers {

@@ -23,11 +23,13 @@ impl ReportLog {
             length,
             ..
         } = report;
+
         let names = report.held_by.join(",");
         log::debug!(
             "retention sweep finished (topic={topic} partition={p} trimmed={trimmed} \
          length={length})"
         );
+
         if report.released {
             let position = report.low_watermark.unwrap_or_default();
             if self.released.insert(*p) {
@@ -39,6 +41,7 @@ impl ReportLog {
                 );
                 return true;
             }
+
             if *unread > 0 {
                 log::warn_throttled!(
                     self.log_throttle,
@@ -48,12 +51,14 @@ impl ReportLog {
             }
             return false;
         }
+
         if self.released.remove(p) {
             log::info!(
                 "unread messages are protected again (topic={topic} \
              partition={p})"
             );
         }
+
         if !report.held_by.is_empty() && *length > 0 {
             log::warn_throttled!(
                 self.log_throttle,
@@ -63,6 +68,7 @@ impl ReportLog {
                 report.low_watermark.unwrap_or_default()
             );
         }
+
         false
     }
 }
@@ -88,6 +94,7 @@ mod tests {
                 },
             )
         };
+
         let sweeps = [(0, true), (0, true), (1, true), (0, false), (0, true)];
         let reported = sweeps.map(|(partition, released)| report(partition, released));
         assert_eq!(reported, [true, false, true, false, true]);

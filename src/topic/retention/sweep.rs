@@ -92,18 +92,23 @@ pub(crate) fn sweep(
     policy: &RetentionPolicy,
     cutoff: StreamId,
 ) -> Result<RetentionReport> {
-    let (c, stream, timeout) = (&mut *job.connection, job.stream, job.timeout);
+    let c = &mut *job.connection;
+    let stream = job.stream;
+    let timeout = job.timeout;
     let info = StreamInfo::without_bodies(c, stream, timeout)?;
     if job.keys.is_existing(stream) {
         require_time_ids(job.keys, stream, &info)?;
     }
+
     let location = PartitionStream {
         topic: job.topic,
         partition: job.partition,
         key: stream,
     };
     let readers = readers(c, job.keys, location, job.unregistered, timeout)?;
-    let (length, mut trimmed) = (commands::length(stream, info.is_packed), 0);
+    let length = commands::length(stream, info.is_packed);
+    let mut trimmed = 0;
+
     let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
         let n = if info.is_packed {
             let bounds = match strategy {
@@ -115,14 +120,17 @@ pub(crate) fn sweep(
             let options = TrimOptions { exact, timeout };
             trim(c, stream, strategy, options, job.should_continue)?
         };
+
         job.counts.add(reason, n);
         trimmed += n;
         Ok(n)
     };
+
     let lowest = slowest(&readers);
     let low = lowest.as_ref().map(|(low, _)| *low);
 
-    let (exact, mut unread) = (policy.exact, 0);
+    let exact = policy.exact;
+    let mut unread = 0;
     let mut decision = TrimDecision::TrimExpired;
     let protected = policy.limits.protected_after(low);
     if let Some(low) = protected.filter(|low| *low < cutoff) {
@@ -132,12 +140,14 @@ pub(crate) fn sweep(
             trim_to(c, TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
             decision = policy.limits.decide(length.run(c, timeout)?);
         }
+
         if matches!(decision, TrimDecision::ForceTrim(_)) {
             // Trim exactly, so that every later deletion counts as unread.
             trim_to(c, TrimStrategy::MinId(low.next()), true, TrimReason::MinId)?;
             decision = policy.limits.decide(length.run(c, timeout)?);
         }
     }
+
     match decision {
         TrimDecision::KeepUnread => {}
         TrimDecision::TrimExpired => {
@@ -151,6 +161,7 @@ pub(crate) fn sweep(
             job.counts.add_unread(unread);
         }
     }
+
     let holders = lowest.filter(|_| decision != TrimDecision::TrimExpired);
     let holders = holders.map_or(Vec::new(), |(_, names)| names);
     Ok(RetentionReport {

@@ -51,6 +51,7 @@ impl TrimLimits {
         if threshold.is_nan() || threshold <= 0.0 {
             return 0;
         }
+
         #[expect(
             clippy::cast_precision_loss,
             clippy::cast_sign_loss,

@@ -56,8 +56,10 @@ impl Usage {
             .zip(&lengths)
             .filter(|(_, n)| matches!(n, Ok(1..)));
         let requests = used.map(|(p, _)| commands::measure_stream(topic.stream(*p)));
+
         let mut sizes = run_each(c, requests, by)?.into_iter();
-        let (mut servers, mut all) = (Vec::<(Arc<Target>, _)>::new(), Vec::new());
+        let mut servers = Vec::<(Arc<Target>, _)>::new();
+        let mut all = Vec::new();
         for ((&partition, debited), length) in partitions.iter().zip(debits).zip(lengths) {
             let measured = length.and_then(|messages| {
                 let size = (messages > 0).then(|| sizes.next()).flatten();
@@ -68,6 +70,7 @@ impl Usage {
                     }
                     None => (commands::sampled_memory_usage(&key).run(c, by)?, None),
                 };
+
                 let server = topic.target.for_key(&key);
                 let known = servers.iter().find(|(known, _)| known.same_node(&server));
                 let memory = if let Some((_, memory)) = known {
@@ -77,6 +80,7 @@ impl Usage {
                     servers.push((server, memory));
                     memory
                 };
+
                 Ok(Self {
                     partition,
                     stored: Size { messages, bytes },
@@ -90,12 +94,14 @@ impl Usage {
                 measured => all.push(measured),
             }
         }
+
         Ok(all)
     }
 
     /// Returns the server's memory if processed messages of this partition should be deleted to free it.
     pub(super) fn scarce_memory(&self) -> Option<Memory> {
-        (self.memory).filter(|m| m.is_scarce() && self.stored.bytes > m.kept() / 2 * 3)
+        self.memory
+            .filter(|m| m.is_scarce() && self.stored.bytes > m.kept() / 2 * 3)
     }
 
     /// Returns whether the partition is so far from all limits that its readers do not matter.
@@ -122,6 +128,7 @@ impl Usage {
         } else if low == StreamId::MIN {
             return Ok(self.stored);
         }
+
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
         let mut read = |command, from: StreamId, to: StreamId| -> Result<(Size, bool)> {
             let args = (command, from.to_string(), to.to_string(), SHORT_RANGE);
@@ -147,6 +154,7 @@ impl Usage {
                 Size { messages, bytes }
             };
         }
+
         if info.is_packed {
             // The ranges consist of whole entries, but `low` can be within one.
             size.messages = info.entries_after(low, None).unwrap_or(size.messages);
@@ -170,7 +178,9 @@ impl Usage {
             percent: unprocessed.percent(limits),
             slowest: names.map(String::from).collect(),
             memory_percent: self.memory.map(Memory::percent),
-            exceeds_reserve: (self.memory).is_some_and(|m| self.stored.bytes >= m.reserve()),
+            exceeds_reserve: self
+                .memory
+                .is_some_and(|m| self.stored.bytes >= m.reserve()),
         }
     }
 }

@@ -130,6 +130,7 @@ impl<'a> Cursor<'a> {
         if line[0] != tag {
             return None;
         }
+
         let mut n = 0;
         for i in 1..7 {
             match line[i] {
@@ -138,6 +139,7 @@ impl<'a> Cursor<'a> {
                 _ => return None,
             }
         }
+
         None
     }
 
@@ -194,6 +196,7 @@ impl<'a> Cursor<'a> {
             },
             _ => return Err(ParseError::Invalid("an unknown type byte")),
         };
+
         Ok(head)
     }
 
@@ -203,6 +206,7 @@ impl<'a> Cursor<'a> {
         if len > MAX_BULK {
             return Err(ParseError::Invalid("a length out of range"));
         }
+
         let at = self.at;
         let end = at + len;
         match self.bytes.get(end..end + 2) {
@@ -227,9 +231,11 @@ impl<'a> Cursor<'a> {
             }
             return Err(ParseError::Incomplete(self.bytes.len() + 1));
         };
+
         if n == 0 || rest[n - 1] != b'\r' {
             return Err(ParseError::Invalid("a line not terminated by CRLF"));
         }
+
         let span = ByteRange {
             at: self.at as u32,
             len: (n - 1) as u32,
@@ -281,6 +287,7 @@ fn size(text: &[u8]) -> ParseResult<Option<usize>> {
     if text.is_empty() || text.len() > 10 {
         return Err(ParseError::Invalid("an invalid length"));
     }
+
     text.iter()
         .try_fold(0usize, |n, b| {
             b.is_ascii_digit().then(|| n * 10 + digit(*b))

@@ -82,6 +82,7 @@ impl ReplyReader {
         if self.is_empty() {
             return Ok(false);
         }
+
         let mut cursor = Cursor::new(self.unread(), 0);
         match cursor.head() {
             Ok(head) if head.following_values() == 0 && !self.drops_long_strings => {
@@ -115,6 +116,7 @@ impl ReplyReader {
         if self.partial.len == 0 {
             self.partial.missing_values = 1;
         }
+
         while self.drop_pending_bytes() {
             if self.partial.missing_values == 0 {
                 let head = Cursor::new(self.unread(), 0).head();
@@ -126,6 +128,7 @@ impl ReplyReader {
                 break;
             }
         }
+
         Ok(false)
     }
 
@@ -139,6 +142,7 @@ impl ReplyReader {
             Err(ParseError::Incomplete(len)) => (len, None),
             Err(ParseError::Invalid(defect)) => return Err(defect),
         };
+
         // Until the header line is complete, `len` is not the length of the string.
         let is_long_string =
             || len > MAX_SHORT_STRING_BYTES && rest[0] == b'$' && rest.contains(&b'\n');
@@ -154,6 +158,7 @@ impl ReplyReader {
         } else {
             return Ok(false);
         }
+
         partial.missing_values -= 1;
         Ok(true)
     }
@@ -188,7 +193,8 @@ impl ReplyReader {
     pub(crate) fn spare(&mut self) -> &mut [u8] {
         self.current = None;
         if self.is_empty() && self.buffer.len() == MIN_BUFFER_BYTES {
-            (self.at, self.filled) = (0, 0);
+            self.at = 0;
+            self.filled = 0;
         } else {
             self.make_room();
         }
@@ -204,6 +210,7 @@ impl ReplyReader {
         if self.is_empty() && self.buffer.len() > MAX_RETAINED_BYTES {
             self.buffer = Vec::new();
         }
+
         if self.buffer.len() - self.filled < MIN_SPARE_BYTES {
             // Grow by doubling, because a length announced by the peer is untrusted.
             let len = (self.buffer.len() * 2).max(MIN_BUFFER_BYTES);
@@ -233,7 +240,8 @@ impl ReplyReader {
         debug_assert_eq!(self.partial.len, 0);
         let n = self.unread().len().min(buf.len());
         buf[..n].copy_from_slice(&self.unread()[..n]);
-        (self.at, self.current) = (self.at + n, None);
+        self.at = self.at + n;
+        self.current = None;
         n
     }
 
@@ -251,7 +259,9 @@ impl ReplyReader {
 
     /// Discards the unread bytes.
     pub(crate) fn clear(&mut self) {
-        (self.at, self.filled, self.current) = (0, 0, None);
+        self.at = 0;
+        self.filled = 0;
+        self.current = None;
         self.partial = PartialReply::default();
     }
 }
@@ -279,6 +289,7 @@ mod tests {
             })?;
             replies.push(String::from_utf8_lossy(reader.reply().bytes()).into_owned());
         }
+
         Ok(replies)
     }
 
@@ -304,7 +315,8 @@ mod tests {
     fn fragmented_replies_are_reassembled() {
         let replies = replies_with(&string(100_000));
         for chunk in [1, 7, 4093, usize::MAX] {
-            let (mut reader, bytes) = (ReplyReader::default(), replies.concat());
+            let mut reader = ReplyReader::default();
+            let bytes = replies.concat();
             let read = read_all(&mut reader, bytes.as_bytes(), chunk, replies.len());
             assert!(read.unwrap() == replies && reader.is_empty(), "{chunk}");
         }
@@ -314,7 +326,8 @@ mod tests {
     fn only_long_strings_are_dropped() {
         let expected = replies_with(&string(0));
         for (len, chunk) in [(257, 1), (257, 7), (257, 1000), (2_000_000, usize::MAX)] {
-            let (mut reader, bytes) = (ReplyReader::default(), replies_with(&string(len)).concat());
+            let mut reader = ReplyReader::default();
+            let bytes = replies_with(&string(len)).concat();
             reader.drop_long_strings();
             let read = read_all(&mut reader, bytes.as_bytes(), chunk, expected.len());
             assert_eq!(read.unwrap(), expected);

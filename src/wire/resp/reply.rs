@@ -61,6 +61,7 @@ impl<'a> Reply<'a> {
         if cursor.aggregate() != Ok(Head::Array(len)) {
             return Err(invalid_reply("the wrong number of values"));
         }
+
         for i in 0..len {
             match cursor.head() {
                 Ok(Head::Text(range) | Head::Scalar(range)) => each(i, range.of(self.bytes)),
@@ -68,6 +69,7 @@ impl<'a> Reply<'a> {
                 _ => return Err(invalid_reply("an element that is not a simple value")),
             }
         }
+
         Ok(())
     }
 }

@@ -45,6 +45,7 @@ fn fast_paths_match_general_parser() {
         assert_eq!(quick.aggregate(), Ok(Head::Array(n)));
         assert_eq!(quick.one_byte(), Some(b'b'), "after {n}");
     }
+
     for other in [
         "*\r\n$1\r\nb",
         "*1\n$1\r\nb\r\n",
@@ -142,6 +143,7 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
         Just(b"*-1\r\n".to_vec()),
         any::<i64>().prop_map(|n| format!(":{n}\r\n").into_bytes()),
     ];
+
     leaf.prop_recursive(4, 40, 6, |inner| {
         (vec(inner, 0..6), any::<bool>()).prop_map(|(items, map)| {
             let map = map && items.len() % 2 == 0;

@@ -36,12 +36,14 @@ impl Browser {
             return None;
         }
         let profile = tempfile::tempdir().unwrap();
+
         // Chromium reads commands from descriptor 3 and replies on 4. Its sandbox cannot run as root.
         let script = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage \
                       --no-proxy-server --remote-debugging-pipe --user-data-dir=\"$0\" \
                       3<&0 4>&1 >/dev/null 2>&1";
         let mut command = Command::new("sh");
         command.args(["-c", script]).arg(profile.path());
+
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -54,6 +56,7 @@ impl Browser {
         let forward =
             move || replies.all(|m| sender.send(serde_json::from_slice(&m).unwrap()).is_ok());
         thread::Builder::new().spawn(forward).unwrap();
+
         let mut browser = Self {
             child,
             messages,
@@ -75,6 +78,7 @@ impl Browser {
         if let Some(session) = &self.session {
             request["sessionId"] = session.clone();
         }
+
         write!(self.child.stdin.as_mut().unwrap(), "{request}\0").unwrap();
         loop {
             let mut message = self.messages.recv_timeout(2 * TIMEOUT).expect(method);

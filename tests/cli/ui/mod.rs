@@ -93,6 +93,7 @@ impl Dashboard {
             } else {
                 "warning"
             };
+
             format!(
                 "{severity}: {}: {}: {}\n",
                 texts[1],
@@ -146,6 +147,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
     let remote = Dashboard::spawn(program_for(&server, &args).env("STREAMLANE_UI_TOKEN", TOKEN));
     let local = Dashboard::start(&server);
     local.wait_for("", "billing");
+
     let check = |ui: &Dashboard, line: &str, headers: &str, status: &str| {
         let response = ui.request(line, headers);
         assert_eq!(&response[9..12], status, "{line:.80} {headers}: {response}");
@@ -163,6 +165,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         let headers = format!("Host: {host}\r\nAuthorization: Basic {credentials}");
         check(&remote, "GET /?style.css", &headers, status);
     }
+
     check(&remote, "GET /", "Host: localhost", "401");
     check(&local, "POST /", "Host: localhost", "405");
     check(&local, "GET /", "Host: [::1]:1", "200");
@@ -174,6 +177,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
     ] {
         check(&local, "GET /", &format!("Host: {host}"), "403");
     }
+
     for (query, status) in [
         ("?../Cargo.toml", "400"),
         ("?topic=lost&list=delayed&find=k1", "400"),
@@ -197,7 +201,8 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
 
 /// Stores [`HOSTILE`] in names, keys, types, bodies and errors of every kind.
 fn stage_hostile_data(server: &PrivateServer) -> Vec<Consumer> {
-    let (topic, hour) = ("<i>\"'&", Duration::from_hours(1));
+    let topic = "<i>\"'&";
+    let hour = Duration::from_hours(1);
     let settings = Settings::default()
         .url(server.url())
         .instance_name("<i>pod");
@@ -213,6 +218,7 @@ fn stage_hostile_data(server: &PrivateServer) -> Vec<Consumer> {
     server
         .command(&["ZADD", "re:topics", "0", HOSTILE])
         .unwrap();
+
     let error = || Err::<(), _>(std::io::Error::other(HOSTILE));
     let queue = streams
         .consumer(topic)
@@ -253,16 +259,20 @@ fn stored_data_is_shown_only_as_text_on_every_page() {
         ui.wait_for(query, ESCAPED);
     }
     ui.wait_for("", "<span class=\"badge warning\">dead_letters");
-    let (mut queries, mut visited) = (vec![String::new()], 0);
+
+    let mut queries = vec![String::new()];
+    let mut visited = 0;
     while let Some(query) = queries.get(visited) {
         let page = ui.get(query);
         assert!(
             page.starts_with("HTTP/1.1 200") && page.len() < 50_000,
             "{query}: {page:.2000}"
         );
+
         for raw in ["<i>", "<img src=x", "\u{202e}"] {
             assert!(!page.contains(raw), "{query}: {page}");
         }
+
         for link in links(&page, "<a ") {
             if !queries.contains(&link) {
                 queries.push(link);
@@ -270,6 +280,7 @@ fn stored_data_is_shown_only_as_text_on_every_page() {
         }
         visited += 1;
     }
+
     assert!(
         HOSTILE_PAGES
             .iter()
@@ -289,13 +300,15 @@ fn lists_show_every_message_once() {
             DEAD_LETTERS,
         ),
     ] {
-        let (mut next, mut pages) = (Some(first.to_owned()), Vec::new());
+        let mut next = Some(first.to_owned());
+        let mut pages = Vec::new();
         while let Some(query) = next {
             let page = ui.wait_for(&query, "<pre>");
             next = links(&page, "rel=\"next\" ").pop();
             pages.push(page);
         }
         assert_eq!(pages.len(), 3);
+
         for id in ids(&server, stream) {
             assert_eq!(
                 pages.concat().matches(&format!("<code>{id}<")).count(),
@@ -308,7 +321,8 @@ fn lists_show_every_message_once() {
 
 /// Follows the pages of a search, and returns the IDs on each.
 fn search(ui: &Dashboard, list: &str, find: &str) -> Vec<Vec<String>> {
-    let (mut next, mut pages) = (Some(format!("{list}&find={find}")), Vec::new());
+    let mut next = Some(format!("{list}&find={find}"));
+    let mut pages = Vec::new();
     while let Some(query) = next {
         let page = ui.wait_for(&query, " found ");
         next = links(&page, "rel=\"next\" ").pop();
@@ -316,12 +330,14 @@ fn search(ui: &Dashboard, list: &str, find: &str) -> Vec<Vec<String>> {
             .as_ref()
             .map_or("Searched to the end", |_| "Searched as far as");
         assert!(page.contains(extent), "{page}");
+
         let rows = page.split("ID </small><code>").skip(1);
         pages.push(
             rows.map(|row| row.split('<').next().unwrap().into())
                 .collect(),
         );
     }
+
     pages
 }
 
@@ -333,6 +349,7 @@ fn search_finds_each_match_once_in_bounded_steps() {
         &["topics", "create", "orders", "--partitions", "2"],
     )
     .stdout(0);
+
     // One page reads 5,000 messages of each partition. The key `7-7` also has the form of an ID.
     let fill = "for n = 1, 5100 do redis.call('XADD', KEYS[1], n..'-0', 'b', '', 't', 'T', 'k', n == 9 and '7-7' or 'a') end \
                 for n = 1, 25 do redis.call('XADD', KEYS[2], n..'-1', 'b', '', 't', 'T', 'k', n == 3 and '7-7' or 'b') end";
@@ -340,11 +357,13 @@ fn search_finds_each_match_once_in_bounded_steps() {
     server
         .command(&["EVAL", fill, "2", keys[0], keys[1]])
         .unwrap();
+
     let ui = Dashboard::start(&server);
     let messages = "?topic=orders&partition=0&list=messages";
     assert_eq!(search(&ui, messages, "7-7"), [&[][..], &["9-0", "3-1"]]);
     assert_eq!(search(&ui, messages, "2-0")[0], ["2-0"]);
     assert_eq!(search(&ui, messages, "+2-1")[0], ["2-1"]);
+
     let many = (1..=25).rev().filter(|n| *n != 3).map(|n| format!("{n}-1"));
     assert_eq!(
         search(&ui, messages, "b").concat(),
@@ -353,10 +372,12 @@ fn search_finds_each_match_once_in_bounded_steps() {
 
     let list = "?topic=lost&consumer=billing&list=dead-letters";
     ui.wait_for(list, "--dry-run");
-    let (letters, originals) = (ids(&server, DEAD_LETTERS), ids(&server, "re:s:{lost}:0"));
+    let letters = ids(&server, DEAD_LETTERS);
+    let originals = ids(&server, "re:s:{lost}:0");
     let of_key: Vec<_> = letters.iter().skip(3).step_by(10).cloned().collect();
     assert_eq!(search(&ui, list, "k3"), [&of_key[..20], &of_key[20..]]);
     assert_eq!(search(&ui, list, "k").concat(), [""; 0]);
+
     for id in [&letters[249], &originals[249]] {
         assert!(search(&ui, list, id)[0].contains(&letters[249]), "{id}");
     }
@@ -370,6 +391,7 @@ fn pages_show_memory_limits_modes_and_failure_rates() {
     run(&server, &create.split(' ').collect::<Vec<_>>()).stdout(0);
     let streams = seed_topic(&server, "orders", 1, 1);
     query(&server, "XGROUP CREATE re:s:{orders}:0 python $");
+
     let modes = [
         ("a", Delivery::Ordered, "ordered"),
         ("b", Delivery::WorkQueue, "work queue"),
@@ -384,20 +406,23 @@ fn pages_show_memory_limits_modes_and_failure_rates() {
             .start()
             .unwrap()
     });
-    let _healthy = (streams
+
+    let _healthy = streams
         .consumer("orders")
         .name("d")
         .handler(|_| Ok(()))
-        .start())
-    .unwrap();
+        .start()
+        .unwrap();
     let ui = Dashboard::start(&server);
     let overview = ui.wait_for("", "Server memory: ");
     assert!(overview.contains(" GiB (0%)"), "{overview}");
+
     let topic = ui.wait_for("?topic=ticks", "Format: packed");
     assert!(
         topic.contains("when_full=reject max_backlog=1234"),
         "{topic}"
     );
+
     let failures = "Failures/s</dt><dd>";
     for (name, _, mode) in modes {
         let query = format!("?topic=orders&consumer={name}");
@@ -409,6 +434,7 @@ fn pages_show_memory_limits_modes_and_failure_rates() {
         };
         assert!(eventually(TIMEOUT, is_failing), "{mode}");
     }
+
     ui.wait_for("?topic=orders&consumer=d", &format!("{failures}0<"));
     let foreign = ui.wait_for(
         "?topic=orders&consumer=python",
@@ -431,6 +457,7 @@ fn dashboard_starts_during_an_outage_and_is_never_green_in_one() {
         ]))
     };
     let dashboards = [server.url(), server.tcp_url()].map(start);
+
     let assert_outage = || {
         for ui in &dashboards {
             let page = ui.wait_for("", "Cannot read from Redis");
@@ -441,12 +468,14 @@ fn dashboard_starts_during_an_outage_and_is_never_green_in_one() {
         }
     };
     assert_outage();
+
     server.restart().unwrap();
     run(&server, &["topics", "create", "orders"]).stdout(0);
     for ui in &dashboards {
         ui.wait_for("", "No problems");
         ui.wait_for("?topic=orders&partition=0&list=messages", "No messages");
     }
+
     // Waiting does not fix a missing password.
     query(&server, "CONFIG SET requirepass secret");
     run(&server, &["ui", "--listen", "127.0.0.1:0"]).stderr(2);
@@ -461,14 +490,17 @@ fn nothing_is_read_without_viewers_and_the_next_viewer_gets_new_data() {
     let args = ["ui", "--listen", "127.0.0.1:0", "--idle-after", "1s"];
     let ui = Dashboard::spawn(&mut program_for(&server, &args));
     ui.wait_for("", "No problems");
+
     let is_idle = || {
         !query(&server, "CLIENT LIST")
             .text()
             .contains("streams-admin")
     };
     assert!(eventually(TIMEOUT, is_idle));
+
     run(&server, &["topics", "delete", "orders", "--yes"]).stdout(0);
     query(&server, "CONFIG RESETSTAT");
+
     // Longer than the time between two reads.
     thread::sleep(Duration::from_millis(2500));
     let stats = query(&server, "INFO commandstats").text();
@@ -511,12 +543,14 @@ fn load_on_redis_depends_on_time_and_not_on_viewers() {
     drop(seed_topic(&server, "orders", 1, 1));
     let ui = Dashboard::start(&server);
     ui.wait_for("", "orders");
+
     let calls = |command: &str| -> u64 {
         let stats = query(&server, "INFO commandstats").text();
         let rest = stats.split(&format!("cmdstat_{command}:calls=")).nth(1);
         rest.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
     };
     let list = "?topic=orders&list=messages&partition=0";
+
     // Each row has a page, the command that reads it, and the limit on reads per minute.
     let rows: [(&(dyn Fn(u32) -> String + Sync), _, u64); 3] = [
         (&|_| String::new(), "zrange", 30),
@@ -530,14 +564,17 @@ fn load_on_redis_depends_on_time_and_not_on_viewers() {
                 .parse::<u64>()
                 .unwrap()
         };
-        let (started, before) = (seconds(), calls(command));
+        let started = seconds();
+        let before = calls(command);
         thread::scope(|scope| {
             for viewer in 1..=16 {
                 let ui = &ui;
                 scope.spawn(move || ui.wait_for(&page(viewer), "orders"));
             }
         });
-        let (reads, elapsed) = (calls(command) - before, seconds() - started + 1);
+
+        let reads = calls(command) - before;
+        let elapsed = seconds() - started + 1;
         assert!(calls(command) > 0, "{command} is not used");
         assert!(
             reads <= 1 + elapsed * per_minute / 60,
@@ -551,6 +588,7 @@ fn pages_work_in_a_browser() {
     let Some(mut browser) = Browser::start() else {
         return;
     };
+
     let check_layout = |browser: &mut Browser, name: &str| {
         for (width, scheme, color) in [
             (400, "dark", "rgb(14, 17, 22)"),
@@ -564,6 +602,7 @@ fn pages_work_in_a_browser() {
                 browser.eval("getComputedStyle(document.body).backgroundColor"),
                 color
             );
+
             if ["empty", "demo", "outage"].contains(&name) {
                 browser.screenshot(&format!("{name}-{width}"));
             }
@@ -575,12 +614,15 @@ fn pages_work_in_a_browser() {
     let server = server();
     let ui = Dashboard::start(&server);
     ui.wait_for("", "No topics yet");
+
     browser.open(&ui.url(""));
     check_layout(&mut browser, "empty");
+
     // The page updates without being reloaded.
     browser.eval("window.isSamePage = true");
     let consumers = stage_hostile_data(&server);
     browser.wait_for(&format!("window.isSamePage && {}", shows("<i>blocked")));
+
     for query in HOSTILE_PAGES {
         ui.wait_for(query, ESCAPED);
         browser.open(&ui.url(query));
@@ -592,6 +634,7 @@ fn pages_work_in_a_browser() {
         check_layout(&mut browser, query);
     }
     drop(consumers);
+
     // A proxy's prefix stays in the address, even without a trailing slash.
     browser.open(&ui.url(&format!("ops/streams{}", HOSTILE_PAGES[2])));
     browser.eval(&format!(
@@ -602,6 +645,7 @@ fn pages_work_in_a_browser() {
         "document.readyState == 'complete' && {}",
         shows("1 found")
     ));
+
     check_layout(&mut browser, "search");
     let paths = "[...document.querySelectorAll('[href], [src]')].map(e => new URL(e.href ?? e.src).pathname)";
     assert_eq!(
@@ -613,9 +657,11 @@ fn pages_work_in_a_browser() {
     demo.wait_for("", "warehouse API: connection refused");
     browser.open(&demo.url(""));
     browser.wait_for("document.querySelectorAll('.charts polygon').length == 4");
+
     check_layout(&mut browser, "demo");
     browser.open(&ui.url(""));
     browser.wait_for(&shows("Cannot read from Redis"));
+
     check_layout(&mut browser, "outage");
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 
@@ -623,6 +669,7 @@ fn pages_work_in_a_browser() {
                   try { document.body.innerHTML = '<b>' } catch {} \
                   !document.querySelector('b') && getComputedStyle(document.body).color != 'rgb(255, 0, 0)'";
     assert_eq!(browser.eval(inject), true, "the policy is not enforced");
+
     drop(ui);
     browser.wait_for(&shows("The dashboard server is unreachable"));
 }

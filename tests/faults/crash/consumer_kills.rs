@@ -56,6 +56,7 @@ fn kill_with_sync_message_redelivers_at_most_one_message() {
         let lane = (d.again_by.instance.clone(), d.message.partition);
         *repeated.entry(lane).or_default() += 1;
     }
+
     repeated.retain(|_, n| *n > 1);
     assert!(
         repeated.is_empty(),
@@ -75,6 +76,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     let _sync_consumer = start("careful", Commit::Message);
     let lazy = start(CONSUMER, Commit::Interval);
     let publisher = streams.publisher(TOPIC).unwrap();
+
     // Wait for two flushes, which gives both flushers time to connect.
     for _ in 0..2 {
         let key = positions_key();
@@ -84,6 +86,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
         let flushed = || stored() != before;
         assert!(eventually(WAIT_TIMEOUT, flushed), "{:?}", lazy.partitions());
     }
+
     let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
     assert!(clients.contains("name=streams-positions:"), "{clients}");
 }
@@ -110,6 +113,7 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
         scenario.pause,
         PARTITIONS,
     );
+
     let worker_config = |n: u64| WorkerConfig {
         commit_policy: scenario.keeps,
         work: scenario.work,
@@ -122,6 +126,7 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
         if n == 0 || !rng.one_in(6) {
             worker.await_ready();
             load.resume();
+
             // Let some workers run long enough to expose a missing commit.
             rng.wait_ms(if n % 7 == 0 { 1200..1500 } else { 50..300 });
             let log_size = || logs.handled.metadata().unwrap().len();
@@ -135,10 +140,12 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
             let has_started = || !worker.log_output().is_empty();
             assert!(eventually(WAIT_TIMEOUT, has_started), "no log output");
         }
+
         rng.wait_ms(0..20);
         worker.kill();
         load.pause();
     }
+
     eprintln!("{description}: {}", load.finish());
     Worker::start(worker_config(kills)).drain();
     let report = logs.check(Rules {

@@ -33,6 +33,7 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         Duration::from_millis(60),
         PARTITIONS,
     );
+
     let worker_config = |n: u64| WorkerConfig {
         commit_policy: if n % 4 < 2 {
             CommitPolicy::Within(INTERVAL)
@@ -43,12 +44,14 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         dead_letters: true,
         ..WorkerConfig::new(&server, &logs, format!("life-{n}"), PARTITIONS)
     };
+
     let mut before = 0;
     let mut n = 0;
     while n < kills || before <= kills as usize {
         assert!(n < kills + 50, "the kills should interrupt dead-lettering");
         let worker = Worker::start(worker_config(n));
         worker.await_ready();
+
         // Each check reads all entries, so the load must not run during the checks.
         let mut publish = || {
             load.resume();
@@ -59,18 +62,22 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
             publish();
             assert_consistent(&server); // Also check while the worker runs.
         }
+
         publish();
         worker.kill();
         let letters = assert_consistent(&server);
         assert!(letters >= before);
+
         before = letters;
         n += 1;
     }
+
     eprintln!("dead-lettering: {}; {before} dead letters", load.finish());
     Worker::start(worker_config(n)).drain();
     let letters = assert_consistent(&server);
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
     assert_eq!(letters, failing, "one dead letter per failed message");
+
     logs.check(Rules {
         duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
@@ -82,6 +89,7 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
 fn assert_consistent(server: &PrivateServer) -> usize {
     const SNAPSHOT_SCRIPT: &str =
         "return {redis.call('HGETALL', KEYS[1]), redis.call('XRANGE', KEYS[2], '-', '+')}";
+
     let letters = format!("re:d:{{{TOPIC}}}:{CONSUMER}");
     let snapshot = ["EVAL", SNAPSHOT_SCRIPT, "2", &positions_key(), &letters];
     let snapshot = server.command(&snapshot).unwrap();
@@ -92,15 +100,14 @@ fn assert_consistent(server: &PrivateServer) -> usize {
             let mut pairs = entry.items()[1].items().chunks(2);
             pairs.find(|p| p[0].text() == name).unwrap()[1].text()
         };
-        let (partition, id): (usize, StreamId) = (
-            field("!partition").parse().unwrap(),
-            field("!last").parse().unwrap(),
-        );
+        let partition: usize = field("!partition").parse().unwrap();
+        let id: StreamId = field("!last").parse().unwrap();
         assert!(
             dead_lettered[partition].insert(id),
             "{partition} {id} was dead-lettered twice"
         );
     }
+
     let positions = snapshot.items()[0].items().chunks(2);
     let positions: Vec<_> = positions.map(|p| (p[0].text(), p[1].text())).collect();
     for (partition, dead_lettered) in (0..PARTITIONS).zip(&dead_lettered) {
@@ -115,6 +122,7 @@ fn assert_consistent(server: &PrivateServer) -> usize {
             "partition {partition} at {position}"
         );
     }
+
     entries.len()
 }
 

@@ -34,7 +34,8 @@ fn delayed_messages_are_published_once_despite_kills() {
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(8);
     let mut rng = Rng::new("delays");
     let server = PrivateServer::start().unwrap();
-    let (url, log) = (server.url(), server.dir().join("scheduled"));
+    let url = server.url();
+    let log = server.dir().join("scheduled");
     let log = log.to_str().unwrap();
     let start = || Process::start("crash::delays::entry", &[(URL, &url), (LOG, log)]);
     let mut workers = [start(), start()];
@@ -42,20 +43,24 @@ fn delayed_messages_are_published_once_despite_kills() {
         rng.wait_ms(200..1500);
         mem::replace(&mut workers[n as usize % 2], start()).kill();
     }
+
     let enough = || fs::read_to_string(log).is_ok_and(|s| s.matches(".\n").count() > 100);
     assert!(
         eventually(WAIT_TIMEOUT, enough),
         "the workers should schedule messages"
     );
+
     rng.wait_ms(200..600);
     let [one, other] = workers;
     one.kill();
+
     // Kill the second process too, since it keeps scheduling. This process publishes the backlog.
     other.kill();
     let streams = open(&url, PARTITIONS);
     let _publisher = streams.publisher(TOPIC).unwrap();
     let int = |args: &[&str]| server.command(args).unwrap().int().unwrap();
-    let (bucket, items) = (format!("re:dl:{{{TOPIC}}}"), format!("re:di:{{{TOPIC}}}"));
+    let bucket = format!("re:dl:{{{TOPIC}}}");
+    let items = format!("re:di:{{{TOPIC}}}");
     let empty = || int(&["EXISTS", &bucket, &items]) == 0;
     assert!(
         eventually(WAIT_TIMEOUT, empty),
@@ -72,8 +77,10 @@ fn delayed_messages_are_published_once_despite_kills() {
             assert_eq!(twice, None, "{body} was published twice");
         }
     }
+
     let scheduled = fs::read_to_string(log).unwrap();
     let mut late = Vec::new();
+
     // Ignore lines truncated by a kill.
     let complete_lines = scheduled
         .lines()
@@ -90,9 +97,12 @@ fn delayed_messages_are_published_once_despite_kills() {
         );
         late.push(id.ms() - due);
     }
+
     late.sort_unstable();
-    let (n, all) = (late.len(), published.len());
+    let n = late.len();
+    let all = published.len();
     assert!(n > 100 && all >= n, "{n} of {all}");
+
     eprintln!(
         "delays: {all} messages, {n} acknowledged, {kills} kills; lateness p50 {} ms, p90 {} \
          ms, max {} ms",
@@ -108,11 +118,13 @@ fn entry() {
     let (Ok(url), Ok(log)) = (env::var(URL), env::var(LOG)) else {
         return;
     };
+
     // Exit when the parent closes stdin.
     thread::spawn(|| {
         io::stdin().lock().lines().for_each(drop);
         process::exit(0);
     });
+
     let mut log = OpenOptions::new()
         .create(true)
         .append(true)

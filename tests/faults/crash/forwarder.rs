@@ -44,10 +44,12 @@ fn forwarders_produce_one_copy_despite_kills() {
         Duration::from_millis(80),
         PARTITIONS,
     );
+
     let names = ["one", "other"];
     let url = server.url();
     let start = |name| Process::start("crash::forwarder::entry", &[(URL, &*url), (NAME, name)]);
     let mut workers = names.map(|name| Some(start(name)));
+
     // Both processes race to advance these high-water marks.
     let marks = || {
         let source = |p| format!("{TOPIC}:{p}");
@@ -55,6 +57,7 @@ fn forwarders_produce_one_copy_despite_kills() {
         let mark = |p| get(p).unwrap().text().parse().unwrap_or(StreamId::MIN);
         (0..PARTITIONS).map(mark).collect::<Vec<_>>()
     };
+
     let length =
         |topic: &str| -> i64 { (0..PARTITIONS).map(|p| stream_len(&server, topic, p)).sum() };
     let backlog = || length(TOPIC) - length(TARGET);
@@ -63,6 +66,7 @@ fn forwarders_produce_one_copy_despite_kills() {
         let is_done = eventually(WAIT_TIMEOUT, || backlog() <= 0);
         assert!(is_done, "{} of {initial} not forwarded", backlog());
     };
+
     let mut before = marks();
     for n in 0..kills {
         if backlog() > MAX_BACKLOG {
@@ -71,6 +75,7 @@ fn forwarders_produce_one_copy_despite_kills() {
             load.resume();
         }
         rng.wait_ms(100..300);
+
         // Kill as soon as a batch is being forwarded.
         let idle = marks();
         let busy = || {
@@ -78,6 +83,7 @@ fn forwarders_produce_one_copy_despite_kills() {
             now != idle && !now.contains(&StreamId::MIN)
         };
         assert!(eventually(WAIT_TIMEOUT, busy), "stuck at {idle:?}");
+
         let i = n as usize % 2;
         workers[i].take().unwrap().kill();
         workers[i] = Some(start(names[i]));
@@ -86,6 +92,7 @@ fn forwarders_produce_one_copy_despite_kills() {
         assert!(!behind, "{before:?} went back to {now:?}");
         before = now;
     }
+
     eprintln!("forwarders: {}", load.finish());
     let content = |topic: &str, p: u32| -> Vec<String> {
         let key = format!("re:s:{{{topic}}}:{p}");
@@ -96,11 +103,13 @@ fn forwarders_produce_one_copy_despite_kills() {
     let all: Vec<_> = (0..PARTITIONS).map(|p| content(TOPIC, p)).collect();
     let total = length(TOPIC);
     wait_until_forwarded();
+
     drop(workers);
     assert!(
         before.iter().all(|mark| *mark > StreamId::MIN),
         "{before:?}"
     );
+
     for (p, original) in (0..).zip(all) {
         assert_eq!(content(TARGET, p), original, "partition {p}");
     }
@@ -118,6 +127,7 @@ fn entry() {
     let (Ok(url), Ok(name)) = (env::var(URL), env::var(NAME)) else {
         return;
     };
+
     let streams = open(&url);
     let to = streams.forwarder(TARGET).unwrap();
     let consumer = streams.consumer(TOPIC).name(name);
@@ -139,6 +149,7 @@ fn entry() {
         })
         .start()
         .unwrap();
+
     // Exit when the parent closes stdin.
     io::stdin().lock().lines().for_each(drop);
 }

@@ -49,7 +49,9 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
     let kills = number_from_env("STREAMLANE_CRASH_KILLS").unwrap_or(20);
     let mut rng = Rng::new("claims");
     let server = PrivateServer::start().unwrap();
-    let (url, dir) = (server.url(), server.dir().to_str().unwrap());
+    let url = server.url();
+
+    let dir = server.dir().to_str().unwrap();
     let start = || Process::start("crash::idempotency::entry", &[(URL, &url), (DIR, dir)]);
     let mut workers = [start(), start()];
     for n in 0..kills as usize {
@@ -66,9 +68,11 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
             eventually(WAIT_TIMEOUT, progressed),
             "the workers should make progress"
         );
+
         rng.wait_ms(50..200);
         mem::replace(&mut workers[n % 2], start()).kill();
     }
+
     workers.into_iter().for_each(Process::kill);
     check(&server, kills + 2);
 }
@@ -79,6 +83,7 @@ fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
         return;
     };
+
     let begun = highest_started(dir.as_ref());
     let worker = Worker::new(&url, dir.as_ref());
     for n in begun.saturating_sub(10).. {
@@ -109,6 +114,7 @@ fn idempotency_guarantees_hold_when_server_is_killed() {
             failed.sum::<u64>()
         };
         let workers = [s.spawn(work), s.spawn(work)];
+
         let length = |topic| server.command(&["XLEN", &stream(topic)]).unwrap().int();
         let lengths = || TOPICS.map(|topic| length(topic).unwrap());
         for _ in 0..outages {
@@ -119,6 +125,7 @@ fn idempotency_guarantees_hold_when_server_is_killed() {
             server.kill();
             server.restart().unwrap();
         }
+
         stop_flag.store(true, Relaxed);
         workers.into_iter().map(|w| w.join().unwrap()).sum()
     });
@@ -224,6 +231,7 @@ fn check(server: &PrivateServer, lost: u64) {
         eventually(WAIT_TIMEOUT, all_completed),
         "abandoned claims should expire"
     );
+
     let reports = numbers().into_iter().zip(TOPICS).map(|(numbers, topic)| {
         let logs = Logs::named(server.dir(), topic);
         let handled = Logs::recorder(&logs.handled);
@@ -231,6 +239,7 @@ fn check(server: &PrivateServer, lost: u64) {
             let there = numbered(Kind::Handled, topic, n);
             handled.record(&there).unwrap();
         }
+
         logs.check(Rules {
             ordered: false,
             // Checked below.
@@ -242,6 +251,7 @@ fn check(server: &PrivateServer, lost: u64) {
     let [begun, claimed] = &reports[..] else {
         unreachable!()
     };
+
     assert!(begun.counts.handled > 30, "{begun}");
     assert!(begun.duplicates.is_empty(), "{begun}");
     let missing = all.count() as u64 - begun.counts.handled;

@@ -48,15 +48,18 @@ fn pipeline_processes_or_dead_letters_every_message() {
     let _serial = serial_guard();
     let mut rng = Rng::new("lossless pipeline");
     let server = PrivateServer::start().unwrap();
-    let (url, output) = (server.url(), server.dir().join("processed"));
+    let url = server.url();
+    let output = server.dir().join("processed");
     let streams = Streams::connect(&url).unwrap();
     let admin = streams.admin();
     for topic in TOPICS {
         let limited = TopicSettings::default().max_backlog(MAX_BACKLOG);
         admin.create(topic, limited).unwrap();
     }
+
     let start = |stage: usize| {
-        let (stage, output) = (stage.to_string(), output.to_str().unwrap());
+        let stage = stage.to_string();
+        let output = output.to_str().unwrap();
         Process::start(
             "crash::lossless::stage",
             &[(URL, &url), (STAGE, &stage), (OUTPUT, output)],
@@ -72,12 +75,14 @@ fn pipeline_processes_or_dead_letters_every_message() {
                 counter.load(Relaxed) >= n
             });
         };
+
         // Stopping a stage fills every topic before it.
         wait_for(&acknowledged, 20_000 + rng.below(20_000) as usize);
         let stopped = rng.below(3) as usize;
         let mut process = stages[stopped].take().unwrap();
         drop(process.0.stdin.take());
         assert!(process.0.wait().unwrap().success());
+
         let is_full = |topic: &&str| admin.backlogs(topic).unwrap().iter().any(Backlog::is_full);
         wait_up_to(PIPELINE_TIMEOUT, "back pressure", || {
             TOPICS[..=stopped].iter().all(is_full)
@@ -90,6 +95,7 @@ fn pipeline_processes_or_dead_letters_every_message() {
         rng.wait_ms(2000..3000);
         run_command(&server, &["CONFIG", "SET", "maxmemory", "0"]);
         wait_for(&acknowledged, 250_000);
+
         run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
         wait_for(&out_of_memory, 1);
         rng.wait_ms(500..1500);
@@ -118,6 +124,7 @@ fn pipeline_processes_or_dead_letters_every_message() {
                     .map(|letter| number(letter.body().unwrap())),
             );
         }
+
         for n in processed(&output).iter().chain(&dead) {
             is_missing[*n as usize] = false;
         }
@@ -125,9 +132,11 @@ fn pipeline_processes_or_dead_letters_every_message() {
     });
     let first_missing = is_missing.iter().position(|is_missing| *is_missing);
     assert!(is_complete, "{first_missing:?} is missing");
+
     // Neither a full topic nor a full server is the fault of a message.
     let failing = (0..MESSAGES).filter(|n| matches!(n % 50_000, 1000 | 1001));
     assert_eq!(dead, failing.collect());
+
     let is_trimmed = |topic| (0..2).all(|p| stream_len(&server, topic, p) <= 10_100);
     wait_up_to(WAIT_TIMEOUT, "trimming", || {
         TOPICS.into_iter().all(is_trimmed)
@@ -152,6 +161,7 @@ fn publish_all(streams: &Streams, [acknowledged, full, out_of_memory]: [&AtomicU
                 counter.fetch_add(1, Relaxed);
                 result.is_err()
             });
+
             if !batch.is_empty() {
                 thread::sleep(Duration::from_millis(100));
             }
@@ -177,6 +187,7 @@ fn stage() {
     else {
         return;
     };
+
     let stage: usize = stage.parse().unwrap();
     let streams = Streams::connect(url).unwrap();
     let next = TOPICS
@@ -187,6 +198,7 @@ fn stage() {
         .append(true)
         .open(output)
         .unwrap();
+
     let delivery = if next.is_some() {
         Delivery::Ordered
     } else {
@@ -196,6 +208,7 @@ fn stage() {
         .consumer(TOPICS[stage])
         .name("stage")
         .delivery(delivery);
+
     let handler = move |batch: &Batch<'_>| -> HandlerResult {
         let good = batch.iter().take_while(|m| !fails(stage, m));
         if let Some(next) = &next {
@@ -209,6 +222,7 @@ fn stage() {
             let bytes: Vec<_> = good.flat_map(|m| number(m.body()).to_le_bytes()).collect();
             (&output).write_all(&bytes)?;
         }
+
         batch.each(|m| {
             if fails(stage, m) {
                 Err("invalid".into())
@@ -217,6 +231,7 @@ fn stage() {
             }
         })
     };
+
     let _consumer = consumer.batch_handler(handler).start().unwrap();
     io::stdin().lock().lines().for_each(drop);
 }
@@ -224,6 +239,7 @@ fn stage() {
 #[test]
 fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
     const LIMIT: i64 = 20_000;
+
     let _serial = serial_guard();
     let server = PrivateServer::start().unwrap();
     let limited = TopicSettings::default()
@@ -231,6 +247,7 @@ fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
         .max_backlog(LIMIT.cast_unsigned());
     let admin = Streams::connect(server.url()).unwrap().admin();
     admin.create(TOPICS[0], limited).unwrap();
+
     let start = |()| Process::start("crash::lossless::publisher", &[(URL, &server.url())]);
     for mut process in [(); 8].map(start) {
         wait_up_to(WAIT_TIMEOUT, "a rejection", || {
@@ -238,8 +255,10 @@ fn eight_publishers_exceed_the_limit_by_their_credit_at_most() {
         });
         assert!(process.exit_status().unwrap().success());
     }
+
     let length = stream_len(&server, TOPICS[0], 0);
     eprintln!("8 publishers stored {length} messages with a limit of {LIMIT}");
+
     // Each has at most 1/32 of the limit, one batch beyond that, and one batch in flight during a measurement.
     assert!(
         (LIMIT..=LIMIT + 8 * (LIMIT / 32 + 2 * 10)).contains(&length),

@@ -37,10 +37,12 @@ fn only_the_crashing_message_is_dead_lettered() {
     ] {
         let fixture = Fixture::new();
         let ids = fixture.publish_with_poison(at);
+
         // A lower limit does not protect other partitions from the crashes before the message is counted.
         if delivery_limit == 5 {
             (1..PARTITIONS).for_each(|p| drop(fixture.publish(p, 100 * p..100 * p + 30)));
         }
+
         let crashes = fixture.restart_until_done(|run| WorkerConfig {
             dead_letters: true,
             batches,
@@ -57,6 +59,7 @@ fn only_the_crashing_message_is_dead_lettered() {
         let [letter] = &fixture.letters()[..] else {
             panic!("{:?}", fixture.letters())
         };
+
         let case = format!(
             "batches: {batches}, index {at}, max deliveries {delivery_limit}: {crashes} crashes"
         );
@@ -70,6 +73,7 @@ fn only_the_crashing_message_is_dead_lettered() {
         );
         let expected = format!("delivered {delivery_limit} times without a result");
         assert!(letter.error.contains(&expected), "{}", letter.error);
+
         // The crashes before a lane has counted the message are additional.
         assert!(
             (delivery_limit..=delivery_limit + 2).contains(&crashes),
@@ -97,6 +101,7 @@ fn slow_message_survives_four_kills_with_default_settings() {
             fixture.await_started(ids[0], n + 1);
             worker.kill();
         }
+
         Worker::start(job.replacement("last")).drain();
         assert!(fixture.letters().is_empty());
         fixture.check(&[]);
@@ -122,6 +127,7 @@ fn slow_message_is_not_blamed_for_crash_in_another_partition() {
             PARTITIONS,
         )
     });
+
     let letters = fixture.letters();
     let last_ids: Vec<_> = letters.iter().map(|l| l.last_id).collect();
     assert_eq!(last_ids, [poison]);
@@ -146,12 +152,14 @@ fn graceful_stop_does_not_count_as_failed_delivery() {
         fixture.await_started(ids[0], n + 1);
         worker.send_command("stop");
         worker.await_exit();
+
         let delivery_record = fixture.delivery_record(0);
         assert!(
             delivery_record.ends_with(" 0"),
             "run {n}: {delivery_record}"
         );
     }
+
     Worker::start(job.replacement("last")).drain();
     assert!(fixture.letters().is_empty());
     fixture.check(&[]);
@@ -174,12 +182,14 @@ fn hanging_message_is_dead_lettered_after_max_deliveries() {
             ..job
         })
     };
+
     let a = job("a");
     a.await_ready();
     fixture.await_started(ids[0], 1);
     let b = job("b"); // Takes over the stalled partition.
     fixture.await_started(ids[0], 2);
     a.kill(); // Simulates a failed liveness probe.
+
     let c = job("c");
     fixture.await_started(ids[0], 3);
     b.kill();
@@ -191,11 +201,13 @@ fn hanging_message_is_dead_lettered_after_max_deliveries() {
         "{:?}",
         fixture.letters()
     );
+
     let [letter] = &fixture.letters()[..] else {
         panic!("{:?}", fixture.letters())
     };
     assert_eq!((letter.last_id, letter.deliveries), (ids[0], 3));
     assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
+
     // A stalled instance still processes its other partitions.
     let others: Vec<_> = (1..PARTITIONS)
         .map(|p| fixture.publish(p, 100 * p..100 * p + 3)[2])
@@ -205,6 +217,7 @@ fn hanging_message_is_dead_lettered_after_max_deliveries() {
         eventually(WAIT_TIMEOUT, done),
         "the other partitions should be processed"
     );
+
     c.kill();
     d.send_command("stop");
     d.await_exit();
@@ -284,10 +297,8 @@ impl Fixture {
 
     /// Returns the stored delivery count record of a partition.
     fn delivery_record(&self, partition: u32) -> String {
-        let (key, field) = (
-            format!("{}:meta", positions_key()),
-            format!("{partition}:deliveries"),
-        );
+        let key = format!("{}:meta", positions_key());
+        let field = format!("{partition}:deliveries");
         self.server.command(&["HGET", &key, &field]).unwrap().text()
     }
 
@@ -322,6 +333,7 @@ impl Fixture {
             let instance = "checker".into();
             log.record(&Event { instance, ..event }).unwrap();
         }
+
         self.logs.check(Rules {
             duplicate_window: INTERVAL + SLACK + ABORT_SLACK,
             ..Rules::default()

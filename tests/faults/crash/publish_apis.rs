@@ -121,6 +121,7 @@ impl PublishApi {
             };
             return (0..PARTITIONS).map(publish_fn).collect();
         }
+
         vec![self.publish_fn(streams, topic)]
     }
 

@@ -54,7 +54,9 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
     let mut rng = Rng::new("publishers");
     while kills > 0 {
         let server = PrivateServer::start().unwrap();
-        let (url, dir) = (server.url(), server.dir().to_str().unwrap());
+        let url = server.url();
+        let dir = server.dir().to_str().unwrap();
+
         // Each process reads all earlier logs, so limit their size.
         for n in 0..kills.min(20) {
             let before = lengths(&server);
@@ -66,6 +68,7 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
             rng.wait_ms(0..100);
             publishers.kill();
         }
+
         PublishLogs::of(server.dir()).check(&server);
         kills = kills.saturating_sub(20);
     }
@@ -77,6 +80,7 @@ fn entry() {
     let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
         return;
     };
+
     let publish_logs = PublishLogs::of(dir.as_ref());
     let resume_points = publish_logs.resume_points();
     let streams = open(&url);
@@ -97,6 +101,7 @@ fn entry() {
             .run(&forever);
         });
     }
+
     // Exit when the parent closes stdin.
     io::stdin().lock().lines().for_each(drop);
     process::exit(0);
@@ -135,6 +140,7 @@ fn lost_replies_are_resolved_or_report_unknown_without_duplicates() {
             if n % 4 == 0 {
                 await_growth(&server, &lengths(&server), 1);
             }
+
             rng.wait_ms(30..120);
             if rng.one_in(2) {
                 relay.fault_existing(Replies, Fault::Swallow);
@@ -194,12 +200,14 @@ fn publish_while(
             (api, s.spawn(|| publisher.run(&stop_flag)))
         };
         let threads: Vec<_> = publish_fns(&streams).map(run).collect();
+
         // Stop the publishers even after a panic, or the scope would never end.
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
             await_growth(server, &lengths(server), 11);
             inject_faults();
             await_growth(server, &lengths(server), 1);
         }));
+
         stop_flag.store(true, Relaxed);
         result.unwrap();
         let join = |(api, s): (PublishApi, thread::ScopedJoinHandle<'_, OutcomeCounts>)| {
@@ -207,10 +215,12 @@ fn publish_while(
         };
         threads.into_iter().map(join).collect::<Vec<_>>()
     });
+
     drop(streams);
     for (api, counts) in &all_counts {
         eprintln!("{api:?}: {counts}");
     }
+
     publish_logs.check(server);
     all_counts
 }
@@ -240,7 +250,8 @@ struct OutcomeCounts {
 
 impl fmt::Display for OutcomeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (stored, unknown) = (self.stored, self.unknown);
+        let stored = self.stored;
+        let unknown = self.unknown;
         let not_applied = self.not_applied;
         write!(
             f,
@@ -287,16 +298,19 @@ impl SequencePublisher {
                     .write(numbers.iter().map(|n| (*n, RecordedOutcome::Unknown)));
                 self.uncertain = self.next + self.api.batch_size();
             }
+
             let results = (self.publish_fn)(&numbers);
             if self.killable && results.iter().any(Result::is_err) {
                 eprintln!("{:?}: {results:?}", self.api);
                 process::abort(); // The parent detects the early exit.
             }
+
             let outcomes = numbers.iter().zip(&results);
             let outcomes: Vec<_> = outcomes
                 .filter_map(|(n, result)| Some((*n, self.classify(*n, result, &mut counts)?)))
                 .collect();
             self.outcome_recorder.write(outcomes.into_iter());
+
             let certain = results.iter().take_while(|r| r.is_ok()).count() as u64;
             self.next += if self.api.is_idempotent() {
                 certain
@@ -305,6 +319,7 @@ impl SequencePublisher {
             };
             thread::sleep(PAUSE);
         }
+
         counts
     }
 
@@ -394,6 +409,7 @@ impl PublishLogs {
                 *next = (*next).max(e.id.0 + 1);
             }
         }
+
         resume_points
     }
 
@@ -408,9 +424,11 @@ impl PublishLogs {
             eventually(WAIT_TIMEOUT, gone),
             "the server should close all publisher connections"
         );
+
         for api in PublishApi::ALL {
             self.check_api(api, server);
         }
+
         let report = self.numbers.check(Rules::default());
         assert!(report.counts.published > 0);
         self.ids.check(Rules {
@@ -429,7 +447,10 @@ impl PublishLogs {
             Kind::Unknown => _ = may_be_late.insert(e.id.0),
             _ => _ = may_be_late.remove(&e.id.0),
         });
-        let (mut numbers, mut ids, mut by_number) = (vec![], vec![], vec![]);
+
+        let mut numbers = vec![];
+        let mut ids = vec![];
+        let mut by_number = vec![];
         for p in 0..PARTITIONS {
             let here = numbered_entries(server, &api.stream(p));
             let mut highest = None;
@@ -440,16 +461,19 @@ impl PublishLogs {
                 );
                 highest = highest.max(Some(n));
             }
+
             numbers.extend(here.iter().map(|(_, n)| *n));
             for (id, n) in here {
                 ids.push(by_id(Kind::Handled, &topic, id, n));
                 by_number.push(numbered(Kind::Handled, &topic, n));
             }
         }
+
         assert!(
             numbers.len() > 10,
             "{api:?} published too few messages: {numbers:?}"
         );
+
         Logs::recorder(&self.ids.handled).record_all(&ids).unwrap();
         Logs::recorder(&self.numbers.handled)
             .record_all(&by_number)
@@ -464,7 +488,8 @@ impl PublishLogs {
 
 impl OutcomeRecorder {
     fn write(&self, outcomes: impl Iterator<Item = (u64, RecordedOutcome)>) {
-        let (mut by_number, mut ids) = (vec![], vec![]);
+        let mut by_number = vec![];
+        let mut ids = vec![];
         for (n, outcomes) in outcomes {
             let (kind, id) = match outcomes {
                 RecordedOutcome::Stored(stored) => (Kind::Published, stored.id),
@@ -473,6 +498,7 @@ impl OutcomeRecorder {
             by_number.push(numbered(kind, &self.topic, n));
             ids.extend(id.map(|id| by_id(kind, &self.topic, id, n)));
         }
+
         self.numbers.record_all(&by_number).unwrap();
         self.ids.record_all(&ids).unwrap();
     }

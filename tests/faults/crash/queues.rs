@@ -46,6 +46,7 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
     let mut rng = Rng::new("workers");
     let fixture = Fixture::new(&PrivateServer::start().unwrap().into());
     let members = 2 + rng.below(7) as usize;
+
     // Some replacements reuse the pod name.
     let worker_config = |n: u64, at: usize| WorkerConfig {
         pod: format!("pod-{at}-{}", n / 3),
@@ -55,6 +56,7 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
         .map(|at| Worker::start(worker_config(1_000_000 + at as u64, at)))
         .collect();
     all.iter().for_each(Worker::await_ready);
+
     // A kill can hit an idle member, so continue until one has caused a redelivery.
     for n in (0..).take_while(|n| *n < kills || !fixture.has_repeated_call()) {
         assert!(n < kills + 100, "the kills should interrupt busy lanes");
@@ -63,6 +65,7 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
         mem::replace(&mut all[at], Worker::start(worker_config(n, at))).kill();
         fixture.assert_no_failure_lost();
     }
+
     fixture.settle(all);
     fixture.check("workers");
 }
@@ -77,6 +80,7 @@ fn expired_workers_have_no_effect_after_resuming() {
         .map(|n| Worker::start(fixture.job(format!("worker-{n}"))))
         .collect();
     all.iter().for_each(Worker::await_ready);
+
     for n in 0..freezes {
         rng.wait_ms(100..400);
         let zombie = &all[n as usize % 3];
@@ -87,6 +91,7 @@ fn expired_workers_have_no_effect_after_resuming() {
         rng.wait_ms(100..300);
         fixture.assert_no_failure_lost();
     }
+
     fixture.settle(all);
     fixture.check("frozen workers");
 }
@@ -100,6 +105,7 @@ fn outages_lose_nothing_and_respect_retry_limit() {
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let relay = Relay::to(&server).unwrap();
     let fixture = Fixture::new(&Arc::new(server));
+
     let member = |n: u64| WorkerConfig {
         url: relay.url(),
         // Long enough that no lease expires during an outage.
@@ -108,6 +114,7 @@ fn outages_lose_nothing_and_respect_retry_limit() {
     };
     let all: Vec<_> = (0..3).map(|n| Worker::start(member(n))).collect();
     all.iter().for_each(Worker::await_ready);
+
     for n in 0..outages {
         rng.wait_ms(200..500);
         match n % 3 {
@@ -124,11 +131,14 @@ fn outages_lose_nothing_and_respect_retry_limit() {
             }
             _ => relay.reset(),
         }
+
         fixture.load.lock().as_ref().unwrap().resume();
         fixture.assert_no_failure_lost();
     }
+
     fixture.settle(all);
     let report = fixture.check("workers through outages");
+
     // No worker was killed, so no duplicates are allowed.
     assert!(report.duplicates.is_empty(), "{report}");
 }
@@ -147,6 +157,7 @@ fn leased_queue_keeps_key_order_under_kills() {
         Duration::from_millis(50),
         PARTITIONS,
     );
+
     let worker_config = |n: u64| WorkerConfig {
         queue: Some(QueueMode::Leased),
         commit_policy: CommitPolicy::Within(INTERVAL),
@@ -157,6 +168,7 @@ fn leased_queue_keeps_key_order_under_kills() {
         lease: (TTL, RENEW),
         ..WorkerConfig::new(&server, &logs, format!("life-{n}"), PARTITIONS)
     };
+
     let mut all = [0, 1].map(|n| Worker::start(worker_config(1_000_000 + n)));
     all.iter().for_each(Worker::await_ready);
     for n in 0..kills {
@@ -173,6 +185,7 @@ fn leased_queue_keeps_key_order_under_kills() {
             mem::replace(&mut all[at], next).kill();
         }
     }
+
     eprintln!("leased queue: {}", load.finish());
     let groups = Groups(&server);
     groups.wait_until_drained(CONSUMER);
@@ -180,12 +193,14 @@ fn leased_queue_keeps_key_order_under_kills() {
     let failing: usize = groups.messages(&|key: &[u8]| key.ends_with(b"-0")).len();
     assert_eq!(letters.len(), failing, "one dead letter per failed message");
     groups.wait_until_dead_members_removed(2, &[CONSUMER]);
+
     for mut worker in all {
         worker.await_ready();
         worker.send_command("stop");
         worker.await_exit();
     }
     key_audit::assert_only_documented_keys(&server, TOPIC, &[CONSUMER]);
+
     logs.check(Rules {
         duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
@@ -223,6 +238,7 @@ impl Fixture {
             ))?;
             Ok(())
         });
+
         Self {
             control: control.start().unwrap(),
             load: Some(Load::start(
@@ -251,7 +267,8 @@ impl Fixture {
 
     /// Returns `true` if a message was delivered more often than its handler results require.
     fn has_repeated_call(&self) -> bool {
-        let (mut calls, mut repeated) = (BTreeMap::new(), false);
+        let mut calls = BTreeMap::new();
+        let mut repeated = false;
         self.logs.each_handled(|e| {
             if e.kind == Kind::Started {
                 let needed = match HandlerOutcome::of(&e.key) {
@@ -303,6 +320,7 @@ for at = 4, #KEYS do
   end
 end
 return {n, missing}";
+
         let key = |kind: &str| format!("re:{kind}:{{{TOPIC}}}:{CONSUMER}");
         let mut keys = vec![key("rt"), key("ri"), key("d")];
         keys.extend((0..PARTITIONS).map(stream));
@@ -310,6 +328,7 @@ return {n, missing}";
         let mut eval = vec!["EVAL", CHECK_SCRIPT, &n];
         eval.extend(keys.iter().map(String::as_str));
         eval.push(CONSUMER);
+
         let eval = self.server.command(&eval).unwrap();
         let missing: Vec<_> = eval.items()[1].items().iter().map(Reply::text).collect();
         assert!(
@@ -330,6 +349,7 @@ return {n, missing}";
         self.assert_no_failure_lost();
         groups.wait_until_dead_members_removed(members.len(), &[CONSUMER]);
         groups.wait_until_dead_members_removed(1, &[CONTROL_GROUP]);
+
         for mut worker in members {
             worker.await_ready();
             worker.send_command("stop");
@@ -348,6 +368,7 @@ return {n, missing}";
                 .record(&event(Kind::DeadLettered, *partition, *id, key))
                 .unwrap();
         }
+
         let expected = self.messages(|key| {
             matches!(
                 HandlerOutcome::of(key),
@@ -358,6 +379,7 @@ return {n, missing}";
             letters, expected,
             "{description}: one dead letter per permanent failure"
         );
+
         self.check_attempts(description);
         let report = self.logs.check(Rules {
             ordered: false,
@@ -407,7 +429,8 @@ return {n, missing}";
     /// Returns the instance and message of each call that started before a freeze and finished after it.
     fn calls_spanning_a_freeze(&self) -> BTreeSet<(String, u32, (u64, u64))> {
         let mut freezes = BTreeMap::new();
-        let (mut at_start, mut spanning) = (BTreeMap::new(), BTreeSet::new());
+        let mut at_start = BTreeMap::new();
+        let mut spanning = BTreeSet::new();
         self.logs.each_handled(|e| {
             let count = freezes.entry(e.instance.to_string()).or_insert(0);
             let call = (e.instance.to_string(), e.partition, e.id);
@@ -449,6 +472,7 @@ return {n, missing}";
         });
         let bad = self.messages(|key| HandlerOutcome::of(key) == HandlerOutcome::AlwaysFails);
         assert!(bad.len() > 20, "{description}: {}", bad.len());
+
         let mut more = 0;
         for entry_key in bad.keys() {
             let by = calls.get(entry_key).map_or(&[][..], |by| by);
@@ -461,6 +485,7 @@ return {n, missing}";
             );
             more += by.len() - fewest;
         }
+
         eprintln!(
             "{description}: {} messages failed {} times each, plus {more} interrupted calls",
             bad.len(),
@@ -487,6 +512,7 @@ return {n, missing}";
         let admin = streams.admin().dead_letters(TOPIC, CONSUMER);
         let done = admin.replay_all(100_000).unwrap();
         assert_eq!(done.replayed, letters.len() as u64);
+
         let there = || seen.lock().len() >= letters.len();
         assert!(
             eventually(WAIT_TIMEOUT, there),
@@ -494,6 +520,7 @@ return {n, missing}";
             seen.lock().len()
         );
         groups.wait_until_drained(CONSUMER);
+
         drop(consumer.stop());
         let seen = mem::take(&mut *seen.lock());
         assert_eq!(seen.len(), letters.len(), "each replay is delivered once");
@@ -565,16 +592,19 @@ impl Groups<'_> {
                 let delivered = groups.iter().find(|[name, _]| name == group);
                 let last = self.query(&["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
                 let last = last.items().first().map(|e| e.items()[0].text());
+
                 // The last delivered entry may have been deleted.
                 let parse = |id: &str| id.parse::<streamlane::StreamId>().unwrap();
                 if last.as_deref().map(parse) > delivered.map(|[_, id]| parse(id)) {
                     open.push(format!("{key} is read up to {delivered:?} of {last:?}"));
                 }
+
                 match pending(&key) {
                     0 => {}
                     n => open.push(format!("{n} pending in {key}")),
                 }
             }
+
             let waits = [
                 pending(&retries),
                 self.query(&["XLEN", &retries]).int().unwrap(),
@@ -592,8 +622,10 @@ impl Groups<'_> {
                      pending entries, length, delay queue keys: {waits:?}"
                 ));
             }
+
             open
         };
+
         let done = eventually(WAIT_TIMEOUT, || {
             thread::sleep(Duration::from_millis(20));
             open().is_empty()
@@ -642,6 +674,7 @@ impl Groups<'_> {
             let twice = all.insert(entry_key, field(letter, "k").into_bytes());
             assert_eq!(twice, None, "{entry_key:?} was dead-lettered twice");
         }
+
         all
     }
 }

@@ -62,6 +62,7 @@ fn kill_server_repeatedly() {
     let rounds = number_from_env("STREAMLANE_CRASH_OUTAGES").unwrap_or(PHASES.len() as u64);
     let mut fixture = Fixture::new();
     fixture.resume();
+
     // These threads connect lazily, so wait for them before taking the baseline.
     for late in ["streams-delays", "streams-sampler"] {
         let there = || {
@@ -70,6 +71,7 @@ fn kill_server_repeatedly() {
         };
         assert!(eventually(WAIT_TIMEOUT, there), "{late}");
     }
+
     let before = ResourceUsage::settled(|_| true);
     let mut slowest = Duration::ZERO;
     for round in 0..rounds {
@@ -81,13 +83,16 @@ fn kill_server_repeatedly() {
             took < RECOVERY_LIMIT,
             "round {round}, {phase:?}: took {took:?}"
         );
+
         slowest = slowest.max(took);
         let now = ResourceUsage::settled(|now| *now == before);
         assert_eq!(now, before, "round {round}, {phase:?}");
     }
+
     eprintln!("slowest: {slowest:?}; {}", fixture.load.finish());
     let stopped = fixture.consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
+
     // The consumer was never killed, so no duplicates are allowed.
     fixture.logs.check(Rules::default());
 }
@@ -108,16 +113,20 @@ impl Fixture {
         let rng = Rng::new("outages");
         let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
         let logs = Logs::of(&server);
+
         // Refresh often so that this connection exists before the baseline is taken.
         let refresh = Duration::from_millis(20);
         let settings = settings(&server.url(), PARTITIONS).topic_refresh(refresh);
         let settings = settings.sample_interval(Duration::from_secs(1));
         let streams = Streams::open(settings).unwrap();
         let gate = Arc::new(HandlerGate::default());
-        let (held, log) = (Arc::clone(&gate), Logs::recorder(&logs.handled));
+        let held = Arc::clone(&gate);
+        let log = Logs::recorder(&logs.handled);
+
         let handle = move |m: &Message<'_>| {
             held.pass();
-            let (id, key) = ((m.id().ms(), m.id().seq()), m.key());
+            let id = (m.id().ms(), m.id().seq());
+            let key = m.key();
             let event = Event::now(Kind::Handled, TOPIC, m.partition(), id, key.as_bytes());
             log.record(&event).unwrap();
             Ok(())
@@ -129,6 +138,7 @@ impl Fixture {
             .handler(handle)
             .start()
             .unwrap();
+
         Self {
             log: Logs::recorder(&logs.published),
             load: Load::start(
@@ -151,6 +161,7 @@ impl Fixture {
         if !matches!(phase, Phase::Waiting) {
             self.load.resume();
         }
+
         match phase {
             Phase::Waiting => self.rng.wait_ms(0..300),
             Phase::UnderLoad => self.rng.wait_ms(50..300),
@@ -161,6 +172,7 @@ impl Fixture {
                 self.rng.wait_ms(0..400);
             }
         }
+
         self.restart_server();
         self.gate.release();
     }
@@ -197,6 +209,7 @@ impl Fixture {
         let took = restarted_at.elapsed();
         self.load.resume();
         self.load.pause();
+
         let all_stored = || {
             let stored = self.stored();
             let is_position = |p: usize| stored[p].starts_with(&format!("{}|", self.position(p)));
@@ -286,6 +299,7 @@ impl ResourceUsage {
                 *threads.entry(name.trim_end().to_owned()).or_default() += 1;
             }
         }
+
         let fds = fs::read_dir("/proc/self/fd").unwrap().flatten();
         let target = fds.filter_map(|fd| fs::read_link(fd.path()).ok());
         let sockets = target.filter(|t| t.to_string_lossy().starts_with("socket:"));

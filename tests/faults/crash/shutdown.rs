@@ -38,15 +38,18 @@ fn kill_during_shutdown_does_not_skip_prefetched_messages() {
         });
         fixture.await_started(ids[150]);
         worker.send_command("stop");
+
         // Processed messages are committed even though the shutdown never completes.
         let is_stored = || fixture.stored(0) == ids[149];
         assert!(eventually(WAIT_TIMEOUT, is_stored), "batches: {batches}");
+
         worker.kill();
         Worker::start(WorkerConfig {
             work: Duration::ZERO,
             ..job.replacement("second")
         })
         .drain();
+
         fixture.logs.check(Rules {
             duplicate_window: INTERVAL + SLACK,
             ..Rules::default()
@@ -69,12 +72,14 @@ fn position_does_not_pass_message_still_in_handler() {
             ..job.clone()
         });
         fixture.await_started(ids[3]);
+
         // Use another partition to observe two flushes.
         for n in 100..102 {
             let other = fixture.publish(1, n..n + 1)[0];
             let flushed = || fixture.stored(1) == other;
             assert!(eventually(WAIT_TIMEOUT, flushed), "positions are stored");
         }
+
         worker.kill();
         assert_eq!(fixture.stored(0), ids[2], "batches: {batches}");
         Worker::start(job.replacement("second")).drain();
@@ -121,7 +126,8 @@ impl Fixture {
     /// Publishes the numbers as message bodies, all with the same key.
     fn publish(&self, partition: u32, numbers: std::ops::Range<u32>) -> Vec<StreamId> {
         let one = |n: u32| {
-            let (key, body) = (format!("key-{partition}"), n.to_string());
+            let key = format!("key-{partition}");
+            let body = n.to_string();
             load::publish(&self.publisher, &self.log, partition, &key, &body).unwrap()
         };
         numbers.map(one).collect()

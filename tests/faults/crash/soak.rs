@@ -26,6 +26,7 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
     let seconds = number_from_env("STREAMLANE_SOAK_SECONDS").unwrap_or(4);
     let mut rng = Rng::new("soak");
     let fixture = Fixture::new(&PrivateServer::start().unwrap().into());
+
     let worker_config = |n: u64, at: usize| WorkerConfig {
         pod: format!("pod-{at}-{}", n / 3),
         ..fixture.job(format!("life-{n}"))
@@ -34,7 +35,11 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
         .map(|at| Worker::start(worker_config(1_000_000 + at as u64, at)))
         .collect();
     all.iter().for_each(Worker::await_ready);
-    let (begun, mut kills, mut removed, mut reloads) = (Instant::now(), 0, 0, 0);
+    let begun = Instant::now();
+    let mut kills = 0;
+
+    let mut removed = 0;
+    let mut reloads = 0;
     let duration = Duration::from_secs(seconds);
     while begun.elapsed() < duration || kills == 0 || reloads == 0 || removed <= 50 {
         assert!(
@@ -42,6 +47,7 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
             "every fault type should have occurred"
         );
         rng.wait_ms(50..250);
+
         // After the planned duration, inject only the faults that are still missing.
         let fault = match (begun.elapsed() < duration, kills, reloads) {
             (true, ..) => rng.below(8),
@@ -49,6 +55,7 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
             (_, _, 0) => 1,
             _ => 2,
         };
+
         match fault {
             0 => {
                 let at = rng.below(all.len() as u64) as usize;
@@ -63,6 +70,7 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
         }
         fixture.assert_no_failure_lost();
     }
+
     eprintln!("soak: {kills} kills, {reloads} reloads, {removed} entries removed");
     fixture.settle(all);
     fixture.check("soak");
@@ -99,9 +107,8 @@ return ids";
 /// `XDEL`, because some server versions write an unreadable RDB file after both.
 fn remove_acknowledged(server: &PrivateServer, rng: &mut Rng) -> i64 {
     let p = rng.below(u64::from(PARTITIONS)) as u32;
-    let (key, int) = (stream(p), |args: &[&str]| {
-        server.command(args).unwrap().int().unwrap()
-    });
+    let key = stream(p);
+    let int = |args: &[&str]| server.command(args).unwrap().int().unwrap();
     let finished = server
         .command(&["EVAL", ACKNOWLEDGED_IDS, "1", &key, "2"])
         .unwrap();
@@ -109,12 +116,14 @@ fn remove_acknowledged(server: &PrivateServer, rng: &mut Rng) -> i64 {
     let Some(last) = finished.last() else {
         return 0;
     };
+
     if p % 2 == 1 {
         let some: Vec<_> = finished.iter().filter(|_| rng.one_in(2)).collect();
         let mut delete = vec!["XDEL", &key];
         delete.extend(some.iter().map(|id| id.as_str()));
         return if some.is_empty() { 0 } else { int(&delete) };
     }
+
     let how = if rng.one_in(2) { "=" } else { "~" };
     int(&["XTRIM", &key, "MINID", how, last])
 }
@@ -134,5 +143,6 @@ fn state(server: &PrivateServer) -> Vec<String> {
         }
         all.push(format!("{key} {of:?}"));
     }
+
     all
 }

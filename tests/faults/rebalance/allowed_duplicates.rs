@@ -29,7 +29,8 @@ pub struct AllowedDuplicates {
 impl AllowedDuplicates {
     pub fn of(logs: &Logs) -> Self {
         let mut ends: HashMap<String, Vec<u64>> = HashMap::new();
-        let (mut begins, mut finished) = (HashMap::<DeliveryKey, u64>::new(), Vec::new());
+        let mut begins = HashMap::<DeliveryKey, u64>::new();
+        let mut finished = Vec::new();
         logs.each_handled(|e| {
             let delivery = (e.instance.to_string(), e.epoch, e.partition, e.id);
             match e.kind {
@@ -38,25 +39,26 @@ impl AllowedDuplicates {
                 _ => finished.push((e.time_ns, delivery)),
             }
         });
+
         finished.sort_unstable();
         let mut this = Self {
             ends,
             in_flight: HashMap::new(),
             begun: HashMap::new(),
         };
+
         // End time of each lane's previous call.
         let mut before: HashMap<LaneKey, u64> = HashMap::new();
         for (end, delivery) in finished {
-            let (begin, lane) = (
-                begins[&delivery],
-                (delivery.0.clone(), delivery.1, delivery.2),
-            );
+            let begin = begins[&delivery];
+            let lane = (delivery.0.clone(), delivery.1, delivery.2);
             this.begun.entry(lane.clone()).or_default().push(begin);
             let idle_since = before.insert(lane, end).unwrap_or(begin);
             if this.ended_within(&delivery.0, idle_since, end) {
                 this.in_flight.insert(delivery, begin);
             }
         }
+
         this
     }
 
@@ -90,6 +92,7 @@ impl AllowedDuplicates {
             );
             self.in_flight.contains_key(&delivery)
         };
+
         let ended = self
             .ends
             .get(&*d.first_by.instance)
@@ -110,6 +113,7 @@ impl AllowedDuplicates {
         for overlap in &report.overlaps {
             assert!(allowed.explains(overlap), "{overlap}");
         }
+
         let duplicates = report.duplicates.iter();
         let unexplained: Vec<_> = duplicates.filter(|d| !allowed.covers(d, window)).collect();
         let shown = unexplained.iter().take(10).map(ToString::to_string);

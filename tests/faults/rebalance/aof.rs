@@ -47,10 +47,12 @@ pub fn lease_owners(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
         let [name, key, fields @ ..] = &command[..] else {
             continue;
         };
+
         let sets = ["HSET", "HSETNX"];
         if *key != ownership_key() || !sets.iter().any(|n| n.eq_ignore_ascii_case(name)) {
             continue;
         }
+
         for pair in fields.chunks_exact(2) {
             if let Ok(p) = pair[0].parse() {
                 let claims = all.entry(p).or_default();
@@ -60,6 +62,7 @@ pub fn lease_owners(server: &PrivateServer) -> BTreeMap<u32, Vec<String>> {
             }
         }
     }
+
     all
 }
 
@@ -72,11 +75,13 @@ fn positions(server: &PrivateServer) -> Vec<CommittedPosition> {
         if *key != positions_key() {
             continue;
         }
+
         // At startup, HSETNX stores the initial position.
         let known = ["HSET", "HSETNX"]
             .iter()
             .any(|n| n.eq_ignore_ascii_case(name));
         assert!(known, "{command:?}");
+
         all.extend(fields.chunks_exact(2).map(|field| {
             let (id, writer) = field[1].split_once('|').unwrap();
             CommittedPosition {
@@ -86,6 +91,7 @@ fn positions(server: &PrivateServer) -> Vec<CommittedPosition> {
             }
         }));
     }
+
     all
 }
 
@@ -99,6 +105,7 @@ fn commands(server: &PrivateServer) -> Vec<Vec<String>> {
     let [log] = &logs[..] else {
         panic!("expected exactly one AOF: {logs:?}")
     };
+
     let log = fs::read(log).unwrap();
     let mut rest = &log[..];
     let mut commands = Vec::new();
@@ -112,6 +119,7 @@ fn commands(server: &PrivateServer) -> Vec<Vec<String>> {
         };
         commands.push((0..args).map(|_| arg(&mut rest)).collect());
     }
+
     commands
 }
 

@@ -44,6 +44,7 @@ fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     };
     churn.fleet.join("svc-0");
     churn.fleet.await_balanced(1);
+
     for n in 0..steps {
         churn.wait(200..1000);
         churn.step(n);
@@ -51,6 +52,7 @@ fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
             churn.await_stable();
         }
     }
+
     churn.await_stable();
     let Churn { mut fleet, .. } = churn;
     fleet.await_published(1001);
@@ -59,6 +61,7 @@ fn ownership_stays_exclusive_under_random_joins_leaves_kills_and_freezes() {
     let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
     fleet.server.stop().unwrap();
     exclusive_ownership::assert_exclusive(&fleet);
+
     let stored = aof::positions_only_rise(&fleet.server).len();
     eprintln!("{stored} positions committed in increasing order");
     assert!(stored as u64 > steps && report.counts.handled > 1000);
@@ -80,10 +83,12 @@ impl Churn {
             // Weight joins double so that the fleet does not stay small.
             steps.extend([Step::Join, Step::Join]);
         }
+
         // Keep at least one process running.
         if awake.len() > 1 {
             steps.extend([Step::Leave, Step::Kill, Step::Freeze]);
         }
+
         // A fixed opening makes even a short run cover every kind of step.
         let step = match n {
             0..4 => Step::Join,
@@ -92,6 +97,7 @@ impl Churn {
             6 => Step::Leave,
             _ => self.pick(&steps),
         };
+
         let pod = match step {
             Step::Join => {
                 let free = (0..MAX_PROCESSES).map(|n| format!("svc-{n}"));
@@ -101,6 +107,7 @@ impl Churn {
             Step::Kill => self.pick(&all),
             Step::Leave | Step::Freeze => self.pick(&awake),
         };
+
         let last_awake = awake == [pod.clone()];
         eprintln!("step {n}: {step:?} {pod}, of {}", all.len());
         match step {
@@ -156,6 +163,7 @@ impl Churn {
         for worker in self.fleet.workers.values() {
             worker.await_ready();
         }
+
         let n = self.fleet.workers.len();
         let took = self.fleet.await_balanced(n);
         eprintln!("{n} members balanced after {took:?}");

@@ -32,7 +32,8 @@ pub fn assert_exclusive(fleet: &Fleet) {
         epochs: fleet.epochs(),
     };
     let leases = aof::lease_owners(&fleet.server);
-    let (mut changes, mut under_way) = (0, 0);
+    let mut changes = 0;
+    let mut under_way = 0;
     for (p, starts) in starts(fleet) {
         let leases = &leases[&p];
         changes += leases.len() - 1;
@@ -78,6 +79,7 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
         }),
         _ => {}
     });
+
     for starts in all.values_mut() {
         starts.sort_by_key(|s| s.ns);
         let mut latest: HashMap<LaneId, u64> = HashMap::new();
@@ -89,6 +91,7 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
             start.was_frozen = ends.clone().any(|end| (before..start.ns).contains(end));
         }
     }
+
     all
 }
 

@@ -66,6 +66,7 @@ impl Fleet {
             .start()
             .unwrap();
         let logs = Logs::of(&server);
+
         Self {
             streams: open(&server.url(), PARTITIONS),
             server,
@@ -252,9 +253,11 @@ impl Drop for Fleet {
     /// Prints the end of each worker's log if the test failed.
     fn drop(&mut self) {
         const SHOWN: usize = 25;
+
         if !thread::panicking() {
             return;
         }
+
         for (instance, text) in self.lines() {
             let lines = text.lines().filter(|l| !l.contains(" DEBUG "));
             let lines: Vec<_> = lines.collect();

@@ -35,6 +35,7 @@ fn rolling_restart(keeps: CommitPolicy) {
     for pod in pods {
         fleet.join(pod);
     }
+
     fleet.await_balanced(3);
     let mut leaves = Vec::new();
     for pod in pods.repeat(4) {
@@ -45,23 +46,25 @@ fn rolling_restart(keeps: CommitPolicy) {
         let owned = stopped + fleet.await_balanced(2);
         fleet.join(pod);
         fleet.await_balanced(3);
+
         // The time includes the start of the consumer, but not the loading of the test binary.
-        let (now, log) = (
-            Duration::from_nanos(now_ns()),
-            fleet.workers[pod].log_output(),
-        );
+        let now = Duration::from_nanos(now_ns());
+        let log = fleet.workers[pod].log_output();
         let first_line_ms = log.split(' ').next().unwrap().parse().unwrap();
         let joined = now.saturating_sub(Duration::from_millis(first_line_ms));
         eprintln!("{pod} ended in {stopped:?}; all owned after {owned:?}; back after {joined:?}");
         assert!(owned < HANDOVER_LIMIT + SLACK, "{owned:?}");
+
         // Other members detect a new process at their next lease renewal.
         assert!(joined < RENEW + HANDOVER_LIMIT + SLACK, "{joined:?}");
     }
+
     fleet.await_published(1001);
     fleet.finish_load();
     fleet.end();
     let report = fleet.logs.check(Rules::default());
     assert!(report.counts.handled > 1000);
+
     let mut starts: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     fleet.logs.each_handled(|e| {
         if e.kind == Kind::Started {
@@ -69,6 +72,7 @@ fn rolling_restart(keeps: CommitPolicy) {
             starts.push((e.time_ns, e.instance.to_string()));
         }
     });
+
     for (stopped_at, instance, partitions) in leaves {
         for p in partitions {
             let others = starts[&p]
@@ -85,6 +89,7 @@ fn rolling_restart(keeps: CommitPolicy) {
             );
         }
     }
+
     fleet.server.stop().unwrap();
     aof::positions_only_rise(&fleet.server);
 }

@@ -36,6 +36,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
         eprintln!("SKIPPED: this server does not support HEXPIRE");
         return;
     }
+
     if Command::new("python3").arg("--version").output().is_err() {
         assert!(
             env::var("CI").as_deref() != Ok("true"),
@@ -44,6 +45,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
         eprintln!("SKIPPED: python3 is not installed");
         return;
     }
+
     fleet.shutdown_timeout = GRACE;
     fleet.join("a");
     fleet.await_balanced(1);
@@ -59,6 +61,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
     assert_balanced(&fleet, "left", 2, PEER_RENEW);
     let two = PythonMember::join(&fleet, "two");
     assert_balanced(&fleet, "joined", 3, TAKEOVER_LIMIT);
+
     two.kill(&fleet);
     assert_balanced(&fleet, "killed", 2, PEER_TTL + TAKEOVER_LIMIT);
 
@@ -72,6 +75,7 @@ fn partitions_rebalance_between_rust_and_python_members() {
         2,
         TTL + PEER_RENEW + TAKEOVER_LIMIT,
     );
+
     fleet.leave("b");
     assert_balanced(&fleet, "Rust member left", 1, PEER_RENEW + SLACK);
     fleet.join("c");
@@ -90,8 +94,10 @@ fn partitions_rebalance_between_rust_and_python_members() {
         handled[0], handled[1]
     );
     assert!(handled.iter().all(|n| *n > 1000), "{report}");
+
     fleet.server.stop().unwrap();
     exclusive_ownership::assert_exclusive(&fleet);
+
     // A new owner stores the position of a foreign member again to add its ordinal.
     aof::positions_in_order(&fleet.server, |before, stored| {
         before.id < stored.id || before.id == stored.id && before.writer != stored.writer
@@ -138,6 +144,7 @@ impl PythonMember {
             .stdin(Stdio::null())
             .spawn();
         let process = Process(child.unwrap());
+
         // Python can take seconds to start, which is not part of the handover time.
         fleet.await_leases("the foreign member's heartbeat", |claims| {
             claims.members.iter().any(|m| m.ends_with(pod))

@@ -26,6 +26,7 @@ impl LeaseTable {
                 claims.owners.insert(p, value);
             }
         }
+
         claims
     }
 

@@ -26,10 +26,12 @@ fn twenty_processes_start_concurrently_without_warnings() {
     for n in 0..20 {
         fleet.join(&format!("pod-{n}"));
     }
+
     fleet.await_balanced(20);
     for p in 0..PARTITIONS {
         fleet.publish(p, 10);
     }
+
     fleet.settle();
     fleet.end();
     let report = fleet.logs.check(Rules::default());
@@ -40,12 +42,14 @@ fn twenty_processes_start_concurrently_without_warnings() {
 #[test]
 fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
     const PARTITION: u32 = 3;
+
     let _serial = serial_guard();
     let mut fleet = Fleet::new(CommitPolicy::Within(INTERVAL));
     fleet.work = Duration::from_millis(20);
     fleet.join("frozen");
     fleet.await_balanced(1);
     fleet.publish(PARTITION, 50);
+
     let begun = || {
         let mut n = 0;
         fleet
@@ -57,6 +61,7 @@ fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
         eventually(WAIT_TIMEOUT, begun),
         "the worker should have started processing"
     );
+
     fleet.workers["frozen"].freeze();
     let thaw = Instant::now() + 3 * TTL;
 
@@ -85,7 +90,8 @@ fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
     assert!(lines[0].contains("event=leases_expired"), "{}", lines[0]);
     fleet.end();
 
-    let (mut begun, mut finished) = (0, 0);
+    let mut begun = 0;
+    let mut finished = 0;
     fleet.logs.each_handled(|e| match e.kind {
         Kind::Started if e.time_ns >= thawed => begun += 1,
         Kind::Handled if e.time_ns >= thawed => finished += 1,
@@ -96,6 +102,7 @@ fn owner_frozen_mid_batch_cannot_overwrite_new_owners_position() {
         finished <= 1,
         "only the in-flight call may finish: {finished}"
     );
+
     AllowedDuplicates::check(&fleet.logs, WINDOW);
     fleet.server.stop().unwrap();
     exclusive_ownership::assert_exclusive(&fleet);

@@ -42,6 +42,7 @@ fn await_assignment(fleet: &Fleet, present: &[u32]) -> Duration {
         .iter()
         .flat_map(|n| (n * HALF..(n + 1) * HALF).map(|p| (p, PODS[*n as usize])))
         .collect();
+
     let is_expected = |claims: &LeaseTable| {
         let pod = |value: &str| PODS.into_iter().find(|p| value.contains(&format!("|{p}#")));
         let owned = claims.owners.iter();
@@ -92,6 +93,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
     );
     eprintln!("unassigned partitions logged after {took:?}");
     assert!(took < TTL + DETECTION_LIMIT, "{took:?}");
+
     await_assignment(&fleet, &[1]);
     let back = now_ns();
     join(&mut fleet, 0);
@@ -106,6 +108,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
         &["ERROR", gap, "event=partitions_unassigned"],
     );
     assert!(took < TTL + DETECTION_LIMIT, "{took:?}");
+
     await_assignment(&fleet, &[0]);
     thread::sleep(thaw.saturating_duration_since(Instant::now()));
     fleet.workers["svc-1"].thaw();
@@ -118,6 +121,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
     fleet.end();
     let report = AllowedDuplicates::check(&fleet.logs, WINDOW);
     assert!(report.counts.handled > 1000);
+
     let mut early = 0;
     fleet.logs.each_handled(|e| {
         if e.kind == Kind::Started {
@@ -128,6 +132,7 @@ fn partitions_of_dead_static_instance_stay_unassigned_and_are_logged() {
         }
     });
     assert_eq!(early, 0, "static partitions must not be taken over");
+
     fleet.server.stop().unwrap();
     aof::positions_in_order(&fleet.server, |before, stored| before.id <= stored.id);
 }

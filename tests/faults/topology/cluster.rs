@@ -23,6 +23,7 @@ fn topics_are_routed_to_their_slot_owners() {
         let consumer = recording(streams.consumer(topic).name("billing"), &seen);
         (consumer.start().unwrap(), seen)
     });
+
     for topic in TOPICS {
         let publisher = streams.publisher(topic).unwrap();
         for n in 0..20 {
@@ -30,6 +31,7 @@ fn topics_are_routed_to_their_slot_owners() {
             publisher.publish(n.to_string(), "T", body).unwrap();
         }
     }
+
     for (topic, (consumer, seen)) in TOPICS.iter().zip(readers) {
         consumer.drain(LONG).unwrap();
         let expected = (0..20).map(|n| format!("{topic} {n}")).collect();
@@ -38,6 +40,7 @@ fn topics_are_routed_to_their_slot_owners() {
         let stored = || cluster.command(&key, &["HLEN", &key]).unwrap().int() == Some(2);
         assert!(eventually(LONG, stored), "{topic}");
     }
+
     let mut topics = TOPICS.to_vec();
     topics.sort_unstable();
     assert_eq!(streams.admin().topics(None, 10).unwrap().items, topics);
@@ -69,6 +72,7 @@ fn manual_failover_loses_no_messages() {
             let follows =
                 |n: &&PrivateServer| n.command(&["CLUSTER", "MYID"]).is_ok() && replicates(n, &id);
             let new = cluster.nodes().iter().find(follows).unwrap();
+
             // Redis aborts a manual failover after 5 s, so retry.
             let has_taken_over = || {
                 new.command(&["CLUSTER", "FAILOVER"]).unwrap();
@@ -110,6 +114,7 @@ fn clients_recover_after_primary_is_killed() {
     seen.wait_for(1);
     let old = cluster.owner("{orders}").unwrap();
     wait_for_replica(old);
+
     old.kill();
     let published = || publisher.publish("k", "T", "after").is_ok();
     assert!(eventually(LONG, published));
@@ -182,6 +187,7 @@ fn cross_slot_settings_and_transactions_are_rejected() {
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
         assert!(e.to_string().contains("co_locate_partitions"), "{e}");
     }
+
     // two slots in one transaction
     let outbox = streams.outbox("orders").unwrap();
     let elsewhere = Command::new("SET").key("re:{payments}:state:x").arg(1);
@@ -200,6 +206,7 @@ fn client_follows_primary_among_listed_servers() {
     run_command(&primary, &["CONFIG", "SET", "repl-diskless-sync", "no"]);
     let port = primary.port().to_string();
     replica.command(&["REPLICAOF", "127.0.0.1", &port]).unwrap();
+
     let both = format!("redis://127.0.0.1:{},127.0.0.1:{port}", replica.port());
     let streams = open(&both, "orders", 1);
     let seen = Seen::default();

@@ -49,6 +49,7 @@ fn batch_publish_waits_for_slot_migration() {
     let streams = open(&cluster.url(), "orders", 1);
     let publisher = streams.publisher("orders").unwrap();
     let ids: Vec<_> = (0..20).map(|n: u32| n.to_string()).collect();
+
     let batch = |ids: &[String]| {
         let message = |id| Record::new("T", id).key("k").dedupe(id, DAY);
         let messages: Vec<_> = ids.iter().map(message).collect();
@@ -63,6 +64,7 @@ fn batch_publish_waits_for_slot_migration() {
             thread::sleep(Duration::from_millis(500));
         });
     });
+
     let seen = Seen::default();
     let consumer = recording(streams.consumer("orders").name("c"), &seen);
     let consumer = consumer.start().unwrap();
@@ -81,6 +83,7 @@ fn clusterdown_causes_no_reconnect_storm() {
     let before = accepted(&server);
     let e = publisher.publish("k", "T", "x").unwrap_err();
     assert_eq!(e.outcome(), Outcome::NotApplied, "{e}");
+
     // Reconnecting on every retry would open a connection every 5 ms.
     let opened = accepted(&server) - before;
     assert!(opened < 100, "{opened}");
@@ -97,9 +100,11 @@ fn redirect_loop_causes_no_reconnect_storm() {
     let id = other.unwrap().command(&["CLUSTER", "MYID"]).unwrap().text();
     let slot = owner.command(&["CLUSTER", "KEYSLOT", "{fro}"]).unwrap();
     let slot = slot.int().unwrap().to_string();
+
     // Update only the old owner, so that the nodes redirect to each other.
     let given = owner.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &id]);
     assert_eq!(given.unwrap().text(), "OK");
+
     let opened = || cluster.nodes().iter().map(accepted).sum::<u64>();
     let before = opened();
     let publisher = streams.publisher("fro").unwrap();
@@ -128,10 +133,12 @@ fn lanes_back_off_while_slot_is_unassigned() {
         node.command(&partial_coverage).unwrap();
         node.command(&["CLUSTER", "DELSLOTS", &slot]).unwrap();
     }
+
     wait_until("the lanes to log the error", || {
         !warned("no cluster node serves slot").is_empty()
             || !warned("event=read_failed topic=noslot partition=0 consumer=c").is_empty()
     });
+
     let (_, before) = lane_threads("noslot");
     let at = Instant::now();
     thread::sleep(Duration::from_secs(3));
@@ -153,6 +160,7 @@ fn lanes_back_off_while_slot_is_unassigned() {
 fn single_node_cluster_uses_configured_address() {
     let _serial = serial_guard();
     capture_logs();
+
     // The node announces either no address or a wrong one.
     for elsewhere in [&[][..], &["cluster-announce-ip 127.0.0.9"]] {
         let server = single_node_cluster_with(elsewhere);
@@ -180,12 +188,14 @@ fn publish_does_not_wait_for_topic_registry_node() {
         let partial_coverage = ["CONFIG", "SET", "cluster-require-full-coverage", "no"];
         node.command(&partial_coverage).unwrap();
     }
+
     list.pause().unwrap();
     let begun = Instant::now();
     for _ in 0..5 {
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", "x").unwrap();
     }
+
     // Waiting for the registry would cost each call a third of its timeout.
     assert!(begun.elapsed() < time_limit, "{:?}", begun.elapsed());
     list.resume().unwrap();
@@ -197,6 +207,7 @@ fn admin_follows_migrated_slots() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let streams = open(&cluster.url(), "orders", 1);
     publish(&streams, "orders", 0..3);
+
     let admin = streams.admin();
     let mut session = admin.session().unwrap();
     let length = Command::new("XLEN").key("re:s:{orders}:0");
@@ -220,6 +231,7 @@ fn lane_follows_moved_redirect_without_warning() {
     let consumer = recording(streams.consumer("follows").name("c"), &seen);
     let consumer = consumer.start().unwrap();
     let mut n = 0;
+
     // Retry, because a read during the migration can legitimately log a warning.
     wait_until("the lane to follow", || {
         publish(&streams, "follows", n..n + 1);
@@ -258,6 +270,7 @@ fn delayed_messages_are_published_while_another_node_hangs() {
     let seen = Seen::default();
     let consumer = recording(streams.consumer(healthy).name("c"), &seen);
     let consumer = consumer.start().unwrap();
+
     let delay = |topic: &str, time| {
         let publisher = streams.publisher(topic).unwrap();
         let draft = Record::new("T", "later").key("k");
@@ -266,12 +279,14 @@ fn delayed_messages_are_published_while_another_node_hangs() {
             .unwrap();
     };
     delay(hangs, Duration::from_secs(1));
+
     let node = cluster.owner(&format!("{{{hangs}}}")).unwrap();
     node.pause().unwrap();
     for n in 1..4 {
         delay(healthy, Duration::from_millis(100));
         seen.wait_for(n);
     }
+
     node.resume().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
 }
@@ -286,7 +301,9 @@ fn topics_are_trimmed_by_age_while_another_node_hangs() {
     let streams = Streams::open(settings.with_topic(healthy, retention_settings(HOUR))).unwrap();
     let [first, second] = [hangs, healthy].map(|topic| streams.publisher(topic).unwrap());
     first.publish("k", "T", "x").unwrap();
-    let (hangs, healthy_node) = (node(hangs), node(healthy));
+
+    let hangs = node(hangs);
+    let healthy_node = node(healthy);
     hangs.pause().unwrap();
     add_expired_topic(healthy_node, healthy, 5);
     second.publish("k", "T", "x").unwrap();
@@ -338,12 +355,14 @@ fn half_migrated_slot_serves_single_key_commands() {
     .start()
     .unwrap();
     wait_until_running(&consumer);
+
     let seconds = number_from_env("STREAMLANE_MIGRATION_SECONDS").unwrap_or(1) as u32;
     let bodies = numbers(0..200 * seconds);
     let is_single_key = |name: &str| ["shared", "dedicated", "batch", "buffered"].contains(&name);
     move_slowly(&cluster, "{half}", || {
         thread::scope(|s| {
-            let (mut apis, streams) = (publish_apis(&streams, "half"), &streams);
+            let mut apis = publish_apis(&streams, "half");
+            let streams = &streams;
             for api in (0..apis.len()).filter(|i| ["once", "forwarder"].contains(&apis[*i].0)) {
                 s.spawn(move || {
                     let started = Instant::now();
@@ -357,6 +376,7 @@ fn half_migrated_slot_serves_single_key_commands() {
                     assert!(started.elapsed() > SECOND, "not retried: {e}");
                 });
             }
+
             let mut due = Instant::now();
             apis.retain(|(name, _)| is_single_key(name));
             for (body, (name, send)) in bodies.iter().zip(apis.iter().cycle()) {
@@ -370,6 +390,7 @@ fn half_migrated_slot_serves_single_key_commands() {
                 thread::sleep(due.saturating_duration_since(Instant::now()));
             }
             assert_eq!(sort_numeric(seen.wait_for(bodies.len())), bodies);
+
             let has_asked = |n| {
                 run_command(n, &["INFO", "commandstats"])
                     .text()
@@ -377,6 +398,7 @@ fn half_migrated_slot_serves_single_key_commands() {
             };
             assert!(cluster.nodes().iter().any(has_asked));
             assert!(streams.admin().describe("half").unwrap().is_some());
+
             // A scan would miss the consumers whose keys have moved.
             let e = streams.admin().delete("half").preview().unwrap_err();
             assert_eq!(e.server_code(), Some("TRYAGAIN"), "{e}");

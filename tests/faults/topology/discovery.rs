@@ -74,12 +74,14 @@ fn address_of_a_dead_node_is_not_used_after_another_server_takes_it() {
     let [owner, other] = cluster.nodes() else {
         unreachable!()
     };
+
     let clients = [url([other]), cluster.url()].map(|url| {
         let streams = Streams::open(settings(&url, TOPIC, 1).publish_timeout(SECOND)).unwrap();
         publish(&streams, TOPIC, 0..1);
         let consumer = recording(streams.consumer(TOPIC).name("c"), &Seen::default());
         (consumer.start().unwrap(), streams)
     });
+
     let as_standalone = |node: &PrivateServer| {
         node.restart_with(&["--cluster-enabled", "no"]).unwrap();
     };
@@ -106,12 +108,14 @@ fn slot_map_is_not_loaded_from_a_reused_address() {
     let [owner, other, replica, _] = cluster.nodes() else {
         unreachable!()
     };
+
     // A replica is announced once it has replicated something.
     wait_until("the replica to be announced", || {
         run_command(owner, &["SET", "{b}", "1"]);
         let slots = format!("{:?}", run_command(other, &["CLUSTER", "SLOTS"]));
         slots.contains(&format!("Int({})", replica.port()))
     });
+
     let streams = open_with_timeout(&url([other]), TOPIC, 2 * SECOND);
     let publisher = streams.publisher(TOPIC).unwrap();
     publisher.publish("k", "T", "before").unwrap();
@@ -120,6 +124,7 @@ fn slot_map_is_not_loaded_from_a_reused_address() {
     for _ in 0..2 {
         publisher.publish("k", "T", "paused").unwrap_err();
     }
+
     owner.resume().unwrap();
     wait_until("a publish", || publisher.publish("k", "T", "after").is_ok());
     assert_eq!(stored_bodies(owner, TOPIC, 0).pop().unwrap(), "after");
@@ -133,6 +138,7 @@ fn cluster_that_is_rebuilt_at_a_configured_address_is_used() {
     let [old_owner, seed] = cluster.nodes() else {
         unreachable!()
     };
+
     let streams = open(&url([seed]), TOPIC, 1);
     publish(&streams, TOPIC, 0..1);
     old_owner.kill();
@@ -149,15 +155,20 @@ fn order_of_the_seeds_does_not_matter() {
     let [a, b] = cluster.nodes() else {
         unreachable!()
     };
+
     let reset = PrivateServer::builder().tcp().config("cluster-enabled yes");
-    let (reset, frozen) = (reset.start().unwrap(), server());
-    let (foreign, standalone) = (single_node_cluster(), server());
+    let reset = reset.start().unwrap();
+    let frozen = server();
+    let foreign = single_node_cluster();
+    let standalone = server();
     frozen.pause().unwrap();
+
     for (n, bad) in (1..).zip([&reset, &frozen, &foreign, &standalone]) {
         let settings = settings(&url([bad, a, b]), TOPIC, 1).start_timeout(SECOND);
         publish(&Streams::open(settings).unwrap(), TOPIC, 0..1);
         assert_eq!(stream_len(a, TOPIC, 0), n);
     }
+
     for seeds in [[&foreign, a], [a, &foreign]] {
         let e = Streams::connect(url(seeds)).unwrap_err();
         assert!(e.to_string().contains("different deployments"), "{e}");
@@ -178,6 +189,7 @@ fn sentinels_that_disagree_at_one_epoch_are_a_conflict() {
         let e = Streams::connect(sentinel_url(order)).unwrap_err();
         assert!(e.to_string().contains("different primaries"), "{e}");
     }
+
     let hosts = host_list([&a, &b, &c]);
     let url = format!("{hosts},serviceName={SERVICE},abortConnect=false");
     let streams = open(&url, TOPIC, 1);
@@ -198,6 +210,7 @@ fn sentinels_that_disagree_at_one_epoch_are_a_conflict() {
     correct(&b);
     publish(&streams, TOPIC, 0..1);
     wait_until("the remaining conflict", has_conflict);
+
     correct(&c);
     wait_until("the end of the conflict", || !has_conflict());
     assert_eq!(stream_len(&servers[0], TOPIC, 0), 1);
@@ -207,17 +220,20 @@ fn sentinels_that_disagree_at_one_epoch_are_a_conflict() {
 fn startup_waits_for_a_failover() {
     let _serial = serial_guard();
     let [primary, replica] = replicated_pair(PrivateServer::builder());
-    let (sentinel, cluster) = (start_sentinel(primary.port()), stable_cluster(2, 0));
+    let sentinel = start_sentinel(primary.port());
+    let cluster = stable_cluster(2, 0);
     let urls = [
         sentinel_url([&sentinel]),
         url([&primary, &replica]),
         url([&replica, &primary]),
         cluster.url(),
     ];
+
     let dead = [&primary, &cluster.nodes()[0]];
     for server in &dead {
         server.kill();
     }
+
     thread::scope(|s| {
         let clients = urls.each_ref().map(|url| {
             s.spawn(move || {
@@ -226,6 +242,7 @@ fn startup_waits_for_a_failover() {
                 consumer.start().unwrap().stop();
             })
         });
+
         thread::sleep(2 * SECOND);
         let has_exited = clients
             .each_ref()
@@ -240,9 +257,11 @@ fn startup_waits_for_a_failover() {
 #[test]
 fn error_about_an_announced_address_names_its_source_and_the_settings() {
     let _serial = serial_guard();
-    let (sentinel, cluster) = (start_sentinel(1), stable_cluster(2, 0));
+    let sentinel = start_sentinel(1);
+    let cluster = stable_cluster(2, 0);
     let seed = &cluster.nodes()[1];
     cluster.nodes()[0].kill();
+
     for (url, source, setting) in [
         (sentinel_url([&sentinel]), &sentinel, "replica-announce-ip"),
         (url([seed]), seed, "cluster-announce-ip"),
@@ -268,16 +287,19 @@ fn clients_leave_a_silent_cluster_primary_after_its_replica_is_promoted() {
         let slots = format!("{:?}", run_command(old, &["CLUSTER", "SLOTS"]));
         slots.contains(&format!("Int({})", new.port()))
     });
+
     // The long timeouts do not end a request or a connection attempt in time.
     let settings = settings(&url([old]), TOPIC, 1).publish_timeout(WAIT_TIMEOUT);
     let streams = Streams::open(settings.connect_timeout(WAIT_TIMEOUT)).unwrap();
-    let (seen, count) = (Seen::default(), publish_apis(&streams, TOPIC).len());
+    let seen = Seen::default();
+    let count = publish_apis(&streams, TOPIC).len();
     let consumer = streams.consumer(TOPIC).name("c").block_timeout(LONG_BLOCK);
     let _consumer = recording(consumer, &seen).start().unwrap();
     let is_paused = Switch::default();
     thread::scope(|s| {
         for api in 0..count {
-            let (streams, is_paused) = (&streams, &is_paused);
+            let streams = &streams;
+            let is_paused = &is_paused;
             s.spawn(move || {
                 let (name, send) = publish_apis(streams, TOPIC).swap_remove(api);
                 send(message("before")).unwrap();
@@ -286,11 +308,13 @@ fn clients_leave_a_silent_cluster_primary_after_its_replica_is_promoted() {
             });
         }
         seen.wait_for(count - 1);
+
         thread::sleep(SHORT);
         old.pause().unwrap();
         is_paused.turn_on();
         thread::sleep(SHORT);
         run_command(new, &["CLUSTER", "FAILOVER", "TAKEOVER"]);
+
         let promoted = Instant::now();
         wait_until("all connections to move", || {
             seen.all().iter().filter(|body| *body != "before").count() >= count - 1
@@ -307,6 +331,7 @@ fn idle_publishers_do_not_use_the_previous_owner_of_a_slot() {
     let [old, new] = cluster.nodes() else {
         unreachable!()
     };
+
     let streams = open(&cluster.url(), TOPIC, 1);
     let apis = publish_apis(&streams, TOPIC);
     let publish = |body| {
@@ -319,6 +344,7 @@ fn idle_publishers_do_not_use_the_previous_owner_of_a_slot() {
     let polls = || call_count(old, "cluster|slots") + call_count(new, "cluster|slots");
     let before = polls();
     wait_until("the slot map to be polled", || polls() > before + 4);
+
     old.pause().unwrap();
     publish("after");
 }
@@ -329,6 +355,7 @@ fn planned_failover_of_a_listed_pair_is_not_a_conflict() {
     let servers = replicated_pair(PrivateServer::builder());
     let streams = open(&url(&servers), TOPIC, 1);
     let publisher = streams.publisher(TOPIC).unwrap();
+
     let publish_on = |new: &PrivateServer| {
         wait_until("the new primary", || {
             let is_primary = command_text(new, &["INFO", "replication"]).contains("role:master");
@@ -336,12 +363,14 @@ fn planned_failover_of_a_listed_pair_is_not_a_conflict() {
         });
         thread::sleep(SECOND);
     };
+
     let [a, b] = &servers;
     for (old, new) in [(a, b), (b, a)] {
         wait_until("the replication link", || is_linked(new));
         run_command(old, &["FAILOVER"]);
         publish_on(new);
     }
+
     // The last reply of a silent server does not show that it is still a primary.
     a.pause().unwrap();
     promote(b);

@@ -59,6 +59,7 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .
     let pair = Pair::start();
     let [one, _] = &pair.0;
     fill_backlog(one, topic, 400);
+
     let a = slow_member_with(
         &one.url(),
         topic,
@@ -68,6 +69,7 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .
     pair.set_replica(1, true);
     pair.wait_for_link(1);
     a.wait_for_call();
+
     pair.set_replica(1, false);
     pair.set_replica(0, true);
     let demoted = Instant::now();
@@ -85,6 +87,7 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .
         }
     });
     pair.wait_for_link(0);
+
     thread::sleep((2 * TTL).saturating_sub(demoted.elapsed()));
     let late = a.calls_between(demoted + TTL + SCHEDULING_SLACK, Instant::now());
     assert_eq!(late, 0, "handler calls started after the leases expired");
@@ -92,12 +95,14 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .
         a.calls_between(demoted.checked_sub(ms(500)).unwrap(), demoted) > 0,
         "the lanes should have been busy"
     );
+
     // A work queue member has only a heartbeat, and no partition leases.
     if delivery == Delivery::WorkQueue {
         wait_for_state(&a.consumer, 0, consumer::LaneState::LeaseExpired);
     } else {
         assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
     }
+
     pair.set_replica(0, false);
     let took = a.wait_for_call();
     println!("resumed after {took:?}");
@@ -133,10 +138,15 @@ fn run_failover(
     let [one, other] = &pair.0;
     pair.set_replica(1, true);
     pair.wait_for_link(1);
+
     let relay = Relay::to(one).unwrap();
     let (streams, builder) = member_builder(&relay.url(), "a", topic);
-    let (calls, new, has_moved) = (Seen::default(), Seen::default(), Switch::default());
-    let (all, all_new, is_fast) = (calls.clone(), new.clone(), has_moved.clone());
+    let calls = Seen::default();
+    let new = Seen::default();
+    let has_moved = Switch::default();
+    let all = calls.clone();
+    let all_new = new.clone();
+    let is_fast = has_moved.clone();
     let a = configure(builder.delivery(mode))
         .handler(move |m: &Message<'_>| {
             all.push(());
@@ -153,6 +163,7 @@ fn run_failover(
     let is_busy = !work.is_zero();
     fill_backlog(one, topic, if is_busy { 800 } else { 1 });
     calls.wait_for(8);
+
     let last = publish_to(&open(&one.url(), topic, 8), topic, 0, &["last"])[0];
     let stream = format!("re:s:{{{topic}}}:0");
     let read = ["XRANGE", &stream, &last.to_string(), "+"];
@@ -165,12 +176,14 @@ fn run_failover(
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
     fill(other, topic, &["early"]);
+
     let names = [
         topic,
         "streams-leases",
         "streams-positions",
         "streams-claims",
     ];
+
     let ours = || {
         names
             .map(|name| connections(one, name).len())
@@ -180,15 +193,18 @@ fn run_failover(
     wait_until("all connections to the old primary to close", || {
         ours() == 0
     });
+
     let took = moved.elapsed();
     println!("{topic}: disconnected from the old primary after {took:?}");
     assert!(took < RECOVERY_LIMIT, "{topic}: {took:?}");
+
     if is_busy {
         assert!(
             calls.len() < 8 * 800,
             "{topic}: the lanes should still have a backlog"
         );
     }
+
     has_moved.turn_on();
     fill(other, topic, &["late"]);
     wait_until("the messages from the new primary", || {

@@ -43,7 +43,8 @@ struct Deployment {
 fn for_each(name: &str, consumers: &[(&str, Configure)], test: impl Fn(&Deployment) + Sync) {
     thread::scope(|s| {
         for &(kind, configure) in consumers {
-            let (topic, test) = (format!("{name}-{kind}"), &test);
+            let topic = format!("{name}-{kind}");
+            let test = &test;
             let thread = thread::Builder::new().name(topic.clone());
             let run = move || {
                 let pair = Replicated::start();
@@ -79,6 +80,7 @@ impl Deployment {
                 .lease_ttl(leases::TTL)
                 .lease_renew(leases::RENEW);
         }
+
         let gaps = self.gaps.clone();
         (streams, builder.on_gap(move |gap| gaps.push(gap.clone())))
     }
@@ -90,7 +92,8 @@ impl Deployment {
 
     /// Appends `bodies` with consecutive IDs, one second apart.
     fn add(&self, server: &PrivateServer, bodies: Range<u32>, first_second: u64) {
-        let (key, mut client) = (stream_key(&self.topic, 0), server.client().unwrap());
+        let key = stream_key(&self.topic, 0);
+        let mut client = server.client().unwrap();
         for (body, second) in numbers(bodies).iter().zip(first_second..) {
             let id = format!("{}-0", PAST_MS + 1000 * second);
             let reply = client.command(&["XADD", &key, &id, "b", body, "t", "T", "k", ""]);
@@ -161,6 +164,7 @@ fn entries_below_a_cursor_from_the_old_primary_are_delivered() {
         let (streams, _consumer) = d.consume();
         d.add(&d.pair.primary, 5..10, 20);
         d.wait_for(5..10);
+
         d.address.redirect_to(&d.pair.replica).unwrap();
         d.pair.demote();
         d.wait_for(100..130);
@@ -177,6 +181,7 @@ fn lost_tail_is_reported_although_the_new_primary_has_grown_past_it() {
                 run_command(server, &["ACL", "SETUSER", "default", "-info"]);
             }
         }
+
         let (streams, _consumer) = d.consume();
         d.lose_tail();
         d.add(&d.pair.replica, 100..110, 100);
@@ -200,6 +205,7 @@ fn lost_tail_is_reported_after_the_lease_expired() {
                         .iter()
                         .all(|p| p.state == LaneState::LeaseExpired)
                 });
+
                 let _successor = has_successor.then(|| {
                     let (_, builder) = d.builder(&d.pair.replica.url(), "0");
                     let successor = recording(builder, &d.seen).start().unwrap();
@@ -207,6 +213,7 @@ fn lost_tail_is_reported_after_the_lease_expired() {
                     d.wait_for(100..110);
                     successor
                 });
+
                 d.switch_address();
                 let line = ["ERROR", "failover", "event=tail_lost", &d.topic];
                 wait_until("the report", || !logged(&line).is_empty());
@@ -234,11 +241,13 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
         });
         let consumer = consumer.start().unwrap();
         d.wait_for(0..5);
+
         d.pair.catch_up();
         d.pair.promote();
         d.add(&d.pair.replica, 100..110, 5);
         d.add(&d.pair.primary, 5..6, 10);
         d.wait_for(5..6);
+
         if d.topic.ends_with("work") {
             // The member owns the same ID on both servers, as it can after claiming entries.
             let key = stream_key(&d.topic, 0);
@@ -249,6 +258,7 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
                 &["XREADGROUP", "GROUP", "c", &member, "STREAMS", &key, ">"],
             );
         }
+
         d.switch_address();
         drop(consumer);
         let _next = d.consume();
@@ -260,27 +270,35 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
 #[test]
 fn partition_with_a_lost_position_is_released_before_the_shutdown_timeout() {
     let _serial = serial_guard();
-    let (pair, topic, seen) = (Replicated::start(), &*unique_topic(), Seen::default());
+    let pair = Replicated::start();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
     let address = Relay::to(&pair.primary).unwrap();
+
     let start = |url: &str, pod| {
         let streams = Streams::open(settings(url, topic, 2).instance_name(pod)).unwrap();
-        let (builder, seen) = (streams.consumer(topic).name("c"), seen.clone());
+        let builder = streams.consumer(topic).name("c");
+        let seen = seen.clone();
         let handler = move |m: &Message<'_>| {
             seen.push(body_text(m));
             wait_until("the revocation", || m.body() != b"lost" || m.is_cancelled());
             Ok(())
         };
+
         let builder = builder.lease_renew(SHORT).shutdown_timeout(HOUR);
         let consumer = builder.handler(handler).start().unwrap();
         (streams, consumer)
     };
+
     let (streams, _first) = start(&address.url(), "a");
     publish_to(&streams, topic, 1, &["kept"]);
     seen.wait_for(1);
+
     pair.catch_up();
     pair.promote();
     publish_to(&streams, topic, 1, &["lost"]);
     seen.wait_for(2);
+
     address.redirect_to(&pair.replica).unwrap();
     address.reset();
     let (_streams, joined) = start(&pair.replica.url(), "b");
@@ -304,9 +322,11 @@ fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
         d.add(&d.pair.replica, 100..130, 5);
         d.add(&d.pair.primary, 5..10, 20);
         d.wait_for(5..10);
+
         d.address.redirect_to(&d.pair.replica).unwrap();
         d.pair.demote();
         d.wait_for(129..130);
+
         d.switch_address();
         d.wait_for(100..130);
         assert!(reports_loss(&streams));
@@ -329,6 +349,7 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
         d.add(&d.pair.replica, 5..10, 5);
         d.wait_for(5..10);
         assert_eq!((d.gaps.all(), reports_loss(&streams)), (vec![], false));
+
         if d.topic.ends_with("static") {
             assert_eq!(d.seen.all(), numbers(0..10));
         }
@@ -345,19 +366,23 @@ fn idle_lane_follows_the_flusher_to_the_new_primary() {
             .block_timeout(NEVER)
     });
     for_each("idle", &[idle], |d| {
-        let (old, gate) = (&d.pair.primary, HandlerGate::default());
+        let old = &d.pair.primary;
+        let gate = HandlerGate::default();
         let (streams, builder) = d.builder(&d.address.url(), "a");
         let _consumer = gate.on(builder).start().unwrap();
         gate.wait_for(0);
+
         d.pair.catch_up();
         d.pair.promote();
         run_command(old, &["CONFIG", "SET", "min-replicas-to-write", "2"]);
         gate.open();
         wait_until_idle(&streams);
+
         d.address.redirect_to(&d.pair.replica).unwrap();
         for flusher in connections(old, "streams-positions:") {
             run_command(old, &["CLIENT", "KILL", "ID", &flusher.to_string()]);
         }
+
         d.add(&d.pair.replica, 5..6, 5);
         gate.wait_for(5);
     });
@@ -370,7 +395,8 @@ fn message_whose_dead_letter_was_lost_is_redelivered() {
     let consumers = [CONSUMERS[0], CONSUMERS[4], CONSUMERS[6]];
     for_each("lost-letter", &consumers, |d| {
         let gate = HandlerGate::default();
-        let (held, (_streams, builder)) = (gate.clone(), d.builder(&d.address.url(), "a"));
+        let held = gate.clone();
+        let (_streams, builder) = d.builder(&d.address.url(), "a");
         let handler = move |m: &Message<'_>| {
             if m.body() != b"4" {
                 return Ok(());
@@ -380,11 +406,13 @@ fn message_whose_dead_letter_was_lost_is_redelivered() {
         };
         let _consumer = builder.handler(handler).start().unwrap();
         gate.wait_for(0);
+
         d.pair.catch_up();
         d.pair.stall();
         gate.open();
         let key = format!("re:d:{{{}}}:c", d.topic);
         wait_until("the dead letter", || exists(&d.pair.primary, &key));
+
         thread::sleep(3 * SHORT); // The position passes the message.
         d.pair.primary.kill();
         d.pair.promote();
@@ -401,11 +429,13 @@ fn publisher_reports_a_lost_tail() {
         let settings = settings(&d.address.url(), &d.topic, 1).topic_refresh(SECOND);
         let streams = Streams::open(settings).unwrap();
         let publisher = streams.publisher(&d.topic).unwrap();
+
         // IDs ahead of the clock put the lost message and the next one in the same sampling period.
         let key = stream_key(&d.topic, 0);
         run_command(&d.pair.primary, &["XSETID", &key, "4000000000000-0"]);
         d.pair.catch_up();
         d.pair.stall();
+
         let lost = publisher.publish("k", "T", "lost").unwrap();
         d.pair.primary.kill();
         d.pair.promote();
@@ -423,7 +453,8 @@ fn publisher_reports_a_lost_tail() {
 fn publisher_reports_the_loss_of_a_whole_topic() {
     let _serial = serial_guard();
     capture_logs();
-    let (old, empty) = (server(), server());
+    let old = server();
+    let empty = server();
     let address = Relay::to(&old).unwrap();
     let settings = settings(&address.url(), "emptied", 1)
         .topic_refresh(SECOND)
@@ -432,6 +463,7 @@ fn publisher_reports_the_loss_of_a_whole_topic() {
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("emptied").unwrap();
     publisher.publish("k", "T", "lost").unwrap();
+
     let last_command = || {
         let clients = command_text(&old, &["CLIENT", "LIST"]);
         let watcher = clients.lines().find(|l| l.contains("streams-topics"))?;
@@ -442,11 +474,13 @@ fn publisher_reports_the_loss_of_a_whole_topic() {
                 .to_owned(),
         )
     };
+
     wait_until("the end of a round", || {
         let before = last_command();
         thread::sleep(ms(200));
         before.is_some() && before == last_command()
     });
+
     old.pause().unwrap();
     address.redirect_to(&empty).unwrap();
 
@@ -458,8 +492,10 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
     let _serial = serial_guard();
     let pool: Configure = |b| b.delivery(Delivery::WorkQueue).concurrency(4);
     for_each("reused", &[("pool", pool)], |d| {
-        let (gate, seen) = (HandlerGate::default(), d.seen.clone());
-        let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
+        let gate = HandlerGate::default();
+        let seen = d.seen.clone();
+        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let entry = gate.clone();
         let builder = builder.handler(move |m| {
             if m.body() == b"5" {
                 entry.enter(m)?;
@@ -472,16 +508,19 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
         });
         let consumer = builder.start().unwrap();
         d.wait_for(0..5);
+
         d.pair.catch_up();
         d.pair.stall();
         d.add(&d.pair.primary, 5..6, 5);
         gate.wait_for(0);
+
         d.pair.primary.kill();
         d.pair.promote();
         d.add(&d.pair.replica, 100..102, 5);
         d.switch_address();
         d.wait_for(101..102);
         d.assert_reported(&streams);
+
         gate.open();
         wait_until("the old job to end", || consumer.in_flight() == 0);
         consumer.stop();
@@ -510,11 +549,13 @@ fn roll_back_spread_stream(has_new_owner: bool) {
     let p = (0..4)
         .find(|p| owner(*p).port() != positions.port())
         .unwrap();
-    let (key, node) = (key(p), owner(p));
+    let key = key(p);
+    let node = owner(p);
     let topic = config::TopicSettings::default()
         .partitions(4)
         .co_locate_partitions(false);
     let seen = Seen::default();
+
     let start = || {
         let streams = open_with_topic(&cluster.url(), "split", topic.clone());
         let builder = streams.consumer("split").name("c").block_timeout(SHORT);
@@ -525,17 +566,21 @@ fn roll_back_spread_stream(has_new_owner: bool) {
     let add = |id| run_command(node, &["XADD", &key, id, "b", id, "t", "T", "k", ""]);
     add("1000-0");
     seen.wait_for(1);
+
     if has_new_owner {
-        let (hash, field) = (format!("re:p:{{{key}}}:c:meta"), format!("{p}:position"));
+        let hash = format!("re:p:{{{key}}}:c:meta");
+        let field = format!("{p}:position");
         wait_until("the checkpoint", || {
             command_text(node, &["HGET", &hash, &field]) == "1000-0"
         });
     }
+
     run_command(node, &["SAVE"]);
     add("3000-0");
     wait_until("the commit", || {
         stored_position(positions, "split", "c", p) == Some(StreamId::new(3000, 0))
     });
+
     owner.0.pause();
     let survivor = (!has_new_owner).then_some(owner);
     node.kill();
@@ -543,6 +588,7 @@ fn roll_back_spread_stream(has_new_owner: bool) {
     cluster.wait_healthy().unwrap();
     add("2000-0");
     add("4000-0");
+
     let (consumer, streams) = survivor.unwrap_or_else(start);
     consumer.resume();
     assert_eq!(seen.wait_for(4), ["1000-0", "3000-0", "2000-0", "4000-0"]);
@@ -564,8 +610,10 @@ fn demotion_and_promotion_during_one_handler_call_is_detected() {
         }),
     ];
     for_each("returned", &consumers, |d| {
-        let (gate, seen) = (HandlerGate::default(), d.seen.clone());
-        let ((streams, builder), entry) = (d.builder(&d.address.url(), "a"), gate.clone());
+        let gate = HandlerGate::default();
+        let seen = d.seen.clone();
+        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let entry = gate.clone();
         let builder = builder.block_timeout(SHORT).handler(move |m| {
             seen.push(body_text(m));
             if m.body() == b"5" {
@@ -575,14 +623,17 @@ fn demotion_and_promotion_during_one_handler_call_is_detected() {
             }
         });
         let _consumer = builder.start().unwrap();
+
         wait_until("the commit", || {
             stored_position(&d.pair.replica, &d.topic, "c", 0)
                 == Some(StreamId::new(PAST_MS + 4000, 0))
         });
+
         d.pair.promote();
         d.add(&d.pair.replica, 100..130, 5);
         d.add(&d.pair.primary, 5..6, 20);
         gate.wait_for(0);
+
         d.pair.demote();
         wait_until("the full sync", || replication::is_linked(&d.pair.primary));
         replication::promote(&d.pair.primary);
@@ -601,14 +652,13 @@ fn group_is_not_recreated_at_a_checkpoint_from_the_old_primary() {
         d.add(&d.pair.replica, 100..130, 5);
         d.add(&d.pair.primary, 5..10, 20);
         let _consumer = d.consume();
-        let (hash, last) = (
-            positions_key(&d.topic) + ":meta",
-            format!(" {}-0", PAST_MS + 24_000),
-        );
+        let hash = positions_key(&d.topic) + ":meta";
+        let last = format!(" {}-0", PAST_MS + 24_000);
         wait_until("the checkpoint", || {
             let values = run_command(&d.pair.primary, &["HVALS", &hash]);
             values.items().iter().any(|value| value.text() == last)
         });
+
         d.switch_address();
         d.wait_for(100..130);
     });

@@ -23,6 +23,7 @@ fn fail_over(wait_for_replicas: u32, pauses: bool) {
     let replicas = [first, builder.start().unwrap()];
     demote(&replicas[1], &primary);
     wait_until("the second replica", || is_linked(&replicas[1]));
+
     let sentinel = sentinel_for(PrivateServer::builder(), primary.port());
     let sentinel = sentinel.start().unwrap();
     let url = format!("redis+sentinel://{}/{SERVICE}", host_list([&sentinel]));
@@ -31,12 +32,11 @@ fn fail_over(wait_for_replicas: u32, pauses: bool) {
         .wait_for_replicas(wait_for_replicas);
     let settings = Settings::default().url(url);
     let streams = Streams::open(settings.with_topic("t", topic)).unwrap();
-    let (acknowledged, stop) = (Seen::default(), Switch::default());
-    let (publisher, ids, stopped) = (
-        streams.publisher("t").unwrap(),
-        acknowledged.clone(),
-        stop.clone(),
-    );
+    let acknowledged = Seen::default();
+    let stop = Switch::default();
+    let publisher = streams.publisher("t").unwrap();
+    let ids = acknowledged.clone();
+    let stopped = stop.clone();
     let publishing = thread::spawn(move || {
         while !stopped.is_on() {
             if let Ok(id) = publisher.publish("k", "T", "") {
@@ -54,6 +54,7 @@ fn fail_over(wait_for_replicas: u32, pauses: bool) {
             replicas.iter().all(|r| offset(r) == offset(&primary))
         });
     }
+
     wait_until("the failover to start", || {
         sentinel.command(&["SENTINEL", "FAILOVER", SERVICE]).is_ok()
     });
@@ -68,6 +69,7 @@ fn fail_over(wait_for_replicas: u32, pauses: bool) {
         .unwrap();
     demote(&primary, promoted); // Sentinel does this too, but only after about 10 s.
     acknowledged.wait_for(acknowledged.len() + 2);
+
     stop.turn_on();
     publishing.join().unwrap();
     let stored: Vec<_> = entries(promoted, "t", 0).into_iter().map(|e| e.0).collect();

@@ -23,10 +23,8 @@ impl Application {
     fn start(settings: Settings) -> Self {
         let streams = Streams::open(settings).unwrap();
         let consume = |mode: &config::Delivery| {
-            let (builder, seen) = (
-                streams.consumer("t").name(format!("{mode:?}")),
-                Seen::default(),
-            );
+            let builder = streams.consumer("t").name(format!("{mode:?}"));
+            let seen = Seen::default();
             let builder = builder.delivery(*mode).block_timeout(LONG_BLOCK);
             (recording(builder, &seen).start().unwrap(), seen)
         };
@@ -115,6 +113,7 @@ fn all_connections_follow_a_promotion_while_the_old_primary_accepts_writes() {
     let [old, new] = &servers;
     let application = Application::start(settings(&host_list(&servers), "t", 1));
     wait_for_sync(&servers);
+
     promote(new);
     application.assert_leaves(old);
     application.assert_reports_conflict();
@@ -147,6 +146,7 @@ fn switch_moves_the_calls_that_wait_for_a_paused_primary() {
     let publisher = application.streams.publisher("t").unwrap();
     publisher.publish("k", "T", "connected").unwrap();
     wait_for_sync(&servers);
+
     old.pause().unwrap();
     thread::scope(|s| {
         let sent = s.spawn(|| publisher.publish("k", "T", "sent"));
@@ -158,6 +158,7 @@ fn switch_moves_the_calls_that_wait_for_a_paused_primary() {
             connecting.join().unwrap().unwrap();
         });
     });
+
     old.resume().unwrap();
     application.assert_reports_conflict();
     application.assert_leaves(old);
@@ -198,6 +199,7 @@ fn publish_waits_for_the_promotion_that_follows_a_demotion() {
     let [old, new] = &servers;
     let application = Application::start(settings(&host_list(&servers), "t", 1));
     wait_for_sync(&servers);
+
     demote(old, new);
     thread::scope(|s| {
         s.spawn(|| {
@@ -220,6 +222,7 @@ fn assert_refuses_writes(login: &str, split: impl FnOnce(&PrivateServer)) {
     let settings = settings(&url, "t", 1).publish_timeout(2 * SECOND);
     let application = Application::start(settings.clone());
     wait_for_sync(&servers);
+
     let stored = stream_len(&servers[0], "t", 0);
     split(&servers[1]);
     application.assert_reports_conflict();
@@ -236,6 +239,7 @@ fn assert_refuses_writes(login: &str, split: impl FnOnce(&PrivateServer)) {
             "{e}"
         );
     }
+
     for server in &servers {
         assert_eq!(data_connections(server), [""; 0]);
         assert_eq!(stream_len(server, "t", 0), stored);
@@ -266,10 +270,12 @@ fn follow_sentinel(base: &ServerBuilder, scheme: &str, trust: impl Fn(Settings) 
     let servers = replicated_pair(base.clone().config("user app on >data-pw ~* +@all"));
     let [old, new] = &servers;
     let user = "user watcher on >sentinel-pw +sentinel|master +sentinel|get-master-addr-by-name";
+
     // Without `PUBLISH`, the sentinels cannot inform each other of the failover.
     for server in &servers {
         run_command(server, &["ACL", "SETUSER", "default", "-publish"]);
     }
+
     let builder = sentinel_for(base.clone(), old.port()).config(user);
     let sentinels = [(); 3].map(|()| builder.clone().start().unwrap());
     let [dead, outdated, leader] = &sentinels;
@@ -291,11 +297,13 @@ fn follow_sentinel(base: &ServerBuilder, scheme: &str, trust: impl Fn(Settings) 
         matches!(reply, Ok(reply) if !matches!(reply, Reply::Error(_)))
     });
     wait_until("the announcement", || announced_port(leader) == new.port());
+
     run_command(
         new,
         &["ACL", "SETUSER", "default", "-slaveof", "-replicaof"],
     );
     application.assert_leaves(old);
+
     publish_to(&Streams::open(settings).unwrap(), "t", 0, &["new client"]);
     assert_eq!(stored_bodies(new, "t", 0).pop().unwrap(), "new client");
     assert_eq!(announced_port(outdated), old.port());
@@ -305,6 +313,7 @@ fn follow_sentinel(base: &ServerBuilder, scheme: &str, trust: impl Fn(Settings) 
     wait_until("the warning", || {
         application.reports_unreachable("a failover would not be noticed")
     });
+
     application.round_trip("without sentinels");
     assert!(data_connections(old).is_empty());
     assert!(logged(&["sentinel-pw"]).is_empty());
@@ -353,6 +362,7 @@ fn wrong_sentinel_settings_are_refused_with_the_fix() {
         let e = assert_prompt(&text, || Streams::connect(&*text).unwrap_err());
         assert!(e.to_string().contains(expected), "{text}: {e}");
     }
+
     let options = "serviceName=main,sentinelPassword=pw,defaultDatabase=3";
     publish(
         &open(&format!("{},{options}", host_list([&sentinel])), "t", 1),

@@ -50,7 +50,8 @@ fn to_each_partition(body: &str) -> Vec<Record<'_>> {
 #[test]
 fn idle_consumer_reports_a_frozen_node_that_has_only_partitions() {
     let _serial = serial_guard();
-    let (cluster, topic) = (PrivateCluster::start(3, 0).unwrap(), "wide");
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let topic = "wide";
     let streams = open_with_topic(&cluster.url(), topic, spread());
     let builder = streams.consumer(topic).name("c");
     let _consumer = recording(builder, &Seen::default()).start().unwrap();
@@ -65,13 +66,13 @@ fn every_publisher_works_across_nodes(
     }: Mode,
 ) {
     let _serial = serial_guard();
-    let (cluster, topic) = (
-        PrivateCluster::start(3, 0).unwrap(),
-        if has_pool { "pooled" } else { "wide" },
-    );
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let topic = if has_pool { "pooled" } else { "wide" };
     partition_node(&cluster, topic);
     let streams = open_with_topic(&cluster.url(), topic, spread());
-    let (seen, is_fixed) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let is_fixed = Switch::default();
+
     let builder = streams
         .consumer(topic)
         .name("c")
@@ -89,12 +90,14 @@ fn every_publisher_works_across_nodes(
             .retry_backoff(SHORT)
             .retry_backoff_max(SHORT),
     };
+
     let builder = if has_pool {
         builder.concurrency(3)
     } else {
         builder
     };
-    let (log, fixed) = (seen.clone(), is_fixed.clone());
+    let log = seen.clone();
+    let fixed = is_fixed.clone();
     let consumer = builder.handler(move |m: &Message<'_>| {
         if m.body().starts_with(b"bad") && !fixed.is_on() {
             return Err("not fixed".into());
@@ -104,11 +107,13 @@ fn every_publisher_works_across_nodes(
     });
     let consumer = consumer.start().unwrap();
 
-    let (publisher, mut expected) = (streams.publisher(topic).unwrap(), Vec::new());
+    let publisher = streams.publisher(topic).unwrap();
+    let mut expected = Vec::new();
     let batch = to_each_partition("deduped")
         .into_iter()
         .map(|m| m.dedupe("id", DAY));
     let batch: Vec<_> = batch.collect();
+
     let ids = || {
         publisher
             .send_batch(&batch)
@@ -117,10 +122,9 @@ fn every_publisher_works_across_nodes(
             .collect::<Vec<_>>()
     };
     assert_eq!(ids(), ids());
-    let (apis, external) = (
-        publish_apis(&streams, topic),
-        "bad".to_owned() + &" ".repeat(INLINE),
-    );
+
+    let apis = publish_apis(&streams, topic);
+    let external = "bad".to_owned() + &" ".repeat(INLINE);
     for p in 0..PARTITIONS {
         for (body, send) in &apis {
             send(TestMessage {
@@ -131,6 +135,7 @@ fn every_publisher_works_across_nodes(
             .unwrap();
             expected.push(format!("{p} {body}"));
         }
+
         let message = |body: &str| Record::new("T", body.to_owned()).partition(p);
         publisher.send(&message(&external)).unwrap();
         publisher
@@ -147,9 +152,11 @@ fn every_publisher_works_across_nodes(
         );
         expected.extend(["deduped", "bad", "delayed"].map(|body| format!("{p} {body}")));
     }
+
     wait_for_dead_letters(&streams, topic, 4);
     let retried: u64 = consumer.partitions().iter().map(|p| p.retried).sum();
     assert_eq!(retried > 0, mode == Delivery::WorkQueue);
+
     is_fixed.turn_on();
     for count in [4, 0] {
         assert_eq!(
@@ -161,10 +168,12 @@ fn every_publisher_works_across_nodes(
             count
         );
     }
+
     seen.wait_for(expected.len());
     wait_until("lag samples", || {
         streams.partitions().iter().all(|p| p.sample_age.is_some())
     });
+
     consumer.drain(LONG).unwrap();
     assert_eq!(sorted(seen.all()), sorted(expected.clone()));
     drop((consumer, apis, publisher, streams));
@@ -180,13 +189,16 @@ fn every_publisher_works_across_nodes(
         e.kind() == ErrorKind::Config && e.to_string().contains("co_locate_partitions"),
         "{e}"
     );
+
     let admin = streams.admin();
     assert!(!admin.describe(topic).unwrap().unwrap().co_located);
-    let (mut tail, mut entries) = (admin.tail(topic, ResetTo::Start).unwrap(), 0);
+    let mut tail = admin.tail(topic, ResetTo::Start).unwrap();
+    let mut entries = 0;
     wait_until("the tail", || {
         entries += tail.next(SHORT).unwrap().len();
         entries == expected.len() + 4
     });
+
     let reset = admin.reset(topic, "c", ResetTo::Start).repeat().force();
     let reset = if mode == Delivery::Ordered {
         reset
@@ -195,6 +207,7 @@ fn every_publisher_works_across_nodes(
     };
     assert_eq!(reset.apply().unwrap().len(), 4);
     assert_eq!(admin.grow(topic, 6).unwrap(), 4);
+
     let count_keys = |pattern: String| -> usize {
         cluster
             .nodes()
@@ -202,6 +215,7 @@ fn every_publisher_works_across_nodes(
             .map(|n| run_command(n, &["KEYS", &pattern]).items().len())
             .sum()
     };
+
     admin
         .delete_consumer(topic, "c")
         .discard()
@@ -210,6 +224,7 @@ fn every_publisher_works_across_nodes(
         .apply()
         .unwrap();
     assert_eq!(count_keys(format!("re:p:*{topic}*")), 0);
+
     admin
         .delete(topic)
         .dead_letters()
@@ -231,12 +246,14 @@ fn expired_entries_are_trimmed_on_every_node() {
         .co_locate_partitions(false);
     let (streams, _publisher) = open_trimmer(&cluster.url(), "aged", aged.clone(), "pod");
     streams.admin().create("aged", aged).unwrap();
+
     let keys: Vec<_> = (0..PARTITIONS).map(|p| stream("aged", p)).collect();
     for key in &keys {
         for id in [&old_id(0), "*"] {
             cluster.command(key, &["XADD", key, id, "b", "x"]).unwrap();
         }
     }
+
     wait_for_trim("expired entries", || {
         keys.iter()
             .all(|key| cluster.command(key, &["XLEN", key]).unwrap().int() == Some(1))
@@ -263,6 +280,7 @@ fn check_isolation(
             ],
         );
     }
+
     let (node, down, up) = partition_node(&cluster, "orders");
     let settings = Settings::default()
         .url(cluster.url())
@@ -273,11 +291,10 @@ fn check_isolation(
             .connect_timeout(2 * SECOND),
     )
     .unwrap();
+
     let start = |mode: &Delivery| {
-        let (builder, seen) = (
-            streams.consumer("orders").name(format!("{mode:?}")),
-            Seen::default(),
-        );
+        let builder = streams.consumer("orders").name(format!("{mode:?}"));
+        let seen = Seen::default();
         (
             recording(builder.delivery(*mode).block_timeout(SHORT), &seen)
                 .start()
@@ -285,6 +302,7 @@ fn check_isolation(
             seen,
         )
     };
+
     let mut consumers: Vec<_> = ALL_MODES.iter().map(start).collect();
     let wait_for = |consumers: &[(_, Seen<String>)], body: &str, count: usize| {
         for (_, seen) in consumers {
@@ -293,6 +311,7 @@ fn check_isolation(
             });
         }
     };
+
     let publisher = streams.publisher("orders").unwrap();
     assert!(
         publisher
@@ -301,6 +320,7 @@ fn check_isolation(
             .all(Result::is_ok)
     );
     wait_for(&consumers, "before", 4);
+
     run_command(node, &["SAVE"]);
     fail(node);
 
@@ -317,16 +337,20 @@ fn check_isolation(
         }
     }
     assert_ne!(streams.health().status, Status::Healthy);
+
     if restarts_consumers {
         consumers.clear();
         consumers.extend(ALL_MODES.iter().map(start));
     }
-    let (buffered, waiting) = (streams.buffered("orders").unwrap(), numbers(0..1200));
+
+    let buffered = streams.buffered("orders").unwrap();
+    let waiting = numbers(0..1200);
     for body in &waiting {
         buffered
             .enqueue(&Record::new("T", body).partition(down[0]))
             .unwrap();
     }
+
     for p in &up {
         buffered
             .enqueue(&Record::new("T", "during").partition(*p))
@@ -343,6 +367,7 @@ fn check_isolation(
     restore(node);
     buffered.flush(LONG).into_result().unwrap();
     wait_for(&consumers, "1199", 1);
+
     let mut ordered = consumers[0].1.all();
     ordered.retain(|body| body.parse::<u32>().is_ok());
     assert_eq!(ordered, waiting);
@@ -387,11 +412,14 @@ fn ordered_consumer_waits_until_a_replica_has_its_dead_letter() {
             .unwrap()
             .send_batch(&to_each_partition("x"));
         assert!(results.iter().all(Result::is_ok), "{results:?}");
+
         let waits = || call_count(cluster.owner(topic).unwrap(), "wait");
-        let (before, mut builder) = (waits(), streams.consumer(topic).name("c"));
+        let before = waits();
+        let mut builder = streams.consumer(topic).name("c");
         if let Some(workers) = workers {
             builder = builder.concurrency(workers);
         }
+
         let consumer = builder.handler(|_| Err("bad".into())).start().unwrap();
         consumer.drain(LONG).unwrap();
         wait_for_dead_letters(&streams, topic, 4);
@@ -421,6 +449,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
         result.unwrap();
     }
     wait_for_dead_letters(&streams, "orders", 4);
+
     consumer.drain(LONG).unwrap();
     let primary = cluster
         .nodes()
@@ -428,6 +457,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
         .position(|n| n.port() == node.port())
         .unwrap();
     cluster.nodes()[2 + primary].kill();
+
     for (result, p) in publisher
         .send_batch(&to_each_partition("x"))
         .into_iter()
@@ -439,6 +469,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
             result.unwrap();
         }
     }
+
     let to = |p| Record::new("T", "x").partition(p);
     publisher.send(&to(up[0])).unwrap();
 
@@ -457,6 +488,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
         waiting.push(a);
     }
     assert!(waiting[0].wait(3 * SECOND).is_none());
+
     cluster.nodes()[2 + primary].restart().unwrap();
     let ids = waiting.iter_mut().map(|r| r.wait(LONG).unwrap().unwrap());
     assert!(ids.is_sorted());
@@ -485,14 +517,13 @@ fn partitions_follow_the_failover_of_their_node() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(3, 1).unwrap();
     let (node, down, _) = partition_node(&cluster, "orders");
-    let (streams, seen) = (
-        open_with_topic(&cluster.url(), "orders", spread()),
-        Seen::default(),
-    );
+    let streams = open_with_topic(&cluster.url(), "orders", spread());
+    let seen = Seen::default();
     let _consumer = recording(streams.consumer("orders").name("c"), &seen)
         .start()
         .unwrap();
     let apis = publish_apis(&streams, "orders");
+
     let message = |body| TestMessage {
         key: "k",
         body,
@@ -501,15 +532,15 @@ fn partitions_follow_the_failover_of_their_node() {
     for (_, send) in &apis {
         send(message("before")).unwrap();
     }
-    let (mut client, key) = (
-        node.client().unwrap(),
-        format!("{{{}}}", stream("orders", down[0])),
-    );
+
+    let mut client = node.client().unwrap();
+    let key = format!("{{{}}}", stream("orders", down[0]));
     client.command(&["SET", &key, ""]).unwrap();
     assert_eq!(
         client.command(&["WAIT", "1", "10000"]).unwrap().int(),
         Some(1)
     );
+
     node.kill();
     for (name, send) in &apis {
         assert!(eventually(LONG, || send(message(name)).is_ok()), "{name}");
@@ -526,6 +557,7 @@ fn lanes_follow_the_failover_of_the_lease_node() {
     let streams = open_with_topic(&cluster.url(), "orders", spread());
     let consumer = streams.consumer("orders").name("c").block_timeout(SHORT);
     let _consumer = recording(consumer, &Seen::default()).start().unwrap();
+
     // The lane saves a checkpoint only after a gap check, which reads from both nodes.
     let wait_for_checkpoint = || {
         let id = publish_to(&streams, "orders", own[0], &["x"])[0].to_string();
@@ -537,6 +569,7 @@ fn lanes_follow_the_failover_of_the_lease_node() {
             keys.any(|key| run_command(node, &["HGET", &key.text(), &field]).text() == id)
         });
     };
+
     wait_for_checkpoint();
     let old = cluster.owner("orders").unwrap();
     let at = cluster.nodes().iter().position(|n| n.port() == old.port());
@@ -563,10 +596,9 @@ fn failed_message_stays_pending_until_its_copy_is_replicated() {
     let index = usize::from(cluster.nodes()[1].port() == node.port());
     let lease_replica = &cluster.nodes()[3 - index];
     cluster.nodes()[2 + index].kill(); // The partition needs no replica.
-    let (streams, seen) = (
-        open_with_topic(&cluster.url(), "orders", spread()),
-        Seen::default(),
-    );
+
+    let streams = open_with_topic(&cluster.url(), "orders", spread());
+    let seen = Seen::default();
     let log = seen.clone();
     let consumer = worker(&streams, "orders")
         .on_error(OnError::DeadLetter)
@@ -575,10 +607,8 @@ fn failed_message_stays_pending_until_its_copy_is_replicated() {
             log.push(());
             Err("bad".into())
         });
-    let (_consumer, publisher) = (
-        consumer.start().unwrap(),
-        streams.publisher("orders").unwrap(),
-    );
+    let _consumer = consumer.start().unwrap();
+    let publisher = streams.publisher("orders").unwrap();
     lease_replica.pause().unwrap();
     publisher
         .send(&Record::new("T", "x").partition(own[0]))
@@ -586,6 +616,7 @@ fn failed_message_stays_pending_until_its_copy_is_replicated() {
     seen.wait_for(1);
     let is_acked = || pending_count(node, &stream("orders", own[0])) == 0;
     assert!(!eventually(SECOND, is_acked));
+
     lease_replica.resume().unwrap();
     wait_until("the acknowledgement", is_acked);
     wait_for_dead_letters(&streams, "orders", 1);
@@ -598,7 +629,8 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
     disable_failure_detection(&cluster);
     let (node, down, up) = partition_node(&cluster, "orders");
     let streams = open_with_topic(&cluster.url(), "orders", spread());
-    let (first, gate) = (HandlerGate::default(), HandlerGate::default());
+    let first = HandlerGate::default();
+    let gate = HandlerGate::default();
     let entries = (first.clone(), gate.clone());
     let builder = worker(&streams, "orders")
         .concurrency(2)
@@ -609,10 +641,9 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
         b"bad" => entries.0.enter(m).and(Err("bad".into())),
         _ => entries.1.enter(m),
     });
-    let (consumer, publisher) = (
-        builder.start().unwrap(),
-        streams.publisher("orders").unwrap(),
-    );
+    let consumer = builder.start().unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+
     let publish = |body: &str, p| {
         publisher
             .send(&Record::new("T", body).partition(p))
@@ -621,16 +652,19 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
     publish("good", down[0]);
     publish("bad", down[0]);
     first.wait_for(1);
+
     run_command(node, &["SAVE"]);
     node.kill();
     first.open();
     publish("other", up[0]);
     publish("other", up[0]);
     gate.wait_for(1);
+
     gate.open();
     wait_until("the outage report", || {
         streams.health().status != Status::Healthy
     });
+
     node.restart().unwrap();
     cluster.wait_healthy().unwrap();
     wait_for_dead_letters(&streams, "orders", 1);
@@ -648,6 +682,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
         .publish_timeout(SECOND);
     let streams = Streams::open(settings.with_topic("paused", spread())).unwrap();
     let buffered = streams.buffered("paused").unwrap();
+
     let enqueue = |bodies| {
         for body in numbers(bodies) {
             for p in [down[0], up[0]] {
@@ -657,6 +692,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
             }
         }
     };
+
     let stored = |p| -> Vec<String> {
         let key = stream("paused", p);
         let entries = cluster.command(&key, &["XRANGE", &key, "-", "+"]).unwrap();
@@ -666,6 +702,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
             .map(|e| queue::xinfo_field(&e.items()[1], "b").text())
             .collect()
     };
+
     enqueue(0..1);
     buffered.flush(LONG).into_result().unwrap();
     run_command(node, &["CLIENT", "PAUSE", "60000", "WRITE"]);
@@ -674,6 +711,7 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
     wait_until("the outage report", || {
         streams.health().status != Status::Healthy
     });
+
     run_command(node, &["CLIENT", "UNPAUSE"]);
     buffered.flush(LONG).into_result().unwrap();
     assert_eq!(stored(down[0]), numbers(0..600));

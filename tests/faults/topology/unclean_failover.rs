@@ -28,7 +28,8 @@ fn start_load(
     acked: &Seen<String>,
 ) -> Arc<()> {
     let publisher = Streams::open(settings).unwrap().publisher(topic).unwrap();
-    let (guard, acked) = (Arc::new(()), acked.clone());
+    let guard = Arc::new(());
+    let acked = acked.clone();
     let alive = Arc::downgrade(&guard);
     thread::spawn(move || {
         for n in (0..u64::MAX).take_while(|_| alive.strong_count() > 0) {
@@ -45,30 +46,30 @@ fn start_load(
 fn run(failure: Failure, replicas: u32) {
     let percent = number_from_env("STREAMLANE_FAILOVER_PERCENT").unwrap_or(10);
     let pass = |full_ms: u64| thread::sleep(ms(full_ms * percent / 100));
-    let (pair, topic) = (
-        Replicated::start(),
-        &format!("unclean-{failure:?}-{replicas}"),
-    );
-    let (old, new) = (&pair.primary, &pair.replica);
+    let pair = Replicated::start();
+    let topic = &format!("unclean-{failure:?}-{replicas}");
+    let old = &pair.primary;
+    let new = &pair.replica;
     let address = Relay::to(old).unwrap();
     let url = match failure {
         Failure::Pause => format!("127.0.0.1:{},127.0.0.1:{}", old.port(), new.port()),
         _ => address.url(),
     };
+
     let settings = |url: &str| {
         let settings = settings(url, topic, 1).publish_timeout(2 * SECOND);
         let durable = settings.topic(topic).wait_for_replicas(replicas);
         settings.with_topic(topic, durable)
     };
-    let (seen, acked, gaps) = (
-        <[Seen<String>; 3]>::default(),
-        Seen::default(),
-        Seen::default(),
-    );
+
+    let seen = <[Seen<String>; 3]>::default();
+    let acked = Seen::default();
+    let gaps = Seen::default();
     let consume = || {
         let streams = Streams::open(settings(&url)).unwrap();
         [0, 1, 2].map(|i| {
-            let (mode, gaps) = (ALL_MODES[i], gaps.clone());
+            let mode = ALL_MODES[i];
+            let gaps = gaps.clone();
             let builder = streams
                 .consumer(topic)
                 .name(format!("{mode:?}"))
@@ -78,6 +79,7 @@ fn run(failure: Failure, replicas: u32) {
             recording(builder, &seen[i]).start().unwrap()
         })
     };
+
     let deliver_unreplicated = || {
         publish_to(&open(&old.url(), topic, 1), topic, 0, &["unreplicated"]);
         wait_until("the delivery", || {
@@ -85,9 +87,11 @@ fn run(failure: Failure, replicas: u32) {
                 .all(|s| s.all().contains(&"unreplicated".into()))
         });
     };
+
     let mut consumers = consume();
     let mut load = vec![start_load(settings(&url), topic, "a", &acked)];
     acked.wait_for(20);
+
     pair.catch_up();
     match failure {
         Failure::Pause => {
@@ -119,6 +123,7 @@ fn run(failure: Failure, replicas: u32) {
             old.restart().unwrap();
         }
     }
+
     pair.demote();
     acked.wait_for(acked.len() + 20);
     drop(load);
@@ -137,6 +142,7 @@ fn run(failure: Failure, replicas: u32) {
             );
         }
     }
+
     let lost = acked.iter().filter(|body| !stored.contains(*body)).count();
     println!(
         "{topic}: {} acknowledged, {lost} lost, {} reports",

@@ -53,6 +53,7 @@ fn with_dead_letters(server: &PrivateServer, topic: &str, letters: usize) -> Adm
         .retries(0);
     let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no luck".into()));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
     let key = format!("re:d:{{{topic}}}:c");
     let first = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let fields = first.items()[0].items()[1].items();
@@ -79,6 +80,7 @@ fn dead_letter_replay_and_delete_stop_when_cancelled() {
             "{round}"
         );
         assert_eq!(progress.take().last(), Some(&(before + replayed)));
+
         let there = int(&server, "XLEN re:s:{off-letters}:0");
         assert_eq!(
             there,
@@ -86,6 +88,7 @@ fn dead_letter_replay_and_delete_stop_when_cancelled() {
             "the report should match the stream length"
         );
     }
+
     let letters = progress
         .cancelling_at(&admin, 500)
         .dead_letters("off-letters", "c");
@@ -107,6 +110,7 @@ fn trim_and_topic_delete_stop_when_cancelled() {
     for p in 0..2 {
         add_many(&server, &format!("re:s:{{off-topic}}:{p}"), 0..5000);
     }
+
     let progress = ProgressLog::default();
     let trim = |at| {
         let admin = progress.cancelling_at(&admin, at);
@@ -118,8 +122,10 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         let done: Vec<_> = done.map(|p| (p.partition, p.trimmed)).collect();
         (progress.take(), done)
     };
+
     assert_eq!((trim(0), lengths()), ((vec![0], vec![]), [5000, 5000]));
-    let (steps, done) = (vec![0, 1000, 2000], vec![(0, 2000)]);
+    let steps = vec![0, 1000, 2000];
+    let done = vec![(0, 2000)];
     assert_eq!((trim(2000), lengths()), ((steps, done), [3000, 5000]));
     let (steps, done) = trim(5000);
     assert_eq!(
@@ -131,6 +137,7 @@ fn trim_and_topic_delete_stop_when_cancelled() {
     for n in 0..350 {
         int(&server, &format!("APPEND re:x:{{off-topic}}:{n:032x} x"));
     }
+
     let all = int(&server, "DBSIZE");
     let delete = |at| {
         progress
@@ -148,6 +155,7 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         1,
         "the metadata remains so that deletion can resume"
     );
+
     delete(u64::MAX).unwrap();
     let left = server.command(&["KEYS", "*off-topic*"]).unwrap();
     assert!(left.items().is_empty(), "{left:?}");
@@ -160,6 +168,7 @@ fn reset_stops_when_cancelled() {
     for p in 0..3 {
         add_many(&server, &format!("re:s:{{off-reset}}:{p}"), 0..10);
     }
+
     let progress = ProgressLog::default();
     let reset = |at, consumer| {
         let admin = progress.cancelling_at(&admin, at);
@@ -171,6 +180,7 @@ fn reset_stops_when_cancelled() {
         let moved = reset.drop_pending().apply().unwrap();
         moved.iter().map(|(p, _)| *p).collect::<Vec<_>>()
     };
+
     // An ordered consumer is reset atomically across partitions.
     assert_eq!(reset(0, "ordered"), [0; 0]);
     assert_eq!(int(&server, "EXISTS re:p:{off-reset}:ordered"), 0);
@@ -188,6 +198,7 @@ fn reset_stops_when_cancelled() {
         .unwrap()
         .drain(WAIT_TIMEOUT)
         .unwrap();
+
     let start = admin.reset("off-reset", "queue", ResetTo::Start);
     start
         .discard()
@@ -196,6 +207,7 @@ fn reset_stops_when_cancelled() {
         .drop_pending()
         .apply()
         .unwrap();
+
     let admin = progress.cancelling_at(&admin, 2);
     progress.0.lock().clear();
     let end = admin
@@ -205,6 +217,7 @@ fn reset_stops_when_cancelled() {
     let moved = end.drop_pending().apply().unwrap();
     assert_eq!(moved.len(), 2);
     assert_eq!(progress.take(), [0, 1, 2]);
+
     let at = |p: u32| {
         let groups = ["XINFO", "GROUPS", &format!("re:s:{{off-reset}}:{p}")];
         let group = server.command(&groups).unwrap().items()[0].items().to_vec();

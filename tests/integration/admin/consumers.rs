@@ -32,12 +32,14 @@ fn all_consumer_kinds_are_listed_with_progress() {
         .start()
         .unwrap();
     seen.wait_for(6);
+
     let group = streams
         .consumer("listed")
         .name("work")
         .delivery(Delivery::WorkQueue);
     let group = recording(group, &seen).start().unwrap();
     seen.wait_for(12);
+
     let nothing = streams.consumer("listed").name("nothing");
     let nothing = nothing.commit(Commit::Never).start_from(StartFrom::Now);
     let nothing = recording(nothing, &seen).start().unwrap();
@@ -47,6 +49,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
             .command(&["XGROUP", "CREATE", &key, "foreign", "0"])
             .unwrap();
     }
+
     let read = [
         "XREADGROUP",
         "GROUP",
@@ -59,6 +62,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
         ">",
     ];
     server.command(&read).unwrap();
+
     let position = ids[0][0].to_string();
     server
         .command(&["HSET", "re:p:{listed}:stranger", "0", &position])
@@ -72,6 +76,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
     });
     let names = ["foreign", "nothing", "stranger", "through", "work"];
     assert_eq!(admin.consumers("listed").unwrap(), names);
+
     for (name, kind) in [
         ("through", ConsumerKind::Positions),
         ("work", ConsumerKind::Group),
@@ -89,6 +94,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
         );
         assert!(c.last_seen.is_some() && c.committed().is_some(), "{c:?}");
     }
+
     let c = of("nothing");
     assert_eq!(
         (c.kind, c.time_lag(), c.lag()),
@@ -101,6 +107,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
     );
     assert_eq!((c.lag(), c.committed()), (Some(4), Some(StreamId::MIN)));
     assert!(c.members.is_empty() && c.time_lag().is_some_and(|b| b < HOUR));
+
     let all = admin.require_complete_scan().consumers("listed").unwrap();
     assert_eq!(all, names);
     let c = of("stranger");
@@ -122,6 +129,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
             .name(name)
             .delivery(Delivery::WorkQueue);
         let c = c.on_error(on).lease_ttl(5 * SECOND).lease_renew(ms(300));
+
         c.messages(|_| {
             |m: &Message<'_>| -> HandlerResult {
                 match m.body() {
@@ -132,6 +140,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
             }
         })
     };
+
     let before = keys(&server, "gone");
     let stays = recording(streams.consumer("gone").name("stays"), &Seen::default());
     let stays = stays.start().unwrap();
@@ -147,10 +156,12 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     );
     let e = forget().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
+
     for part in ["affect the running ", "1 pending messages", "topic=gone"] {
         assert!(e.to_string().contains(part), "{e}");
     }
     drop(consumer);
+
     // An instance that fails to deregister counts as live until its lease expires.
     wait_until("no live instances", || {
         forget().preview().unwrap().alive.is_empty()
@@ -158,6 +169,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let found = forget().preview().unwrap();
     assert!(found.registered && found.groups == [0], "{found}");
     assert_eq!(forget().apply().unwrap_err().kind(), ErrorKind::Argument);
+
     let done = forget().discard().repeat().apply().unwrap();
     assert_eq!(done, found);
     let left: Vec<_> = keys(&server, "gone")
@@ -166,6 +178,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         .collect();
     assert_eq!(left[0], "re:d:{gone}:leaves", "{left:?}");
     assert!(left.iter().all(|k| k.starts_with("re:d:")), "{left:?}");
+
     let groups = server
         .command(&["XINFO", "GROUPS", &stream_key("gone", 0)])
         .unwrap();
@@ -174,6 +187,7 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         command_int(&server, &["HEXISTS", "re:c:{gone}", "leaves"]),
         0
     );
+
     let letters = forget().with_dead_letters().discard().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
     assert!(forget().preview().unwrap().is_empty());
@@ -182,15 +196,18 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         3,
         "the topic's messages are not deleted"
     );
+
     drop(stays);
     let others = keys(&server, "gone");
     assert!(others.contains(&"re:p:{gone}:stays".into()), "{others:?}");
     assert!(before.iter().all(|k| others.contains(k)));
+
     admin
         .delete_consumer("gone", "stays")
         .repeat()
         .apply()
         .unwrap();
+
     let after: Vec<_> = keys(&server, "gone")
         .into_iter()
         .filter(|k| !k.contains("{gone}:mover"))
@@ -217,6 +234,7 @@ fn recently_active_external_group_counts_as_live() {
     server
         .command(&["XGROUP", "CREATE", &key, "theirs", "0"])
         .unwrap();
+
     let read = ["XREADGROUP", "GROUP", "theirs", "m", "STREAMS", &key, ">"];
     server.command(&read).unwrap();
     let admin = Streams::connect(server.url()).unwrap().admin();
@@ -229,6 +247,7 @@ fn recently_active_external_group_counts_as_live() {
             .contains("affect the running m (needs --force)"),
         "{e}"
     );
+
     let done = admin
         .delete_consumer("tongue", "theirs")
         .discard()
@@ -249,6 +268,7 @@ fn deleting_consumer_unblocks_retention() {
     wait_for_trim("the entries read by both consumers to be trimmed", || {
         stream_len(&server, "freed", 0) == 91
     });
+
     let done = streams
         .admin()
         .delete_consumer("freed", "dead")

@@ -23,11 +23,13 @@ fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
     let publisher = streams.publisher(topic).unwrap();
     for i in 0..n {
         let of_type = if i % 3 == 0 { "Third" } else { "Other" };
-        let (key, body) = (format!("k{i}"), i.to_string());
+        let key = format!("k{i}");
+        let body = i.to_string();
         let draft = Record::new(of_type, &body).key(&key);
         let draft = draft.header("n", "1").partition(i / 2 % 2);
         publisher.send(&draft).unwrap();
     }
+
     consume(&streams, topic);
     assert_eq!(read_dead_letters(&streams, topic).len(), n as usize / 2);
     (server, streams)
@@ -66,7 +68,8 @@ fn bodies(letters: &[DeadLetter]) -> Vec<u32> {
 
 /// Collects all pages.
 fn by_pages(letters: &DeadLetters, page_size: usize) -> Vec<DeadLetter> {
-    let (mut all, mut from) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut from = None;
     loop {
         let page = letters.page(from, page_size).unwrap();
         assert!(page.items.len() <= page_size);
@@ -89,10 +92,12 @@ fn dead_letters_are_paginated_and_filtered() {
         assert_eq!(bodies(&listed), odd);
     }
     assert_eq!(all.count().unwrap(), 200);
+
     let of = |wanted: fn(u32) -> bool| -> Vec<u32> {
         odd.iter().copied().filter(|n| wanted(*n)).collect()
     };
     let third = all.clone().message_type("Third");
+
     let handler = all.clone().reason(DeadLetterReason::Handler);
     let second = all.clone().partition(1);
     let both = third.clone().partition(1).reason(DeadLetterReason::Retries);
@@ -106,6 +111,7 @@ fn dead_letters_are_paginated_and_filtered() {
         assert_eq!(bodies(&by_pages(&some, 13)), expected);
         assert_eq!(some.count().unwrap(), expected.len() as u64);
     }
+
     let listed = by_pages(&all, 1000);
     let middle = &listed[100];
     let at = middle.id.timestamp();
@@ -121,6 +127,7 @@ fn dead_letters_are_paginated_and_filtered() {
     let shown = all.clone().partition(9).get(middle.id).unwrap();
     assert_eq!(shown.as_ref(), Some(middle), "show ignores filters");
     assert_eq!(all.get(StreamId::new(1, 1)).unwrap(), None);
+
     let line = middle.to_string();
     for part in [
         middle.id.to_string(),
@@ -133,6 +140,7 @@ fn dead_letters_are_paginated_and_filtered() {
             "{line}"
         );
     }
+
     let none = streams.admin().dead_letters("lists", "nobody");
     assert_eq!((none.count().unwrap(), by_pages(&none, 10).len()), (0, 0));
     let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
@@ -151,6 +159,7 @@ fn dead_letters_are_deleted_by_id_or_filter() {
     assert_eq!(all.delete(&two).unwrap(), 2);
     assert_eq!(all.delete(&two).unwrap(), 0);
     assert_eq!(all.get(two[0]).unwrap(), None);
+
     let handler = all.clone().reason(DeadLetterReason::Handler);
     let n = handler.count().unwrap();
     assert_eq!(handler.delete_all().unwrap(), n);
@@ -158,9 +167,11 @@ fn dead_letters_are_deleted_by_id_or_filter() {
         (handler.count().unwrap(), all.count().unwrap()),
         (0, 48 - n)
     );
+
     all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!(all.delete_all().unwrap(), 48 - n);
     assert_eq!((all.count().unwrap(), all.delete_all().unwrap()), (0, 0));
+
     // One metadata field per partition remains.
     let meta_fields = server.command(&["HLEN", "re:d:{deletes}:c:meta"]).unwrap();
     assert_eq!(meta_fields.int(), Some(2));
@@ -176,6 +187,7 @@ fn replay_keeps_partition_and_original_id() {
     let letter = &before[0];
     let to_all = all.clone().to_all_consumers();
     assert_eq!(to_all.replay(&[letter.id]).unwrap().replayed, 1);
+
     let new = all.get(letter.id).unwrap().unwrap().replayed.unwrap();
     assert_eq!(to_all.replay(&[letter.id]).unwrap().already_replayed, 1);
     assert_eq!(all.clone().unreplayed().count().unwrap(), 1);
@@ -194,6 +206,7 @@ fn replay_keeps_partition_and_original_id() {
             Ok(())
         });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
     let copies = seen.all().into_iter();
     let copies: Vec<_> = copies
         .filter(|m| *m.body == *letter.body().unwrap())
@@ -201,6 +214,7 @@ fn replay_keeps_partition_and_original_id() {
     let [first, second] = &copies[..] else {
         panic!("{copies:?}");
     };
+
     assert_eq!((first.id, second.id), (letter.last_id, new));
     assert_eq!(
         (second.partition, &second.key),
@@ -219,6 +233,7 @@ fn replay_keeps_partition_and_original_id() {
         let now = read_dead_letters(&streams, "again-comes");
         let matching: Vec<_> = now.iter().filter(|l| l.body() == letter.body()).collect();
         assert_eq!(matching.len(), n);
+
         let last = matching.last().unwrap();
         assert!(matching.iter().all(|l| l.first_id == letter.first_id));
         assert!(last.last_id > letter.last_id && last.replayed.is_none());
@@ -242,6 +257,7 @@ fn concurrent_replays_publish_once() {
         server.command(&["XLEN", &key]).unwrap().int().unwrap()
     };
     assert_eq!(length(0) + length(1), 200);
+
     let done: Vec<_> = thread::scope(|scope| {
         let run = || all.clone().to_all_consumers().replay_all(100_000).unwrap();
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(run)).collect();
@@ -276,6 +292,7 @@ fn replay_respects_rate_and_filter() {
         begun.elapsed() >= Duration::from_millis(450),
         "9 pauses of 50 ms"
     );
+
     let unreplayed = by_pages(&all.clone().unreplayed(), 100);
     assert!(unreplayed.len() == 10 && unreplayed.iter().all(|l| l.partition == 0));
     let e = all.clone().to_all_consumers().replay_all(0).unwrap_err();
@@ -292,6 +309,7 @@ fn invalid_replays_are_rejected() {
         .unwrap();
     publish(&streams, "cannot", 1..2);
     consume(&streams, "cannot");
+
     let all = streams.admin().dead_letters("cannot", "c");
     let listed = read_dead_letters(&streams, "cannot");
     assert_eq!(listed[0].reason, Some(DeadLetterReason::Malformed));
@@ -303,6 +321,7 @@ fn invalid_replays_are_rejected() {
             .malformed,
         1
     );
+
     // The target stream is missing.
     server
         .command(&["RENAME", "re:s:{cannot}:0", "away"])
@@ -314,6 +333,7 @@ fn invalid_replays_are_rejected() {
         .unwrap_err();
     assert!(e.to_string().contains("re:s:{cannot}:0"), "{e}");
     assert_eq!(all.clone().unreplayed().count().unwrap(), 2);
+
     server
         .command(&["RENAME", "away", "re:s:{cannot}:0"])
         .unwrap();
@@ -343,16 +363,19 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "mine", 1, &["1"]);
     consume(&streams, "mine");
+
     let letters = read_dead_letters(&streams, "mine");
     assert_eq!((letters.len(), letters[0].partition), (1, 1));
     let length = |key: &str| server.command(&["XLEN", key]).unwrap().int();
     assert_eq!(length("x:d:{mine}:c"), Some(1));
+
     // A replay also uses the prefix.
     let topic = TopicSettings::default().partitions(1);
     let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.key_prefix("x:").with_topic("ours", topic)).unwrap();
     publish_to(&streams, "ours", 0, &["1"]);
     consume(&streams, "ours");
+
     let done = streams
         .admin()
         .dead_letters("ours", "c")

@@ -26,7 +26,8 @@ fn id(n: u64) -> StreamId {
 
 /// Makes `n` entries pending for `member` with a plain `XREADGROUP`.
 fn deliver_to(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
-    let (n, count) = (n.to_string(), "COUNT");
+    let n = n.to_string();
+    let count = "COUNT";
     server
         .command(&[
             "XREADGROUP",
@@ -52,7 +53,10 @@ fn entries_are_paginated_in_both_directions() {
         if newest_first {
             entries = entries.newest_first();
         }
-        let (mut seen, mut from, mut pages) = (Vec::new(), None, 0);
+
+        let mut seen = Vec::new();
+        let mut from = None;
+        let mut pages = 0;
         loop {
             let page = entries.page(from, 60).unwrap();
             assert!(page.items.len() <= 60);
@@ -63,11 +67,13 @@ fn entries_are_paginated_in_both_directions() {
                 break;
             }
         }
+
         let mut expected: Vec<_> = (0..250).map(id).collect();
         if newest_first {
             expected.reverse();
         }
         assert_eq!((seen, pages), (expected, 5));
+
         let some = entries.since(id(10)).until(id(19));
         let page = some.page(None, 4).unwrap();
         let ids: Vec<_> = page.items.iter().map(StoredEntry::id).collect();
@@ -79,11 +85,13 @@ fn entries_are_paginated_in_both_directions() {
         assert_eq!(ids, expected.map(id));
         let rest = some.page(page.next, 100).unwrap();
         assert_eq!(rest.items.len(), 6);
+
         if !newest_first {
             assert_eq!(rest.items[0].id(), next);
         }
         assert_eq!(rest.next, None);
     }
+
     let none = admin.entries("paged", 0).page(None, 10).unwrap();
     assert_eq!((none.items.len(), none.next), (0, None));
     let e = admin.entries("paged", 2).page(None, 1).unwrap_err();
@@ -118,6 +126,7 @@ fn entry_lookup_and_recent_entries_across_partitions() {
     );
     assert_eq!((entry.body(), entry.malformed()), (&b"{}"[..], None));
     assert!(entry.correlation_id().is_empty() && entry.traceparent().is_none());
+
     let lines = entry.to_string();
     for line in [
         "type      OrderPlaced",
@@ -138,6 +147,7 @@ fn entry_lookup_and_recent_entries_across_partitions() {
         let id = format!("{}-0", far + n);
         server.command(&["XADD", &key, &id, "b", ""]).unwrap();
     }
+
     let recent = admin.recent("lookup", 40).unwrap();
     let ids: Vec<_> = recent.iter().map(|e| e.id().ms() - far).collect();
     assert_eq!(ids, (50..90).rev().collect::<Vec<_>>());
@@ -158,8 +168,10 @@ fn page_size_is_limited_by_bytes() {
     for n in 0..30_u8 {
         publisher.publish("k", "T", vec![n; 1 << 20]).unwrap();
     }
+
     let entries = streams.admin().entries("bulky", 0);
-    let (mut n, mut from) = (0, None);
+    let mut n = 0;
+    let mut from = None;
     loop {
         let page = entries.page(from, 1000).unwrap();
         let bytes: usize = page.items.iter().map(|e| e.body().len()).sum();
@@ -181,15 +193,18 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let none = admin.pending("stuck", "g");
     assert_eq!(none.page(None, 10).unwrap().items, []);
     assert_eq!(none.count().unwrap(), 0);
+
     for p in 0..2 {
         add_many(&server, &key(p), 0..1300);
         server
             .command(&["XGROUP", "CREATE", &key(p), "g", "0"])
             .unwrap();
     }
+
     deliver_to(&server, &key(0), "g", "a", 700);
     deliver_to(&server, &key(0), "g", "b", 500);
     deliver_to(&server, &key(1), "g", "b", 100);
+
     // Give one entry a high idle time and delivery count.
     let old = (PAST_MS + 3).to_string() + "-0";
     server
@@ -208,7 +223,8 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
         .unwrap();
 
     let all = admin.pending("stuck", "g");
-    let (mut seen, mut from) = (Vec::new(), None);
+    let mut seen = Vec::new();
+    let mut from = None;
     loop {
         let page = all.page(from, 450).unwrap();
         assert!(page.items.len() == 450 || page.next.is_none());
@@ -218,6 +234,7 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
             break;
         }
     }
+
     let first = (0..1200).map(|n| (0, id(n)));
     let expected: Vec<_> = first.chain((0..100).map(|n| (1, id(n)))).collect();
     assert_eq!(seen, expected);
@@ -230,6 +247,7 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let there = of_b.partition(1);
     assert_eq!(there.page(None, 10_000).unwrap().items.len(), 100);
     assert_eq!(there.count().unwrap(), 100);
+
     let idle = all.clone().min_idle(Duration::from_mins(30));
     let page = idle.page(None, 10).unwrap();
     assert_eq!((page.items.len(), page.next), (1, None));
@@ -245,6 +263,7 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     assert_eq!((p.position, p.oldest), (Some(id(1199)), Some(id(0))));
     assert_eq!((p.lag, p.pending), (Some(100), Some(1200)));
     assert_eq!(g.partitions[1].lag, Some(1200));
+
     // The lag in XINFO GROUPS is unreliable after XDEL.
     let ids: Vec<_> = (1250..1300).map(|n| id(n).to_string()).collect();
     let key = key(0);
@@ -259,8 +278,10 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
 fn group_inspection_includes_retries() {
     let server = server();
     let streams = open_as_pod(&server, "retrying", 1, "svc-0");
-    let (entered, seen) = (Seen::default(), Seen::default());
-    let (enter, leave) = (entered.clone(), seen.clone());
+    let entered = Seen::default();
+    let seen = Seen::default();
+    let enter = entered.clone();
+    let leave = seen.clone();
     let gate = Arc::new(AtomicBool::new(false));
     let open = Arc::clone(&gate);
     let consumer = streams
@@ -284,6 +305,7 @@ fn group_inspection_includes_retries() {
                 }
                 _ => {}
             }
+
             leave.push(());
             Ok(())
         })
@@ -291,6 +313,7 @@ fn group_inspection_includes_retries() {
         .unwrap();
     publish(&streams, "retrying", 0..2);
     entered.wait_for(3);
+
     let admin = streams.admin();
     wait_until("the second retry to be scheduled", || {
         let group = admin.progress("retrying", "c").unwrap();
@@ -300,12 +323,14 @@ fn group_inspection_includes_retries() {
     let of: BTreeSet<_> = page.items.iter().map(|m| m.partition).collect();
     assert!(of.contains(&PartitionStatus::RETRIES), "{page:?}");
     assert!(page.items.iter().all(|m| m.member.starts_with("svc-0#")));
+
     let g = admin.progress("retrying", "c").unwrap();
     let retries = admin
         .pending("retrying", "c")
         .partition(PartitionStatus::RETRIES);
     assert_eq!(retries.count().unwrap(), 1);
     assert_eq!((g.scheduled_retries, g.dead_letters), (1, 0));
+
     gate.store(true, Relaxed);
     seen.wait_for(1);
     consumer.stop();
@@ -320,6 +345,7 @@ fn group_lag_is_counted_after_trim_or_delete() {
     server
         .command(&["XGROUP", "CREATE", key, "g", "0"])
         .unwrap();
+
     // Counting has a time limit, after which it returns a lower bound.
     let read_lag = || {
         let started = std::time::Instant::now();
@@ -341,16 +367,20 @@ fn group_lag_is_counted_after_trim_or_delete() {
             }
         });
     };
+
     let trim = |from: u64| {
         let minid = ["XTRIM", key, "MINID", &id(from).to_string()];
         assert_ne!(server.command(&minid).unwrap().int(), Some(0));
     };
+
     deliver_to(&server, key, "g", "m", 500);
     assert_lag(19_500);
     trim(100);
+
     // Counting stops at 10,000 entries, or earlier at the time limit.
     let lag = read_lag();
     assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
+
     let before = call_count(&server, "xrange");
     read_lag();
     let reads = call_count(&server, "xrange") - before;
@@ -358,9 +388,11 @@ fn group_lag_is_counted_after_trim_or_delete() {
         reads <= 15,
         "pages should hold 1,000 entries: {reads} reads"
     );
+
     // Trim past the last delivered ID, then delete some later entries.
     trim(18_500);
     assert_lag(1_500);
+
     deliver_to(&server, key, "g", "m", 1000);
     assert_lag(500);
     for n in [19_700, 19_701, 19_999] {
@@ -368,10 +400,12 @@ fn group_lag_is_counted_after_trim_or_delete() {
         let deleted = server.command(&["XDEL", key, &hole]).unwrap();
         assert_eq!(deleted.int(), Some(1));
     }
+
     assert_lag(497);
     let from = format!("({}", id(19_499));
     let rest = server.command(&["XRANGE", key, &from, "+"]).unwrap();
     assert_eq!(rest.items().len(), 497, "the lag should match XRANGE");
+
     deliver_to(&server, key, "g", "m", 10_000);
     assert_lag(0);
 }
@@ -384,6 +418,7 @@ fn progress_is_available_without_xrange_permission() {
     let seen = Seen::default();
     let consumer = recording(streams.consumer("no-range").name("c"), &seen);
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
     let waits = publish_to(&streams, "no-range", 0, &["1", "2"])[0];
     let rules = "ACL SETUSER far on >p ~* &* +@all -xrange";
     let rules: Vec<_> = rules.split(' ').collect();

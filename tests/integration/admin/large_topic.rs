@@ -55,6 +55,7 @@ fn fill(server: &PrivateServer) {
         redis.call('XADD', KEYS[1], id, 'b', 'x', 't', 'T', 'k', 'y')
     end";
     run(server, MILLION / 100_000, add, STREAM);
+
     let create = ["XGROUP", "CREATE", STREAM, "g", "0"];
     server.command(&create).unwrap();
     let deliver =
@@ -67,6 +68,7 @@ fn fill(server: &PrivateServer) {
     let consumer = consumer.start().unwrap();
     publish(&streams, "million", 0..1);
     consumer.drain(WAIT_TIMEOUT).unwrap();
+
     // Copy the dead letter at 1 ms intervals.
     let copy = "local letter = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1]
     for n = 1, 10000 do
@@ -74,6 +76,7 @@ fn fill(server: &PrivateServer) {
         redis.call('XADD', KEYS[1], string.format('%.0f-0', ms), unpack(letter[2]))
     end";
     run(server, DEAD_LETTERS / 10_000, copy, "re:d:{million}:o");
+
     // Unrelated keys for SCAN to skip.
     let others = ["DEBUG", "POPULATE", "20000", "re:x:{other}:"];
     server.command(&others).unwrap();
@@ -106,6 +109,7 @@ fn inspect(admin: &Admin) {
     assert_eq!(letters.count().unwrap(), DEAD_LETTERS + 1);
     let page = letters.page(None, 1000).unwrap();
     assert!(page.items.len() == 1000 && page.next.is_some());
+
     for letter in &page.items[..100] {
         let done = letters
             .clone()
@@ -114,6 +118,7 @@ fn inspect(admin: &Admin) {
             .unwrap();
         assert_eq!(done.replayed + done.already_replayed, 1);
     }
+
     let late = page.items[0].id.timestamp() + Duration::from_secs(80);
     let others = letters.since(late).partition(1);
     assert_eq!(
@@ -128,6 +133,7 @@ fn inspect(admin: &Admin) {
         let page = entries.page(None, 10_000).unwrap();
         assert_eq!(page.items.len(), 10_000);
     }
+
     assert!(admin.entry("million", 0, id(700_000)).unwrap().is_some());
     let reset = admin
         .timeout(HOUR) // Counting stops after half of the timeout.
@@ -135,10 +141,12 @@ fn inspect(admin: &Admin) {
     let preview = reset.preview().unwrap();
     let p = &preview.partitions[0];
     assert!(p.entries >= 250_000 && !p.exact, "{preview}");
+
     for to in [TrimTo::Length(1000), TrimTo::Age(Duration::from_hours(1))] {
         let preview = admin.trim("million", to).preview().unwrap();
         assert_eq!(preview.len(), 1);
     }
+
     admin.delete_consumer("million", "o").preview().unwrap();
     admin.adopt().unwrap();
     admin.grow("million", 0).unwrap_err();
@@ -177,6 +185,7 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
     let slow = ["CONFIG", "SET", "slowlog-log-slower-than", SLOWLOG_MICROS];
     server.command(&slow).unwrap();
     let admin = Streams::connect(server.url()).unwrap().admin();
+
     // SLOWLOG measures wall time, so fail only on commands that are slow in every round.
     let mut always: Option<BTreeSet<String>> = None;
     for _ in 0..4 {
@@ -189,6 +198,7 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
             child.exit_status().is_some()
         });
         assert!(child.exit_status().unwrap().success());
+
         let log = server.command(&["SLOWLOG", "GET", "100"]).unwrap();
         let command = |entry: &Reply| {
             let args = entry.items()[3].items().iter();

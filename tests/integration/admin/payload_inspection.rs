@@ -21,6 +21,7 @@ fn publish_docs(streams: &Streams, topic: &str, sizes: &[usize]) -> Vec<StreamId
         .iter()
         .enumerate()
         .map(|(n, bytes)| json_document(n, *bytes));
+
     docs.map(|doc| {
         publisher
             .send(&Record::new("T", &doc).partition(0))
@@ -37,11 +38,13 @@ fn read_with_each_api(admin: &Admin, topic: &str) -> [Vec<StoredEntry>; 4] {
     recent.reverse();
     let mut backwards = entries.clone().newest_first().page(None, 100).unwrap();
     backwards.items.reverse();
+
     let mut follow = admin.tail(topic, ResetTo::Start).unwrap();
     let followed = std::iter::from_fn(|| {
         let next = follow.next(Duration::ZERO).unwrap();
         (!next.is_empty()).then_some(next)
     });
+
     [
         entries.page(None, 100).unwrap().items,
         backwards.items,
@@ -86,12 +89,14 @@ fn external_payload_is_fetched_or_reported_missing() {
                     (state, n > 0)
                 );
                 assert!(entry.body() == body.as_bytes(), "{n}");
+
                 if n > 0 {
                     let key = key_of(&server, entry);
                     assert_eq!(server.command(&["GET", &key]).unwrap().text(), body);
                 }
             }
         }
+
         let one = |n: usize| admin.entry(topic, 0, ids[n]).unwrap().unwrap();
         for (n, bytes) in sizes.into_iter().enumerate() {
             assert_eq!(one(n).body(), json_document(n, bytes).as_bytes(), "{n}");
@@ -108,6 +113,7 @@ fn external_payload_is_fetched_or_reported_missing() {
         wait_until("the payload to expire", || {
             server.command(&["EXISTS", &keys[1]]).unwrap().int() == Some(0)
         });
+
         for (n, bytes) in sizes.into_iter().enumerate().skip(4) {
             let entry = one(n);
             let gone = Some(PayloadState::Missing(bytes));
@@ -115,6 +121,7 @@ fn external_payload_is_fetched_or_reported_missing() {
             let expected = format!("body      missing: {bytes} bytes");
             assert!(entry.to_string().contains(&expected), "{entry}");
         }
+
         for entries in read_with_each_api(&admin, topic) {
             let state = |n: usize| entries[n].payload();
             assert_eq!(state(2), Some(PayloadState::Fetched));
@@ -130,17 +137,20 @@ fn external_payload_is_fetched_or_reported_missing() {
 fn payload_fetches_are_paged_and_optional() {
     const N: usize = 40;
     const PAGE: usize = 17 * MB;
+
     let server = server();
     let streams = open_with_topic(&server.url(), "apart-many", claim_check_settings());
     let ids = publish_docs(&streams, "apart-many", &[MB; N]);
     let admin = streams.admin();
     let mut seen = Vec::new();
+
     let mut check_page = |entries: Vec<StoredEntry>| {
         let bodies = entries.iter().map(|e| e.body().len());
         assert!(bodies.sum::<usize>() <= PAGE);
         seen.extend(entries.iter().map(StoredEntry::id));
         seen.len()
     };
+
     let entries = admin.entries("apart-many", 0);
     let mut from = None;
     loop {
@@ -151,6 +161,7 @@ fn payload_fetches_are_paged_and_optional() {
             break;
         }
     }
+
     let mut follow = admin.tail("apart-many", ResetTo::Start).unwrap();
     while check_page(follow.next(Duration::ZERO).unwrap()) < 2 * N {}
     assert_eq!(seen, [&ids[..], &ids].concat());
@@ -176,6 +187,7 @@ fn payload_fetches_are_paged_and_optional() {
     let page = heads.fetch_payloads(&mut all).unwrap();
     assert!((16..=17).contains(&page), "{page}");
     assert!(all[page - 1].has_body() && !all[page].has_body());
+
     // A single-entry lookup always fetches the payload.
     let one = heads.entry("apart-many", 0, ids[0]).unwrap().unwrap();
     assert_eq!(one.payload(), Some(PayloadState::Fetched));
@@ -189,6 +201,7 @@ fn entries_are_listed_without_getrange_permission() {
     let rules = "ACL SETUSER heads on >p ~* &* +@all -getrange";
     let rules: Vec<_> = rules.split(' ').collect();
     server.command(&rules).unwrap();
+
     let url = server.tcp_url().replacen("redis://", "redis://heads:p@", 1);
     let admin = Streams::connect(url).unwrap().admin();
     let e = admin.recent("apart-rights", 1).unwrap_err();

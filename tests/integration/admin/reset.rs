@@ -28,7 +28,8 @@ fn timestamp(n: u64) -> SystemTime {
 
 fn add(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) {
     for n in range {
-        let (id, body) = (id(n).to_string(), n.to_string());
+        let id = id(n).to_string();
+        let body = n.to_string();
         server
             .command(&["XADD", key, &id, "b", &body, "t", "T", "k", ""])
             .unwrap();
@@ -89,6 +90,7 @@ fn reset_to_date_previews_and_replays_entries() {
     let server = server();
     let streams = filled(&server, "dated", 60);
     assert_eq!(run(&streams, "dated"), numbers(0..60));
+
     let reset = streams
         .admin()
         .reset("dated", "c", ResetTo::Date(timestamp(30)));
@@ -103,6 +105,7 @@ fn reset_to_date_previews_and_replays_entries() {
     assert!(!preview.any_target_trimmed() && p.owner.is_none());
     assert_eq!(preview.total_to_reprocess(), 30);
     assert_eq!(preview.total_to_skip(), 0);
+
     let text = preview.to_string();
     assert!(
         text.starts_with("reset dated / c  from 2023-11-14T22:43:20.000Z\n"),
@@ -135,12 +138,14 @@ fn reset_writes_redis_events_format() {
         .map(|p| publish_to(&streams, "written", p, &["a", "b"]))
         .collect();
     set_position(&server, "written", ids[0][0]);
+
     let admin = streams.admin();
     let one = admin
         .reset("written", "c", ResetTo::End)
         .discard()
         .partition(1);
     assert_eq!(one.apply().unwrap(), [(1, ids[1][1])]);
+
     let now = fields(&server, &positions_key("written"));
     assert_eq!(
         now[0],
@@ -148,6 +153,7 @@ fn reset_writes_redis_events_format() {
         "partition 0 is unchanged"
     );
     assert_eq!(now[1], format!("1 {}|{ADMIN}", ids[1][1]));
+
     let marker = now[2]
         .strip_prefix(&format!("__reset:1 {}|", ids[1][1]))
         .unwrap();
@@ -170,6 +176,7 @@ fn reset_writes_redis_events_format() {
     assert_eq!(all, [0, 1, 2].map(|p| (p, StreamId::MIN)));
     let now = fields(&server, &positions_key("written"));
     assert_eq!(now.len(), 6, "{now:?}");
+
     let markers: Vec<_> = now.iter().filter_map(|f| f.split_once(" 0-0|")).collect();
     let times: Vec<_> = markers
         .iter()
@@ -179,6 +186,7 @@ fn reset_writes_redis_events_format() {
         times.len() == 3 && times.iter().all(|(_, t)| *t == times[0].1),
         "all markers share one timestamp"
     );
+
     let seen = Seen::default();
     let consumer = recording(streams.consumer("written").name("c"), &seen)
         .start()
@@ -197,6 +205,7 @@ fn preview_counts_entries_up_to_limit() {
     cmd.extend(gone.iter().map(String::as_str));
     server.command(&cmd).unwrap();
     let admin = streams.admin();
+
     let count = |to, cap| {
         let reset = admin.reset("counted", "c", to).count_limit(cap);
         let preview = reset.preview().unwrap();
@@ -204,6 +213,7 @@ fn preview_counts_entries_up_to_limit() {
         (p.target.cmp(&p.from), p.entries, p.exact)
     };
     let [none, rewind, skip] = [Ordering::Equal, Ordering::Less, Ordering::Greater];
+
     // Every second entry in 100..1100 is deleted; 275 of those follow entry 549.
     assert_eq!(count(ResetTo::Id(id(549)), 0), (rewind, 1951 - 275, true));
     assert_eq!(count(ResetTo::Start, 0), (rewind, 2501 - 500, true));
@@ -219,6 +229,7 @@ fn preview_counts_entries_up_to_limit() {
     let text = admin.reset("counted", "c", ResetTo::End).count_limit(498);
     let text = text.preview().unwrap().to_string();
     assert!(text.contains("skip ≥498 of 2500"), "{text}");
+
     // A target past the end is clamped to the last entry.
     for to in [
         ResetTo::Id(StreamId::MAX),
@@ -240,6 +251,7 @@ fn preview_reports_trimmed_entries() {
         !preview(ResetTo::Start).any_target_trimmed(),
         "nothing is trimmed yet"
     );
+
     server
         .command(&["XTRIM", "re:s:{trimmed}:0", "MAXLEN", "10"])
         .unwrap();
@@ -248,6 +260,7 @@ fn preview_reports_trimmed_entries() {
     assert!(p.target_trimmed && p.oldest == Some(id(30)) && p.entries == 10);
     assert!(older.to_string().contains("were trimmed"), "{older}");
     assert!(preview(ResetTo::Start).any_target_trimmed());
+
     for inside in [
         ResetTo::Date(timestamp(30)),
         ResetTo::Id(id(35)),
@@ -272,6 +285,7 @@ fn preview_reports_assumed_position_when_none_is_stored() {
         preview.to_string().contains("current (none, assuming 0-0)"),
         "{preview}"
     );
+
     let preview = reset
         .clone()
         .when_missing(StartFrom::Now)
@@ -295,6 +309,7 @@ fn a_reset_that_the_consumer_would_ignore_is_refused() {
         .commit(Commit::Never)
         .start_from(StartFrom::Now);
     drop(recording(builder, &Seen::default()).start().unwrap());
+
     let reset = streams.admin().reset("stateless", "c", ResetTo::Start);
     assert_eq!(
         reset.force().apply().unwrap_err().kind(),
@@ -314,6 +329,7 @@ fn reset_discovers_topic_layout_from_server() {
         e.kind() == ErrorKind::NotFound && e.to_string().contains("does not exist"),
         "{e}"
     );
+
     server
         .command(&["HSET", "re:m:{spread}", "partitions", "2"])
         .unwrap();
@@ -321,6 +337,7 @@ fn reset_discovers_topic_layout_from_server() {
         add(&server, &format!("re:s:spread:{p}"), 0..3 + p);
     }
     assert_eq!(end("spread").apply().unwrap(), [(0, id(2)), (1, id(3))]);
+
     server
         .command(&["HSET", "re:m:{tagged}", "partitions", "2"])
         .unwrap();
@@ -338,6 +355,7 @@ fn reset_discovers_topic_layout_from_server() {
     assert_eq!(end("tagged").partition(0).apply().unwrap(), [(0, id(2))]);
     let e = end("tagged").partition(9).apply().unwrap_err();
     assert!(e.to_string().contains("partition 9 does not exist"), "{e}");
+
     for (topic, consumer) in [
         ("", "c"),
         ("a{b", "c"),
@@ -350,6 +368,7 @@ fn reset_discovers_topic_layout_from_server() {
             .unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
     }
+
     // The end of an emptied stream is its last generated ID.
     server
         .command(&["XTRIM", "re:s:{tagged}:0", "MAXLEN", "0"])
@@ -364,6 +383,7 @@ fn reset_of_owned_partition_requires_force() {
     for p in 0..2 {
         publish_to(&streams, "owned", p, &["a"]);
     }
+
     let owner = "11c7db43-78ec-ec85-be43-a32aea5fd96e|svc-1";
     server
         .command(&["HSET", "re:o:{owned}:c", "1", owner])
@@ -374,6 +394,7 @@ fn reset_of_owned_partition_requires_force() {
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied)
     );
+
     for text in ["topic=owned", "--force", owner] {
         assert!(e.to_string().contains(text), "{e}");
     }
@@ -382,6 +403,7 @@ fn reset_of_owned_partition_requires_force() {
         [""; 0],
         "nothing is written"
     );
+
     let preview = reset.preview().unwrap();
     assert_eq!(preview.partitions[0].owner, None);
     assert_eq!(preview.partitions[1].owner.as_deref(), Some(owner));
@@ -410,7 +432,8 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
         let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
         publish_to(&streams, topic, 0, &bodies);
         let seen = Seen::default();
-        let (record, builder) = (seen.clone(), streams.consumer(topic).name("c"));
+        let record = seen.clone();
+        let builder = streams.consumer(topic).name("c");
         let builder = builder
             .commit(persist)
             .commit_interval(Duration::from_millis(2));
@@ -425,6 +448,7 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
             })
             .start()
             .unwrap();
+
         let reset = streams
             .admin()
             .reset(topic, "c", ResetTo::Start)
@@ -439,6 +463,7 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
                 seen.all()[handled..].contains(&"0".into())
             });
         }
+
         let last = seen.len();
         wait_until("the last replay to end", || {
             seen.all()[last - 1..].contains(&"49".into())
@@ -448,6 +473,7 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
             stored_position(&server, topic, "c", 0),
             Some(stopped.positions[0])
         );
+
         let all = seen.all();
         let replays = all.iter().filter(|b| *b == "0").count();
         assert_eq!(replays, 11, "the initial pass plus one per reset");
@@ -473,6 +499,7 @@ fn session_runs_commands_and_recovers_from_errors() {
         session.call(&set, WAIT_TIMEOUT).unwrap().text(),
         Some(&b"OK"[..])
     );
+
     let refused = session
         .call(&Command::new("XLEN").key("some key"), WAIT_TIMEOUT)
         .unwrap_err();
@@ -487,13 +514,16 @@ fn session_runs_commands_and_recovers_from_errors() {
     assert_eq!(replies[0].as_ref().unwrap().text(), Some(&b"a value"[..]));
     assert!(replies[1].is_err());
     assert_eq!(replies[2].as_ref().unwrap().int(), Some(1));
+
     for name in ["monitor", "SUBSCRIBE", "client", "SELECT", ""] {
         let refused = session.call(&Command::new(name), WAIT_TIMEOUT).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Argument, "{name}: {refused}");
     }
+
     let wait = Command::new("BLPOP").key("nothing").arg(30);
     let late = session.call(&wait, Duration::from_millis(50)).unwrap_err();
     assert!(late.is_retryable(), "{late}");
+
     // A late reply must not be matched to the next command.
     let answer = session.call(&get, WAIT_TIMEOUT).unwrap();
     assert_eq!(answer.text(), Some(&b"a value"[..]));

@@ -24,11 +24,13 @@ fn admin_operations_do_not_scan_keyspace() {
                 "letter",
             ],
         );
+
         run_command(
             &server,
             &["SET", &format!("re:s:{{no-key-scan}}:{n}x"), "decoy"],
         );
     }
+
     publish(&streams, "no-key-scan", 0..3);
     let consumer = worker(&streams, "no-key-scan")
         .on_error(OnError::Retry)
@@ -37,11 +39,14 @@ fn admin_operations_do_not_scan_keyspace() {
     let dead = wait_for_dead_letters(&streams, "no-key-scan", 3);
     consumer.stop();
     run_command(&server, &["CONFIG", "RESETSTAT"]);
-    let (admin, all) = (streams.admin(), dead_letter_admin(&streams, "no-key-scan"));
+
+    let admin = streams.admin();
+    let all = dead_letter_admin(&streams, "no-key-scan");
     all.replay(&[dead[0].id]).unwrap();
     let replayed = all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!((replayed.replayed, replayed.already_replayed), (2, 1));
     assert_eq!(all.delete_all().unwrap(), 3);
+
     admin.ownership("no-key-scan", "c").unwrap();
     admin
         .reset("no-key-scan", "d", ResetTo::Start)
@@ -51,6 +56,7 @@ fn admin_operations_do_not_scan_keyspace() {
     for command in ["keys", "scan"] {
         assert_eq!(call_count(&server, command), 0, "{command}");
     }
+
     assert!(
         call_count(&server, "xrange") > 0,
         "command statistics should be recorded"
@@ -68,14 +74,17 @@ fn trim_and_delete_use_bounded_reads() {
     let streams = Streams::open(settings).unwrap();
     publish(&streams, "bounded-reads", 0..100);
     assert_eq!(stream_len(&server, "bounded-reads", 0), 5);
+
     for command in ["xrange", "xrevrange", "xread"] {
         assert_eq!(call_count(&server, command), 0, "{command}");
     }
+
     let consumer = worker(&streams, "bounded-reads")
         .on_error(OnError::Retry)
         .retries(0);
     let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
     wait_for_dead_letters(&streams, "bounded-reads", 5);
+
     consumer.stop();
     let copy = "
         local letter = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1][2]
@@ -96,6 +105,7 @@ fn trim_and_delete_use_bounded_reads() {
             .unwrap(),
         1205
     );
+
     let log = run_command(&server, &["SLOWLOG", "GET", "-1"]);
     let ranges = log.items().iter().filter_map(|entry| {
         let args: Vec<String> = entry.items()[3].items().iter().map(Reply::text).collect();
@@ -122,12 +132,15 @@ fn reading_dead_letters_does_not_modify_them() {
     let first = wait_for_dead_letters(&streams, "peek-dlq", 3);
     consumer.stop();
     let stored = || run_command(&server, &["XINFO", "STREAM", "re:d:{peek-dlq}:c", "FULL"]);
-    let (before, all) = (stored(), dead_letter_admin(&streams, "peek-dlq"));
+    let before = stored();
+
+    let all = dead_letter_admin(&streams, "peek-dlq");
     for _ in 0..3 {
         assert_eq!(all.page(None, 100).unwrap().items, first);
         assert_eq!(all.page(Some(first[1].id), 1).unwrap().items, first[1..2]);
         assert_eq!(all.get(first[2].id).unwrap().as_ref(), Some(&first[2]));
     }
+
     // This also holds if one of them is corrupt.
     run_command(&server, &["XADD", "re:d:{peek-dlq}:c", "*", "no", "letter"]);
     let before_junk = stored();

@@ -22,6 +22,7 @@ fn tail_returns_each_entry_once_across_reconnects() {
     let streams = open(&server.url(), "followed-far", 3);
     publish(&streams, "followed-far", 0..50);
     let proxied = open(&relay.url(), "followed-far", 3);
+
     let mut follow = proxied
         .admin()
         .tail("followed-far", ResetTo::Start)
@@ -44,6 +45,7 @@ fn tail_returns_each_entry_once_across_reconnects() {
         assert!(there, "{} of {upto}: {seen:?}", seen.len());
         relay.reset();
     }
+
     let all: Vec<_> = (0..100).map(|n| n.to_string()).collect();
     assert_eq!(seen, all, "one key: in order, each once");
     assert!(failures >= 1, "the connection was never lost");
@@ -55,6 +57,7 @@ fn tail_starts_at_requested_position() {
     let streams = open(&server.url(), "followed-from", 1);
     publish(&streams, "followed-from", 0..3);
     let admin = streams.admin();
+
     let from = |to| {
         let mut follow = admin.tail("followed-from", to).unwrap();
         let entries = follow.next(Duration::ZERO).unwrap();
@@ -63,6 +66,7 @@ fn tail_starts_at_requested_position() {
         assert_eq!(follow.position(1), None);
         bodies(&entries)
     };
+
     let first = admin
         .entries("followed-from", 0)
         .page(None, 1)
@@ -90,6 +94,7 @@ fn tail_reads_new_partitions_from_start() {
     let admin = streams.admin();
     let mut follow = admin.tail("followed-grown", ResetTo::End).unwrap();
     assert_eq!(admin.grow("followed-grown", 3).unwrap(), 1);
+
     let streams = open(&server.url(), "followed-grown", 3);
     let stored = publish_to(&streams, "followed-grown", 2, &["a", "b"]);
     let fetched = follow.next(WAIT_TIMEOUT).unwrap();
@@ -97,14 +102,17 @@ fn tail_reads_new_partitions_from_start() {
     assert!(fetched.iter().all(|e| e.partition() == 2));
     assert_eq!(follow.position(2), stored.last().copied());
     assert_eq!(follow.position(1), Some(StreamId::MIN));
+
     publish_to(&streams, "followed-grown", 1, &["c"]);
     publish_to(&streams, "followed-grown", 0, &["d"]);
     let mut rest = Vec::new();
     while rest.len() < 2 {
         rest.extend(bodies(&follow.next(WAIT_TIMEOUT).unwrap()));
     }
+
     rest.sort();
     assert_eq!(rest, ["c", "d"]);
+
     // A new tail sees all partitions.
     let mut again = admin.tail("followed-grown", ResetTo::Start).unwrap();
     let mut all = bodies(&again.next(Duration::ZERO).unwrap());
@@ -121,6 +129,7 @@ fn tail_adapts_fetch_size_to_entry_size() {
     for _ in 0..12 {
         publisher.publish("k", "T", &body).unwrap();
     }
+
     let mut follow = streams
         .admin()
         .tail("followed-large", ResetTo::Start)
@@ -130,13 +139,15 @@ fn tail_adapts_fetch_size_to_entry_size() {
         sizes.push(follow.next(Duration::from_secs(5)).unwrap().len());
     }
     assert!(sizes[1..].iter().all(|n| *n <= 2), "{sizes:?}");
+
     // The fetch size grows again for small entries.
     publish_batch(&streams, "followed-large", 0..3000);
     let mut largest = 0;
     let mut left = 3000;
     while left > 0 {
         let n = follow.next(Duration::from_secs(5)).unwrap().len();
-        (largest, left) = (largest.max(n), left - n);
+        largest = largest.max(n);
+        left = left - n;
     }
     assert!(largest >= 500, "{largest}");
 }

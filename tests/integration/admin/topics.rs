@@ -36,6 +36,7 @@ fn topics_are_registered_once_and_listed_in_order() {
     for n in (0..25).rev() {
         publish(&streams, &format!("listed-{n:02}"), 0..3);
     }
+
     let once = call_count(&server, "zadd");
     assert_eq!(once, 25, "one ZADD per process and topic");
     let seen = Seen::default();
@@ -45,7 +46,9 @@ fn topics_are_registered_once_and_listed_in_order() {
     assert!(registered_topics(&server).contains(&"listed-read".to_owned()));
 
     let admin = streams.admin();
-    let (mut all, mut after, mut pages) = (Vec::new(), None, 0);
+    let mut all = Vec::new();
+    let mut after = None;
+    let mut pages = 0;
     loop {
         let page = admin.topics(after.as_deref(), 10).unwrap();
         assert!(page.items.len() <= 10);
@@ -56,6 +59,7 @@ fn topics_are_registered_once_and_listed_in_order() {
             break;
         }
     }
+
     let mut expected: Vec<_> = (0..25).map(|n| format!("listed-{n:02}")).collect();
     expected.push("listed-read".into());
     assert_eq!((all, pages), (expected, 3));
@@ -81,6 +85,7 @@ fn denied_registry_write_warns_once_and_topic_works() {
             "+@all",
         ])
         .unwrap();
+
     let settings = Settings::default().url(server.tcp_url());
     let streams = Streams::open(settings.username("plain").password("pw")).unwrap();
     publish(&streams, "unlisted-a", 0..3);
@@ -89,6 +94,7 @@ fn denied_registry_write_warns_once_and_topic_works() {
     let read = recording(streams.consumer("unlisted-a").name("c"), &seen);
     let consumer = read.start().unwrap();
     seen.wait_for(3);
+
     let warnings = warned("event=topic_register_failed topic=unlisted-");
     let about: Vec<_> = warnings
         .iter()
@@ -97,6 +103,7 @@ fn denied_registry_write_warns_once_and_topic_works() {
     assert_eq!(about.len(), 1, "{warnings:?}");
     assert!(about[0].contains(" +zadd ") && about[0].contains(" ~re:topics "));
     assert!(registered_topics(&server).is_empty());
+
     drop(consumer);
     let adopted = connect_admin(&server).adopt().unwrap();
     assert_eq!(adopted, ["unlisted-a", "unlisted-b"]);
@@ -116,6 +123,7 @@ fn registry_is_restored_after_flushall() {
     let read = recording(streams.consumer("listed-again").name("c"), &seen);
     let consumer = read.start().unwrap();
     assert_eq!(registered_topics(&server), ["listed-again"]);
+
     server.command(&["FLUSHALL"]).unwrap();
     wait_until("the topic to be listed again", || {
         registered_topics(&server) == ["listed-again"]
@@ -131,11 +139,13 @@ fn describe_matches_server_state() {
     let streams = Streams::open(settings.instance_name("svc-0")).unwrap();
     let admin = streams.admin();
     assert_eq!(admin.describe("described").unwrap(), None);
+
     let first = publish_to(&streams, "described", 0, &["a", "b", "c"]);
     publish_to(&streams, "described", 2, &["d"]);
     server
         .command(&["XDEL", "re:s:{described}:0", &first[2].to_string()])
         .unwrap();
+
     let publisher = streams.publisher("described").unwrap();
     for _ in 0..2 {
         let later = Record::new("T", "later").key("k");
@@ -143,11 +153,13 @@ fn describe_matches_server_state() {
             .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
             .unwrap();
     }
+
     let seen = Seen::default();
     let read = recording(streams.consumer("described").name("reads"), &seen);
     drop(read.start().unwrap());
     let queue = worker(&streams, "described").name("works");
     drop(recording(queue, &seen).start().unwrap());
+
     for p in 0..3 {
         let key = format!("re:s:{{described}}:{p}");
         let make = ["XGROUP", "CREATE", &key, "foreign", "0"];
@@ -166,6 +178,7 @@ fn describe_matches_server_state() {
         created < Duration::from_hours(1) && created_at.starts_with("20"),
         "{created_at}"
     );
+
     let p = &d.partitions[0];
     assert_eq!((p.partition, &*p.key), (0, "re:s:{described}:0"));
     assert_eq!((p.length, p.added, p.exists), (2, 3, true));
@@ -175,6 +188,7 @@ fn describe_matches_server_state() {
     assert_eq!(p.memory, Some(memory.cast_unsigned()));
     assert_eq!(d.memory(), d.partitions.iter().map(|p| p.memory).sum());
     assert_eq!((d.partitions[1].length, d.partitions[1].first), (0, None));
+
     let names = admin.consumers("described").unwrap();
     let consumers = names.iter().map(|name| {
         let c = admin.progress("described", name).unwrap();
@@ -193,6 +207,7 @@ fn describe_matches_server_state() {
             ("works", true, true)
         ]
     );
+
     // Without metadata, the partition count comes from the streams.
     server.command(&["DEL", "re:m:{described}"]).unwrap();
     let d = admin.describe("described").unwrap().unwrap();
@@ -216,6 +231,7 @@ fn create_applies_settings_and_keeps_existing_topic() {
         "77"
     );
     assert_eq!(command_int(&server, &["EXISTS", "re:s:made-apart:4"]), 1);
+
     let before = keys(&server);
     let more = TopicSettings::default().partitions(9);
     assert!(!admin.create("made-apart", more).unwrap());
@@ -225,6 +241,7 @@ fn create_applies_settings_and_keeps_existing_topic() {
     let wrong = TopicSettings::default().trim(Trim::None).max_len(5);
     let e = admin.create("made-wrong", wrong).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+
     let e = admin.create("{x}", spread).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
     assert!(admin.describe("made-wrong").unwrap().is_none());
@@ -240,6 +257,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     create_topic(&streams, "grown-up", 2);
     let e = admin.grow("grown-never", 3).unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
+
     let seen = Seen::default();
     let read = recording(streams.consumer("grown-up").name("c"), &seen);
     let consumer = read.start().unwrap();
@@ -259,27 +277,32 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     let e = admin.grow("grown-up", 1).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
     assert!(e.to_string().contains("no unprocessed entries"), "{e}");
+
     publish_to(&streams, "grown-up", 1, &["y"]);
     publish_to(&streams, "grown-up", 3, &["z"]);
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
     assert!(e.contains("are in partitions [1,3])"), "{e}");
     let e = admin.grow("grown-up", 2).unwrap_err().to_string();
     assert!(e.contains("are in partitions [3])"), "{e}");
+
     // Pending entries also count as unread.
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
     again.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let key = "re:s:{grown-up}:2";
     publish_to(&streams, "grown-up", 2, &["w"]);
+
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
     again.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
     assert!(e.contains("no unprocessed entries"), "{e}");
+
     server
         .command(&["XGROUP", "CREATE", key, "g", "0"])
         .unwrap();
     server
         .command(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", key, ">"])
         .unwrap();
+
     let e = admin.grow("grown-up", 1).unwrap_err().to_string();
     assert!(e.contains("are in partitions [2])"), "{e}");
     assert_eq!(
@@ -308,6 +331,7 @@ fn adopt_registers_only_valid_topics() {
         };
         server.command(command).unwrap();
     }
+
     let expected = ["*?[a]", "apart:with:colons", "old", "peer"];
     assert_eq!(connect_admin(&server).adopt().unwrap(), expected);
     assert_eq!(registered_topics(&server), expected);
@@ -325,6 +349,7 @@ fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "Bad", "x").unwrap();
     publisher.publish("k", "Good", vec![b'y'; 4096]).unwrap();
+
     let draft = Record::new("Good", "once").key("k");
     publisher
         .send(&draft.dedupe("one", Duration::from_hours(1)))
@@ -333,6 +358,7 @@ fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
     publisher
         .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
         .unwrap();
+
     for (name, delivery) in [("o", Delivery::Ordered), ("q", Delivery::WorkQueue)] {
         let seen = Seen::default();
         let consumer = streams.consumer(topic).name(name).delivery(delivery);
@@ -351,6 +377,7 @@ fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
         seen.wait_for(3);
         consumer.drain(WAIT_TIMEOUT).unwrap();
     }
+
     let state = format!("re:{{{topic}}}:state:mine");
     server.command(&["SET", &state, "1"]).unwrap();
     streams
@@ -364,6 +391,7 @@ fn delete_removes_only_keys_of_topic() {
     for key in bystander {
         server.command(&["SET", key, "1"]).unwrap();
     }
+
     let before = keys(&server);
     let streams = populated_topic(&server, "gone");
     let admin = streams.admin();
@@ -374,6 +402,7 @@ fn delete_removes_only_keys_of_topic() {
     assert_eq!((preview.partitions, preview.pending), (2, 0));
     assert_eq!(preview.entries, 3);
     assert!(preview.alive.is_empty(), "{preview}");
+
     let of = |kind: &str| {
         let all = preview.deleted.iter().chain(&preview.kept);
         let found = all.clone().find(|(k, _)| k == kind);
@@ -393,6 +422,7 @@ fn delete_removes_only_keys_of_topic() {
     ] {
         assert_eq!(of(kind), n, "{kind} in\n{preview}");
     }
+
     let kept: Vec<_> = preview.kept.iter().map(|(kind, _)| &**kind).collect();
     assert_eq!(kept, ["d:{T}:C", "d:{T}:C:meta", "{T}:state:NAME"]);
 
@@ -407,6 +437,7 @@ fn delete_removes_only_keys_of_topic() {
             .map(|key| format!("re:{key}"))
             .filter(|key| all.contains(key)),
     );
+
     stays.sort();
     assert_eq!(keys(&server), stays);
     assert!(admin.describe("gone").unwrap().is_none());
@@ -426,6 +457,7 @@ fn delete_removes_only_keys_of_topic() {
             .unwrap()
             >= 2
     );
+
     stays.retain(|key| !key.starts_with("re:d:{gone}:"));
     assert_eq!(keys(&server), stays);
     drop(other);
@@ -445,6 +477,7 @@ fn deleting_topic_with_live_consumers_requires_force() {
         let alive = delete.preview().unwrap().alive;
         assert_eq!(alive.len(), 1, "{alive:?}");
         assert!(alive[0].starts_with(&format!("{name}: ")) && alive[0].contains("|svc-7#"));
+
         let before = keys(&server);
         let e = delete.apply().unwrap_err();
         assert_eq!(
@@ -455,6 +488,7 @@ fn deleting_topic_with_live_consumers_requires_force() {
         assert_eq!(keys(&server), before);
         consumer.drain(WAIT_TIMEOUT).unwrap();
     }
+
     // External consumers are detected through their groups.
     let key = "re:s:{in-use}:0";
     server
@@ -476,6 +510,7 @@ fn deleting_topic_with_live_consumers_requires_force() {
     let preview = operator.delete("in-use").preview().unwrap();
     assert_eq!(preview.alive, ["foreign: m1"]);
     assert_eq!(preview.pending, 1);
+
     operator.delete("in-use").apply().unwrap_err();
     let n = operator.delete("in-use").discard().force().apply().unwrap();
     assert_eq!(n, preview.keys());
@@ -492,6 +527,7 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("a:part", of_topic)).unwrap();
     create_topic(&streams, "art", 1);
+
     let publisher = streams.publisher("a:part").unwrap();
     for p in 0..3 {
         let large = Record::new("T", &[b'y'; 4096]).key("k");
@@ -501,6 +537,7 @@ fn delete_removes_keys_of_non_colocated_partitions() {
             .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
             .unwrap();
     }
+
     server
         .command(&["SET", "re:x:{re:s:b:a:part:1}:00", "1"])
         .unwrap();
@@ -508,6 +545,7 @@ fn delete_removes_keys_of_non_colocated_partitions() {
     let d = admin.describe("a:part").unwrap().unwrap();
     assert_eq!((d.delayed, d.co_located, d.entries()), (3, false, 3));
     let preview = admin.delete("a:part").preview().unwrap();
+
     // Per partition: a stream, a payload and two delay keys. Plus the metadata.
     assert_eq!(preview.keys(), 5 * 3 + 1, "{preview}");
     drop(streams);
@@ -516,6 +554,7 @@ fn delete_removes_keys_of_non_colocated_partitions() {
         ErrorKind::Argument
     );
     assert_eq!(admin.delete("a:part").discard().apply().unwrap(), 16);
+
     let left = [
         "re:m:{art}",
         "re:s:{art}:0",

@@ -41,6 +41,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
     assert_eq!(only(to(350).apply().unwrap()).trimmed, 0);
     assert_eq!(only(to(345).discard().apply().unwrap()), planned);
     assert_eq!(first(&server, "cutlen"), old_id(5));
+
     // The position of an unregistered consumer.
     set_position(&server, "cutlen", "slow", 210);
     let planned = only(to(100).preview().unwrap());
@@ -59,6 +60,7 @@ fn trim_to_length_keeps_unread_unless_forced() {
         (stream_len(&server, "cutlen", 0), &*first(&server, "cutlen")),
         (140, &*old_id(210))
     );
+
     // A consumer past the trim point does not block it.
     set_position(&server, "cutlen", "slow", 300);
     let done = only(to(100).apply().unwrap());
@@ -83,6 +85,7 @@ fn trim_to_age_keeps_unread_unless_forced() {
     let streams = open(&server.url(), "cutage", 1);
     publish(&streams, "cutage", 0..5);
     set_position(&server, "cutage", "slow", 7);
+
     let to = streams.admin().trim("cutage", TrimTo::Age(HOUR));
     let planned = only(to.preview().unwrap());
     assert_eq!(
@@ -106,6 +109,7 @@ fn invalid_trim_requests_are_rejected() {
         .apply()
         .unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
+
     add_old_topic(&server, "something", 1);
     let e = admin.trim("something", TrimTo::Length(1)).partition(1);
     let e = e.preview().unwrap_err();
@@ -123,13 +127,16 @@ fn trim_now_applies_retention_settings() {
     let settings = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
     let (streams, publisher) = open_trimmer(&server.url(), "byhand", settings, "p");
     publisher.publish("k", "T", "young").unwrap();
+
     let done = streams.admin().trim_now("byhand").unwrap();
     let [done] = &done[..] else {
         panic!("one partition");
     };
+
     assert_eq!((done.trimmed, done.unread, done.length), (9, Some(0), 31));
     assert_eq!(done.committed.unwrap().to_string(), old_id(9));
     assert_eq!(done.held_by, ["slow"]);
+
     server.command(&["DEL", "re:p:{byhand}:slow"]).unwrap();
     let done = streams.admin().trim_now("byhand").unwrap();
     assert_eq!((done[0].trimmed, done[0].length), (21, 22));
@@ -141,6 +148,7 @@ fn million_entries_are_trimmed_in_small_steps() {
     add_old_topic(&server, "million", 0);
     let mut client = server.client().unwrap();
     client.set_timeout(WAIT_TIMEOUT * 3).unwrap();
+
     let make =
         "for i = 1, 100000 do redis.call('XADD', KEYS[1], ARGV[1] + i .. '-0', 'b', 'x') end";
     for n in 0..10u64 {
@@ -149,6 +157,7 @@ fn million_entries_are_trimmed_in_small_steps() {
             .command(&["EVAL", make, "1", &stream_key("million", 0), &from])
             .unwrap();
     }
+
     let key = stream_key("million", 0);
     client
         .command(&["XGROUP", "CREATE", &key, "old", "0"])
@@ -166,6 +175,7 @@ fn million_entries_are_trimmed_in_small_steps() {
     ];
     client.command(&read).unwrap();
     assert_eq!(stream_len(&server, "million", 0), 1_000_000);
+
     client.command(&["CONFIG", "RESETSTAT"]).unwrap();
     let admin = connect_admin(&server);
     let admin = admin.timeout(WAIT_TIMEOUT * 3);
@@ -179,6 +189,7 @@ fn million_entries_are_trimmed_in_small_steps() {
         (0, &["old".into()][..])
     );
     assert!(to.apply().unwrap()[0].trimmed == 0);
+
     let forget = admin
         .delete_consumer("million", "old")
         .discard()
@@ -191,6 +202,7 @@ fn million_entries_are_trimmed_in_small_steps() {
     assert_eq!(only(to.discard().apply().unwrap()).trimmed, 500_000);
     let to = admin.trim("million", TrimTo::Age(HOUR));
     assert_eq!(only(to.discard().apply().unwrap()).trimmed, 500_000);
+
     // Count commands instead of timing them, to be independent of machine speed.
     let stats = client.command(&["INFO", "commandstats"]).unwrap().text();
     let calls = |name: &str| -> u64 {
@@ -202,6 +214,7 @@ fn million_entries_are_trimmed_in_small_steps() {
     assert!(trims >= 1000, "a million entries in {trims} steps");
     let acks = calls("cmdstat_xack:calls=");
     assert!(acks >= 400, "200 000 pending entries in {acks} steps");
+
     // The stream is still usable.
     add_old_entries(&server, "million", 2_000_000..2_000_001);
 }

@@ -35,10 +35,12 @@ fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings
         &user,
         &format!("~re:topics ~re:*{{{topic}}}* ~re:s:{topic}:0"),
     );
+
     let is_supported = |r: &&AclRole| **r != AclRole::FieldExpiry || knows(server, "hpexpire");
     for command in roles.iter().filter(is_supported).flat_map(|r| r.commands()) {
         set_user(server, &user, &format!("+{command}"));
     }
+
     let settings = settings(&server.url(), topic, 1).topic_refresh(SHORT);
     settings
         .sample_interval(SECOND)
@@ -73,7 +75,8 @@ fn guide_lists_the_rules() {
 
 #[test]
 fn every_command_in_the_sources_belongs_to_a_role() {
-    let (table, mut found) = (acl_table().replace(['|', '`'], " "), 0);
+    let table = acl_table().replace(['|', '`'], " ");
+    let mut found = 0;
     for (dir, call) in [
         ("commands", "request(\""),
         ("scripts", "call('"),
@@ -103,6 +106,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     };
     let streams = open(&[role, AclRole::FieldExpiry]);
     let limited = open(&[role, AclRole::FieldExpiry, AclRole::RateLimit]);
+
     let start = || {
         let builder = streams
             .consumer(topic)
@@ -118,6 +122,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
                 .retry_backoff(SHORT)
                 .retry_backoff_max(SHORT)
         };
+
         let handler = move |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"1" {
                 if is_ordered {
@@ -129,6 +134,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
         };
         builder.handler(handler).start().unwrap()
     };
+
     let consumer = start();
     let publishing = open(&[AclRole::Publisher]);
     publish(&publishing, topic, 0..3);
@@ -140,9 +146,11 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
     set_user(&server, "[Admin]", "~re:*");
     let letters = admin.dead_letters(topic, "c");
     wait_until("a dead letter", || letters.count().unwrap() == 1);
+
     run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
     letters.clone().to_all_consumers().replay_all(100).unwrap();
     wait_until("the replay", || letters.count().unwrap() == 2);
+
     fresh_sample(&streams, topic, 0);
     admin.consumers(topic).unwrap();
     admin.progress(topic, "c").unwrap();
@@ -175,12 +183,14 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
         .unwrap()
         .next(SHORT)
         .unwrap();
+
     admin
         .alter(topic)
         .retention(Some(HOUR))
         .discard()
         .apply()
         .unwrap();
+
     admin.trim_now(topic).unwrap();
     admin.create("other", TopicSettings::default()).unwrap();
     admin.grow("other", 64).unwrap();
@@ -252,10 +262,12 @@ fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<(
     let error = start().unwrap_err().to_string();
     let (cause, advice) = error.split_once("ACL SETUSER <user>").expect(&error);
     assert!(!advice.contains("SETUSER"), "{error}");
+
     set_user(server, "app", advice);
     if cause.contains("add +hpexpire +hpttl") && knows(server, "hpexpire") {
         set_user(server, "app", "+hpexpire +hpttl");
     }
+
     run_command(server, &["ACL", "LOG", "RESET"]);
     start().unwrap();
     assert_nothing_denied(server);
@@ -263,7 +275,8 @@ fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<(
 
 fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
     let topic = "a [b]";
-    let (standalone, cluster) = (server(), single_node_cluster());
+    let standalone = server();
+    let cluster = single_node_cluster();
     let plain = TopicSettings::default().partitions(1);
     let spread = plain
         .clone()
@@ -287,8 +300,10 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
                 .publish("k", "T", vec![b'x'; 2 * INLINE])
                 .map(drop)
         });
+
         start_twice(server, rules, || {
-            let (builder, seen) = (open()?.consumer(topic).delivery(delivery), Seen::default());
+            let builder = open()?.consumer(topic).delivery(delivery);
+            let seen = Seen::default();
             let builder = match (database, delivery) {
                 (2, Delivery::Ordered) => {
                     builder.assignment(Assignment::Static { index: 0, count: 1 })
@@ -296,6 +311,7 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
                 (2, _) => builder.ack_delete(AckDelete::AllGroups),
                 _ => builder,
             };
+
             recording(builder.block_timeout(SHORT), &seen)
                 .start()?
                 .drain(WAIT_TIMEOUT)?;

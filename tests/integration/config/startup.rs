@@ -39,6 +39,7 @@ fn builder_overrides_configured_consumer_entry() {
     for topic in ["one", "two", "free"] {
         publish(&streams, topic, 0..6);
     }
+
     let named = |(name, sizes): (String, Vec<usize>), want: &str, want_sizes: &[usize]| {
         assert_eq!((&*name, &*sizes), (want, want_sizes));
     };
@@ -49,6 +50,7 @@ fn builder_overrides_configured_consumer_entry() {
         "code",
         &[5, 1],
     );
+
     named(
         batches(streams.consumer("two").name("left")),
         "left",
@@ -95,6 +97,7 @@ fn builder_overrides_configured_health_thresholds() {
         .degraded_stalled(s(19));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
     wait_until_running(&consumer);
+
     let p = consumer.partitions().swap_remove(0);
     let times = [
         p.thresholds.unhealthy_blocked,
@@ -105,6 +108,7 @@ fn builder_overrides_configured_health_thresholds() {
         p.thresholds.degraded_stalled,
     ];
     assert_eq!(times, [11, 13, 14, 15, 16, 19].map(s));
+
     let counts = (
         p.thresholds.degraded_deliveries,
         p.thresholds.degraded_dead_letters,
@@ -120,6 +124,7 @@ fn duplicate_consumer_name_in_one_process_is_rejected() {
         recording(streams.consumer(topic).name(name), &Seen::default()).start()
     };
     let first = start(&streams, "once", "c").unwrap();
+
     // The check also spans `Streams` instances.
     for again in [&streams, &open(&server.url(), "once", 1)] {
         let e = start(again, "once", "c").unwrap_err();
@@ -128,6 +133,7 @@ fn duplicate_consumer_name_in_one_process_is_rejected() {
             "{e}"
         );
     }
+
     let others = [
         start(&streams, "once", "d").unwrap(),
         start(&streams, "twice", "c").unwrap(),
@@ -137,6 +143,7 @@ fn duplicate_consumer_name_in_one_process_is_rejected() {
         let next = start(&streams, "once", "c");
         assert!(next.is_err());
     }
+
     first.stop();
     drop(first);
     for _ in 0..10 {
@@ -176,6 +183,7 @@ fn start_reports_all_invalid_settings_by_name() {
             assert!(e.to_string().contains(key), "{key}: {e}");
         }
     }
+
     for e in [
         streams.publisher("BAD").err(),
         streams.admin().trim_now("BAD").err(),
@@ -186,6 +194,7 @@ fn start_reports_all_invalid_settings_by_name() {
                 .contains("topics.bad: does not apply")
         );
     }
+
     let keys = server.command(&["KEYS", "*"]).unwrap();
     assert!(
         keys.items().is_empty(),
@@ -213,6 +222,7 @@ fn topic_is_created_on_first_use() {
         .publish("k", "T", "x")
         .unwrap();
     assert_eq!(lane_count(&streams, "consumed").unwrap(), 2);
+
     for topic in ["published", "consumed"] {
         assert_eq!(meta(&server, topic, "partitions"), "2", "{topic}");
         assert_eq!(meta(&server, topic, "v"), "1");
@@ -222,6 +232,7 @@ fn topic_is_created_on_first_use() {
             created.len() == 33 && created.ends_with("+00:00"),
             "{created}"
         );
+
         for p in 0..2 {
             let key = format!("re:s:{{{topic}}}:{p}");
             assert_eq!(server.command(&["TYPE", &key]).unwrap().text(), "stream");
@@ -233,6 +244,7 @@ fn topic_is_created_on_first_use() {
                     .is_empty()
             );
         }
+
         lane_count(&streams, topic).unwrap();
         assert_eq!(meta(&server, topic, "createdUtc"), created, "once");
     }
@@ -246,6 +258,7 @@ fn partition_count_can_grow_but_not_shrink() {
         .unwrap();
     let default = Streams::connect(server.url()).unwrap();
     assert_eq!(lane_count(&default, "count").unwrap(), 5);
+
     let fewer = open(&server.url(), "count", 4);
     for e in [
         lane_count(&fewer, "count").unwrap_err(),
@@ -285,6 +298,7 @@ fn partition_count_can_grow_but_not_shrink() {
         .len(),
         1
     );
+
     publish_to(&more, "count", 7, &["new"]);
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let mut seen = seen.all();
@@ -302,6 +316,7 @@ fn unsupported_format_version_is_rejected() {
     server
         .command(&["HSET", "re:m:{future}", "partitions", "1", "v", "4"])
         .unwrap();
+
     let streams = Streams::connect(server.url()).unwrap();
     for e in [
         lane_count(&streams, "future").unwrap_err(),
@@ -316,6 +331,7 @@ fn unsupported_format_version_is_rejected() {
             "{e}"
         );
     }
+
     let keys = server.command(&["KEYS", "*"]).unwrap();
     assert_eq!(keys.items().len(), 1, "no keys should be created: {keys:?}");
 }
@@ -329,12 +345,14 @@ fn durability_warnings_are_logged_once() {
     let server = server.start().unwrap();
     let streams = Streams::connect(server.url()).unwrap();
     lane_count(&streams, "advice").unwrap();
+
     let socket = server.socket_path();
     let socket = socket.to_str().unwrap();
     for text in ["persistence is disabled", "maxmemory-policy is allkeys-lru"] {
         let lines = logged(&["WARN", socket, text]);
         assert_eq!(lines.len(), 1, "{text}: {lines:?}");
     }
+
     let durable = PrivateServer::builder().aof(testing::Aof::EverySecond);
     let durable = durable.start().unwrap();
     Streams::connect(durable.url()).unwrap();
@@ -348,6 +366,7 @@ fn password_is_never_logged_or_displayed() {
     let secret = "hunter2-of-this-test";
     let server = PrivateServer::builder().password(secret).start().unwrap();
     let socket = server.socket_path();
+
     let socket = socket.to_str().unwrap();
     let plain = format!("redis+unix://{socket}");
     let settings = |password: &str| Settings::default().url(&*plain).password(password);
@@ -358,6 +377,7 @@ fn password_is_never_logged_or_displayed() {
         assert_eq!(lane_count(&streams, "secret").unwrap(), 2);
         assert!(!format!("{streams:?} {:?}", streams.settings()).contains(secret));
     }
+
     let lines = logged(&["INFO streamlane", "url=", socket]);
     assert_eq!(
         lines.len(),
@@ -378,6 +398,7 @@ fn connections_set_client_names() {
     let consumer = recording(streams.consumer("named").name("billing"), &Seen::default());
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     publish(&streams, "named", 0..1);
     wait_until("the position to be stored", || {
         (0..2).any(|p| stored_position(&server, "named", "billing", p) > Some(StreamId::MIN))
@@ -394,6 +415,7 @@ fn connections_set_client_names() {
         .unwrap_or_default()
         .to_owned();
     assert!(!pod.is_empty(), "{list}");
+
     for name in [
         format!("streams-rd:named:billing:p1:{pod}"),
         format!("streams-positions:{pod}"),

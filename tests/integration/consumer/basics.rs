@@ -18,6 +18,7 @@ fn messages_are_processed_in_key_order_and_committed() {
             publisher.publish(&key, "T", n.to_string()).unwrap(),
         ));
     }
+
     let handler_seen = seen.clone();
     let consumer = streams
         .consumer("orders")
@@ -35,6 +36,7 @@ fn messages_are_processed_in_key_order_and_committed() {
     assert!(stopped.uncommitted.is_empty() && stopped.still_running.is_empty());
     let seen = seen.all();
     assert_eq!(seen.len(), 1000);
+
     for k in 0..7 {
         let key = format!("key-{k}");
         let of = |all: &[(String, StreamId)]| -> Vec<StreamId> {
@@ -45,6 +47,7 @@ fn messages_are_processed_in_key_order_and_committed() {
         };
         assert_eq!(of(&seen), of(&ids), "{key}");
     }
+
     let stored = server
         .command(&["HGETALL", "re:p:{orders}:billing"])
         .unwrap();

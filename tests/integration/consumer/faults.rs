@@ -39,7 +39,8 @@ fn one_scan_reclaims_stale_entries_behind_many_fresh_ones(mode: Mode) {
     let case = Case::new(mode, 1);
     add_pending(&case, "other", 6250);
     let ids: Vec<_> = (6001..=6250).map(|n| format!("{n}-1")).collect();
-    let (key, ids) = (stream_key(&case.topic, 0), ids.join(" "));
+    let key = stream_key(&case.topic, 0);
+    let ids = ids.join(" ");
     case.redis(&format!("XCLAIM {key} c other 0 {ids} IDLE 999000 JUSTID"));
     // The default claim interval is longer than the wait below.
     let _instance = case.start(|b| b);
@@ -54,6 +55,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported(mode: Mode) {
     let lease = case.redis(&format!("HGET {hash} 0")).text();
     drop(crashed);
     let (owner, _) = lease.rsplit_once('#').unwrap();
+
     // A RedisEvents process cannot be fenced, so its successor must wait.
     case.redis(&format!("HSET {hash} 0 {owner}"));
     case.publish(0, &numbers(0..3));
@@ -65,6 +67,7 @@ fn waiting_for_the_leases_of_a_previous_process_is_reported(mode: Mode) {
         (Status::Degraded, false)
     );
     assert_eq!(progress(&case).partitions[0].cause(), Cause::Unassigned);
+
     let lines = case.logged(&["WARN", "event=waiting_for_leases", "owner=a "]);
     let (_, rest) = lines[0].split_once("remaining_ms=").unwrap();
     let ms: u32 = rest.split(')').next().unwrap().parse().unwrap();
@@ -142,11 +145,13 @@ fn check_handover(mode: Mode, fault: &str) {
     });
     let owned = || healthy.with(Consumer::owned).len();
     wait_until("equal shares", || owned() == 2);
+
     case.redis(fault);
     for id in connections(&case.server, "streams-rd:") {
         case.redis(&format!("CLIENT KILL ID {id} USER limited"));
     }
     wait_until("the handover", || owned() == 4);
+
     for partition in 0..4 {
         case.publish(partition, &["a"]);
     }
@@ -155,6 +160,7 @@ fn check_handover(mode: Mode, fault: &str) {
         faulty.with(Consumer::ownership).lease_state,
         LeaseState::Held
     );
+
     case.only_line(&["event=unreadable_partitions_released"]);
     assert!(!testing::eventually(20 * SHORT, || owned() < 4));
 }
@@ -172,18 +178,22 @@ in_modes!(an_instance_whose_reads_are_denied_releases_its_partitions: ordered, l
 /// The lane has read the message and has committed nothing when the stream is deleted.
 fn stream_that_is_deleted_before_the_first_commit_is_a_gap(mode: Mode) {
     for closes_connections in [false, true] {
-        let (case, gaps) = (Case::new(mode, 1), Seen::default());
+        let case = Case::new(mode, 1);
+        let gaps = Seen::default();
         case.publish(0, &["hold", "a"]);
         let record = gaps.clone();
         let instance = case.start(|b| b.on_gap(move |gap| record.push(gap.cause)));
         case.gate.wait_for(0);
+
         case.redis(&format!("DEL {}", stream_key(&case.topic, 0)));
         if closes_connections {
             case.redis("CLIENT KILL TYPE normal");
         }
+
         case.gate.open();
         gaps.wait_for(1);
         instance.wait_for_cause(Cause::Lost);
+
         case.publish(0, &["new"]);
         wait_until("the new message", || !case.attempts("new").is_empty());
         assert_eq!(gaps.all(), [GapCause::Recreated]);
@@ -195,15 +205,19 @@ in_modes!(
 );
 
 fn queue_calls_on_gap_if_its_stream_was_deleted_but_not_only_its_group(mode: Mode) {
-    let (case, gaps) = (Case::new(mode, 1), Seen::default());
-    let (key, record) = (stream_key(&case.topic, 0), gaps.clone());
+    let case = Case::new(mode, 1);
+    let gaps = Seen::default();
+    let key = stream_key(&case.topic, 0);
+    let record = gaps.clone();
     case.publish(0, &["a"]);
     let instance = case.start(|b| b.on_gap(move |gap| record.push(gap.cause)));
     case.processed.wait_for(1);
+
     case.redis(&format!("XGROUP DESTROY {key} c"));
     let last = case.publish(0, &["b"])[0];
     instance.finish();
     assert_eq!(gaps.all(), []);
+
     let instance = case.start(|b| b);
     let checkpoint = format!("HGET re:p:{{{}}}:c:meta 0:group", case.topic);
     wait_until("a checkpoint at the last message", || {

@@ -23,8 +23,10 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
     let server = server();
     let streams = open(&server.url(), "last", 1);
     publish_to(&streams, "last", 0, &["0"]);
-    let (own, seen) = (ConsumerSlot::default(), Seen::default());
-    let (me, record) = (Arc::clone(&own), seen.clone());
+    let own = ConsumerSlot::default();
+    let seen = Seen::default();
+    let me = Arc::clone(&own);
+    let record = seen.clone();
     let consumer = streams
         .consumer("last")
         .name("c")
@@ -36,6 +38,7 @@ fn a_handler_may_hold_the_last_handle_of_its_consumer() {
         });
     own.set(consumer.start().unwrap()).unwrap();
     seen.wait_for(1);
+
     drop(own);
     assert_prompt("stopping all", || streams.stop()).unwrap();
     wait_until("the name to be free", || {
@@ -52,8 +55,10 @@ fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
         let lingering = PublisherSettings::new("out").linger(Duration::from_mins(1));
         let settings = Settings::default().url(server.url());
         let streams = Streams::open(settings.with_publisher(lingering)).unwrap();
-        let (out, seen) = (streams.buffered("out").unwrap(), Seen::default());
-        let (output, record) = (out.clone(), seen.clone());
+        let out = streams.buffered("out").unwrap();
+        let seen = Seen::default();
+        let output = out.clone();
+        let record = seen.clone();
         let builder = streams.consumer("in").name("c").on_error(OnError::Fail);
         let builder = builder.handler(move |m| {
             record.push(());
@@ -64,6 +69,7 @@ fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
         let _consumer = builder.start().unwrap();
         publish_to(&streams, "in", 0, &["0"]);
         seen.wait_for(1);
+
         let result = if is_failed {
             streams.wait()
         } else {
@@ -83,6 +89,7 @@ fn stop_and_wait_report_buffered_messages_that_are_not_stored() {
     let out = streams.buffered("out").unwrap();
     server.kill();
     out.enqueue(&Record::new("T", "unsent")).unwrap();
+
     for e in [streams.stop().unwrap_err(), streams.wait().unwrap_err()] {
         let text = e.to_string();
         assert!(
@@ -100,7 +107,9 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
     let other = recording(streams.consumer("chatty").name("other"), &Seen::default());
     let other = Arc::new(other.start().unwrap());
     let seen = Seen::default();
-    let (all, record, stopped) = (streams.clone(), seen.clone(), Arc::clone(&other));
+    let all = streams.clone();
+    let record = seen.clone();
+    let stopped = Arc::clone(&other);
     let publisher = streams.publisher("chatty").unwrap();
     let consumer = streams
         .consumer("chatty")
@@ -113,6 +122,7 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
         }
         assert_eq!(all.health().status, Status::Healthy);
         assert_eq!(all.partitions().len(), 2);
+
         let third = all.consumer("chatty").name("third");
         let third = recording(third, &Seen::default()).start()?;
         third.drain(WAIT_TIMEOUT)?;
@@ -149,6 +159,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
         if persist == Commit::Interval {
             consumer = consumer.commit_interval(Duration::from_hours(1));
         }
+
         let consumer = recording(consumer.shutdown_timeout(timeout), &seen);
         let consumer = consumer.start().unwrap();
         publish(&streams, topic, 0..3);
@@ -157,6 +168,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
             let status = consumer.partitions();
             status.iter().map(|p| p.handled).sum::<u64>() == 3
         });
+
         server.pause().unwrap();
         let start = Instant::now();
         let stopped = consumer.stop();
@@ -167,6 +179,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
             "{topic}: {took:?}"
         );
         assert!(stopped.still_running.is_empty());
+
         if persist == Commit::Interval {
             assert_eq!(
                 stopped.uncommitted.len(),
@@ -189,6 +202,7 @@ fn stop_interrupts_reconnect() {
         let consumer = recording(consumer.block_timeout(short), &Seen::default());
         let consumer = consumer.start().unwrap();
         wait_until_running(&consumer);
+
         if hangs {
             server.pause().unwrap();
         } else {
@@ -198,12 +212,14 @@ fn stop_interrupts_reconnect() {
             let all = consumer.partitions();
             all.iter().all(|p| p.state == LaneState::Disconnected)
         });
+
         let start = Instant::now();
         let stopped = consumer.stop();
         let took = start.elapsed();
         if hangs {
             server.resume().unwrap();
         }
+
         assert!(took < SECOND, "{topic}: {took:?}");
         assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
         wait_until_stopped(&consumer);
@@ -220,6 +236,7 @@ fn start_and_stop_consumers() {
     let server = server();
     let settings = settings(&server.url(), "leftovers", 4);
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(10))).unwrap();
+
     // The topic watcher and the scheduler connect only if they poll while a topic is in use.
     let _in_use = streams.publisher("leftovers").unwrap();
     let cycle = || {
@@ -235,23 +252,27 @@ fn start_and_stop_consumers() {
         );
         consumer.stop();
     };
+
     let descriptors = || fs::read_dir("/proc/self/fd").unwrap().count();
     let sorted = || {
         let mut all = thread_names();
         all.sort();
         all
     };
+
     cycle(); // Starts long-lived threads such as the DNS resolver.
     wait_until("the topic refresh and scheduler connections", || {
         ["streams-topics", "streams-delays"]
             .iter()
             .all(|name| !connections(&server, name).is_empty())
     });
+
     // The kernel lists a thread for a moment after it was joined.
     let ours = |t: &String| t.starts_with("lane") || t == "positions" || t == "leases";
     wait_until("the consumer's threads to be gone", || {
         !thread_names().iter().any(ours)
     });
+
     let before = (sorted(), descriptors());
     for _ in 0..5 {
         cycle();
@@ -267,8 +288,10 @@ fn stop_waits_for_a_consumer_that_was_dropped_on_its_own_thread() {
     for site in ["handler", "on_fail"] {
         let streams = open(&server.url(), site, 1);
         let slot = Arc::new(parking_lot::Mutex::new(None::<Consumer>));
-        let (steps, handle) = (Seen::default(), Arc::clone(&slot));
+        let steps = Seen::default();
+        let handle = Arc::clone(&slot);
         let sink = steps.clone();
+
         let at = move |here| {
             if here == site {
                 drop(handle.lock().take());
@@ -277,8 +300,10 @@ fn stop_waits_for_a_consumer_that_was_dropped_on_its_own_thread() {
                 sink.push("returned");
             }
         };
-        let (hook, builder) = (at.clone(), streams.consumer(site).name("c"));
+        let hook = at.clone();
+        let builder = streams.consumer(site).name("c");
         let builder = builder.on_error(OnError::Fail);
+
         let handler = move |m: &Message<'_>| {
             if m.body() == b"0" {
                 return Ok(());
@@ -286,13 +311,16 @@ fn stop_waits_for_a_consumer_that_was_dropped_on_its_own_thread() {
             at("handler");
             Err("fails".into())
         };
+
         let builder = builder.on_fail(move |_| hook("on_fail"));
         *slot.lock() = Some(builder.handler(handler).start().unwrap());
         publish(&streams, site, 0..2);
         steps.wait_for(1);
+
         streams.stop().unwrap();
         assert_eq!(steps.all(), ["dropped", "returned"], "{site}");
-        let (restarted, seen) = (open(&server.url(), site, 1), Seen::default());
+        let restarted = open(&server.url(), site, 1);
+        let seen = Seen::default();
         let _consumer = recording(restarted.consumer(site).name("c"), &seen)
             .start()
             .unwrap();

@@ -23,7 +23,8 @@ fn open_read_only(server: &PrivateServer) -> Streams {
 }
 
 fn start(builder: ConsumerBuilder) -> (Consumer, Seen<String>, Seen<Gap>) {
-    let (seen, gaps) = (Seen::default(), Seen::default());
+    let seen = Seen::default();
+    let gaps = Seen::default();
     let reported = gaps.clone();
     let builder = builder.on_gap(move |gap| reported.push(gap.clone()));
     (recording(builder, &seen).start().unwrap(), seen, gaps)
@@ -32,7 +33,8 @@ fn start(builder: ConsumerBuilder) -> (Consumer, Seen<String>, Seen<Gap>) {
 #[test]
 fn each_reader_gets_all_new_messages_and_writes_nothing() {
     let server = server();
-    let (writer, viewer) = (open(&server.url(), "t", 3), open_read_only(&server));
+    let writer = open(&server.url(), "t", 3);
+    let viewer = open_read_only(&server);
     publish(&writer, "t", 0..10);
     let readers = [(); 2].map(|()| start(viewer.reader("t")));
     let mut polled = viewer.reader("t").start_polling().unwrap();
@@ -50,10 +52,12 @@ fn each_reader_gets_all_new_messages_and_writes_nothing() {
         bodies.len() >= 31
     });
     assert_eq!(sort_numeric(bodies), numbers(10..41));
+
     for (reader, seen, gaps) in &readers {
         assert_eq!(sort_numeric(seen.wait_for(31)), numbers(10..41));
         assert_eq!((reader.owned(), gaps.len()), (vec![0, 1, 2, 3], 0));
     }
+
     fresh_sample(&viewer, "t", 0);
     wait_until("health", || viewer.health().status == Status::Healthy);
     readers[0].0.drain(WAIT_TIMEOUT).unwrap();
@@ -65,7 +69,8 @@ fn each_reader_gets_all_new_messages_and_writes_nothing() {
 
 #[test]
 fn reader_waits_for_a_missing_topic_without_creating_it() {
-    let (server, topic) = (server(), unique_topic());
+    let server = server();
+    let topic = unique_topic();
     let viewer = open_read_only(&server);
     let (reader, seen, gaps) = start(viewer.reader(&topic));
     wait_until_running(&reader);
@@ -90,6 +95,7 @@ fn reader_is_unhealthy_while_its_topic_has_the_other_layout() {
     let settings = Settings::default().url(server.url());
     let writer = Streams::open(settings.with_topic("t", spread)).unwrap();
     publish(&writer, "t", 0..1);
+
     // The error must not hide the new partitions of another topic.
     publish_to(&open(&server.url(), "u", 3), "u", 2, &["0"]);
     assert_eq!(seen_by_other.wait_for(1), ["0"]);
@@ -135,12 +141,14 @@ fn paused_reader_does_not_hold_back_retention() {
     let _consumer = start(streams.consumer("t").name("c").commit_interval(SOON));
     let (reader, seen, gaps) = start(streams.reader("t"));
     wait_until_running(&reader);
+
     reader.pause();
     wait_for_state(&reader, 0, LaneState::Paused);
 
     for n in 0..50 {
         publish_batch(&streams, "t", n * 100..(n + 1) * 100);
     }
+
     reader.resume();
     wait_until("every message to be read or reported", || {
         let lost: u64 = gaps.all().iter().filter_map(|gap| gap.lost).sum();
@@ -151,10 +159,8 @@ fn paused_reader_does_not_hold_back_retention() {
 #[test]
 fn reader_continues_after_the_server_loses_its_data() {
     let server = server();
-    let (writer, viewer) = (
-        open(&server.url(), "t", 1),
-        Streams::connect(server.url()).unwrap(),
-    );
+    let writer = open(&server.url(), "t", 1);
+    let viewer = Streams::connect(server.url()).unwrap();
     publish(&writer, "t", 0..1);
     let (_reader, seen, gaps) = start(viewer.reader("t"));
     publish(&writer, "t", 1..3);
@@ -164,6 +170,7 @@ fn reader_continues_after_the_server_loses_its_data() {
     server.kill();
     server.restart().unwrap();
     gaps.wait_for(1);
+
     publish(&open(&server.url(), "t", 1), "t", 3..5);
     assert_eq!(seen.wait_for(4), numbers(1..5));
 }
@@ -176,6 +183,7 @@ fn reader_reports_messages_that_a_failover_lost() {
     publish(&writer, "t", 0..1);
     let viewer = Streams::connect(url).unwrap();
     let (_reader, seen, gaps) = start(viewer.reader("t").start_from(StartFrom::Beginning));
+
     // A message that shares its read with lost ones is delivered again.
     seen.wait_for(1);
     pair.catch_up();
@@ -187,6 +195,7 @@ fn reader_reports_messages_that_a_failover_lost() {
     pair.primary.kill();
     pair.promote();
     assert_eq!(gaps.wait_for(1)[0].cause, GapCause::Failover);
+
     publish(&open(&pair.replica.url(), "t", 1), "t", 3..5);
     assert_eq!(seen.wait_for(5), numbers(0..5));
 }
@@ -218,6 +227,7 @@ fn failed_message_is_skipped_and_degrades_health() {
         Ok(())
     });
     let _reader = reader.start().unwrap();
+
     assert_eq!(seen.wait_for(2), [0, 1]);
     assert_eq!(streams.partitions()[0].skipped, 2);
     assert_eq!(streams.health().cause, health::Cause::Lost);
@@ -228,7 +238,8 @@ fn failed_message_is_skipped_and_degrades_health() {
 fn options_that_need_stored_state_are_refused() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
-    let (reader, id) = (|| streams.reader("t"), StreamId::new(1, 0));
+    let reader = || streams.reader("t");
+    let id = StreamId::new(1, 0);
     for (builder, expected) in [
         (reader().delivery(Delivery::WorkQueue), "delivery"),
         (reader().commit(Commit::Interval), "commit"),

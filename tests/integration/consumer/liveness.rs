@@ -29,6 +29,7 @@ fn two_messages(
         if let Some(answer) = other(args) {
             return answer;
         }
+
         let entry = |id: &str| {
             let fields = ["b", id, "t", "T", "k", "K"].map(Reply::bulk).to_vec();
             Reply::Array(vec![Reply::bulk(id), Reply::Array(fields)])
@@ -74,6 +75,7 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
     );
     let consumer = consumer.start().unwrap();
     seen.wait_for(1);
+
     thread::sleep(Duration::from_secs(3));
     let connects = stub.accepted();
     assert!(connects < 20, "{connects} connections in 3 s");
@@ -97,6 +99,7 @@ fn drain_times_out_when_server_is_unresponsive(Mode { delivery, .. }: Mode) {
     );
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     relay.fault(Direction::Replies, Fault::BlackHole);
     let start = Instant::now();
     consumer.drain(Duration::from_millis(300)).unwrap_err();
@@ -109,13 +112,16 @@ fn drain_includes_partitions_added_since_the_last_refresh(mode: Mode) {
     for instances in
         assignments.chain((!mode.is_queue()).then_some(Assignment::Static { index: 0, count: 1 }))
     {
-        let (server, seen, topic) = (server(), Seen::default(), &*unique_topic());
+        let server = server();
+        let seen = Seen::default();
+        let topic = &*unique_topic();
         let streams = Streams::open(settings(&server.url(), topic, 1).topic_refresh(HOUR)).unwrap();
         let builder = streams.consumer(topic).delivery(mode.delivery).name("c");
         let consumer = recording(builder.assignment(instances), &seen)
             .start()
             .unwrap();
         wait_until_running(&consumer);
+
         publish_to(&open(&server.url(), topic, 2), topic, 1, &["new"]);
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 1);
@@ -125,15 +131,19 @@ in_modes!(drain_includes_partitions_added_since_the_last_refresh: ordered, work_
 
 fn drain_leaves_a_backlog_only_to_a_member_that_renews(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     let streams = open(&server.url(), topic, 1);
     let start = || {
         let builder = streams.consumer(topic).delivery(delivery).name("c");
         recording(builder, &seen).start().unwrap()
     };
+
     let run = |line: String| server.command(&line.split(' ').collect::<Vec<_>>());
-    let (id, name) = ("11c7db43-78ec-ec85-be43-a32aea5fd96e", "peer#0a1b2c3d");
-    let (stream, owners) = (stream_key(topic, 0), format!("re:o:{{{topic}}}:c"));
+    let id = "11c7db43-78ec-ec85-be43-a32aea5fd96e";
+    let name = "peer#0a1b2c3d";
+    let stream = stream_key(topic, 0);
+    let owners = format!("re:o:{{{topic}}}:c");
     publish_to(&streams, topic, 0, &["waiting"]);
     run(format!("HSET {owners} i:{id} {id}|{name}")).unwrap();
     if delivery != Delivery::WorkQueue {
@@ -143,6 +153,7 @@ fn drain_leaves_a_backlog_only_to_a_member_that_renews(Mode { delivery, .. }: Mo
         run(format!("XGROUP CREATE {stream} c 0")).unwrap();
         run(format!("XREADGROUP GROUP c {name} STREAMS {stream} >")).unwrap();
     }
+
     assert_eq!(
         start().drain(SECOND).unwrap_err().kind(),
         ErrorKind::Timeout
@@ -158,6 +169,7 @@ fn drain_leaves_a_backlog_only_to_a_member_that_renews(Mode { delivery, .. }: Mo
         run(format!("ZADD re:e:{{{topic}}}:c XX INCR 1 i:{id}")).unwrap();
         drain.is_finished()
     });
+
     drain.join().unwrap().unwrap();
     assert_eq!(seen.len(), 0);
 }
@@ -178,18 +190,22 @@ fn slow_link_delivers_messages_from_partial_replies() {
         .read_timeout(Duration::from_millis(300));
     let consumer = recording(consumer, &seen).start().unwrap();
     wait_until_running(&consumer);
+
     consumer.pause();
     let body = "x".repeat(300);
     publish_to(&open(&server.url(), topic, 1), topic, 0, &[&*body; 40]);
     wait_until("the lane to pause", || {
         consumer.partitions()[0].state == LaneState::Paused
     });
+
     relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
     consumer.resume();
+
     // The relay slows down on a busy machine, so each message gets its own timeout.
     for n in 1..=10 {
         seen.wait_for(n);
     }
+
     relay.heal();
     seen.wait_for(40);
     assert_eq!(seen.len(), 40);
@@ -200,11 +216,13 @@ fn consumers_stop_in_parallel(Mode { delivery, .. }: Mode) {
     let server = server();
     let streams = open(&server.url(), topic, 1);
     publish_to(&streams, topic, 0, &["x"]);
-    let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
+    let entered = Seen::default();
+    let (hold, held) = mpsc::channel::<()>();
     let held = Arc::new(Mutex::new(held));
     let consumers: Vec<_> = (0..6)
         .map(|n| {
-            let (entered, held) = (entered.clone(), held.clone());
+            let entered = entered.clone();
+            let held = held.clone();
             let consumer = streams
                 .consumer(topic)
                 .delivery(delivery)
@@ -219,6 +237,7 @@ fn consumers_stop_in_parallel(Mode { delivery, .. }: Mode) {
         })
         .collect();
     entered.wait_for(6);
+
     let start = Instant::now();
     streams.stop().unwrap();
     let took = start.elapsed();
@@ -243,12 +262,11 @@ fn panic_in_handler_drop_does_not_restart_failed_lane(Mode { delivery, .. }: Mod
     let streams = open(&server.url(), topic, 1);
     publish_to(&streams, topic, 0, &["x"]);
     let seen = Seen::default();
-    let (enter, consumer) = (
-        seen.clone(),
-        streams.consumer(topic).delivery(delivery).name("c"),
-    );
+    let enter = seen.clone();
+    let consumer = streams.consumer(topic).delivery(delivery).name("c");
     let consumer = consumer.on_error(OnError::Fail).messages(move |_| {
-        let (enter, bomb) = (enter.clone(), PanicOnDrop);
+        let enter = enter.clone();
+        let bomb = PanicOnDrop;
         move |m: &Message<'_>| -> HandlerResult {
             let _ = &bomb;
             enter.push(m.id());
@@ -256,6 +274,7 @@ fn panic_in_handler_drop_does_not_restart_failed_lane(Mode { delivery, .. }: Mod
         }
     });
     let consumer = consumer.start().unwrap();
+
     seen.wait_for(1);
     wait_until_stopped(&consumer);
     assert_eq!(streams.wait().unwrap_err().kind(), ErrorKind::Handler);
@@ -266,6 +285,7 @@ in_modes!(panic_in_handler_drop_does_not_restart_failed_lane: ordered, work_queu
 fn handler_failure_during_start_is_returned_by_wait(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
+
     // The first lane can fail while the others are still being started.
     let streams = open(&server.url(), topic, 64);
     publish_to(&streams, topic, 0, &["x"]);
@@ -322,6 +342,7 @@ fn stop_does_not_rewrite_committed_positions() {
         let last = || stored_position(&server, &topic, "c", 0) == Some(ids[2]);
         wait_until("the last position", last);
         wait_for_more_reads(&server);
+
         let key = format!("re:p:{{{topic}}}:c");
         let further = "99999999999999-7";
         server.command(&["HSET", &key, "0", further]).unwrap();
@@ -346,6 +367,7 @@ fn stop_during_outage_reports_no_unsaved_sync_positions() {
         stored_position(&server, "gone", "c", 0) == Some(ids[1])
     });
     wait_for_more_reads(&server);
+
     server.kill();
     assert!(consumer.stop().uncommitted.is_empty());
 }
@@ -356,7 +378,10 @@ fn timed_out_position_connection_is_not_reused() {
         let after = Duration::from_millis(800);
         Some(StubResponse::Delay(after, reply.to_bytes()))
     };
-    let (mut asked, mut stores, mut started) = (0, 0, false);
+
+    let mut asked = 0;
+    let mut stores = 0;
+    let mut started = false;
     let stub = two_messages("tardy", move |args| {
         started |= args[0] == b"XREAD";
         match &args[0][..] {
@@ -375,6 +400,7 @@ fn timed_out_position_connection_is_not_reused() {
     let settings = settings(&stub.url(), "tardy", 1).connect_timeout(Duration::from_millis(500));
     let streams = Streams::open(settings.start_timeout(Duration::from_millis(1))).unwrap();
     let seen = Seen::default();
+
     let consumer = || {
         let consumer = streams.consumer("tardy").name("c");
         recording(consumer.commit_interval(Duration::from_millis(10)), &seen)
@@ -384,10 +410,12 @@ fn timed_out_position_connection_is_not_reused() {
         .map(drop)
         .expect_err("the start should time out");
     assert!(e.kind() == ErrorKind::Timeout && e.is_retryable(), "{e}");
+
     let address = stub.addr().to_string();
     for word in ["re:p:{tardy}:c", &address, "no reply within 500 ms"] {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
+
     let _consumer = consumer().start().unwrap();
     assert_eq!(seen.wait_for(2), ["1-0", "2-0"]);
     let stores = || {
@@ -419,6 +447,7 @@ fn stop_interrupts_start_waiting_for_server(Mode { delivery, .. }: Mode) {
         };
         let starting = s.spawn(start);
         wait_until("a retry", || stub.count("HMGET") > 1);
+
         streams.stop().unwrap();
         let e = assert_prompt("interrupting the start", || starting.join().unwrap()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Stopped);

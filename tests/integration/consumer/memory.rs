@@ -37,6 +37,7 @@ fn lane_buffers_one_large_message_at_a_time() {
         let message = Record::new("T", &body).partition(n % PARTITIONS);
         publisher.send(&message).unwrap();
     }
+
     // Measure in a child process to exclude other tests.
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", "consumer::memory::entry", "--nocapture"])
@@ -47,6 +48,7 @@ fn lane_buffers_one_large_message_at_a_time() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     let used: usize = stderr.trim().parse().unwrap_or_else(|_| panic!("{stderr}"));
+
     // Each lane holds one message plus 25% spare capacity.
     let bound = PARTITIONS as usize * (BODY + BODY / 4 + BUDGET);
     assert!(used < bound + SLACK, "used {used} bytes, limit {bound}");
@@ -64,6 +66,7 @@ fn entry() {
     let before = resident_bytes();
     let lanes: &Barrier = Box::leak(Box::new(Barrier::new(PARTITIONS as usize)));
     let peak: &AtomicUsize = Box::leak(Box::default());
+
     // Large replies are slow on a busy machine.
     let settings = settings(&url, "large", PARTITIONS).connect_timeout(2 * WAIT_TIMEOUT);
     let consumer = Streams::open(settings)

@@ -21,7 +21,8 @@ fn process(consumer: &mut PollingConsumer, n: usize) -> Vec<String> {
     let mut bodies = Vec::new();
     while bodies.len() < n {
         drop(next(consumer));
-        let (batch, max) = (next(consumer), (n - bodies.len()).min(30));
+        let batch = next(consumer);
+        let max = (n - bodies.len()).min(30);
         bodies.extend(batch.messages().take(max).map(|m| body_text(&m)));
         batch.commit_first(max);
     }
@@ -50,6 +51,7 @@ fn only_committed_messages_are_stored_as_processed(Mode { delivery, .. }: Mode) 
     assert_eq!(sort_numeric(process(&mut consumer, 200)), numbers(100..300));
     assert!(consumer.try_poll().unwrap().is_none());
     assert!(consumer.poll(SOON).unwrap().is_none());
+
     drop(consumer);
     assert!(is_committed(&server, delivery, topic, 0, ids[299]));
 }
@@ -60,6 +62,7 @@ fn failed_message_is_retried_then_dead_lettered(Mode { delivery, .. }: Mode) {
     let server = server();
     let streams = open(&server.url(), topic, 2);
     publish_to(&streams, topic, 1, &["a", "bad", "b"]);
+
     let builder = streams.consumer(topic).name("c").delivery(delivery);
     let builder = match delivery {
         Delivery::Ordered => builder
@@ -72,7 +75,9 @@ fn failed_message_is_retried_then_dead_lettered(Mode { delivery, .. }: Mode) {
             .retry_backoff(SOON)
             .retry_backoff_max(SOON),
     };
-    let (mut consumer, mut calls) = (builder.start_polling().unwrap(), Vec::new());
+
+    let mut consumer = builder.start_polling().unwrap();
+    let mut calls = Vec::new();
     for _ in 0..5 {
         drop(next(&mut consumer));
         let batch = next(&mut consumer);
@@ -85,6 +90,7 @@ fn failed_message_is_retried_then_dead_lettered(Mode { delivery, .. }: Mode) {
             batch.commit_first(1);
         }
     }
+
     assert_eq!(sorted(calls), ["a1", "b1", "bad1", "bad2", "bad3"]);
     wait_until("a dead letter", || {
         streams.partitions().iter().any(|p| p.dead_lettered == 1)
@@ -131,11 +137,13 @@ fn poll_returns_the_failure_that_stopped_the_consumer() {
         .on_error(OnError::Fail);
     let mut consumer = builder.start_polling().unwrap();
     next(&mut consumer).fail(1, "no such account");
+
     let e = assert_prompt("poll", || consumer.poll(Duration::MAX).unwrap_err());
     assert!(
         e.kind() == ErrorKind::Stopped && e.to_string().contains(&ids[1].to_string()),
         "{e}"
     );
+
     consumer.stop();
     assert_eq!(stored_position(&server, "poll-stop", "c", 0), Some(ids[0]));
 }
@@ -157,6 +165,7 @@ fn waiting_batch_is_withheld_while_paused_or_fenced() {
     let held = next(&mut consumer);
     run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
     wait_until("the lease to expire", || held.is_cancelled());
+
     drop(held);
     assert!(consumer.poll(SHORT).unwrap().is_none());
     run_command(&server, &["CLIENT", "UNPAUSE"]);
@@ -172,16 +181,19 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
         .degraded_stalled(SECOND)
         .start_polling()
         .unwrap();
+
     thread::sleep(SHORT);
     assert_eq!(
         call_count(&server, "xread"),
         0,
         "read before the first poll"
     );
+
     drop(next(&mut consumer));
     wait_for_state(consumer.consumer(), 0, LaneState::Running);
     let is_stalled = || format!("{:?}", streams.health()).contains("degraded_stalled");
     wait_until("the stall to be reported", is_stalled);
+
     next(&mut consumer).commit();
     wait_until("recovery", || !is_stalled());
 }
@@ -189,10 +201,8 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
 fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let (server, streams, ids) = topic_with_messages(topic, 1);
-    let (stream, meta) = (
-        format!("re:s:{{{topic}}}:0"),
-        format!("re:p:{{{topic}}}:c:meta"),
-    );
+    let stream = format!("re:s:{{{topic}}}:0");
+    let meta = format!("re:p:{{{topic}}}:c:meta");
     let id = ids[0].to_string();
     let mut consumer = streams
         .consumer(topic)
@@ -200,6 +210,7 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
         .delivery(delivery)
         .start_polling()
         .unwrap();
+
     if delivery == Delivery::Ordered {
         run_command(
             &server,
@@ -215,6 +226,7 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
             &["XCLAIM", &stream, "c", "old", "0", &id, "RETRYCOUNT", "3"],
         );
     }
+
     let count = || {
         if delivery == Delivery::Ordered {
             let stored = command_text(&server, &["HGET", &meta, "0:deliveries"]);
@@ -224,10 +236,12 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
                 .clone()
         }
     };
+
     consumer.consumer().pause();
     assert!(consumer.try_poll().unwrap().is_none());
     consumer.consumer().resume();
     wait_for_state(consumer.consumer(), 0, LaneState::Running);
+
     thread::sleep(SHORT);
     wait_until("the old count", || count() == Reply::Int(3));
     drop(next(&mut consumer));

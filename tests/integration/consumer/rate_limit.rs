@@ -28,18 +28,21 @@ use crate::support::{
 #[test]
 fn three_processes_share_one_limit() {
     const CHILD: &str = "STREAMLANE_LIMITED_CONSUMER";
+
     if let Ok(job) = env::var(CHILD) {
         let [url, topic, name, log] = job.split(' ').collect::<Vec<_>>().try_into().unwrap();
         let log = File::options().create(true).append(true).open(log).unwrap();
         let streams = Streams::open(Settings::default().url(url).instance_name(name)).unwrap();
         let line = format!(" {name}\n");
-        let _consumer = (Mode::named("pool").configure(streams.consumer(topic)))
+        let _consumer = Mode::named("pool")
+            .configure(streams.consumer(topic))
             .rate_limit(20, SECOND)
             .handler(move |_| Ok((&log).write_all((now_ns().to_string() + &line).as_bytes())?))
             .start()
             .unwrap();
         return drop(io::stdin().read_line(&mut String::new()));
     }
+
     let seconds = number_from_env("STREAMLANE_RATE_SECONDS").unwrap_or(3);
     let case = Case::new(Mode::named("pool"), 3);
     publish_batch(&case.streams, &case.topic, 0..40 * (seconds as u32 + 20));
@@ -53,10 +56,12 @@ fn three_processes_share_one_limit() {
         );
         Process::start(thread::current().name().unwrap(), &[(CHILD, &job)])
     });
+
     let log = || fs::read_to_string(&path).unwrap_or_default();
     wait_until("a call in each process", || {
         ['a', 'b', 'c'].iter().all(|c| log().contains(*c))
     });
+
     let from = now_ns();
     thread::sleep(SECOND * seconds as u32 + SHORT);
     let log = log();
@@ -70,6 +75,7 @@ fn three_processes_share_one_limit() {
         "{total} calls in {seconds} s, with a limit of {}: {counts:?}",
         20 * seconds
     );
+
     // A token is valid for 100 ms.
     assert!((1..=20 * seconds + 3).contains(&total), "{counts:?}");
 }
@@ -111,10 +117,12 @@ fn paused_partition_releases_the_workers_that_wait_for_the_limit() {
         for n in 0..3 * WORKERS {
             case.send(&Record::new("T", "a").key(n.to_string()).partition(0));
         }
+
         let instance = case.start(|b| b.rate_limit(1, HOUR));
         case.processed.wait_for(1);
         thread::sleep(SHORT); // All workers now wait.
         assert!(instance.with(|c| c.pause_partition(0)));
+
         case.publish(1, &["b"]);
         let key = format!("DEL re:rl:{{{}}}:c", case.topic);
         wait_until("the other partition", || {
@@ -128,8 +136,11 @@ fn paused_partition_releases_the_workers_that_wait_for_the_limit() {
 fn token_expires_during_a_pause() {
     let case = Case::new(Mode::named("ordered"), 1);
     publish_batch(&case.streams, &case.topic, 0..200);
-    let (gate, handle) = (Arc::new(Barrier::new(2)), case.handler());
-    let (calls, in_handler) = (AtomicU32::new(0), Arc::clone(&gate));
+    let gate = Arc::new(Barrier::new(2));
+    let handle = case.handler();
+    let calls = AtomicU32::new(0);
+    let in_handler = Arc::clone(&gate);
+
     let handler = move |m: &Message<'_>| {
         // By now, a request returns many tokens.
         if calls.fetch_add(1, Relaxed) == 99 {
@@ -138,10 +149,12 @@ fn token_expires_during_a_pause() {
         }
         handle(m)
     };
+
     let limited = |b: ConsumerBuilder| b.rate_limit(100_000, SECOND);
     let instance = case.start_as("a", limited, handler).unwrap();
     gate.wait();
     assert!(instance.with(|c| c.pause_partition(0)));
+
     gate.wait();
     instance.wait_for_state(LaneState::Paused);
     thread::sleep(ms(200)); // A token is valid for 100 ms.

@@ -25,8 +25,11 @@ fn drain_finishes_with_empty_or_deleted_tail() {
         server.command(&xdel).unwrap();
     };
     delete(ids[3]);
-    let (entered, (hold, held)) = (Seen::default(), mpsc::channel::<()>());
-    let (enter, held) = (entered.clone(), Mutex::new(held));
+
+    let entered = Seen::default();
+    let (hold, held) = mpsc::channel::<()>();
+    let enter = entered.clone();
+    let held = Mutex::new(held);
     let consumer = streams.consumer("deleted").name("c").batch_size(1);
     let consumer = consumer
         .block_timeout(Duration::from_millis(50))
@@ -40,6 +43,7 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     });
     let consumer = consumer.start().unwrap();
     entered.wait_for(1);
+
     thread::scope(|s| {
         let drain = s.spawn(|| assert_prompt("draining", || consumer.drain(WAIT_TIMEOUT)));
         wait_until("the drain to query the last ID", || {
@@ -69,9 +73,12 @@ fn read_ahead_prefetches_one_batch() {
         let streams = open(&server.url(), topic, 1);
         let bodies = ["0", "1", "2", "3", "4", "5", "6", "7", "8"];
         publish_to(&streams, topic, 0, &bodies);
-        let (entered, seen, (hold, held)) =
-            (Seen::default(), Seen::default(), mpsc::channel::<()>());
-        let (enter, record, held) = (entered.clone(), seen.clone(), Mutex::new(held));
+        let entered = Seen::default();
+        let seen = Seen::default();
+        let (hold, held) = mpsc::channel::<()>();
+        let enter = entered.clone();
+        let record = seen.clone();
+        let held = Mutex::new(held);
         let consumer = streams
             .consumer(topic)
             .name("c")
@@ -86,11 +93,13 @@ fn read_ahead_prefetches_one_batch() {
             Ok(())
         });
         let consumer = consumer.start().unwrap();
+
         entered.wait_for(1);
         wait_until("the expected number of reads", || {
             reads(&server) >= while_busy
         });
         assert_eq!(reads(&server), while_busy, "{topic}");
+
         drop(hold);
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), bodies);
@@ -107,15 +116,18 @@ fn poll_mode_backs_off_when_idle() {
     let consumer = recording(consumer.poll_interval(cap), &seen)
         .start()
         .unwrap();
+
     // 0, 1, 2, 4 ... 128 ms, then the cap
     wait_until("the backoff to reach its cap", || reads(&server) >= 9);
-    let (start, before) = (Instant::now(), reads(&server));
+    let start = Instant::now();
+    let before = reads(&server);
     wait_until("five more polls", || reads(&server) >= before + 5);
     assert!(
         start.elapsed() >= cap * 4,
         "five polls in {:?}",
         start.elapsed()
     );
+
     publish(&streams, "polls", 0..50);
     assert_eq!(seen.wait_for(50).len(), 50);
     let list = server.command(&["CLIENT", "LIST"]).unwrap().text();
@@ -152,9 +164,11 @@ fn spinning_lane_delivers_and_drains() {
 fn lane_thread_is_named_and_runs_start_hook() {
     let server = server();
     let streams = open(&server.url(), "orders-of-ours", 3);
-    let (begun, seen) = (Seen::default(), Seen::default());
+    let begun = Seen::default();
+    let seen = Seen::default();
     let name = || thread::current().name().unwrap_or_default().to_owned();
-    let (hook, record) = (begun.clone(), seen.clone());
+    let hook = begun.clone();
+    let record = seen.clone();
     let consumer = streams
         .consumer("orders-of-ours")
         .name("c")
@@ -172,6 +186,7 @@ fn lane_thread_is_named_and_runs_start_hook() {
         publish_to(&streams, "orders-of-ours", p, &["x"]);
     }
     seen.wait_for(6);
+
     let mut begun = begun.all();
     begun.sort();
     let names: Vec<(u32, String)> = (0..3)
@@ -183,6 +198,7 @@ fn lane_thread_is_named_and_runs_start_hook() {
         "{:?}",
         seen.all()
     );
+
     // Linux truncates thread names to 15 bytes.
     let lanes = || {
         thread_names()
@@ -190,6 +206,7 @@ fn lane_thread_is_named_and_runs_start_hook() {
             .filter(|t| t.contains("-orders-o"))
             .count()
     };
+
     assert!(
         thread_names().contains(&"lane2-orders-of".to_owned()),
         "{:?}",
@@ -197,21 +214,26 @@ fn lane_thread_is_named_and_runs_start_hook() {
     );
     assert_eq!(lanes(), 3);
     consumer.stop();
+
     // The kernel still lists a thread briefly after it is joined.
     wait_until("the lane threads to exit", || lanes() == 0);
 }
 
 #[test]
 fn lag_includes_a_pause_that_followed_an_empty_read() {
-    let (server, topic, gate) = (server(), &*unique_topic(), HandlerGate::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let gate = HandlerGate::default();
     let streams = open_with_fast_sampling(&server, topic, 1);
     let consumer = gate.on(streams.consumer(topic).name("c")).start().unwrap();
     publish(&streams, topic, 0..1);
     gate.release(1);
     wait_until("the message", || consumer.partitions()[0].handled == 1);
+
     thread::sleep(SHORT);
     consumer.pause(); // The brief read after the message is not cancelled.
     wait_until_lanes_block(&server, topic, 0);
+
     publish(&streams, topic, 1..2);
     thread::sleep(3 * SECOND);
     consumer.resume();

@@ -11,7 +11,8 @@ fn with_hooks(
     pod: &'static str,
     events: &Seen<String>,
 ) -> ConsumerBuilder {
-    let (assigned, revoked) = (events.clone(), events.clone());
+    let assigned = events.clone();
+    let revoked = events.clone();
     let builder = builder.name("c").lease_renew(SHORT).block_timeout(SHORT);
     builder
         .on_assigned(move |p| assigned.push(format!("{p} {pod} assigned")))
@@ -23,17 +24,20 @@ fn with_hooks(
 
 fn partition_is_revoked_before_it_is_assigned_elsewhere(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
-    let (server, events) = (server(), Seen::default());
+    let server = server();
+    let events = Seen::default();
     let [a, b] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
     let mut polled = with_hooks(a.consumer(topic).delivery(delivery), "a", &events)
         .start_polling()
         .unwrap();
     assert!(polled.try_poll().unwrap().is_none());
     events.wait_for(2);
+
     // Batches that are never polled must not delay the rebalance.
     for p in 0..2 {
         publish_to(&a, topic, p, &[&format!("{p} handled")]);
     }
+
     let handled = recording(
         with_hooks(b.consumer(topic).delivery(delivery), "b", &events),
         &events,
@@ -41,6 +45,7 @@ fn partition_is_revoked_before_it_is_assigned_elsewhere(Mode { delivery, .. }: M
     .start()
     .unwrap();
     events.wait_for(5);
+
     let p = handled.owned()[0];
     handled.stop();
     let expected = [

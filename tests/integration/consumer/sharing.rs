@@ -26,6 +26,7 @@ fn start_idle(server: &PrivateServer, count: usize, delivery: Delivery) -> Vec<C
         )
     });
     let streams = Streams::open(settings.url(server.url())).unwrap();
+
     let start = |topic: &String| {
         let builder = streams.consumer(topic).name("c").delivery(delivery);
         recording(builder, &Seen::default()).start().unwrap()
@@ -60,6 +61,7 @@ fn threads_and_connections_added_during_a_stall_are_released() {
         wait_until("every blocked renewer to have a thread", || {
             renewers() == consumers.len()
         });
+
         server.resume().unwrap();
         wait_until("the surplus to be released", || {
             renewers() <= 3 && connections(&server, "streams-leases").len() <= 2
@@ -74,7 +76,8 @@ fn idle_consumers_send_few_commands() {
         let consumers = start_idle(&server, 10, delivery);
         let total = || server_stat(&server, "total_commands_processed");
         wait_until(&format!("{delivery:?} to become quiet"), || {
-            let (start, before) = (Instant::now(), total());
+            let start = Instant::now();
+            let before = total();
             thread::sleep(2 * SECOND);
             let rate = f64::from((total() - before) as u32) / start.elapsed().as_secs_f64();
             rate <= max_per_second * f64::from(consumers.len() as u32)
@@ -89,16 +92,16 @@ fn idle_consumers_report_a_message_that_no_read_could_return() {
         ("unseen-o", Delivery::Ordered),
         ("unseen-q", Delivery::WorkQueue),
     ] {
-        let (streams, seen, gaps) = (
-            open(&server.url(), topic, 1),
-            Seen::default(),
-            Seen::default(),
-        );
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
+        let gaps = Seen::default();
         publish_to(&streams, topic, 0, &["0"]);
-        let (builder, sink) = (worker(&streams, topic).delivery(delivery), gaps.clone());
+        let builder = worker(&streams, topic).delivery(delivery);
+        let sink = gaps.clone();
         let builder = builder.on_gap(move |gap| sink.push(gap.lost));
         let _consumer = recording(builder, &seen).start().unwrap();
         seen.wait_for(1);
+
         thread::sleep(ms(2500)); // Outlasts the checkpoints that follow a delivery.
         run_command(
             &server,
@@ -111,6 +114,7 @@ fn idle_consumers_report_a_message_that_no_read_could_return() {
 #[test]
 fn error_replies_leave_shared_connections_open() {
     use Delivery::*;
+
     let cases = [
         (Ordered, "-@scripting", "leases", "lease_renewal_failed"),
         (
@@ -128,17 +132,20 @@ fn error_replies_leave_shared_connections_open() {
     ];
     let mut closed = Vec::new();
     for (n, (delivery, denied, task, event)) in cases.into_iter().enumerate() {
-        let (server, topic) = (server(), format!("rejected-task{n}"));
+        let server = server();
+        let topic = format!("rejected-task{n}");
         let streams = open(&server.url(), &topic, 1);
         let mut builder = worker(&streams, &topic).delivery(delivery);
         if delivery == WorkQueue {
             builder = builder.claim_interval(SECOND);
         }
+
         let builder = builder.lease_ttl(HOUR).lease_renew(ms(200));
         let consumer = builder.handler(|_| Ok(())).start().unwrap();
         wait_until_running(&consumer);
         let shared = || connections(&server, &format!("streams-{task}"));
         wait_until("the task to connect", || !shared().is_empty());
+
         let before = shared();
         run_command(&server, &["ACL", "SETUSER", "default", denied]);
         wait_until(event, || !logged(&[event, &topic]).is_empty());
@@ -168,11 +175,13 @@ fn assert_keeps_leases(consumer: &Consumer, name: &str) {
 fn blocked_consumer_does_not_delay_other_renewals() {
     static BLOCKED: AtomicBool = AtomicBool::new(false);
     static RELEASED: AtomicBool = AtomicBool::new(false);
+
     let server = server();
     let streams = open(&server.url(), "neighbours", 1);
     let healthy = start_leased(&streams, "neighbours", "beside-blocked", TTL);
     let _blocked = start_leased(&streams, "neighbours", "blocked", HOUR);
     let _release = StopOnDrop(&RELEASED);
+
     // The logger blocks a renewal that has a thread and a connection.
     on_log(|line| {
         while line.contains("event=leases_deleted topic=neighbours") && !RELEASED.load(Relaxed) {
@@ -191,6 +200,7 @@ fn stalled_node_does_not_delay_renewals_on_other_nodes() {
     for node in nodes.nodes() {
         run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
     }
+
     let (streams, [slow, others @ ..]) = (cluster::open_all(&nodes), cluster::TOPICS);
     let owner = |topic| nodes.owner(&stream_key(topic, 0)).unwrap();
     let stalled = owner(slow);

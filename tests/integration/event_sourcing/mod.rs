@@ -100,6 +100,7 @@ fn stored_events_and_views_match_redisevents_vectors() {
         cart.add_header("a", "b");
         Repository::new(store).save(&mut cart).unwrap();
     }
+
     let projector = Projector::new().view(views(&streams, "orders"), |event| match event {
         CartEvent::Ordered(item) => Some(item.clone()),
         _ => None,
@@ -122,6 +123,7 @@ fn stored_events_and_views_match_redisevents_vectors() {
         );
         assert_eq!(strings(&stored.items()[0].items()[1]), vector["fields"]);
     }
+
     let hash = run_command(&server, &["HGETALL", file["view"]["key"].as_str().unwrap()]);
     assert_eq!(strings(&hash), file["view"]["hash"]);
 }
@@ -133,6 +135,7 @@ fn many_events_round_trip_and_stale_save_conflicts() {
     assert!(matches!(carts.load(" "), Err(StoreError::BlankId)));
     let mut saved = cart((0..1498).map(ordered));
     assert_eq!(carts.save(&mut saved).unwrap(), 1498);
+
     let mut stale = carts.load("42").unwrap().unwrap();
     saved.raise(CartEvent::Discounted { rate: 0.1 });
     saved.raise(CartEvent::Swapped(1, 2));
@@ -140,12 +143,14 @@ fn many_events_round_trip_and_stale_save_conflicts() {
     for _ in 0..2 {
         assert_eq!(carts.save(&mut saved).unwrap(), 1501);
     }
+
     stale.raise(CartEvent::Closed);
     assert!(matches!(
         carts.save(&mut stale),
         Err(StoreError::Conflict { expected: 1498, .. })
     ));
     assert_eq!(carts.load("42").unwrap().unwrap().0, saved.0);
+
     carts.save_always(stale).unwrap();
     assert_eq!(stream_len(&server, "plain", 0), 1502);
 }
@@ -153,6 +158,7 @@ fn many_events_round_trip_and_stale_save_conflicts() {
 #[test]
 fn unreadable_events_fail_the_save_and_the_load() {
     const KEY: &str = "re:{plain}:state:es:Cart:42";
+
     let (server, _, carts) = setup();
     for event in [
         CartEvent::Unreadable,
@@ -164,6 +170,7 @@ fn unreadable_events_fail_the_save_and_the_load() {
         ));
     }
     assert!(!exists(&server, KEY));
+
     run_command(&server, &["XADD", KEY, "5-1", "b", "{}", "t", "Future"]);
     assert_eq!(
         carts.load("42").unwrap_err().to_string(),
@@ -195,7 +202,8 @@ fn concurrent_commands_each_see_all_earlier_events() {
 #[test]
 fn cache_follows_other_writers_and_is_emptied_by_errors() {
     let (_server, _, carts) = setup();
-    let (carts, mut cache) = (carts.max_retries(2), None);
+    let carts = carts.max_retries(2);
+    let mut cache = None;
     carts
         .execute_cached("other", &mut cache, order_next)
         .unwrap();
@@ -203,6 +211,7 @@ fn cache_follows_other_writers_and_is_emptied_by_errors() {
         carts.execute_cached("42", &mut cache, order_next).unwrap(),
         0
     );
+
     carts.execute("42", order_next).unwrap();
     let mut versions = Vec::new();
     let result = carts.execute_cached("42", &mut cache, |cart| {
@@ -212,6 +221,7 @@ fn cache_follows_other_writers_and_is_emptied_by_errors() {
     });
     assert!(matches!(result, Err(StoreError::Conflict { .. })) && cache.is_none());
     assert_eq!(versions, [2, 3, 4]);
+
     let refused: anyhow::Result<()> =
         carts.execute("42", |cart| anyhow::bail!("{}", order_next(cart)?));
     assert!(refused.is_err());
@@ -282,7 +292,8 @@ fn former_owner_cannot_overwrite_a_view() {
     let relay = Relay::to(&server).unwrap();
     let delayed =
         Streams::open(settings(&relay.url(), "plain", 1).publish_timeout(WAIT_TIMEOUT)).unwrap();
-    let (old, new) = (views(&delayed, "v"), views(&streams, "v"));
+    let old = views(&delayed, "v");
+    let new = views(&streams, "v");
     let event = || TestMessage::new("42", "T", "");
     let set =
         |store: &RedisViewStore<Item>, n| store.set_fenced(&event().message(), "42", &item(n));
@@ -302,6 +313,7 @@ fn former_owner_cannot_overwrite_a_view() {
         relay.heal();
         assert!(matches!(write.join().unwrap(), Err(StoreError::Fenced)));
     });
+
     let cancelled = TestBatch::new(&[event()]);
     cancelled.cancel();
     let deleted = old.delete_fenced(&cancelled.batch().get(0).unwrap(), "42");
@@ -316,6 +328,7 @@ fn repeated_command_that_changes_nothing_waits_for_the_replica() {
     let settings = settings(&pair.primary.url(), "t", 1).with_topic("t", topic);
     let streams = Streams::open(settings.publish_timeout(ms(1500))).unwrap();
     let carts = Repository::<Cart>::new(streams.event_store("t").unwrap());
+
     let order_once = || {
         carts.execute("42", |cart| {
             if cart.version() == 0 {
@@ -325,6 +338,7 @@ fn repeated_command_that_changes_nothing_waits_for_the_replica() {
             }
         })
     };
+
     let length = Command::new("XLEN").key("re:{t}:state:es:Cart:42");
     pair.stall();
     for _ in 0..2 {
@@ -332,11 +346,13 @@ fn repeated_command_that_changes_nothing_waits_for_the_replica() {
             matches!(order_once(), Err(StoreError::Request(e)) if e.kind() == ErrorKind::NotDurable)
         );
     }
+
     let read = streams
         .outbox("t")
         .unwrap()
         .update(|update| update.read(&length));
     assert_eq!(read.unwrap_err().kind(), ErrorKind::NotDurable);
+
     pair.catch_up();
     order_once().unwrap();
 }

@@ -73,7 +73,9 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
             0,
             &["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"],
         );
-        let (seen, failed) = (Seen::default(), AtomicBool::new(false));
+
+        let seen = Seen::default();
+        let failed = AtomicBool::new(false);
         let record = seen.clone();
         let consumer = streams
             .consumer(topic)
@@ -85,6 +87,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
                 if failed.load(SeqCst) {
                     return Ok(());
                 }
+
                 match progress {
                     Progress::Each => {
                         return batch.each(|m| {
@@ -97,6 +100,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
                     Progress::Done(n) => batch.done(n),
                     Progress::Unreported => {}
                 }
+
                 failed.store(true, SeqCst);
                 Err(LedgerDown)?
             })
@@ -104,6 +108,7 @@ fn best_effort_skips_whole_batch_unless_progress_is_reported() {
             .unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), calls, "{topic}");
+
         let status = &consumer.partitions()[0];
         assert_eq!(
             (status.handled, status.skipped),
@@ -135,14 +140,17 @@ fn blocked_batch_resumes_at_first_unprocessed_message() {
                 }
                 _ => return Ok(()),
             }
+
             Err(LedgerDown).or_block()
         })
         .start()
         .unwrap();
+
     seen.wait_for(1);
     wait_until("the partial progress to be committed", || {
         stored_position(&server, "half", "c", 0) == Some(ids[1])
     });
+
     committed.turn_on();
     assert_eq!(seen.wait_for(3), ["0 1 2 3 4 (1)", "2 3 4 (2)", "3 4 (2)"]);
     assert_eq!(consumer.drain(WAIT_TIMEOUT).unwrap().positions, [ids[4]]);
@@ -155,8 +163,10 @@ fn cancelled_batch_commits_only_processed_messages() {
     for (topic, by_each) in [("each-off", true), ("done-off", false)] {
         let streams = open(&server.url(), topic, 1);
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2", "3"]);
-        let (entered, seen) = (Seen::default(), Seen::default());
-        let (at, record) = (entered.clone(), seen.clone());
+        let entered = Seen::default();
+        let seen = Seen::default();
+        let at = entered.clone();
+        let record = seen.clone();
         let consumer = streams
             .consumer(topic)
             .name("c")
@@ -175,6 +185,7 @@ fn cancelled_batch_commits_only_processed_messages() {
                         Ok(())
                     });
                 }
+
                 for (i, m) in batch.messages().enumerate() {
                     if batch.is_cancelled() {
                         return Err("cancelled".into());
@@ -182,11 +193,13 @@ fn cancelled_batch_commits_only_processed_messages() {
                     handle(&m);
                     batch.done(i + 1);
                 }
+
                 Ok(())
             })
             .start()
             .unwrap();
         entered.wait_for(1);
+
         let stopped = consumer.stop();
         assert_eq!(seen.all(), ["0", "1"], "{topic}");
         assert_eq!(
@@ -197,6 +210,7 @@ fn cancelled_batch_commits_only_processed_messages() {
         assert_eq!(stored_position(&server, topic, "c", 0), Some(ids[1]));
         let status = &consumer.partitions()[0];
         assert_eq!((status.handled, status.failures), (2, 0), "{topic}");
+
         drop(consumer);
         let rest = Seen::default();
         let next = recording(streams.consumer(topic).name("c"), &rest)

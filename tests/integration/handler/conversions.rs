@@ -63,6 +63,7 @@ fn published_json_is_consumed_as_the_same_value() {
     let server = server();
     let streams = open(&server.url(), "transfers", 1);
     let publisher = streams.publisher("transfers").unwrap();
+
     // The second rate changes if it is parsed as f64 first.
     let sent = [0.5, 7.038_531e-26].map(|rate| Transfer {
         amount: 20_000_000_000_000_000_000,
@@ -73,6 +74,7 @@ fn published_json_is_consumed_as_the_same_value() {
             .send(&Record::json("T", &transfer).unwrap().key("k"))
             .unwrap();
     }
+
     for mode in MODES {
         let seen = Seen::default();
         let record = seen.clone();

@@ -150,6 +150,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
         armed: AtomicBool::new(true),
     });
     let streams = open(url, topic, 2);
+
     let consumer = || {
         let builder = streams.consumer(topic).name("c");
         builder.block_timeout(SHORT).delivery(delivery)
@@ -163,6 +164,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
         let trim = streams.admin().trim(topic, TrimTo::Length(1)).discard();
         trim.apply().unwrap();
     }
+
     streams.trace_spans(Hooks(Arc::clone(&fault))).unwrap();
     let seen = Seen::default();
     let [started, gap, error, pause, made, trace] = [(); 6].map(|()| Arc::clone(&fault));
@@ -171,10 +173,9 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
         None
     };
     streams.trace_with(source).unwrap();
-    let (held, onward) = (
-        Captured(Arc::clone(&fault)),
-        streams.publisher(format!("{topic}-on")).unwrap(),
-    );
+
+    let held = Captured(Arc::clone(&fault));
+    let onward = streams.publisher(format!("{topic}-on")).unwrap();
     let builder = consumer()
         .on_lane_start(move |_| {
             let _ = &held;
@@ -204,11 +205,13 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
     });
     let consumer = builder.start().unwrap();
     let description = format!("{topic}, {delivery:?}, {site}, twice: {twice}");
+
     // Publish through a client without the panicking hooks.
     let elsewhere = open(url, topic, 2);
     for partition in [0, 1] {
         publish_to(&elsewhere, topic, partition, &["fails", "fine"]);
     }
+
     let all_processed = || {
         let all = seen.all();
         ["0 fine", "1 fine"]
@@ -219,8 +222,10 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
     let letters = streams.admin().dead_letters(topic, "c");
     wait_until(&description, || letters.count().unwrap() == 2);
     wait_until(&description, || streams.health().is_ready());
+
     consumer.stop();
     assert!(!fault.armed.load(SeqCst), "{description}");
+
     // The kernel still lists a thread briefly after it is joined.
     wait_until(&description, || lane_threads(topic).0 == 0);
     let owners = streams.admin().ownership(topic, "c").unwrap();
@@ -233,6 +238,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
 fn panic_everywhere(url: &str) {
     // Each case polls the server. Too many at once starve it on a busy machine.
     const THREADS: usize = 5;
+
     let mut cases = Vec::new();
     for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
         for site in CALL_SITES {
@@ -242,6 +248,7 @@ fn panic_everywhere(url: &str) {
             }
         }
     }
+
     thread::scope(|s| {
         for first in 0..THREADS {
             let share = cases.iter().enumerate().skip(first).step_by(THREADS);
@@ -269,11 +276,10 @@ fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
             twice: true,
             armed: AtomicBool::new(true),
         });
-        let (hook_calls, failed, streams) = (
-            Seen::default(),
-            Arc::clone(&fault),
-            open(&server.url(), topic, 2),
-        );
+
+        let hook_calls = Seen::default();
+        let failed = Arc::clone(&fault);
+        let streams = open(&server.url(), topic, 2);
         let hook_sink = hook_calls.clone();
         let consumer = streams.consumer(topic).name("c").on_error(OnError::Fail);
         let consumer = consumer.on_fail(move |_| {
@@ -286,6 +292,7 @@ fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
         let consumer = consumer.start().unwrap();
         publish_to(&streams, topic, 0, &["fails"]);
         hook_calls.wait_for(1);
+
         let ended = |p: &PartitionStatus| p.state == LaneState::Stopped;
         wait_until("the consumer to stop", || {
             consumer.partitions().iter().all(ended)
@@ -312,6 +319,7 @@ fn run_child(entry: &str, server: &PrivateServer) -> ExitStatus {
         ended = child.exit_status();
         ended.is_some()
     });
+
     // The child panics on purpose. The test harness shows this output only after a failure.
     eprint!("{}", fs::read_to_string(path).unwrap());
     assert!(in_time, "the child should exit");
@@ -353,6 +361,7 @@ fn panicking_logger_entry() {
     let Ok(url) = env::var(SERVER) else { return };
     log::set_logger(&PanickingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Trace);
+
     // Keep the logger's panics out of the output.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {

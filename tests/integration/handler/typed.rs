@@ -94,6 +94,7 @@ fn decode_error_skips_only_that_message() {
         let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), calls, "{topic}");
         assert_eq!(stopped.positions, [ids[5]], "{topic}");
+
         let outcome = |c: &Consumer| {
             let p = &c.partitions()[0];
             (p.handled, p.skipped, p.failures)
@@ -119,6 +120,7 @@ fn decode_error_skips_only_that_message() {
             });
         let consumer = consumer.start().unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
+
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
         assert_eq!(
             outcome(&consumer),
@@ -126,6 +128,7 @@ fn decode_error_skips_only_that_message() {
             "{topic}"
         );
     }
+
     let log_lines = logged(&[
         "ERROR",
         "topic=middle partition=0 consumer=batches",
@@ -144,6 +147,7 @@ type FirstResult = fn(&Batch<'_>) -> HandlerResult;
 #[test]
 fn handler_result_applies_only_to_delivered_messages() {
     const RETRY_DELAY: Duration = Duration::from_millis(1);
+
     let table: [(&str, FirstResult, &[&str], u64, u64); 7] = [
         // A plain error skips only the delivered messages.
         ("unsaid", |_| Err(LedgerDown)?, &["0 1", "3 4 5"], 3, 3),
@@ -217,6 +221,7 @@ fn handler_result_applies_only_to_delivered_messages() {
         let stopped = consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), calls, "{topic}");
         assert_eq!(stopped.positions, [ids[5]], "{topic}");
+
         let status = &consumer.partitions()[0];
         assert_eq!(
             (status.handled, status.skipped),
@@ -245,6 +250,7 @@ fn strict_policy_stops_at_undecodable_message() {
         let status = wait_for_state(&consumer, 0, LaneState::Stopped);
         assert_eq!(seen.all(), ["0 1"], "{topic}");
         assert_eq!(status.position.id, ids[1], "{topic}");
+
         for part in ["cannot decode", &ids[2].to_string()] {
             assert!(status.reason.contains(part), "{part}: {}", status.reason);
         }
@@ -261,6 +267,7 @@ fn malformed_entry_is_treated_as_decode_error() {
             .command(&[&["XADD", key, "*"], fields].concat())
             .unwrap();
     };
+
     let good = |n: u32| format!(r#"{{"id":{n},"customer":"\u0041\"{n}"}}"#);
     xadd(&["b", &good(1), "k", ""]); // without a type
     xadd(&["b", &good(2), "t", "T", "k", ""]);
@@ -308,6 +315,7 @@ fn serde_codec_borrows_from_body() {
     let (streams, _) = topic_of(&server, "straight", r#""a" "b" nonsense "c""#);
     let seen = Seen::default();
     let record = seen.clone();
+
     let one_by_one = move |_| {
         let record = record.clone();
         typed::<Tag>(BorrowingCodec, move |Tag(tag), message| {
@@ -316,6 +324,7 @@ fn serde_codec_borrows_from_body() {
             Ok(())
         })
     };
+
     let consumer = skipping(&streams, "straight");
     let consumer = consumer.messages(one_by_one).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -377,6 +386,7 @@ impl<'a, V: FromText<'a>> Codec<'a, V> for ShiftCodec {
             b"@" if self.registry.fetch_add(1, SeqCst) == 0 => Err(LedgerDown).or_block()?,
             _ => {}
         }
+
         buffer.extend(body.iter().map(|b| b - 1));
         Ok(V::from_text(std::str::from_utf8(buffer)?))
     }
@@ -423,11 +433,13 @@ fn custom_codec_decodes_into_scratch_buffer() {
             broken: false,
             registry: Arc::default(),
         };
+
         let outcome = |consumer: ConsumerBuilder| {
             let consumer = consumer.start().unwrap();
             consumer.drain(WAIT_TIMEOUT).unwrap();
             consumer.partitions()[0].skipped
         };
+
         let seen = Seen::default();
         let record = seen.clone();
         let batches = skipping(&streams, topic).name("batches");
@@ -444,6 +456,7 @@ fn custom_codec_decodes_into_scratch_buffer() {
         assert_eq!(outcome(messages), skipped, "{topic}");
         assert_eq!(seen.all().join(" "), calls.join(" "), "{topic}");
     }
+
     let log_lines = logged(&[
         "ERROR",
         "topic=refused partition=0 consumer=batches",
@@ -451,6 +464,7 @@ fn custom_codec_decodes_into_scratch_buffer() {
         "not shifted",
     ]);
     assert_eq!(log_lines.len(), 1, "{log_lines:?}");
+
     let log_lines = logged(&[
         "ERROR",
         "topic=panicking partition=0 consumer=batches",
@@ -471,6 +485,7 @@ fn classify_hook_can_inspect_codec_error() {
     let seen = Seen::default();
     let record = seen.clone();
     let builder = skipping(&streams, "classified").classify(classify);
+
     let builder = builder.batches(move |_| collect_batches(codec.clone(), record.clone()));
     let consumer = builder.start().unwrap();
     let status = wait_for_state(&consumer, 0, LaneState::Stopped);
@@ -484,7 +499,8 @@ fn classify_hook_can_inspect_codec_error() {
 fn handler_is_reused_if_factory_panics() {
     let server = server();
     let (streams, _) = topic_of(&server, "stays", "0 1 2 x 4");
-    let (seen, made) = (Seen::default(), AtomicU32::new(0));
+    let seen = Seen::default();
+    let made = AtomicU32::new(0);
     let record = seen.clone();
     let builder = streams.consumer("stays").name("c").batch_size(2);
     let consumer = builder.batches(move |_| {

@@ -44,11 +44,13 @@ fn endpoints_are_served_until_dropped() {
         (get(addr, "/healthz").0, get(addr, "/readyz").0),
         (200, 200)
     );
+
     let seen = Seen::default();
     let consumer = recording(streams.consumer(topic).name("c"), &seen)
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let ids = publish_to(&streams, topic, 1, &["a", "b"]);
     seen.wait_for(2);
     wait_until("the consumed counter", || {
@@ -59,6 +61,7 @@ fn endpoints_are_served_until_dropped() {
     assert!(get(addr, "/").1.contains("/metrics"));
     assert_eq!(get(addr, "/nowhere").0, 404);
     assert_eq!(get(addr, "/readyz"), (200, "Healthy\n".into()));
+
     let status = json(addr);
     assert_eq!(status["health"]["status"], "Healthy");
     let partition = &status["partitions"][1];
@@ -70,6 +73,7 @@ fn endpoints_are_served_until_dropped() {
     assert_eq!(partition["position"], ids[1].to_string());
     assert_eq!(status["ownership"][0]["owned"], serde_json::json!([0, 1]));
     assert_eq!(status["published"][0]["stored"], serde_json::json!([0, 2]));
+
     drop((consumer, streams));
     wait_until("503 after shutdown", || get(addr, "/healthz").0 == 503);
     drop(http);
@@ -83,14 +87,13 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     let streams = open(&server.url(), topic, 2);
     let http = streams.serve_http("127.0.0.1:0").unwrap();
     let addr = http.addr();
-    let (broken, go) = (
-        Arc::new(AtomicBool::new(true)),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let broken = Arc::new(AtomicBool::new(true));
+    let go = Arc::new(AtomicBool::new(false));
     let begin = {
         let broken = Arc::clone(&broken);
         move |p| assert!(p != 0 || !broken.load(SeqCst), "no such core")
     };
+
     let handle = {
         let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
@@ -100,6 +103,7 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
             Ok(())
         }
     };
+
     let stop_guard = StopOnDrop(&go);
     let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
     let builder = builder.degraded_stalled(ms(1000)).on_lane_start(begin);
@@ -107,6 +111,7 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);
     }
+
     wait_until("/readyz to report the panic", || {
         let (status, response) = get(addr, "/readyz");
         let reason = ["h-wedged[0]/c", "the lane panicked: no such core"];
@@ -114,15 +119,18 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     });
     let handled = |p: usize| consumer.partitions()[p].handled == 1;
     wait_until("the other partition to continue", || handled(1));
+
     let alive = (200, "alive\n".to_owned());
     assert_eq!(
         get(addr, "/healthz"),
         alive,
         "the lane restarts automatically"
     );
+
     broken.store(false, SeqCst);
     wait_until("the lane to recover", || handled(0));
     wait_until("readiness", || get(addr, "/readyz").0 == 200);
+
     publish_to(&streams, topic, 1, &["wait"]);
     wait_until("liveness to fail", || get(addr, "/healthz").0 == 503);
     let reason = get(addr, "/healthz").1;
@@ -134,6 +142,7 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     wait_until("the stall warning", || {
         warned("event=handler_stalled topic=h-wedged partition=1 consumer=c").len() == 1
     });
+
     drop(stop_guard);
     wait_until("the probes to recover", || get(addr, "/healthz").0 == 200);
 }
@@ -151,20 +160,24 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
         let http = streams.serve_http("127.0.0.1:0").unwrap();
         (streams, http)
     };
+
     let probes = |(_, http): &(Streams, HttpServer)| {
         let [alive, ready] = ["/healthz", "/readyz"].map(|path| get(http.addr(), path));
         ((alive.0, ready.0), alive.1 + &ready.1)
     };
+
     let go = Arc::new(AtomicBool::new(false));
     let stop_guard = StopOnDrop(&go);
     let opened = Arc::clone(&go);
     let idle = instance("h-silent", "h-silent");
+
     let handle = move |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"wait" {
             wait_until("the test to release the handler", || opened.load(SeqCst));
         }
         Ok(())
     };
+
     let builder = idle.0.consumer("h-silent");
     let silent = builder.handler(handle).start().unwrap();
     publish_to(&idle.0, "h-silent", 0, &["done"]);
@@ -175,6 +188,7 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
     let builder = held.0.consumer("h-held");
     let paused = recording(builder, &Seen::default()).start().unwrap();
     wait_until_running(&paused);
+
     paused.pause();
     let without = instance("h-held", "h-without");
     let builder = without.0.consumer("h-held").max_partitions(0);
@@ -183,6 +197,7 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
     wait_until("the lag to be sampled", || {
         held.0.partitions()[0].behind_for > Some(second)
     });
+
     let until = Instant::now() + 2 * second;
     while Instant::now() < until {
         for instance in [&idle, &held, &without] {
@@ -200,6 +215,7 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
         status == (503, 503)
     });
     assert_eq!(response.matches("behind the tail").count(), 2, "{response}");
+
     drop(stop_guard);
     wait_until("the probes to recover", || probes(&idle).0 == (200, 200));
 }
@@ -221,6 +237,7 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
     });
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     publish_to(&streams, topic, 0, &["block"]);
     publish_to(&streams, topic, 1, &["stop"]);
     let is = |p: usize, state| consumer.partitions()[p].state == state;
@@ -228,6 +245,7 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
         is(0, LaneState::Blocked) && is(1, LaneState::Stopped)
     });
     assert_eq!(probes(), (200, 200), "blocked and stopped");
+
     server.kill();
     wait_until("readiness to fail", || get(addr, "/readyz").0 == 503);
     assert_eq!(get(addr, "/healthz").0, 200, "live while disconnected");

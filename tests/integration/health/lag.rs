@@ -33,6 +33,7 @@ fn lag_is_unknown_when_server_cannot_compute_it() {
     let consumer = gate.on(queue(&streams, "lag-unknown")).start().unwrap();
     gate.release(1);
     gate.wait_for(1);
+
     let key = stream_key("lag-unknown", 0);
     let all = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let fourth = all.items()[3].items()[0].text();
@@ -41,11 +42,13 @@ fn lag_is_unknown_when_server_cannot_compute_it() {
     assert_eq!((s.unread, s.lag_entries), (None, None), "{s:?}");
     assert_eq!((s.stream_length, s.pending), (Some(4), Some(1)), "{s:?}");
     assert!(!s.caught_up && s.lag > Some(Duration::ZERO), "{s:?}");
+
     gate.open();
     wait_until("the consumer to catch up", || {
         let s = partition_status(&streams, "lag-unknown", 0).unwrap();
         s.caught_up && s.unread == Some(0)
     });
+
     // The result also holds while the lane is not reading.
     consumer.pause();
     wait_until("the lane to pause", || {
@@ -65,16 +68,19 @@ fn caught_up_is_based_on_ids_not_server_lag() {
         let builder = either(&streams, topic, is_queue);
         let consumer = gate.on(builder.batch_size(1)).start().unwrap();
         gate.wait_for(0);
+
         let key = stream_key(topic, 0);
         server
             .command(&["XTRIM", &key, "MAXLEN", "=", "1"])
             .unwrap();
         let s = fresh_sample(&streams, topic, 0);
         assert_eq!(s.lag_entries, Some(1), "{topic}: {s:?}");
+
         gate.open();
         wait_until("the consumer to catch up", || {
             partition_status(&streams, topic, 0).unwrap().caught_up
         });
+
         consumer.pause();
         wait_until("the lane to pause", || {
             partition_status(&streams, topic, 0).unwrap().state == LaneState::Paused
@@ -97,16 +103,19 @@ fn unread_and_pending_counts_are_exact() {
         let builder = builder.batch_size(1).block_timeout(2 * SECOND);
         let consumer = gate.on(builder).start().unwrap();
         wait_until_running(&consumer);
+
         // one unread, none pending
         // A lane that is paused between two reads can still send the second.
         wait_until_lanes_block(&server, topic, 1 + usize::from(is_queue));
         consumer.pause();
         wait_until_lanes_block(&server, topic, 0);
+
         publish(&streams, topic, 0..1);
         let s = fresh_sample(&streams, topic, 0);
         let of_queue = |n| is_queue.then_some(n);
         assert_eq!((s.lag_entries, s.unread), (Some(1), of_queue(1)), "{s:?}");
         assert_eq!((s.pending.unwrap_or(0), s.caught_up), (0, false), "{s:?}");
+
         // none unread, one pending
         consumer.resume();
         gate.wait_for(0);
@@ -119,6 +128,7 @@ fn unread_and_pending_counts_are_exact() {
         );
         assert_eq!(s.pending, of_queue(1), "{s:?}");
         assert!(s.handler_elapsed.is_some() && s.attempt == 1, "{s:?}");
+
         // Step through 1000 messages.
         publish_batch(&streams, topic, 1..1000);
         let mut done = 0;
@@ -133,6 +143,7 @@ fn unread_and_pending_counts_are_exact() {
             assert_eq!(s.pending, of_queue(1), "{done}: {s:?}");
             assert!(!s.caught_up, "{done}: {s:?}");
         }
+
         gate.open();
         wait_until("the consumer to catch up", || {
             let s = partition_status(&streams, topic, 0).unwrap();
@@ -157,6 +168,7 @@ fn missing_stream_has_zero_lag() {
         .unwrap();
     wait_until_running(&none);
     wait_until_running(&there);
+
     publish(&streams, "lag-there", 0..3);
     gate.wait_for(0);
     for there in [true, false] {
@@ -170,10 +182,12 @@ fn missing_stream_has_zero_lag() {
                 .unwrap();
         }
     }
+
     assert_eq!(streams.health().status, Status::Healthy);
     let s = fresh_sample(&streams, "lag-there", 0);
     assert_eq!((s.stream_exists, s.lag_entries), (Some(true), Some(3)));
     assert_eq!(warned("lag-none"), Vec::<String>::new());
+
     // Sampling picks the stream up once it exists.
     publish(&streams, "lag-none", 0..1);
     wait_until("the stream to be seen", || {
@@ -189,6 +203,7 @@ fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
     let consumer = recording(streams.consumer("no-stream").name("c"), &Seen::default());
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     let key = stream_key("no-stream", 0);
     server.command(&["DEL", &key]).unwrap();
     server.command(&["SET", &key, "text"]).unwrap();
@@ -197,15 +212,18 @@ fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
         let s = partition_status(&streams, "no-stream", 0).unwrap();
         s.stream_length.is_none() && s.sample_age.is_none() && s.lag_entries.is_none()
     });
+
     for _ in 0..3 {
         let s = fresh_sample(&streams, "no-stream", 1);
         assert_eq!((s.stream_length, s.lag_entries), (Some(2), Some(0)));
     }
+
     let about = logged(&[
         "WARN",
         "event=lag_sample_failed topic=no-stream partition=0 consumer=c",
     ]);
     assert_eq!(about.len(), 1, "{about:?}");
+
     server.command(&["DEL", &key]).unwrap();
     wait_until("the lag to be known again", || {
         let s = partition_status(&streams, "no-stream", 0).unwrap();
@@ -220,6 +238,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
     server.command(&user).unwrap();
     let deny = ["ACL", "SETUSER", "blind", "-xinfo", "-xpending"];
     server.command(&deny).unwrap();
+
     let url = server.tcp_url().replace("//", "//blind:x@");
     let settings = settings(&url, "no-rights", 1).sample_interval(SAMPLE_INTERVAL);
     let streams = Streams::open(settings).unwrap();
@@ -227,6 +246,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
     let consumer = recording(streams.consumer("no-rights").name("c"), &seen);
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     publish(&streams, "no-rights", 0..3);
     seen.wait_for(3);
     wait_until("the warning", || {
@@ -237,6 +257,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
         ])
         .is_empty()
     });
+
     thread::sleep(2 * SAMPLE_INTERVAL);
     let lines = logged(&[
         "WARN",
@@ -245,6 +266,7 @@ fn denied_sampling_warns_once_and_consuming_continues() {
     assert_eq!(lines.len(), 1, "{lines:?}");
     let s = partition_status(&streams, "no-rights", 0).unwrap();
     assert_eq!((s.stream_length, s.tail), (None, None));
+
     // The lane can still determine on its own that it has caught up.
     wait_until("the lane to have caught up", || {
         let s = partition_status(&streams, "no-rights", 0).unwrap();
@@ -272,14 +294,17 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let lag = |n| {
         wait_until("the lag to be seen", || {
             partition_status(&streams, "lag-stuck", 0).is_some_and(|s| s.lag_entries == Some(n))
         });
     };
+
     // The handler is stuck.
     publish_to(&streams, "lag-stuck", 0, &["0", "1"]);
     gate.wait_for(0);
+
     lag(2);
     publish_to(&streams, "lag-stuck", 0, &["2", "3", "4"]);
     lag(5);
@@ -289,6 +314,7 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
         "{s:?}"
     );
     assert!(s.lag > Some(Duration::ZERO), "{s:?}");
+
     // The lane is paused with a backlog.
     consumer.pause();
     gate.open();
@@ -297,13 +323,16 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
         let s = partition_status(&streams, "lag-stuck", 0).unwrap();
         s.state == LaneState::Paused && s.lag_entries > Some(0)
     });
+
     consumer.resume();
     lag(0);
+
     // A reassigned partition is no longer reported here.
     let peer = pod("b");
     let other = peer.consumer("lag-stuck").name("c");
     let other = other.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT);
     let other = recording(other, &Seen::default()).start().unwrap();
+
     let shown = |s: &Streams| {
         s.partitions()
             .iter()
@@ -314,8 +343,10 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
         shown(&streams).len() == 1 && shown(&peer).len() == 1
     });
     assert_ne!(shown(&streams), shown(&peer));
-    let (ours, peer) = (streams.partitions(), peer.partitions());
+    let ours = streams.partitions();
+    let peer = peer.partitions();
     assert!(!ours[0].epoch.is_empty() && ours[0].epoch != peer[0].epoch);
+
     drop(other);
     drop(consumer);
     assert_eq!(shown(&streams), Vec::<u32>::new());
@@ -332,10 +363,12 @@ fn stopped_partition_is_still_sampled() {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     publish_to(&streams, "stopped-lag", 1, &["0"]);
     wait_until("the partition to stop", || {
         partition_status(&streams, "stopped-lag", 1).unwrap().state == LaneState::Stopped
     });
+
     publish_to(&streams, "stopped-lag", 1, &["1", "2"]);
     wait_until("the lag to be sampled", || {
         partition_status(&streams, "stopped-lag", 1)
@@ -343,6 +376,7 @@ fn stopped_partition_is_still_sampled() {
             .lag_entries
             == Some(3)
     });
+
     let s = partition_status(&streams, "stopped-lag", 1).unwrap();
     assert!(s.behind_for.is_some(), "{s:?}");
     let other = partition_status(&streams, "stopped-lag", 0).unwrap();
@@ -359,10 +393,12 @@ fn sampling_works_with_large_messages() {
         let draft = Record::new("T", &body).partition(p);
         publisher.send(&draft).unwrap();
     }
+
     let gate = HandlerGate::default();
     let consumer = streams.consumer("large-lag").name("c");
     let consumer = gate.on(consumer).start().unwrap();
     gate.wait_for(3);
+
     // Slow replies lower the sample rate, so rely on the first sample.
     for p in 0..4 {
         wait_until("the lag to be sampled", || {
@@ -371,6 +407,7 @@ fn sampling_works_with_large_messages() {
         });
     }
     assert!(streams.health().cause != Cause::Unreachable);
+
     gate.open();
     drop(consumer);
 }
@@ -380,9 +417,12 @@ fn sampling_works_with_large_messages() {
 fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
     // The lane checks for gaps unless its handler is blocked.
     for (topic, sample_interval, blocked) in [("stall-lag", SECOND, 1), ("stall-gap", NEVER, 0)] {
-        let (server, started, checks) = (server(), Switch::default(), Seen::default());
+        let server = server();
+        let started = Switch::default();
+        let checks = Seen::default();
         let proxy = proxy::intercepting_proxy(&server, {
-            let (started, checks) = (started.clone(), checks.clone());
+            let started = started.clone();
+            let checks = checks.clone();
             move |args, _| {
                 if started.is_on() && proxy::has_arg(args, "STREAM") {
                     checks.push(topic);
@@ -399,6 +439,7 @@ fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
         let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
         let consumer = HandlerGate::default().on(builder).start().unwrap();
         wait_until_running(&consumer);
+
         started.turn_on();
         checks.wait_for(3);
     }
@@ -406,14 +447,17 @@ fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
 
 #[test]
 fn start_on_a_quiet_topic_reports_no_lag() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     let streams = open(&server.url(), topic, 1);
     add_many(&server, &stream_key(topic, 0), 0..1);
+
     let start = || {
         let builder = streams.consumer(topic).name("c");
         builder.handler(|_| Ok(())).start().unwrap()
     };
     start().drain(WAIT_TIMEOUT).unwrap();
+
     let _consumer = start();
     wait_until("the first read", || {
         partition_status(&streams, topic, 0).is_some_and(|s| {

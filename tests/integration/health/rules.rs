@@ -45,17 +45,18 @@ struct HealthPoller {
 
 impl HealthPoller {
     fn of(streams: &Streams) -> Self {
-        let (seen, stop_flag) = (
-            Arc::<Mutex<Vec<_>>>::default(),
-            Arc::<AtomicBool>::default(),
-        );
-        let (all, end, streams) = (seen.clone(), stop_flag.clone(), streams.clone());
+        let seen = Arc::<Mutex<Vec<_>>>::default();
+        let stop_flag = Arc::<AtomicBool>::default();
+        let all = seen.clone();
+        let end = stop_flag.clone();
+        let streams = streams.clone();
         let thread = thread::spawn(move || {
             while !end.load(SeqCst) {
                 all.lock().unwrap().push((Instant::now(), streams.health()));
                 thread::sleep(ms(20));
             }
         });
+
         Self {
             seen,
             stop_flag,
@@ -122,22 +123,27 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
+
     let began = Instant::now();
     publish(&streams, "wedged", 0..1);
     gate.wait_for(0);
+
     publish(&streams, "wedged", 1..4);
     let h = poller.wait_for(Cause::Lagging);
     assert!(h.description.contains("degraded_lag is 1500ms"), "{h}");
+
     let h = poller.wait_for(Cause::Stalled);
     assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
     for part in ["behind the tail", "unhealthy_behind of 3", "wedged[0]/c"] {
         assert!(h.description.contains(part), "{part}: {h}");
     }
     assert!(!h.is_live() && !h.is_ready());
+
     // Processing one message resets the timer.
     gate.release(1);
     let h = poller.wait_for(Cause::Lagging);
     assert!(h.is_live(), "{h}");
+
     gate.open();
     poller.wait_for(Cause::Healthy);
 }
@@ -154,6 +160,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     });
     let consumer = busy.start().unwrap();
     wait_until_running(&consumer);
+
     // A second member without partitions.
     let idle = settings(&server.url(), "never-unhealthy", 2).instance_name("idle");
     let idle = Streams::open(idle.sample_interval(SECOND)).unwrap();
@@ -162,6 +169,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
     let pollers = [HealthPoller::of(&streams), HealthPoller::of(&idle)];
     let began = Instant::now();
     pollers[0].wait_for(Cause::Healthy);
+
     // Exceed the limit while idle, then paused, then lagging but progressing.
     thread::sleep(5 * SECOND / 2);
     consumer.pause();
@@ -171,12 +179,14 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
         let all = streams.partitions();
         all.iter().any(|p| p.lag_entries == Some(1))
     });
+
     consumer.resume();
     publish_to(&streams, "never-unhealthy", 1, &["slow"; 50]);
     wait_until("all messages to be processed", || {
         let all = streams.partitions();
         all.iter().map(|p| p.handled).sum::<u64>() == 51
     });
+
     for poller in &pollers {
         let bad: Vec<_> = poller
             .since(began)
@@ -199,6 +209,7 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
+
     publish_to(&streams, "all-stop", 1, &["x"]);
     let h = poller.wait_for(Cause::Stopped);
     assert!(h.description.contains("all-stop[1]/c") && h.description.contains("it is over"));
@@ -206,11 +217,13 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
         (h.status, h.is_live(), h.is_ready()),
         (Status::Degraded, true, true)
     );
+
     publish_to(&streams, "all-stop", 0, &["x"]);
     wait_until("both partitions to stop", || !streams.health().is_ready());
     let h = poller.wait_for(Cause::Stopped);
     assert_eq!((h.is_live(), h.is_ready()), (true, false));
     consumer.stop();
+
     // The rule stays, because the error policy stopped the lanes before `stop` did.
     assert_eq!(poller.wait_for(Cause::Stopped).status, Status::Unhealthy);
     drop(consumer);
@@ -226,9 +239,11 @@ fn stopped_consumer_is_not_ready_until_dropped() {
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
+
     consumer.stop();
     let h = poller.wait_for(Cause::Stopped);
     assert!(h.is_live() && !h.is_ready());
+
     drop(consumer);
     poller.wait_for(Cause::Healthy);
 }
@@ -244,14 +259,17 @@ fn expired_leases_are_reported_until_reacquired() {
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
+
     let replicas = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
     };
+
     let began = Instant::now();
     replicas("1");
     let h = poller.wait_for(Cause::Unassigned);
     assert!(h.is_live() && !h.is_ready(), "{h}");
+
     replicas("0");
     poller.wait_for(Cause::Healthy);
     let causes: Vec<Cause> = poller.since(began).iter().map(|h| h.cause).collect();
@@ -267,7 +285,8 @@ fn outage_is_reported_promptly_without_failing_liveness() {
     let server = PrivateServer::builder().tcp().aof(Aof::Always);
     capture_logs();
     let server = server.start().unwrap();
-    let (block, slack) = (ms(200), ms(800));
+    let block = ms(200);
+    let slack = ms(800);
     let streams = streams(&server, "away", 2, |c| {
         c.block_timeout(block)
             .read_timeout(slack)
@@ -276,34 +295,41 @@ fn outage_is_reported_promptly_without_failing_liveness() {
     let gate = HandlerGate::default();
     let consumer = gate.on(streams.consumer("away")).start().unwrap();
     wait_until_running(&consumer);
+
     // One lane stays in its handler throughout.
     publish_to(&streams, "away", 0, &["stands"]);
     gate.wait_for(0);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Stalled);
+
     for kind in ["hangs", "is dead"] {
         match kind {
             "hangs" => server.pause().unwrap(),
             _ => server.kill(),
         }
+
         let began = Instant::now();
         let h = poller.wait_for(Cause::Unreachable);
         let took = began.elapsed();
         assert!(took < block + slack + SECOND, "{kind}: {took:?}");
         assert_eq!((h.status, h.is_live()), (Status::Unhealthy, true));
+
         thread::sleep(2 * SECOND);
         let after = poller.since(began + took);
         assert!(after.iter().all(Health::is_live), "{kind}: {after:?}");
+
         match kind {
             "hangs" => server.resume().unwrap(),
             _ => server.restart().unwrap(),
         }
+
         let up = Instant::now();
         wait_until("the connection to recover", || {
             streams.health().cause != Cause::Unreachable
         });
         assert!(up.elapsed() < 5 * SECOND, "{kind}: {:?}", up.elapsed());
     }
+
     gate.open();
     poller.wait_for(Cause::Healthy);
 }
@@ -314,17 +340,20 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     let streams = streams(&server, "expired-stream", 1, |c| {
         c.batch_size(1).unhealthy_behind(9 * SECOND)
     });
-    let (gate, gaps) = (HandlerGate::default(), Seen::<Gap>::default());
+    let gate = HandlerGate::default();
+    let gaps = Seen::<Gap>::default();
     let gap_sink = gaps.clone();
     let builder = streams.consumer("expired-stream").read_ahead(false);
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     wait_until_running(&consumer);
+
     let began = Instant::now();
     let poller = HealthPoller::of(&streams);
     let ids = publish_to(&streams, "expired-stream", 0, &["0", "1", "2", "3"]);
     gate.release(2);
     gate.wait_for(2);
+
     let key = ["PEXPIRE", "re:s:{expired-stream}:0", "3000"];
     server.command(&key).unwrap();
     wait_until("the stream to expire", || {
@@ -337,11 +366,13 @@ fn expired_stream_is_reported_as_gap_not_lag() {
         "{s:?}"
     );
     assert_eq!(s.behind_for, None, "a missing stream has no lag");
+
     gate.open();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
     let h = poller.wait_for(Cause::Lost);
     assert_eq!(h.status, Status::Degraded);
+
     publish_to(&streams, "expired-stream", 0, &["later"]);
     wait_until("the new message", || consumer.partitions()[0].handled == 4);
     let left = server
@@ -364,10 +395,12 @@ fn trimmed_unread_messages_are_counted_in_health() {
     let consumer = gate.on(streams.consumer("unread-trimmed").read_ahead(false));
     let consumer = consumer.start().unwrap();
     gate.release(10);
+
     gate.wait_for(10);
     wait_until("ten messages to be committed", || {
         stored_position(&server, "unread-trimmed", "c", 0) == Some(ids[9])
     });
+
     consumer.stop();
     drop(consumer);
     let trim = |n: &str| {
@@ -375,12 +408,15 @@ fn trimmed_unread_messages_are_counted_in_health() {
         server.command(&trim).unwrap();
     };
     trim("5");
-    let (gate, gaps) = (HandlerGate::default(), Seen::<Gap>::default());
+
+    let gate = HandlerGate::default();
+    let gaps = Seen::<Gap>::default();
     let gap_sink = gaps.clone();
     let builder = streams.consumer("unread-trimmed").read_ahead(false);
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     let gap = gaps.wait_for(1)[0].clone();
+
     // First gap: detected at startup.
     let first = Some(ids[95]);
     assert_eq!(
@@ -391,11 +427,13 @@ fn trimmed_unread_messages_are_counted_in_health() {
     assert!(h.description.contains("85 messages"), "{h}");
     let s = fresh_sample(&streams, "unread-trimmed", 0);
     assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
+
     // Second gap: created while the handler is blocked on entry 95.
     gate.wait_for(0);
     publish_to(&streams, "unread-trimmed", 0, &["a", "b", "c"]);
     trim("1");
     gate.open();
+
     let gap = gaps.wait_for(2)[1].clone();
     assert_eq!((gap.position, gap.lost), (ids[95], Some(6)), "{gap:?}");
     wait_until("the remaining message", || {
@@ -415,12 +453,14 @@ fn flushall_degrades_health_without_failing_liveness() {
     let consumer = recording(streams.consumer("flushed"), &seen);
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     for p in 0..2 {
         publish_to(&streams, "flushed", p, &["before"]);
     }
     seen.wait_for(2);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
+
     let began = Instant::now();
     server.command(&["FLUSHALL"]).unwrap();
     wait_until("a message to be stored", || {
@@ -430,9 +470,11 @@ fn flushall_degrades_health_without_failing_liveness() {
     });
     poller.wait_for(Cause::Lost);
     seen.wait_for(4);
+
     thread::sleep(2 * SECOND);
     let reports = poller.since(began);
     assert!(reports.iter().all(Health::is_live), "{reports:?}");
+
     let causes: Vec<Cause> = reports.iter().map(|h| h.cause).collect();
     for never in [Cause::Stalled, Cause::Stopped] {
         assert!(!causes.contains(&never), "{causes:?}");
@@ -448,6 +490,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         let c = c.claim_interval(3600 * SECOND).degraded_pending(SECOND);
         c.batch_size(1).degraded_dead_letters(2)
     });
+
     let gate = HandlerGate::default();
     let inner = gate.clone();
     let builder = streams.consumer("neglect").handler(move |m: &Message<'_>| {
@@ -460,8 +503,10 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
+
     let ids = publish_to(&streams, "neglect", 0, &["stands"]);
     gate.wait_for(0);
+
     // The idle time is reset while the handler runs.
     for _ in 0..2 {
         let s = fresh_sample(&streams, "neglect", 0);
@@ -470,6 +515,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
             "{s:?}"
         );
     }
+
     // Another consumer claims the entry and abandons it.
     let id = ids[0].to_string();
     let take = [
@@ -483,6 +529,7 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         "12",
     ];
     server.command(&take).unwrap();
+
     let h = poller.wait_for(Cause::Stalled);
     let causes: Vec<_> = h.reasons.iter().map(|r| r.cause).collect();
     assert_eq!(causes, [Cause::Stalled, Cause::Failing], "{h}");
@@ -491,9 +538,11 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
         (h.status, h.is_live(), h.is_ready()),
         (Status::Degraded, true, true)
     );
+
     let acknowledge = ["XACK", "re:s:{neglect}:0", "c", &id];
     server.command(&acknowledge).unwrap();
     poller.wait_for(Cause::Healthy);
+
     gate.open();
     publish_to(&streams, "neglect", 0, &["hopeless", "hopeless"]);
     let h = poller.wait_for(Cause::DeadLetters);
@@ -514,7 +563,9 @@ fn closing_idle_connections_does_not_affect_health() {
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
-    let (began, connects) = (Instant::now(), consumer.partitions()[0].connects);
+
+    let began = Instant::now();
+    let connects = consumer.partitions()[0].connects;
     wait_until("an idle read to be closed", || {
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
         let is_idle = |c: &&str| {
@@ -531,6 +582,7 @@ fn closing_idle_connections_does_not_affect_health() {
         consumer.partitions()[0].connects > connects
     });
     assert_eq!(streams.health().cause, Cause::Healthy);
+
     publish_to(&streams, "quiet", 0, &["x"]);
     seen.wait_for(1);
     let reports = poller.since(began);
@@ -546,11 +598,13 @@ fn silence_is_reported_until_next_message() {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let poller = HealthPoller::of(&streams);
     let h = poller.wait_for(Cause::Idle);
     assert_eq!(h.status, Status::Degraded);
     assert!(h.description.contains("degraded_silence is 3s"), "{h}");
     assert_eq!(h.reasons[0].subject, "silence/c");
+
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);
     poller.wait_for(Cause::Healthy);
@@ -566,6 +620,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     publish(&streams, "held-up", 0..1);
     let seen = Seen::default();
     let handled = seen.clone();
+
     let handle = move |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"0" {
             Err("the ledger is down").or_block()?;
@@ -576,6 +631,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     let consumer = streams.consumer("held-up").handler(handle).start().unwrap();
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Blocked);
+
     publish(&streams, "held-up", 1..501);
     let trim = ["XTRIM", "re:s:{held-up}:0", "MAXLEN", "=", "100"];
     server.command(&trim).unwrap();
@@ -583,6 +639,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     wait_until("the missing messages to be sampled", || {
         status().missing > 0
     });
+
     let reasons = streams.health().reasons;
     let gap = reasons.iter().find(|r| r.cause == Cause::Lost).unwrap();
     assert_eq!(status().missing, 400);
@@ -595,6 +652,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
         .len(),
         1
     );
+
     let at = status().position.id;
     let blocks = logged(&[
         "topic=held-up partition=0 consumer=c",
@@ -603,6 +661,7 @@ fn gap_behind_blocked_message_is_reported_and_counted_after_reset() {
     let (before, _) = blocks[0].split_once(" type=").unwrap();
     let id: StreamId = before.rsplit('=').next().unwrap().parse().unwrap();
     assert!(at < id);
+
     let reset = streams.admin().reset("held-up", "c", ResetTo::Id(id));
     reset.discard().force().apply().unwrap();
     seen.wait_for(100);
@@ -623,6 +682,7 @@ fn blocked_or_failed_start_is_reported() {
             .handler(|_| Ok(()))
             .start()
     };
+
     let mut running = Vec::new();
     for name in ["first", "second"] {
         let positions = format!("re:p:{{starts}}:{name}");
@@ -651,6 +711,7 @@ fn blocked_or_failed_start_is_reported() {
 
 fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mode) {
     use streamlane::config::OnError::{DeadLetter, Skip};
+
     let topic = &*unique_topic();
     let server = server();
     let reference = "0123456789abcdef0123456789abcdef 70000";
@@ -659,6 +720,7 @@ fn missing_payload_degrades_health_under_every_policy(Mode { delivery, .. }: Mod
         &server,
         &["XADD", &key, "*", "b", "", "t", "T", "x", reference],
     );
+
     for policy in [Skip, DeadLetter] {
         let streams = open(&server.url(), topic, 1);
         let mut builder = streams.consumer(topic).name(format!("{policy:?}"));
@@ -685,6 +747,7 @@ fn eviction_policy_is_reported_without_config() {
     ];
     run_command(&server, &policy);
     run_command(&server, &["ACL", "SETUSER", "default", "-config"]);
+
     let _streams = Streams::connect(server.tcp_url()).unwrap();
     let address = format!(":{})", server.port());
     let lines = logged(&[

@@ -40,7 +40,8 @@ fn only_one_concurrent_caller_acquires_id() {
     let winners = AtomicUsize::new(0);
     thread::scope(|s| {
         for t in 0..8 {
-            let (bets, winners) = (bets.clone(), &winners);
+            let bets = bets.clone();
+            let winners = &winners;
             s.spawn(move || {
                 let first = match t % 2 {
                     0 => bets.try_begin("id", HOUR).unwrap(),
@@ -53,10 +54,12 @@ fn only_one_concurrent_caller_acquires_id() {
             });
         }
     });
+
     assert_eq!(winners.load(Relaxed), 1);
     assert_eq!(command_text(&server, &["GET", MARKER]), "1");
     let left = server.command(&["PTTL", MARKER]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
+
     // Markers from other implementations count, as do the forwarder's empty ones.
     for value in ["1", ""] {
         command_text(&server, &["SET", MARKER, value]);
@@ -66,6 +69,7 @@ fn only_one_concurrent_caller_acquires_id() {
             ClaimResult::Completed
         ));
     }
+
     // Scopes are independent.
     let other = open(&server.url(), "orders", 1)
         .idempotency("payments")
@@ -91,6 +95,7 @@ fn claim_is_released_on_drop_error_or_panic() {
     let claim = || bets.claim("id", HOUR).unwrap().acquired();
     assert!(claim().unwrap().release().unwrap());
     assert!(!marked(&server));
+
     drop(claim().unwrap());
     assert!(!marked(&server));
     let work = || -> Result<()> {
@@ -99,6 +104,7 @@ fn claim_is_released_on_drop_error_or_panic() {
     };
     work().unwrap_err();
     assert!(!marked(&server));
+
     let panics = thread::scope(|s| {
         let work = s.spawn(|| {
             let _claim = claim().unwrap();
@@ -112,14 +118,17 @@ fn claim_is_released_on_drop_error_or_panic() {
         bets.claim("id", HOUR).unwrap(),
         ClaimResult::Completed
     ));
+
     // Simulate a crash by never releasing the claim.
     expire_marker(&server);
     let dead = claim().unwrap();
+
     // Reporting this as completed would lose the work.
     assert!(matches!(
         bets.claim("id", HOUR).unwrap(),
         ClaimResult::InProgress
     ));
+
     expire_marker(&server);
     assert!(claim().is_some());
     drop(dead);
@@ -128,11 +137,13 @@ fn claim_is_released_on_drop_error_or_panic() {
 #[test]
 fn expired_claim_does_not_affect_next_holder() {
     type End = fn(Claim) -> bool;
+
     let server = server();
     let bets = bets(&server.url());
     let claim = || bets.claim("id", HOUR).unwrap().acquired().unwrap();
     let release: End = |c| c.release().unwrap();
     let complete: End = |c| c.complete(HOUR).unwrap() == Completion::InTime;
+
     let forget: End = |c| {
         drop(c);
         false
@@ -146,11 +157,13 @@ fn expired_claim_does_not_affect_next_holder() {
         assert_eq!(command_text(&server, &["GET", MARKER]), held);
         assert!(next.release().unwrap());
     }
+
     // Without a new holder, completion succeeds but is reported as late.
     let late = claim();
     expire_marker(&server);
     assert_eq!(late.complete(HOUR).unwrap(), Completion::Late);
     assert!(marked(&server));
+
     // `remaining` uses the local clock.
     let brief = bets
         .claim("other", Duration::from_millis(1))
@@ -169,6 +182,7 @@ fn invalid_ids_and_scopes_are_rejected_before_sending() {
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
         assert!(e.to_string().contains("scope"), "{e}");
     }
+
     let bets = streams.idempotency("bets").unwrap();
     for (id, ttl) in [
         ("", HOUR),
@@ -188,6 +202,7 @@ fn invalid_ids_and_scopes_are_rejected_before_sending() {
             assert!(e.to_string().contains("re:dedupe:{bets}:"), "{e}");
         }
     }
+
     assert_eq!(stub.count("SET"), 0);
     let server = server();
     let claims = open(&server.url(), "orders", 1)
@@ -203,13 +218,16 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "orders", 1);
     let bets = streams.idempotency("bets").unwrap();
+
     // Load the script into the server's cache.
     let warm = bets.claim("warm", HOUR).unwrap().acquired().unwrap();
     assert_eq!(warm.complete(HOUR).unwrap(), Completion::InTime);
+
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     let other = bets.clone();
     let lost = thread::spawn(move || other.try_begin("id", HOUR));
     wait_until("the marker", || marked(&server));
+
     relay.close();
     let e = lost.join().unwrap().unwrap_err();
     assert_eq!(
@@ -230,6 +248,7 @@ fn lost_reply_reports_unknown_and_keeps_marker() {
     wait_until("the claim to be completed", || {
         command_text(&server, &["GET", MARKER]) == "1"
     });
+
     relay.close();
     let e = done.join().unwrap().unwrap_err();
     assert_eq!(
@@ -247,6 +266,7 @@ fn oom_rejects_new_claims_but_allows_complete_and_release() {
     let [done, given_up] =
         ["done", "given up"].map(|id| bets.claim(id, HOUR).unwrap().acquired().unwrap());
     command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
+
     let e = bets.claim("id", HOUR).unwrap_err();
     assert_eq!(
         (e.server_code(), e.outcome()),
@@ -264,6 +284,7 @@ fn completing_without_script_permission_lists_required_acl() {
     command_text(&server, &rules.split(' ').collect::<Vec<_>>());
     let bets = bets(&format!("redis://u:p@127.0.0.1:{}", server.port()));
     assert!(bets.try_begin("simple", HOUR).unwrap());
+
     for end in [
         |c: Claim| c.complete(HOUR).map(drop),
         |c: Claim| c.release().map(drop),
@@ -275,6 +296,7 @@ fn completing_without_script_permission_lists_required_acl() {
             Some(ServerErrorKind::NoPermission),
             "{e}"
         );
+
         let text = e.to_string();
         assert!(
             text.contains("+evalsha") && text.contains("~re:dedupe:{bets}:*"),
@@ -283,6 +305,7 @@ fn completing_without_script_permission_lists_required_acl() {
         assert!(marked(&server));
         expire_marker(&server);
     }
+
     drop(bets.claim("id", HOUR).unwrap());
     let warnings = warned("re:dedupe:{bets}:id");
     assert!(

@@ -52,11 +52,13 @@ fn redelivered_message_is_forwarded_once() {
     let streams = open(&server.url(), "orders", 1);
     let shipping = streams.forwarder("shipping").unwrap();
     let ids = publish_to(&streams, "orders", 0, &["a", "b", "c"]);
+
     // Delete the position to force redelivery.
     let outcomes = Seen::default();
     for _ in 0..2 {
         server.command(&["DEL", "re:p:{orders}:c"]).unwrap();
-        let (to, seen) = (shipping.clone(), outcomes.clone());
+        let to = shipping.clone();
+        let seen = outcomes.clone();
         let consumer =
             streams
                 .consumer("orders")
@@ -72,6 +74,7 @@ fn redelivered_message_is_forwarded_once() {
                 });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     }
+
     let outcomes = outcomes.all();
     let (first, second) = outcomes.split_at(3);
     assert!(
@@ -85,6 +88,7 @@ fn redelivered_message_is_forwarded_once() {
             .all(|(_, o)| *o == ForwardResult::AlreadyForwarded),
         "{second:?}"
     );
+
     let all: Vec<_> = (0..2)
         .flat_map(|p| entries(&server, "shipping", p))
         .collect();
@@ -94,6 +98,7 @@ fn redelivered_message_is_forwarded_once() {
     );
     assert_eq!(all[0].1, ["b", "a", "t", "Ship", "k", "k"]);
     assert_eq!(mark(&server, "orders:0/c"), ids[2].to_string());
+
     let marker = format!("re:dedupe:{{shipping}}:orders:0/c:{}", ids[0]);
     assert_eq!(command_text(&server, &["GET", &marker]), "");
     let week = 7 * 24 * 3600 * 1000;
@@ -118,10 +123,12 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
             "{position}: {done:?}"
         );
     }
+
     assert_eq!(
         shipping.forward(&at("5-0"), &ship("five")).unwrap(),
         ForwardResult::AlreadyForwarded
     );
+
     // These have no marker: it expired or never existed.
     let mark_now = "10-0".parse().unwrap();
     command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
@@ -133,6 +140,7 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
             "{position}"
         );
     }
+
     // The position at the mark counts as forwarded even without a marker.
     command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:10-0"]);
     assert_eq!(
@@ -148,6 +156,7 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
 #[test]
 fn positions_are_compared_numerically() {
     const U64_MAX: &str = "18446744073709551615";
+
     let server = server();
     let shipping = forwarder(&server);
     let halves = [
@@ -177,6 +186,7 @@ fn positions_are_compared_numerically() {
                     &format!("re:dedupe:{{shipping}}:orders:0:{position}"),
                 ],
             );
+
             let done = shipping.forward(&at(position), &ship("x")).unwrap();
             let after = mark(&server, "orders:0");
             match done {
@@ -188,6 +198,7 @@ fn positions_are_compared_numerically() {
             }
         }
     }
+
     // Leading zeros are ignored, and an invalid mark sorts below every ID.
     for (marked, forwarded) in [
         ("007-00", false),
@@ -219,12 +230,14 @@ fn duplicate_at_new_position_advances_mark() {
         shipping.forward(&event("5-0"), &ship("event")).unwrap(),
         ForwardResult::Forwarded(_)
     ));
+
     // The source stream was recreated, so the same event has a new position.
     assert_eq!(
         shipping.forward(&event("8-0"), &ship("event")).unwrap(),
         ForwardResult::AlreadyForwarded
     );
     assert_eq!(mark(&server, "orders:0"), "8-0");
+
     // A marker written by another implementation or by an idempotency claim.
     command_text(&server, &["SET", "re:dedupe:{shipping}:orders:0:9-0", "1"]);
     assert_eq!(
@@ -254,12 +267,14 @@ fn marks_are_separate_per_source_and_forwarder_name() {
     assert!(forwarded(&audit, at("4-0").dedupe_id(&b"audit 4-0"[..])));
     assert!(!forwarded(&shipping, at("5-0")));
     assert_eq!(stream_len(&server, "shipping", 0), 3);
+
     let audit_marks = "re:{shipping}:state:audit:high-water";
     assert_eq!(
         command_text(&server, &["HGET", audit_marks, "orders:0"]),
         "4-0"
     );
     assert_eq!(command_int(&server, &["HLEN", MARKS]), 2);
+
     // The marker TTL is configurable.
     let brief = shipping.marker_ttl(Duration::from_mins(1)).unwrap();
     assert!(forwarded(&brief, at("6-0")));
@@ -281,6 +296,7 @@ fn forward_publishes_multiple_messages_in_one_call() {
     let ForwardResult::Forwarded(ids) = shipping.forward(&at("1-0"), &out).unwrap() else {
         panic!("expected Forwarded");
     };
+
     let stored: Vec<_> = [0, 1].map(|p| entries(&server, "shipping", p)).concat();
     let texts = |order: [usize; 3]| order.map(|i| stored[i].0.clone());
     assert_eq!(
@@ -304,6 +320,7 @@ fn invalid_arguments_are_rejected_before_sending() {
     let e = streams.forwarder("spread").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
     assert!(e.to_string().contains("co_locate_partitions"), "{e}");
+
     let shipping = streams.forwarder("shipping").unwrap();
     let hour = Duration::from_hours(1);
     let id = StreamId::new(1, 0);
@@ -331,6 +348,7 @@ fn invalid_arguments_are_rejected_before_sending() {
         assert_eq!(kind, (ErrorKind::Argument, Outcome::NotApplied), "{e}");
         assert!(e.to_string().contains(named), "{e}");
     }
+
     assert_eq!(stub.count("EVALSHA") + stub.count("EVAL"), 0);
     assert_eq!(
         shipping.clone().name(" ").unwrap_err().kind(),
@@ -352,12 +370,14 @@ fn failed_forward_leaves_no_mark_or_marker() {
         shipping.forward(&at("1-0"), &ship("first")).unwrap(),
         ForwardResult::Forwarded(_)
     ));
+
     let untouched = || {
         assert_eq!(mark(&server, "orders:0"), "1-0");
         let marker = "re:dedupe:{shipping}:orders:0:5-0";
         assert_eq!(command_int(&server, &["EXISTS", marker]), 0);
         assert_eq!(bodies(&server, 0), ["first"]);
     };
+
     command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
     let e = forward().unwrap_err();
     assert_eq!(
@@ -365,8 +385,10 @@ fn failed_forward_leaves_no_mark_or_marker() {
         (Some("OOM"), Outcome::NotApplied),
         "{e}"
     );
+
     command_text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     untouched();
+
     // This fails after the first message has been added, so the script must undo that.
     let stream = "re:s:{shipping}:1";
     command_text(&server, &["SET", stream, "no stream"]);
@@ -376,6 +398,7 @@ fn failed_forward_leaves_no_mark_or_marker() {
         Some(ServerErrorKind::WrongType),
         "{e}"
     );
+
     untouched();
     command_text(&server, &["DEL", stream]);
     command_text(
@@ -388,20 +411,24 @@ fn failed_forward_leaves_no_mark_or_marker() {
             "y",
         ],
     );
+
     let e = forward().unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Server, Outcome::NotApplied),
         "{e}"
     );
+
     untouched();
     for part in ["orders:0", "5-0", MARKS, "shipping"] {
         assert!(e.to_string().contains(part), "{part}: {e}");
     }
+
     // A failed first forward creates no mark.
     let new = SourcePosition::in_order("new", StreamId::new(1, 0));
     shipping.forward(&new, &out).unwrap_err();
     assert_eq!(command_int(&server, &["HEXISTS", MARKS, "new"]), 0);
+
     command_text(&server, &["DEL", stream]);
     assert!(matches!(forward().unwrap(), ForwardResult::Forwarded(_)));
     command_text(&server, &["DEL", MARKS]);
@@ -425,6 +452,7 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
         "shipping",
         0..1,
     );
+
     // The second message fails, so the script has to undo the first.
     command_text(&server, &["SET", "re:s:{shipping}:1", "no stream"]);
     let before = stream_len(&server, "shipping", 0);
@@ -440,6 +468,7 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
             Some(ServerErrorKind::NoPermission),
             "{e}"
         );
+
         let error_text = e.to_string();
         for grant in [&*format!("+{denied}"), "+xadd", "~re:*{shipping}*"] {
             assert!(error_text.contains(grant), "{error_text}");
@@ -457,11 +486,15 @@ fn acl_denial_publishes_nothing_and_lists_required_permissions() {
 #[test]
 fn racing_forwarders_produce_one_copy_in_order() {
     const EVENTS: u64 = 300;
+
     let server = server();
-    let (copies, duplicates) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let copies = AtomicUsize::new(0);
+    let duplicates = AtomicUsize::new(0);
     thread::scope(|s| {
         for start in 0..3 {
-            let (server, copies, duplicates) = (&server, &copies, &duplicates);
+            let server = &server;
+            let copies = &copies;
+            let duplicates = &duplicates;
             s.spawn(move || {
                 let shipping = forwarder(server);
                 for n in 1..=EVENTS {
@@ -478,6 +511,7 @@ fn racing_forwarders_produce_one_copy_in_order() {
             });
         }
     });
+
     let all: Vec<_> = (1..=EVENTS).map(|n| n.to_string()).collect();
     assert_eq!(bodies(&server, 0), all);
     assert_eq!(copies.into_inner(), EVENTS as usize);
@@ -505,11 +539,13 @@ fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usi
         ) {
             return StubResponse::Default;
         }
+
         let mut seen = count.lock().unwrap();
         *seen += 1;
         if *seen == n && cut == Cut::Before {
             return StubResponse::Close;
         }
+
         client.send(args).unwrap();
         let reply = client.receive().unwrap();
         if *seen == n {
@@ -523,7 +559,10 @@ fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usi
 #[test]
 fn disconnect_at_any_command_leaves_one_copy() {
     for cut in [Cut::Before, Cut::After] {
-        let (mut n, mut died, mut forwarded) = (0, 0, 0);
+        let mut n = 0;
+        let mut died = 0;
+        let mut forwarded = 0;
+
         // Move the cut later until the forwarder finishes before it.
         loop {
             n += 1;
@@ -541,6 +580,7 @@ fn disconnect_at_any_command_leaves_one_copy() {
                 }
             }
             drop(interrupted);
+
             // A replacement restarts from the first message.
             let replacement = forwarder(&server);
             let mut copies = 0;
@@ -554,12 +594,14 @@ fn disconnect_at_any_command_leaves_one_copy() {
                     }
                 }
             }
+
             assert_eq!(
                 bodies(&server, 0),
                 ["1", "2", "3"],
                 "{cut:?} at command {n}"
             );
             assert_eq!(mark(&server, "orders:0"), "3-0");
+
             forwarded += 3 - copies;
             match lost {
                 Some(_) => died += 1,
@@ -568,6 +610,7 @@ fn disconnect_at_any_command_leaves_one_copy() {
                 None => break,
             }
         }
+
         assert!(
             died >= 4,
             "{cut:?}: {died} of {n} runs failed; expected one per script call, including \

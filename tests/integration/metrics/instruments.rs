@@ -88,6 +88,7 @@ fn publishing(peaks: &mut Peaks) {
     for _ in 0..2 {
         publisher.send(&draft(0).dedupe("once", HOUR)).unwrap();
     }
+
     publisher
         .schedule(&draft(0), DeliveryTime::After(ms(50)))
         .unwrap();
@@ -97,6 +98,7 @@ fn publishing(peaks: &mut Peaks) {
     publisher
         .schedule(&draft(1), DeliveryTime::After(ms(50)))
         .unwrap();
+
     let known = [
         "streams.published",
         "streams.publish.repeated",
@@ -106,6 +108,7 @@ fn publishing(peaks: &mut Peaks) {
         "streams.delayed.postponed",
     ];
     peaks.wait_for_nonzero(&streams, &known);
+
     relay.fault(Direction::Replies, Fault::BlackHole);
     publisher.send(&draft(0)).unwrap_err();
     peaks.wait_for_nonzero(&streams, &["streams.publish.unknown"]);
@@ -123,13 +126,16 @@ fn buffered(peaks: &mut Peaks) {
     let message = Record::new("T", "x").key("k");
     publisher.enqueue(&message).unwrap();
     assert!(publisher.flush(WAIT_TIMEOUT).is_clean());
+
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     publisher.enqueue(&message).unwrap();
     wait_until("the write", || stream_len(&server, topic, 0) == 2);
+
     run_command(&server, &["XTRIM", &stream_key(topic, 0), "MAXLEN", "0"]);
     relay.reset();
     assert!(publisher.flush(WAIT_TIMEOUT).is_clean());
     peaks.wait_for_nonzero(&streams, &["streams.publish.possible_duplicates"]);
+
     relay.refuse_new(true).unwrap();
     relay.reset();
     for _ in 0..1000 {
@@ -142,6 +148,7 @@ fn buffered(peaks: &mut Peaks) {
     let closed = publisher.close(ms(50));
     assert!(!closed.undelivered.is_empty());
     peaks.wait_for_nonzero(&streams, &["streams.buffer.returned"]);
+
     drop(publisher);
     wait_until("the queue to be gone", || {
         values(&streams, "streams.buffer.queued").is_empty()
@@ -189,16 +196,19 @@ fn consuming(peaks: &mut Peaks) {
         .max_in_flight(1)
         .max_partitions(2)
         .block_timeout(SHORT);
+
     let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
     let builder = builder.on_error(config::OnError::Skip);
     let consumer = builder.handler(handle).start().unwrap();
     wait_until("two partitions", || consumer.owned().len() == 2);
+
     let own = consumer.owned();
     let publisher = streams.publisher(topic).unwrap();
     publisher
         .send(&Record::new("U", "").partition(own[0]))
         .unwrap();
     publish_to(&streams, topic, own[0], &["fine", "skip", "park", "panic"]);
+
     let payload = "0123456789abcdef0123456789abcdef 70000";
     let raw = [
         "XADD",
@@ -212,6 +222,7 @@ fn consuming(peaks: &mut Peaks) {
         payload,
     ];
     server.command(&raw).unwrap();
+
     let known = [
         "streams.consumed",
         "streams.filtered",
@@ -229,6 +240,7 @@ fn consuming(peaks: &mut Peaks) {
         "streams.partitions.unowned",
     ];
     peaks.wait_for_nonzero(&streams, &known);
+
     let errors = |policy: &str, name: &str| {
         let labels = [topic, "c", policy, name].map(str::to_owned).to_vec();
         values(&streams, "streams.errors").get(&labels).copied()
@@ -250,13 +262,16 @@ fn consuming(peaks: &mut Peaks) {
     ];
     peaks.wait_for_nonzero(&streams, &behind);
     publish_and_wait_for_read(&server, &streams, &stream_key(topic, own[0]));
+
     // The second call waits for the in-flight permit. The wait is not observable until it ends.
     thread::sleep(SHORT);
     go.store(true, SeqCst);
     peaks.wait_for_nonzero(&streams, &["streams.backpressure.wait"]);
+
     go.store(false, SeqCst);
     publish_to(&streams, topic, own[0], &["block"]);
     peaks.wait_for_nonzero(&streams, &["streams.blocked", "streams.block.duration_ms"]);
+
     go.store(true, SeqCst);
     publish_to(&streams, topic, own[1], &["stop"]);
     peaks.wait_for_nonzero(&streams, &["streams.stopped"]);
@@ -288,6 +303,7 @@ fn dead_letters(peaks: &mut Peaks) {
     let streams = Streams::open(settings).unwrap();
     let payload = "0123456789abcdef0123456789abcdef 70000";
     publish_to(&streams, topic, 0, &["park"]);
+
     let raw = [
         "XADD",
         &stream_key(topic, 0),
@@ -300,6 +316,7 @@ fn dead_letters(peaks: &mut Peaks) {
         payload,
     ];
     server.command(&raw).unwrap();
+
     let dead_lettering = |name: &str, age| {
         let never = AtomicBool::new(false);
         let builder = streams
@@ -311,11 +328,13 @@ fn dead_letters(peaks: &mut Peaks) {
         let consumer = builder.handler(move |m: &Message<'_>| scripted_handler(m, &never));
         consumer.start().unwrap()
     };
+
     let _short_retention = dead_lettering("d", ms(1000));
     dead_lettering("c", HOUR).drain(WAIT_TIMEOUT).unwrap();
     let dead_letters = streams.admin().dead_letters(topic, "c");
     let all = dead_letters.page(None, 10).unwrap().items;
     assert_eq!(all.len(), 2);
+
     // Approximate trimming removes whole nodes of 100 entries.
     publish_to(&streams, "m-many", 0, &["park"; 250]);
     let many = streams
@@ -326,6 +345,7 @@ fn dead_letters(peaks: &mut Peaks) {
         .dead_letters_evict(true);
     let many = many.handler(|_| Err(LedgerDown).or_dead_letter());
     let _many = many.start().unwrap();
+
     for letter in &all {
         dead_letters
             .clone()
@@ -333,6 +353,7 @@ fn dead_letters(peaks: &mut Peaks) {
             .replay(&[letter.id])
             .unwrap();
     }
+
     dead_letters.delete(&[all[0].id]).unwrap();
     let known = [
         "streams.dead.length",
@@ -351,10 +372,12 @@ fn queueing(peaks: &mut Peaks) {
     let topic = "m-queue";
     let settings = settings(&server.url(), topic, 1).sample_interval(ms(1000));
     let streams = Streams::open(settings).unwrap();
+
     let begun = Seen::default();
     let go = Arc::new(AtomicBool::new(false));
     let handle = {
-        let (begun, go) = (begun.clone(), Arc::clone(&go));
+        let begun = begun.clone();
+        let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
             match m.body() {
@@ -363,6 +386,7 @@ fn queueing(peaks: &mut Peaks) {
             }
         }
     };
+
     let builder = worker(&streams, topic).commit_interval(SHORT);
     let builder = builder
         .on_error(OnError::Retry)
@@ -374,8 +398,10 @@ fn queueing(peaks: &mut Peaks) {
     publish_to(&streams, topic, 0, &["fails"]);
     begun.wait_for(2);
     peaks.wait_for_nonzero(&streams, &["streams.retried", "streams.acked"]);
+
     let id = publish_to(&streams, topic, 0, &["wait"])[0].to_string();
     begun.wait_for(3);
+
     // These stay unread while the handler is blocked.
     publish_to(&streams, topic, 0, &["fine", "fine"]);
     let sampled = [
@@ -385,6 +411,7 @@ fn queueing(peaks: &mut Peaks) {
         "streams.unread",
     ];
     peaks.wait_for_nonzero(&streams, &sampled);
+
     let claim = ["XCLAIM", &stream_key(topic, 0), "c", "tool", "0", &id];
     server.command(&claim).unwrap();
     go.store(true, SeqCst);
@@ -400,6 +427,7 @@ fn gaps(peaks: &mut Peaks) {
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2"]);
         let consumer = recording(builder(), &seen).start().unwrap();
         seen.wait_for(3);
+
         consumer.stop();
         publish_to(&streams, topic, 0, &["3", "4", "5"]);
         if !counted {
@@ -409,6 +437,7 @@ fn gaps(peaks: &mut Peaks) {
                 .command(&["HSET", &key, "0", &ids[1].to_string()])
                 .unwrap();
         }
+
         let key = stream_key(topic, 0);
         server.command(&["XTRIM", &key, "MAXLEN", "1"]).unwrap();
         let _consumer = recording(builder(), &seen).start().unwrap();
@@ -420,6 +449,7 @@ fn gaps(peaks: &mut Peaks) {
         };
         peaks.wait_for_nonzero(&streams, known);
     }
+
     let settings = settings(&server.url(), "m-missing", 1).sample_interval(ms(1000));
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "m-missing", 0, &["0"]);
@@ -429,6 +459,7 @@ fn gaps(peaks: &mut Peaks) {
     wait_until("the lane to block", || {
         consumer.partitions()[0].state == LaneState::Blocked
     });
+
     publish_to(&streams, "m-missing", 0, &["1", "2", "3"]);
     let trim = ["XTRIM", &stream_key("m-missing", 0), "MAXLEN", "1"];
     server.command(&trim).unwrap();
@@ -449,6 +480,7 @@ fn trimming(peaks: &mut Peaks) {
     let streams = Streams::open(settings.with_topic(topic, of_topic)).unwrap();
     let seen = Seen::default();
     publish_to(&streams, topic, 0, &["first"]);
+
     let consumer = recording(streams.consumer(topic).name("c"), &seen);
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     publish(&streams, topic, 0..200);
@@ -456,6 +488,7 @@ fn trimming(peaks: &mut Peaks) {
     let late = recording(streams.consumer(topic).name("late"), &seen);
     late.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     run_command(&server, &["CONFIG", "SET", "maxmemory", "50mb"]);
+
     let limited = TopicSettings::default().max_backlog(10);
     streams.admin().create("m-backlog", limited).unwrap();
     let rejecting = streams.publisher("m-backlog").unwrap();
@@ -507,6 +540,7 @@ fn busy_gauge_grows_while_handler_is_stuck() {
     let consumer = streams.consumer(topic).name("c").block_timeout(SHORT);
     let consumer = consumer.handler(handle).start().unwrap();
     wait_until_running(&consumer);
+
     publish_to(&streams, topic, 0, &["wait"]);
     publish_to(&streams, topic, 1, &["stop"]);
     let of = |name: &str, partition: &str| {
@@ -515,16 +549,19 @@ fn busy_gauge_grows_while_handler_is_stuck() {
     };
     let busy = |partition: &str| of("streams.handler.busy_ms", partition).unwrap();
     wait_until("the call", || busy("0") > 0.0);
+
     let first = busy("0");
     wait_until("the gauge to grow", || busy("0") > first);
     wait_until("the stop", || of("streams.stopped", "1") == Some(1.0));
     assert_eq!((busy("1"), of("streams.stopped", "0")), (0.0, Some(0.0)));
+
     drop(stop_guard);
     wait_until("the call to end", || busy("0") == 0.0);
     wait_until("the message to be counted", || {
         of("streams.consumed", "0") == Some(1.0)
     });
     consumer.stop();
+
     // A normal stop removes a lane's series. A lane stopped by an error keeps them until the handle
     // is dropped.
     assert_eq!(
@@ -532,6 +569,7 @@ fn busy_gauge_grows_while_handler_is_stuck() {
         (None, None)
     );
     assert_eq!(of("streams.stopped", "1"), Some(1.0));
+
     drop(consumer);
     assert!(values(&streams, "streams.stopped").is_empty());
     assert!(values(&streams, "streams.in_flight").is_empty());
@@ -549,14 +587,17 @@ fn released_partition_has_no_series() {
         let consumer = recording(builder, &Seen::default()).start().unwrap();
         (streams, consumer)
     };
+
     let partitions = |streams: &Streams| -> Vec<String> {
         let all = values(streams, "streams.blocked").into_keys();
         all.map(|labels| labels[1].clone()).collect()
     };
+
     let first = join("m-first");
     wait_until("series for both partitions", || {
         partitions(&first.0) == ["0", "1"]
     });
+
     let batches = |streams: &Streams| {
         let text = streams.metrics().to_prometheus();
         let families = prometheus::parse(&text).unwrap();
@@ -567,6 +608,7 @@ fn released_partition_has_no_series() {
             .1
             .1
     };
+
     publish_to(&first.0, topic, 0, &["a"]);
     publish_to(&first.0, topic, 1, &["a"]);
     wait_until("both messages", || batches(&first.0) == 2.0);
@@ -580,6 +622,7 @@ fn released_partition_has_no_series() {
         2.0,
         "consumer-level series survive a rebalance"
     );
+
     drop(second);
     wait_until("series for both partitions", || {
         partitions(&first.0) == ["0", "1"]
@@ -606,6 +649,7 @@ fn label_cardinality_is_bounded() {
         Ok(n) if n % 7 == 0 => Err(format!("no {n}"))?,
         _ => Ok(()),
     };
+
     let ordered = streams
         .consumer(topic)
         .name("c")
@@ -616,11 +660,13 @@ fn label_cardinality_is_bounded() {
         .handler(handle)
         .start()
         .unwrap();
+
     let queue = worker(&streams, topic)
         .name("q")
         .on_error(config::OnError::Skip)
         .handler(handle);
     let queue = queue.start().unwrap();
+
     // Compare label sets only, because some instruments appear only while their value is known.
     let labels = || {
         let text = streams.metrics().to_prometheus();
@@ -629,6 +675,7 @@ fn label_cardinality_is_bounded() {
         let labels = all.map(|(_, (labels, _))| format!("{labels:?}"));
         labels.collect::<BTreeSet<_>>()
     };
+
     let publisher = streams.publisher(topic).unwrap();
     let publish = |range: std::ops::Range<u32>| {
         let all = range.map(|n| [format!("key-{n}"), format!("T{n}"), n.to_string()]);
@@ -639,12 +686,14 @@ fn label_cardinality_is_bounded() {
         let stored = publisher.send_batch(&all.collect::<Vec<_>>());
         assert!(stored.iter().all(Result::is_ok));
     };
+
     let done = |n: f64| {
         let sum = |name| values(&streams, name).values().sum::<f64>();
         wait_until("all to be handled", || {
             sum("streams.consumed") + sum("streams.skipped") == 2.0 * n
         });
     };
+
     publish(0..100);
     done(100.0);
     let before = labels();
@@ -660,11 +709,13 @@ fn label_cardinality_is_bounded() {
     for n in 1..10 {
         publish(n * 1000..(n + 1) * 1000);
     }
+
     publish(100..1000);
     done(10_000.0);
     let known = || streams.ownership().iter().map(|o| o.members.len()).max();
     wait_until("the members to be seen", || known() > Some(1000));
     assert_eq!(labels(), before);
+
     // Dropped consumers leave no series.
     for n in 0..20 {
         let name = format!("passing-{n}");
@@ -678,15 +729,18 @@ fn label_cardinality_is_bounded() {
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", "x").unwrap();
     }
+
     let with_others = labels();
     let others: Vec<_> = with_others.difference(&before).collect();
     assert!(others.iter().all(|labels| labels.contains("dropped-")));
     assert_eq!(others.len(), 200 * 3, "two partitions each, and the topic");
+
     let drop_them = "for _, key in ipairs(redis.call('KEYS', '*{dropped-*}*')) do redis.call('UNLINK', key) end";
     server.command(&["EVAL", drop_them, "0"]).unwrap();
     wait_until("the series of deleted topics to be removed", || {
         labels() == before
     });
+
     drop((ordered, queue));
     let left = streams.metrics().to_prometheus();
     assert!(!left.contains("consumer="), "{left}");
@@ -701,6 +755,7 @@ fn metrics_handle_does_not_keep_streams_alive() {
         .unwrap()
         .publish("k", "T", "x")
         .unwrap();
+
     let metrics = streams.metrics();
     let other = metrics.clone();
     assert!(
@@ -708,6 +763,7 @@ fn metrics_handle_does_not_keep_streams_alive() {
             .to_prometheus()
             .contains("streams_published_total{topic=\"m-ends\",partition=\"0\"} 1\n")
     );
+
     drop(streams);
     assert_eq!(metrics.to_prometheus(), "");
 }

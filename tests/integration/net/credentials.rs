@@ -20,19 +20,23 @@ fn everything_resumes_after_rotating_the_password_and_killing_all_connections(
     Mode { delivery, .. }: Mode,
 ) {
     let topic = &*unique_topic();
-    let (server, version) = (server(), Arc::new(AtomicU32::new(0)));
+    let server = server();
+    let version = Arc::new(AtomicU32::new(0));
     run_command(
         &server,
         &["ACL", "SETUSER", "app", "on", ">0", "~*", "+@all"],
     );
+
     let current = Arc::clone(&version);
     let settings = settings(&server.url(), topic, 1).credentials_provider(move || {
         Ok(Credentials::new("app", current.load(SeqCst).to_string()))
     });
-    let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
     let builder = streams.consumer(topic).name("c").delivery(delivery);
     let _consumer = recording(builder, &seen).start().unwrap();
     let apis = publish_apis(&streams, topic);
+
     let publish_and_commit = || {
         let ids = apis
             .iter()
@@ -50,10 +54,12 @@ fn everything_resumes_after_rotating_the_password_and_killing_all_connections(
     wait_until("a rejected login", || {
         !run_command(&server, &["ACL", "LOG"]).items().is_empty()
     });
+
     version.store(1, SeqCst);
     thread::sleep(SHORT);
     let rotated = Instant::now();
     assert_prompt("resuming", publish_and_commit);
+
     eprintln!("{delivery:?} resumed after {:?}", rotated.elapsed());
     seen.wait_for(2 * apis.len());
 }
@@ -74,17 +80,21 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
             &["ACL", "SETUSER", user, "on", ">x", "~*", "+@all"],
         );
     }
+
     let current = Arc::clone(&version);
     let settings = settings(&server.url(), topic, 1).credentials_provider(move || {
         let token = Credentials::new(format!("token{}", current.load(SeqCst)), "x");
         Ok(token.expires_in(Duration::from_secs(1)))
     });
-    let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
     let builder = streams.consumer(topic).name("c").delivery(delivery);
     let _consumer = recording(builder.block_timeout(SHORT), &seen)
         .start()
         .unwrap();
-    let (apis, mut sent) = (publish_apis(&streams, topic), 0);
+    let apis = publish_apis(&streams, topic);
+    let mut sent = 0;
+
     let mut publish_all = || {
         for (_, publish) in &apis {
             publish(TestMessage::default()).unwrap();
@@ -92,18 +102,21 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
         sent += apis.len();
         assert_eq!(seen.wait_for(sent).len(), sent);
     };
+
     // Returns the IDs of the clients whose `CLIENT LIST` line has all of `texts`.
     let clients = |texts: &[&str]| -> Vec<String> {
         let list = command_text(&server, &["CLIENT", "LIST"]);
         let lines = list.lines().filter(|l| texts.iter().all(|t| l.contains(t)));
         lines.map(|l| l.split(' ').next().unwrap().into()).collect()
     };
+
     publish_all();
     let mut kept = Vec::new();
     wait_until("a blocked lane", || {
         kept = clients(&["cmd=xread"]);
         !kept.is_empty()
     });
+
     kept.extend(clients(&["streams-outbox"]));
     kept.extend(clients(&["streams-sender"]));
 
@@ -111,6 +124,7 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
     wait_until("the renewal", || {
         !clients(&["cmd=xread", "user=token1"]).is_empty()
     });
+
     // From now on, any command under the old token fails.
     run_command(&server, &["ACL", "SETUSER", "token0", "-xadd", "-multi"]);
     wait_until("the same connections to have the new token", || {
@@ -154,6 +168,7 @@ fn failing_provider_is_reported_and_its_last_result_is_used() {
                 Err("vault is sealed".into())
             }))
         };
+
         assert_prompt("the fallback", || publish(&open(1).unwrap(), "t", 0..1));
         assert!(!logged(&[expected, "event=credentials_provider_failed"]).is_empty());
         let e = open(0).unwrap_err();

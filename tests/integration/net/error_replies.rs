@@ -46,6 +46,7 @@ fn database_is_selected_after_every_reconnect(Mode { delivery, .. }: Mode) {
     let consumer = recording(consumer.commit_interval(ms(5)), &seen)
         .start()
         .unwrap();
+
     let publisher = streams.publisher(topic).unwrap();
     let mut dedicated = publisher.dedicated();
     let mut stored = 0;
@@ -58,9 +59,11 @@ fn database_is_selected_after_every_reconnect(Mode { delivery, .. }: Mode) {
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
             .unwrap();
     }
+
     wait_until("publishing to resume", || {
         publisher.publish("", "T", "last").is_ok()
     });
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(seen.len() > stored, "{} of {stored}", seen.len());
     assert_eq!(server.command(&["DBSIZE"]).unwrap().int(), Some(0));
@@ -87,6 +90,7 @@ fn unknown_database_is_a_configuration_error() {
 fn password_with_special_characters_works_and_is_redacted() {
     const PASSWORD: &str = "p@s#s/%25+:=?&x";
     const ENCODED: &str = "p%40s%23s%2F%2525%2B%3A%3D%3F%26x";
+
     let server = PrivateServer::builder().tcp().password(PASSWORD);
     let server = server.start().unwrap();
     let address = format!("127.0.0.1:{}", server.port());
@@ -105,6 +109,7 @@ fn password_with_special_characters_works_and_is_redacted() {
         let seen = Seen::default();
         let consumer = recording(streams.consumer("secret").name("c"), &seen);
         print(&consumer);
+
         let consumer = consumer.start().unwrap();
         let publisher = streams.publisher("secret").unwrap();
         publisher.publish("k", "T", "hello").unwrap();
@@ -116,9 +121,11 @@ fn password_with_special_characters_works_and_is_redacted() {
     let raw = format!("redis://:{PASSWORD}@{address}");
     let e = Streams::connect(raw).unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
+
     for word in ["password", "%23"] {
         assert!(e.to_string().contains(word), "{word}: {e}");
     }
+
     errors.push(e);
     for wrong in [format!("{PASSWORD}!"), String::new()] {
         let wrong = settings(&address, "secret", 1).password(&*wrong);
@@ -135,6 +142,7 @@ fn password_with_special_characters_works_and_is_redacted() {
         );
         errors.push(e);
     }
+
     print(&errors);
     printed.extend(errors.iter().map(ToString::to_string));
     printed.extend(logged(&[]));
@@ -153,6 +161,7 @@ fn client_name_is_sanitized_and_optional() {
         "ACL", "SETUSER", "plain", "on", ">pw", "~*", "&*", "+@all", "-client",
     ];
     server.command(&rules).unwrap();
+
     let restricted = format!("redis://plain:pw@127.0.0.1:{}", server.port());
     for (url, listed) in [(&*restricted, 0), (&server.tcp_url(), 1)] {
         let streams = open(url, "greet", 1);
@@ -167,6 +176,7 @@ fn client_name_is_sanitized_and_optional() {
             connections(&server, "streams-rd:greet:b-ro-eins:p0").len(),
             listed
         );
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         let positions = server.command(&["EXISTS", "re:p:{greet}:büro eins"]);
         assert_eq!(positions.unwrap().int(), Some(1));
@@ -181,12 +191,14 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", "first").unwrap();
     let mut admin = server.client().unwrap();
+
     // This client, the publisher and the delay scheduler.
     let present = 3;
     wait_until("the startup connection to close", || {
         let clients = admin.command(&["CLIENT", "LIST"]).unwrap().text();
         clients.lines().count() == present
     });
+
     let mut limit = |n: usize| {
         let n = n.to_string();
         admin.command(&["CONFIG", "SET", "maxclients", &n]).unwrap();
@@ -195,6 +207,7 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
     let full = settings(&server.tcp_url(), topic, 16).start_timeout(ms(1500));
     let e = Streams::open(full).unwrap_err();
     assert_rejected(&e, ServerErrorKind::Transient, "ERR", true);
+
     let address = format!("127.0.0.1:{}", server.port());
     for word in ["connect", "maxclients", &address] {
         assert!(e.to_string().contains(word), "{word}: {e}");
@@ -206,6 +219,7 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
     let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
         .start()
         .unwrap();
+
     let running_lanes = || {
         let all = consumer.partitions();
         all.iter().filter(|p| p.state == LaneState::Running).count()
@@ -213,6 +227,7 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
     wait_until("some lanes to run", || running_lanes() >= 3);
     let is_reported = || streams.health().description.contains("maxclients");
     wait_until("health to mention maxclients", is_reported);
+
     let mut rejected = || {
         let info = admin.command(&["INFO", "stats"]).unwrap().text();
         let line = info
@@ -220,13 +235,17 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
             .find_map(|l| l.strip_prefix("rejected_connections:"));
         line.unwrap().trim().parse::<u64>().unwrap()
     };
-    let (began, before) = (Instant::now(), rejected());
+
+    let began = Instant::now();
+    let before = rejected();
     thread::sleep(4 * SECOND);
-    let (connects, took) = (rejected() - before, began.elapsed());
+    let connects = rejected() - before;
+    let took = began.elapsed();
     assert!(
         (1..=took.as_secs() + 1).contains(&connects),
         "{connects} in {took:?}"
     );
+
     admin
         .command(&["CONFIG", "SET", "maxclients", "1000"])
         .unwrap();
@@ -252,6 +271,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         ];
         server.command(&rules).unwrap()
     };
+
     let read = if delivery == Delivery::Ordered {
         "xread"
     } else {
@@ -261,12 +281,14 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
     let url = format!("redis://reader:pw@127.0.0.1:{}", server.port());
     let streams = open(&url, topic, 4);
     let seen = Seen::default();
+
     // Only a new read is rejected.
     let consumer = streams.consumer(topic).block_timeout(SECOND);
     let consumer = recording(consumer.delivery(delivery).name("c"), &seen)
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let refuse = |inject: &dyn Fn(), fix: &dyn Fn(), class: &str, tag: &str| {
         inject();
         wait_until("health to report the error", || {
@@ -279,20 +301,16 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
                 .iter()
                 .any(|p| p.state == LaneState::Refused)
         );
-        let (began, before) = (
-            Instant::now(),
-            server_stat(&server, "total_connections_received"),
-        );
-        let (reads, used) = (
-            server_stat(&server, "total_error_replies"),
-            lane_threads(topic).1,
-        );
+
+        let began = Instant::now();
+        let before = server_stat(&server, "total_connections_received");
+        let reads = server_stat(&server, "total_error_replies");
+        let used = lane_threads(topic).1;
         thread::sleep(2 * SECOND);
+
         let connects = server_stat(&server, "total_connections_received") - before - 2; // Exclude the two INFO connections.
-        let (reads, used) = (
-            server_stat(&server, "total_error_replies") - reads,
-            lane_threads(topic).1.saturating_sub(used),
-        );
+        let reads = server_stat(&server, "total_error_replies") - reads;
+        let used = lane_threads(topic).1.saturating_sub(used);
         let took = began.elapsed();
         assert!(connects <= took.as_secs() + 1, "{connects} in {took:?}");
         assert!(
@@ -300,6 +318,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
             "{reads} refused reads in {took:?}"
         );
         assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+
         fix();
         let fixed_at = Instant::now();
         let body = seen.len() as u32;
@@ -310,12 +329,14 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         seen.wait_for(body as usize + 4);
         assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
     };
+
     refuse(
         &|| drop(user(&format!("-{read}"))),
         &|| drop(user("+@all")),
         "NOPERM",
         "permitted",
     );
+
     let key = &stream_key(topic, 2);
     refuse(
         &|| {
@@ -327,6 +348,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         "WRONGTYPE",
         "retyped",
     );
+
     // Replacing the stream is also reported as a loss.
     let losses = [
         "event=gap_detected",
@@ -334,6 +356,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         "event=group_lost",
     ];
     assert_few_warnings(topic, 4, &losses);
+
     for p in 0..4 {
         let lane = format!("topic={topic} partition={p} consumer=c");
         let log_lines = logged(&["INFO reading resumed", &lane]);
@@ -358,11 +381,13 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         let publisher = streams.publisher(&topic).unwrap();
         let consumer = recording(consumer, &seen).start().unwrap();
         consumer.pause();
+
         let mut ids = Vec::new();
         for p in 0..4 {
             let draft = Record::new("T", "kept").partition(p);
             ids.push(publisher.send(&draft).unwrap().id);
         }
+
         let need = |n: &str| server.command(&["CONFIG", "SET", "min-replicas-to-write", n]);
         need("1").unwrap();
         consumer.resume();
@@ -371,12 +396,12 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         let key = format!("publish on re:s:{{{topic}}}:");
         assert!(e.to_string().contains(&key), "{e}");
         seen.wait_for(4);
-        let (began, before) = (
-            Instant::now(),
-            server_stat(&server, "total_connections_received"),
-        );
+
+        let began = Instant::now();
+        let before = server_stat(&server, "total_connections_received");
         thread::sleep(2 * SECOND);
         let connects = server_stat(&server, "total_connections_received") - before - 1;
+
         // In a sync mode, each lane may reconnect once.
         assert!(connects <= 4 + began.elapsed().as_secs(), "{connects}");
         need("0").unwrap();
@@ -386,9 +411,11 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
             let text = format!("{id}|");
             all.items().iter().any(|v| v.text().starts_with(&text))
         };
+
         let fixed_at = Instant::now();
         wait_until("all positions to be stored", || ids.iter().all(stored));
         assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), ["kept"; 4]);
         assert_few_warnings(&topic, 4, &[]);
@@ -406,6 +433,7 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
     let streams = open(&server.url(), topic, 4);
     let seen = Seen::default();
     let handled = seen.clone();
+
     let consumer = streams.consumer(topic).delivery(delivery).name("c");
     let consumer = if delivery == Delivery::Ordered {
         consumer.block_timeout(ms(300)).read_ahead(false)
@@ -414,6 +442,7 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
         // and reconnect to cancel the read if the check is rejected.
         consumer.block_timeout(10 * SECOND)
     };
+
     let consumer = consumer
         .read_timeout(10 * SECOND)
         .commit_interval(ms(20))
@@ -429,11 +458,13 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
         .unwrap();
     let publisher = streams.publisher(topic).unwrap();
     wait_until_running(&consumer);
+
     let blocked = format!("blocked_clients:{}\r", consumer.partitions().len());
     wait_until("all lanes to block", || {
         let info = server.command(&["INFO", "clients"]).unwrap();
         info.text().contains(&blocked)
     });
+
     publisher.publish("k", "T", "0").unwrap();
     seen.wait_for(1);
 
@@ -441,6 +472,7 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
     let spin = "local t = redis.call('TIME') local till = t[1] * 1000 + t[2] / 1000 + 3000 \
                 repeat t = redis.call('TIME') until t[1] * 1000 + t[2] / 1000 > till";
     script.send(&["EVAL", spin, "0"]).unwrap();
+
     let mut busy = 0;
     let mut stored = vec!["0".to_owned()];
     let began = Instant::now();
@@ -467,9 +499,11 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
         began.elapsed() > SECOND,
         "the publish should wait for the pause"
     );
+
     stored.push("paused".to_owned());
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), stored);
+
     for p in consumer.partitions() {
         assert_eq!((p.failures, p.skipped, p.connects), (0, 0, 1), "{p}");
     }
@@ -488,6 +522,7 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit(Mode { delivery, .. }: Mode) {
     let limit = "normal 1048576 0 0";
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", limit];
     server.command(&limit).unwrap();
+
     let streams = open(&server.url(), topic, 1);
     let publisher = streams.publisher(topic).unwrap();
     let bodies: Vec<_> = (0..40)
@@ -496,8 +531,10 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit(Mode { delivery, .. }: Mode) {
     for body in &bodies {
         publisher.publish("k", "T", body).unwrap();
     }
+
     let seen = Seen::default();
     let recorded = seen.clone();
+
     // A work queue would size its reads by the speed of a message handler.
     let handler = queue::batched(move |m| {
         recorded.push(String::from_utf8_lossy(m.body()).into_owned());
@@ -511,6 +548,7 @@ fn fetch_size_shrinks_to_fit_output_buffer_limit(Mode { delivery, .. }: Mode) {
         .start()
         .unwrap();
     seen.wait_for(40);
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(
         seen.all() == bodies,
@@ -533,6 +571,7 @@ fn redis_6_is_refused_with_the_found_and_required_versions() {
     .unwrap();
     let error = Streams::open(settings(&stub.url(), "old", 1)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Config, "{error}");
+
     let message = error.to_string();
     assert!(
         message.contains("Redis 6.2.14") && message.contains("Redis 7.0"),

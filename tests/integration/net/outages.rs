@@ -39,6 +39,7 @@ fn assert_resumes(
             publisher.send(&draft).is_ok()
         });
     }
+
     wait_until("each partition to be read again", || {
         let seen = seen.all();
         (0..partitions).all(|p| seen.contains(&format!("{tag}-{p}")))
@@ -50,8 +51,10 @@ fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = durable();
     let streams = open(&server.url(), topic, 4);
-    let (seen, entered) = (Seen::default(), Seen::default());
-    let (bodies, calls) = (seen.clone(), entered.clone());
+    let seen = Seen::default();
+    let entered = Seen::default();
+    let bodies = seen.clone();
+    let calls = entered.clone();
     let consumer = streams
         .consumer(topic)
         .delivery(delivery)
@@ -69,6 +72,7 @@ fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let publisher = streams.publisher(topic).unwrap();
     let down = |streams: &Streams| streams.health().cause == Cause::Unreachable;
     let mut stored = 0;
@@ -101,6 +105,7 @@ fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
                 thread::sleep(ms(1500));
             }
         }
+
         server.kill();
         wait_until("the outage to be seen", || down(&streams));
         server.restart().unwrap();
@@ -108,8 +113,10 @@ fn lanes_resume_after_crash_in_any_state(Mode { delivery, .. }: Mode) {
         assert_resumes(&publisher, 4, &seen, &tag, Instant::now());
     }
     assert_eq!(lane_threads(topic).0, total_lanes(delivery, 4));
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let seen = seen.all();
+
     // Messages processed since the last flush may be redelivered.
     assert!(seen.iter().filter(|b| *b == "many").count() >= stored);
     assert!(seen.contains(&"slow".into()));
@@ -129,6 +136,7 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
     let server = durable();
     let relay = Relay::to(&server).unwrap();
     let address = relay.addr().to_string();
+
     // An earlier test may have logged the same port.
     let earlier_lines = logged(&[&address]).len();
     let settings = settings(&relay.url(), topic, 16).publish_timeout(2 * SECOND);
@@ -138,6 +146,7 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", "first").unwrap();
     seen.wait_for(1);
@@ -158,13 +167,18 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
             }
             last
         });
+
         server.kill();
-        let (began, connects, (threads, used)) =
-            (Instant::now(), relay.accepted(), lane_threads(topic));
+        let began = Instant::now();
+        let connects = relay.accepted();
+        let (threads, used) = lane_threads(topic);
         thread::sleep(Duration::from_secs(8));
-        let (connects, took) = (relay.accepted() - connects, began.elapsed());
+
+        let connects = relay.accepted() - connects;
+        let took = began.elapsed();
         let (threads_now, used_now) = lane_threads(topic);
         drop(end);
+
         // One immediate reconnect, then one per second.
         assert!(
             (4..=took.as_secs() + 2).contains(&connects),
@@ -173,12 +187,14 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
         assert_eq!([threads, threads_now], [total_lanes(delivery, 16); 2]);
         let used = used_now.saturating_sub(used);
         assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+
         let e = hammering.join().unwrap().expect("publishing to fail");
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::Connect, Outcome::NotApplied)
         );
         assert!(e.is_retryable());
+
         let text = e.to_string();
         for word in ["publish", topic, &relay.addr().to_string()] {
             assert!(text.contains(word), "{word} is not in: {text}");
@@ -186,11 +202,13 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
     });
     let mut lines = logged(&[&address]).split_off(earlier_lines);
     lines.retain(|l| !l.starts_with("DEBUG"));
+
     for p in 0..16 {
         let of = format!("topic={topic} partition={p} ");
         let n = lines.iter().filter(|l| l.contains(&of)).count();
         assert!(n <= 1, "{n} lines of partition {p}");
     }
+
     // Four more lines: server address, outage, flusher or reclaimer, and leases.
     assert!(lines.len() <= total_lanes(delivery, 16) + 4, "{lines:#?}");
     assert!(streams.health().description.contains(&address));
@@ -207,6 +225,7 @@ in_modes!(long_outage_limits_logs_cpu_and_reconnects: ordered, work_queue, lease
 fn cut_off_idle_lane(server: &PrivateServer, relay: &Relay, streams: &Streams, topic: &str) {
     let connects = || partition_status(streams, topic, 0).unwrap().connects;
     wait_until_idle(streams);
+
     // The relay knows connections only by number, so make the lane's the newest.
     wait_until("only the lane to reconnect", || {
         let before = (relay.accepted(), connects());
@@ -215,13 +234,16 @@ fn cut_off_idle_lane(server: &PrivateServer, relay: &Relay, streams: &Streams, t
         wait_until("the lane to reconnect", || connects() > before.1);
         relay.accepted() == before.0 + 1
     });
+
     let newest = relay.accepted();
     wait_until_idle(streams);
     relay.fault_connection(newest, Fault::BlackHole);
 }
 
 fn idle_lane_replaces_a_dead_connection_within_fifteen_seconds(Mode { delivery, .. }: Mode) {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), topic, 1);
     let builder = streams.consumer(topic).name("c").delivery(delivery);
@@ -235,11 +257,13 @@ in_modes!(idle_lane_replaces_a_dead_connection_within_fifteen_seconds: ordered, 
 
 #[test]
 fn idle_lane_reports_a_runaway_script_within_five_seconds() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     let streams = open(&server.url(), topic, 1);
     let builder = streams.consumer(topic).name("c");
     let _consumer = builder.handler(|_| Ok(())).start().unwrap();
     wait_until_idle(&streams);
+
     run_command(&server, &["CONFIG", "SET", "busy-reply-threshold", "100"]);
     let mut client = server.client().unwrap();
     client.send(&["EVAL", "while true do end", "0"]).unwrap();
@@ -254,19 +278,24 @@ fn idle_lane_reports_a_runaway_script_within_five_seconds() {
 
 /// The server does not learn that the read was cancelled, and delivers the next job to it.
 fn job_that_is_delivered_to_a_cancelled_read_is_processed(mode: Mode) {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), topic, 1);
     let builder = mode.configure(streams.consumer(topic));
     let builder = builder.block_timeout(8 * SECOND).read_timeout(SECOND);
+
     // The lost read must not use up the only delivery.
     let builder = builder.max_deliveries(1).retries(0);
     let consumer = recording(builder, &seen).start().unwrap();
     cut_off_idle_lane(&server, &relay, &streams, topic);
     consumer.pause_partition(0);
     wait_for_state(&consumer, 0, LaneState::Paused);
+
     consumer.resume_partition(0);
     wait_until_lanes_block(&server, &format!("{topic}:c:p0"), 2);
+
     // In a leased queue, the second job reaches the new read and must wait for the first.
     let jobs = 1 + u32::from(mode.delivery == config::Delivery::LeasedQueue);
     for n in numbers(0..jobs) {
@@ -279,10 +308,14 @@ in_modes!(job_that_is_delivered_to_a_cancelled_read_is_processed: work_queue, po
 /// The test sends the read of the lost connection, after the new connection has delivered a message.
 #[test]
 fn leased_queue_stays_in_order_if_a_lost_read_arrives_late() {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
-    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
+    let streams = open(&server.url(), topic, 1);
+    let key = stream_key(topic, 0);
     let gate = HandlerGate::default();
-    let (held, calls) = (gate.clone(), seen.clone());
+    let held = gate.clone();
+    let calls = seen.clone();
     let builder = worker(&streams, topic).delivery(config::Delivery::LeasedQueue);
     let builder = builder.block_timeout(NEVER).handler(move |m| {
         calls.push(body_text(m));
@@ -290,9 +323,11 @@ fn leased_queue_stays_in_order_if_a_lost_read_arrives_late() {
     });
     let consumer = builder.start().unwrap();
     wait_until_idle(&streams);
+
     let lane = connections(&server, &format!("{topic}:c:p0"))[0];
     run_command(&server, &["CLIENT", "KILL", "ID", &lane.to_string()]);
     wait_until("a new connection", || consumer.partitions()[0].connects > 1);
+
     publish_to(&streams, topic, 0, &["0"]);
     gate.wait_for(0);
     publish_to(&streams, topic, 0, &["1", "2"]);
@@ -305,11 +340,15 @@ fn leased_queue_stays_in_order_if_a_lost_read_arrives_late() {
 
 /// The test sends the read of a connection that was lost so long ago that the lane no longer expects it.
 fn job_that_is_delivered_to_a_very_late_read_is_processed(mode: Mode) {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
-    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
+    let streams = open(&server.url(), topic, 1);
+    let key = stream_key(topic, 0);
     let builder = mode.configure(streams.consumer(topic)).claim_idle(SECOND);
     let _consumer = recording(builder, &seen).start().unwrap();
     wait_until_idle(&streams);
+
     let member = queue::member_names(&server, &key).remove(0);
     queue::add_pending_for(&server, &key, &member, 0..2);
     assert_eq!(seen.wait_for(2), numbers(0..2));
@@ -319,7 +358,8 @@ in_modes!(job_that_is_delivered_to_a_very_late_read_is_processed: work_queue, le
 fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = durable();
-    let (block, slack) = (ms(500), ms(500));
+    let block = ms(500);
+    let slack = ms(500);
     let reads = open(&server.url(), topic, 2);
     let consumer = reads.consumer(topic).delivery(delivery).name("c");
     let consumer = recording(
@@ -329,6 +369,7 @@ fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mod
     .start()
     .unwrap();
     wait_until_running(&consumer);
+
     // Use a second address so that the two clients share no circuit breaker. The publish timeout
     // itself must mark the outage, since a failed reconnect would take twice as long.
     let url = format!("redis://127.0.0.1:{}", server.port());
@@ -346,14 +387,17 @@ fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mod
                 thread::sleep(ms(5));
             }
         });
+
         for kind in ["hangs", "is dead"] {
             for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
                 wait_until(role, || streams.health().status == Status::Healthy);
             }
+
             match kind {
                 "hangs" => server.pause().unwrap(),
                 _ => server.kill(),
             }
+
             let began = Instant::now();
             for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
                 wait_until(role, || streams.health().cause == Cause::Unreachable);
@@ -363,12 +407,14 @@ fn health_reports_outage_for_consumers_and_publishers(Mode { delivery, .. }: Mod
                 assert_eq!(health.status, Status::Unhealthy);
                 assert!(!health.description.is_empty());
             }
+
             let all = |state| consumer.partitions().iter().all(|p| p.state == state);
             wait_until("all lanes to disconnect", || all(LaneState::Disconnected));
             match kind {
                 "hangs" => server.resume().unwrap(),
                 _ => server.restart().unwrap(),
             }
+
             let up = Instant::now();
             for (role, streams) in [("reader", &reads), ("publisher", &writes)] {
                 wait_until(role, || streams.health().status == Status::Healthy);
@@ -415,6 +461,7 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
     .start()
     .unwrap();
     wait_until_running(&consumer);
+
     // Use few long delays, because a busy machine stretches each one. The server replies once per KiB loaded.
     run_command(&server, &["CONFIG", "SET", "rdbcompression", "no"]);
     run_command(&server, &["DEBUG", "POPULATE", "250", "key", "1024"]);
@@ -422,7 +469,8 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
     let slowly = ["--key-load-delay", "20000"];
     let events = ["--loading-process-events-interval-bytes", "1024"];
     server.restart_with(&[slowly, events].concat()).unwrap();
-    let (began, connects) = (Instant::now(), relay.accepted());
+    let began = Instant::now();
+    let connects = relay.accepted();
 
     wait_until("health to report LOADING", || {
         let health = streams.health();
@@ -444,12 +492,16 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
         e.is_retryable() && e.to_string().contains("loading its data"),
         "{e}"
     );
+
     thread::scope(|s| {
         let loaded = s.spawn(|| {
             let loading = || server.command(&["PING"]).is_err();
             assert!(loading(), "loading finished too early for this test");
             wait_until("the data to be loaded", || !loading());
-            let (connects, took) = (relay.accepted() - connects, began.elapsed());
+
+            let connects = relay.accepted() - connects;
+            let took = began.elapsed();
+
             // One per lost connection, one per connection on recovery, and one per second between.
             let lanes = total_lanes(delivery, 2) as u64;
             assert!(
@@ -458,6 +510,7 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
             );
             Instant::now()
         });
+
         let late = open(&server.url(), topic, 2);
         let late_seen = Seen::default();
         let late = recording(
@@ -466,18 +519,22 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
         )
         .start()
         .unwrap();
+
         let publisher = streams.publisher(topic).unwrap();
         let up = loaded.join().unwrap();
         assert_resumes(&publisher, 2, &seen, "loaded", up);
         late_seen.wait_for(2);
         assert!(up.elapsed() < RECOVERY_LIMIT, "{:?}", up.elapsed());
+
         // An idle retry lane is `Running` only after its first read returns.
         wait_until_running(&late);
         wait_until_running(&consumer);
+
         for p in late.partitions().iter().chain(&consumer.partitions()) {
             assert_eq!((p.failures, p.state), (0, LaneState::Running));
         }
     });
+
     for p in 0..2 {
         let lines = warned(&format!("topic={topic} partition={p} consumer=early"));
         assert!(lines.len() <= 1, "{lines:?}");
@@ -495,18 +552,23 @@ fn temporary_demotion_causes_no_busy_loop_or_log_flood(Mode { delivery, .. }: Mo
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", "first").unwrap();
 
     server.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
-    let (began, used) = (Instant::now(), lane_threads(topic).1);
+    let began = Instant::now();
+    let used = lane_threads(topic).1;
     let mut errors = Vec::new();
     while began.elapsed() < ms(3000) {
         errors.push(publisher.publish("k", "T", "refused").unwrap_err());
         thread::sleep(ms(5));
     }
-    let (used, took) = (lane_threads(topic).1.saturating_sub(used), began.elapsed());
+
+    let used = lane_threads(topic).1.saturating_sub(used);
+    let took = began.elapsed();
     assert!(used < took.mul_f64(0.02), "{used:?} in {took:?}");
+
     let address = server.socket_path();
     for e in &errors {
         let actual = (e.server_error_kind(), e.server_code(), e.outcome());
@@ -521,12 +583,15 @@ fn temporary_demotion_causes_no_busy_loop_or_log_flood(Mode { delivery, .. }: Mo
             "{e}"
         );
     }
+
     wait_until("health to report the outage", || {
         streams.health().cause == Cause::Unreachable
     });
+
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     assert_resumes(&publisher, 2, &seen, "back", Instant::now());
     assert!(!seen.all().contains(&"refused".into()));
+
     for p in 0..2 {
         let lines = warned(&format!("topic={topic} partition={p} "));
         assert!(lines.len() <= 1, "{lines:?}");
@@ -537,7 +602,8 @@ in_modes!(temporary_demotion_causes_no_busy_loop_or_log_flood: ordered, work_que
 /// Counts the sockets to `port` that are in `CLOSE_WAIT`.
 fn close_wait_sockets(port: u16) -> usize {
     let table = fs::read_to_string("/proc/self/net/tcp").unwrap();
-    let (to, close_wait) = (format!(":{port:04X}"), "08");
+    let to = format!(":{port:04X}");
+    let close_wait = "08";
     let columns = table
         .lines()
         .map(|l| l.split_whitespace().collect::<Vec<_>>());
@@ -561,6 +627,7 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
         .unwrap();
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("", "T", "first").unwrap();
+
     let all = || {
         let names = [
             topic,
@@ -569,17 +636,21 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
             "streams-positions",
             "streams-claims",
         ];
+
         names
             .map(|name| connections(&server, name).len())
             .iter()
             .sum::<usize>()
     };
+
     // The lanes, the flusher or reclaimer, the renewer and the publisher.
     wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
+
     // An idle read is replaced silently. Of the other requests that are interrupted, only the first is logged.
     seen.wait_for(1);
     wait_until_running(&consumer);
     wait_until_lanes_block(&server, topic, total_lanes(delivery, 4));
+
     for _ in 0..60 {
         server
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
@@ -588,15 +659,18 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
             publisher.publish("", "T", "more").is_ok()
         });
     }
+
     assert_resumes(&publisher, 4, &seen, "after", Instant::now());
     wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
     assert_eq!(lane_threads(topic).0, total_lanes(delivery, 4));
+
     for line in warned(&format!("topic={topic} partition=0 ")) {
         let is_read = line.contains("retrying: read on ");
         assert!(line.contains(" at 127.0.0.1:"), "{line}");
         assert!(!(is_read && line.contains("applied")), "{line}");
     }
     wait_until("no dead socket", || close_wait_sockets(server.port()) == 0);
+
     for p in 0..4 {
         let lines = warned(&format!("topic={topic} partition={p} "));
         assert!(lines.len() <= 1, "{lines:?}");

@@ -90,6 +90,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
         "*2\r\nKEY*0\r\n",
         "%1\r\nKEY_\r\n",
     ];
+
     let server = server();
     let full = Arc::new(AtomicBool::new(false));
     let script_full = Arc::clone(&full);
@@ -109,6 +110,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
     let consumer = recording(streams.consumer("empty").name("c"), &seen)
         .start()
         .unwrap();
+
     let reads = || {
         let mut by_partition: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for s in stub.received().iter().filter(|s| is_read(&s.args)) {
@@ -119,10 +121,12 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
         }
         by_partition
     };
+
     wait_until("25 reads of each partition", || {
         let reads = reads();
         reads.len() == encodings.len() && reads.values().all(|at| at.len() >= 25)
     });
+
     for (p, at) in reads() {
         for window in at.windows(21) {
             let took = window[20] - window[0];
@@ -133,6 +137,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
             );
         }
     }
+
     for p in consumer.partitions() {
         assert_eq!(
             (p.state, p.failures, p.connects),
@@ -142,6 +147,7 @@ fn immediate_empty_replies_cause_backoff_not_errors() {
         );
     }
     assert_eq!(streams.health().status, Status::Healthy);
+
     fill(&server, "empty", encodings.len());
     full.store(true, SeqCst);
     let seen = seen.wait_for(2 * encodings.len());
@@ -174,6 +180,7 @@ fn lane_recovers_from_malformed_replies() {
     let n = wrong.len();
     let server = server();
     fill(&server, "wrong", n);
+
     let good = Arc::new(AtomicBool::new(false));
     let script_good = Arc::clone(&good);
     let stub = scripted_proxy(&server, move |args, _| {
@@ -191,6 +198,7 @@ fn lane_recovers_from_malformed_replies() {
             .iter()
             .all(|p| p.state == LaneState::Refused)
     });
+
     for (p, (_, because)) in consumer.partitions().iter().zip(wrong) {
         let key = format!("re:s:{{wrong}}:{}", p.partition);
         for part in [because, &key, &stub.addr().to_string()] {
@@ -198,12 +206,14 @@ fn lane_recovers_from_malformed_replies() {
         }
         assert_eq!(p.position.id, StreamId::MIN);
     }
+
     let health = streams.health();
     assert_eq!(
         (health.status, health.cause),
         (Status::Unhealthy, Cause::Refused)
     );
     assert_eq!(seen.len(), 0);
+
     good.store(true, SeqCst);
     assert_eq!(sorted(seen.wait_for(2 * n)), filled(n));
     wait_until_running(&consumer);
@@ -308,7 +318,9 @@ fn restart_resumes_within_same_millisecond() {
             .command(&["XADD", "re:s:{ids}:0", id, "b", "B", "t", "T"])
             .unwrap();
     }
-    let (mut handled, mut stopped_ones) = (Vec::new(), Vec::new());
+
+    let mut handled = Vec::new();
+    let mut stopped_ones = Vec::new();
     for _ in all {
         let streams = open(&server.url(), "ids", 1);
         let (sender, receiver): (_, Receiver<StreamId>) = channel();
@@ -321,6 +333,7 @@ fn restart_resumes_within_same_millisecond() {
         handled.push(id);
         handled.extend(receiver.try_iter());
     }
+
     let handled: Vec<_> = handled.iter().map(StreamId::to_string).collect();
     assert_eq!(handled, all);
     let streams = open(&server.url(), "ids", 1);
@@ -340,6 +353,7 @@ fn entry_above_output_buffer_limit_is_reported_until_limit_is_raised() {
     let streams = open(&limited.url(), "huge", 1);
     let publisher = streams.publisher("huge").unwrap();
     publisher.publish("key", "T", vec![b'x'; 900_000]).unwrap();
+
     let seen = Seen::default();
     let consumer = recording(streams.consumer("huge").name("c").batch_size(2), &seen)
         .start()
@@ -349,12 +363,14 @@ fn entry_above_output_buffer_limit_is_reported_until_limit_is_raised() {
             .reason
             .contains("client-output-buffer-limit")
     });
+
     let status = &consumer.partitions()[0];
     assert_eq!(
         (status.state, status.position.id),
         (LaneState::Disconnected, StreamId::MIN)
     );
     assert!(status.reason.contains("re:s:{huge}:0"), "{}", status.reason);
+
     let raise = [
         "CONFIG",
         "SET",

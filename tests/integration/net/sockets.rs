@@ -19,7 +19,8 @@ use crate::support::{
 
 /// Returns the body of an entry in partition 0.
 fn body_of(server: &PrivateServer, topic: &str, id: StreamId) -> String {
-    let (key, id) = (format!("re:s:{{{topic}}}:0"), id.to_string());
+    let key = format!("re:s:{{{topic}}}:0");
+    let id = id.to_string();
     let found = server.command(&["XRANGE", &key, &id, &id]).unwrap();
     let fields = found.items()[0].items()[1].items().to_vec();
     let at = fields.iter().position(|f| f.text() == "b").unwrap();
@@ -56,6 +57,7 @@ fn late_reply_is_not_matched_to_next_request() {
     );
     let address = relay.addr().to_string();
     assert_timeout_message(&e, &["publish on re:s:{late}:0", &address, "500 ms"]);
+
     let started = Instant::now();
     let id = publisher.publish("k", "T", "next").unwrap();
     assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
@@ -80,11 +82,15 @@ fn brief_server_hang_causes_only_timeouts(Mode { delivery, .. }: Mode) {
     .start()
     .unwrap();
     wait_until_running(&consumer);
+
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", "before").unwrap();
     let mut sleeper = server.client().unwrap();
     sleeper.send(&["DEBUG", "SLEEP", "1.2"]).unwrap();
-    let (started, mut ids, mut timeouts) = (Instant::now(), Vec::new(), 0);
+
+    let started = Instant::now();
+    let mut ids = Vec::new();
+    let mut timeouts = 0;
     while started.elapsed() < ms(2500) {
         let body = (ids.len() + timeouts).to_string();
         match publisher.publish("k", "T", &body) {
@@ -94,15 +100,18 @@ fn brief_server_hang_causes_only_timeouts(Mode { delivery, .. }: Mode) {
         thread::sleep(ms(2));
     }
     assert!(timeouts > 0, "some publishes should time out");
+
     for (body, id) in [ids.first(), ids.last()].into_iter().flatten() {
         assert_eq!(&body_of(&server, topic, *id), body);
     }
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let bodies = seen.all();
     let mut handled = bodies.iter();
     for (body, _) in &ids {
         assert!(handled.any(|b| b == body), "{body} is lost or out of order");
     }
+
     let mut once = bodies.clone();
     once.sort();
     once.dedup();
@@ -135,14 +144,17 @@ fn idle_reads_outlast_command_timeout(Mode { delivery, .. }: Mode) {
             connections(&server, topic).len() == total_lanes(delivery, 2)
         });
         let before = connections(&server, topic);
+
         // No connection may be replaced during this time.
         thread::sleep(ms(3500));
         assert_eq!(connections(&server, topic), before);
         assert!(consumer.partitions().iter().all(|p| p.connects == 1));
+
         publish(&streams, topic, 0..1);
         seen.wait_for(1);
         assert_eq!(warned(topic), [""; 0]);
     }
+
     let streams = open(&url, "idle0", 1);
     let forever = streams
         .consumer("idle0")
@@ -170,13 +182,16 @@ fn reply_within_read_slack_is_accepted(Mode { delivery, .. }: Mode) {
     .start()
     .unwrap();
     wait_until_running(&consumer);
+
     // Longer than BLOCK, so that one read is certain to be late.
-    let (mut sleeper, mut adder) = (server.client().unwrap(), server.client().unwrap());
+    let mut sleeper = server.client().unwrap();
+    let mut adder = server.client().unwrap();
     sleeper.send(&["DEBUG", "SLEEP", "1.8"]).unwrap();
     adder
         .send(&["XADD", &stream_key(topic, 0), "*", "t", "T", "b", "kept"])
         .unwrap();
     assert_eq!(seen.wait_for(1), ["kept"]);
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["kept"]);
     assert_eq!(consumer.partitions()[0].connects, 1);
@@ -221,6 +236,7 @@ fn one_message() -> Vec<u8> {
 #[test]
 fn late_read_reconnects_only_beyond_read_slack() {
     const NIL: &[u8] = b"*-1\r\n";
+
     for (slack, connects) in [(3000, 1), (100, 2)] {
         // The second reply takes 1.9 times BLOCK, and the third has a message.
         let stub = scripted(|n| match n {
@@ -235,6 +251,7 @@ fn late_read_reconnects_only_beyond_read_slack() {
         let consumer = recording(reads.read_timeout(ms(slack)), &seen)
             .start()
             .unwrap();
+
         seen.wait_for(1);
         wait_until("two more reads", || stub.count("XREAD") >= 5);
         assert_eq!(seen.all(), ["kept"]);
@@ -251,8 +268,10 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
         .connect_timeout(2 * SECOND)
         .publish_timeout(4 * SECOND);
     let streams = Streams::open(settings).unwrap();
-    let (block, slack) = (3 * SECOND, SECOND);
+    let block = 3 * SECOND;
+    let slack = SECOND;
     let publisher = streams.publisher(topic).unwrap();
+
     let seen = Seen::default();
     let consumer = recording(
         streams
@@ -266,6 +285,7 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
     .start()
     .unwrap();
     wait_until_running(&consumer);
+
     // After this message the lane starts a new idle read, which is still blocked at the cut.
     publisher.publish("k", "T", "before").unwrap();
     seen.wait_for(1);
@@ -281,10 +301,12 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
     publisher.publish("k", "T", "resent").unwrap();
     assert!(cut.elapsed() < 4 * SECOND, "{:?}", cut.elapsed());
     assert_eq!(seen.wait_for(3), ["before", "direct", "resent"]);
+
     let took = cut.elapsed();
     assert!(took <= block + slack + 2 * SECOND, "{took:?}");
     let lines = warned(&format!("topic={topic} partition=0 "));
     assert_eq!(lines.len(), 1, "{lines:?}");
+
     let address = relay.addr().to_string();
     for word in [
         &format!("read on re:s:{{{topic}}}:0"),
@@ -293,6 +315,7 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
     ] {
         assert!(lines[0].contains(word), "{word}: {}", lines[0]);
     }
+
     let id = publisher.publish("k", "T", "after").unwrap();
     assert_eq!(seen.wait_for(4)[3], "after");
     wait_until("a commit over another connection", || {
@@ -304,7 +327,8 @@ in_modes!(dead_link_is_detected_within_timeouts: ordered, work_queue, leased_que
 #[test]
 fn failed_command_between_reads_is_logged_as_a_read_error() {
     // The failover check of an ordered lane.
-    let (server, topic) = (server(), "between-reads");
+    let server = server();
+    let topic = "between-reads";
     let mut has_read = false;
     let front = proxy::intercepting_proxy(&server, move |args, _| {
         has_read |=
@@ -316,6 +340,7 @@ fn failed_command_between_reads_is_logged_as_a_read_error() {
         .start()
         .unwrap();
     wait_until("a read", || front.count("XREAD") > 0);
+
     publish(&open(&server.url(), topic, 1), topic, 0..1);
     let operation = format!("read on {}", stream_key(topic, 0));
     let lines = wait_for_log(&["event=read_failed", &operation]);
@@ -328,6 +353,7 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
     let streams = open(&server.url(), "millis", 1);
     let mut monitor = server.client().unwrap();
     monitor.command(&["MONITOR"]).unwrap();
+
     for block in [1000, 250_000, 999_000, 1_500_000, 500] {
         let block = Duration::from_micros(block);
         let reads = streams.consumer("millis").name("c").block_timeout(block);
@@ -338,6 +364,7 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
                 continue;
             }
         };
+
         let wanted = block.as_millis().max(1);
         let jittered = wanted..=wanted + (wanted / 10).min(100);
         let next_block_ms = || loop {
@@ -352,12 +379,14 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
                 break block_ms;
             }
         };
+
         assert!(
             std::iter::repeat_with(next_block_ms)
                 .take(10)
                 .any(|t| t > wanted || wanted < 10)
         );
         consumer.stop();
+
         // Discard the remaining MONITOR output of this consumer.
         let mark = wanted.to_string();
         server.command(&["ECHO", &mark]).unwrap();
@@ -369,7 +398,8 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
 fn handshake_timeout_names_server() {
     let mute = Stub::start(|_, _| StubResponse::Nothing).unwrap();
     let server = server();
-    let (live, block) = (open(&server.tcp_url(), "mute", 2), Duration::from_secs(30));
+    let live = open(&server.tcp_url(), "mute", 2);
+    let block = Duration::from_secs(30);
     let lanes = recording(
         live.consumer("mute")
             .name("c")
@@ -380,6 +410,7 @@ fn handshake_timeout_names_server() {
     .start()
     .unwrap();
     wait_until_running(&lanes);
+
     // `stop` would wait for a position flush in progress, so let the startup requests finish.
     wait_until("both reads to have blocked for a second", || {
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
@@ -388,10 +419,12 @@ fn handshake_timeout_names_server() {
         };
         clients.lines().filter(is_idle).count() == 2
     });
+
     server.pause().unwrap();
     let started = Instant::now();
     lanes.stop();
     assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+
     let frozen = format!("127.0.0.1:{}", server.port());
     for address in [frozen, mute.addr().to_string()] {
         let settings = settings(&address, "t", 1).connect_timeout(ms(400));
@@ -419,6 +452,7 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", "first").unwrap();
     wait_until_running(&consumer);
+
     let kill = || {
         server
             .command(&["CLIENT", "KILL", "TYPE", "normal"])
@@ -437,11 +471,13 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
         stored.unwrap();
     }
 
-    let (calls, stop_flag) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let calls = AtomicUsize::new(0);
+    let stop_flag = AtomicBool::new(false);
     let (ids, errors) = thread::scope(|s| {
         let end = StopOnDrop(&stop_flag);
         let publishing = s.spawn(|| {
-            let (mut ids, mut errors) = (Vec::new(), Vec::new());
+            let mut ids = Vec::new();
+            let mut errors = Vec::new();
             while !stop_flag.load(Relaxed) {
                 let body = (ids.len() + errors.len()).to_string();
                 match publisher.publish("k", "T", &body) {
@@ -450,8 +486,10 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
                 }
                 calls.fetch_add(1, Relaxed);
             }
+
             (ids, errors)
         });
+
         let wait_for_calls = || {
             let before = calls.load(Relaxed);
             wait_until("publishing to resume", || calls.load(Relaxed) > before + 2);
@@ -460,16 +498,19 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
             wait_for_calls();
             kill();
         }
+
         // All of those kills may fall between calls, so also kill a call that the server holds.
         wait_for_calls();
         run_command(&server, &["CLIENT", "PAUSE", "60000", "WRITE"]);
         wait_until("a blocked XADD", || has_blocked_client(&server, "xadd"));
+
         kill();
         run_command(&server, &["CLIENT", "UNPAUSE"]);
         drop(end);
         publishing.join().unwrap()
     });
     consumer.drain(WAIT_TIMEOUT).unwrap();
+
     let handled = seen.all();
     for body in &ids {
         assert!(
@@ -477,6 +518,7 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
             "{body} was stored and never handled"
         );
     }
+
     assert!(errors.is_empty(), "{errors:?}");
     assert_eq!(
         usize::try_from(stream_len(&server, topic, 0)),
@@ -504,6 +546,7 @@ fn read_error_does_not_mention_an_outcome() {
     let consumer = recording(builder, &Seen::default()).start().unwrap();
     wait_until_running(&consumer);
     wait_until_lanes_block(&server, "read-outcome", 1);
+
     server.kill();
     let errors = || logged(&["topic=read-outcome ", ": read on re:s:"]);
     wait_until("the read error", || !errors().is_empty());
@@ -526,14 +569,17 @@ fn blocking_reads_do_not_delay_other_commands() {
     publisher.publish("k", "T", "0").unwrap();
     seen.wait_for(1);
     wait_until_running(&consumer);
+
     let stored = |id: StreamId| {
         let all = server.command(&["HGETALL", "re:p:{wait16}:c"]).unwrap();
         let text = format!("{id}|");
         all.items().iter().any(|v| v.text().starts_with(&text))
     };
+
     wait_until("the lane connections", || {
         connections(&server, "wait16").len() == 16
     });
+
     let before = connections(&server, "wait16");
     let mut slowest = Duration::ZERO;
     for n in 1..200 {
@@ -545,12 +591,14 @@ fn blocking_reads_do_not_delay_other_commands() {
             assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
         }
     }
+
     seen.wait_for(200);
     assert!(
         slowest < SECOND,
         "a publish seems to have waited for a blocking read: {slowest:?}"
     );
     let mut published = 200;
+
     // Retry, because a busy machine causes occasional outliers.
     wait_until("99 of 100 messages to take less than 50 ms each", || {
         let quick = (0..100).filter(|_| {
@@ -563,10 +611,12 @@ fn blocking_reads_do_not_delay_other_commands() {
         quick >= 99
     });
     seen.wait_for(published);
+
     let started = Instant::now();
     let other = streams.consumer("wait16").name("other");
     drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
     assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
+
     // 16 lanes, the flusher and the renewer.
     wait_until("the same connections as before", || {
         connections(&server, "wait16") == before
@@ -580,10 +630,12 @@ fn server_idle_timeout_causes_no_errors(Mode { delivery, .. }: Mode) {
     let streams = open(&server.url(), topic, 1);
     let seen = Seen::default();
     let reads = streams.consumer(topic).delivery(delivery).name("c");
+
     // Longer than the server's timeout, so that the flusher's connection goes idle.
     let consumer = recording(reads.commit_interval(ms(3000)), &seen)
         .start()
         .unwrap();
+
     let publisher = streams.publisher(topic).unwrap();
     for n in 0..2 {
         publisher.publish("k", "T", n.to_string()).unwrap();
@@ -595,6 +647,7 @@ fn server_idle_timeout_causes_no_errors(Mode { delivery, .. }: Mode) {
                     || connections(&server, "streams-positions:").is_empty())
         });
     }
+
     publisher.publish("k", "T", "2").unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0", "1", "2"]);

@@ -24,11 +24,13 @@ fn every_publisher_and_consumer_works_with_mutual_tls(Mode { delivery, .. }: Mod
         let address = format!("localhost:{},ssl=true", server.port());
         let topic = &*unique_topic();
         let settings = with_identity(pki.trust(settings(&address, topic, 1)), &pki);
-        let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
+        let streams = Streams::open(settings).unwrap();
+        let seen = Seen::default();
         let builder = streams.consumer(topic).name("c").delivery(delivery);
         let consumer = recording(builder.block_timeout(LONG_BLOCK), &seen)
             .start()
             .unwrap();
+
         let mut sent = Vec::new();
         for (api, publish) in publish_apis(&streams, topic) {
             // Within one record, and across several.
@@ -74,6 +76,7 @@ fn discovered_nodes_use_tls_and_the_server_name() {
         .arg("--cluster-node-timeout")
         .arg("10000");
     let nodes = PrivateCluster::start_with(&builder, 2, 1).unwrap();
+
     // The only seed is a replica, so the topic's node must be discovered.
     let seed = format!(
         "127.0.0.1:{},ssl=true,sslHost=db.test",
@@ -97,7 +100,8 @@ fn ssl_host_replaces_the_name_that_is_verified() {
 
 #[test]
 fn each_handshake_failure_has_its_own_error() {
-    let (pki, other) = (Pki::new(), Pki::new());
+    let pki = Pki::new();
+    let other = Pki::new();
     let mutual = || pki.server().config("tls-auth-clients yes");
     let trusting = || pki.trust(Settings::default());
     for (server, settings, expected) in [
@@ -158,7 +162,8 @@ fn self_signed(names: &[&str], expiry_year: i32, is_ca: IsCa) -> (String, Server
 
 #[test]
 fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
-    let (pki, local) = (Pki::new(), &["127.0.0.1"]);
+    let pki = Pki::new();
+    let local = &["127.0.0.1"];
     let (leaf, key) = pki.issue(local, 2999);
     let issued = PrivateServer::builder().tls(pki.ca(), leaf.clone(), key);
     let mut cases = vec![((leaf, issued), None)];
@@ -179,6 +184,7 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
             (other, Some(remedy)),
         ]);
     }
+
     for ((ca, server), expected) in cases {
         let server = server.start().unwrap();
         let settings = settings(&server.tcp_url(), "t", 1).tls_ca(pki.ca() + &ca);
@@ -222,7 +228,8 @@ fn invalid_settings_are_refused_before_connecting() {
 #[test]
 fn renewed_certificate_files_are_used_without_a_restart() {
     let [old, new] = [(); 2].map(|()| Pki::new().server().start().unwrap());
-    let (relay, ca) = (Relay::to(&old).unwrap(), old.dir().join("ca.pem"));
+    let relay = Relay::to(&old).unwrap();
+    let ca = old.dir().join("ca.pem");
     let streams = Streams::open(settings(&relay.url(), "t", 1).tls_ca(&ca)).unwrap();
     relay.redirect_to(&new).unwrap();
     fs::copy(new.dir().join("ca.pem"), ca).unwrap();
@@ -239,6 +246,7 @@ fn outcomes_match_what_the_server_stored() {
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("t").unwrap();
     let mut dedicated = publisher.dedicated();
+
     let mut connect = || {
         publisher.publish("k", "T", "ok").unwrap();
         dedicated.publish("k", "T", "ok").unwrap();
@@ -262,6 +270,7 @@ fn outcomes_match_what_the_server_stored() {
     relay.fault_existing(Direction::Requests, Fault::BlackHole);
     let partial = dedicated.publish("k", "T", vec![0; 16 * MB]);
     assert_publish_fails(partial, ErrorKind::Timeout, Outcome::NotApplied);
+
     relay.heal();
     dedicated.publish("k", "T", "ok").unwrap();
     assert_eq!(stream_len(&server, "t", 0), 9);
@@ -280,6 +289,7 @@ fn buffered_publisher_resumes_a_partly_written_record() {
     let large = "0123456".repeat(MB);
     let mut receipt = enqueue(&large);
     assert!(receipt.wait(Duration::from_millis(1500)).is_none());
+
     server.resume().unwrap();
     receipt.wait(WAIT_TIMEOUT).unwrap().unwrap();
     assert!(stored_bodies(&server, "t", 0) == ["first", &large]);
@@ -288,12 +298,14 @@ fn buffered_publisher_resumes_a_partly_written_record() {
 #[test]
 fn password_and_private_key_appear_in_no_output() {
     const PASSWORD: &str = "MARKED-PASSWORD";
+
     let pki = Pki::new();
     let builder = pki
         .server()
         .password(PASSWORD)
         .config("tls-auth-clients yes");
     let server = builder.start().unwrap();
+
     // This server quotes the arguments of both login commands in its error replies.
     let echo = pki
         .server()
@@ -304,11 +316,14 @@ fn password_and_private_key_appear_in_no_output() {
         let settings = pki.trust(settings(url, "secrecy", 1));
         settings.tls_certificate(&certificate).tls_key(&key)
     };
+
     let address = format!("127.0.0.1:{},ssl=true", server.port());
     let token = |password: String| {
         base(&address).credentials_provider(move || Ok(Credentials::new("default", &password)))
     };
-    let (url, wrong) = (server.tcp_url(), format!("{PASSWORD}-2"));
+
+    let url = server.tcp_url();
+    let wrong = format!("{PASSWORD}-2");
     let mut output = format!("{:?}", Credentials::new("default", PASSWORD));
     for (settings, connects) in [
         (base(&url), true),
@@ -329,12 +344,14 @@ fn password_and_private_key_appear_in_no_output() {
         let opened = Streams::open(settings);
         write!(output, "{opened:?}").unwrap();
         assert_eq!(opened.is_ok(), connects, "{opened:?}");
+
         let Ok(streams) = opened else { continue };
         let publisher = streams.publisher("secrecy").unwrap();
         let mut dedicated = publisher.dedicated();
         dedicated.publish("k", "T", "x").unwrap();
         let consumer = recording(streams.consumer("secrecy"), &Seen::default()).start();
         run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
+
         let values = (
             publisher.publish("k", "T", "x"),
             (publisher, dedicated, consumer, streams.consumer("secrecy")),
@@ -348,6 +365,7 @@ fn password_and_private_key_appear_in_no_output() {
         );
         write!(output, "{values:#?}").unwrap();
     }
+
     for tls in [
         serde_json::json!(key),
         serde_json::json!({ "Kee": key, "Key": [key] }),
@@ -356,6 +374,7 @@ fn password_and_private_key_appear_in_no_output() {
         write!(output, "{:?}", serde_json::from_value::<Settings>(json)).unwrap();
     }
     assert!(!logged(&["secrecy", "tls_key=***"]).is_empty());
+
     let key_lines = key.lines().filter(|line| !line.starts_with('-'));
     for secret in key_lines.map(|line| &line[..12]).chain(["MARKED"]) {
         assert!(!output.contains(secret), "{secret} in {output}");

@@ -78,6 +78,7 @@ fn enqueued_message_is_stored_unchanged() {
             .header("", "x:y");
         orders.enqueue_tracked(&m).unwrap()
     };
+
     let id = receipt
         .wait(WAIT_TIMEOUT)
         .expect("receipt should resolve")
@@ -90,6 +91,7 @@ fn enqueued_message_is_stored_unchanged() {
         id,
         "a receipt can be read twice"
     );
+
     orders
         .enqueue(&Record::new("T", "p3").partition(3).key(key))
         .unwrap();
@@ -108,6 +110,7 @@ fn enqueued_message_is_stored_unchanged() {
         .header("source", "web")
         .header("", "x:y");
     let direct_id = same.send(&m).unwrap().id;
+
     let all: Vec<_> = (0..4).map(|p| entries(&server, "orders", p)).collect();
     let home = all
         .iter()
@@ -119,6 +122,7 @@ fn enqueued_message_is_stored_unchanged() {
         fields(direct_id),
         "the entry should match a direct publish"
     );
+
     let (_, explicit) = all[3].iter().find(|(_, f)| f[1] == "p3").unwrap();
     assert_eq!(explicit[5], key, "the key is kept");
     let status = publish_stats(&streams);
@@ -151,9 +155,11 @@ fn full_batch_is_sent_and_partial_batch_waits() {
     for n in 0..3 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
+
     // Give the sender thread time to dequeue the partial batch.
     thread::sleep(Duration::from_millis(100));
     assert_eq!((stream_len(&server, "orders", 0), orders.queued()), (0, 3));
+
     orders.enqueue(&message("3")).unwrap();
     wait_until("the batch", || stream_len(&server, "orders", 0) == 4);
     orders.enqueue(&message("4")).unwrap();
@@ -162,6 +168,7 @@ fn full_batch_is_sent_and_partial_batch_waits() {
         [5, 0, 0, 0, 0, 0],
         "flush sends a partial batch"
     );
+
     orders.enqueue(&message("5")).unwrap();
     let closed = orders.close(WAIT_TIMEOUT);
     assert!(report_counts(&closed.report) == [1, 0, 0, 0, 0, 0] && closed.undelivered.is_empty());
@@ -186,6 +193,7 @@ fn max_wait_is_measured_from_oldest_message() {
                 thread::sleep(Duration::from_millis(20));
             }
         });
+
         let _stop_guard = StopOnDrop(stop_guard.0);
         receipt
             .wait(WAIT_TIMEOUT)
@@ -205,7 +213,8 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
             let ticks = ticks.clone();
             s.spawn(move || {
                 for n in 0..25_000u64 {
-                    let (key, body) = (format!("{t}-{}", n % 10), (t * 1_000_000 + n).to_string());
+                    let key = format!("{t}-{}", n % 10);
+                    let body = (t * 1_000_000 + n).to_string();
                     ticks
                         .enqueue(&Record::new("Tick", &body).key(&key))
                         .unwrap();
@@ -213,10 +222,12 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
             });
         }
     });
+
     assert_eq!(
         report_counts(&ticks.flush(WAIT_TIMEOUT * 3)),
         [100_000, 0, 0, 0, 0, 0]
     );
+
     let mut by_key = BTreeMap::<String, Vec<u64>>::new();
     for p in 0..4 {
         for (_, f) in entries(&server, "ticks", p) {
@@ -226,6 +237,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
                 .push(f[1].parse().unwrap());
         }
     }
+
     assert_eq!(by_key.len(), 40);
     assert!(by_key.values().all(|n| n.len() == 2500 && is_increasing(n)));
     let status = publish_stats(&streams);
@@ -243,17 +255,20 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
 fn flush_reports_earlier_failures_once_per_handle() {
     let server = server();
     let settings = producer("orders").linger(Duration::from_mins(1));
+
     // Without a configured partition count, only the sender thread detects the invalid partition.
     let all = Settings::default()
         .url(server.url())
         .with_publisher(settings);
     let orders = Streams::open(all).unwrap().buffered("orders").unwrap();
     orders.enqueue(&message("a")).unwrap();
+
     let mut bad = orders.enqueue_tracked(&message("b").partition(7)).unwrap();
     let other = orders.clone();
     orders.enqueue(&message("c")).unwrap();
     let flushed = orders.flush(WAIT_TIMEOUT);
     assert_eq!(report_counts(&flushed), [2, 1, 0, 0, 0, 0]);
+
     let e = flushed.into_result().unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
@@ -267,6 +282,7 @@ fn flush_reports_earlier_failures_once_per_handle() {
             .to_string(),
         e.to_string()
     );
+
     orders.enqueue(&message("d")).unwrap();
     assert!(
         orders.flush(WAIT_TIMEOUT).is_clean(),
@@ -289,6 +305,7 @@ fn overflow_policies_apply_during_outage() {
 fn overflow_the_queue() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
+
     // Send only full batches, so that the number in flight is predictable.
     let settings = |topic: &str| {
         let p = producer(topic).buffer_size(200).batch_size(50);
@@ -299,14 +316,13 @@ fn overflow_the_queue() {
         .with_publisher(settings("waits"))
         .with_publisher(settings("drops").drop_oldest(true));
     let streams = Streams::open(all).unwrap();
-    let (waits, drops) = (
-        streams.buffered("waits").unwrap(),
-        streams.buffered("drops").unwrap(),
-    );
+    let waits = streams.buffered("waits").unwrap();
+    let drops = streams.buffered("drops").unwrap();
     for p in [&waits, &drops] {
         p.enqueue(&message("0")).unwrap();
         assert!(p.flush(WAIT_TIMEOUT).is_clean());
     }
+
     relay.refuse_new(true).unwrap();
     relay.reset();
 
@@ -317,6 +333,7 @@ fn overflow_the_queue() {
             accepted.push(n);
         }
     }
+
     assert!((200..=250).contains(&accepted.len()), "{}", accepted.len());
     wait_until("a full queue and a full batch in flight", || {
         if waits.try_enqueue(&message("9999")).is_ok() {
@@ -324,6 +341,7 @@ fn overflow_the_queue() {
         }
         waits.queued() == 250
     });
+
     let timed = |f: &dyn Fn() -> Result<()>| {
         let start = Instant::now();
         let e = f().unwrap_err();
@@ -338,6 +356,7 @@ fn overflow_the_queue() {
         );
         start.elapsed()
     };
+
     let took = timed(&|| waits.enqueue(&message("x")));
     assert!(
         took >= Duration::from_millis(300) && took < MARGIN,
@@ -359,6 +378,7 @@ fn overflow_the_queue() {
             drops.enqueue(&m).unwrap();
         }
     }
+
     assert!(
         resident() < before + (16 << 20),
         "{before} bytes before, {} now",
@@ -380,6 +400,7 @@ fn overflow_the_queue() {
         [accepted.len() as u64, 0, 0, 0, 0, 0],
         "the publisher recovers automatically"
     );
+
     accepted.insert(0, 0);
     assert_eq!(numbers(&server, "waits", 0), accepted);
     assert_eq!(
@@ -422,11 +443,13 @@ fn flush_close_and_drop_time_out_during_outage() {
     let settings = producer("alone").shutdown_timeout(Duration::from_millis(300));
     let streams = open_with_producer(&url, "alone", 1, settings);
     server.kill();
+
     for how in ["close", "drop"] {
         let orders = streams.buffered("alone").unwrap();
         for n in 0..10_000 {
             orders.enqueue(&message(&n.to_string())).unwrap();
         }
+
         let mut receipt = orders.enqueue_tracked(&message("tracked")).unwrap();
         let start = Instant::now();
         let flushed = orders.flush(Duration::from_millis(300));
@@ -436,6 +459,7 @@ fn flush_close_and_drop_time_out_during_outage() {
             "{took:?}"
         );
         assert_eq!(report_counts(&flushed), [0, 0, 0, 0, 0, 10_001]);
+
         let e = flushed.into_result().unwrap_err();
         assert!(
             e.kind() == ErrorKind::Timeout && e.to_string().contains("10001"),
@@ -443,10 +467,12 @@ fn flush_close_and_drop_time_out_during_outage() {
         );
         let yet = receipt.wait(Duration::from_millis(1));
         assert!(yet.is_none(), "the receipt should be pending: {yet:?}");
+
         let start = Instant::now();
         if how == "close" {
             let closed = orders.close(Duration::from_millis(300));
             assert_eq!(report_counts(&closed.report), [0, 0, 0, 0, 10_001, 0]);
+
             // The report includes the cause.
             let reason = closed.report.error.as_ref().expect("a reason");
             assert_eq!(reason.kind(), ErrorKind::Connect, "{reason}");
@@ -470,6 +496,7 @@ fn flush_close_and_drop_time_out_during_outage() {
                 "{warnings:?}"
             );
         }
+
         let took = start.elapsed();
         assert!(took < Duration::from_millis(300) + MARGIN, "{took:?}");
         let e = receipt
@@ -500,11 +527,13 @@ fn close_aborts_unresponsive_connection() {
     .unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
+
     relay.fault_existing(Direction::Replies, Fault::BlackHole);
     for n in 1..=25 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
     wait_until("the first batch", || stream_len(&server, "orders", 0) > 1);
+
     let start = Instant::now();
     let closed = orders.close(Duration::from_millis(200));
     assert!(start.elapsed() < MARGIN);
@@ -520,6 +549,7 @@ fn close_aborts_unresponsive_connection() {
         (closed.unknown.len() as u64, closed.unknown[0].body()),
         (unknown, &b"1"[..])
     );
+
     let first = closed.undelivered[0].body().to_vec();
     assert_eq!(
         first,
@@ -535,12 +565,14 @@ fn transient_rejections_are_retried_in_order() {
     let orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
+
     let memory = |bytes: &str| {
         server
             .command(&["CONFIG", "SET", "maxmemory", bytes])
             .unwrap();
     };
     memory("1");
+
     for n in 1..=100 {
         let body = n.to_string();
         let m = Record::new("T", &body).partition(n % 2);
@@ -549,6 +581,7 @@ fn transient_rejections_are_retried_in_order() {
     wait_for_log(&["event=buffered_publish_retry topic=later "]);
     let waiting = orders.flush(Duration::from_millis(200));
     assert_eq!(report_counts(&waiting), [0, 0, 0, 0, 0, 100], "{waiting:?}");
+
     memory("0");
     assert_eq!(
         report_counts(&orders.flush(WAIT_TIMEOUT)),
@@ -584,6 +617,7 @@ fn retries_stop_after_retry_for() {
     for n in 0..10 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
+
     let flushed = orders.flush(WAIT_TIMEOUT);
     assert_eq!(report_counts(&flushed), [0, 10, 0, 0, 0, 0], "{flushed:?}");
     assert_eq!(flushed.error.unwrap().server_code(), Some("OOM"));
@@ -593,18 +627,18 @@ fn retries_stop_after_retry_for() {
 fn handles_share_one_queue_per_topic_until_closed() {
     let server = server();
     let streams = open_with_producer(&server.url(), "solo", 1, producer("solo"));
-    let (a, b) = (
-        streams.buffered("solo").unwrap(),
-        streams.buffered("solo").unwrap(),
-    );
+    let a = streams.buffered("solo").unwrap();
+    let b = streams.buffered("solo").unwrap();
     a.enqueue(&message("0")).unwrap();
     b.enqueue(&message("1")).unwrap();
     assert!(a.flush(WAIT_TIMEOUT).is_clean());
     assert_eq!(connections(&server, "streams-sender").len(), 1);
     assert_eq!(lane_threads("solo").0, 1);
+
     drop(a);
     b.enqueue(&message("2")).unwrap();
     assert!(b.close(WAIT_TIMEOUT).report.is_clean());
+
     let c = streams.buffered("solo").unwrap();
     c.enqueue(&message("3")).unwrap();
     drop(c);
@@ -626,6 +660,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     let orders = streams.buffered("orders").unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
+
     for n in 0..10 {
         let body = n.to_string();
         let m = Record::new("T", &body)
@@ -634,10 +669,12 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
             .correlation_id("c");
         orders.enqueue(&m).unwrap();
     }
+
     wait_until("a batch in flight", || {
         orders.flush(Duration::from_millis(1)).queued == 10
     });
     let mut back = Vec::new();
+
     // The batch in flight cannot be reclaimed.
     back.extend(orders.reclaim());
     assert!((7..=10).contains(&back.len()), "{}", back.len());
@@ -645,6 +682,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     let report = orders.flush(Duration::from_millis(1));
     assert_eq!(report.returned, back.len() as u64);
     assert_eq!(report.queued, 10 - report.returned);
+
     relay.refuse_new(false).unwrap();
     for m in &back {
         orders.enqueue(m).unwrap();
@@ -653,6 +691,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
         report_counts(&orders.flush(WAIT_TIMEOUT)),
         [10, 0, 0, 0, 0, 0]
     );
+
     let all: Vec<_> = (0..4).flat_map(|p| entries(&server, "orders", p)).collect();
     assert_eq!(all.len(), 10);
     assert!(all.iter().enumerate().all(|(n, (_, f))| {
@@ -668,6 +707,7 @@ fn queued_and_returned_messages_are_reported_as_errors() {
     let streams = Streams::open(all.publish_timeout(Duration::from_millis(100))).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
+
     let orders = streams.buffered("orders").unwrap();
     let other = orders.clone();
     orders.enqueue(&message("0")).unwrap();
@@ -682,6 +722,7 @@ fn queued_and_returned_messages_are_reported_as_errors() {
             (ErrorKind::Timeout, true),
             "{e}"
         );
+
         error_text = e.to_string();
         error_text.contains(&relay.addr().to_string())
     });
@@ -691,6 +732,7 @@ fn queued_and_returned_messages_are_reported_as_errors() {
     );
     let closed = orders.close(Duration::ZERO);
     assert_eq!((closed.report.returned, closed.undelivered.len()), (1, 1));
+
     for report in [closed.report, other.flush(WAIT_TIMEOUT)] {
         assert!(!report.is_clean());
         let e = report.into_result().unwrap_err();
@@ -700,6 +742,7 @@ fn queued_and_returned_messages_are_reported_as_errors() {
             "{e}"
         );
     }
+
     let status = publish_stats(&streams);
     assert_eq!((status.returned, status.queued), (1, 0), "{status:?}");
 }
@@ -715,11 +758,13 @@ fn temporary_auth_failure_loses_no_messages() {
     let orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
+
     user(&["resetpass", ">new"]).unwrap();
     server.command(&["CLIENT", "KILL", "USER", "app"]).unwrap();
     for n in 1..100 {
         orders.enqueue(&message(&n.to_string())).unwrap();
     }
+
     let mut e = None;
     wait_until("the authentication error", || {
         let flushed = orders.flush(Duration::from_millis(10));
@@ -731,6 +776,7 @@ fn temporary_auth_failure_loses_no_messages() {
     let e = e.unwrap();
     assert_eq!(e.server_error_kind(), Some(ServerErrorKind::Auth), "{e}");
     assert!(!e.to_string().contains("old"), "{e}");
+
     user(&["resetpass", ">old"]).unwrap();
     assert_eq!(
         report_counts(&orders.flush(WAIT_TIMEOUT)),
@@ -753,8 +799,10 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     relay.refuse_new(true).unwrap();
     relay.reset();
     let lines = Arc::new(streams.buffered("lines").unwrap());
+
     // The listener outlives this test, so it must not keep the client running.
-    let (log, retry_logs) = (Arc::downgrade(&lines), Arc::new(AtomicU64::new(0)));
+    let log = Arc::downgrade(&lines);
+    let retry_logs = Arc::new(AtomicU64::new(0));
     let counter = retry_logs.clone();
     on_log(move |line| {
         if line.contains("event=buffered_")
@@ -771,10 +819,12 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
             );
         }
     });
+
     for n in 0..20 {
         lines.enqueue(&message(&n.to_string())).unwrap();
     }
     wait_until("the outage to be logged", || retry_logs.load(Relaxed) > 0);
+
     relay.refuse_new(false).unwrap();
     assert_eq!(lines.flush(WAIT_TIMEOUT).queued, 0);
     assert_eq!(lines.close(WAIT_TIMEOUT).report.queued, 0);
@@ -792,10 +842,12 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
             settings.drop_oldest(round % 2 == 0),
         );
         let orders = streams.buffered("orders").unwrap();
-        let (watch, accepted) = (orders.clone(), AtomicU64::new(0));
+        let watch = orders.clone();
+        let accepted = AtomicU64::new(0);
         let undelivered = thread::scope(|s| {
             for _ in 0..4 {
-                let (orders, accepted) = (orders.clone(), &accepted);
+                let orders = orders.clone();
+                let accepted = &accepted;
                 s.spawn(move || {
                     let e = loop {
                         match orders.enqueue(&message("b")) {
@@ -809,6 +861,7 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
             wait_until("messages", || accepted.load(Relaxed) > 500);
             orders.close(Duration::ZERO).undelivered.len() as u64
         });
+
         let report = watch.flush(WAIT_TIMEOUT);
         let [stored, refused, unknown, dropped, returned, queued] = report_counts(&report);
         assert_eq!((refused, queued), (0, 0), "{report:?}");
@@ -818,6 +871,7 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
             "{report:?}"
         );
         assert_eq!(returned, undelivered, "close returns all unsent messages");
+
         let again = orders.close(WAIT_TIMEOUT).undelivered;
         assert!(again.is_empty(), "nothing is accepted after close");
         let status = publish_stats(&streams);

@@ -93,6 +93,7 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
             })
         }),
     };
+
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     seen.all()
 }
@@ -105,7 +106,8 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
     let mut large = 0;
     for (api, send) in publish_apis(&streams, "ways") {
         for bytes in SIZES {
-            let (n, before) = (sent.len(), payloads(&server, "ways").len());
+            let n = sent.len();
+            let before = payloads(&server, "ways").len();
             let body = json_document(n, bytes);
             let message = TestMessage {
                 key: "k",
@@ -115,15 +117,18 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
             send(message).unwrap();
             let added = payloads(&server, "ways").len() - before;
             assert_eq!(added, usize::from(bytes > INLINE), "{api}, {bytes} bytes");
+
             large += added;
             sent.insert(n, body);
         }
     }
+
     assert_eq!(large, 2 * 8);
     let stored = entries(&server, "ways", 0);
     assert_eq!(stored.len(), sent.len());
     let size = |fields: &[String]| fields.iter().map(String::len).sum::<usize>();
     assert!(stored.iter().all(|(_, fields)| size(fields) < INLINE + 100));
+
     for kind in ["messages", "batches", "json"] {
         let read = read_by(&streams, "ways", kind);
         let bodies: Vec<_> = read
@@ -133,6 +138,7 @@ fn payloads_round_trip_through_all_apis_and_handlers() {
         let expected: Vec<_> = sent.values().map(String::as_str).collect();
         assert!(bodies == expected, "{kind}: wrong bodies or order");
     }
+
     // State events do not expire, so their bodies stay inline.
     let events = streams.event_store("ways").unwrap();
     let events = events.read("s", StreamId::MIN, 100).unwrap();
@@ -151,6 +157,7 @@ fn binary_payload_is_readable_by_every_consumer() {
     let publisher = streams.publisher("bytes").unwrap();
     let body: Vec<u8> = (0..5000u32).map(|n| (n * 7 % 256) as u8).collect();
     let id = publisher.publish("k", "T", &body).unwrap();
+
     // Reading needs no claim check settings and does not delete the payload.
     let plain = open(&server.url(), "bytes", 1);
     for (kind, streams) in [("messages", &plain), ("batches", &streams)] {
@@ -160,6 +167,7 @@ fn binary_payload_is_readable_by_every_consumer() {
         );
     }
     assert_eq!(payloads(&server, "bytes").len(), 1);
+
     let seen = Seen::default();
     let to = seen.clone();
     let consumer = plain.consumer("bytes").name("fields").handler(move |m| {
@@ -176,13 +184,16 @@ fn binary_payload_is_readable_by_every_consumer() {
         Ok(())
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
     let names: Vec<_> = seen.all()[0].iter().map(|(n, _)| n.clone()).collect();
     assert_eq!(
         names,
         ["b", "t", "k", "x", "u"],
         "raw fields are returned as stored"
     );
-    let (body, reference) = (&seen.all()[0][0].1, &seen.all()[0][3].1);
+
+    let body = &seen.all()[0][0].1;
+    let reference = &seen.all()[0][3].1;
     assert!(body.is_empty() && reference.ends_with(" 5000") && reference.len() == 37);
     let key = format!("re:x:{{bytes}}:{}", &reference[..32]);
     assert_eq!(payloads(&server, "bytes"), [key]);
@@ -202,12 +213,14 @@ fn payload_keys_follow_prefix_and_partition_hash_tag() {
     publisher
         .send(&Record::new("T", &body).key("k").partition(1))
         .unwrap();
+
     let once = Record::new("T", &body).key("k").partition(0);
     publisher.send(&once.dedupe("id", HOUR)).unwrap();
     for partition in 0..2 {
         let keys = scan(&server, &format!("p:x:{{p:s:wide:{partition}}}:*"));
         assert_eq!(keys.len(), 1, "{partition}");
     }
+
     let read = read_by(&streams, "wide", "messages");
     assert!(read.len() == 2 && read.iter().all(|(_, b)| b == body.as_bytes()));
 }
@@ -218,16 +231,19 @@ fn failed_publish_leaves_no_payload() {
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_topic(&relay.url(), "none", claim_check_settings());
     let body = json_document(1, MB);
+
     let message = || TestMessage {
         key: "k",
         body: &body,
         partition: None,
     };
+
     let small = TestMessage {
         key: "k",
         body: "small",
         partition: None,
     };
+
     // The stream key has the wrong type.
     for (api, send) in publish_apis(&streams, "none") {
         send(small).unwrap();
@@ -240,6 +256,7 @@ fn failed_publish_leaves_no_payload() {
             .unwrap();
         let e = send(message()).unwrap_err();
         assert!(e.to_string().contains("WRONGTYPE"), "{api}: {e}");
+
         server
             .command(&["RENAME", "away", "re:s:{none}:0"])
             .unwrap();
@@ -252,6 +269,7 @@ fn failed_publish_leaves_no_payload() {
             "{api}"
         );
     }
+
     // The connection closes mid-request.
     for (api, send) in publish_apis(&streams, "none") {
         send(small).unwrap();
@@ -260,6 +278,7 @@ fn failed_publish_leaves_no_payload() {
         if api != "buffered" {
             send(message()).unwrap_err();
         }
+
         assert_eq!(
             (
                 payloads(&server, "none").len(),
@@ -270,6 +289,7 @@ fn failed_publish_leaves_no_payload() {
         );
         relay.heal();
     }
+
     // Duplicates and failed conditions.
     let publisher = streams.publisher("none").unwrap();
     for repeated in [false, true] {
@@ -278,6 +298,7 @@ fn failed_publish_leaves_no_payload() {
             .unwrap();
         assert_eq!(published.repeated, repeated);
     }
+
     let outbox = streams.outbox("none").unwrap();
     let absent = Condition::key_exists(outbox.state_key("absent").unwrap());
     let commit = outbox
@@ -286,6 +307,7 @@ fn failed_publish_leaves_no_payload() {
         .send(&Record::new("T", &body))
         .commit();
     assert!(commit.unwrap().committed().is_none());
+
     let forwarder = streams.forwarder("none").unwrap();
     let source = SourcePosition::in_order("twice", StreamId::new(1, 0));
     for _ in 0..2 {
@@ -294,10 +316,12 @@ fn failed_publish_leaves_no_payload() {
             .unwrap();
     }
     assert_eq!(payloads(&server, "none").len(), 2);
+
     // Out of memory.
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
+
     for (api, send) in publish_apis(&streams, "none") {
         if api != "buffered" {
             let e = send(message()).unwrap_err();
@@ -362,6 +386,7 @@ fn forged_reference_cannot_read_other_keys() {
     for key in &secrets {
         server.command(&["SET", key, &"s".repeat(70_000)]).unwrap();
     }
+
     let mut tries: Vec<String> = secrets.iter().map(|key| format!("{key} 70000")).collect();
     tries.extend(secrets.iter().cloned());
     tries.extend(["", " ", "* 70000", "\r\nGET secret 1", "../secret 70000"].map(str::to_owned));
@@ -374,6 +399,7 @@ fn forged_reference_cannot_read_other_keys() {
     for reference in &tries {
         forge(&server, "forged", "", reference);
     }
+
     let reads_before = ["get", "getrange", "strlen"].map(|name| call_count(&server, name));
     let seen = Seen::default();
     start_dead_lettering(&streams, "forged", &seen)
@@ -386,6 +412,7 @@ fn forged_reference_cannot_read_other_keys() {
         ["get", "getrange", "strlen"].map(|name| call_count(&server, name)),
         reads_before
     );
+
     for key in &secrets {
         assert_eq!(
             server.command(&["STRLEN", key]).unwrap().int(),
@@ -393,6 +420,7 @@ fn forged_reference_cannot_read_other_keys() {
             "{key}"
         );
     }
+
     let all = streams.admin().dead_letters("forged", "c");
     assert_eq!(
         all.clone()
@@ -402,6 +430,7 @@ fn forged_reference_cannot_read_other_keys() {
             .malformed,
         tries.len() as u64
     );
+
     // The reference field is ignored if the body is not empty.
     forge(&server, "forged", "body", "secret");
     start_dead_lettering(&streams, "forged", &seen)
@@ -416,7 +445,11 @@ fn payload_with_wrong_length_or_type_counts_as_missing() {
     let (server, streams) = inline_only_topic("other");
     let of = |first: char, length: usize| format!("{first}{} {length}", &DANGLING_REFERENCE[1..32]);
     let key = |reference: &str| format!("re:x:{{other}}:{}", &reference[..32]);
-    let (short, long, list, intact) = (of('a', 2000), of('b', 2000), of('c', 2000), of('d', 2000));
+    let short = of('a', 2000);
+    let long = of('b', 2000);
+    let list = of('c', 2000);
+
+    let intact = of('d', 2000);
     let huge = of('e', 500 << 20);
     for (reference, bytes) in [
         (&short, 1999),
@@ -428,10 +461,12 @@ fn payload_with_wrong_length_or_type_counts_as_missing() {
             .command(&["SET", &key(reference), &"x".repeat(bytes)])
             .unwrap();
     }
+
     server.command(&["RPUSH", &key(&list), "x"]).unwrap();
     for reference in [DANGLING_REFERENCE, &short, &long, &intact, &list, &huge] {
         forge(&server, "other", "", reference);
     }
+
     let seen = Seen::default();
     start_dead_lettering(&streams, "other", &seen)
         .drain(WAIT_TIMEOUT)
@@ -453,6 +488,7 @@ fn payload_above_max_message_bytes_blocks_partition() {
         .unwrap()
         .publish("k", "T", &body)
         .unwrap();
+
     let narrow = settings(&server.url(), "oversized", 1).max_message_bytes(500_000);
     let narrow = Streams::open(narrow).unwrap();
     let seen = Seen::default();
@@ -466,6 +502,7 @@ fn payload_above_max_message_bytes_blocks_partition() {
         .is_empty()
     });
     assert_eq!(seen.all(), ["first"], "earlier messages are processed");
+
     consumer.stop();
     start_dead_lettering(&streams, "oversized", &seen)
         .drain(WAIT_TIMEOUT)
@@ -495,6 +532,7 @@ fn with_missing_payloads(
             server.command(&["DEL", &now[0]]).unwrap();
         }
     }
+
     (server, streams)
 }
 
@@ -508,12 +546,14 @@ fn missing_payload_goes_to_error_policy() {
     let (server, streams) = with_missing_payloads("lost", 20, is_lost);
     let kept = docs((0..20).filter(|n| !is_lost(*n)));
     let lost = 20 - kept.len();
+
     // Dead-letter policy.
     let seen = Seen::default();
     start_dead_lettering(&streams, "lost", &seen)
         .drain(WAIT_TIMEOUT)
         .unwrap();
     assert_eq!(seen.all(), kept);
+
     let all = read_dead_letters(&streams, "lost");
     assert_eq!(
         reasons(&streams, "lost"),
@@ -525,6 +565,7 @@ fn missing_payload_goes_to_error_policy() {
         "{}",
         all[0]
     );
+
     // Best-effort policy.
     for kind in ["messages", "batches", "json"] {
         let read = read_by(&streams, "lost", kind).into_iter();
@@ -539,6 +580,7 @@ fn missing_payload_goes_to_error_policy() {
             .is_empty()
         );
     }
+
     // Fail policy.
     let consumer = recording(
         streams.consumer("lost").name("f").on_error(OnError::Fail),
@@ -569,6 +611,7 @@ fn blocked_lane_resumes_when_payload_is_restored() {
     });
     assert!(waits.load(Relaxed));
     assert_eq!(seen.all(), docs(0..1));
+
     server
         .command(&["SET", &key, &json_document(1, 2000), "EX", "3600"])
         .unwrap();
@@ -589,6 +632,7 @@ fn expired_payload_counts_as_missing() {
     wait_until("the payload to expire", || {
         scan(&server, "re:x:*").is_empty()
     });
+
     let seen = Seen::default();
     start_dead_lettering(&streams, "expires", &seen)
         .drain(WAIT_TIMEOUT)
@@ -615,6 +659,7 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
             .send(&Record::new("T", body).key("k").header("own", "1"))
             .unwrap();
     }
+
     let consumer = streams
         .consumer(topic)
         .name("c")
@@ -629,6 +674,7 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
         2,
         "dead-lettering does not delete payloads"
     );
+
     for key in payloads(&server, topic) {
         server.command(&["DEL", &key]).unwrap();
     }
@@ -646,6 +692,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         let names: Vec<_> = letter.fields.iter().map(|(n, _)| &n[..]).collect();
         assert_eq!(names, [&b"b"[..], b"t", b"k", b"h", b"u"]);
     }
+
     for round in 1..=2 {
         let done = all
             .clone()
@@ -655,6 +702,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
             .unwrap();
         assert_eq!(done.replayed, 5, "{done:?}");
         assert_eq!(payloads(&server, "letters").len(), 2 * round);
+
         let seen = Seen::default();
         let to = seen.clone();
         let consumer = streams.consumer("letters").name("c").handler(move |m| {
@@ -667,12 +715,14 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
             Err("no").or_dead_letter()
         });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
         let expected = bodies.iter().map(|b| (b.clone().into_bytes(), true, true));
         assert!(
             seen.all() == expected.collect::<Vec<_>>(),
             "the same bytes, in order"
         );
     }
+
     // Replaying needs no claim check settings.
     let plain = open(&server.url(), "letters", 1);
     let plain = plain.admin().dead_letters("letters", "c").unreplayed();
@@ -685,6 +735,7 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
             .replayed,
         5
     );
+
     let ttls = scan(&server, "re:x:*").into_iter();
     let ttls: Vec<_> = ttls
         .map(|key| server.command(&["TTL", &key]).unwrap().int().unwrap())
@@ -694,11 +745,13 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         ttls.iter().all(|s| (1..=7 * 86_400).contains(s)),
         "{ttls:?}"
     );
+
     // A replay to a missing stream fails without leaving a payload.
     let lost = all.page(None, 1).unwrap().items.remove(0);
     server
         .command(&["RENAME", "re:s:{letters}:0", "away"])
         .unwrap();
+
     let last = read_dead_letters(&streams, "letters").pop().unwrap();
     server
         .command(&["HDEL", "re:d:{letters}:c:meta", &last.id.to_string()])
@@ -734,6 +787,7 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
             .payload_missing,
         1
     );
+
     let done = all.clone().to_all_consumers().replay_all(1000).unwrap();
     assert_eq!((done.replayed, done.payload_missing), (0, 2));
     let requested = all.clone().allow_missing_payload();
@@ -746,12 +800,14 @@ fn replay_without_payload_is_opt_in_and_sets_header() {
             .replayed,
         1
     );
+
     let done = requested
         .clone()
         .to_all_consumers()
         .replay_all(1000)
         .unwrap();
     assert_eq!((done.replayed, done.already_replayed), (1, 1));
+
     let seen = Seen::default();
     let to = seen.clone();
     let consumer = streams.consumer("gone").name("d").handler(move |m| {
@@ -777,6 +833,7 @@ fn payload_fetches_respect_batch_bytes() {
     let publisher = streams.publisher("many").unwrap();
     assert!(publisher.send_batch(&messages).iter().all(Result::is_ok));
     assert_eq!(payloads(&server, "many").len(), 100);
+
     for (bytes, max_batch) in [(256 << 10, 1), (3 << 20, 3)] {
         let seen = Seen::default();
         let to = seen.clone();
@@ -791,6 +848,7 @@ fn payload_fetches_respect_batch_bytes() {
             }
         });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
         let sizes = seen.all();
         assert_eq!(sizes.iter().sum::<usize>(), 100);
         assert!(sizes.iter().all(|n| *n <= max_batch), "{sizes:?}");
@@ -813,6 +871,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         .map(|b| Record::new("T", b).key("k"))
         .collect();
     assert!(publisher.send_batch(&messages).iter().all(Result::is_ok));
+
     for (i, persist) in [Commit::Interval, Commit::Batch, Commit::Message]
         .into_iter()
         .enumerate()
@@ -827,6 +886,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         let consumer = recording(builder.batch_bytes(64 << 10), &seen)
             .start()
             .unwrap();
+
         for cut in [20_000, 50_000, 90_000] {
             relay.fault_existing(Direction::Replies, Fault::CutAfter(cut));
             let before = seen.len();
@@ -834,6 +894,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
                 seen.len() > before + 50 || seen.len() == 600
             });
         }
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert!(
             seen.all() == bodies,
@@ -851,6 +912,7 @@ fn payload_acl_errors_list_required_permissions() {
         .unwrap()
         .publish("k", "T", json_document(0, MB))
         .unwrap();
+
     for rules in [
         "ACL SETUSER r on >p ~* &* +@all -getrange",
         "ACL SETUSER w on >p ~* &* +@all -eval -evalsha",
@@ -858,6 +920,7 @@ fn payload_acl_errors_list_required_permissions() {
         let rules: Vec<_> = rules.split(' ').collect();
         server.command(&rules).unwrap();
     }
+
     let user = |name| {
         server
             .tcp_url()
@@ -868,6 +931,7 @@ fn payload_acl_errors_list_required_permissions() {
     let consumer = recording(reader.consumer("rights").name("c"), &seen)
         .start()
         .unwrap();
+
     wait_until("the error to be logged", || {
         !logged(&[
             "topic=rights partition=0 consumer=c",
@@ -877,15 +941,18 @@ fn payload_acl_errors_list_required_permissions() {
         ])
         .is_empty()
     });
+
     server
         .command(&["ACL", "SETUSER", "r", "+getrange"])
         .unwrap();
     seen.wait_for(1);
+
     drop(consumer);
     let writer = open_claim_check(&user("w"), "rights")
         .publisher("rights")
         .unwrap();
     writer.publish("k", "T", "small").unwrap();
+
     let e = writer.publish("k", "T", json_document(0, MB)).unwrap_err();
     assert!(
         e.to_string().contains("+eval") && e.to_string().contains("~re:*{rights}*"),
@@ -906,6 +973,7 @@ fn denied_cleanup_does_not_hide_original_error() {
     server
         .command(&["SET", "re:s:{kept}:0", "no stream"])
         .unwrap();
+
     let body = json_document(0, MB);
     let message = || Record::new("T", &body).key("k");
     let once = publisher.send(&message().dedupe("id", HOUR));
@@ -922,9 +990,11 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         ("leased", Delivery::LeasedQueue),
     ] {
         let (server, streams) = with_missing_payloads(topic, 12, |n| n % 4 == 1);
-        let (seen, fails) = (Seen::default(), Arc::new(AtomicBool::new(true)));
+        let seen = Seen::default();
+        let fails = Arc::new(AtomicBool::new(true));
         let start = || {
-            let (to, fails) = (seen.clone(), Arc::clone(&fails));
+            let to = seen.clone();
+            let fails = Arc::clone(&fails);
             let builder = streams.consumer(topic).name("c").delivery(delivery);
             let builder = builder.block_timeout(Duration::from_millis(50));
             let builder = builder
@@ -945,6 +1015,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             consumer.start().unwrap()
         };
         let consumer = start();
+
         // Nine intact messages plus two retries.
         let mut all = seen.wait_for(11);
         all.sort_by_key(|(body, _)| body[5..7].trim_end_matches(',').parse::<u32>().unwrap());
@@ -955,6 +1026,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
         expected.insert(2, (json_document(2, 2000), 2));
         expected.insert(5, (json_document(4, 2000), 2));
         assert!(all == expected, "{topic}");
+
         let all = streams.admin().dead_letters(topic, "c");
         wait_until("four dead letters", || all.count().unwrap() == 4);
         let letters = read_dead_letters(&streams, topic);
@@ -967,6 +1039,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
                     .clone()
                     .all(|l| l.body().is_none() && l.deliveries == 1)
         );
+
         let failed = letters
             .iter()
             .find(|l| l.reason == Some(DeadLetterReason::Retries))
@@ -976,6 +1049,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             Some(json_document(2, 2000).as_bytes()),
             "the dead letter contains the body"
         );
+
         fails.store(false, Relaxed);
         for key in payloads(&server, topic) {
             server.command(&["DEL", &key]).unwrap();
@@ -986,6 +1060,7 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             1,
             "the replay stores the payload externally"
         );
+
         let replayed = seen.wait_for(12).pop().unwrap();
         assert_eq!(replayed.0, json_document(2, 2000));
         let lost = lost.map(|l| all.replay(&[l.id]).unwrap());
@@ -1007,6 +1082,7 @@ fn delayed_message_stays_inline() {
     wait_until("the message to be published", || {
         stream_len(&server, "later", 0) == 1
     });
+
     let read = read_by(&streams, "later", "messages");
     assert!(read.len() == 1 && read[0].1 == body.as_bytes());
     assert_eq!(
@@ -1024,6 +1100,7 @@ fn server_kill_keeps_entry_and_payload_together() {
         .aof(testing::Aof::Always)
         .start()
         .unwrap();
+
     // Fail fast while the server is down.
     let settings = settings(&server.url(), "killed", 1).publish_timeout(Duration::from_millis(300));
     let topic = claim_check_settings().claim_check_above(1024);
@@ -1031,11 +1108,14 @@ fn server_kill_keeps_entry_and_payload_together() {
     let mut stored = 0;
     for round in 0..6 {
         let publisher = streams.publisher("killed").unwrap();
-        let (stop_flag, works) = (AtomicBool::new(false), AtomicBool::new(false));
+        let stop_flag = AtomicBool::new(false);
+        let works = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let _stop_guard = StopOnDrop(&stop_flag);
             for n in 0..2 {
-                let (publisher, stop_flag, works) = (publisher.clone(), &stop_flag, &works);
+                let publisher = publisher.clone();
+                let stop_flag = &stop_flag;
+                let works = &works;
                 scope.spawn(move || {
                     while !stop_flag.load(Relaxed) {
                         let published = publisher.publish("k", "T", json_document(n, 200_000));
@@ -1044,10 +1124,12 @@ fn server_kill_keeps_entry_and_payload_together() {
                 });
             }
             wait_until("a successful publish", || works.load(Relaxed));
+
             std::thread::sleep(Duration::from_millis(fastrand::u64(30..90)));
             server.kill();
             stop_flag.store(true, Relaxed);
         });
+
         server.restart().unwrap();
         let entries = entries(&server, "killed", 0);
         let referred = entries.iter().map(|(_, fields)| {
@@ -1058,6 +1140,7 @@ fn server_kill_keeps_entry_and_payload_together() {
         let mut kept = payloads(&server, "killed");
         referred.sort();
         kept.sort();
+
         assert!(
             referred == kept,
             "round {round}: {} entries, {} payloads",
@@ -1067,6 +1150,7 @@ fn server_kill_keeps_entry_and_payload_together() {
         assert!(kept.len() >= stored);
         stored = kept.len();
     }
+
     assert!(stored > 0, "some messages should survive the kills");
     let read = read_by(&streams, "killed", "messages");
     assert!(read.len() == stored && read.iter().all(|(_, b)| b.len() == 200_000));

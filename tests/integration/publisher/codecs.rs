@@ -42,10 +42,12 @@ impl MessageType for Price {
 fn every_path_encodes_values_and_rejects_invalid_ones() {
     let server = server();
     let streams = open(&server.url(), "t", 1);
-    let (shared, mut scratch) = (streams.publisher("t").unwrap(), Scratch::default());
+    let shared = streams.publisher("t").unwrap();
+    let mut scratch = Scratch::default();
     let rejected = Some(ErrorKind::Argument);
     for (price, letter, expected) in [(f64::NAN, b'?', rejected), (1.5, b'a', None)] {
-        let (price, letters) = (Price(price), [b'b', letter].map(Letter));
+        let price = Price(price);
+        let letters = [b'b', letter].map(Letter);
         let errors = [
             Record::typed(&price).and_then(|r| shared.send(&r)).err(),
             scratch
@@ -73,18 +75,22 @@ fn every_path_encodes_values_and_rejects_invalid_ones() {
 fn json_rejects_non_finite_floats_at_any_depth() {
     #[derive(Serialize)]
     struct Newtype(f32);
+
     #[derive(Serialize)]
     struct Pair(Option<u8>, Newtype);
+
     #[derive(Serialize)]
     struct Named {
         pair: Pair,
     }
+
     #[derive(Serialize)]
     enum Shape {
         Newtype(Vec<Option<f64>>),
         Tuple(u128, BTreeMap<u8, ((), f32)>),
         Struct { named: Named },
     }
+
     for x in [1.5, f32::MAX, f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         let pair = Pair(None, Newtype(x));
         for shape in [

@@ -26,6 +26,7 @@ fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
     let line = stats
         .lines()
         .find(|l| l.starts_with(&format!("cmdstat_{name}:")));
+
     let number = |field: &str| {
         let at = line?.split(field).nth(1)?;
         at.split(',').next()?.parse().ok()
@@ -42,6 +43,7 @@ fn duplicate_publish_returns_first_id() {
     let streams = open(&server.url(), "orders", 2);
     let publisher = streams.publisher("orders").unwrap();
     let mut dedicated = publisher.dedicated();
+
     let draft = || {
         Record::new("T", "B")
             .key("k")
@@ -50,6 +52,7 @@ fn duplicate_publish_returns_first_id() {
     };
     let first = publisher.send(&draft().dedupe("id", HOUR)).unwrap();
     assert!(!first.repeated);
+
     let plain = publisher.send(&draft()).unwrap().id;
     for again in [
         publisher.send(&draft().dedupe("id", HOUR)).unwrap(),
@@ -62,6 +65,7 @@ fn duplicate_publish_returns_first_id() {
     ] {
         assert_eq!((again.id, again.repeated), (first.id, true));
     }
+
     let p = (0..2)
         .find(|p| stream_len(&server, "orders", *p) > 0)
         .unwrap();
@@ -72,6 +76,7 @@ fn duplicate_publish_returns_first_id() {
         (&first.id.to_string(), &plain.to_string())
     );
     assert_eq!(all[0].1, all[1].1, "the entry should match a plain publish");
+
     let marker = "re:once:{orders}:id";
     assert_eq!(
         command_text(&server, &["GET", marker]),
@@ -79,6 +84,7 @@ fn duplicate_publish_returns_first_id() {
     );
     let left = server.command(&["PTTL", marker]).unwrap().int().unwrap();
     assert!(left > 3_000_000 && left <= 3_600_000, "{left}");
+
     let status = streams.publish_stats().remove(0);
     let counted = (
         status.stored.iter().sum::<u64>(),
@@ -95,12 +101,14 @@ fn script_is_sent_only_after_noscript() {
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
+
     let publish = |n: u32| {
         let id = n.to_string();
         publisher
             .send(&Record::new("T", &id).dedupe(&id, HOUR))
             .unwrap();
     };
+
     publisher.send(&Record::new("T", "0")).unwrap(); // The first publish measures the topic.
     run_command(&server, &["DEL", "re:s:{orders}:0"]);
     run_command(&server, &["CONFIG", "RESETSTAT"]);
@@ -114,6 +122,7 @@ fn script_is_sent_only_after_noscript() {
         1,
         "only the first call gets NOSCRIPT"
     );
+
     command_text(&server, &["SCRIPT", "FLUSH"]);
     (5..10).for_each(publish);
     assert_eq!(
@@ -133,6 +142,7 @@ fn keyless_message_is_routed_by_dedupe_id() {
             .co_locate_partitions(colocated);
         let settings = settings(&server.url(), topic, 4).with_topic(topic, layout);
         let streams = Streams::open(settings).unwrap();
+
         // Round-robin routing would send the repeats to different partitions.
         for _ in 0..3 {
             let publisher = streams.publisher(topic).unwrap();
@@ -145,6 +155,7 @@ fn keyless_message_is_routed_by_dedupe_id() {
                 publisher.send_batch(&batch).remove(0).unwrap();
             }
         }
+
         let tag = if colocated {
             format!("{{{topic}}}")
         } else {
@@ -162,6 +173,7 @@ fn keyless_message_is_routed_by_dedupe_id() {
             .collect();
         assert_eq!(lengths.iter().sum::<i64>(), 20, "{topic}: {lengths:?}");
         assert!(lengths.iter().all(|n| *n > 0), "{topic}: {lengths:?}");
+
         let markers = server.command(&["KEYS", "re:once:*"]).unwrap();
         let of_topic = |m: &&Reply| m.text().contains(topic);
         for marker in markers.items().iter().filter(of_topic) {
@@ -187,6 +199,7 @@ fn marker_outlives_deleted_entry_until_ttl() {
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
         .unwrap();
+
     let once = |ttl| {
         publisher
             .send(&Record::new("T", "B").dedupe("id", ttl))
@@ -195,6 +208,7 @@ fn marker_outlives_deleted_entry_until_ttl() {
     let first = once(HOUR);
     let deleted = server.command(&["XDEL", "re:s:{orders}:0", &first.id.to_string()]);
     assert_eq!(deleted.unwrap().int(), Some(1));
+
     let again = once(HOUR);
     assert_eq!(
         (again.id, again.repeated),
@@ -202,6 +216,7 @@ fn marker_outlives_deleted_entry_until_ttl() {
         "the deleted entry's ID is returned"
     );
     assert_eq!(stream_len(&server, "orders", 0), 0);
+
     command_text(&server, &["PEXPIRE", "re:once:{orders}:id", "1"]);
     wait_until("the marker to expire", || {
         server
@@ -225,6 +240,7 @@ fn batch_reports_duplicates_per_message() {
         .send(&Record::new("T", "a").dedupe("a", HOUR))
         .unwrap();
     command_text(&server, &["SCRIPT", "FLUSH"]);
+
     let batch = [
         Record::new("T", "plain"),
         Record::new("T", "a").dedupe("a", HOUR),
@@ -233,6 +249,7 @@ fn batch_reports_duplicates_per_message() {
         Record::new("T", "b").dedupe("b", HOUR),
         Record::new("T", "c").dedupe("c", HOUR),
     ];
+
     let mut results: Vec<Result<PublishAck>> = Vec::new();
     publisher.send_batch_into(&batch, &mut results);
     let e = assert_publish_fails(
@@ -241,6 +258,7 @@ fn batch_reports_duplicates_per_message() {
         Outcome::NotApplied,
     );
     assert!(e.to_string().contains("empty"), "{e}");
+
     let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
     let repeated: Vec<_> = results.iter().map(|p| p.repeated).collect();
     assert_eq!(repeated, [false, true, false, true, false]);
@@ -250,6 +268,7 @@ fn batch_reports_duplicates_per_message() {
         stored_bodies(&server, "orders", 0),
         ["a", "plain", "b", "c"]
     );
+
     // Publish a multi-chunk batch twice.
     let ids: Vec<_> = (0..1500).map(|n| n.to_string()).collect();
     let many: Vec<_> = ids
@@ -260,8 +279,10 @@ fn batch_reports_duplicates_per_message() {
     let [mut once, mut twice] = [Vec::new(), Vec::new()];
     dedicated.send_batch_into(&many, &mut once);
     dedicated.send_batch_into(&many, &mut twice);
+
     for (a, b) in once.into_iter().zip(twice) {
-        let (a, b) = (a.unwrap(), b.unwrap());
+        let a = a.unwrap();
+        let b = b.unwrap();
         assert!(!a.repeated && b.repeated && a.id == b.id);
     }
     assert_eq!(stored_bodies(&server, "orders", 0)[4..], ids);
@@ -282,6 +303,7 @@ fn dedupe_id_is_binary_safe_and_validated() {
     };
     assert!(once(b"", HOUR).contains("empty"));
     assert!(once(&[b'x'; 1025], HOUR).contains("1024"));
+
     for ttl in [Duration::ZERO, Duration::from_micros(999), Duration::MAX] {
         assert!(once(b"id", ttl).contains("1 ms"), "{ttl:?}");
     }
@@ -316,6 +338,7 @@ fn buffered_and_transactional_apis_reject_dedupe_id() {
     let state = streams.event_store("orders").unwrap();
     let mut transaction = outbox.transaction();
     transaction = transaction.send(&Record::new("T", "B").dedupe("id", HOUR));
+
     let event = Record::new("T", "B").dedupe("id", HOUR);
     let buffered = streams.buffered("orders").unwrap();
     for e in [
@@ -378,11 +401,13 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
             Some(ServerErrorKind::NoPermission),
             "{forbidden}: {e}"
         );
+
         for rule in "+eval +evalsha +get +set +xadd +del ~re:*{orders}*".split(' ') {
             assert!(e.to_string().contains(&format!(" {rule} ")), "{rule}: {e}");
         }
         assert_eq!(stream_len(&server, "orders", 0), 1, "{forbidden}");
     }
+
     command_text(
         &server,
         &[
@@ -395,6 +420,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
             "+@all",
         ],
     );
+
     let url = format!("redis://u:p@127.0.0.1:{}", server.port());
     let publisher = open(&url, "orders", 1).publisher("orders").unwrap();
     let e = publisher
@@ -402,6 +428,7 @@ fn acl_denial_stores_nothing_and_lists_required_permissions() {
         .unwrap_err();
     assert!(e.to_string().contains("~re:*{orders}*"), "{e}");
     publisher.publish("", "T", "B").unwrap();
+
     // The failed attempts left no marker.
     let publisher = open(&server.url(), "orders", 1)
         .publisher("orders")
@@ -422,6 +449,7 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
         .unwrap();
     publisher.publish("", "T", "first").unwrap();
     let once = |id: &str| publisher.send(&Record::new("T", "B").dedupe(id, HOUR));
+
     // Cache the script so that the next error is OOM, not NOSCRIPT.
     once("before").unwrap();
     command_text(&server, &["CONFIG", "SET", "maxmemory", "1"]);
@@ -434,6 +462,7 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
         );
         assert!(e.is_retryable(), "{e}");
     }
+
     command_text(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     assert!(!once("id").unwrap().repeated);
 
@@ -448,12 +477,14 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
             "y",
         ],
     );
+
     let e = once("exhausted").unwrap_err();
     assert_eq!(
         (e.kind(), e.is_retryable()),
         (ErrorKind::Server, false),
         "{e}"
     );
+
     command_text(&server, &["DEL", stream]);
     command_text(&server, &["SET", stream, "no stream"]);
     let e = once("wrong").unwrap_err();
@@ -462,6 +493,7 @@ fn rejected_publish_can_be_retried_with_same_dedupe_id() {
         Some(ServerErrorKind::WrongType),
         "{e}"
     );
+
     command_text(&server, &["DEL", stream]);
     for id in ["exhausted", "wrong"] {
         assert!(!once(id).unwrap().repeated, "{id}");
@@ -475,17 +507,20 @@ fn invalid_marker_is_reported_and_not_overwritten() {
         .publisher("orders")
         .unwrap();
     command_text(&server, &["SET", "re:once:{orders}:id", "hello"]);
+
     let batch = [
         Record::new("T", "a").dedupe("id", HOUR),
         Record::new("T", "b"),
     ];
     let mut results = publisher.send_batch(&batch);
     results.remove(1).unwrap();
+
     let alone = publisher.send(&Record::new("T", "B").dedupe("id", HOUR));
     for result in [results.remove(0), alone] {
         let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
         assert!(e.to_string().contains("marker"), "{e}");
     }
+
     assert_eq!(
         command_text(&server, &["GET", "re:once:{orders}:id"]),
         "hello"
@@ -503,6 +538,7 @@ fn marker_of_a_delayed_message_fails_only_that_message_of_a_batch() {
     publisher
         .schedule(&delayed, DeliveryTime::After(HOUR))
         .unwrap();
+
     let batch = [
         Record::new("T", "a").dedupe("id", HOUR),
         Record::new("T", "b"),
@@ -516,6 +552,7 @@ fn marker_of_a_delayed_message_fails_only_that_message_of_a_batch() {
 #[test]
 fn retries_across_server_kills_store_one_copy() {
     const EACH: u32 = 120;
+
     capture_logs();
     let builder = PrivateServer::builder().aof(Aof::Always);
     let server = builder.start().unwrap();
@@ -539,10 +576,12 @@ fn retries_across_server_kills_store_one_copy() {
                         });
                         stored.insert(id.clone(), done.unwrap().id);
                     }
+
                     stored
                 })
             })
             .collect();
+
         let killer = s.spawn({
             let server = &server;
             move || {
@@ -558,11 +597,13 @@ fn retries_across_server_kills_store_one_copy() {
                 }
             }
         });
+
         let stored = threads.into_iter().map(|t| t.join().unwrap()).collect();
         stop_flag.store(true, Relaxed);
         killer.join().unwrap();
         stored
     });
+
     let mut found = BTreeMap::new();
     for p in 0..2 {
         for (id, fields) in entries(&server, "orders", p) {
@@ -570,6 +611,7 @@ fn retries_across_server_kills_store_one_copy() {
             assert_eq!(twice, None, "{} is there twice", fields[1]);
         }
     }
+
     let acknowledged: BTreeMap<_, _> = stored
         .into_iter()
         .flatten()

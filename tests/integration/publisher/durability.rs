@@ -47,7 +47,8 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
     let pair = Replicated::start();
     let bodies = [String::new(), json_document(0, INLINE + 1)];
     let streams = open_durable(&pair.primary, one_replica(), 2 * SECOND);
-    let (apis, mut stored) = (publish_apis(&streams, "t"), 0);
+    let apis = publish_apis(&streams, "t");
+    let mut stored = 0;
     for (name, publish) in &apis {
         for body in &bodies {
             publish(message(body)).unwrap();
@@ -59,7 +60,8 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
     pair.stall();
     let ids = Seen::default();
     thread::scope(|s| {
-        let (streams, ids) = (&streams, &ids);
+        let streams = &streams;
+        let ids = &ids;
         for api in 0..apis.len() {
             for body in &bodies {
                 s.spawn(move || {
@@ -72,12 +74,14 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
                 });
             }
         }
+
         // Callers of one publisher do not queue behind each other's waits.
         let shared = streams.publisher("t").unwrap();
         for shared in vec![shared; 4] {
             s.spawn(move || ids.push(unconfirmed(shared.publish("", "", "")).ids[0].to_string()));
         }
     });
+
     let tail = entries(&pair.primary, "t", 0).split_off(stored.try_into().unwrap());
     let tail = tail.into_iter().map(|entry| entry.0).collect();
     assert_eq!(sorted(ids.all()), sorted(tail));
@@ -127,12 +131,14 @@ fn retry_that_writes_nothing_waits_for_the_original() {
                 .map(drop)
         },
     ];
+
     pair.stall();
     thread::scope(|s| {
         for call in calls {
             s.spawn(move || [unconfirmed(call()), unconfirmed(call())]);
         }
     });
+
     pair.catch_up();
     for call in calls {
         call().unwrap();
@@ -147,6 +153,7 @@ fn batch_waits_once_per_chunk() {
     let publisher = streams.publisher("t").unwrap();
     publisher.publish("", "T", "").unwrap();
     let batch = vec![Record::new("T", ""); 1200];
+
     // A wait of more than 500 ms takes several commands.
     wait_until("a batch with three WAITs", || {
         let before = call_count(&pair.primary, "wait");
@@ -159,6 +166,7 @@ fn batch_waits_once_per_chunk() {
         let before = call_count(&pair.primary, "wait");
         let results = s.spawn(|| publisher.send_batch(&batch));
         wait_until("WAIT", || call_count(&pair.primary, "wait") > before);
+
         pair.primary.kill();
         let mut results = results.join().unwrap();
         let unsent = results.split_off(512).into_iter().map(Result::unwrap_err);
@@ -168,7 +176,8 @@ fn batch_waits_once_per_chunk() {
                 .all(|o| o == Outcome::NotApplied)
         );
         assert!(
-            (results.into_iter())
+            results
+                .into_iter()
                 .map(|r| unconfirmed(r).ids[0])
                 .is_sorted_by(|a, b| a < b)
         );
@@ -183,6 +192,7 @@ fn fsync_is_awaited_or_refused_before_storing() {
         let streams = open_durable(server, topic.clone(), 3 * SECOND);
         streams.publisher("t")?.publish("", "T", "")
     };
+
     let without_aof = server();
     let e = assert_publish_fails(
         publish(&without_aof),

@@ -40,6 +40,7 @@ fn all_publish_apis_use_server_generated_ids() {
         assert!(result.is_ok(), "{api}: {result:?}");
     }
     assert_eq!(entries(&server, "orders", 0).len(), apis);
+
     let seen = stub.received();
     let adds = |s: &&crate::support::harness::ReceivedCommand| {
         let is_read_only = s
@@ -49,6 +50,7 @@ fn all_publish_apis_use_server_generated_ids() {
         let script = ["EVAL", "EVALSHA"].contains(&&*s.name()) && !is_read_only;
         s.name() == "XADD" || script && s.args.iter().any(|a| a == STREAM.as_bytes())
     };
+
     let mut n = 0;
     for add in seen.iter().filter(adds) {
         let body = add.args.iter().position(|a| a == b"b").unwrap();
@@ -75,16 +77,19 @@ fn ids_continue_from_future_last_id() {
     add_with_id(&server, &format!("{hour}-0"));
     let soon = streams.publisher("orders").unwrap().publish("k", "T", "1");
     assert_eq!(soon.unwrap(), StreamId::new(hour, 1));
+
     add_with_id(&server, "9999999999999-5");
     for (api, result) in publish_with_each_api(&streams) {
         let id = result.unwrap();
         assert!(id > StreamId::new(9_999_999_999_999, 0) || api == "event store");
     }
+
     let all = entries(&server, "orders", 0);
     let first = all.iter().position(|(id, _)| id == "9999999999999-5");
     for (n, (id, _)) in (5..).zip(&all[first.unwrap()..]) {
         assert_eq!(*id, format!("9999999999999-{n}"));
     }
+
     let consumer = consumer.start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), all.len());
@@ -100,11 +105,13 @@ fn exhausted_ids_fail_with_non_retryable_error() {
     let first = streams.publisher("orders").unwrap().publish("k", "T", "1");
     first.unwrap();
     add_with_id(&server, "18446744073709551615-18446744073709551615");
+
     for (api, result) in publish_with_each_api(&streams) {
         let e = result.unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Server, "{api}: {e}");
         assert!(!e.is_retryable(), "{api}: {e}");
         assert!(e.to_string().contains("exhausted"), "{api}: {e}");
+
         // The state write precedes the failing XADD, and MULTI/EXEC does not roll back.
         let applied = e.partial_failure().is_some();
         assert_eq!(applied, api == "event store", "{api}: {e}");

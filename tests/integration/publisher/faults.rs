@@ -53,11 +53,13 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
         buffered.enqueue(&Record::new("T", "first")).unwrap();
         buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     }
+
     if stop {
         server.pause().unwrap();
     } else {
         run(&server, "CLIENT PAUSE 100000 WRITE");
     }
+
     let body = vec![b'x'; size];
     for _ in 0..count {
         buffered.enqueue(&Record::new("T", &body)).unwrap();
@@ -65,11 +67,13 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
     wait_until("a health report", || is_failing(&streams));
     let report = buffered.flush(outage);
     assert_eq!(report.queued, count as u64, "{topic}: {report:?}");
+
     if stop {
         server.resume().unwrap();
     } else {
         run(&server, "CLIENT UNPAUSE");
     }
+
     buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     assert_eq!(
         stream_len(&server, topic, 0).cast_unsigned(),
@@ -91,6 +95,7 @@ fn buffered_messages_outlast_a_stall() {
         [2000, 10],
         2 * PUBLISH_TIMEOUT,
     );
+
     outlast("stopped", true, true, [2000, 10], 2 * PUBLISH_TIMEOUT);
     outlast(
         "stopped-in-send",
@@ -119,6 +124,7 @@ fn leave_dead_connection(server: &PrivateServer, is_spread: bool) {
     let settings = Settings::default().url(relay.url());
     let streams = Streams::open(settings.with_topic("dropped", topic)).unwrap();
     let buffered = streams.buffered("dropped").unwrap();
+
     let send = || {
         let mut receipt = buffered.enqueue_tracked(&Record::new("T", "x")).unwrap();
         let result = receipt.wait(25 * SECOND);
@@ -157,11 +163,13 @@ fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
         8 * PUBLISH_TIMEOUT,
     );
     let buffered = streams.buffered("expired").unwrap();
+
     let send = || {
         buffered.enqueue(&Record::new("T", "x")).unwrap();
         buffered.flush(WAIT_TIMEOUT)
     };
     wait_until("a connection", || send().is_clean());
+
     server.pause().unwrap();
     let start = Instant::now();
     assert_eq!(send().unknown, 1);
@@ -172,12 +180,14 @@ fn a_stall_longer_than_retry_for_is_reported_as_unknown() {
 #[expect(unsafe_code, reason = "there is no safe way to signal one thread")]
 fn a_signal_does_not_extend_the_publish_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(5);
+
     signal_hook::flag::register(libc::SIGUSR1, Arc::default()).unwrap();
     let server = server();
     let streams = open_with(&server.url(), "signals", TIMEOUT, Duration::ZERO);
     let mut callers = Vec::new();
     for i in 0..publish_apis(&streams, "signals").len() {
-        let (streams, (step, steps)) = (streams.clone(), mpsc::sync_channel(0));
+        let streams = streams.clone();
+        let (step, steps) = mpsc::sync_channel(0);
         let thread = thread::spawn(move || {
             let (way, send) = publish_apis(&streams, "signals").swap_remove(i);
             send(TestMessage::default()).unwrap();
@@ -191,15 +201,18 @@ fn a_signal_does_not_extend_the_publish_timeout() {
         step.send(()).unwrap();
         callers.push((thread, step));
     }
+
     server.pause().unwrap();
     for (_, step) in &callers {
         step.send(()).unwrap();
     }
+
     thread::sleep(TIMEOUT * 9 / 10);
     for (thread, _) in &callers {
         // SAFETY: the thread has not been joined, and the signal has a handler.
         unsafe { libc::pthread_kill(thread.as_pthread_t() as _, libc::SIGUSR1) };
     }
+
     for (thread, step) in callers {
         drop(step);
         let (way, elapsed) = thread.join().unwrap();
@@ -236,6 +249,7 @@ fn health_is_degraded_while_publishes_are_rejected() {
                     Cause::Failing,
                     "{way}, {fault}, {when}"
                 );
+
                 run(&server, fix);
                 send(TestMessage::default()).unwrap();
                 send(TestMessage {
@@ -259,6 +273,7 @@ fn health_is_degraded_while_delayed_messages_are_rejected() {
         let server = server();
         let streams = open(&server.url(), "rejected", 1);
         let publisher = streams.publisher("rejected").unwrap();
+
         // Several, so that one is still waiting when the fault starts on a slow machine.
         for seconds in [10, 3, 1] {
             publisher
@@ -268,6 +283,7 @@ fn health_is_degraded_while_delayed_messages_are_rejected() {
                 )
                 .unwrap();
         }
+
         run(&server, fault);
         wait_until(fault, || is_failing(&streams));
     }

@@ -50,18 +50,22 @@ const TWO: &str = r#"{"id":2,"customer":"Ada \"L\""}"#;
 fn typed_value_goes_through_every_path() -> HandlerResult {
     let server = server();
     let streams = open(&server.url(), "values", 1);
-    let (publisher, buffered) = (streams.publisher("values")?, streams.buffered("values")?);
+    let publisher = streams.publisher("values")?;
+    let buffered = streams.buffered("values")?;
     let one = || Record::typed(&placed(1)).map(|r| r.key("k").header("source", "web"));
     publisher.send(&one()?)?;
     publisher.send(&one()?.into_owned().dedupe("id", HOUR))?;
     publisher.dedicated().send(&one()?.clone())?;
+
     let receipt = buffered.enqueue_tracked(&one()?)?.wait(WAIT_TIMEOUT);
     receipt.unwrap()?;
     let transaction = streams.outbox("values")?.transaction().send(&one()?);
     assert!(transaction.commit()?.committed().is_some());
+
     for result in publisher.send_batch(&[one()?, Record::json("Renamed", &placed(2))?]) {
         result?;
     }
+
     let want = [&[("OrderPlaced", ONE); 6][..], &[("Renamed", TWO)]].concat();
     assert_eq!(messages(&server, "values"), pairs(&want));
 
@@ -82,9 +86,11 @@ fn typed_value_goes_through_every_path() -> HandlerResult {
 fn typed_decodes_only_its_own_message_type() {
     #[derive(Deserialize)]
     struct Count(u8);
+
     impl MessageType for Count {
         const MESSAGE_TYPE: &'static str = "Count";
     }
+
     for (message_type, body, expected) in [
         ("Count", "7", Ok(Some(7))),
         ("Count", "seven", Err(ErrorKind::Malformed)),
@@ -110,6 +116,7 @@ enum SerializeAction<'a> {
 impl Serialize for SerializeAction<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         struct Inner<'a>(SerializeAction<'a>);
+
         impl Serialize for Inner<'_> {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self.0 {
@@ -123,6 +130,7 @@ impl Serialize for SerializeAction<'_> {
                 serializer.serialize_str("done")
             }
         }
+
         ("before", Inner(*self), "after").serialize(serializer)
     }
 }
@@ -144,6 +152,7 @@ fn serializer_that_fails_panics_or_publishes_does_not_affect_other_records() {
         (ErrorKind::Argument, Outcome::NotApplied, false)
     );
     assert!(e.to_string().contains("not this one"), "{e}");
+
     catch_unwind(|| Record::typed(&SerializeAction::Panic)).unwrap_err();
     for action in [
         SerializeAction::Nothing,
@@ -151,6 +160,7 @@ fn serializer_that_fails_panics_or_publishes_does_not_affect_other_records() {
     ] {
         publisher.send(&Record::typed(&action).unwrap()).unwrap();
     }
+
     let expected = pairs(&[DONE, ("OrderPlaced", ONE), DONE]);
     assert_eq!(messages(&server, "t"), expected);
 }

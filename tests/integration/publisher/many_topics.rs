@@ -53,11 +53,15 @@ fn idle_topics_share_connections_and_are_only_polled() {
     wait_for_refreshes(&server, 200);
     wait_until("the scheduler to connect", || {
         let clients = command_text(&server, &["CLIENT", "LIST"]);
-        (clients.lines()).any(|l| l.contains("streams-delays") && l.contains("cmd=exists"))
+        clients
+            .lines()
+            .any(|l| l.contains("streams-delays") && l.contains("cmd=exists"))
     });
+
     let monitor = Monitor::of(&server);
     wait_for_refreshes(&server, 200);
-    let (mut reads, commands) = (Vec::new(), monitor.commands(&server, &[]));
+    let mut reads = Vec::new();
+    let commands = monitor.commands(&server, &[]);
     for command in &commands {
         match &*command[0] {
             "HMGET" => reads.push(command[1].clone()),
@@ -68,6 +72,7 @@ fn idle_topics_share_connections_and_are_only_polled() {
             ),
         }
     }
+
     // Every sixth refresh also checks the streams, with three commands per topic.
     let others = commands.len() - reads.len();
     assert!(
@@ -84,6 +89,7 @@ fn idle_topics_share_connections_and_are_only_polled() {
             .iter()
             .all(|stats| stats.stored.iter().sum::<u64>() == 2)
     );
+
     drop(all);
     wait_until("the connections to close", || {
         connections(&server, "streams-pub").is_empty()
@@ -100,6 +106,7 @@ fn idle_topics_follow_changes_by_other_clients() {
         body: "b",
         partition: Some(0),
     };
+
     let open_api = |n| {
         let topic = format!("long{n}");
         connect_admin(&server)
@@ -117,12 +124,14 @@ fn idle_topics_follow_changes_by_other_clients() {
         run_command(&server, &["DEL", &stream_key(topic, 0)]);
         add_many(&server, &stream_key(topic, 0), 0..n);
     };
+
     run_command(&server, &["HSET", "re:m:{t0}", "partitions", "3"]);
     run_command(&server, &["HSET", "re:m:{t1}", "maxLen", "11000"]);
     fill("t1", 10_900);
     for (topic, ..) in &long {
         fill(topic, 1000);
     }
+
     let exited = Streams::connect(server.url())
         .unwrap()
         .publisher("t2")
@@ -140,6 +149,7 @@ fn idle_topics_follow_changes_by_other_clients() {
     all[0].send(&Record::new("T", "b").partition(2)).unwrap();
     all[1].send(&Record::new("T", "b").partition(0)).unwrap();
     assert_eq!(stream_len(&server, "t1", 0), 10_901);
+
     for (topic, name, send) in &long {
         send(message).unwrap();
         assert_eq!(stream_len(&server, topic, 0), 1001, "{name}");
@@ -161,11 +171,13 @@ fn waiting_and_rejected_topics_do_not_affect_others() {
         wait_until("the durable write", || {
             stream_len(&server, "durable", 0) == 1
         });
+
         set_wrong_type(&server, &stream_key("t0", 0));
         let e = all[0]
             .send(&Record::new("T", "b").partition(0))
             .unwrap_err();
         assert_eq!(e.key(), Some(&*stream_key("t0", 0)));
+
         publish_both_ways(&all[1]);
         assert!(!waiting.is_finished());
         let after = connections(&server, "streams-pub");
@@ -224,6 +236,7 @@ fn migration_keeps_the_multiplexed_connection_of_other_topics() {
     for node in cluster.nodes() {
         assert_eq!(connections(node, "streams-pub").len(), 2);
     }
+
     let source = cluster.owner("t0").unwrap();
     let multiplexed = connections(source, "streams-pub")[0];
     cluster::move_slowly(&cluster, "t0", || all.iter().for_each(publish_both_ways));
@@ -250,6 +263,7 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
             settings =
                 settings.with_publisher(config::PublisherSettings::new(topic).linger(WAIT_TIMEOUT));
         }
+
         let streams = Streams::open(settings).unwrap();
         let bodies: Vec<_> = (0..30).map(|n| n.to_string()).collect();
         let mut batch = Vec::new();
@@ -258,10 +272,9 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
             batch.push(record.clone().partition(2).correlation_id("c"));
             batch.extend([0, 1].map(|p| record.clone().partition(p)));
         }
-        let (buffered, publisher) = (
-            streams.buffered(topic).unwrap(),
-            streams.publisher(topic).unwrap(),
-        );
+
+        let buffered = streams.buffered(topic).unwrap();
+        let publisher = streams.publisher(topic).unwrap();
         let send = |batch: &[Record<'_>]| {
             if topic == "buffered" {
                 for record in batch {
@@ -274,10 +287,12 @@ fn only_the_last_command_of_a_partition_trims_and_has_a_token() {
                 assert_eq!(results.iter().position(Result::is_err), Some(batch.len()));
             }
         };
+
         // Every entry has a token until the server has run a transaction.
         send(&vec![Record::new("T", "").partition(3); 2]);
         let monitor = Monitor::of(&server);
         send(&batch);
+
         let commands = monitor.commands(&server, &["XADD"]);
         for p in 0..3 {
             assert_eq!(stored_bodies(&server, topic, p), bodies);

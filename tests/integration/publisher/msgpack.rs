@@ -59,6 +59,7 @@ fn check_vector<T: Serialize + DeserializeOwned + PartialEq + Debug>(vector: &Va
         assert_eq!(encoded, body);
         return;
     }
+
     assert!(encoded.len() < 100);
     assert_eq!(decode::<T>(CODEC, encoded).unwrap(), value);
     let limited = codec.max_decompressed_bytes(size - 1);
@@ -67,6 +68,7 @@ fn check_vector<T: Serialize + DeserializeOwned + PartialEq + Debug>(vector: &Va
             .unwrap_err()
             .contains("exceeds")
     );
+
     scratch.encode(&limited, &value).unwrap_err();
     assert_eq!(
         scratch
@@ -84,6 +86,7 @@ fn redisevents_vectors_decode_and_encode() {
         .unwrap();
     let vectors = file["messagepack"].as_array().unwrap();
     assert_eq!(vectors.len(), 9);
+
     for vector in vectors {
         if vector["name"] == "mixed" {
             check_vector::<Mixed>(vector);
@@ -99,6 +102,7 @@ fn hostile_bodies_fail_without_large_allocations() {
     enum Chain {
         N(Box<Self>),
     }
+
     for (body, expected) in [
         ("c70663ceffffffff00", "exceeds"),
         ("c70663ce00ffffff00", "declared length"),
@@ -110,7 +114,8 @@ fn hostile_bodies_fail_without_large_allocations() {
         ("7b7d", "trailing"), // JSON
         (&"81a14e".repeat(100_000), "nested"),
     ] {
-        let (body, mut scratch) = (hex::decode(body).unwrap(), Vec::new());
+        let body = hex::decode(body).unwrap();
+        let mut scratch = Vec::new();
         let result: Result<Chain, _> = MessagePack::new().decode(&body, &mut scratch);
         let error = result.unwrap_err().to_string();
         assert!(error.contains(expected), "{expected}: {error}");
@@ -151,6 +156,7 @@ fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
     let batch: Vec<_> = bodies.map(|body| Record::new("T", body).key("k")).collect();
     let results = streams.publisher("t").unwrap().send_batch(&batch);
     assert!(results.iter().all(Result::is_ok));
+
     let (sender, received) = mpsc::channel();
     let consumer = worker(&streams, "t").messages(move |_| {
         let sender = sender.clone();
@@ -163,6 +169,7 @@ fn each_message_of_a_batch_is_compressed_and_consumed_separately() {
         .unwrap()
         .drain(Duration::from_secs(30))
         .unwrap();
+
     assert!(
         received
             .try_iter()
@@ -177,6 +184,7 @@ fn floats_without_a_fraction_decode_as_integers() {
     enum Tagged {
         A { at: Option<u64>, price: f64 },
     }
+
     fn convert<T: DeserializeOwned>(value: &impl Serialize) -> Option<T> {
         let codec = CODEC.compress_above(Some(20));
         decode(
@@ -185,6 +193,7 @@ fn floats_without_a_fraction_decode_as_integers() {
         )
         .ok()
     }
+
     macro_rules! check {
         ($($type:ty)+) => {$(
             assert_eq!(convert::<$type>(&100.0), Some(100));
@@ -194,6 +203,7 @@ fn floats_without_a_fraction_decode_as_integers() {
             }
         )+};
     }
+
     check!(u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128);
     assert_eq!(convert(&1.7e12), Some(1_700_000_000_000_u64));
     assert_eq!(convert(&2_f32.powi(40)), Some(1_u64 << 40));
@@ -205,10 +215,12 @@ fn floats_without_a_fraction_decode_as_integers() {
     assert_eq!(convert::<u64>(&-1.0), None);
 
     let nested = json!({ "list": [{ "kind": "A", "at": 1.7e12, "price": 2.0 }] });
-    let (at, price) = (Some(1_700_000_000_000), 2.0);
+    let at = Some(1_700_000_000_000);
+    let price = 2.0;
     let expected =
         std::collections::BTreeMap::from([("list".to_owned(), [Tagged::A { at, price }])]);
     assert_eq!(convert(&nested), Some(expected));
+
     // A type that accepts floats still receives them.
     assert_eq!(convert(&nested), Some(nested));
     let (_, zero): (u8, f64) = convert(&(1.0, -0.0)).unwrap();
@@ -222,10 +234,13 @@ fn undefined_of_javascript_decodes_as_none() {
         id: String,
         note: Option<String>,
     }
+
     let body = b"\xde\x00\x02\xa2id\xa1x\xa4note\xd4\x00\x00";
-    let (id, note) = ("x".into(), None);
+    let id = "x".into();
+    let note = None;
     assert_eq!(decode(CODEC, body), Ok(Note { id, note }));
     assert_eq!(decode(CODEC, b"\xd4\x00\x00"), Ok(None::<u8>));
+
     // In an array, beside an integer that was encoded as a float.
     let body = b"\x92\xd4\x00\x00\xca\x40\x00\x00\x00";
     assert_eq!(decode(CODEC, body), Ok(vec![None, Some(2_u8)]));

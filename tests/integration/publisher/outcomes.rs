@@ -50,6 +50,7 @@ fn disconnect_before_write_reports_not_applied() {
     relay.refuse_new(true).unwrap();
     relay.reset();
     idle();
+
     let start = Instant::now();
     let e = assert_publish_fails(
         publisher.publish("k", "T", "down"),
@@ -58,10 +59,12 @@ fn disconnect_before_write_reports_not_applied() {
     );
     assert!(e.is_retryable(), "{e}");
     assert!(start.elapsed() < Duration::from_secs(1) + MARGIN);
+
     for result in publisher.send_batch(&vec![Record::new("T", "down"); 2]) {
         assert_eq!(result.unwrap_err().outcome(), Outcome::NotApplied);
     }
     assert_eq!(stream_len(&server, "orders", 0), 1);
+
     relay.refuse_new(false).unwrap();
     wait_until("publishing to work again", || {
         publisher.publish("k", "T", "up").is_ok()
@@ -89,10 +92,12 @@ fn late_reply_is_not_matched_to_next_publish() {
     let publisher = open_with_timeout(&relay.url(), "orders", timeout)
         .publisher("orders")
         .unwrap();
+
     // Retry, because the short timeout can expire on a slow machine.
     wait_until("the first message", || {
         publisher.publish("k", "T", "first").is_ok()
     });
+
     relay.fault_existing(Direction::Replies, Fault::BlackHole);
     let start = Instant::now();
     let e = assert_publish_fails(
@@ -103,6 +108,7 @@ fn late_reply_is_not_matched_to_next_publish() {
     let took = start.elapsed();
     assert!(took > timeout / 2 && took < timeout + MARGIN, "{took:?}");
     assert!(e.to_string().contains("500 ms"), "{e}");
+
     relay.heal();
     let mut id = None;
     wait_until("the next message", || {
@@ -136,6 +142,7 @@ fn topic_creation_counts_toward_publish_timeout() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), "orders", Duration::from_secs(1));
+
     // Each reply is within the timeout, but their sum is not.
     relay.fault(Direction::Replies, Fault::Delay(Duration::from_millis(300)));
     let publisher = streams.publisher("orders").unwrap();
@@ -145,12 +152,14 @@ fn topic_creation_counts_toward_publish_timeout() {
         matches!(e.kind(), ErrorKind::Timeout | ErrorKind::Connect),
         "{e}"
     );
+
     let created = server.command(&["EXISTS", "re:s:{orders}:0"]).unwrap();
     assert_eq!(
         created.int(),
         Some(0),
         "five 300 ms round trips cannot finish in 1 s"
     );
+
     relay.heal();
     wait_until("topic creation to succeed", || {
         publisher.publish("k", "T", "B").is_ok()
@@ -167,6 +176,7 @@ fn oom_rejection_keeps_connection_open() {
         server.command(&set).unwrap();
     };
     memory("1");
+
     let out_of_memory = |result| {
         let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
         assert_eq!(
@@ -178,6 +188,7 @@ fn oom_rejection_keeps_connection_open() {
             "{e}"
         );
     };
+
     out_of_memory(publisher.publish("k", "T", "no topic yet"));
     memory("0");
     publisher
@@ -186,6 +197,7 @@ fn oom_rejection_keeps_connection_open() {
     for result in publisher.send_batch(&[Record::new("T", "batches have another connection")]) {
         result.unwrap();
     }
+
     let writers = xadd_clients(&server);
     assert_eq!(writers.len(), 2);
     memory("1");
@@ -193,6 +205,7 @@ fn oom_rejection_keeps_connection_open() {
     for result in publisher.send_batch(&vec![Record::new("T", "B"); 3]) {
         out_of_memory(result.map(StreamId::from));
     }
+
     memory("0");
     publisher.publish("k", "T", "B").unwrap();
     for result in publisher.send_batch(&[Record::new("T", "B")]) {
@@ -213,6 +226,7 @@ fn concurrent_publishes_each_respect_timeout() {
     wait_until("the first message", || {
         publisher.publish("k", "T", "first").is_ok()
     });
+
     relay.fault(Direction::Replies, Fault::BlackHole);
     let threads: Vec<_> = (0..8)
         .map(|_| {
@@ -232,6 +246,7 @@ fn concurrent_publishes_each_respect_timeout() {
         );
         assert!(took < timeout + MARGIN, "{took:?}");
     }
+
     relay.heal();
     wait_until("publishing to work again", || {
         publisher.publish("k", "T", "B").is_ok()
@@ -249,6 +264,7 @@ fn closed_idle_connection_is_detected_before_write() {
         publisher.publish("k", "T", "B").unwrap();
         dedicated.publish("k", "T", "B").unwrap();
         assert_eq!(xadd_clients(&server).len(), 2);
+
         if round < 2 {
             server
                 .command(&["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"])
@@ -256,12 +272,15 @@ fn closed_idle_connection_is_detected_before_write() {
         } else {
             server.command(&["CONFIG", "SET", "timeout", "1"]).unwrap();
         }
+
         wait_until("the server to close the connections", || {
             xadd_clients(&server).is_empty()
         });
+
         server.command(&["CONFIG", "SET", "timeout", "0"]).unwrap();
         idle();
     }
+
     publisher.publish("k", "T", "B").unwrap();
     assert_eq!(stream_len(&server, "orders", 0), 9);
 }
@@ -276,9 +295,11 @@ fn outcome_is_unknown_if_the_time_runs_out() {
     relay.fault(Direction::Replies, Fault::Swallow);
     let e = publisher.publish("k", "T", "1").unwrap_err();
     assert_eq!(e.outcome(), Outcome::Unknown, "{e}");
+
     relay.heal();
     publisher.publish("k", "T", "2").unwrap();
     assert_eq!(stream_len(&server, "no-resend", 0), 3);
+
     // Resending is safe with a dedupe ID.
     let again = || {
         publisher.send(
@@ -288,6 +309,7 @@ fn outcome_is_unknown_if_the_time_runs_out() {
         )
     };
     assert!(!again().unwrap().repeated);
+
     relay.fault(Direction::Replies, Fault::Swallow);
     assert_eq!(again().unwrap_err().outcome(), Outcome::Unknown);
     relay.heal();

@@ -25,6 +25,7 @@ fn mismatched_partitioner_is_rejected() {
             .unwrap()
             .text()
     };
+
     let murmur = open_with_partitioner(&server.url(), "orders", "murmur2")
         .publisher("orders")
         .unwrap();
@@ -40,6 +41,7 @@ fn mismatched_partitioner_is_rejected() {
             publish(&open(&url, topic, 4), topic, 0..1);
             assert_eq!(record(topic), "xxh3");
         }
+
         let publisher = open_with_partitioner(&url, topic, configured)
             .publisher(topic)
             .unwrap();
@@ -54,6 +56,7 @@ fn mismatched_partitioner_is_rejected() {
                 assert!(text.contains(named), "{named} in {text}");
             }
         }
+
         // Consumers accept any partitioner.
         let seen = Seen::default();
         let streams = open_with_partitioner(&url, topic, configured);
@@ -72,6 +75,7 @@ fn topic_without_recorded_partitioner_defaults_to_xxh3() {
             .command(&["HSET", "re:m:{orders}", field, value])
             .unwrap();
     }
+
     let murmur = open_with_partitioner(&server.url(), "orders", "murmur2")
         .publisher("orders")
         .unwrap();
@@ -94,6 +98,7 @@ fn unknown_partitioner_requires_explicit_partition() {
     ];
     let mut results = publisher.send_batch(&batch);
     results.pop().unwrap().unwrap();
+
     for refused in [results.remove(0), publisher.send(&batch[0])] {
         let e = assert_publish_fails(refused, ErrorKind::Argument, Outcome::NotApplied);
         let text = e.to_string();
@@ -102,12 +107,14 @@ fn unknown_partitioner_requires_explicit_partition() {
             "{text}"
         );
     }
+
     let lengths = || {
         (0..4)
             .map(|p| stream_len(&server, "orders", p))
             .collect::<Vec<_>>()
     };
     assert_eq!(lengths(), [0, 0, 1, 0]);
+
     // Keyless messages do not use the partitioner.
     for _ in 0..8 {
         publisher.publish("", "T", "B").unwrap();
@@ -161,7 +168,9 @@ fn custom_partitioner_routes_every_api_and_excludes_other_names() {
         body: key,
         partition: None,
     };
-    let (keys, apis) = (["0", "1", "2", "3"], publish_apis(&streams, "orders"));
+
+    let keys = ["0", "1", "2", "3"];
+    let apis = publish_apis(&streams, "orders");
     for (api, send) in &apis {
         for (key, problem) in [("4", "returned partition 4"), ("x", "panicked")] {
             let e =
@@ -172,12 +181,14 @@ fn custom_partitioner_routes_every_api_and_excludes_other_names() {
             send(keyed(key)).unwrap();
         }
     }
+
     for other in [numbered("v2"), TopicSettings::default()] {
         let streams = open_with_topic(&server.url(), "orders", other);
         for (_, send) in publish_apis(&streams, "orders") {
             assert_publish_fails(send(keyed("0")), ErrorKind::Config, Outcome::NotApplied);
         }
     }
+
     let publisher = streams.publisher("orders").unwrap();
     for (p, key) in (0..).zip(keys) {
         assert_eq!(stored_bodies(&server, "orders", p), vec![key; apis.len()]);
@@ -198,6 +209,7 @@ fn keyless_messages_are_spread_by_every_batching_api() {
     let publisher = streams.publisher("jobs").unwrap();
     drop(publisher.send_batch(&batch));
     assert_lengths(80);
+
     drop(publisher.dedicated().send_batch(&batch));
     assert_lengths(160);
 
@@ -235,6 +247,7 @@ fn first_publisher_sets_the_partitioner_of_a_topic_that_a_consumer_created() {
                 .unwrap(),
         );
     };
+
     let accepts = |topic, name| {
         let publisher = open_with_partitioner(&server.url(), topic, name).publisher(topic);
         publisher.unwrap().publish("", "T", "B").is_ok()
@@ -243,6 +256,7 @@ fn first_publisher_sets_the_partitioner_of_a_topic_that_a_consumer_created() {
         consume(first);
         assert!(accepts(first, first) && !accepts(first, second), "{first}");
     }
+
     run_command(&server, &["DEL", "re:m:{v1}"]);
     consume("v1");
     assert!(accepts("v1", "v1"), "after the metadata was rebuilt");

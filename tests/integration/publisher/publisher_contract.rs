@@ -33,6 +33,7 @@ fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
     let streams = Streams::open(all.with_topic("orders", topic)).unwrap();
     let trace = Traceparent::new([7; 16], [8; 8], 1);
     streams.trace_with(move || Some(trace)).unwrap();
+
     for (api, send) in publish_apis(&streams, "orders") {
         let before = counted(&streams);
         send(TestMessage {
@@ -41,6 +42,7 @@ fn all_apis_update_stats_add_traceparent_and_enforce_size_limit() {
             partition: Some(1),
         })
         .unwrap();
+
         let last = entries(&server, "orders", 1).pop().unwrap().1;
         let wanted = ["b", api, "t", "T", "k", "k", "p"].map(str::to_owned);
         assert_eq!(last[..7], wanted, "{api}");
@@ -72,6 +74,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
         let all = Settings::default().url(server.url());
         Streams::open(all.with_topic("orders", topic)).unwrap()
     };
+
     let other = || {
         TopicSettings::default()
             .partitioner_name("murmur2".into())
@@ -91,6 +94,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
         send(TestMessage { partition: to, ..m }).unwrap();
     }
     assert_eq!(stream_len(&server, "orders", 3), 8);
+
     // This client is configured with the default partitioner.
     let streams = open(TopicSettings::default());
     for (api, send) in publish_apis(&streams, "orders") {
@@ -106,6 +110,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
             "{api}: {e}"
         );
     }
+
     assert_eq!(stream_len(&server, "orders", 3), 8);
     assert_eq!(counted(&streams), [0, 7, 0]);
     assert_eq!(publish_stats(&streams).returned, 1);
@@ -156,6 +161,7 @@ fn panicking_trace_hook_leaves_no_placeholder_results() {
     streams
         .trace_with(move || Some(hook().expect("no trace")))
         .unwrap();
+
     let messages = ["a", "b"].map(|body| Record::new("T", body));
     let first = messages[0].clone().traceparent("of its own");
     let messages = [first, messages[1].clone()];
@@ -165,6 +171,7 @@ fn panicking_trace_hook_leaves_no_placeholder_results() {
     catch_unwind(AssertUnwindSafe(&mut publish)).unwrap_err();
     panics.store(false, Relaxed);
     publish();
+
     let all: Vec<_> = results
         .into_iter()
         .map(|r| r.unwrap().id.to_string())

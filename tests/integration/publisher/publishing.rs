@@ -43,6 +43,7 @@ fn all_message_fields_round_trip() {
         .id;
     let seen = Seen::default();
     let handler_seen = seen.clone();
+
     let handle = move |m: &Message<'_>| -> HandlerResult {
         handler_seen.push((m.partition(), m.timestamp(), m.to_owned()));
         Ok(())
@@ -53,6 +54,7 @@ fn all_message_fields_round_trip() {
         .handler(handle)
         .start()
         .unwrap();
+
     let (partition, at, m) = seen.wait_for(1).remove(0);
     assert_eq!(
         (m.id, &*m.body, &*m.key),
@@ -65,6 +67,7 @@ fn all_message_fields_round_trip() {
     assert!(m.traceparent.unwrap().starts_with(b"00-4bf9"));
     assert_eq!(m.headers, [((*b"source").into(), (*b"web").into())]);
     assert_eq!(at, std::time::UNIX_EPOCH + Duration::from_millis(id.ms()));
+
     // XXH3-64 of "order-1" is 5fc46503368e2876
     assert_eq!(u64::from(partition), 0x5fc4_6503_368e_2876 % 8);
 }
@@ -82,6 +85,7 @@ fn explicit_partition_overrides_key() {
         assert_eq!(all.len(), 1, "partition {p}");
         assert_eq!(all[0].1, ["b", "B", "t", "T", "k", "same"]);
     }
+
     let beyond = publisher.send(&Record::new("T", "B").partition(8));
     assert_publish_fails(beyond, ErrorKind::Argument, Outcome::NotApplied);
     let batch = [
@@ -90,6 +94,7 @@ fn explicit_partition_overrides_key() {
     ];
     let mut results = publisher.send_batch(&batch);
     assert!(results.pop().unwrap().is_ok());
+
     let e = assert_publish_fails(
         results.pop().unwrap(),
         ErrorKind::Argument,
@@ -116,6 +121,7 @@ fn invalid_message_is_rejected_before_sending() {
         Outcome::NotApplied,
     );
     assert!(e.to_string().contains("out of range"), "{e}");
+
     let names: Vec<_> = (0..65).map(|n| n.to_string()).collect();
     let many = names.iter().fold(draft(), |d, n| d.header(n, ""));
     let e = assert_publish_fails(
@@ -124,10 +130,12 @@ fn invalid_message_is_rejected_before_sending() {
         Outcome::NotApplied,
     );
     assert!(e.to_string().contains("64"), "{e}");
+
     let value = "v".repeat(8192);
     let long = publisher.send(&draft().header("x", &value));
     let e = assert_publish_fails(long, ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("8192"), "{e}");
+
     let large = "x".repeat(10_000);
     for too_large in [
         publisher.publish("", "", large.clone() + "x"),
@@ -145,6 +153,7 @@ fn invalid_message_is_rejected_before_sending() {
             "{e}"
         );
     }
+
     assert_eq!(
         commands(&stub),
         [""; 0],
@@ -161,16 +170,19 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         StubResponse::Reply(client.receive().unwrap())
     })
     .unwrap();
+
     let topic = TopicSettings::default().partitions(4).trim(Trim::None);
     let settings = Settings::default().url(stub.url()).with_topic("t1", topic);
     let publisher = Streams::open(settings).unwrap().publisher("t1").unwrap();
     for n in 0..3 {
-        let (body, key) = (format!("body-{n}"), format!("key-{n}"));
+        let body = format!("body-{n}");
+        let key = format!("key-{n}");
         let draft = Record::new("T", &body).key(&key).correlation_id("c1");
         publisher
             .send(&draft.header("source", "web").header("k", "v"))
             .unwrap();
     }
+
     // The delay scheduler polls in the background, and read-only scripts measure the topic.
     let foreground = || {
         let mut all = commands(&stub);
@@ -185,10 +197,13 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     let makes = sent.iter().find(|c| c.starts_with("XGROUP"));
     let group = makes.and_then(|c| c.split(' ').nth(3)).unwrap();
     assert!(group.starts_with("__streamlane-ensure-"), "{group}");
+
     let read = "HMGET re:m:{t1} partitions v partitioner".to_owned();
     let mut want = vec![read.clone()];
+
     // Probe for streams under other keys.
     want.extend(["EXISTS re:s:{t1}:0", "EXISTS re:s:t1:0"].map(String::from));
+
     // Probe for streams that outlived their metadata.
     want.extend((0..64).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
     want.extend(
@@ -202,6 +217,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         ]
         .map(str::to_owned),
     );
+
     want.push(format!("HSETNX re:m:{{t1}} createdUtc {created}"));
     want.push(read);
     want.extend((0..4).map(|p| format!("EXISTS re:s:{{t1}}:{p}")));
@@ -211,6 +227,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             format!("XGROUP DESTROY re:s:{{t1}}:{p} {group}"),
         ]
     }));
+
     want.push(
         "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds whenFull maxBacklog \
          maxBacklogBytes retentionVersion partitions v"
@@ -222,6 +239,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         format!("XADD re:s:{{t1}}:{p} * b body-{n} t T k key-{n} c c1 h 6:source3:web1:k1:v")
     }));
     assert_eq!(sent, want);
+
     let [date, rest] = created.split('.').collect::<Vec<_>>()[..] else {
         panic!("{created}");
     };
@@ -229,10 +247,12 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         date.len() == 19 && rest.len() == 13 && rest.ends_with("+00:00"),
         "{created}"
     );
+
     let record = server.command(&["HGETALL", "re:m:{t1}"]).unwrap();
     assert_eq!(record.items().len(), 14);
     let groups = server.command(&["XINFO", "GROUPS", "re:s:{t1}:0"]).unwrap();
     assert_eq!(groups.items().len(), 0, "the temporary group is destroyed");
+
     // A second publisher does not recreate the topic.
     Streams::connect(stub.url())
         .unwrap()
@@ -240,6 +260,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
         .unwrap()
         .publish("key-0", "T", "")
         .unwrap();
+
     let repeated = foreground().split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
     let harmless = ["HMGET", "EXISTS", "XLEN", "INFO", "ZADD re:topics "];
@@ -264,6 +285,7 @@ fn xadd_uses_configured_trim_mode() {
         if trim != Trim::None {
             topic = topic.max_len(1_234_567);
         }
+
         let settings = Settings::default()
             .url(stub.url())
             .with_topic("orders", topic);
@@ -278,6 +300,7 @@ fn xadd_uses_configured_trim_mode() {
             publisher.send(&draft.header("source", "web")).unwrap().id,
             StreamId::new(1, 0)
         );
+
         publisher.publish("", "", "").unwrap();
         let sent = commands(&stub);
         let head = format!("XADD re:s:{{orders}}:0 {words}*");
@@ -301,25 +324,30 @@ fn each_message_of_a_batch_has_its_own_result() {
         .unwrap()
         .publisher("orders")
         .unwrap();
+
     let large = "x".repeat(101);
     let bodies = ["a", "b", &large, "c", "d", "e"];
     let results = publisher.send_batch(&bodies.map(|b| Record::new("T", b)));
     assert_eq!(results.len(), 6);
+
     for (result, id) in [(&results[0], 1), (&results[1], 2), (&results[3], 3)] {
         assert_eq!(result.as_ref().unwrap().id, StreamId::new(id, 0));
     }
+
     let mut results = results.into_iter();
     assert_publish_fails(
         results.nth(2).unwrap(),
         ErrorKind::TooLarge,
         Outcome::NotApplied,
     );
+
     for result in results.skip(1) {
         let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
         assert_eq!(e.server_error_kind(), Some(ServerErrorKind::OutOfMemory));
         assert_eq!(e.key(), Some("re:s:{orders}:0"));
         assert_eq!(e.endpoint(), Some(&*stub.addr().to_string()));
     }
+
     assert_eq!(stub.count("XADD"), 5);
     let after = publisher.send_batch(&[Record::new("T", "after")]);
     assert!(after.iter().all(Result::is_ok));
@@ -328,6 +356,7 @@ fn each_message_of_a_batch_has_its_own_result() {
         1,
         "the connection is reused after an error reply"
     );
+
     let sent_before = commands(&stub);
     assert!(publisher.send_batch(&[]).is_empty());
     assert_eq!(commands(&stub), sent_before, "an empty batch sends nothing");
@@ -344,12 +373,14 @@ fn large_batch_has_one_chunk_in_flight() {
     let many = vec![Record::new("T", "B"); 2000];
     let results = publisher.send_batch(&many);
     assert_eq!(results.len(), 2000);
+
     let unknown = results.iter().take_while(|r| {
         r.as_ref()
             .is_err_and(|e| e.outcome() == Outcome::Unknown && e.kind() == ErrorKind::Timeout)
     });
     let sent = unknown.count();
     assert!((1..1000).contains(&sent), "{sent} in flight");
+
     for result in &results[sent..] {
         assert_eq!(result.as_ref().unwrap_err().outcome(), Outcome::NotApplied);
     }
@@ -377,6 +408,7 @@ fn large_batch_is_stored_in_order() {
         .collect();
     let stored = entries(&server, "many", 0);
     assert_eq!(stored.len(), 3000);
+
     for ((id, body), (stored_id, fields)) in ids.iter().zip(&bodies).zip(&stored) {
         assert!(
             id.to_string() == *stored_id && fields[1] == *body,
@@ -414,6 +446,7 @@ fn shared_publisher_keeps_key_order_across_threads() {
             .map(|(n, id)| (format!("{t} {n}"), id.to_string()));
         returned.extend(bodies);
     }
+
     let stored = (0..4).flat_map(|p| entries(&server, "shared", p));
     let stored: BTreeMap<_, _> = stored.map(|(id, f)| (f[1].clone(), id)).collect();
     assert_eq!(stored.len(), 8 * 150);
@@ -423,6 +456,7 @@ fn shared_publisher_keeps_key_order_across_threads() {
 #[test]
 fn publish_uses_one_command_per_message() {
     const N: u32 = 1000;
+
     let server = server();
     let streams = open(&server.url(), "one-command", 4);
     publish(&streams, "one-command", 0..1);
@@ -435,6 +469,7 @@ fn publish_uses_one_command_per_message() {
     };
     let before = (all(), call_count(&server, "xadd"));
     publish(&streams, "one-command", 0..N);
+
     let after = (all(), call_count(&server, "xadd"));
     assert_eq!(after.1 - before.1, u64::from(N));
     let others = after.0 - before.0 - u64::from(N);

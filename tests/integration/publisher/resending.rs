@@ -89,6 +89,7 @@ fn records(bodies: &[&'static str]) -> Vec<Record<'static>> {
 /// Runs every publisher on each topic during random outages, and compares the returned IDs with the stored messages.
 fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSettings)]) {
     const PARTITIONS: u32 = 3;
+
     let announce = || {
         let port = relay.addr().port().to_string();
         run_command(server, &["CONFIG", "SET", "cluster-announce-port", &port]);
@@ -98,6 +99,7 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
         );
     };
     announce();
+
     let mut settings = Settings::default()
         .url(relay.url())
         .publish_timeout(WAIT_TIMEOUT);
@@ -107,7 +109,9 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
             topic.clone().partitions(PARTITIONS).max_len(10_000_000),
         );
     }
-    let (streams, stop) = (Streams::open(settings).unwrap(), Switch::default());
+
+    let streams = Streams::open(settings).unwrap();
+    let stop = Switch::default();
     let mut publishers = Vec::new();
     for (topic, settings) in topics {
         let is_supported = |api: &Api| *api != Api::Deduplicated || settings.format.is_none();
@@ -116,8 +120,9 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
             .chain(APIS)
             .filter(is_supported)
         {
-            let (mut send, stop, rounds) =
-                (api.open(&streams, topic), stop.clone(), Seen::default());
+            let mut send = api.open(&streams, topic);
+            let stop = stop.clone();
+            let rounds = Seen::default();
             let progress = rounds.clone();
             let thread = thread::spawn(move || {
                 let mut sent = Vec::new();
@@ -133,11 +138,13 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
                     rounds.push(());
                     thread::sleep(ms(20));
                 }
+
                 sent
             });
             publishers.push((*topic, api, progress, thread));
         }
     }
+
     let wait_for_all = || {
         let marks: Vec<_> = publishers
             .iter()
@@ -149,12 +156,15 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
             });
         }
     };
-    let (mut rng, mut remaining) = (Rng::new("resending"), Vec::new());
+
+    let mut rng = Rng::new("resending");
+    let mut remaining = Vec::new();
     for _ in 0..number_from_env("STREAMLANE_FAULTS").unwrap_or(8) {
         wait_for_all();
         if remaining.is_empty() {
             remaining.extend(0..8);
         }
+
         let fault = remaining.swap_remove(rng.below(remaining.len() as u64) as usize);
         eprintln!("fault {fault}");
         let kill_clients = || run_command(server, &["CLIENT", "KILL", "TYPE", "normal"]);
@@ -190,6 +200,7 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
         announce();
     }
     wait_for_all();
+
     stop.turn_on();
     let mut expected = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (topic, api, _, thread) in publishers {
@@ -200,6 +211,7 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
                 id > last[partition as usize],
                 "{topic} {api:?}: {id} is out of order"
             );
+
             last[partition as usize] = id;
             let other = expected
                 .entry(topic)
@@ -208,6 +220,7 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
             assert!(other.is_none(), "{topic} {api:?}: {id} was returned twice");
         }
     }
+
     relay.reset();
     for (topic, expected) in expected {
         let stored = stored(&streams, topic, PARTITIONS);
@@ -217,6 +230,7 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
         let duplicate = stored.keys().find(|id| !expected.contains_key(id));
         assert_eq!((lost.map(|(id, _)| id), duplicate), (None, None), "{topic}");
     }
+
     for stats in streams.publish_stats() {
         assert_eq!(
             (stats.unknown, stats.refused, stats.possible_duplicates),
@@ -278,6 +292,7 @@ impl Connected {
             Streams::open(settings.with_publisher(buffer).publish_timeout(timeout)).unwrap();
         let mut send = api.open(&streams, "t");
         assert!(send(&records(&["a", "b"])).iter().all(Result::is_ok));
+
         Self {
             server,
             relay,
@@ -381,12 +396,14 @@ fn buffered_message_whose_payload_is_refused_is_not_overtaken() {
     for body in ["x".repeat(2000), "small".into()] {
         buffered.enqueue(&Record::new("T", body)).unwrap();
     }
+
     wait_until("the refusal", || {
         buffered
             .flush(SHORT)
             .error
             .is_some_and(|e| !e.is_retryable())
     });
+
     run_command(&server, &["ACL", "SETUSER", "default", "+set"]);
     buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     assert_eq!(stored_bodies(&server, "t", 0), ["", "small"]);
@@ -410,6 +427,7 @@ fn client_with_the_same_id_after_a_restart_is_not_killed() {
     });
     assert!(results[0].is_ok(), "{results:?}");
     assert_eq!(call_count(&c.server, "client|list"), 1);
+
     for mut other in others {
         other.command(&["PING"]).unwrap();
     }
@@ -438,6 +456,7 @@ fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
                     move |all| vec![send(&all[0])]
                 });
             }
+
             let first = c.lose_reply(delete).remove(0);
             let copies = stored_bodies(&c.server, "t", 0)
                 .iter()
@@ -481,6 +500,7 @@ fn search_passes_many_entries_of_other_publishers() {
     let noise = other.send_batch(&vec![Record::new("T", "c"); 5000]);
     c.relay
         .fault_existing(Direction::Replies, Fault::CutAfter(0));
+
     let ids: Vec<_> = (c.send)(&records(&["c", "d"]))
         .into_iter()
         .map(Result::unwrap)
@@ -495,12 +515,15 @@ fn message_that_closes_the_connection_fails_alone() {
         let mut c = Connected::new(api, "", WAIT_TIMEOUT);
         run_command(&c.server, &["CONFIG", "SET", "proto-max-bulk-len", "1mb"]);
         let mut batch = records(&["c", "", "", "d"]);
+
         // The smaller one fits into the socket buffers.
         (batch[1], batch[2]) = (
             Record::new("T", vec![0; MB + 1]),
             Record::new("T", vec![0; 20 * MB]),
         );
-        let (start, mut results) = (Instant::now(), (c.send)(&batch));
+        let start = Instant::now();
+
+        let mut results = (c.send)(&batch);
         for e in results.drain(1..3).map(Result::unwrap_err) {
             assert!(
                 e.outcome() == Outcome::NotApplied && !e.is_retryable(),
@@ -522,6 +545,7 @@ fn delayed_message_is_scheduled_once() {
             .unwrap()
     };
     assert!(publisher.cancel(&schedule(HOUR)).unwrap());
+
     for direction in [Direction::Requests, Direction::Replies] {
         c.relay.fault_existing(direction, Fault::CutAfter(0));
         let scheduled = schedule(HOUR);
@@ -532,6 +556,7 @@ fn delayed_message_is_scheduled_once() {
         );
         assert!(queues.items()[1].items().is_empty(), "{queues:?}");
     }
+
     // The message is published before the resend.
     let _scheduler = open(&c.server.url(), "t", 1).publisher("t").unwrap();
     c.relay.fault_existing(Direction::Replies, Fault::Swallow);
@@ -540,6 +565,7 @@ fn delayed_message_is_scheduled_once() {
         wait_until("the delivery", || stream_len(&c.server, "t", 0) == 3);
         c.relay.reset();
     });
+
     schedule(ms(100));
     wait_until("the next delivery", || stream_len(&c.server, "t", 0) > 3);
     assert!(!eventually(ms(300), || stream_len(&c.server, "t", 0) > 4));
@@ -558,6 +584,7 @@ fn unconfirmed_message_is_awaited_again_or_resent_after_a_failover() {
             let mut send = api.open(&streams, "t");
             send(&records(&["a"])).remove(0).unwrap();
             pair.stall();
+
             let results = thread::scope(|s| {
                 let results = s.spawn(|| send(&records(&["b", "c"])));
                 wait_until("the write", || stream_len(&pair.primary, "t", 0) > 1);
@@ -565,6 +592,7 @@ fn unconfirmed_message_is_awaited_again_or_resent_after_a_failover() {
                     pair.promote();
                     relay.redirect_to(&pair.replica).unwrap();
                 }
+
                 relay.reset();
                 assert!(!eventually(SECOND, || results.is_finished()), "{api:?}");
                 if fails_over {
@@ -577,6 +605,7 @@ fn unconfirmed_message_is_awaited_again_or_resent_after_a_failover() {
             let stored = entries(&pair.replica, "t", 0);
             let bodies: Vec<_> = stored.iter().map(|(_, fields)| &fields[1]).collect();
             assert_eq!(bodies, ["a", "b", "c"], "{api:?}");
+
             for (id, (stored, _)) in results.into_iter().zip(&stored[1..]) {
                 assert_eq!(&id.unwrap().to_string(), stored, "{api:?}");
             }
@@ -596,11 +625,13 @@ fn waiting_for_a_replica_does_not_resend_a_message_that_was_deleted() {
     pair.stall();
     buffered.enqueue(&Record::new("T", "a")).unwrap();
     wait_until("the write", || stream_len(&pair.primary, "t", 0) == 1);
+
     run_command(
         &pair.primary,
         &["XTRIM", &stream_key("t", 0), "MAXLEN", "0"],
     );
     assert_eq!(buffered.flush(3 * SECOND).queued, 1);
+
     pair.catch_up();
     buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     assert_eq!(stream_len(&pair.primary, "t", 0), 0);

@@ -59,7 +59,8 @@ fn publish_concurrently(
     publisher: &Publisher,
     inject: impl FnOnce(&SuccessCounts),
 ) -> Vec<Vec<Call>> {
-    let (stored, stop_flag) = (SuccessCounts::default(), AtomicBool::new(false));
+    let stored = SuccessCounts::default();
+    let stop_flag = AtomicBool::new(false);
     let caller = |c: usize| {
         let mut calls = Vec::new();
         while !stop_flag.load(Relaxed) {
@@ -72,6 +73,7 @@ fn publish_concurrently(
         }
         calls
     };
+
     thread::scope(|scope| {
         let caller = &caller;
         let callers: Vec<_> = (0..CALLERS)
@@ -97,6 +99,7 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
             fields[1]
         );
     }
+
     let mut failures = 0;
     for calls in calls {
         let mut last = StreamId::MIN;
@@ -119,6 +122,7 @@ fn check(server: &PrivateServer, calls: &[Vec<Call>]) -> usize {
             }
         }
     }
+
     failures
 }
 
@@ -138,6 +142,7 @@ fn run_with_timeout(
     let streams = open_with_timeout(&relay.url(), TOPIC, timeout);
     let publisher = streams.publisher(TOPIC).unwrap();
     wait_until("the topic", || publisher.publish("", "T", "first").is_ok());
+
     let calls = publish_concurrently(&publisher, |stored| {
         fault(&relay, &streams, stored);
         stored.wait_for_more(3);
@@ -147,8 +152,10 @@ fn run_with_timeout(
         // On a busy machine, the test lasts until the first topic refresh.
         || relay.open() == 2 + connections(server, "streams-topics").len().min(1),
     );
+
     publisher.publish("", "T", "last").unwrap();
-    let (stats, stored) = (streams.publish_stats(), calls.iter().flatten());
+    let stats = streams.publish_stats();
+    let stored = calls.iter().flatten();
     let stored = stored.filter(|c| c.result.is_ok()).count() as u64;
     let failures = check(server, &calls);
     let counted = &stats[0];
@@ -181,6 +188,7 @@ fn delayed_replies_fail_only_after_timeout() {
         relay.fault_existing(Direction::Replies, Fault::Pass);
     });
     assert_eq!(failures, 0);
+
     // A delay just above the timeout.
     let late = Fault::Delay(TIMEOUT + TIMEOUT / 5);
     run_with_fault(&server(), |relay| {
@@ -291,6 +299,7 @@ fn panicking_caller_does_not_affect_others() {
     let streams = open(&server.url(), TOPIC, 1);
     let publisher = streams.publisher(TOPIC).unwrap();
     let hook_calls = AtomicU32::new(0);
+
     let hook = move || {
         let n = hook_calls.fetch_add(1, Relaxed);
         assert!(n % 7 != 3, "a bug in a trace hook");
@@ -298,11 +307,13 @@ fn panicking_caller_does_not_affect_others() {
     };
     streams.trace_with(hook).unwrap();
     publisher.publish("", "T", "first").unwrap();
+
     let caller = |c: usize| {
         let values = (0..60).map(|n| Value {
             panics: n % 5 == c % 5,
             text: format!("{c}-{n}"),
         });
+
         let publish = |v: &Value| {
             let call = || {
                 publisher
@@ -314,6 +325,7 @@ fn panicking_caller_does_not_affect_others() {
         let result = values.map(|v| (publish(&v), v));
         result.collect::<Vec<_>>()
     };
+
     let result: Vec<_> = thread::scope(|scope| {
         let caller = &caller;
         let callers = (0..CALLERS).map(|c| scope.spawn(move || caller(c)));
@@ -324,6 +336,7 @@ fn panicking_caller_does_not_affect_others() {
     let stored = entries(&server, TOPIC, 0);
     let mut stored: HashMap<_, _> = stored.iter().map(|(id, f)| (&*f[1], id)).collect();
     assert_eq!(stored.remove("first").map(|_| ()), Some(()));
+
     for (result, value) in &result {
         let body = format!("{:?}", value.text);
         let kept = stored.remove(&*body);
@@ -333,6 +346,7 @@ fn panicking_caller_does_not_affect_others() {
         assert_eq!(kept, id.as_ref(), "{body}");
         assert!(id.is_none() || !value.panics);
     }
+
     assert!(stored.is_empty(), "{stored:?}");
     assert!(result.iter().filter(|(result, _)| result.is_some()).count() > 100);
     assert_eq!(connections(&server, "streams-pub").len(), 1);
@@ -365,8 +379,10 @@ fn publish_works_in_thread_local_destructor() {
         publisher: publisher.clone(),
         sender: sender.clone(),
     };
+
     // In either destruction order, one of these is dropped after the publisher's thread-locals.
-    let (early, late) = (new_guard(), new_guard());
+    let early = new_guard();
+    let late = new_guard();
     let thread = thread::spawn(move || {
         EARLY.set(Some(early));
         late.publisher.publish("k", "T", "first").unwrap();
@@ -384,8 +400,10 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     let server = server();
     let streams = open_with_timeout(&server.url(), TOPIC, TIMEOUT);
     let publisher = streams.publisher(TOPIC).unwrap();
-    let (go, within) = (Arc::new(Barrier::new(2)), publisher.clone());
+    let go = Arc::new(Barrier::new(2));
+    let within = publisher.clone();
     let barrier = Arc::clone(&go);
+
     let hook = move || {
         let message = Record::new("T", "from the hook");
         within.send(&message.traceparent("")).unwrap();
@@ -397,6 +415,7 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
     };
     streams.trace_with(hook).unwrap();
     publisher.publish("k", "T", "first").unwrap();
+
     let once = |id: &str| publisher.send(&Record::new("T", "once").dedupe(id, WAIT_TIMEOUT));
     thread::scope(|scope| {
         let slow_caller = thread::Builder::new().name("dawdler".to_owned());
@@ -406,9 +425,11 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
         let id = once("b").map(|p| p.id);
         let e = assert_publish_fails(id, ErrorKind::Timeout, Outcome::NotApplied);
         assert!(e.to_string().contains("other callers"), "{e}");
+
         for result in publisher.send_batch(&[Record::new("T", "x"), Record::new("T", "y")]) {
             assert_publish_fails(result, ErrorKind::Timeout, Outcome::NotApplied);
         }
+
         go.wait();
         let too_late = slow_caller.join().unwrap().is_err();
         assert_eq!(streams.publish_stats()[0].refused, 3 + u64::from(too_late));

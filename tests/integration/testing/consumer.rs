@@ -62,10 +62,12 @@ fn settings_apply_and_delays_are_recorded() {
     let entry = ConsumerSettings::new("t").delivery(Delivery::LeasedQueue);
     let settings = Settings::default().with_consumer(entry.retries(3).retry_jitter(0));
     assert!(settings.summary().contains("on_error=retry"));
+
     let mut consumer = TestConsumer::with_settings(&settings, "t", |c| c.handler(obey)).unwrap();
     for report in consumer.deliver_all(&messages(&["fail", "block"])) {
         assert_eq!(report.retry_delays[..3], [1, 2, 4].map(Duration::from_secs));
     }
+
     let limited = TestMessage::from_record(&Record::new("T", "fail").max_attempts(1));
     assert_eq!(consumer.deliver(&limited).errors, ["no", "no"]);
 
@@ -102,6 +104,7 @@ fn batch_exposes_messages_and_cancellation() {
         .with_attempt(3)
         .with_id(StreamId::new(5, 0));
     assert_eq!(first.message().topic(), "orders");
+
     let second = TestMessage::new("k", "T", "7").with_field("op", "insert");
     let owner = TestBatch::new(&[first, second.with_id(StreamId::new(6, 0))]);
     let batch = owner.batch();
@@ -116,6 +119,7 @@ fn batch_exposes_messages_and_cancellation() {
     );
     assert_eq!(last.fields().last(), Some((&b"op"[..], &b"insert"[..])));
     assert!(!batch.is_cancelled());
+
     owner.cancel();
     assert!(batch.is_cancelled() && last.is_cancelled());
 }

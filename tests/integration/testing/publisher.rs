@@ -29,6 +29,7 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
     for n in 1..20 {
         publisher.publish("k".repeat(n), "T", "B").unwrap();
     }
+
     publisher
         .send(&Record::json("J", &[1, 2]).unwrap().key("j"))
         .unwrap();
@@ -51,9 +52,11 @@ fn exercise(publisher: &impl Publish, buffered: &impl Enqueue) {
     assert!(published.repeated() && !publisher.cancel(&published).unwrap());
     assert!(publisher.cancel(&again).unwrap() && !publisher.cancel(&first).unwrap());
 
-    let (record, large) = (|| Record::new("T", "B").key("k"), [0; 1001]);
+    let record = || Record::new("T", "B").key("k");
+    let large = [0; 1001];
     let mut results = publisher.send_batch(&[Record::new("T", &large), record()]);
     assert_publish_fails(results.remove(0), ErrorKind::TooLarge, Outcome::NotApplied);
+
     results.remove(0).unwrap();
     let larger = MemoryPublisher::new(5);
     let foreign = larger.schedule(
@@ -90,6 +93,7 @@ fn memory_publisher_stores_the_same_entries_as_redis() {
         .max_message_bytes(1000)
         .with_topic("custom", default.clone().partitioner(ByLength))
         .with_topic("default", default);
+
     let streams = Streams::open(settings.clone()).unwrap();
     let dedicated = streams.publisher("custom").unwrap().dedicated();
     let publishers: [(_, Arc<dyn Publish>); _] = [
@@ -102,12 +106,14 @@ fn memory_publisher_stores_the_same_entries_as_redis() {
         exercise(&memory, &memory);
         real.publish("k", "T", "last").unwrap();
         memory.publish("k", "T", "last").unwrap();
+
         let mut recorded = vec![Vec::<Vec<String>>::new(); 4];
         for m in memory.messages().iter().map(TestMessage::message) {
             let fields = m.fields().flat_map(<[_; 2]>::from);
             let fields = fields.map(|text| String::from_utf8_lossy(text).into());
             recorded[m.partition() as usize].push(fields.collect());
         }
+
         for (p, recorded) in (0..).zip(recorded) {
             let stored = entries(&server, topic, p).into_iter().map(|entry| entry.1);
             assert_eq!(stored.collect::<Vec<_>>(), recorded, "{topic}[{p}]");
@@ -155,6 +161,7 @@ fn injected_failures_apply_once() {
     publisher.fail_next_flush(error(ErrorKind::Connect, Outcome::NotApplied));
     let enqueue = |body: &str| publisher.enqueue(&Record::new("T", body));
     assert_eq!(enqueue("d").unwrap_err().kind(), ErrorKind::Full);
+
     enqueue("e").unwrap();
     assert!(publisher.flush(HOUR).into_result().is_err());
     assert_eq!(publisher.queued_messages().len(), 1);
@@ -176,6 +183,7 @@ fn delayed_keyless_messages_are_spread_and_stored_by_due_time() {
         ),
         (0, 3)
     );
+
     publisher.publish_scheduled();
     assert_eq!(take_bodies(&publisher), ["a", "b", "c"]);
 }

@@ -44,6 +44,7 @@ fn drain(builder: consumer::ConsumerBuilder) -> Result<Vec<String>> {
 fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&str, &str)) {
     // The standard field names have no special meaning here.
     const FAILING: &str = "key 2 value fail op u b  t T x 1 h 9: c 7";
+
     let topic = keys[0];
     xadd(keys[0], "key 1 value {} op r");
     let streams = open_with_topic(url, topic, mapped(&keys));
@@ -72,6 +73,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
             true,
         ),
     };
+
     let seen = Seen::default();
     let calls = seen.clone();
     let consumer = retrying.handler(move |m: &Message<'_>| {
@@ -81,12 +83,16 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
             .flat_map(<[_; 2]>::from)
             .collect::<Vec<_>>()
             .join(&b' ');
-        let (key, kind, fields) = (m.key(), m.message_type(), fields.escape_ascii());
+
+        let key = m.key();
+        let kind = m.message_type();
+        let fields = fields.escape_ascii();
         calls.push(format!(
             "{}|{key}|{kind}|{}|{extras}|{fields}",
             m.partition(),
             body_text(m)
         ));
+
         match calls.len() {
             2 | 3 => Err("failed".into()),
             _ => Ok(()),
@@ -100,6 +106,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     let letter = wait_for_dead_letters(&operator, topic, 1).remove(0);
     let parts = [letter.key(), letter.message_type(), letter.body()];
     assert_eq!(parts, ["2", "u", "fail"].map(|part| Some(part.as_bytes())));
+
     replaying(dead_letter_admin(&operator, topic), to_all)
         .replay(&[letter.id])
         .unwrap();
@@ -117,6 +124,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
     xadd(keys[1], "value new op c");
     assert_eq!(tail.next(WAIT_TIMEOUT).unwrap()[0].body(), b"new");
     assert_eq!(drain(builder()).unwrap(), ["new"]);
+
     operator
         .admin()
         .reset(topic, "c", ResetTo::Start)
@@ -124,6 +132,7 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
         .apply()
         .unwrap();
     assert_eq!(drain(builder().filter(["c"])).unwrap(), ["new"]);
+
     operator
         .admin()
         .delete(topic)
@@ -154,6 +163,7 @@ fn streams_may_be_on_different_cluster_nodes(Mode { delivery, .. }: Mode) {
     check_consuming(&cluster.url(), delivery, [topic, &other], |key, fields| {
         xadd(cluster.owner(key).unwrap(), key, fields);
     });
+
     let keys = cluster
         .nodes()
         .iter()
@@ -168,12 +178,11 @@ in_modes!(streams_may_be_on_different_cluster_nodes: ordered, work_queue, leased
 
 #[test]
 fn entry_without_a_mapping_is_retried_with_its_raw_fields() {
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     xadd(&server, "sensor", "t 21");
-    let (streams, calls) = (
-        open_with_topic(&server.url(), "raw", raw(&["sensor"])),
-        seen.clone(),
-    );
+    let streams = open_with_topic(&server.url(), "raw", raw(&["sensor"]));
+    let calls = seen.clone();
     let builder = worker(&streams, "raw")
         .on_error(OnError::Retry)
         .retries(1)
@@ -215,6 +224,7 @@ fn entries_are_deleted_only_on_request() {
         let e = e.unwrap();
         assert!(e.to_string().contains("stream_keys"), "{e}");
     }
+
     admin.trim_now("kept").unwrap_err();
     admin
         .delete_consumer("kept", "c")
@@ -232,6 +242,7 @@ fn entries_are_deleted_only_on_request() {
         .apply()
         .unwrap();
     assert_eq!(length(), 100);
+
     drain(worker(&streams, "kept").ack_delete(AckDelete::Immediate)).unwrap();
     assert_eq!(length(), 0);
     add_many(&server, "kept", 20_000..20_010);
@@ -248,6 +259,7 @@ fn invalid_layouts_are_refused_with_the_fix() {
     let admin = admin_with_topic(&server, "ordinary", 1);
     admin.create("two", raw(&["a", "b"])).unwrap();
     assert_eq!(logged(&["event=stream_key_missing topic=two"]).len(), 2);
+
     run_command(&server, &["SET", "text", "x"]);
     for (name, topic, fix) in [
         ("ordinary", mapped(&["a"]), "topics delete ordinary"),
@@ -276,7 +288,8 @@ fn invalid_layouts_are_refused_with_the_fix() {
 
 #[test]
 fn metadata_is_restored_and_keys_can_be_appended() {
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     let settings = Settings::default().url(server.url()).topic_refresh(ms(100));
     let old = Streams::open(settings.with_topic("more", mapped(&["a"]))).unwrap();
     let consumer = recording(old.consumer("more").name("old"), &seen)
@@ -347,6 +360,7 @@ fn consumer_group_belongs_to_one_topic() {
         assert_refused(reset.apply(), "belongs to topic");
         let delete = admin.delete_consumer(topic, "c").repeat();
         assert_refused(delete.apply(), "belongs to topic");
+
         // An ordered consumer can have the same name.
         assert_eq!(drain(second.consumer(topic)).unwrap(), ["1", "2"]);
         delete.apply().unwrap();
@@ -365,6 +379,7 @@ fn consumer_group_belongs_to_one_topic() {
             .apply()
             .unwrap();
         assert_eq!(drain(worker(&second, topic)).unwrap(), ["1", "2"]);
+
         admin.delete(topic).repeat().apply().unwrap();
         drain(worker(&first, "a")).unwrap();
     }
@@ -377,6 +392,7 @@ fn consumer_group_of_another_application_is_protected() {
     run_command(&server, &["XGROUP", "CREATE", "cdc", "c", "0"]);
     let streams = open_on(&server, "re:", "joined", &["cdc"]);
     let admin = streams.admin();
+
     let check_admin_calls = || {
         let reset = admin.reset("joined", "c", ResetTo::Start);
         assert_refused(reset.apply(), "another application");
@@ -384,6 +400,7 @@ fn consumer_group_of_another_application_is_protected() {
     };
     check_admin_calls();
     run_command(&server, &["XGROUP", "CREATECONSUMER", "cdc", "c", "app"]);
+
     let builder = || worker(&streams, "joined");
     assert_refused(drain(builder().filter(["u"])), "another application");
     assert_eq!(drain(builder()).unwrap(), ["1"]);
@@ -391,6 +408,7 @@ fn consumer_group_of_another_application_is_protected() {
         logged(&["WARN", "event=group_shared topic=joined"]).len(),
         1
     );
+
     check_admin_calls();
     admin
         .delete_consumer("joined", "c")
@@ -428,6 +446,7 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
         let trim = first.admin().trim("a", TrimTo::Length(1));
         assert_eq!(trim.apply().unwrap()[0].trimmed, 0);
         assert_eq!(drain(second.consumer(topic)).unwrap().len(), 3);
+
         trim.apply().unwrap();
         assert!(command_int(&server, &["XLEN", "cdc"]) <= 1);
 
@@ -453,6 +472,7 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
     );
     let streams = open_with_topic(&server.url(), "t", raw(&["first", "second"]));
     drain(streams.consumer("t")).unwrap();
+
     // An operator's process has no settings for the topic.
     let admin = connect_admin(&server);
     let trimmed = admin.trim("t", TrimTo::Length(1)).apply().unwrap();
@@ -462,6 +482,7 @@ fn group_on_the_first_stream_counts_as_a_reader_of_all() {
     );
     let alter = admin.alter("t").trim(config::Trim::Exact);
     assert_refused(alter.clone().max_len(1).apply(), "unprocessed");
+
     alter.max_len(1000).retention(Some(SECOND)).apply().unwrap();
     assert_eq!(admin.trim_now("t").unwrap()[1].trimmed, 0);
 }
@@ -479,7 +500,9 @@ fn entry_without_a_required_field_reaches_no_handler(Mode { delivery, .. }: Mode
         for name in ["messages", "batches", "polling"] {
             let builder = streams.consumer(topic).name(name).delivery(delivery);
             let builder = builder.filter(["c"]).on_error(policy).block_timeout(SHORT);
-            let (seen, calls) = (Seen::default(), Seen::default());
+            let seen = Seen::default();
+            let calls = Seen::default();
+
             let wait_until_blocked = |consumer: &Consumer| {
                 let status = wait_for_state(consumer, 0, consumer::LaneState::Blocked);
                 assert!(status.reason.contains(setting), "{}", status.reason);
@@ -538,15 +561,17 @@ fn calls_that_need_times_refuse_other_ids() {
         admin.create("t", mapped(&["cdc"])).unwrap();
         let alter = admin.alter("t").max_len(1000).retention(Some(DAY));
         alter.apply().unwrap();
+
         // The IDs of an empty stream are still unknown.
         let mut tail = admin.tail("t", ResetTo::Date(date)).unwrap();
-        let (seen, dated) = (Seen::default(), |mode: Delivery, name: &str| {
+        let seen = Seen::default();
+        let dated = |mode: Delivery, name: &str| {
             let builder = streams.consumer("t").name(format!("{name}{mode:?}"));
             builder
                 .delivery(mode)
                 .block_timeout(SHORT)
                 .start_from(StartFrom::Timestamp(date))
-        });
+        };
         let start = |mode: &Delivery| recording(dated(*mode, "early"), &seen).start().unwrap();
         let early: Vec<_> = ALL_MODES.iter().map(start).collect();
         xadd_with_id(&server, base);
@@ -557,6 +582,7 @@ fn calls_that_need_times_refuse_other_ids() {
         for mode in ALL_MODES {
             assert_refused(recording(dated(*mode, "late"), &seen).start(), NOT_TIMES);
         }
+
         let reset = admin.reset("t", "earlyOrdered", ResetTo::Date(date));
         assert_refused(reset.force().apply(), NOT_TIMES);
         assert_refused(admin.tail("t", ResetTo::Date(date)), NOT_TIMES);
@@ -598,11 +624,13 @@ fn replay_leaves_the_next_id_to_the_owner() {
         let builder = streams.consumer("t").name("c");
         let consumer = builder.handler(|_| Err("failed").or_dead_letter());
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
         let letter = wait_for_dead_letters(&streams, "t", 1).remove(0);
         let replayed = dead_letter_admin(&streams, "t")
             .to_all_consumers()
             .replay(&[letter.id]);
         assert_eq!(replayed.is_ok(), is_time, "{replayed:?}");
+
         let length = command_int(&server, &["XLEN", "cdc"]);
         assert_eq!(length, 1 + i64::from(is_time));
         let next = format!("{}-0", base + 1);

@@ -58,10 +58,12 @@ fn stored_partition_count(server: &PrivateServer, topic: &str) -> String {
 
 #[test]
 fn metadata_that_cannot_be_restored_does_not_hide_the_growth_of_another_topic() {
-    let (server, seen) = (server(), Handled::default());
+    let server = server();
+    let seen = Handled::default();
     let streams = open_unconfigured(&server, SHORT);
     let start = |topic| handling(streams.consumer(topic).name("c"), &seen).start();
     let consumers = ["a", "b"].map(|topic| start(topic).unwrap());
+
     let mut admin = server.client().unwrap();
     for command in [
         "ACL SETUSER admin on nopass ~* +@all",
@@ -73,6 +75,7 @@ fn metadata_that_cannot_be_restored_does_not_hide_the_growth_of_another_topic() 
             .command(&command.split(' ').collect::<Vec<_>>())
             .unwrap();
     }
+
     run_command(&server, &["HSET", "re:m:{b}", "partitions", "4"]);
     wait_until("the new partitions", || {
         consumers[1].partitions().len() == 4
@@ -89,6 +92,7 @@ fn publishers_and_consumers_discover_new_partitions() {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     let mut apis = publish_apis(&streams, "grows");
     let kept = std::cell::RefCell::new(streams.publisher("grows").unwrap().dedicated());
     apis.push((
@@ -96,9 +100,11 @@ fn publishers_and_consumers_discover_new_partitions() {
         Box::new(move |m| kept.borrow_mut().publish(m.key, "T", m.body)),
     ));
     let mut sent = 0;
+
     let mut round = |n: u32| {
         for (api, send) in &apis {
-            let (key, body) = (format!("{api}-{n}"), n.to_string());
+            let key = format!("{api}-{n}");
+            let body = n.to_string();
             let m = TestMessage {
                 key: &key,
                 body: &body,
@@ -108,15 +114,18 @@ fn publishers_and_consumers_discover_new_partitions() {
             sent += 1;
         }
     };
+
     (0..20).for_each(&mut round);
     create_topic(&server, "grows", 6);
     wait_until("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 6
     });
     wait_until_running(&consumer);
+
     (20..60).for_each(&mut round);
     let handled = seen.wait_for(sent + 2);
     assert_eq!(handled.len(), sent + 2, "nothing is handled twice");
+
     for (api, _) in &apis {
         let of = |after: bool| {
             let ours = handled
@@ -130,8 +139,10 @@ fn publishers_and_consumers_discover_new_partitions() {
             "{api} does not go to the new partitions"
         );
     }
+
     let partitions = consumer.partitions();
     assert!(partitions.iter().all(|p| p.connects == 1), "{partitions:?}");
+
     // A restart resumes from the committed positions.
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let again = handling(streams.consumer("grows").name("c"), &seen)
@@ -139,6 +150,7 @@ fn publishers_and_consumers_discover_new_partitions() {
         .unwrap();
     again.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), sent + 2);
+
     // Explicit partitions are validated against the new count.
     let draft = streams.publisher("grows").unwrap();
     draft.send(&Record::new("T", "").partition(5)).unwrap();
@@ -169,16 +181,19 @@ fn growth_keeps_key_order_within_each_partition() {
             }
             n
         });
+
         for partitions in [3, 7] {
             create_topic(&server, "order", partitions);
             let there = || seen.all().iter().any(|(p, ..)| *p == partitions - 1);
             wait_until("messages in the last partition", there);
         }
+
         drop(stop_guard);
         publishing.join().unwrap()
     });
     let handled = seen.wait_for(sent + 3);
     assert_eq!(handled.len(), sent + 3);
+
     let mut last = BTreeMap::new();
     let mut spans = BTreeMap::<_, Vec<(u32, u32)>>::new();
     for (p, _, key, n) in handled.into_iter().filter(|(_, t, ..)| t == "T") {
@@ -190,6 +205,7 @@ fn growth_keeps_key_order_within_each_partition() {
         );
         spans.entry(key).or_default().push((n, p));
     }
+
     for (key, mut span) in spans {
         span.sort_unstable();
         span.dedup_by_key(|(_, p)| *p);
@@ -204,13 +220,16 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     create_topic(&server, "early", 1);
     let seen = Handled::default();
     let streams = open_unconfigured(&server, Duration::from_millis(500));
+
     let start = |name: &str| {
         let consumer = streams.consumer("early").name(name);
         let consumer = consumer.start_from(StartFrom::Now);
         handling(consumer, &seen).start().unwrap()
     };
-    let (runs, stopped) = (start("runs"), start("stopped"));
+    let runs = start("runs");
+    let stopped = start("stopped");
     stopped.stop();
+
     let unstored = streams
         .consumer("early")
         .name("unstored")
@@ -227,6 +246,7 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
         "the initial position is committed immediately"
     );
     assert_eq!(stored_position(&server, "early", "stopped", 1), None);
+
     let stopped = start("stopped");
     let handled = seen.wait_for(6);
     assert_eq!(
@@ -237,6 +257,7 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
         3
     );
     drop((runs, stopped, unstored));
+
     // Later restarts resume from the committed position.
     publish_to(&other, "early", 1, &["c"]);
     let back = start("runs");
@@ -256,6 +277,7 @@ fn discovered_growth_is_shared_within_process() {
     create_topic(&server, "grow-log", 4);
     old.send(&Record::new("T", "").partition(3)).unwrap_err();
     assert_eq!(consumer.partitions().len(), 2);
+
     streams
         .publisher("grow-log")
         .unwrap()
@@ -295,6 +317,7 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
     let streams = open_unconfigured(&server, SOON);
     let publisher = streams.publisher("damaged").unwrap();
     publisher.publish("k", "T", "").unwrap();
+
     let meta = "re:m:{damaged}";
     let damages: [(&[&str], &str); 3] = [
         (&["DEL", meta], "was missing"),
@@ -313,6 +336,7 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
         };
         let before = log_count();
         server.command(damage).unwrap();
+
         wait_until("the metadata to be restored", || {
             stored_partition_count(&server, "damaged") == "3"
         });
@@ -321,6 +345,7 @@ fn corrupt_metadata_of_live_topic_is_restored_and_logged() {
         assert_eq!(all, 12, "damage {i}");
         publisher.send(&Record::new("T", "").partition(2)).unwrap();
     }
+
     assert_eq!(
         server
             .command(&["EXISTS", "re:s:{damaged}:3"])
@@ -342,6 +367,7 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
             .command(&["DEL", &format!("re:m:{{{topic}}}")])
             .unwrap();
     };
+
     let error_count = |topic: &str| {
         logged(&[
             "ERROR",
@@ -370,6 +396,7 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
             .command(&["DEL", &format!("re:s:{{positions}}:{p}")])
             .unwrap();
     }
+
     let consumer = open_unconfigured(&server, NEVER)
         .consumer("positions")
         .name("c");
@@ -401,6 +428,7 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
         (e.kind(), stored_partition_count(&server, "configured")),
         (ErrorKind::Config, "3".into())
     );
+
     server.command(&["DEL", "re:m:{configured}"]).unwrap();
     create_topic(&server, "configured", 4);
     assert_eq!(
@@ -427,17 +455,20 @@ fn failing_metadata_refresh_warns_once_and_recovers() {
         .unwrap();
     let publisher = streams.publisher("no-meta").unwrap();
     publisher.publish("k", "T", "0").unwrap();
+
     let meta = "re:m:{no-meta}";
     server.command(&["RENAME", meta, "aside"]).unwrap();
     server.command(&["SET", meta, "no hash"]).unwrap();
     let log_count = || logged(&["WARN", "event=background_task_failed", meta]).len();
     wait_until("a warning", || log_count() > 0);
+
     for n in 1..50 {
         publisher.publish("k", "T", n.to_string()).unwrap();
         thread::sleep(Duration::from_millis(4));
     }
     seen.wait_for(51);
     assert_eq!(log_count(), 1);
+
     server.command(&["DEL", meta]).unwrap();
     server.command(&["RENAME", "aside", meta]).unwrap();
     create_topic(&server, "no-meta", 4);
@@ -454,6 +485,7 @@ fn growth_is_detected_after_server_restart() {
     let consumer = handling(streams.consumer("away").name("c"), &Handled::default());
     let consumer = consumer.start().unwrap();
     server.command(&["SAVE"]).unwrap();
+
     for partitions in [3, 4] {
         server.restart().unwrap();
         create_topic(&server, "away", partitions);
@@ -463,6 +495,7 @@ fn growth_is_detected_after_server_restart() {
         });
     }
     wait_until_running(&consumer);
+
     let begun = std::time::Instant::now();
     drop((consumer, streams));
     assert!(
@@ -479,6 +512,7 @@ fn partition_count_survives_lost_metadata() {
     publish_to(&streams, "lost-metadata", 0, &["0"]);
     publish_to(&streams, "lost-metadata", 2, &["2"]);
     run_command(&server, &["DEL", "re:m:{lost-metadata}"]);
+
     // This client has no configured partition count.
     let settings = Settings::default().url(server.url());
     let follower = Streams::open(settings).unwrap();
@@ -504,6 +538,7 @@ fn concurrent_creation_never_lowers_partition_count() {
             .text()
             .parse::<u32>()
     };
+
     let url = server.url();
     thread::scope(|s| {
         let _stop_guard = StopOnDrop(&stop_flag);
@@ -515,6 +550,7 @@ fn concurrent_creation_never_lowers_partition_count() {
                 last = now;
             }
         });
+
         let creators = (2..10).map(|partitions| {
             let url = &url;
             s.spawn(move || {
@@ -533,12 +569,14 @@ fn concurrent_creation_never_lowers_partition_count() {
             results[7].is_ok(),
             "the largest count should succeed: {results:?}"
         );
+
         // A later request for fewer partitions is rejected.
         assert!(results.iter().all(|r| {
             r.as_ref()
                 .err()
                 .is_none_or(|kind| *kind == ErrorKind::Config)
         }));
+
         stop_flag.store(true, SeqCst);
         watching.join().unwrap();
     });
@@ -551,6 +589,7 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
     let spread = TopicSettings::default().co_locate_partitions(false);
     let settings = Settings::default().with_topic("same-streams", spread);
     let streams = Streams::open(settings.url(server.url())).unwrap();
+
     // RedisEvents without hash tags, and a spread topic that has lost its metadata.
     run_command(&server, &["HSET", "re:m:untagged", "partitions", "1"]);
     run_command(&server, &["HSET", "re:m:same-streams", "partitions", "1"]);
@@ -563,6 +602,7 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
             &server,
             &["XADD", &format!("re:s:{topic}:0"), "*", "b", "x"],
         );
+
         let start = |b: ConsumerBuilder| b.messages(|_| |_: &Message<'_>| Ok(())).start().map(drop);
         let publish = || streams.publisher(topic)?.publish("k", "T", "B").map(drop);
         for result in [
@@ -573,6 +613,7 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
             let e = result.unwrap_err();
             assert!(e.to_string().contains(cause), "{e}");
         }
+
         assert_eq!(
             command_int(&server, &["EXISTS", &format!("re:m:{{{topic}}}")]),
             0

@@ -66,19 +66,18 @@ fn warnings(event: &str, topic: &str) -> usize {
 
 #[test]
 fn every_publishing_path_follows_the_record_at_start_and_while_running() {
-    let (server, topic) = (server(), "limits-paths");
+    let server = server();
+    let topic = "limits-paths";
     let admin = create(&server, topic, exact(11_000));
     append(&server, topic, 11_000);
     let streams = process(&server.url(), topic, unset().claim_check_above(64 << 10));
-    let (publisher, buffered) = (
-        streams.publisher(topic).unwrap(),
-        streams.buffered(topic).unwrap(),
-    );
-    let (outbox, store) = (
-        streams.outbox(topic).unwrap(),
-        streams.event_store(topic).unwrap(),
-    );
-    let (forwarder, mut dedicated) = (streams.forwarder(topic).unwrap(), publisher.dedicated());
+    let publisher = streams.publisher(topic).unwrap();
+    let buffered = streams.buffered(topic).unwrap();
+    let outbox = streams.outbox(topic).unwrap();
+    let store = streams.event_store(topic).unwrap();
+    let forwarder = streams.forwarder(topic).unwrap();
+
+    let mut dedicated = publisher.dedicated();
     let message = || Record::new("T", "x").key("k");
     let newest = || admin.describe(topic).unwrap().unwrap().partitions[0].last_generated;
     for limit in [11_000, 5, 8] {
@@ -89,6 +88,7 @@ fn every_publishing_path_follows_the_record_at_start_and_while_running() {
                 stream_len(&server, topic, 0) == limit.cast_signed()
             });
         }
+
         let dedupe = limit.to_string();
         let source = SourcePosition::in_order("source", newest());
         let paths: [(&str, &mut dyn FnMut() -> bool); 10] = [
@@ -150,7 +150,8 @@ fn explicit_settings_raise_the_record_and_never_lower_it() {
         ),
     ];
     for (i, (small, large)) in pairs.into_iter().enumerate() {
-        let (kept, raised) = (format!("limits-kept{i}"), format!("limits-raised{i}"));
+        let kept = format!("limits-kept{i}");
+        let raised = format!("limits-raised{i}");
         let admin = create(&server, &kept, large.clone());
         let expected = recorded(&admin, &kept);
         let streams = process(&server.url(), &kept, small.clone());
@@ -180,7 +181,9 @@ fn explicit_settings_raise_the_record_and_never_lower_it() {
 
 #[test]
 fn a_running_process_restores_a_lost_record_but_does_not_undo_alter() {
-    let (server, topic, meta) = (server(), "limits-lost", "re:m:{limits-lost}");
+    let server = server();
+    let topic = "limits-lost";
+    let meta = "re:m:{limits-lost}";
     let streams = process(&server.url(), topic, exact(90_000));
     let admin = streams.admin();
     publish(&streams, topic, 0..1);
@@ -188,6 +191,7 @@ fn a_running_process_restores_a_lost_record_but_does_not_undo_alter() {
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T", "x").unwrap();
     assert_eq!(recorded(&admin, topic).max_len, 80_000);
+
     for damage in [
         &["HSET", meta, "maxLen", "10000"][..],
         &["HSET", meta, "maxLen", "x"],
@@ -220,6 +224,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         } else {
             append(&server, topic, 1000);
         }
+
         publisher.publish("k", "T", "x").unwrap();
         assert_eq!(
             (
@@ -228,6 +233,7 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
             ),
             (1001, 1)
         );
+
         let e = admin
             .alter(topic)
             .retention(Some(HOUR))
@@ -247,13 +253,15 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
 
 #[test]
 fn raising_the_limit_keeps_trimming_suspended() {
-    let (server, topic) = (server(), "limits-long-raised");
+    let server = server();
+    let topic = "limits-long-raised";
     create(&server, topic, exact(100));
     append(&server, topic, 1000);
     let publisher = process(&server.url(), topic, exact(5))
         .publisher(topic)
         .unwrap();
     publisher.publish("k", "T", "x").unwrap();
+
     // Writes the same fields as `alter`, without trimming.
     let meta = "re:m:{limits-long-raised}";
     command_int(
@@ -263,6 +271,7 @@ fn raising_the_limit_keeps_trimming_suspended() {
     wait_until("a refresh", || {
         warnings("retention_setting_ignored", topic) == 2
     });
+
     publisher.publish("k", "T", "x").unwrap();
     assert_eq!(stream_len(&server, topic, 0), 1002);
 }
@@ -290,7 +299,9 @@ fn settings_add_an_age_limit_only_to_an_empty_topic() {
 
 #[test]
 fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
-    let (server, topic, bucket) = (server(), "limits-delayed", "re:dl:{limits-delayed}");
+    let server = server();
+    let topic = "limits-delayed";
+    let bucket = "re:dl:{limits-delayed}";
     let streams = process(&server.url(), topic, exact(5));
     let publisher = streams.publisher(topic).unwrap();
     publisher
@@ -298,6 +309,7 @@ fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
         .unwrap();
     streams.admin().alter(topic).max_len(500).apply().unwrap();
     append(&server, topic, 100);
+
     let item = server
         .command(&["ZRANGE", bucket, "0", "0"])
         .unwrap()
@@ -310,7 +322,8 @@ fn a_delayed_message_uses_the_limit_in_effect_on_delivery() {
 
 #[test]
 fn trimming_by_age_and_external_bodies_follow_the_record() {
-    let (server, topic) = (server(), "limits-age");
+    let server = server();
+    let topic = "limits-age";
     let ten_years = HOUR * 24 * 3650;
     let admin = create(&server, topic, exact(1000).retention(ten_years));
     add_old_topic(&server, topic, 30);
@@ -334,10 +347,12 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
         (30, 20)
     );
     assert_eq!(counts(&alter), (10, 0));
+
     alter.apply().unwrap();
     wait_until("processed messages to expire", || {
         stream_len(&server, topic, 0) == 22
     });
+
     admin.alter(topic).retention(None).apply().unwrap();
     assert_eq!(
         impatient.trim_now(topic).unwrap_err().kind(),
@@ -347,12 +362,14 @@ fn trimming_by_age_and_external_bodies_follow_the_record() {
 
 #[test]
 fn alter_deletes_unprocessed_messages_only_when_forced() {
-    let (server, topic) = (server(), "limits-alter");
+    let server = server();
+    let topic = "limits-alter";
     let admin = create(&server, topic, unset().trim(Trim::None));
     add_old_topic(&server, topic, 30);
     server
         .command(&["XGROUP", "CREATE", &stream_key(topic, 0), "g", &old_id(9)])
         .unwrap();
+
     let alter = |n| admin.alter(topic).max_len(n);
     for (invalid, kind) in [
         (alter(19), ErrorKind::Argument),
@@ -363,10 +380,12 @@ fn alter_deletes_unprocessed_messages_only_when_forced() {
     ] {
         assert_eq!(invalid.apply().unwrap_err().kind(), kind, "{invalid:?}");
     }
+
     assert_eq!(
         (recorded(&admin, topic).trim, stream_len(&server, topic, 0)),
         (Trim::None, 30)
     );
+
     alter(20).apply().unwrap();
     alter(5).discard().apply().unwrap();
     assert_eq!(
@@ -388,6 +407,7 @@ fn denied_retention_write_warns_and_denied_length_check_fails() {
             &server,
             &["ACL", "SETUSER", topic, "on", ">x", "~*", "+@all", denied],
         );
+
         let all = Settings::default()
             .url(server.url())
             .username(topic)
@@ -395,6 +415,7 @@ fn denied_retention_write_warns_and_denied_length_check_fails() {
         let streams = Streams::open(all.with_topic(topic, settings)).unwrap();
         let result = streams.publisher(topic).unwrap().publish("k", "T", "x");
         assert_eq!(result.is_ok(), is_published, "{topic}: {result:?}");
+
         let mut reports = warned(&format!("event=retention_not_recorded topic={topic}"));
         reports.extend(result.err().map(|e| e.to_string()));
         assert!(
@@ -420,6 +441,7 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
                 &server,
                 &["XTRIM", &stream_key(topic, 0), "MAXLEN", &left.to_string()],
             );
+
             for is_first in [true, false] {
                 let streams = process(&server.url(), topic, unset());
                 let builder = streams.consumer(topic).name("c").delivery(delivery);
@@ -428,6 +450,7 @@ fn a_first_start_reports_trimmed_messages_in_every_delivery_mode() {
                     .unwrap()
                     .drain(WAIT_TIMEOUT)
                     .unwrap();
+
                 let metrics = streams.metrics().to_prometheus();
                 let line = metrics
                     .lines()
@@ -451,6 +474,7 @@ fn exact_max_len_is_enforced_by_xadd() {
         publisher.publish("k", "T", n.to_string()).unwrap();
         assert_eq!(stream_len(&server, "exact-maxlen", 0), n.min(50));
     }
+
     let calls = ["xadd", "xtrim", "xdel", "eval", "evalsha"].map(|c| call_count(&server, c));
     assert_eq!((calls[0], calls[1], calls[2]), (200, 0, 0));
     assert!(

@@ -46,7 +46,8 @@ fn drain(builder: ConsumerBuilder) -> Vec<String> {
 
 impl Fixture {
     fn new(settings: TopicSettings) -> Self {
-        let (server, topic) = (server(), unique_topic());
+        let server = server();
+        let topic = unique_topic();
         connect_admin(&server).create(&topic, settings).unwrap();
         let settings = Settings::default().url(server.url()).topic_refresh(SHORT);
         Self {
@@ -72,7 +73,10 @@ impl Fixture {
     }
 
     fn reset_after(&self, id: StreamId) {
-        let reset = (self.streams.admin()).reset(&self.topic, "c", ResetTo::Id(id));
+        let reset = self
+            .streams
+            .admin()
+            .reset(&self.topic, "c", ResetTo::Id(id));
         reset.create().discard().repeat().force().apply().unwrap();
     }
 
@@ -93,6 +97,7 @@ impl Fixture {
         let text = id.to_string();
         let head: [&[u8]; 3] = [b"XADD", self.key.as_bytes(), text.as_bytes()];
         self.server.command(&[&head, fields].concat()).unwrap();
+
         let added = id.seq().to_string();
         run_command(
             &self.server,
@@ -109,6 +114,7 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
     bodies[7].clear();
     bodies[40] = json_document(40, 40_000);
     bodies[700] = json_document(700, 200_000);
+
     let record = |(n, body): (u32, _)| {
         let record = Record::new(format!("T{n}"), body).key(format!("k{n}"));
         record.header("n", n.to_string()).partition(n % 2)
@@ -119,10 +125,15 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
     let mut acks = publisher.send_batch(&records[..800]);
     acks.push(publisher.send(&records[800]));
     acks.push(publisher.dedicated().send(&records[801]));
+
     let mut ids: Vec<_> = acks.into_iter().map(|ack| ack.unwrap().id).collect();
     let enqueue = |record| buffered.enqueue_tracked(record).unwrap();
     let receipts: Vec<_> = records[802..].iter().map(enqueue).collect();
-    ids.extend((receipts.into_iter()).map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()));
+    ids.extend(
+        receipts
+            .into_iter()
+            .map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()),
+    );
     assert!(ids.iter().zip(0..).all(|(id, n)| id.seq() == n / 2 + 1));
     assert_eq!(publish_stats(&f.streams).stored.iter().sum::<u64>(), 1200);
 
@@ -137,6 +148,7 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
     let mut messages = seen.all();
     messages.sort_by_key(|m| (m.id.seq(), m.partition));
     assert_eq!(messages.len(), 1200);
+
     for (n, m) in messages.iter().enumerate() {
         let text = |bytes: &[u8]| String::from_utf8(bytes.into()).unwrap();
         let fields = [&m.message_type, &m.key, &m.headers[0].1, &m.body].map(|f| text(f));
@@ -148,14 +160,17 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
         ];
         assert_eq!((m.id, fields), (ids[n], expected));
     }
+
     let early = ["XRANGE", &f.key, "-", &ids[798].to_string()];
     let early = run_command(&f.server, &early);
     assert!(early.items().len() < 10, "the batch is not packed");
     let described = f.streams.admin().describe(&f.topic).unwrap().unwrap();
     assert_eq!((described.format, described.entries()), (Packed, 1200));
+
     // Only entries that become smaller are compressed.
     let block_field = |entry: &streamlane::testing::Reply| entry.items()[1].items()[2].text();
     assert_eq!(block_field(&early.items()[0]), "lz4");
+
     publisher.send(&Record::new("T", "1").partition(0)).unwrap();
     let newest = run_command(&f.server, &["XREVRANGE", &f.key, "+", "-", "COUNT", "1"]);
     assert_eq!(block_field(&newest.items()[0]), "messages");
@@ -189,6 +204,7 @@ fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
                 && lane.stream_length == Some(90)
                 && lane.lag_entries == Some(25)
         });
+
         blocked.stop();
         assert_eq!(drain(builder()), numbers(65..90));
         assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
@@ -234,6 +250,7 @@ fn consumer_reads_every_entry_of_a_publisher_with_the_same_size_limit() {
         let records: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
         let publisher = streams.publisher(&f.topic).unwrap();
         assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+
         let e = publisher.send(&Record::new("TT", &bodies[0])).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::TooLarge);
         let consumer = streams.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
@@ -248,13 +265,18 @@ fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
     let records = bodies.each_ref().map(|body| Record::new("T", body));
     let acks = f.streams.publisher(&f.topic).unwrap().send_batch(&records);
     assert!(acks.iter().all(Result::is_ok));
+
     let settings = Settings::default().url(f.server.url());
     let limited = Streams::open(settings.max_message_bytes(1 << 20)).unwrap();
     let builder = limited.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
     let consumer = builder.handler(|_| Ok(())).start().unwrap();
     wait_until("the lane to report the limit", || {
-        (consumer.partitions().iter()).any(|p| p.reason.contains("raise max_message_bytes"))
+        consumer
+            .partitions()
+            .iter()
+            .any(|p| p.reason.contains("raise max_message_bytes"))
     });
+
     consumer.stop();
     assert!(drain(f.consumer()) == bodies);
 }
@@ -262,9 +284,11 @@ fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
 #[test]
 fn admin_reads_and_resets_single_messages() {
     let f = Fixture::new(of_format(Packed));
-    let (ids, admin) = (f.publish(0..100, 20), f.streams.admin());
+    let ids = f.publish(0..100, 20);
+    let admin = f.streams.admin();
     let entry = admin.entry(&f.topic, 0, ids[33]).unwrap().unwrap();
     assert_eq!(entry.field("b").unwrap(), "33");
+
     for newest_first in [false, true] {
         let query = admin.entries(&f.topic, 0).since(ids[5]).until(ids[70]);
         let query = if newest_first {
@@ -272,17 +296,20 @@ fn admin_reads_and_resets_single_messages() {
         } else {
             query
         };
-        let (mut found, mut from) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut from = None;
         while found.is_empty() || from.is_some() {
             let page = query.page(from, 7).unwrap();
             found.extend(page.items.iter().map(StoredEntry::id));
             from = page.next;
         }
+
         if newest_first {
             found.reverse();
         }
         assert_eq!(found, ids[5..=70]);
     }
+
     let recent = admin.recent(&f.topic, 3).unwrap();
     assert!(
         recent
@@ -291,6 +318,7 @@ fn admin_reads_and_resets_single_messages() {
             .map(StoredEntry::id)
             .eq(ids[97..].to_vec())
     );
+
     let mut tail = admin.tail(&f.topic, ResetTo::Id(ids[89])).unwrap();
     assert!(
         tail.next(SECOND)
@@ -316,6 +344,7 @@ fn dropped_messages_are_counted_as_a_gap() {
     );
     let mut ids = f.publish(0..20, 20);
     assert_eq!(drain(f.consumer()), numbers(0..20));
+
     ids.extend(f.publish(20..200, 20));
     assert_eq!(f.lengths(), (60, 3));
     let gaps = Seen::default();
@@ -377,6 +406,7 @@ fn age_limit_keeps_an_entry_with_unprocessed_messages() {
 fn corrupt_entry_becomes_one_dead_letter_in_every_handler() {
     let message = b"*4\r\n$1\r\nb\r\n$3\r\nbad\r\n$1\r\nt\r\n$1\r\nT\r\n";
     let two = message.repeat(2);
+
     // One literal, then a match that repeats it 255,000 times.
     let bomb = [b"\x1fa\x01\0", &[0xff; 1000][..], b"\0\x10a"].concat();
     let corrupt: [(u64, &[&[u8]]); 7] = [
@@ -389,10 +419,12 @@ fn corrupt_entry_becomes_one_dead_letter_in_every_handler() {
         (1, &[b"packed", b"99999999999", b"messages", message]),
     ];
     for mode in ["ordered", "batch", "keyed", "transactional"].map(Mode::named) {
-        let (f, seen) = (Fixture::new(of_format(Packed)), Seen::default());
+        let f = Fixture::new(of_format(Packed));
+        let seen = Seen::default();
         f.publish(0..3, 3);
         let ids = corrupt.map(|(messages, fields)| f.append(messages, fields));
         f.publish(3..6, 3);
+
         let record = seen.clone();
         let builder = mode.set_handler(mode.configure(f.consumer()).filter(["T"]), move |m| {
             record.push(body_text(m));
@@ -400,10 +432,12 @@ fn corrupt_entry_becomes_one_dead_letter_in_every_handler() {
         });
         builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(sorted(seen.all()), numbers(0..6));
+
         let mut letters = read_dead_letters(&f.streams, &f.topic);
         letters.sort_by_key(|letter| letter.first_id);
         assert!(letters.iter().map(|letter| letter.first_id).eq(ids));
         assert_eq!(letters[4].fields[1].1, bomb);
+
         // A new lane compares the stored count of messages with that of the stream.
         assert_eq!(drain(f.consumer()), [""; 0]);
         assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
@@ -419,6 +453,7 @@ fn plain_entries_of_another_client_are_delivered_and_counted() {
         run_command(&f.server, &["XADD", &f.key, id, "b", &body, "t", "T"]);
     }
     assert_eq!(f.publish(20..25, 5)[0].seq(), 21);
+
     run_command(&f.server, &["XADD", &f.key, "*", "b", "x", "t", "Other"]);
     let consumer = || f.consumer().filter(["T"]);
     assert_eq!(drain(consumer()), numbers(0..25));
@@ -450,6 +485,7 @@ fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
         f.reset_after(ids[1]);
         let admin = f.streams.admin();
         assert_eq!(admin.backlogs(&f.topic).unwrap()[0].messages, 2, "{count}");
+
         f.publish(0..10, 10);
         for (keep, trimmed) in [(12, 2), (10, 2)] {
             let trim = admin.trim(&f.topic, TrimTo::Length(keep)).discard();
@@ -469,6 +505,7 @@ fn every_entry_of_a_rejected_batch_reports_the_cause() {
         let publisher = f.streams.publisher(&f.topic).unwrap();
         let records = [0, 1].map(|p| Record::new("T", "body").partition(p));
         assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
+
         run_command(&f.server, &["SCRIPT", "FLUSH"]);
         run_command(&f.server, &["CONFIG", "SET", setting, "1"]);
         for (result, p) in publisher.send_batch(&records).into_iter().zip(0..) {
@@ -489,6 +526,7 @@ fn replay_to_all_consumers_appends_a_packed_entry() {
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     run_command(&f.server, &["XTRIM", &f.key, "MAXLEN", "0"]);
+
     let letters = dead_letter_admin(&f.streams, &f.topic).to_all_consumers();
     letters.replay_all(100).unwrap();
     assert_eq!(f.publish(11..20, 9)[0].seq(), 12);
@@ -499,9 +537,12 @@ fn replay_to_all_consumers_appends_a_packed_entry() {
 #[test]
 fn unsupported_features_are_refused_and_store_nothing() {
     let f = Fixture::new(of_format(Packed));
-    let (streams, topic) = (&f.streams, &*f.topic);
+    let streams = &f.streams;
+    let topic = &*f.topic;
     let record = Record::new("T", "body");
-    let (once, later) = (record.clone().dedupe("id", HOUR), DeliveryTime::After(HOUR));
+    let once = record.clone().dedupe("id", HOUR);
+    let later = DeliveryTime::After(HOUR);
+
     let configured = |of_topic| {
         Settings::default()
             .url(f.server.url())
@@ -512,6 +553,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
             .publisher(topic)?
             .send(&record)
     };
+
     let memory = MemoryPublisher::with_settings(&configured(of_format(Packed)), topic).unwrap();
     let publisher = streams.publisher(topic).unwrap();
     let queue = |delivery| f.consumer().delivery(delivery).handler(|_| Ok(())).start();
@@ -530,12 +572,15 @@ fn unsupported_features_are_refused_and_store_nothing() {
         publish_with(of_format(Packed).claim_check_above(1024)).err(),
         publish_with(of_format(Plain)).err(),
     ];
-    let (outbox, store) = (streams.outbox(topic), streams.event_store(topic));
+    let outbox = streams.outbox(topic);
+    let store = streams.event_store(topic);
+
     // The format is either recorded or configured.
     let fresh = Streams::connect(f.server.url()).unwrap();
     let unused = open_with_topic(&f.server.url(), "unused", of_format(Packed));
     let early = fresh.forwarder("later").unwrap();
     fresh.admin().create("later", of_format(Packed)).unwrap();
+
     let position = SourcePosition::in_order("s", StreamId::new(1, 0));
     let records = std::slice::from_ref(&record);
     errors.extend([
@@ -545,7 +590,9 @@ fn unsupported_features_are_refused_and_store_nothing() {
         unused.forwarder("unused").err(),
         early.forward(&position, records).err(),
     ]);
-    let (failures, output) = (Seen::default(), f.topic.clone());
+
+    let failures = Seen::default();
+    let output = f.topic.clone();
     let report = failures.clone();
     let source = streams
         .consumer("source")
@@ -554,6 +601,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
             report.push(tx.send(&output, &Record::new("T", "body")).err());
             Ok(())
         });
+
     publish(streams, "source", 0..1);
     let source = source.start().unwrap();
     wait_until("the handler to block", || {
@@ -562,6 +610,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
             .iter()
             .any(|p| p.state == consumer::LaneState::Blocked)
     });
+
     errors.push(failures.all().remove(0));
     assert_eq!(errors.len(), 16);
     for (i, e) in errors.into_iter().enumerate() {
@@ -597,13 +646,15 @@ fn format_survives_the_loss_of_the_metadata() {
 
 #[test]
 fn running_client_keeps_the_format_after_the_server_loses_all_data() {
-    let (server, topic) = (server(), unique_topic());
+    let server = server();
+    let topic = unique_topic();
     let admin = connect_admin(&server);
     admin.create(&topic, of_format(Packed)).unwrap();
     let settings = Settings::default().url(server.url()).topic_refresh(HOUR);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher(&topic).unwrap();
     publisher.publish("k", "T", "0").unwrap();
+
     let set_up: [&dyn Fn(); 2] = [
         &|| _ = publisher.dedicated().publish("k", "T", "1").unwrap(),
         &|| {
@@ -628,6 +679,7 @@ fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
             let admin = f.streams.admin();
             admin.create(&f.topic, of_format(Packed)).unwrap();
         }
+
         f.publish(0..60, 20);
         assert_eq!(drain(f.consumer()), numbers(0..60));
         f.publish(60..80, 20);
@@ -636,6 +688,7 @@ fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
         if !aof {
             run_command(&f.server, &["SAVE"]);
         }
+
         f.server.stop().unwrap();
         let appendonly = if aof { "yes" } else { "no" };
         f.server
@@ -644,6 +697,7 @@ fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
         let streams = Streams::connect(f.server.url()).unwrap();
         let f = Fixture { streams, ..f };
         assert_eq!(f.publish(80..90, 10)[0].seq(), 81);
+
         let gaps = Seen::default();
         let report = gaps.clone();
         let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
@@ -662,6 +716,7 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
     let streams = Streams::open(settings).unwrap();
     let buffered = streams.buffered("ticks").unwrap();
     let mut sent = 0;
+
     let mut send = || {
         for n in sent..sent + 600 {
             let record = Record::new("T", n.to_string()).partition(n % 6);
@@ -673,9 +728,11 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
     let key = "re:s:ticks:0";
     assert!(exists(cluster.owner(key).unwrap(), key));
+
     move_slowly(&cluster, key, &mut send);
     send();
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+
     let node = cluster.owner(key).unwrap();
     run_command(node, &["CLIENT", "PAUSE", "1500", "WRITE"]);
     for _ in 0..3 {
@@ -706,11 +763,13 @@ fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
         let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
         assert!(e.to_string().contains(" +xsetid "), "{e}");
     }
+
     let buffered = f.streams.buffered(&f.topic).unwrap();
     for record in &records {
         buffered.enqueue(record).unwrap();
     }
     assert!(!buffered.flush(SHORT).is_clean());
+
     run_command(&f.server, &["ACL", "SETUSER", "default", "+xsetid"]);
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
     assert_eq!(drain(f.consumer()), ["0", "1"]);
@@ -719,30 +778,30 @@ fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
 #[test]
 fn failover_is_reported_only_if_it_loses_an_entry() {
     for is_lost in [false, true] {
-        let (pair, topic, seen) = (Replicated::start(), unique_topic(), Seen::default());
+        let pair = Replicated::start();
+        let topic = unique_topic();
+        let seen = Seen::default();
         let settings = Settings::default().url(host_list([&pair.primary, &pair.replica]));
         let settings = settings
             .topic_refresh(SHORT)
             .with_topic(&topic, of_format(Packed));
-        let (writer, reader) = (
-            Streams::open(settings.clone()).unwrap(),
-            Streams::open(settings).unwrap(),
-        );
+        let writer = Streams::open(settings.clone()).unwrap();
+        let reader = Streams::open(settings).unwrap();
         let _publisher = writer.publisher(&topic).unwrap();
         publish_batch(&writer, &topic, 0..1);
+
         // Offsets outgrow the sequence numbers of plain entries.
-        let (key, last) = (
-            stream_key(&topic, 0),
-            format!(
-                "{}-5000000",
-                StreamId::starting_at(std::time::SystemTime::now()).ms() + 1
-            ),
+        let key = stream_key(&topic, 0);
+        let last = format!(
+            "{}-5000000",
+            StreamId::starting_at(std::time::SystemTime::now()).ms() + 1
         );
         run_command(&pair.primary, &["XTRIM", &key, "MAXLEN", "0"]);
         run_command(
             &pair.primary,
             &["XSETID", &key, &last, "ENTRIESADDED", "5000000"],
         );
+
         let builder = reader
             .consumer(&topic)
             .name("c")
@@ -751,15 +810,18 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
         let consumer = recording(builder, &seen).start().unwrap();
         publish_batch(&writer, &topic, 0..20);
         seen.wait_for(20);
+
         pair.catch_up();
         if is_lost {
             pair.stall();
         }
+
         publish_batch(&writer, &topic, 20..40);
         seen.wait_for(40);
         if !is_lost {
             pair.catch_up();
         }
+
         pair.promote();
         pair.demote();
         wait_until("a publish to the new primary", || {
@@ -770,6 +832,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
                 .is_ok()
         });
         wait_until("its delivery", || seen.all().contains(&"40".into()));
+
         let has_loss = |streams: &Streams| {
             streams
                 .health()

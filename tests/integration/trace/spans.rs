@@ -119,6 +119,7 @@ fn traceparent(trace: u8, span: u8) -> Traceparent {
 #[test]
 fn each_publish_has_one_span_with_result() {
     const NAME: &str = "streams.publish spans-out";
+
     let server = server();
     let (streams, spans) = traced(&server, "spans-out");
     let now = Arc::new(AtomicU64::new(1));
@@ -127,6 +128,7 @@ fn each_publish_has_one_span_with_result() {
         move || Some(traceparent(9, now.load(Relaxed) as u8))
     };
     streams.trace_with(current).unwrap();
+
     let publisher = streams.publisher("spans-out").unwrap();
     let id = publisher.publish("", "Placed", "body").unwrap();
     let span = spans.take(NAME);
@@ -140,6 +142,7 @@ fn each_publish_has_one_span_with_result() {
     );
     assert_eq!(span.parent, Some(traceparent(9, 1).to_string()));
     assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
+
     let p = span.end_attribute("messaging.partition");
     let stored = entries(&server, "spans-out", p.parse().unwrap());
     let propagated = traceparent(9, 1).to_string();
@@ -159,6 +162,7 @@ fn each_publish_has_one_span_with_result() {
         span.end_attribute("messaging.message_id"),
         once.id.to_string()
     );
+
     let batch = ["a", "b", "c"].map(|body| Record::new(body, body).partition(0));
     let results = publisher.send_batch(&batch);
     let span = spans.take(NAME);
@@ -169,6 +173,7 @@ fn each_publish_has_one_span_with_result() {
     let id = publisher.dedicated().publish("k", "T", "B").unwrap();
     let span = spans.take(NAME);
     assert_eq!(span.end_attribute("messaging.message_id"), id.to_string());
+
     let transaction = streams.outbox("spans-out").unwrap().transaction();
     let commit = transaction.send(&Record::new("T", "B").partition(1));
     let ids = commit.commit().unwrap().committed().unwrap().ids;
@@ -178,6 +183,7 @@ fn each_publish_has_one_span_with_result() {
         ids[0].to_string()
     );
     assert_eq!(span.end_attribute("messaging.partition"), "1");
+
     let later = Record::new("T", "B");
     publisher
         .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
@@ -200,6 +206,7 @@ fn each_publish_has_one_span_with_result() {
 #[test]
 fn handler_span_is_child_of_message_trace() {
     const NAME: &str = "streams.process spans-in";
+
     let server = server();
     let (streams, spans) = traced(&server, "spans-in");
     let publisher = streams.publisher("spans-in").unwrap();
@@ -213,6 +220,7 @@ fn handler_span_is_child_of_message_trace() {
     let first = publish("first", Some(traceparent(1, 1)));
     publish("fails", None);
     publish("panics", Some(traceparent(2, 2)));
+
     let consumer = streams.consumer("spans-in").name("spans-c");
     let consumer = consumer.messages(|_| {
         |m: &Message<'_>| -> HandlerResult {
@@ -224,10 +232,12 @@ fn handler_span_is_child_of_message_trace() {
         }
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
     let handled = spans.all(NAME);
     let [ok, failed, panicked] = &handled[..] else {
         panic!("{handled:#?}")
     };
+
     let expected = [
         ("messaging.system", "redis_streams"),
         ("messaging.destination", "spans-in"),
@@ -240,6 +250,7 @@ fn handler_span_is_child_of_message_trace() {
     for (name, value) in expected {
         assert_eq!(ok.attribute(name), value, "{name}");
     }
+
     let lag: u64 = ok.attribute("streams.lag_ms").parse().unwrap();
     assert!(lag < WAIT_TIMEOUT.as_millis() as u64, "{lag}");
     assert_eq!(ok.parent, Some(traceparent(1, 1).to_string()));
@@ -261,6 +272,7 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
                 Some(t) => publisher.send(&m.traceparent(t.as_str())).unwrap(),
             };
         }
+
         let consumer = streams.consumer(topic).name("c");
         let consumer = consumer.batches(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
@@ -269,6 +281,7 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
         assert_eq!(span.attribute("messaging.batch.message_count"), n);
         (span.parent, span.links)
     };
+
     let [a, b, c] = [(1, 1), (1, 2), (2, 3)].map(|(trace, span)| traceparent(trace, span));
     let [a_text, b_text, c_text] = [a, b, c].map(|t| t.to_string());
     let one = a_batch_of("spans-one", &[None, Some(a), Some(b)]);
@@ -280,10 +293,12 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
 #[test]
 fn buffered_batch_span_uses_message_traces() {
     const NAME: &str = "streams.publish spans-buffered";
+
     let server = server();
     let (streams, spans) = traced(&server, "spans-buffered");
     let publisher = streams.buffered("spans-buffered").unwrap();
     let [a, b, c] = [(1, 1), (1, 2), (2, 3)].map(|(trace, span)| traceparent(trace, span));
+
     let send = |traces: &[Option<Traceparent>]| {
         for trace in traces {
             let mut message = Record::new("Placed", "body").partition(1);
@@ -307,6 +322,7 @@ fn buffered_batch_span_uses_message_traces() {
         ]
     );
     assert_eq!((alone.parent, alone.links), (Some(a.to_string()), vec![]));
+
     // The entry carries the caller's trace context, not the batch span's.
     assert!(last().1.contains(&a.to_string()), "{:?}", last());
 

@@ -61,12 +61,14 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
             .map(|(_, fields)| fields.contains(&context.to_string()))
             .eq([true, false])
     );
+
     let traced = Some(context);
     assert!(
         parents
             .try_iter()
             .eq([traced, None, traced, traced, None, None])
     );
+
     let log = fs::read_to_string(file.path()).unwrap();
     for parts in [
         [
@@ -89,6 +91,7 @@ fn context_crosses_topics_and_does_not_outlive_its_message() {
             "{parts:?} in {log}"
         );
     }
+
     assert!(
         log.lines()
             .all(|line| line.matches("streams.process{").count() <= 1)

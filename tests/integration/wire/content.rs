@@ -95,10 +95,12 @@ fn arbitrary_bytes_round_trip() {
         let m = c.headers.iter().fold(m, |m, (n, v)| m.header(n, v));
         dedicated.send(&m).unwrap();
     }
+
     let outgoing: Vec<_> = contents.iter().map(Content::outgoing).collect();
     for result in publisher.send_batch(&outgoing) {
         result.unwrap();
     }
+
     let seen = Seen::default();
     let handler_seen = seen.clone();
     let handle = move |m: &Message<'_>| -> HandlerResult {
@@ -114,6 +116,7 @@ fn arbitrary_bytes_round_trip() {
     consumer.drain(WAIT_TIMEOUT * 2).unwrap();
     let seen = seen.all();
     assert_eq!(seen.len(), 2 * contents.len());
+
     for (i, (got, want)) in seen.iter().zip(contents.iter().cycle()).enumerate() {
         // `assert_eq!` would print 20 MB on failure.
         assert!(
@@ -136,6 +139,7 @@ fn raw_fields_include_repeated_and_unknown_fields() {
     server.command(&xadd).unwrap();
     let seen = Seen::default();
     let handler_seen = seen.clone();
+
     let handle = move |m: &Message<'_>| -> HandlerResult {
         let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
         handler_seen.push((
@@ -146,6 +150,7 @@ fn raw_fields_include_repeated_and_unknown_fields() {
         ));
         Ok(())
     };
+
     let streams = open(&server.url(), "raw", 1);
     let _consumer = streams
         .consumer("raw")
@@ -164,6 +169,7 @@ fn malformed_entries() -> Vec<Vec<String>> {
     let many = (0..10_000)
         .flat_map(|n| [n.to_string(), "v".into()])
         .collect();
+
     vec![
         words(&["foo", "bar"]),
         words(&["", ""]),
@@ -185,6 +191,7 @@ fn fill(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
         ];
         server.command(&[&head, fields].concat()).unwrap();
     };
+
     let good = |body: String| ["b", &body, "t", "T"].map(str::to_owned);
     let mut ids = Vec::new();
     for (n, bad_entry) in (1..).zip(malformed_entries()) {
@@ -193,6 +200,7 @@ fn fill(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
         add(1, &format!("{n}-0"), &good(format!("other {n}")));
         ids.push(StreamId::new(n, 1));
     }
+
     add(0, "99-0", &good("good 99".into()));
     ids
 }
@@ -214,6 +222,7 @@ fn malformed_entries_are_dead_lettered() {
         .start()
         .unwrap();
     seen.wait_for(2 * invalid + 1);
+
     let want: Vec<_> = (1..=invalid)
         .chain([99])
         .map(|n| format!("good {n}"))
@@ -224,12 +233,14 @@ fn malformed_entries_are_dead_lettered() {
             .position(0)
             .is_some_and(|p| p.id == StreamId::new(99, 0))
     });
+
     let status = &consumer.partitions()[0];
     assert_eq!(
         (status.failures, status.dead_lettered),
         (invalid as u64, invalid as u64)
     );
     assert_eq!((status.state, status.connects), (LaneState::Running, 1));
+
     let lines = warned("topic=mixed partition=0 consumer=c");
     for word in ["1-1", "no body"] {
         assert!(lines[0].contains(word), "{word}: {lines:?}");
@@ -239,11 +250,13 @@ fn malformed_entries_are_dead_lettered() {
 #[test]
 fn batch_handler_receives_malformed_entries_in_order() {
     use DecodeError::{Headers, NoBody, NoType};
+
     let server = server();
     let invalid = fill(&server, "places");
     let streams = open(&server.url(), "places", 2);
     let seen = Seen::default();
     let handler_seen = seen.clone();
+
     let handle = move |batch: &Batch<'_>| -> HandlerResult {
         for m in batch.messages().filter(|m| m.partition() == 0) {
             handler_seen.push((m.id(), m.malformed()));
@@ -259,6 +272,7 @@ fn batch_handler_receives_malformed_entries_in_order() {
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let seen = seen.all();
     assert_eq!(seen.len(), 2 * invalid.len() + 1);
+
     let malformed: Vec<_> = seen
         .iter()
         .filter(|(_, m)| m.is_some())
@@ -290,12 +304,14 @@ fn malformed_entry_stops_only_its_partition() {
         bodies(&seen, "other").len() == invalid
     });
     assert_eq!(bodies(&seen, "good"), ["good 1"]);
+
     let status = &consumer.partitions()[0];
     assert_eq!(
         status.position.id,
         StreamId::new(1, 0),
         "the position stays before the malformed entry"
     );
+
     for word in ["1-1", "no body"] {
         assert!(status.reason.contains(word), "{word}: {}", status.reason);
     }

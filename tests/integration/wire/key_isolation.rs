@@ -20,6 +20,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
     for topic in topics {
         settings = settings.with_topic(topic, TopicSettings::default().partitions(1));
     }
+
     let streams = Streams::open(settings).unwrap();
     for (topic, consumer) in [
         ("a{b", "c"),
@@ -35,6 +36,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
         let e = recording(builder, &Seen::default()).start().unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Config, "{topic} {consumer}: {e}");
     }
+
     // Create retry, dead letter and delay keys for every topic.
     let names = ["c", "c:c", "t"];
     let all: Vec<(&str, &str)> = topics
@@ -43,7 +45,8 @@ fn topic_and_consumer_names_never_collide_in_keys() {
         .collect();
     let mut consumers = Vec::new();
     for (topic, name) in &all {
-        let (seen, own_topic) = (Seen::default(), (*topic).to_owned());
+        let seen = Seen::default();
+        let own_topic = (*topic).to_owned();
         let handle = recording_handler(&seen, move |m| {
             assert_eq!(m.body(), own_topic.as_bytes());
             true
@@ -60,6 +63,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
             .block_timeout(ms(500));
         consumers.push((builder.handler(handle).start().unwrap(), seen));
     }
+
     for topic in topics {
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", topic).unwrap();
@@ -68,6 +72,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
             .schedule(&later, DeliveryTime::After(Duration::from_hours(1)))
             .unwrap();
     }
+
     for ((topic, name), (consumer, seen)) in all.iter().zip(consumers) {
         let of = streams.admin().dead_letters(*topic, *name);
         wait_until("the dead letter", || of.count().unwrap() == 1);
@@ -77,6 +82,7 @@ fn topic_and_consumer_names_never_collide_in_keys() {
         consumer.stop();
         assert_eq!(bodies(&seen.all()), [*topic, *topic], "{name}");
     }
+
     // Every key except the topic registry has a topic's hash tag.
     let keys = run_command(&server, &["KEYS", "*"]);
     let mut of: BTreeMap<&str, u32> = BTreeMap::new();
@@ -97,7 +103,8 @@ fn all_keys_use_configured_prefix() {
     let server = server();
     let settings = settings(&server.url(), "own-prefix", 1).key_prefix("own:");
     let streams = Streams::open(settings).unwrap();
-    let (seen, fixed) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let fixed = Switch::default();
     let broken = fixed.clone();
     let consumer = worker(&streams, "own-prefix")
         .on_error(OnError::Retry)
@@ -107,6 +114,7 @@ fn all_keys_use_configured_prefix() {
     let consumer = consumer.handler(recording_handler(&seen, move |_| !broken.is_on()));
     let consumer = consumer.start().unwrap();
     publish(&streams, "own-prefix", 0..2);
+
     let dead = wait_for_dead_letters(&streams, "own-prefix", 2);
     fixed.turn_on();
     let all = dead_letter_admin(&streams, "own-prefix");
@@ -117,6 +125,7 @@ fn all_keys_use_configured_prefix() {
         .unwrap();
     assert_eq!(seen.wait_for(6).len(), 6);
     assert_eq!(command_int(&server, &["XLEN", "own:s:{own-prefix}:0"]), 3);
+
     consumer.stop();
     let keys = run_command(&server, &["KEYS", "*"]);
     let foreign = keys
@@ -147,6 +156,7 @@ fn deletion_spares_similarly_named_keys() {
     for key in decoys {
         run_command(&server, &["SET", key, "decoy"]);
     }
+
     publish(&streams, "similar-keys", 0..3);
     let builder = worker(&streams, "similar-keys")
         .on_error(OnError::Retry)
@@ -168,6 +178,7 @@ fn deletion_spares_similarly_named_keys() {
             .unwrap(),
         2
     );
+
     consumer.stop();
     for key in decoys {
         assert_eq!(run_command(&server, &["GET", key]).text(), "decoy", "{key}");

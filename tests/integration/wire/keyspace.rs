@@ -42,6 +42,7 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
             if key == EXISTING {
                 continue;
             }
+
             let rows = keys_of(
                 if key.starts_with("re:u:") {
                     "re:"
@@ -62,11 +63,13 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
                 wrong.insert(format!("{key} should match one row, found {rows:?}"));
                 continue;
             };
+
             if *documented_type != "any" && *documented_type != key_type {
                 wrong.insert(format!(
                     "{key} is a {key_type}, documented as {documented_type}"
                 ));
             }
+
             // User-defined keys can have any TTL.
             if *documented_type != "any" && *expires != (left >= 0) {
                 wrong.insert(format!(
@@ -75,6 +78,7 @@ fn scan_keys(server: &PrivateServer, found: &mut Found, wrong: &mut BTreeSet<Str
             }
             found.insert(row.clone(), key);
         }
+
         cursor = page.items()[0].text();
         if cursor == "0" {
             return;
@@ -97,15 +101,18 @@ fn publish_with_each_api(streams: &Streams, topic: &str) {
     publisher
         .schedule(&later, DeliveryTime::After(HOUR))
         .unwrap();
+
     // A short delay makes the scheduler create its lease key.
     let soon = Record::new("T", "soon").key("k");
     publisher
         .schedule(&soon, DeliveryTime::After(Duration::from_millis(1500)))
         .unwrap();
+
     let batch = [Record::new("T", "a").key("k"), Record::new("T", "b")];
     for stored in publisher.send_batch(&batch) {
         stored.unwrap();
     }
+
     streams
         .publisher(topic)
         .unwrap()
@@ -152,6 +159,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
             consumer.messages(move |_| fails).start().unwrap()
         })
         .collect();
+
     // Queues, with immediate and delayed retries.
     let retries = worker(&streams, "used").name("queue");
     let queue = retries
@@ -172,6 +180,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         })
         .start()
         .unwrap();
+
     let limited = streams.consumer("used").name("limited").rate_limit(1, HOUR);
     let _limited = limited.handler(|_| Ok(())).start().unwrap();
     let leased = streams.consumer("used").name("leased");
@@ -196,10 +205,12 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .command(view.arg("o1").arg("{}"));
     let done = draft.send(&Record::new("T", "B").key("o1")).commit();
     assert!(done.unwrap().committed().is_some());
+
     let store = streams.event_store("used").unwrap();
     let event = [Record::new("Deposited", "1")];
     let appended = store.append("a1", 0, &event).unwrap();
     assert!(matches!(appended, AppendResult::Appended(_)));
+
     let forwarder = streams.forwarder("used").unwrap();
     let source = SourcePosition::in_order("orders:0", "5-0".parse().unwrap());
     let passed_on = [Record::new("T", "f").partition(0)];
@@ -210,7 +221,8 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     drop(bets.claim("other", HOUR).unwrap());
 
     // A transactional handler's mark, and the lock that it takes after repeated conflicts.
-    let (other, is_locked) = (streams.outbox("used").unwrap(), Switch::default());
+    let other = streams.outbox("used").unwrap();
+    let is_locked = Switch::default();
     let locked = is_locked.clone();
     let conflicting = streams.consumer("used").name("transactional");
     let conflicting = conflicting.transactional_handler(move |_, tx| {
@@ -227,6 +239,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     });
     let conflicting = conflicting.start().unwrap();
     wait_until("the priority lock", || has_scanned("hl:{T}:C"));
+
     is_locked.turn_on();
     wait_until("the keyed state", || has_scanned("kv:{STATE}:ID"));
     conflicting.stop();
@@ -236,6 +249,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         let letters = streams.admin().dead_letters("used", name);
         wait_until("dead letters", || letters.count().unwrap() >= n);
     }
+
     let letters = streams.admin().dead_letters("used", "queue");
     let id = letters.page(None, 1).unwrap().items[0].id;
     let replayed = letters.replay(&[id]).unwrap();
@@ -244,6 +258,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         let all = [streams.publish_stats(), spread.publish_stats()].concat();
         all.iter().map(|p| p.moved).sum::<u64>() >= 2
     });
+
     streams
         .admin()
         .reset("used", "stopped", ResetTo::End)
@@ -251,6 +266,7 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
         .apply()
         .unwrap();
     streams.admin().pause("used", "stopped", None).unwrap();
+
     for consumer in consumers.into_iter().chain([queue, leased]) {
         consumer.stop();
     }
@@ -259,18 +275,21 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
 #[test]
 fn documented_keys_match_created_keys() {
     let server = server();
-    let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
+    let mut found = Found::new();
+    let mut wrong = BTreeSet::new();
     let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
         // Scan continuously, because some keys are short-lived.
         let scanner = s.spawn(|| {
-            let (mut found, mut wrong) = (Found::new(), BTreeSet::new());
+            let mut found = Found::new();
+            let mut wrong = BTreeSet::new();
             while !stop_flag.load(Relaxed) {
                 scan_keys(&server, &mut found, &mut wrong);
                 thread::sleep(Duration::from_millis(20));
             }
             (found, wrong)
         });
+
         let ended = StopOnDrop(&stop_flag);
         use_everything(&server, |row| {
             scan_keys(&server, &mut found, &mut wrong);
@@ -284,6 +303,7 @@ fn documented_keys_match_created_keys() {
     });
     scan_keys(&server, &mut found, &mut wrong);
     assert!(wrong.is_empty(), "{wrong:#?}");
+
     let table = keys_table();
     let rows = table.lines().skip(2);
     let mut rows: BTreeSet<_> = rows.map(|row| row.split('`').nth(1).unwrap()).collect();
@@ -295,6 +315,7 @@ fn documented_keys_match_created_keys() {
     if fields_expire {
         assert!(rows.remove("e:{T}:C"), "{table}");
     }
+
     let of: BTreeSet<_> = found.keys().map(|row| &**row).collect();
     assert_eq!(of, rows, "found: {found:#?}");
 }

@@ -42,7 +42,8 @@ fn for_each<T: Send>(
     cases: impl IntoIterator<Item = T>,
     test: impl Fn(&PrivateServer, &str, T) + Sync,
 ) {
-    let (server, test) = (&server(), &test);
+    let server = &server();
+    let test = &test;
     thread::scope(|scope| {
         for (i, case) in cases.into_iter().enumerate() {
             let topic = format!("{name}-{i}");
@@ -66,6 +67,7 @@ fn foreign_lease(server: &PrivateServer, topic: &str, field: &str) {
         topic,
         &format!("HSET re:o:@:c {field} {PEER_ID}|peer"),
     );
+
     // Older servers have no HEXPIRE and use the sorted set.
     let _ = server.command(&[
         "HEXPIRE",
@@ -81,6 +83,7 @@ fn foreign_lease(server: &PrivateServer, topic: &str, field: &str) {
 fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
     use AckDelete::{AllGroups, Immediate};
     use Delivery::{LeasedQueue, WorkQueue};
+
     // How the foreign consumer appears, and how it commits the first four entries.
     let position = ["HSET re:p:@:peer 0 0-0", "HSET re:p:@:peer 0 1-4"];
     let lease = ["HSET re:o:@:peer 0 pod", position[1]];
@@ -99,15 +102,18 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
     ];
     for_each("peer-ack", cases, |server, topic, case| {
         let (delivery, policy, [appear, commit], before_start) = case;
-        let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
         if before_start {
             run(server, topic, appear);
             fill(server, topic);
         }
+
         let builder = worker(&streams, topic)
             .delivery(delivery)
             .ack_delete(policy);
         let _consumer = recording(builder, &seen).start().unwrap();
+
         if !before_start {
             run(server, topic, appear);
             if policy == Immediate {
@@ -115,14 +121,17 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
             }
             fill(server, topic);
         }
+
         seen.wait_for(10);
         assert!(!eventually(Duration::from_secs(2), || stream_len(
             server, topic, 0
         ) < 10));
+
         run(server, topic, commit);
         wait_until("committed entries to be deleted", || {
             stream_len(server, topic, 0) == 6
         });
+
         streams
             .admin()
             .delete_consumer(topic, "peer")
@@ -139,13 +148,16 @@ fn ack_delete_keeps_entries_that_a_foreign_consumer_has_not_read() {
 
 #[test]
 fn ack_delete_and_listings_work_without_scan() {
-    let (server, topic) = (server(), "peer-no-scan");
+    let server = server();
+    let topic = "peer-no-scan";
     run(&server, topic, "ACL SETUSER default -scan");
     fill(&server, topic);
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
     let builder = worker(&streams, topic).ack_delete(AckDelete::AllGroups);
     let _consumer = recording(builder, &seen).start().unwrap();
     wait_until("deletion", || stream_len(&server, topic, 0) == 0);
+
     expect_warning("event=consumer_scan_failed");
     assert_eq!(streams.admin().consumers(topic).unwrap().len(), 1);
     expect_warning("event=consumer_scan_failed topic=peer-no-scan");
@@ -153,7 +165,9 @@ fn ack_delete_and_listings_work_without_scan() {
 
 #[test]
 fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
-    let (server, topic, second) = (server(), "peer-retention", Duration::from_secs(1));
+    let server = server();
+    let topic = "peer-retention";
+    let second = Duration::from_secs(1);
     let limits = TopicSettings::default()
         .partitions(1)
         .max_len(1000)
@@ -162,10 +176,12 @@ fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
     let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic(topic, limits)).unwrap();
     run(&server, topic, "XADD re:s:@:0 0-1 b x t T");
+
     let _consumer = recording(worker(&streams, topic), &Seen::default())
         .start()
         .unwrap();
     wait_until("the first sweep", || stream_len(&server, topic, 0) == 0);
+
     run(&server, topic, "HSET re:p:@:peer 0 1-4");
     fill(&server, topic);
     wait_until("another sweep", || stream_len(&server, topic, 0) <= 7);
@@ -190,6 +206,7 @@ fn streams_beyond_the_recorded_count_are_read() {
                 .start_from(StartFrom::Now);
             (streams.admin(), recording(builder, &seen).start().unwrap())
         };
+
         let unset = Settings::default().url(server.url());
         let (_, consumer) = start(unset.topic_refresh(SHORT));
         for (n, partition) in [(1, 3), (2, 2)] {
@@ -200,6 +217,7 @@ fn streams_beyond_the_recorded_count_are_read() {
             );
             seen.wait_for(n);
         }
+
         expect_warning(&format!(
             "event=unrecorded_partitions topic={topic} recorded=2 streams=4"
         ));
@@ -215,6 +233,7 @@ fn streams_beyond_the_recorded_count_are_read() {
         assert_eq!(reset.preview().unwrap().partitions.len(), 6);
         let recorded = || run(server, topic, "HGET re:m:@ partitions").text();
         assert_eq!(recorded(), "2");
+
         admin.grow(topic, 6).unwrap();
         assert_eq!(recorded(), "6");
     });
@@ -236,6 +255,7 @@ fn in_flight_entries_are_refreshed_before_a_foreign_member_would_claim_them() {
                 Ok(())
             });
             let _consumer = slow.start().unwrap();
+
             let idle = || {
                 thread::sleep(SHORT);
                 run(server, topic, "XPENDING re:s:@:0 c IDLE 3000 - + 10")
@@ -261,11 +281,13 @@ fn a_partition_released_by_a_live_foreign_member_is_taken_after_a_grace_period()
         "peer-grace",
         cases,
         |server, topic, (delivery, before_start)| {
-            let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
+            let streams = open(&server.url(), topic, 2);
+            let seen = Seen::default();
             publish_to(&streams, topic, 1, &["x"]);
             for field in [&format!("i:{PEER_ID}"), "0", "1"] {
                 foreign_lease(server, topic, field);
             }
+
             let release = || {
                 let now = Instant::now();
                 run(server, topic, "HDEL re:o:@:c 1");
@@ -285,7 +307,8 @@ fn a_partition_released_by_a_live_foreign_member_is_taken_after_a_grace_period()
 
 #[test]
 fn a_released_partition_waits_for_a_foreign_member_that_renews_slowly() {
-    let (server, topic) = (server(), "peer-share");
+    let server = server();
+    let topic = "peer-share";
     let streams = open(&server.url(), topic, 2);
     let builder = streams
         .consumer(topic)
@@ -297,9 +320,11 @@ fn a_released_partition_waits_for_a_foreign_member_that_renews_slowly() {
     foreign_lease(&server, topic, &format!("i:{PEER_ID}"));
     wait_until("the release", || !is_owned());
     assert!(!eventually(20 * SHORT, is_owned));
+
     foreign_lease(&server, topic, "1");
     streams.admin().grow(topic, 3).unwrap();
     expect_warning("event=grow_with_foreign_members topic=peer-share members=c/peer");
+
     // A member that shuts down has finished its batch, so there is no grace period.
     run(&server, topic, &format!("HDEL re:o:@:c 1 i:{PEER_ID}"));
     wait_until("the takeover", is_owned);
@@ -307,7 +332,8 @@ fn a_released_partition_waits_for_a_foreign_member_that_renews_slowly() {
 
 #[test]
 fn a_redisevents_work_queue_configuration_runs_with_warnings() {
-    let (server, topic) = (server(), "peer-settings");
+    let server = server();
+    let topic = "peer-settings";
     let json = r#"{"Consumers": [{"Topic": "peer-settings", "Consumer": "c", "UseConsumerGroup": true,
         "Persist": "None", "Backpressure": {"Capacity": 8},
         "Instances": {"Mode": "Static", "Count": 4, "Index": 3}}]}"#;
@@ -317,10 +343,12 @@ fn a_redisevents_work_queue_configuration_runs_with_warnings() {
     let consumer = recording(streams.consumer(topic), &seen).start().unwrap();
     fill(&server, topic);
     consumer.drain(WAIT_TIMEOUT).unwrap();
+
     assert_eq!(
         (seen.len(), pending_count(&server, &stream_key(topic, 0))),
         (10, 0)
     );
+
     for key in ["Persist", "Instances:Mode", "Backpressure:Capacity"] {
         let warning = format!("Streams:Consumers:0:{key} has no effect");
         assert_eq!(warned(&warning).len(), 1, "{key}");

@@ -36,7 +36,8 @@ fn run(server: &PrivateServer, command: &str) -> Reply {
 /// Checks the error for `body` from each built-in decoder.
 #[track_caller]
 fn assert_error<T: DeserializeOwned>(body: &Value, expected: &str) {
-    let (json, mut scratch) = (body.to_string(), Scratch::default());
+    let json = body.to_string();
+    let mut scratch = Scratch::default();
     let packed = scratch.encode(&MessagePack::new(), body).unwrap();
     let results: [streamlane::HandlerResult<T>; _] = [
         Json::default().decode(json.as_bytes(), &mut Vec::new()),
@@ -58,26 +59,32 @@ fn decode_errors_describe_the_type_and_never_quote_the_body() {
         #[serde(rename = "id")]
         _id: u8,
     }
+
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Empty {}
+
     #[derive(Deserialize)]
     #[serde(tag = "kind")]
     enum Tagged {
         A,
     }
+
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Untagged {
         A,
     }
+
     struct Custom;
+
     impl<'de> Deserialize<'de> for Custom {
         fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
             let text = String::deserialize(from)?;
             Err(serde::de::Error::custom(format!("bad card {text}")))
         }
     }
+
     for text in ["secret", "a`, expected secret\", expected secret"] {
         let string = json!(text);
         assert_error::<Colour>(&string, "unknown variant, expected `Red`");
@@ -91,6 +98,7 @@ fn decode_errors_describe_the_type_and_never_quote_the_body() {
         assert_error::<StreamId>(&string, "StreamId");
         assert_error::<BTreeMap<u8, u8>>(&json!({ text: 1 }), "BTreeMap");
     }
+
     assert_error::<IpAddr>(&json!("secret"), "IpAddr");
     assert_error::<u8>(&json!(4711), "invalid value: integer, expected u8");
     assert_error::<u8>(&json!(4711.5), "invalid type: floating point, expected u8");
@@ -101,10 +109,12 @@ fn decode_errors_describe_the_type_and_never_quote_the_body() {
 #[test]
 fn errors_of_stored_events_and_views_never_quote_them() {
     use streamlane::event_sourcing::{Event, RedisViewStore, ViewStore};
+
     #[derive(serde::Serialize, Deserialize, Debug)]
     enum Change {
         Counted(u8),
     }
+
     let server = server();
     let outbox = open(&server.url(), "t", 1).outbox("t").unwrap();
     run(&server, "HSET re:{t}:view:o:v 1 \"secret\"");
@@ -177,6 +187,7 @@ fn control_characters_are_escaped_in_logs_and_health(mode: Mode) {
     let streams = open(&server.url(), topic, 1);
     let publisher = streams.publisher(topic).unwrap();
     publisher.publish("k", "T".repeat(5000), "1").unwrap();
+
     let builder = streams.consumer(topic).name("c").delivery(mode.delivery);
     let consumer = builder
         .handler(|_| Err(HOSTILE).or_block())
@@ -213,11 +224,13 @@ fn impossible_partition_count_is_an_error_until_it_is_repaired() {
             let builder = streams.consumer("t").name("c").delivery(mode);
             errors.push(builder.handler(|_| Ok(())).start().unwrap_err());
         }
+
         for e in errors {
             assert_eq!(e.kind(), ErrorKind::Config, "{e}");
             assert!(e.to_string().contains("`streamlane topics grow`"), "{e}");
         }
         assert_eq!(admin.describe("t").unwrap().unwrap().partitions.len(), 3);
+
         admin.grow("t", 3).unwrap();
         assert_eq!(run(&server, "HGET re:m:{t} partitions").text(), "3");
         publish().unwrap();
@@ -230,9 +243,11 @@ fn running_clients_restore_a_corrupt_partition_count(mode: Mode) {
     let server = server();
     let topic = &unique_topic();
     let settings = settings(&server.url(), topic, 2).topic_refresh(SHORT);
-    let (streams, seen) = (Streams::open(settings).unwrap(), Seen::default());
+    let streams = Streams::open(settings).unwrap();
+    let seen = Seen::default();
     let builder = streams.consumer(topic).name("c").delivery(mode.delivery);
     let consumer = recording(builder, &seen).start().unwrap();
+
     let meta = format!("re:m:{{{topic}}}");
     for (n, count) in (0..).zip(["4000000000", "65537", "1e3", "inf", "2.5", "-1"]) {
         run(&server, &format!("HSET {meta} partitions {count}"));
@@ -283,6 +298,7 @@ fn corrupt_topic_can_be_deleted() {
 
 fn extreme_numbers_stop_neither_consumers_nor_admin_calls(mode: Mode) {
     const MAX: &str = "18446744073709551615";
+
     let server = server();
     let damages = [
         "HSET re:o:{@}:c 4000000000 x 4294967295 x takes:x MAX",
@@ -299,11 +315,13 @@ fn extreme_numbers_stop_neither_consumers_nor_admin_calls(mode: Mode) {
     ];
     for damage in damages {
         let topic = &unique_topic();
-        let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+        let streams = open(&server.url(), topic, 1);
+        let seen = Seen::default();
         let start = || {
             let builder = streams.consumer(topic).name("c").delivery(mode.delivery);
             recording(builder, &seen).start().unwrap()
         };
+
         let last = publish_to(&streams, topic, 0, &["0"])[0].to_string();
         start().drain(WAIT_TIMEOUT).unwrap();
         let command = damage.replace('@', topic).replace("LAST", &last);
@@ -320,6 +338,7 @@ fn extreme_numbers_stop_neither_consumers_nor_admin_calls(mode: Mode) {
         inspect();
         let consumer = start();
         wait_until_running(&consumer);
+
         let last = publish_to(&streams, topic, 0, &["1", "2"])[1];
         wait_until(damage, || {
             is_committed(&server, mode.delivery, topic, 0, last)
@@ -340,13 +359,15 @@ in_modes!(
 #[test]
 fn handler_never_sees_an_impossible_partition() {
     let server = server();
-    let (streams, seen) = (open(&server.url(), "far", 1), Seen::default());
+    let streams = open(&server.url(), "far", 1);
+    let seen = Seen::default();
     let partitions = seen.clone();
     let consumer = worker(&streams, "far").handler(move |message| {
         partitions.push(message.partition());
         Ok(())
     });
     let _consumer = consumer.start().unwrap();
+
     for partition in ["4294967295", "65536"] {
         let metadata = format!("! 3 !partition {partition} !first 1-0");
         run(
@@ -366,6 +387,7 @@ fn scheduling_ends_despite_a_corrupt_item_id() {
         &server,
         &format!("ZADD re:dl:{{t}} {} 9999999999999999-x", due.ms()),
     );
+
     for _ in 0..2 {
         let message = Record::new("T", "1");
         publisher
@@ -381,6 +403,7 @@ fn entry_released_by_another_client_has_no_idle_time_and_is_delivered() {
     let key = stream_key("released", 0);
     run(&server, &format!("XGROUP CREATE {key} c 0"));
     run(&server, &format!("XREADGROUP GROUP c m STREAMS {key} >"));
+
     // Before Redis 8.8, the entry stays with its member. The unit tests cover the reply itself.
     let id = ids[0].to_string();
     let is_released = server

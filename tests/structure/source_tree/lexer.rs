@@ -14,7 +14,8 @@ impl Token<'_> {
 
 /// Returns the tokens of `source`, without comments, string literals and character literals.
 pub fn tokenize(mut source: &str) -> Vec<Token<'_>> {
-    let (mut tokens, mut line) = (Vec::new(), 1);
+    let mut tokens = Vec::new();
+    let mut line = 1;
     while let Some(first) = source.chars().next() {
         let skipped = comment_or_literal_len(source);
         let len = match skipped {
@@ -25,13 +26,16 @@ pub fn tokenize(mut source: &str) -> Vec<Token<'_>> {
             }
             None => first.len_utf8(),
         };
+
         let (text, rest) = source.split_at(len);
         if skipped.is_none() && !first.is_whitespace() {
             tokens.push(Token { text, line });
         }
+
         line += text.matches('\n').count();
         source = rest;
     }
+
     tokens
 }
 

@@ -118,6 +118,7 @@ impl SourceTree {
                             name: Some(name.clone()),
                         },
                     };
+
                     if found.name.is_some() {
                         return Some(found);
                     }
@@ -125,6 +126,7 @@ impl SourceTree {
                 }
             }
         }
+
         Some(Definition { module, name: None })
     }
 
@@ -171,6 +173,7 @@ impl SourceTree {
                 });
             }
         }
+
         exports
     }
 
@@ -186,8 +189,10 @@ impl SourceTree {
         let mut module = self.modules.remove(path).unwrap_or_default();
         file.clone_into(&mut module.file);
         let mut cursor = Cursor { tokens, at: 0 };
+
         // The attributes and visibility of the next declaration.
         let mut header = Item::default();
+
         // The end of the current top-level block. Declarations before it are local.
         let mut block_end = 0;
         while let Some(&token) = tokens.get(cursor.at) {
@@ -235,8 +240,10 @@ impl SourceTree {
                             && cursor.has_only_public_fields(),
                         ..mem::take(&mut header)
                     });
+
                     if token.text == "mod" {
-                        let (path, dir) = (join(path, name), dir.join(name));
+                        let path = join(path, name);
+                        let dir = dir.join(name);
                         if cursor.eat("{") {
                             self.add_module(&path, file, &dir, cursor.group(), read);
                         } else {
@@ -358,6 +365,7 @@ impl<'a> Cursor<'a> {
         if self.eat("::") {
             path.push("::".into());
         }
+
         path.extend(self.path());
         if self.eat("{") {
             let mut leaves = Vec::new();
@@ -370,6 +378,7 @@ impl<'a> Cursor<'a> {
             self.advance();
             return leaves;
         }
+
         let name = if self.eat("as") {
             self.advance()
         } else {

@@ -87,6 +87,7 @@ impl Checker {
             self.killed.entry(instance).or_default().push(event.time_ns);
             return;
         }
+
         let topic = self.topics.intern(&*event.topic);
         let key = self.keys.intern(&*event.key);
         if event.kind == Kind::Unknown {
@@ -94,11 +95,13 @@ impl Checker {
             *self.unknown.entry((topic, key)).or_default() += 1;
             return;
         }
+
         let at = (topic, event.partition);
         let events = self.partitions.entry(at).or_default();
         (events.topic, events.partition) = at;
         let mut owner = || self.owners.intern(&[instance.into(), event.epoch]);
-        let (message, ns) = (MessageKey { id: event.id, key }, event.time_ns);
+        let message = MessageKey { id: event.id, key };
+        let ns = event.time_ns;
         let (count, messages) = match event.kind {
             Kind::Published => (&mut counts.published, Some(&mut events.published)),
             Kind::Skipped => (&mut counts.skipped, Some(&mut events.settled)),
@@ -116,6 +119,7 @@ impl Checker {
             }
             Kind::Unknown | Kind::Killed => return,
         };
+
         *count += 1;
         if let Some(messages) = messages {
             messages.push(message);
@@ -127,7 +131,9 @@ impl Checker {
         let path = path.as_ref();
         let at = |n: u64, e: &io::Error| io::Error::other(format!("{}:{n}: {e}", path.display()));
         let mut file = BufReader::with_capacity(1 << 18, File::open(path).map_err(|e| at(0, &e))?);
-        let (mut line, mut n, mut events) = (Vec::new(), 0, 0);
+        let mut line = Vec::new();
+        let mut n = 0;
+        let mut events = 0;
         while file.read_until(b'\n', &mut line).map_err(|e| at(n, &e))? > 0 {
             n += 1;
             for part in Line::parse(&line) {
@@ -141,6 +147,7 @@ impl Checker {
             }
             line.clear();
         }
+
         if events == 0 {
             return Err(at(n, &io::Error::other("the file contains no events")));
         }
@@ -159,6 +166,7 @@ impl Checker {
             self.check_deliveries(&events);
             self.find_overlaps(&events);
         }
+
         self.report
     }
 
@@ -184,10 +192,12 @@ impl Checker {
             if !advance_to(&mut published, first.message) {
                 self.record_unexpected(events, first.message);
             }
+
             for again in &same[1..] {
                 let duplicate = self.duplicate(events, &first, again);
                 self.report.duplicates.push(duplicate);
             }
+
             let latest = latest.entry(first.message.key).or_insert(first);
             if first.ns < latest.ns {
                 self.report.reorders.push(Reorder {
@@ -220,6 +230,7 @@ impl Checker {
             .flatten()
             .filter(|ns| (first.ns..=again.ns).contains(ns));
         let end = end.min().copied().unwrap_or(again.ns);
+
         Duplicate {
             message: self.message_ref(events, first.message),
             first_by,
@@ -240,6 +251,7 @@ impl Checker {
         };
         let mut periods: Vec<_> = periods.clone().into_iter().collect();
         periods.sort_by_key(|(owner, (first, _))| (self.owner(*owner).epoch, *first, *owner));
+
         let mut found = Vec::new();
         let mut newer: Option<(u32, u64)> = None;
         for (owner, (first, last)) in periods.into_iter().rev() {
@@ -252,6 +264,7 @@ impl Checker {
                     duration: Duration::from_nanos(last - began),
                 });
             }
+
             if newer.is_none_or(|(_, began)| first < began) {
                 newer = Some((owner, first));
             }
@@ -261,7 +274,8 @@ impl Checker {
 
     fn owner(&self, number: u32) -> Owner {
         let owner = self.owners.name(number);
-        let (instance, epoch) = (self.instances.name(owner[0] as u32), owner[1]);
+        let instance = self.instances.name(owner[0] as u32);
+        let epoch = owner[1];
         Owner { instance, epoch }
     }
 
@@ -315,7 +329,8 @@ where
         if let Some(n) = self.get(name) {
             return n;
         }
-        let (n, name) = (self.names.len() as u32, Arc::<T>::from(name));
+        let n = self.names.len() as u32;
+        let name = Arc::<T>::from(name);
         self.names.push(Arc::clone(&name));
         self.numbers.insert(name, n);
         n

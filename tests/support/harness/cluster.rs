@@ -45,6 +45,7 @@ impl PrivateCluster {
                 .config("repl-ping-replica-period 1")
                 .start()
         };
+
         let nodes = (0..primaries * (1 + replicas)).map(|_| node());
         let cluster = Self {
             nodes: nodes.collect::<io::Result<_>>()?,
@@ -58,16 +59,19 @@ impl PrivateCluster {
             node.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
             if i < primaries {
                 let [first, next] = [i, i + 1].map(|i| i * SLOTS / primaries);
-                let (first, last) = (first.to_string(), (next - 1).to_string());
+                let first = first.to_string();
+                let last = (next - 1).to_string();
                 node.command(&["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
         }
+
         self.meet()?;
         for (i, replica) in self.nodes.iter().enumerate().skip(primaries) {
             let id = node_id(&self.nodes[i % primaries])?;
             let follows = || replica.command(&["CLUSTER", "REPLICATE", &id]).is_ok();
             wait("configuring a replica", follows)?;
         }
+
         let is_linked = |replica: &PrivateServer| {
             let info = replica.command(&["INFO", "replication"]);
             info.is_ok_and(|info| info.text().contains("master_link_status:up"))
@@ -80,15 +84,18 @@ impl PrivateCluster {
     /// Connects every node to all others.
     fn meet(&self) -> io::Result<()> {
         const SETTING: &str = "cluster-node-timeout";
+
         let set_timeout = |ms: &str| {
             self.nodes
                 .iter()
                 .try_for_each(|node| node.command(&["CONFIG", "SET", SETTING, ms]).map(drop))
         };
+
         let Some(first) = self.nodes.first() else {
             return Ok(());
         };
         let configured = first.command(&["CONFIG", "GET", SETTING])?;
+
         // Redis abandons a handshake after the node timeout, which is too short for TLS on a busy machine.
         set_timeout(&TIMEOUT.as_millis().to_string())?;
         for (i, node) in self.nodes.iter().enumerate() {
@@ -96,6 +103,7 @@ impl PrivateCluster {
                 node.command(&["CLUSTER", "MEET", "127.0.0.1", &other.port().to_string()])?;
             }
         }
+
         let knows_all = |node: &PrivateServer| {
             let known = node
                 .command(&["CLUSTER", "NODES"])
@@ -105,6 +113,7 @@ impl PrivateCluster {
         wait("waiting for the nodes to meet", || {
             self.nodes.iter().all(knows_all)
         })?;
+
         set_timeout(
             &configured
                 .items()
@@ -176,13 +185,16 @@ impl PrivateCluster {
         halfway: impl FnOnce(),
     ) -> io::Result<()> {
         let from = self.owner(key)?;
-        let (source, target) = (node_id(from)?, node_id(to)?);
+        let source = node_id(from)?;
+        let target = node_id(to)?;
+
         // The target must know the source's epoch in order to take the slot with a higher one.
         let knows_epoch =
             || Some(epoch(to, "cluster_current_epoch")? >= epoch(from, "cluster_my_epoch")?);
         wait("waiting for the epoch to propagate", || {
             knows_epoch() == Some(true)
         })?;
+
         let slot = from.command(&["CLUSTER", "KEYSLOT", key])?.text();
         to.command(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &source])?;
         from.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
@@ -192,14 +204,17 @@ impl PrivateCluster {
             let key = key.text();
             from.command(&["MIGRATE", "127.0.0.1", &port, &key, "0", "10000"])
         };
+
         let keys = keys_in_slot("1000000")?;
         for key in keys.items().iter().step_by(2) {
             migrate(key)?;
         }
+
         halfway();
         while let Some(key) = keys_in_slot("1")?.items().first() {
             migrate(key)?;
         }
+
         for node in [to, from] {
             node.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
         }

@@ -111,7 +111,10 @@ impl<'a> Event<'a> {
     /// Appends `>`, eight space-separated fields and ` .`. The delimiters reveal a torn line, even
     /// if another process appends directly after it.
     pub fn write(&self, out: &mut Vec<u8>) {
-        let (word, time, (ms, seq)) = (self.kind.word(), self.time_ns, self.id);
+        let word = self.kind.word();
+        let time = self.time_ns;
+        let (ms, seq) = self.id;
+
         // Writing to a Vec cannot fail.
         let _ = write!(out, ">{word} {time} ");
         escape(self.topic.as_bytes(), out);
@@ -161,6 +164,7 @@ impl<'a> Line<'a> {
         let mut parts = line.split(|b| *b == b'>');
         let before = parts.next().filter(|b| !b.is_empty());
         let invalid = before.map(|b| Err(invalid_event(b)));
+
         invalid.into_iter().chain(parts.map(|part| {
             let Some(event) = part.strip_suffix(b" .") else {
                 return Ok(Self::Torn);

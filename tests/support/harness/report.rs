@@ -65,7 +65,9 @@ pub struct MessageRef {
 
 impl fmt::Display for MessageRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, partition, (ms, seq)) = (&self.topic, self.partition, self.id);
+        let topic = &self.topic;
+        let partition = self.partition;
+        let (ms, seq) = self.id;
         write!(
             f,
             "{topic}/{partition} {ms}-{seq} key {:?}",
@@ -209,6 +211,7 @@ impl Report {
             self.duplicates_beyond(rules.duplicate_window).count()
         };
         let count = |counts: bool, n: usize| if counts { n } else { 0 };
+
         self.losses.len()
             + duplicates
             + count(rules.closed, self.unexpected.len())
@@ -243,6 +246,7 @@ impl fmt::Display for Report {
         let rules = &self.rules;
         section(f, "lost", &self.losses, true)?;
         section(f, "never published", &self.unexpected, rules.closed)?;
+
         if rules.duplicate_window.is_zero() {
             section(f, "duplicated", &self.duplicates, true)?;
         } else {
@@ -255,6 +259,7 @@ impl fmt::Display for Report {
                 self.duplicates.len() - beyond.len()
             )?;
         }
+
         section(f, "reordered", &self.reorders, rules.ordered)?;
         section(f, "overlapping", &self.overlaps, rules.exclusive)?;
         match self.faults() {

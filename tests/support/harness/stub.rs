@@ -106,6 +106,7 @@ impl Stub {
             // On failure, dropping the socket disconnects the client.
             let _ = s.accept(socket);
         })?;
+
         Ok(Self {
             shared,
             listener: Some(listener),
@@ -157,6 +158,7 @@ impl Drop for Stub {
             }
             std::mem::take(&mut c.threads)
         };
+
         self.shared.stopping.notify_all();
         for thread in threads {
             let _ = thread.join();
@@ -174,7 +176,9 @@ impl StubState {
     fn accept(self: &Arc<Self>, socket: Socket) -> io::Result<()> {
         let mut c = self.connections.lock();
         c.accepted += 1;
-        let (n, socket, shared) = (c.accepted, Arc::new(socket), Arc::clone(self));
+        let n = c.accepted;
+        let socket = Arc::new(socket);
+        let shared = Arc::clone(self);
         let s = Arc::clone(&socket);
         let thread = Builder::new().name(format!("stub-{n}")).spawn(move || {
             // An error only means that the connection ended.
@@ -182,6 +186,7 @@ impl StubState {
             let _ = s.shutdown(Shutdown::Both);
             shared.connections.lock().open.remove(&n);
         })?;
+
         c.open.insert(n, socket);
         c.threads.retain(|t| !t.is_finished());
         c.threads.push(thread);
@@ -201,6 +206,7 @@ impl StubState {
             });
             let response = script(&args, connection);
             drop(script);
+
             match response {
                 StubResponse::Default => socket.write_all(&default_reply(&args, connection))?,
                 StubResponse::Reply(reply) => socket.write_all(&reply.to_bytes())?,
@@ -255,6 +261,7 @@ fn default_reply(args: &[Vec<u8>], connection: u64) -> Vec<u8> {
         "COMMAND" => Reply::Array(vec![]),
         name => Reply::Error(format!("ERR unknown command '{name}'")),
     };
+
     reply.to_bytes()
 }
 

@@ -40,6 +40,7 @@ fn check(rules: &Rules, log: &[Event<'_>]) -> Report {
     ] {
         assert_eq!(other.to_string(), report.to_string());
     }
+
     report
 }
 
@@ -98,6 +99,7 @@ fn unhandled_published_message_is_a_loss() {
     assert_eq!(found(&r), [1, 0, 0, 0, 0]);
     assert_eq!(r.losses[0].to_string(), "orders/0 1000-7 key \"z\"");
     assert!(!r.is_clean());
+
     // The same ID in another partition or topic is a different message.
     let elsewhere = [
         Event {
@@ -111,6 +113,7 @@ fn unhandled_published_message_is_a_loss() {
     ];
     let r = strict(&with([published(10, 7, "z")].into_iter().chain(elsewhere)));
     assert_eq!(found(&r), [1, 2, 0, 0, 0]);
+
     // A started call does not count as handled.
     let r = strict(&[published(1, 1, "x"), at(2, Kind::Started, 1, "x", A)]);
     assert_eq!(found(&r), [1, 0, 0, 0, 0]);
@@ -130,6 +133,7 @@ fn an_unknown_publish_may_or_may_not_appear() {
     let r = strict(&[unknown(), handled(2, 1, "x", A)]);
     assert!(r.is_clean());
     assert_eq!(r.counts.unknown_handled, 1);
+
     // Each unknown publish accounts for one message with its key.
     let r = strict(&[unknown(), handled(2, 1, "x", A), handled(3, 2, "x", A)]);
     assert_eq!(found(&r), [0, 1, 0, 0, 0]);
@@ -151,6 +155,7 @@ fn duplicate_exposure_ends_when_first_handler_is_killed() {
     let d = &r.duplicates[0];
     assert_eq!(d.message.id, (1000, 1));
     assert_eq!((&*d.first_by.instance, &*d.again_by.instance), ("a", "b"));
+
     let exposed = |r: &Report| -> Vec<u128> {
         r.duplicates
             .iter()
@@ -158,6 +163,7 @@ fn duplicate_exposure_ends_when_first_handler_is_killed() {
             .collect()
     };
     assert_eq!(exposed(&r), [25, 25]);
+
     // Kills of other instances and earlier kills are ignored.
     let killed = |t, who: &'static str| at(t, Kind::Killed, 0, "", (who, 0));
     let more = [
@@ -168,6 +174,7 @@ fn duplicate_exposure_ends_when_first_handler_is_killed() {
     ];
     let log = with(again.into_iter().chain(more));
     assert_eq!(exposed(&strict(&log)), [3, 2]);
+
     let within = |ms| Rules {
         duplicate_window: Duration::from_millis(ms),
         ..Rules::default()
@@ -202,6 +209,7 @@ fn detects_reordering_within_key() {
     ];
     let r = strict(&log);
     assert_eq!(found(&r), [0, 0, 0, 1, 0]);
+
     let first = &r.reorders[0];
     assert_eq!((first.message.id, first.overtaken), ((1000, 2), (1000, 1)));
     assert_eq!(first.duration, Duration::from_millis(3));
@@ -221,6 +229,7 @@ fn redelivery_is_not_a_reorder() {
     let again = (1..=3).map(|n| handled(20 + n, n, "x", B));
     let log: Vec<_> = log.chain(once).chain(again).collect();
     assert_eq!(found(&strict(&log)), [0, 0, 3, 0, 0]);
+
     // Message 3 is handled before the first delivery of message 2.
     let log: Vec<_> = log
         .into_iter()
@@ -238,11 +247,13 @@ fn detects_old_owner_active_after_new_owner_started() {
     assert_eq!((o.older.epoch, o.newer.epoch), (1, 2));
     assert_eq!(o.duration, Duration::from_millis(3));
     assert!(!r.is_clean());
+
     let shared = Rules {
         exclusive: false,
         ..Rules::default()
     };
     assert!(check(&shared, &log).is_clean());
+
     // Partitions are checked independently.
     let moved = |e: Event<'static>| Event { partition: 1, ..e };
     let r = strict(&with(
@@ -263,6 +274,7 @@ fn equal_epochs_are_ordered_by_start_time() {
             handled(4, 3, "x", (last, 0)),
         ]
     };
+
     assert!(strict(&log("b")).is_clean());
     assert_eq!(found(&strict(&log("a"))), [0, 0, 0, 0, 1]);
 }
@@ -291,6 +303,7 @@ fn started_events_take_precedence_for_overlaps() {
         handled(5, 1, "x", A),
     ];
     assert!(strict(&log).is_clean());
+
     log.push(at(6, Kind::Started, 1, "x", A));
     assert_eq!(found(&strict(&log)), [0, 0, 0, 0, 1]);
 }
@@ -298,16 +311,19 @@ fn started_events_take_precedence_for_overlaps() {
 #[test]
 fn reads_log_files_with_torn_lines() {
     let dir = tempfile::tempdir().unwrap();
-    let (one, two) = (dir.path().join("one"), dir.path().join("two"));
+    let one = dir.path().join("one");
+    let two = dir.path().join("two");
     let log = clean();
     let (first, second) = log.split_at(7);
     Recorder::append(&one).unwrap().record_all(first).unwrap();
+
     let recorder = Recorder::append(&two).unwrap();
     std::thread::scope(|s| {
         for e in second {
             s.spawn(|| recorder.record(e).unwrap());
         }
     });
+
     let mut torn = fs::read(&two).unwrap();
     torn.extend_from_slice(b">handled 12 ord");
     fs::write(&two, torn).unwrap();
@@ -317,6 +333,7 @@ fn reads_log_files_with_torn_lines() {
     let r = checker.finish();
     assert!(r.is_clean(), "{r}");
     assert_eq!((r.torn, r.counts.published, r.counts.handled), (1, 6, 3));
+
     for (content, expected) in [
         ("", ":0: the file contains no events"),
         (">killed 1 - 0 0-0 - b 0 .\nnoise\n", ":2: not an event"),
@@ -325,6 +342,7 @@ fn reads_log_files_with_torn_lines() {
         let e = Checker::default().add_file(&one).unwrap_err().to_string();
         assert!(e.contains(expected), "{e}");
     }
+
     assert!(
         Checker::default()
             .add_file(dir.path().join("none"))

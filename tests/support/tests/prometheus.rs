@@ -11,6 +11,7 @@ fn parser_rejects_malformed_input() {
         (&*family.help, &*family.series[0].1.0["x"]),
         ("A \\ b.", "q\"\\\n")
     );
+
     for (from, to) in [
         ("a_total counter", "a_total gauge"),
         ("# TYPE a_total counter\n", ""),

@@ -21,6 +21,7 @@ fn default_response_supports_handshake() {
         assert_eq!(reply.items().len(), 14);
         assert_eq!(reply.items()[11].text(), "master");
     }
+
     assert_eq!(c.command(&["select", "5"]).unwrap().text(), "OK");
     assert_eq!(c.command(&["CLIENT", "SETNAME", "x"]).unwrap().text(), "OK");
     assert_eq!(c.command(&["CLIENT", "ID"]).unwrap().int(), Some(1));
@@ -31,6 +32,7 @@ fn default_response_supports_handshake() {
     assert_eq!((stub.accepted(), stub.open()), (2, 2));
     assert_eq!(stub.count("client"), 3);
     assert_eq!(stub.received()[6].connection, 2);
+
     drop((c, second));
     assert!(eventually(LONG, || stub.open() == 0));
 }
@@ -55,12 +57,15 @@ fn script_can_delay_truncate_and_drop_replies() {
     let connect = || Client::connect(stub.addr()).unwrap();
     let mut c = connect();
     assert_eq!(c.command(&["GET"]).unwrap().int(), Some(1));
+
     let start = Instant::now();
     assert_eq!(c.command(&["SLOW"]).unwrap().text(), "late");
     assert!(start.elapsed() >= Duration::from_millis(50));
+
     c.send(&["MUTE"]).unwrap();
     assert_eq!(c.command(&["GET"]).unwrap().int(), Some(2));
     assert!(c.command(&["NOISE"]).is_err());
+
     for (command, expected) in [("+HALF\r\n", "+ha"), ("+BYE\r\n", "")] {
         let mut socket = TcpStream::connect(stub.addr()).unwrap();
         socket.write_all(command.as_bytes()).unwrap();
@@ -68,9 +73,11 @@ fn script_can_delay_truncate_and_drop_replies() {
         socket.read_to_string(&mut received).unwrap();
         assert_eq!(received, expected);
     }
+
     // Dropping the stub interrupts a pending delay.
     connect().send(&["NEVER"]).unwrap();
     assert!(eventually(LONG, || stub.count("NEVER") == 1));
+
     drop(stub);
     assert!(start.elapsed() < LONG * 10);
 }

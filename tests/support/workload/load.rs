@@ -96,8 +96,10 @@ impl Load {
         let publisher = streams.publisher(TOPIC).unwrap();
         let log = Logs::recorder(log);
         let state = Arc::clone(&shared);
+
         let run = move || {
-            let (begun, mut stats) = (Instant::now(), LoadStats::default());
+            let begun = Instant::now();
+            let mut stats = LoadStats::default();
             let resumes = mpsc::RecvTimeoutError::Timeout;
             while stopped.recv_timeout(pause) == Err(resumes) {
                 if !state.paused.load(Relaxed) && stats.publish_batch(&publisher, &log, partitions)
@@ -105,9 +107,11 @@ impl Load {
                     state.successful_batches.fetch_add(1, Relaxed);
                 }
             }
+
             stats.took = begun.elapsed();
             stats
         };
+
         let thread = thread::Builder::new().name("load".into()).spawn(run);
         Self {
             shared,
@@ -153,6 +157,7 @@ impl LoadStats {
             .filter_map(|((p, key), result)| event(*p, key, result))
             .collect();
         log.record_all(&events).unwrap();
+
         let published = results.iter().filter(|r| r.is_ok()).count();
         self.published += published as u64;
         self.unknown += (events.len() - published) as u64;

@@ -168,6 +168,7 @@ impl WorkerConfig {
         let (ttl, renew) = self.lease;
         let consumer = streams.consumer(TOPIC).name(CONSUMER);
         let consumer = consumer.lease_ttl(ttl).lease_renew(renew);
+
         let consumer = consumer.shutdown_timeout(self.shutdown_timeout);
         let consumer = match self.static_slot {
             None => consumer,
@@ -187,6 +188,7 @@ impl WorkerConfig {
         } else {
             consumer
         };
+
         let consumer = match self.max_deliveries {
             None => consumer,
             Some(limit) => consumer.max_deliveries(limit),
@@ -207,6 +209,7 @@ impl WorkerConfig {
                 consumer.retry_backoff(pause).retry_backoff_max(2 * pause)
             }
         };
+
         let batches = self.batches;
         let log = Recorder::append(&self.log).unwrap();
         let shared = Arc::new((self, log));
@@ -225,6 +228,7 @@ impl WorkerConfig {
                 move |m: &Message<'_>| handler.handle(m)
             })
         };
+
         consumer.start().unwrap()
     }
 }
@@ -249,10 +253,12 @@ impl PartitionHandler {
         while job.hangs_at.as_deref().map(str::as_bytes) == Some(m.body()) {
             thread::park();
         }
+
         if job.cancels_at.as_deref().map(str::as_bytes) == Some(m.body()) {
             assert!(eventually(WAIT_TIMEOUT, || m.is_cancelled()));
             return Err("stopping".into());
         }
+
         let delay_for = |at: &Option<(String, Duration)>| {
             let (body, after) = at.as_ref()?;
             (body.as_bytes() == m.body()).then_some(*after)
@@ -264,12 +270,14 @@ impl PartitionHandler {
             thread::sleep(after);
             process::abort();
         }
+
         if !job.work.is_zero() {
             thread::sleep(job.work);
         }
         if job.queue.is_some() && m.is_cancelled() {
             return Err("cancelled".into());
         }
+
         if job.queue == Some(QueueMode::Work) {
             match HandlerOutcome::of(m.key().as_bytes()) {
                 HandlerOutcome::AlwaysFails => return Err("permanent failure".into()),
@@ -280,6 +288,7 @@ impl PartitionHandler {
                 HandlerOutcome::Succeeds | HandlerOutcome::FailsOnce => {}
             }
         }
+
         if job.dead_letters && fails(m.key().as_bytes()) {
             // Cover both explicit dead-lettering and exhausted retries.
             let explicit = m.id().ms().is_multiple_of(2);
@@ -292,13 +301,15 @@ impl PartitionHandler {
                 Err("permanent failure".into())
             };
         }
+
         self.record(Kind::Handled, m);
         Ok(())
     }
 
     fn record(&self, kind: Kind, m: &Message<'_>) {
         let (job, log) = &*self.shared;
-        let (id, key) = ((m.id().ms(), m.id().seq()), m.key());
+        let id = (m.id().ms(), m.id().seq());
+        let key = m.key();
         let event = Event {
             instance: job.instance.as_str().into(),
             epoch: self.epoch,
@@ -341,13 +352,16 @@ fn entry() {
     log::set_logger(Box::leak(Box::new(FileLogger(log_output.unwrap())))).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     log::debug!("worker started");
-    let (ready, min_partitions) = (job.ready.clone(), job.min_partitions as usize);
+
+    let ready = job.ready.clone();
+    let min_partitions = job.min_partitions as usize;
     let consumer = job.start();
     let owns = || consumer.owned().len() >= min_partitions;
     assert!(
         eventually(WAIT_TIMEOUT, owns),
         "the worker should acquire its partitions"
     );
+
     fs::write(ready, "").unwrap();
     let mut command = String::new();
     io::stdin().read_line(&mut command).unwrap();

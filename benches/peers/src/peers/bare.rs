@@ -49,6 +49,7 @@ impl Peer for Bare {
         let mut cursor = b"0-0".to_vec();
         let mut spans = Vec::new();
         self.connection.send(request.after(&cursor))?;
+
         while lane_meter.is_running() {
             let n = if self.ahead {
                 self.connection.index(&mut cursor, &mut spans)?
@@ -56,14 +57,17 @@ impl Peer for Bare {
                 self.connection
                     .entries(&mut cursor, |body| lane_meter.record(body))?
             };
+
             if n == 0 {
                 return Err("the stream ended early".into());
             }
+
             self.connection.send(request.after(&cursor))?;
             for span in &spans {
                 lane_meter.record(self.connection.body(*span));
             }
         }
+
         Ok(())
     }
 

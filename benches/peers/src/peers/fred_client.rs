@@ -25,6 +25,7 @@ pub(super) fn open(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
         .with_connection_config(|c| c.tcp.nodelay = Some(true))
         .build()?;
     runtime.block_on(client.init())?;
+
     Ok(Box::new(Fred {
         client,
         key: workload.stream(),
@@ -50,13 +51,15 @@ impl Peer for Fred {
         self.runtime.block_on(async {
             let mut cursor = "0-0".to_owned();
             while lane_meter.is_running() {
-                let (count, key) = (Some(self.workload.batch.into()), &*self.key);
+                let count = Some(self.workload.batch.into());
+                let key = &*self.key;
                 let mut reply: XReadResponse<String, String, String, Value> = self
                     .client
                     .xread_map(count, Some(1000), key, cursor)
                     .await?;
                 let entries = reply.remove(key).ok_or("the stream ended early")?;
                 cursor = String::new();
+
                 for (id, fields) in entries {
                     if let Some(body) = fields.get("b").and_then(Value::as_bytes) {
                         lane_meter.record(body);
@@ -64,6 +67,7 @@ impl Peer for Fred {
                     cursor = id;
                 }
             }
+
             Ok(())
         })
     }

@@ -66,8 +66,10 @@ impl Context {
                 unsafe { redisConnectUnix(path.as_ptr()) }
             }
         };
+
         let mut context =
             Self(NonNull::new(context).ok_or("hiredis failed to allocate a context")?);
+
         // Verify that the connection succeeded.
         context.append([b"PING"])?;
         context.reply()?;
@@ -76,8 +78,10 @@ impl Context {
 
     /// Queues a command. It is sent by the next call to `reply`.
     fn append<const N: usize>(&mut self, args: [&[u8]; N]) -> BenchResult<()> {
-        let (pointers, lengths) = (args.map(<[u8]>::as_ptr), args.map(<[u8]>::len));
+        let pointers = args.map(<[u8]>::as_ptr);
+        let lengths = args.map(<[u8]>::len);
         let count = c_int::try_from(N)?;
+
         // SAFETY: the context is valid, both arrays have N elements, and each pointer is valid for
         // its length. hiredis copies the data.
         let done = unsafe {
@@ -204,6 +208,7 @@ impl Peer for Hiredis {
                 self.key.as_bytes(),
                 &cursor,
             ])?;
+
             let reply = self.context.reply()?;
             let [stream] = reply.get().elements() else {
                 return Err("the stream ended early".into());
@@ -211,6 +216,7 @@ impl Peer for Hiredis {
             let [_key, entries] = stream.elements() else {
                 return Err("malformed stream in XREAD reply".into());
             };
+
             for entry in entries.elements() {
                 let [id, fields] = entry.elements() else {
                     return Err("malformed entry in XREAD reply".into());
@@ -224,6 +230,7 @@ impl Peer for Hiredis {
                 cursor.extend_from_slice(id.text());
             }
         }
+
         Ok(())
     }
 

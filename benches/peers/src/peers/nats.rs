@@ -62,6 +62,7 @@ impl Server {
         if !eventually(TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).is_ok()) {
             return Err(format!("{PROGRAM} did not start").into());
         }
+
         let client = Client::connect(port, TARGET)?;
         client.create_stream(MAX_LEN)?;
         Ok(server)
@@ -70,10 +71,8 @@ impl Server {
     /// Stores the same messages as `filled` has.
     pub(crate) fn fill(&self, filled: &FilledStream, size: usize) -> BenchResult<()> {
         const CHUNK_SIZE: usize = 1000;
-        let (client, mut bodies) = (
-            Client::connect(self.port, &filled.topic)?,
-            Bodies::new(size),
-        );
+        let client = Client::connect(self.port, &filled.topic)?;
+        let mut bodies = Bodies::new(size);
         client.create_stream(filled.entries)?;
         for start in (0..filled.entries).step_by(CHUNK_SIZE) {
             let chunk = (start..filled.entries).take(CHUNK_SIZE);
@@ -84,7 +83,9 @@ impl Server {
 
     pub(crate) fn clear(&self, filled: &FilledStream) -> BenchResult<()> {
         let client = Client::connect(self.port, &filled.topic)?;
-        (client.runtime).block_on(client.jetstream.delete_stream(&filled.topic))?;
+        client
+            .runtime
+            .block_on(client.jetstream.delete_stream(&filled.topic))?;
         Ok(())
     }
 }
@@ -217,6 +218,7 @@ impl Peer for Nats {
                     name
                 }
             };
+
             // The server may already have deleted it, and an ordered consumer can replace itself.
             let _ = stream.delete_consumer(&name).await;
             Ok(())

@@ -75,6 +75,7 @@ impl Peer for Raw {
                 .query(&mut session.connection)?;
             cursor = record_all(reply, &mut lane_meter).ok_or(NO_ENTRIES)?;
         }
+
         Ok(())
     }
 
@@ -109,6 +110,7 @@ fn record_all(reply: Value, lane_meter: &mut LaneMeter) -> Option<Vec<u8>> {
         }
         last = Some(id);
     }
+
     match last? {
         Value::BulkString(id) => Some(id),
         _ => None,
@@ -144,6 +146,7 @@ impl Peer for Typed {
                 }
             }
         }
+
         Ok(())
     }
 

@@ -33,6 +33,7 @@ pub(super) fn open(workload: &Workload) -> BenchResult<Box<dyn Peer>> {
             .await?;
         BenchResult::Ok((streamer, producer))
     })?;
+
     Ok(Box::new(Sea {
         streamer,
         key,
@@ -49,6 +50,7 @@ impl Peer for Sea {
         options
             .set_auto_stream_reset(AutoStreamReset::Earliest)
             .set_batch_size(self.workload.batch as usize);
+
         self.runtime.block_on(async {
             let key = [self.key.clone()];
             let consumer = self.streamer.create_consumer(&key, options).await?;

@@ -39,6 +39,7 @@ fn open(workload: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<d
     let topic = topic.when_full(WhenFull::DropOldest); // Like the other clients.
     let settings = Settings::default().with_topic(&*workload.topic, topic);
     let streams = Streams::open(settings.url(workload.url()))?;
+
     Ok(Box::new(Streamlane {
         workload: workload.clone(),
         style: style(streams.publisher(&*workload.topic)?),
@@ -52,6 +53,7 @@ fn open(workload: &Workload, style: fn(Publisher) -> Style) -> BenchResult<Box<d
 impl Peer for Streamlane {
     fn drain(&mut self, meter: &Meter) -> BenchResult<()> {
         static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+
         let builder = self
             .streams
             .consumer(&*self.workload.topic)
@@ -77,6 +79,7 @@ impl Peer for Streamlane {
                 }
             }),
         };
+
         self.consumer = Some(builder.start()?);
         Ok(())
     }

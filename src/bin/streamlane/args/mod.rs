@@ -118,12 +118,14 @@ impl GlobalArgs {
             .transpose()?
             .unwrap_or_default();
         let variable = |name| env::var(name).ok().filter(|url| !url.trim().is_empty());
+
         // Other programs use REDIS_URL too, so it never replaces the server of a file.
         let fallback = variable("REDIS_URL").filter(|_| file.url.is_none());
         let url = self.url.clone().or(variable("STREAMLANE_URL")).or(fallback);
         let known = ["STREAMLANE_URL", "REDIS_URL"]
             .into_iter()
             .filter_map(variable);
+
         let known: Vec<_> = known
             .map(ConnectionString::from)
             .chain(file.url.clone())
@@ -143,8 +145,10 @@ impl GlobalArgs {
                  set STREAMLANE_URL or REDIS_URL",
             ));
         }
+
         settings.check().map_err(usage_error)?;
         suggestion::set_server(&settings, self.settings.as_deref());
+
         // Fail immediately if the server is not ready, instead of waiting as a service would.
         Ok(settings
             .connect_timeout(self.timeout.min(MAX_CONNECT_TIMEOUT))
@@ -168,6 +172,7 @@ fn with_url(settings: Settings, url: &str, known: &[ConnectionString]) -> Result
     } else if !url.contains(MASK) || ConnectionString::from(url).to_string() != url {
         return Ok(settings.url(url));
     }
+
     let password = env::var("STREAMLANE_PASSWORD").map_err(|_| {
         CliError::usage("the URL has *** for its password; set STREAMLANE_PASSWORD, or STREAMLANE_URL to the full URL")
     })?;

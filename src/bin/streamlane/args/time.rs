@@ -69,9 +69,11 @@ mod tests {
         ] {
             assert_eq!(parse_position(text), Ok(position), "{text}");
         }
+
         let Ok(ResetTo::Date(then)) = parse_position("2h") else {
             panic!("expected a timestamp")
         };
+
         let ago = now().duration_since(then).unwrap();
         assert!((7200..7260).contains(&ago.as_secs()), "{ago:?}");
         for text in [
@@ -106,6 +108,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in [
             "",
             "5",

@@ -101,10 +101,12 @@ impl List {
         } else {
             admin.consumers(&self.topic)?
         };
+
         let (found, exit) = read_each(&names, |name| admin.progress(&self.topic, name));
         for c in &found {
             out.object(&to_json(c))?;
         }
+
         let table = Table::new(&found)
             .left("consumer", |c| &c.consumer)
             .left("kind", |c| kind_name(c.kind))
@@ -153,18 +155,22 @@ impl Delete {
             .flag(self.allow.discard, DeleteConsumer::discard)
             .flag(self.allow.repeat, DeleteConsumer::repeat)
             .flag(self.allow.force, DeleteConsumer::force);
+
         let preview = delete.preview()?;
-        let (topic, consumer) = (&self.topic, &self.consumer);
+        let topic = &self.topic;
+        let consumer = &self.consumer;
         if preview.is_empty() {
             print_err(format_args!(
                 "consumer {consumer} has no stored state on topic {topic}"
             ));
             return Ok(Exit::CheckFailed);
         }
+
         out.lines(&preview)?;
         if !self.confirm.dry_run {
             delete.check(&preview)?;
         }
+
         let action = format!("This permanently deletes consumer {consumer} of topic {topic}.");
         if out.confirm(global, &self.confirm, &action)? {
             out.show(&report_json(&delete.apply()?, true), "deleted")?;

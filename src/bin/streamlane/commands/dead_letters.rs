@@ -155,6 +155,7 @@ impl Selection {
                 "filters require --all and cannot be combined with IDs",
             ));
         }
+
         let query = self.filter.apply(self.source.query(admin)).until_now()?;
         let count = if self.all {
             query.count()?
@@ -288,7 +289,9 @@ impl List {
             out.show(&serde_json::json!({ "count": count }), count)?;
             return Ok(Exit::Success);
         }
-        let (mut from, mut left) = (None, self.limit);
+
+        let mut from = None;
+        let mut left = self.limit;
         let mut found = Vec::new();
         loop {
             let page = query.page(from, left.min(PAGE_LEN))?;
@@ -303,15 +306,18 @@ impl List {
                     .retain(|(_, value)| shown.iter().flatten().any(|v| v == value));
                 found.push(letter);
             }
+
             from = page.next;
             if left == 0 || from.is_none() {
                 break;
             }
         }
+
         // Check the names only now: dead letters can outlive their topic and consumer.
         if found.is_empty() {
             self.source.check(admin)?;
         }
+
         out.lines(table(&found))?;
         if from.is_some() {
             out.line(format_args!(
@@ -343,6 +349,7 @@ impl ReplayArgs {
         if self.allow_missing_payload {
             query = query.allow_missing_payload();
         }
+
         let (query, recipients) = match self.to {
             Recipient::Everyone => (query.to_all_consumers(), "to every consumer of the topic"),
             Recipient::Consumer => {
@@ -350,12 +357,14 @@ impl ReplayArgs {
                 (query, "to this consumer only")
             }
         };
+
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This replays {n} dead letter(s) of {consumer} on topic {topic} {recipients}.");
         if !self.selection.confirm(global, out, n, &action)? {
             return Ok(Exit::Success);
         }
+
         let done = job.run("replaying", (n, "dead letters"), || {
             if self.selection.all {
                 query.replay_all(self.rate)
@@ -364,12 +373,14 @@ impl ReplayArgs {
             }
         })?;
         done.not_found.iter().copied().for_each(report_not_found);
+
         let not_found = done.not_found.len() as u64;
         let text = format!(
             "replayed {}, already replayed {}, malformed {}, payload missing {}, not \
                  found {}",
             done.replayed, done.already_replayed, done.malformed, done.payload_missing, not_found
         );
+
         let object = serde_json::json!({
             "replayed": done.replayed,
             "already_replayed": done.already_replayed,
@@ -391,12 +402,14 @@ impl Delete {
         if !self.discard && !self.selection.confirm.dry_run {
             self.refuse_unreplayed(&query)?;
         }
+
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
             format!("This permanently deletes {n} dead letter(s) of {consumer} on topic {topic}.");
         if !self.selection.confirm(global, out, n, &action)? {
             return Ok(Exit::Success);
         }
+
         let deleted = if self.selection.all {
             job.run("deleting", (n, "dead letters"), || query.delete_all())?
         } else {
@@ -416,9 +429,11 @@ impl Delete {
         for id in &self.selection.ids {
             count += u64::from(query.get(*id)?.is_some_and(|l| l.replayed.is_none()));
         }
+
         if count == 0 {
             return Ok(());
         }
+
         Err(CliError::needs_discard(format_args!(
             "{count} unreplayed dead letters"
         )))

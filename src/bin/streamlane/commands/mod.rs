@@ -76,7 +76,8 @@ impl Cli {
     }
 
     pub(crate) fn run(&self) -> Result {
-        let (global, out) = (&self.global, &mut Output::new(self.global.json));
+        let global = &self.global;
+        let out = &mut Output::new(self.global.json);
         let exit = match &self.command {
             Command::Demo(demo) => demo.run(out),
             Command::Doctor(doctor) => doctor.run(global, out),
@@ -104,7 +105,8 @@ impl Cli {
 
 /// Reads each named item. Prints the errors, so that an unreadable item does not hide the others.
 fn read_each<T>(names: &[String], read: impl Fn(&str) -> streamlane::Result<T>) -> (Vec<T>, Exit) {
-    let (mut found, mut exit) = (Vec::new(), Exit::Success);
+    let mut found = Vec::new();
+    let mut exit = Exit::Success;
     for name in names {
         match read(name) {
             Ok(item) => found.push(item),
@@ -114,5 +116,6 @@ fn read_each<T>(names: &[String], read: impl Fn(&str) -> streamlane::Result<T>) 
             }
         }
     }
+
     (found, exit)
 }

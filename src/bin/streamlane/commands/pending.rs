@@ -83,10 +83,12 @@ impl Pending {
             ));
             return Ok(Exit::CheckFailed);
         }
+
         let pending = all
             .option(self.partition, PendingMessages::partition)
             .option(self.member.as_deref(), PendingMessages::member)
             .option(self.min_idle, PendingMessages::min_idle);
+
         // Redis lists by partition and ID, so the top entries can be on any page.
         let mut page = pending.page(None, PAGE_LEN)?;
         let mut is_truncated = false;
@@ -96,15 +98,18 @@ impl Pending {
                 SortBy::Idle => page.items.sort_by_key(|m| (Reverse(m.idle), m.id)),
                 SortBy::Deliveries => page.items.sort_by_key(|m| (Reverse(m.deliveries), m.id)),
             }
+
             is_truncated |= page.items.len() > self.limit;
             page.items.truncate(self.limit);
             if page.next.is_none() {
                 break;
             }
+
             let next = pending.page(page.next, PAGE_LEN)?;
             page.items.extend(next.items);
             page.next = next.next;
         }
+
         for m in &page.items {
             out.object(&json!({
                 "partition": if m.partition == PartitionStatus::RETRIES { json!("retry") } else { json!(m.partition) },
@@ -114,6 +119,7 @@ impl Pending {
                 "deliveries": m.deliveries,
             }))?;
         }
+
         let table = Table::new(&page.items)
             .right("partition", partition_name)
             .left("id", |m| m.id)
@@ -124,6 +130,7 @@ impl Pending {
         if is_truncated {
             out.line("output truncated; raise --limit to see more")?;
         }
+
         let retries = group.scheduled_retries;
         out.line(format_args!("{total} pending, {retries} scheduled retries"))?;
         Ok(Exit::Success)

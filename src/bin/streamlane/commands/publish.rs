@@ -122,11 +122,13 @@ impl Publish {
                 "{error}; pass --create to create it"
             )));
         }
+
         let settings = streams.settings().clone();
         let mut topic = settings.topic(&self.topic);
         topic.wait_for_replicas = self.wait_for_replicas.unwrap_or(topic.wait_for_replicas);
         topic.wait_for_fsync |= self.wait_for_fsync;
         topic.co_locate_partitions &= !recorded.is_spread;
+
         // The name of a custom partitioner is enough for keyless messages and explicit partitions.
         topic.partitioner_name = recorded.partitioner.unwrap_or(topic.partitioner_name);
         if topic != settings.topic(&self.topic) {
@@ -142,11 +144,13 @@ impl Publish {
         } else {
             io::stdin().lock().read_to_end(&mut body)?;
         }
+
         let message = self.message(&body, self.key.as_deref().unwrap_or_default().as_bytes());
         let Some(delay) = self.delay else {
             let id = publisher.send(&message)?.id;
             return out.show(&json!({ "id": id.to_string() }), id);
         };
+
         let delayed = publisher.schedule(&message, DeliveryTime::After(delay))?;
         let due = format_time(delayed.due());
         let object = json!({ "delayed": delayed.to_string(), "due": due });
@@ -168,10 +172,12 @@ impl Publish {
         let published = progress::counter("published");
         let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, io::stdin());
         loop {
-            let (lines, done) = (read_lines(&mut input)?, published.position());
+            let lines = read_lines(&mut input)?;
+            let done = published.position();
             if lines.is_empty() {
                 return Ok(());
             }
+
             let parse = |(n, text): (u64, _)| {
                 self.parse_line(text).map_err(|reason| {
                     CliError::usage(format!(
@@ -189,6 +195,7 @@ impl Publish {
                     Err(e) => failed.push((n, e)),
                 }
             }
+
             published.inc(lines.len() as u64);
             out.flush()?;
             if !failed.is_empty() {
@@ -206,12 +213,14 @@ impl Publish {
             let key = self.key.as_deref().unwrap_or_default();
             return Ok(self.message(line, key.as_bytes()));
         }
+
         let Some(tab) = line.iter().position(|b| *b == b'\t') else {
             return Err(format!(
                 "has no tab after its key: {}",
                 truncate(&escape(line), 40)
             ));
         };
+
         Ok(self.message(&line[tab + 1..], &line[..tab]))
     }
 }
@@ -233,6 +242,7 @@ fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError
             text = format!("{text}\n{outcome}: lines {ranges}");
         }
     }
+
     CliError::failed(format!(
         "{text}\nthe other lines up to {sent} were published, and later lines were not"
     ))

@@ -119,6 +119,7 @@ impl Reset {
         if !self.confirm.dry_run {
             reset.check()?;
         }
+
         if out.confirm(global, &self.confirm, &prompt(&preview))? {
             let all = preview.partitions.len() as u64;
             moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
@@ -126,6 +127,7 @@ impl Reset {
                 out.line(format_args!("partition {partition} resumes after {target}"))?;
             }
         }
+
         for p in &preview.partitions {
             let applied = moved.iter().any(|(partition, _)| *partition == p.partition);
             out.object(&to_json(p, applied))?;
@@ -158,6 +160,7 @@ fn prompt(preview: &ResetPreview) -> String {
     } else {
         "at least "
     };
+
     format!(
         "This resets {} on topic {} in {} partition(s): {least}{} entries will be \
          reprocessed and {} skipped.",

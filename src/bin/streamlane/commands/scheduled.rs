@@ -215,7 +215,8 @@ enum Change {
 impl<S: Source> List<S> {
     fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let schedule = self.source.open(&global.admin()?)?;
-        let (mut rows, mut from) = (Vec::new(), Some(0));
+        let mut rows = Vec::new();
+        let mut from = Some(0);
         while from.is_some() && rows.len() < self.limit {
             let page = schedule.page(from, self.limit - rows.len())?;
             for entry in page.items {
@@ -238,6 +239,7 @@ impl<S: Source> List<S> {
             }
             from = page.next;
         }
+
         let table = Table::new(&rows)
             .left("id", |(id, ..)| id)
             .left("due", |(_, due, ..)| format_time(*due))
@@ -276,7 +278,8 @@ impl<S: Source> Selection<S> {
         } else {
             self.ids.clone()
         };
-        let (selected, what) = (ids.len() as u64, self.source.describe());
+        let selected = ids.len() as u64;
+        let what = self.source.describe();
         let action = match change {
             Change::Run => format!("This makes {selected} {what} due now."),
             Change::Cancel { discard: false } if !self.confirm.dry_run => {
@@ -284,10 +287,12 @@ impl<S: Source> Selection<S> {
             }
             Change::Cancel { .. } => format!("This permanently discards {selected} {what}."),
         };
+
         if !out.confirm(global, &self.confirm, &action)? {
             out.object(&json!({ "count": selected, "applied": false }))?;
             return Ok(Exit::Success);
         }
+
         let (count, result) = job.run("changing", (selected, "messages"), || match change {
             Change::Run => Ok((schedule.run_now(&ids)?, "due now")),
             Change::Cancel { .. } => Ok((schedule.cancel(&ids)?, "cancelled")),

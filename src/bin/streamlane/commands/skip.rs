@@ -41,7 +41,9 @@ pub(crate) struct Skip {
 
 impl Skip {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let (topic, consumer, id) = (&self.topic, &self.consumer, self.id);
+        let topic = &self.topic;
+        let consumer = &self.consumer;
+        let id = self.id;
         let skip = global.admin()?.skip(topic, consumer, self.partition, id);
         let mut state = skip.preview()?;
         let action = format!("This dead-letters message {id} of {consumer} on topic {topic}.");
@@ -52,6 +54,7 @@ impl Skip {
             }
             state = progress::with_spinner("waiting for the consumer", || skip.apply())?;
         }
+
         let (name, text) = match state {
             SkipState::DeadLettered => ("dead-lettered", "was dead-lettered"),
             SkipState::Passed => ("passed", "has already passed; nothing was changed"),
@@ -60,6 +63,7 @@ impl Skip {
                 "will be dead-lettered when the consumer next reaches it",
             ),
         };
+
         let object = json!({ "state": name, "applied": state != SkipState::Passed });
         out.show(&object, format_args!("message {id} {text}"))?;
         Ok(Exit::Success)

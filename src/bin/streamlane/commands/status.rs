@@ -103,6 +103,7 @@ impl Status {
             sleep(self.every);
             sample = gather();
         }
+
         let overview = sample?;
         show(out, &overview)?;
         Ok(overview.exit_status())
@@ -117,14 +118,17 @@ fn show(out: &mut Output, overview: &Overview) -> Result<()> {
             "no registered topics; run `{adopt}` to find topics created by other clients"
         ))?;
     }
+
     for problem in &overview.problems {
         out.line(headline(problem))?;
         for effect in &problem.effects {
             out.line(format_args!("  effect: {effect}"))?;
         }
+
         for command in problem.commands() {
             out.line(format_args!("  $ {command}"))?;
         }
+
         // These may belong to no line of the JSON output.
         let is_listed = overview
             .consumers()
@@ -133,11 +137,13 @@ fn show(out: &mut Output, overview: &Overview) -> Result<()> {
             print_err(format_args!("{}", headline(problem)));
         }
     }
+
     let mut is_first = overview.problems.is_empty();
     for topic in overview.topics.iter().filter(|t| t.description.is_some()) {
         if topic.consumers.is_empty() {
             out.line(format_args!("{}: no consumers", topic.name))?;
         }
+
         for progress in &topic.consumers {
             if !std::mem::take(&mut is_first) {
                 out.line("")?;
@@ -148,6 +154,7 @@ fn show(out: &mut Output, overview: &Overview) -> Result<()> {
             show_consumer(out, topic, progress)?;
         }
     }
+
     if let Some(memory) = overview.server_memory() {
         out.line("")?;
         out.line(format_args!("server memory: {}", format_memory(memory)))?;
@@ -189,11 +196,13 @@ fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgr
     if is_unknown_consumer(progress) {
         return out.line(CliError::no_consumer(&progress.topic, &progress.consumer));
     }
+
     out.line(summary(progress))?;
     if !progress.members.is_empty() {
         let names: Vec<_> = progress.members.iter().map(ToString::to_string).collect();
         out.line(format_args!("members: {}", names.join(", ")))?;
     }
+
     let lanes = progress.partitions.iter().flat_map(|p| &p.lanes);
     match last_error(lanes.chain(&progress.retry_lanes)) {
         Some((at, error)) => out.line(format_args!("last error, at {}: {error}", format_time(*at))),
@@ -222,6 +231,7 @@ fn to_json(
     });
     let lane = p.lanes.first().filter(|lane| lane.cause != Cause::Healthy);
     let error = last_error(&p.lanes);
+
     json!({
         "topic": progress.topic,
         "consumer": progress.consumer,
@@ -288,6 +298,7 @@ pub(super) fn summary(progress: &ConsumerProgress) -> String {
         );
         text += &more;
     }
+
     text
 }
 
@@ -308,7 +319,9 @@ mod tests {
             (None, None, "?"),
         ] {
             let mut p = PartitionProgress::default();
-            (p.lag, p.lag_above, p.tail) = (known, above, Some(streamlane::StreamId::MAX));
+            p.lag = known;
+            p.lag_above = above;
+            p.tail = Some(streamlane::StreamId::MAX);
             assert_eq!(lag(&p), text);
             progress.partitions.push(p);
         }

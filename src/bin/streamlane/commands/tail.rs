@@ -100,6 +100,7 @@ impl Tail {
         if self.follow {
             out.disable_buffering();
         }
+
         let mut left = self.lines.unwrap_or(usize::MAX);
         let mut reader = admin.tail(&self.topic, self.from.unwrap_or(ResetTo::End))?;
         if let Some(partition) = self.partition
@@ -108,10 +109,12 @@ impl Tail {
             let message = format!("topic {:?} has no partition {partition}", self.topic);
             return Err(CliError::NotFound(message));
         }
+
         if self.from.is_none() {
             self.recent(&admin, &reader, out)?;
             left = usize::MAX;
         }
+
         if self.from.is_some() && !self.follow {
             let ends = admin.tail(&self.topic, ResetTo::End)?;
             while left > 0 {
@@ -123,6 +126,7 @@ impl Tail {
                 self.show(&admin, entries, &mut left, out)?;
             }
         }
+
         while self.follow && left > 0 {
             let entries = self.with_retry(|| reader.next(WAIT))?;
             self.show(&admin, entries, &mut left, out)?;
@@ -138,6 +142,7 @@ impl Tail {
             );
             return Err(CliError::NotFound(message));
         };
+
         if self.raw {
             out.raw(entry::raw_body(&entry))?;
         } else {
@@ -145,6 +150,7 @@ impl Tail {
             object["fields"] = entry.fields().map(|(n, v)| entry::pair(n, v)).collect();
             out.show(&object, &entry)?;
         }
+
         Ok(Exit::success_if(
             entry.has_body() || entry.payload().is_none(),
         ))
@@ -204,6 +210,7 @@ impl Tail {
                 }
             }
         }
+
         Ok(())
     }
 

@@ -74,6 +74,7 @@ impl Trim {
         for p in &preview {
             out.line(p)?;
         }
+
         let is_untracked = |p: &PartitionTrim| p.trimmed > 0 && p.committed.is_none();
         let needs_discard = !self.discard && preview.iter().any(is_untracked);
         if needs_discard && !self.confirm.dry_run {
@@ -81,12 +82,14 @@ impl Trim {
                 "messages for which no consumer stores progress",
             ));
         }
+
         let total: u64 = preview.iter().map(|p| p.trimmed).sum();
         let least = if preview.iter().all(|p| p.exact) {
             ""
         } else {
             "at least "
         };
+
         let suffix = if self.discard {
             ", including unread messages"
         } else if needs_discard {
@@ -94,6 +97,7 @@ impl Trim {
         } else {
             ""
         };
+
         let action = format!(
             "This permanently deletes {least}{} messages of topic {}{suffix}.",
             with_commas(total),
@@ -105,6 +109,7 @@ impl Trim {
                 .try_for_each(|p| out.object(&to_json(p, false)))?;
             return Ok(Exit::Success);
         }
+
         let done = job.run("deleting", (total, "messages"), || trim.apply())?;
         done.iter()
             .try_for_each(|p| out.object(&to_json(p, true)))?;

@@ -15,11 +15,13 @@ pub(super) fn require(yes: bool, action: &str) -> Result<()> {
     if yes {
         return Ok(());
     }
+
     let action = Escaped(action);
     if !io::stdin().is_terminal() {
         let message = format!("{action} Aborted: stdin is not a terminal; pass --yes to confirm");
         return Err(CliError::Unconfirmed(message));
     }
+
     write!(io::stderr(), "{action}\nContinue? [y/N] ")?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;

@@ -54,6 +54,7 @@ pub(crate) fn to_json(entry: &StoredEntry) -> Value {
     ] {
         json::insert(&mut object, name, value);
     }
+
     object["headers"] = headers_json(entry.headers());
     if entry.is_from_existing_stream() {
         object["fields"] = entry.fields().map(|(n, v)| pair(n, v)).collect();

@@ -76,6 +76,7 @@ mod tests {
         ] {
             assert_eq!(format_duration(Duration::from_millis(ms)), text);
         }
+
         assert_eq!(
             format_time(UNIX_EPOCH + Duration::from_millis(1_500)),
             "1970-01-01T00:00:01.500Z"

@@ -66,12 +66,15 @@ impl Overview {
                 Err(e) => {
                     // If the server no longer replies, each remaining topic would wait for its own timeout.
                     admin.topics(None, 1)?;
-                    (overview.problems).push(Problem::failed_query(&status.name, None, &e));
+                    overview
+                        .problems
+                        .push(Problem::failed_query(&status.name, None, &e));
                 }
                 Ok(()) => {}
             }
             overview.topics.push(status);
         }
+
         overview.problems.extend(problems::find(&overview));
         overview.problems.sort_by_key(|p| (p.severity, p.cause));
         Ok(overview)
@@ -119,6 +122,7 @@ impl TopicStatus {
                 Ok(())
             }
         };
+
         let description = admin.describe(topic)?;
         self.description = Some(description.ok_or_else(|| CliError::no_topic(topic))?);
         let names = only.map_or_else(|| admin.consumers(topic), |name| Ok(vec![name.into()]))?;
@@ -129,6 +133,7 @@ impl TopicStatus {
                 Err(e) => check(Some(&**name), e)?,
             }
         }
+
         match admin.backlogs(topic) {
             Ok(backlogs) => self.backlogs = backlogs,
             Err(e) => problems.push(Problem::failed_query(topic, None, &e)),
@@ -139,7 +144,8 @@ impl TopicStatus {
 
 /// Returns the names of all registered topics.
 pub(crate) fn topic_names(admin: &Admin) -> Result<Vec<String>> {
-    let (mut topics, mut after) = (Vec::new(), None);
+    let mut topics = Vec::new();
+    let mut after = None;
     loop {
         let page = admin.topics(after.as_deref(), PAGE_LEN)?;
         topics.extend(page.items);
@@ -154,12 +160,16 @@ pub(crate) fn topic_names(admin: &Admin) -> Result<Vec<String>> {
 pub(crate) fn first_cause(progress: &ConsumerProgress) -> Cause {
     let retries = progress.retry_lanes.iter().filter(|lane| !lane.is_stale);
     let partitions = progress.partitions.iter().map(PartitionProgress::cause);
-    (partitions.chain(retries.map(|lane| lane.cause)).min()).unwrap_or_default()
+    partitions
+        .chain(retries.map(|lane| lane.cause))
+        .min()
+        .unwrap_or_default()
 }
 
 /// Formats the used memory, and its share of `maxmemory`.
 pub(crate) fn format_memory(memory: ServerMemory) -> String {
-    let (used, limit) = (format_bytes(Some(memory.used)), format_bytes(memory.limit));
+    let used = format_bytes(Some(memory.used));
+    let limit = format_bytes(memory.limit);
     match memory.percent() {
         Some(percent) => format!("{used} of {limit} ({percent}%)"),
         None => format!("{used}, no limit"),
@@ -178,7 +188,10 @@ pub(crate) fn last_error<'a>(
 
 /// Returns the lag of all partitions, or a lower bound if the lag of some is unknown.
 pub(crate) fn known_lag(progress: &ConsumerProgress) -> Option<u64> {
-    let known = (progress.partitions.iter()).filter_map(|p| p.lag.or(p.lag_above));
+    let known = progress
+        .partitions
+        .iter()
+        .filter_map(|p| p.lag.or(p.lag_above));
     known.reduce(u64::saturating_add)
 }
 

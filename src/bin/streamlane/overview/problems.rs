@@ -138,9 +138,11 @@ impl Problem {
     /// Returns a string such as `orders[0,3] / billing`.
     pub(crate) fn subject(&self) -> String {
         const MAX_LISTED: usize = 8;
+
         if self.topic.is_empty() {
             return "server".into();
         }
+
         let listed = self.partitions.iter().take(MAX_LISTED);
         let listed: Vec<_> = listed.map(u32::to_string).collect();
         let partitions = match self.partitions.len() {
@@ -162,8 +164,10 @@ impl Display for Problem {
 /// Returns the problems of an overview, without its failed queries.
 pub(super) fn find(overview: &Overview) -> Vec<Problem> {
     let topics = overview.topics.iter().flat_map(topic_problems);
-    let (waiting, mut problems): (Vec<_>, Vec<_>) = (topics.chain(memory_problem(overview)))
+    let (waiting, mut problems): (Vec<_>, Vec<_>) = topics
+        .chain(memory_problem(overview))
         .partition(|p| p.cause == Cause::Full && p.consumer.is_some());
+
     // A handler does not report which of its outputs is full, so only a single candidate is certain.
     let rejects = |p: &Problem| (p.cause, p.severity) == (Cause::Full, Severity::Error);
     let mut full = problems
@@ -183,6 +187,7 @@ fn memory_problem(overview: &Overview) -> Option<Problem> {
     let percent = backlogs.map(|b| b.memory_percent).fold(first, Option::max);
     let used = percent.filter(|used| *used >= Backlog::HIGH_MEMORY_PERCENT)?;
     let full = Backlog::FULL_MEMORY_PERCENT;
+
     let summary = format!(
         "{used}% of maxmemory is used, and publishes can fail from {full}%; raise maxmemory"
     );
@@ -198,6 +203,7 @@ fn memory_problem(overview: &Overview) -> Option<Problem> {
             problem.add_effect(Problem::new(&topic.name, None, Cause::Full, summary));
         }
     }
+
     Some(problem)
 }
 
@@ -207,6 +213,7 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
         .flat_map(|c| consumer_problems(topic, c))
         .collect();
     problems.sort_by_key(|p| (p.severity, p.cause));
+
     let mut add = |problem, is_cause: &dyn Fn(&Problem) -> bool| match problems
         .iter_mut()
         .find(|p| is_cause(p))
@@ -214,6 +221,7 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
         Some(cause) => cause.add_effect(problem),
         None => problems.push(problem),
     };
+
     let fullest = topic.backlogs.iter().rev().max_by_key(|b| b.percent);
     if let Some(backlog) = fullest.filter(|b| b.percent >= Backlog::HIGH_PERCENT) {
         let is_slowest = |name: &String| backlog.slowest.contains(name);
@@ -221,6 +229,7 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
             |p: &Problem| p.cause <= Cause::Full && p.consumer.as_ref().is_some_and(is_slowest);
         add(backlog_problem(topic, backlog), &is_cause);
     }
+
     if let Some(late) = topic.consumers.iter().find_map(|c| c.overdue) {
         let summary = format!(
             "delayed messages overdue by {}; they need a running client and room in the backlog",
@@ -231,9 +240,11 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
         let is_cause = |p: &Problem| {
             p.with_effects().any(is_full) || is_unused && p.cause == Cause::Unassigned
         };
+
         let problem = Problem::new(&topic.name, None, Cause::Stalled, summary);
         add(problem.suggest("delayed list {T}"), &is_cause);
     }
+
     problems
 }
 
@@ -245,6 +256,7 @@ fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
     } else {
         ("--max-backlog-bytes", b.bytes.max(bytes))
     };
+
     let effect = if b.is_full() {
         ", so publishes are rejected"
     } else {
@@ -255,10 +267,12 @@ fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
         b.percent,
         slowest(topic, b)
     );
+
     let high = topic
         .backlogs
         .iter()
         .filter(|b| b.percent >= Backlog::HIGH_PERCENT);
+
     Problem {
         partitions: high.map(|b| b.partition).collect(),
         ..Problem::new(&topic.name, None, Cause::Full, summary)
@@ -290,6 +304,7 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
             by_cause.entry(*cause).or_default().push(p);
         }
     }
+
     let explain = |(cause, partitions): (&Cause, &Vec<&PartitionProgress>)| Problem {
         partitions: partitions.iter().map(|p| p.partition).collect(),
         ..match cause {
@@ -308,6 +323,7 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
         let summary = format!("the retry lane: {}", describe(c, lane));
         problems.push(Problem::of(c, lane.cause, summary).suggest("pending {T} {C}"));
     }
+
     let warning = |cause, summary| Problem::of(c, cause, summary).warning_if(true);
     for (member, at) in c.silent.iter().filter(|_| lacks(Cause::Unassigned)) {
         let summary = format!("{member} has not reported for {}", age(c, *at));
@@ -317,6 +333,7 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
                 .then(|| warning(Cause::Unassigned, summary)),
         );
     }
+
     let lanes = || {
         c.partitions
             .iter()
@@ -331,6 +348,7 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
         );
         problems.push(warning(Cause::Failing, summary).suggest("retries list {T} {C}"));
     }
+
     let sum = |of: fn(&LaneReport) -> u64| lanes().map(of).fold(0, u64::saturating_add);
     if let n @ 1.. = sum(|lane| lane.lost)
         && lacks(Cause::Lost)
@@ -338,10 +356,12 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
         let messages = count(n, "unread message was", "unread messages were");
         problems.push(lost(topic, c, &messages).warning_if(true));
     }
+
     if let n @ 1.. = sum(|lane| lane.skipped) {
         let messages = count(n, "failed message was", "failed messages were");
         problems.push(warning(Cause::Lost, format!("{messages} skipped{error}")));
     }
+
     if c.dead_letters > 0 && !c.is_fully_replayed && lacks(Cause::DeadLetters) {
         let letters = count(c.dead_letters, "dead letter", "dead letters");
         let summary = format!("{letters}; fix the cause, then replay or delete them");
@@ -350,11 +370,13 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
             summary,
         )));
     }
+
     problems
 }
 
 fn with_dead_letter_commands(problem: Problem) -> Problem {
-    (problem.suggest("dead-letters list {T} {C}"))
+    problem
+        .suggest("dead-letters list {T} {C}")
         .preview("dead-letters replay {T} {C} --all --unreplayed")
 }
 
@@ -377,6 +399,7 @@ fn unassigned(c: &ConsumerProgress, p: &PartitionProgress) -> Problem {
             age(c, *at)
         );
     }
+
     let problem = Problem::of(c, Cause::Unassigned, summary).suggest("consumers list {T}");
     let last_active = c.last_seen.max(silent.map(|(_, at)| *at));
     let exists = c.registered || c.kind == ConsumerKind::Group;
@@ -394,6 +417,7 @@ fn paused(c: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {
     else {
         return problem("the application has paused it".into()).warning_if(true);
     };
+
     let problem = problem(format!("an operator paused it {} ago", age(c, at)));
     let problem = problem.warning_if(partitions.iter().all(|p| p.is_caught_up()));
     if c.partitions.iter().all(|p| p.paused.is_some()) {
@@ -426,6 +450,7 @@ fn lane_problem(c: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Pr
             "reset {{T}} {{C}} --partition {partition} --to start"
         ));
     }
+
     let lane = p
         .lanes
         .iter()
@@ -447,6 +472,7 @@ fn lane_problem(c: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Pr
         |lane| describe(c, lane),
     );
     let problem = Problem::of(c, cause, summary).warning_if(cause == Cause::Lagging);
+
     let show = |problem: Problem| match id.or(p.oldest) {
         Some(id) => problem.suggest(&format!("tail {{T}} --partition {partition} --id {id}")),
         None => problem,
@@ -472,7 +498,8 @@ fn describe(c: &ConsumerProgress, lane: &LaneReport) -> String {
         .last_error
         .as_ref()
         .filter(|_| lane.cause == Cause::Failing);
-    let (since, error) = (age(c, lane.since), last_error(c, error));
+    let since = age(c, lane.since);
+    let error = last_error(c, error);
     format!("{} (for {since} on {}){error}", lane.reason, lane.member)
 }
 

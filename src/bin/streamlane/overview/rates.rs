@@ -64,27 +64,39 @@ impl RateTracker {
 
 impl Totals {
     fn record(&mut self, sample: &ConsumerProgress) {
-        let processed: Vec<_> = (sample.partitions.iter())
+        let processed: Vec<_> = sample
+            .partitions
+            .iter()
             .map(|p| Some(p.added.saturating_sub(p.lag? + p.pending.unwrap_or(0))))
             .collect();
         let elapsed = self.at.and_then(|at| sample.at.duration_since(at).ok());
         let seconds = elapsed.filter(|t| !t.is_zero()).map(|t| t.as_secs_f64());
         self.per_second = seconds.and_then(|seconds| {
-            (self.processed.iter().zip(&processed))
+            self.processed
+                .iter()
+                .zip(&processed)
                 .filter_map(|(then, now)| Some(rate((*then)?, (*now)?, seconds)))
                 .reduce(|a, b| a + b)
         });
         let lanes = sample.partitions.iter().flat_map(|p| &p.lanes);
         let failures = lanes.chain(&sample.retry_lanes).map(|lane| lane.failures);
         let failures = failures.fold(0, u64::saturating_add);
+
         // Other libraries do not report failures.
-        self.failures_per_second =
-            (seconds.filter(|_| sample.registered)).map(|s| rate(self.failures, failures, s));
-        (self.at, self.processed, self.failures) = (Some(sample.at), processed, failures);
+        self.failures_per_second = seconds
+            .filter(|_| sample.registered)
+            .map(|s| rate(self.failures, failures, s));
+        self.at = Some(sample.at);
+        self.processed = processed;
+        self.failures = failures;
+
         match sample.lag() {
-            Some(lag) => (self.unprocessed).push_back((sample.at, lag + sample.pending())),
+            Some(lag) => self
+                .unprocessed
+                .push_back((sample.at, lag + sample.pending())),
             None => self.unprocessed.clear(),
         }
+
         if self.unprocessed.len() > TREND_SAMPLES {
             self.unprocessed.pop_front();
         }

@@ -14,6 +14,7 @@ pub(crate) fn retry_delay(control: &Control, nth: u32) -> Duration {
     let Some(backoff) = &control.resources().hooks.backoff else {
         return built_in();
     };
+
     unwind::catch(|| backoff(nth)).unwrap_or_else(|cause| {
         log::error!(
             "backoff function panicked, using the built-in backoff: {cause} \

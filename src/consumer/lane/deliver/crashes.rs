@@ -85,7 +85,9 @@ pub(crate) fn set_counted(
     if control.is_worker() {
         io.disconnect_if_closed();
     }
-    let stored = (tracker.connect(io, control))
+
+    let stored = tracker
+        .connect(io, control)
         .and_then(|()| tracker.set_counted(io, batch, control, index, is_counted));
     if let Err(e) = stored {
         log::debug!("cannot store a delivery count: {e} ({control})");

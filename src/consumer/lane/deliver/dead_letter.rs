@@ -82,14 +82,18 @@ impl<'a> FailedMessage<'a> {
     ) -> Self {
         let record = batch.records()[index];
         let message = Message::new(batch.bytes(), &record, context);
+
         // A retry must keep all fields, whereas a dead letter can record that some were omitted.
         let can_retry = !context.in_order && record.pairs as usize <= MAX_FIELDS;
         let retry_after = retry_after.filter(|_| can_retry);
         let copy = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
         let mut fields = message.fields().take(MAX_FIELDS).map(copy).collect();
+
         // The retry lane can only fetch payloads in the topic's own slot.
         let keeps_reference = retry_after.is_some()
-            && (control.env().key_names)
+            && control
+                .env()
+                .key_names
                 .has_topic_tag(&control.spec().payload_prefix, &context.topic);
         let payload = match (keeps_reference, record.location) {
             (false, BodyLocation::InArena) if !record.is_mapped => {
@@ -97,6 +101,7 @@ impl<'a> FailedMessage<'a> {
             }
             _ => None,
         };
+
         let header = message.headers().get(FIRST_ID).ok().flatten();
         let first_id = header.and_then(StreamId::parse).unwrap_or(record.id);
         Self {
@@ -122,7 +127,8 @@ impl<'a> FailedMessage<'a> {
 
     /// Builds the dead letter from the failures in this lane. The tracker adds any earlier failures.
     pub(crate) fn dead_letter(&'a self, control: &'a Control) -> PendingDeadLetter<'a> {
-        let (failures, settings) = (self.failures, control.settings());
+        let failures = self.failures;
+        let settings = control.settings();
         PendingDeadLetter {
             metadata: DeadLetterMetadata {
                 topic: &control.spec().topic,
@@ -174,6 +180,7 @@ impl PendingDeadLetter<'_> {
         for (name, value) in self.metadata.pairs() {
             args.extend([name.into(), value]);
         }
+
         let args = args.into_iter().map(String::into_bytes);
         let fields = self.fields.iter().cloned().flat_map(<[_; 2]>::from);
         args.chain(fields).collect()

@@ -147,7 +147,11 @@ impl Dispatcher {
     /// Creates the dispatcher of a lane. In a queue with a worker pool, it creates no handler.
     pub(crate) fn new(control: &Control) -> Self {
         let run = Arc::clone(&control.spec().failure_run);
-        (control.resources().failure_runs.lock()).insert(control.partition(), run);
+        control
+            .resources()
+            .failure_runs
+            .lock()
+            .insert(control.partition(), run);
         let partition = control.spec().id.partition();
         let has_pool = control.env().is_work_queue() && control.settings().concurrency.is_some();
         let partition = partition.filter(|_| !has_pool);
@@ -160,7 +164,8 @@ impl Dispatcher {
     }
 
     fn with_handler_for(partition: Option<u32>, control: &Control, log: SharedFailureLog) -> Self {
-        let (spec, resources) = (control.spec(), control.resources());
+        let spec = control.spec();
+        let resources = control.resources();
         Self {
             handlers: Handlers::new(Arc::clone(&resources.factory), partition),
             context: MessageContext {
@@ -172,7 +177,9 @@ impl Dispatcher {
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
                 replay_id: None,
-                timeout: (control.settings().handler_timeout)
+                timeout: control
+                    .settings()
+                    .handler_timeout
                     .map(|timeout| (timeout, Arc::clone(&spec.stats))),
                 in_order: control.env().group().is_none()
                     && control.settings().concurrency.is_none(),
@@ -216,6 +223,7 @@ impl Dispatcher {
         if let Some(locks) = &control.resources().partition_locks {
             self.partition_lock = locks.get(control.partition());
         }
+
         self.attempts = RetryState::default();
         let result = self.deliver_each(tracker, io, batch, control);
         if result.is_ok() && self.attempts.calls > 0 {
@@ -244,10 +252,12 @@ impl Dispatcher {
                     fetch_payloads(tracker, io, batch, control, 0)?;
                 }
                 let earlier = tracker.plan_call(control.settings(), 0).attempt_offset;
-                (self.context).start_call(earlier.saturating_add(self.attempts.calls));
+                self.context
+                    .start_call(earlier.saturating_add(self.attempts.calls));
                 self.reject(tracker, io, batch, control, 0..1, (*failures, None))
             })(),
         };
+
         *attempts = self.take_attempts();
         result
     }
@@ -265,12 +275,14 @@ impl Dispatcher {
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Step {
-        let (settings, stats) = (control.settings(), control.stats());
+        let settings = control.settings();
+        let stats = control.stats();
         let total = batch.records().len();
         if total == 0 {
             tracker.mark_processed(batch, 0); // All entries were filtered out.
         }
         self.timer = HandlerTimer::default();
+
         // The commit round trip after each message must not count as handler time.
         let times_each_call = self.takes_batches() || settings.commit == Commit::Message;
         let mut start = 0;
@@ -280,6 +292,7 @@ impl Dispatcher {
             if !self.select_partition(control, plan) {
                 return Ok(());
             }
+
             if control.resources().skips.has_any() {
                 let records = &batch.records()[start..];
                 let records = if self.takes_batches() {
@@ -296,6 +309,7 @@ impl Dispatcher {
                     None => {}
                 }
             }
+
             let lock = self.partition_lock.clone();
             let (guard, now_ms) = match &lock {
                 None => (None, now_ms),
@@ -305,9 +319,11 @@ impl Dispatcher {
                     _ => continue,
                 },
             };
+
             let Some((permit, now_ms)) = self.acquire_permit(control, start, now_ms) else {
                 continue; // Interrupted, or the lease expired while waiting.
             };
+
             self.attempts.calls += 1;
             self.context
                 .start_call(plan.attempt_offset.saturating_add(self.attempts.calls));
@@ -324,11 +340,13 @@ impl Dispatcher {
                 }
                 _ => self.call(tracker, batch, control, start, max_messages),
             };
+
             stats.end_call();
             start += call.delivered;
             if result.is_err() || start >= total || times_each_call {
                 self.timer.stop(stats, start);
             }
+
             drop(permit);
             drop(guard);
             if let Admission::Alone(_lock) = admission {
@@ -341,6 +359,7 @@ impl Dispatcher {
                 // The signal was cleared just now, but the rest of the batch must still be read again.
                 return Err(Interruption::LeaseExpired);
             }
+
             if let Err(failure) = result {
                 if self.context.is_cancelled() {
                     return on_cancelled(tracker, batch, control, &self.context, failure, call);
@@ -348,6 +367,7 @@ impl Dispatcher {
                 start = self.on_failure(tracker, io, batch, control, failure, call)?;
                 continue;
             }
+
             stats.add(LaneCounter::Handled, call.delivered as u64);
             if call.delivered > 0 {
                 control.spec().failure_run.end();
@@ -357,6 +377,7 @@ impl Dispatcher {
                     run.end();
                 }
             }
+
             if self.attempts.calls > 1 {
                 if call.delivered == 0 {
                     self.attempts.calls -= 1; // A polled batch was returned unprocessed, or a transaction had a conflict.
@@ -364,9 +385,11 @@ impl Dispatcher {
                 }
                 self.on_retry_succeeded(control);
             }
+
             self.attempts.calls = 0;
             finish(tracker, io, batch, control, call.start..start)?;
         }
+
         Ok(())
     }
 
@@ -377,6 +400,7 @@ impl Dispatcher {
         let Some(partition) = plan.partition else {
             return true;
         };
+
         if let Some(locks) = &control.resources().partition_locks
             && control.spec().id == LaneId::Retry
         {
@@ -386,6 +410,7 @@ impl Dispatcher {
             self.context.interrupt = Arc::clone(lock.interrupt()); // Revoking the partition cancels the call.
             self.partition_lock = Some(lock);
         }
+
         self.context.partition = partition;
         self.handlers.activate(partition);
         true
@@ -412,6 +437,7 @@ impl Dispatcher {
             self.timer.stop(control.stats(), start);
             fetch_payloads(tracker, io, batch, control, start)?;
         }
+
         let now_ms = clock::coarse_ms();
         let is_signalled = control.has_signal(INTERRUPTS | PAUSE);
         if !is_signalled
@@ -422,11 +448,13 @@ impl Dispatcher {
         {
             return Ok((Admission::Together, now_ms));
         }
+
         self.timer.stop(control.stats(), start);
         let is_single = self.slow_down(tracker, io, control, start)?;
         if let Some(tokens) = &mut self.tokens {
             tokens.take(tracker, io, control)?;
         }
+
         poll_signals(tracker, io, control)?;
         control.leave_if_paused()?;
         let mut admission = match tracker.unfinished(batch, start) {
@@ -449,11 +477,13 @@ impl Dispatcher {
         control: &Control,
         start: usize,
     ) -> Step<bool> {
-        let (run, is_worker) = (&control.spec().failure_run, control.is_worker());
+        let run = &control.spec().failure_run;
+        let is_worker = control.is_worker();
         let plan = tracker.plan_call(control.settings(), start);
         if run.is_empty() || !self.counts_in_run(control, plan) {
             return Ok(false);
         }
+
         // The pool has already delayed a worker's first message.
         let waits = self.attempts.calls == 0 && (start > 0 || !is_worker);
         while waits && let Err(due) = run.try_start(is_worker) {
@@ -463,6 +493,7 @@ impl Dispatcher {
             poll_signals(tracker, io, control)?;
             control.leave_if_paused()?;
         }
+
         Ok(run.has_failed_batch())
     }
 
@@ -493,6 +524,7 @@ impl Dispatcher {
             }
             Admission::Together | Admission::Single => {}
         }
+
         crashes::set_counted(tracker, io, batch, control, start, true);
         poll_signals(tracker, io, control)?;
         Ok(admission)
@@ -518,6 +550,7 @@ impl Dispatcher {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -564,7 +597,9 @@ impl Dispatcher {
         start: usize,
         max_messages: usize,
     ) -> (HandlerResult, CallRange) {
-        let (bytes, records, context) = (batch.bytes(), batch.ready_from(start), &self.context);
+        let bytes = batch.bytes();
+        let records = batch.ready_from(start);
+        let context = &self.context;
         let (result, delivered, done) = match self.handlers.active() {
             _ if records[0].location == BodyLocation::Missing => {
                 control.stats().record_payload_missing();
@@ -608,6 +643,7 @@ impl Dispatcher {
                 let range = start..start + records.len().min(max);
                 let (done, result) = transact(h, tracker, batch, range, context, control);
                 let failed = result.is_err();
+
                 (
                     Ok(result),
                     done + usize::from(failed),
@@ -623,6 +659,7 @@ impl Dispatcher {
                 }
             }
         };
+
         context.end_timeout(control);
         let result = result.unwrap_or_else(|panic_message| {
             self.handlers.recreate(context.partition, control.spec());
@@ -647,10 +684,12 @@ impl Dispatcher {
         failure: Failure,
         call: CallRange,
     ) -> Step<usize> {
-        let (settings, stats) = (control.settings(), control.stats());
+        let settings = control.settings();
+        let stats = control.stats();
         let plan = tracker.plan_call(settings, call.start);
         let done = call.done.unwrap_or(0);
         stats.add(LaneCounter::Handled, done as u64);
+
         let run = &control.spec().failure_run;
         if done > 0 {
             run.end();
@@ -658,12 +697,15 @@ impl Dispatcher {
             self.attempts = RetryState::default();
             self.attempts.calls = 1;
         }
+
         let since = *self.attempts.failed_since.get_or_insert_with(clock::now);
-        let (calls, policy_retries) = (self.attempts.calls, self.attempts.policy_retries);
+        let calls = self.attempts.calls;
+        let policy_retries = self.attempts.policy_retries;
         let is_invalid = call.is_invalid_entry(batch);
         let action = self.choose_action(control, &failure, is_invalid);
-        let admission =
-            (tracker.unfinished(batch, call.start)).map(|n| Admission::new(n, settings));
+        let admission = tracker
+            .unfinished(batch, call.start)
+            .map(|n| Admission::new(n, settings));
         let is_poison = matches!(admission, Some(Admission::Refused(_)));
         let failed = (batch.bytes(), call.failed_records(batch));
         let FailureDecision { finished, next } = decide(&FailedCall {
@@ -682,6 +724,7 @@ impl Dispatcher {
         count_failure(control, next.error_action(), &failure);
         stats.set_failed_calls(calls);
         stats.add(LaneCounter::Skipped, (finished - done) as u64);
+
         let attempt = self.context.attempt.load(Relaxed);
         self.log
             .lock()
@@ -690,13 +733,15 @@ impl Dispatcher {
         let is_permanent = is_poison || is_invalid || action == Some(Action::DeadLetter);
         let may_be_outage =
             control.env().detects_outages && !is_permanent && !failure.is_invalid_message();
-        let (is_first, is_batch) = (policy_retries == 0, failed.1.len() > 1);
+        let is_first = policy_retries == 0;
+        let is_batch = failed.1.len() > 1;
         if may_be_outage
             && self.counts_in_run(control, plan)
             && run.record(next, is_first, is_batch)
         {
             self.log.lock().report_slowed(control);
         }
+
         if finished > done && control.env().is_live() {
             let id = failed.1[0].id;
             let reason = format!("skipped failed message {id}");
@@ -708,6 +753,7 @@ impl Dispatcher {
         if finished > 0 {
             finish(tracker, io, batch, control, call.start..start)?;
         }
+
         let (messages, retry_after) = match next {
             NextAction::DeadLetter(messages) => (messages, None),
             NextAction::ScheduleRetry(messages, delay) => {
@@ -726,6 +772,7 @@ impl Dispatcher {
                 return Ok(start);
             }
         };
+
         let failures = FailureSummary {
             attempts: policy_retries,
             is_deferred: matches!(next, NextAction::ScheduleRetry(_, Some(_))),
@@ -764,6 +811,7 @@ impl Dispatcher {
                 log.report_dead_letter(control, batch.bytes(), &message, stored, attempt);
             }
         }
+
         self.reset_attempts(control);
         match retry_after {
             None => finish(tracker, io, batch, control, range),
@@ -782,7 +830,8 @@ impl Dispatcher {
         index: usize,
     ) -> Step<usize> {
         self.timer.stop(control.stats(), index);
-        let (key, timeout) = (&control.env().keys.pauses, control.env().timeout);
+        let key = &control.env().keys.pauses;
+        let timeout = control.env().timeout;
         let request = skip_request(tracker, batch, control, index);
         let is_stored = retry(tracker, io, control, |_, io| {
             request.is_stored(key).run(io.connection("skip")?, timeout)
@@ -802,6 +851,7 @@ impl Dispatcher {
         } else {
             control.resources().skips.remove(request);
         }
+
         Ok(is_stored.into())
     }
 
@@ -823,8 +873,11 @@ impl Dispatcher {
             Some(Action::NeverSkip) if env.is_live() && is_invalid => None,
             action => action,
         };
-        let blocking = (failure.blocking_error())
+
+        let blocking = failure
+            .blocking_error()
             .filter(|_| env.detects_outages && matches!(action, None | Some(Action::NeverSkip)));
+
         // After an unknown outcome, each attempt may store a duplicate.
         self.attempts.skips_backoff =
             blocking.is_some_and(|e| e.is_retryable() && e.outcome() == Outcome::NotApplied);
@@ -842,8 +895,9 @@ impl Dispatcher {
         failure: Failure,
         id: StreamId,
     ) -> Step<Option<Duration>> {
-        let (settings, attempts, after) =
-            (control.settings(), &mut self.attempts, failure.type_name());
+        let settings = control.settings();
+        let attempts = &mut self.attempts;
+        let after = failure.type_name();
         let at = (self.context.partition, id);
         match next {
             NextAction::Continue | NextAction::DeadLetter(_) | NextAction::ScheduleRetry(..) => {
@@ -868,6 +922,7 @@ impl Dispatcher {
                 if attempts.skips_backoff {
                     return Ok(Some(RETRY_DELAY));
                 }
+
                 attempts.blocked_retries += 1;
                 let delay = exponential(attempts.blocked_retries, RETRY_DELAY, MAX_BLOCK_DELAY, 0);
                 Ok(Some(delay))
@@ -975,10 +1030,12 @@ fn transact(
         if record.id != first {
             context.attempt.store(1, Relaxed);
         }
+
         let message = Message::new(batch.bytes(), record, context);
         if let Some(cause) = message.malformed() {
             return Err(Failure::malformed(cause));
         }
+
         context.start_timeout(record.id);
         let result = unwind::catch(|| handle(&message, backend));
         context.end_timeout(control);
@@ -1078,6 +1135,7 @@ fn on_cancelled(
 ) -> Step {
     let done = call.done.unwrap_or(0);
     tracker.mark_processed(batch, call.start + done);
+
     // For a retry in a leased queue, these are the signals of its partition's lane.
     let is_released = context.interrupt.bits() & (STOP | LOST) == STOP;
     if is_released || control.has_signal(STOP) {
@@ -1087,12 +1145,14 @@ fn on_cancelled(
     } else {
         discard_result(batch, control, Err(failure), call);
     }
+
     if control.has_signal(STOP) {
         return Err(Interruption::Exit(LaneExit::Stopped));
     }
     if control.spec().id == LaneId::Retry && control.resources().partition_locks.is_some() {
         return Ok(()); // The message goes to its partition's next owner.
     }
+
     // Even if the lease has been renewed since, another instance may have processed these messages.
     Err(Interruption::LeaseExpired)
 }
@@ -1106,6 +1166,7 @@ fn discard_result(batch: &FetchedBatch, control: &Control, result: HandlerResult
     control.stats().add(LaneCounter::Handled, handled as u64);
     let Err(failure) = result else { return };
     count_failure(control, ErrorAction::Ignored, &failure);
+
     let ids = Ids(call.records(batch));
     let cause = unwind::safe_to_string(&failure);
     log::warn!(
@@ -1120,7 +1181,8 @@ fn missing_payload(message: &Message<'_>) -> Failure {
     let reference = payload_reference(message).unwrap_or_default();
     let mut words = reference.split(|b| *b == b' ').map(<[u8]>::escape_ascii);
     let mut word = || words.next().map(|w| w.to_string()).unwrap_or_default();
-    let (id, bytes) = (word(), word());
+    let id = word();
+    let bytes = word();
     let description = format!(
         "external payload {id} ({bytes} bytes) is missing: it expired (claim_check_ttl), \
          or was deleted or overwritten"

@@ -60,6 +60,7 @@ impl FailureLog {
                 "event=handler_stops_consumer",
             ),
         };
+
         // Throttle skips separately so that a retry cannot hide a skipped message.
         let suppressed = match next {
             NextAction::Continue => self.skip.permit(),
@@ -72,6 +73,7 @@ impl FailureLog {
             NextAction::Continue | NextAction::Block => log::Level::Error,
             _ => log::Level::Warn,
         };
+
         let message_type = logged_type(&records[0], bytes);
         log::log!(
             level,
@@ -93,12 +95,16 @@ impl FailureLog {
         stored: StoredDeadLetter,
         attempt: u32,
     ) {
-        let (letter, trimmed) = (stored.id, stored.trimmed);
-        let (record, failures, reason) = (message.record, message.failures, message.reason());
+        let letter = stored.id;
+        let trimmed = stored.trimmed;
+        let record = message.record;
+        let failures = message.failures;
+        let reason = message.reason();
         control.stats().add(LaneCounter::DeadLettered, 1);
         control
             .stats()
             .add(LaneCounter::DeadLettersEvicted, trimmed);
+
         if trimmed > 0
             && let Some(suppressed) = self.eviction.permit_weighted(trimmed)
         {
@@ -109,13 +115,15 @@ impl FailureLog {
                 trimmed + suppressed
             );
         }
+
         let permit = self.dead_letter.permit();
         let level = match permit {
             Some(_) => log::Level::Error,
             None => log::Level::Debug,
         };
         let message_type = logged_type(&record, bytes);
-        let (topic, consumer) = (&control.spec().topic, &control.spec().consumer);
+        let topic = &control.spec().topic;
+        let consumer = &control.spec().consumer;
         log::log!(
             level,
             "message dead-lettered: {} (event=message_dead_lettered {control} id={} type={message_type} \
@@ -153,6 +161,7 @@ impl FailureLog {
              (event=skips_suppressed {control} count={suppressed})"
             );
         }
+
         let suppressed = self.dead_letter.take_suppressed();
         if suppressed > 0 {
             log::warn!(

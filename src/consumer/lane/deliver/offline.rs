@@ -27,12 +27,14 @@ impl OfflineLane {
         {
             on_start(partition);
         }
+
         let env = &resources.env;
         let control = Control::new(resources, LaneSpec::new(env, &resources.histories, id));
         let dispatcher = Dispatcher::for_worker(&control, SharedFailureLog::default());
         resources.rebalance_notifier().assign(control.spec());
         let mut batch = FetchedBatch::new(env, &resources.arenas);
         batch.payloads.is_offline = true;
+
         Self {
             io: LaneIo::new(env, Arc::clone(&env.target), String::new(), Arc::default()),
             batch,
@@ -47,9 +49,12 @@ impl OfflineLane {
 
     /// Loads the reply to a read of the stream `key`. Returns the messages that pass the filter.
     pub(crate) fn load(&mut self, key: &[u8], reply: &[u8]) -> &[IndexEntry] {
-        let (batch, filter) = (&mut self.batch, &self.control.env().filter);
+        let batch = &mut self.batch;
+        let filter = &self.control.env().filter;
         batch.copy_reply(reply);
-        (batch.index.advance(reply, key, StreamId::MIN, filter))
+        batch
+            .index
+            .advance(reply, key, StreamId::MIN, filter)
             .expect("the caller encodes a valid reply");
         batch.finish_reply();
         self.batch.records()
@@ -58,7 +63,8 @@ impl OfflineLane {
     /// Delivers the loaded messages. Returns `false` if the lane has stopped.
     pub(crate) fn deliver(&mut self, tracker: &mut impl Tracker) -> bool {
         self.control.spec().interrupt.clear(STOP);
-        let (io, batch) = (&mut self.io, &mut self.batch);
+        let io = &mut self.io;
+        let batch = &mut self.batch;
         self.dispatcher
             .deliver(tracker, io, batch, &self.control)
             .is_ok()

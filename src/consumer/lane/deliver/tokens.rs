@@ -59,7 +59,8 @@ impl Tokens {
         loop {
             poll_signals(tracker, io, control)?; // A token can expire during a pause.
             control.leave_if_paused()?;
-            let (now, from) = (clock::now(), self.valid_from);
+            let now = clock::now();
+            let from = self.valid_from;
             let delay = if self.left == 0 || now >= from + LIFETIME {
                 self.request(tracker, io, control)?
             } else if now < from {
@@ -68,8 +69,11 @@ impl Tokens {
                 self.left -= 1;
                 return Ok(());
             };
+
             if !delay.is_zero() {
-                (control.stats()).record_rate_limit_wait(clock::ceil_ms(delay));
+                control
+                    .stats()
+                    .record_rate_limit_wait(clock::ceil_ms(delay));
                 tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
                 control.spec().interrupt.sleep(delay, INTERRUPTS | PAUSE);
             }
@@ -96,18 +100,20 @@ impl Tokens {
             .max(1);
         let wait = retry(tracker, io, control, |_, io| {
             let key = control.env().keys.rate_limit.as_bytes();
-            (self.reserve(io, control, count))
+            self.reserve(io, control, count)
                 .map_err(|e| control.error_at(key, e.with_operation(OPERATION)))
         })?;
         if control.has_outage() {
             control.mark_recovered();
         }
+
         if let Some(excess) = wait.checked_sub(MAX_RESERVATION).filter(|d| !d.is_zero()) {
             self.left = 0;
             // The jitter gives each waiting thread the same chance.
             let jitter = MAX_RESERVATION.mul_f64(fastrand::f64() / 2.0);
             return Ok(excess.min(MAX_RESERVATION) + jitter);
         }
+
         (self.granted, self.left, self.valid_from) = (count, count, clock::after(wait));
         Ok(Duration::ZERO)
     }
@@ -116,7 +122,8 @@ impl Tokens {
     fn reserve(&self, io: &mut LaneIo, control: &Control, count: u32) -> Result<Duration> {
         let length = |count| Duration::from_secs_f64(self.slot * f64::from(count));
         let max_wait = MAX_RESERVATION + length(1).max(MAX_GRANT);
-        let (env, connection) = (control.env(), io.connection(OPERATION)?);
+        let env = control.env();
+        let connection = io.connection(OPERATION)?;
         let reply = eval(connection, env.timeout, |out, mode| {
             TAKE_TOKENS.begin(out, mode, 1, 3);
             resp::arg(out, env.keys.rate_limit.as_bytes());

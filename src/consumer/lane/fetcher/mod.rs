@@ -103,7 +103,8 @@ impl Fetcher {
         after: StreamId,
         count: u32,
     ) -> Result<FetchedBatch> {
-        let (env, arenas) = (&control.resources().env, &control.resources().arenas);
+        let env = &control.resources().env;
+        let arenas = &control.resources().arenas;
         let mut batch = FetchedBatch::new(env, arenas);
         let mut fetcher = Self {
             cursor: after,
@@ -112,7 +113,8 @@ impl Fetcher {
             unpacks: false,
             ..Self::new(env, io.take(), env.keys.retries.as_bytes().into())
         };
-        let read = (fetcher.request(true, |_| {}))
+        let read = fetcher
+            .request(true, |_| {})
             .and_then(|()| fetcher.receive(&mut batch, 0, None, |_, _| Ok(())));
         *io = fetcher.io;
         read.map(|_| batch)
@@ -207,12 +209,17 @@ impl Fetcher {
         self.out.clear();
         before(&mut self.out);
         self.out.extend_from_slice(prefix);
+
         if self.env.group().is_some() && !self.reading_pending {
             resp::arg(&mut self.out, b">");
         } else {
             resp::arg(&mut self.out, self.cursor.encode(&mut [0; MAX_ID_BYTES]));
         }
-        let sent = (self.io.connection("read")?).send(&self.out, self.env.settings.read_timeout);
+
+        let sent = self
+            .io
+            .connection("read")?
+            .send(&self.out, self.env.settings.read_timeout);
         sent.map_err(|e| self.with_context(e))?;
         self.requested = count;
         self.io.set_outstanding(true);
@@ -241,8 +248,10 @@ impl Fetcher {
         for (nth, text) in replies.iter().enumerate() {
             accept(nth, text.of(batch.arena.received()))?;
         }
+
         self.confirmed = true;
         batch.index.clear(at);
+
         // New group entries can have lower IDs than earlier deliveries.
         let after = if self.env.group().is_some() && !self.reading_pending {
             StreamId::MIN
@@ -280,16 +289,19 @@ impl Fetcher {
                 }
             }
         }
+
         self.lost_connection = false;
         self.io.set_outstanding(false);
         let read = batch.index.read();
         let used = self.unpack(batch);
         self.fetch_size.update(used, batch.bytes().len());
         batch.finish_reply();
+
         let Some(last) = batch.index.last() else {
             self.reading_pending = false;
             return Ok(FetchResult::Empty);
         };
+
         self.cursor = last;
         Ok(FetchResult::Entries {
             full: read >= self.requested,
@@ -302,6 +314,7 @@ impl Fetcher {
         if !batch.index.has_packed() || !self.unpacks {
             return batch.index.read();
         }
+
         let options = UnpackOptions {
             cursor: self.cursor,
             filter: &self.env.filter,
@@ -353,11 +366,13 @@ impl Fetcher {
         if need <= capacity && !batch.arena.unfilled().is_empty() {
             return Ok(false);
         }
+
         let want = need.max(batch.arena.received().len() + 1);
         if want > self.max_reply_bytes() {
             if batch.index.read() > 0 {
                 return Ok(true);
             }
+
             // A single entry exceeds the reply limit, but must still be read.
             let size = want - batch.index.at();
             if size > self.env.max_entry_bytes + FRAMING {
@@ -373,6 +388,7 @@ impl Fetcher {
                 )));
             }
         }
+
         // Double for many entries. For one large entry, add 25% so that its remaining fields fit.
         let grown = if want > self.max_reply_bytes() {
             want + want / 4
@@ -386,6 +402,7 @@ impl Fetcher {
                 "the reply exceeds 4 GiB",
             )));
         }
+
         Ok(false)
     }
 
@@ -397,6 +414,7 @@ impl Fetcher {
              (key={} bytes={bytes})",
             String::from_utf8_lossy(&self.key),
         );
+
         self.fetch_size.update(read, bytes);
         self.unpack(batch);
         self.cursor = batch.index.last().unwrap_or(self.cursor);
@@ -412,8 +430,10 @@ impl Fetcher {
         n: usize,
         key: Option<&[u8]>,
     ) -> Result<(usize, PipelinedReplies)> {
-        let (mut at, mut began) = (0, None);
-        let (mut rejected, mut replies) = (None, PipelinedReplies::new());
+        let mut at = 0;
+        let mut began = None;
+        let mut rejected = None;
+        let mut replies = PipelinedReplies::new();
         for _ in 0..n {
             loop {
                 let mut c = resp::Cursor::new(batch.arena.received(), at);
@@ -438,6 +458,7 @@ impl Fetcher {
                 }
             }
         }
+
         match rejected {
             None => Ok((at, replies)),
             // The pipelined read is still outstanding, so the caller must disconnect.

@@ -36,6 +36,7 @@ impl RequestPrefix {
         if env.group().is_some() {
             args += 3;
         }
+
         resp::command(&mut self.bytes, args);
         match env.group() {
             None => resp::arg(&mut self.bytes, b"XREAD"),
@@ -45,10 +46,12 @@ impl RequestPrefix {
                 }
             }
         }
+
         if let Some(block) = block {
             resp::arg(&mut self.bytes, b"BLOCK");
             resp::arg_number(&mut self.bytes, block);
         }
+
         resp::arg(&mut self.bytes, b"COUNT");
         resp::arg_number(&mut self.bytes, u64::from(count));
         resp::arg(&mut self.bytes, b"STREAMS");

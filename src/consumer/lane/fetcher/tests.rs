@@ -49,6 +49,7 @@ fn read(entries: &[(StreamId, Reply)], args: &[Vec<u8>]) -> Reply {
     if found.is_empty() {
         return Reply::Nil;
     }
+
     Reply::Array(vec![Reply::Array(vec![
         Reply::bulk("s"),
         Reply::Array(found),
@@ -83,6 +84,7 @@ fn limited_fetcher(stub: &Stub, settings: ConsumerSettings, max_entry_bytes: usi
         "fetcher".into(),
         Arc::default(),
     );
+
     Rig {
         fetcher: Fetcher::new(&env, io, b"s"[..].into()),
         batch: FetchedBatch::new(&env, &ArenaPool::new(env.arena_bytes())),
@@ -143,6 +145,7 @@ fn oversized_reply_is_truncated_after_last_complete_entry() {
         !r.fetcher.io.is_connected() && !r.fetcher.io.is_outstanding(),
         "the rest of the reply must be discarded"
     );
+
     let mut all = first;
     while let FetchResult::Entries { .. } = read_once(&mut r).unwrap() {
         all.extend(ids(&r));
@@ -169,6 +172,7 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
         (vec![1], false),
         "complete entries must be returned first"
     );
+
     let before = r.batch.arena.capacity();
     read_once(&mut r).unwrap();
     assert_eq!(
@@ -180,6 +184,7 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
         before <= r.fetcher.max_reply_bytes() && grown > big && grown < big + big / 3,
         "{grown}"
     );
+
     let mut idle = 0;
     while r.batch.arena.capacity() > r.fetcher.env.arena_bytes() {
         assert_eq!(
@@ -191,6 +196,7 @@ fn arena_grows_for_large_entry_and_shrinks_later() {
         idle += 1;
         assert!(idle < 200, "the arena never shrank");
     }
+
     assert!(
         idle > 10,
         "the arena shrank after only {idle} small replies"
@@ -220,6 +226,7 @@ fn oversized_entry_error_names_previous_id() {
     let mut r = limited_fetcher(&stub, settings(), limit);
     read_once(&mut r).unwrap();
     assert_eq!(ids(&r), [5]);
+
     for _ in 0..2 {
         let e = read_once(&mut r).unwrap_err();
         assert_eq!((e.kind(), e.key()), (ErrorKind::TooLarge, Some("s")));
@@ -258,6 +265,7 @@ fn count_is_halved_when_server_closes_connection() {
     for _ in 0..3 {
         assert_eq!(read_once(&mut r).unwrap_err().kind(), ErrorKind::Io);
     }
+
     read_once(&mut r).unwrap();
     assert_eq!((ids(&r), counts(&stub)), (vec![1, 2], vec![16, 8, 4, 2]));
 }
@@ -295,6 +303,7 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
     .unwrap();
     let mut r = fetcher(&stub, settings());
     r.fetcher.io.connect().unwrap();
+
     let request = |r: &mut Rig| r.fetcher.request(false, |_| {}).and_then(|()| r.receive(0));
     let e = request(&mut r).unwrap_err();
     assert_eq!(
@@ -303,6 +312,7 @@ fn error_reply_keeps_connection_unless_extra_data_follows() {
     );
     assert!(!r.fetcher.io.is_outstanding());
     assert_eq!(request(&mut r).unwrap(), FetchResult::Empty);
+
     for _ in 0..2 {
         let e = read_once(&mut r).unwrap_err();
         assert!(
@@ -325,6 +335,7 @@ fn pipelined_replies_are_received_before_read_reply() {
         .unwrap();
     r.receive(2).unwrap();
     assert_eq!(ids(&r), [1]);
+
     resp::encode_command(&mut before, &[b"UNHEARD-OF"]);
     r.fetcher
         .request(false, |out| out.extend_from_slice(&before))
@@ -350,12 +361,14 @@ fn pipelined_read_gets_full_block_timeout() {
         _ => StubResponse::Default,
     })
     .unwrap();
+
     let slow = settings()
         .block_timeout(LONG)
         .read_timeout(Duration::from_millis(200));
     let mut r = fetcher(&stub, slow.batch_bytes(4 * MB as u32));
     r.batch.arena = Arena::with_capacity(64 * 1024); // Forces several receives.
     r.fetcher.io.connect().unwrap();
+
     let mut before = Vec::new();
     resp::encode_command(&mut before, &[b"PING"]);
     r.fetcher
@@ -371,6 +384,7 @@ fn missing_or_truncated_reply_error_names_key() {
         Reply::bulk("s"),
         Reply::Array(vec![entry(1, 10).1]),
     ])]);
+
     let turn = AtomicUsize::new(0);
     let stub = Stub::start(move |args, _| match &args[0][..] {
         b"XREAD" if turn.fetch_add(1, Ordering::Relaxed) == 0 => StubResponse::Nothing,
@@ -424,11 +438,13 @@ fn with_payloads(entries: Vec<(StreamId, Reply)>, without: &'static [u64]) -> St
 /// Walks the last read like a lane. Returns one string per delivery, with the first byte of each
 /// body.
 fn deliveries(r: &mut Rig) -> Vec<String> {
-    let (mut start, mut all) = (0, Vec::new());
+    let mut start = 0;
+    let mut all = Vec::new();
     while start < r.batch.records().len() {
         if r.batch.needs_payload(start) {
             r.fetch_payloads(start).unwrap();
         }
+
         let records = r.batch.ready_from(start);
         let first_bytes = records.iter().map(|record| match record.location {
             BodyLocation::InArena => {
@@ -442,12 +458,14 @@ fn deliveries(r: &mut Rig) -> Vec<String> {
         all.push(first_bytes.collect());
         start += records.len();
     }
+
     all
 }
 
 #[test]
 fn payload_fetches_are_limited_by_batch_bytes() {
     const KB: usize = 1024;
+
     let all = vec![
         external_entry(1, 20 * KB),
         external_entry(2, 20 * KB),
@@ -473,6 +491,7 @@ fn payload_fetches_are_limited_by_batch_bytes() {
         r.batch.arena.capacity() < MB + 128 * KB,
         "the arena must hold only one fetch"
     );
+
     let requests = stub
         .received()
         .iter()
@@ -481,6 +500,7 @@ fn payload_fetches_are_limited_by_batch_bytes() {
     assert_eq!(requests, 7, "each payload must be fetched once");
     assert_eq!(read_once(&mut r).unwrap(), FetchResult::Empty);
     assert!(r.batch.is_ready());
+
     for _ in 0..=SHRINK_AFTER_REPLIES {
         read_once(&mut r).unwrap();
     }
@@ -518,6 +538,7 @@ fn invalid_payload_reply_fails_and_can_be_retried() {
     .unwrap();
     let mut r = fetcher(&stub, settings());
     read_once(&mut r).unwrap();
+
     let mut failed = Vec::new();
     while let Err(e) = r.fetch_payloads(0) {
         assert!(e.to_string().contains("external payload"), "{e}");
@@ -527,6 +548,7 @@ fn invalid_payload_reply_fails_and_can_be_retried() {
         }
         failed.push(e.kind());
     }
+
     let expected = [
         ErrorKind::Protocol,
         ErrorKind::Protocol,

@@ -91,9 +91,12 @@ impl FailureRun {
         if !self.is_slowed() {
             return Ok(());
         }
+
         let (mut state, now) = (self.state.lock(), clock::now());
         let nth = (self.length.load(Relaxed) + 1).saturating_sub(MIN_FAILURES);
-        let since = (state.failed_at).max(state.started_at.filter(|_| has_other_calls));
+        let since = state
+            .failed_at
+            .max(state.started_at.filter(|_| has_other_calls));
         match since.map(|at| at + exponential(nth, self.first_delay, MAX_DELAY, 0)) {
             Some(due) if due > now => return Err(due),
             _ => state.started_at = Some(now),
@@ -119,7 +122,8 @@ mod tests {
     fn default_delays_limit_the_failures_of_an_outage() {
         for (seconds, expected) in [(10, 16), (3600, 375)] {
             let run = FailureRun::new(ConsumerSettings::default().slow_down);
-            let (mut elapsed, mut failures) = (Duration::ZERO, 0);
+            let mut elapsed = Duration::ZERO;
+            let mut failures = 0;
             while elapsed < Duration::from_secs(seconds) {
                 failures += 1;
                 run.record(NextAction::DeadLetter(1), true, false);
@@ -131,6 +135,7 @@ mod tests {
                 elapsed += due.map_or(Duration::ZERO, |due| due - failed_at);
             }
             assert_eq!(failures, expected);
+
             run.end();
             assert!(run.try_start(true).is_ok() && run.fault().is_none());
         }

@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn permit_count_is_exact_under_contention_and_interrupts() {
         let permits = Arc::new(Semaphore::new(3));
-        let (now, max) = (AtomicU32::new(0), AtomicU32::new(0));
+        let now = AtomicU32::new(0);
+        let max = AtomicU32::new(0);
         let stop = Interrupt::default();
         thread::scope(|s| {
             for _ in 0..8 {
@@ -95,6 +96,7 @@ mod tests {
         });
         assert!(max.load(SeqCst) <= 3);
         assert_eq!(permits.used(), 0);
+
         let all: Vec<_> = (0..3)
             .map(|_| permits.acquire(&stop, STOP).unwrap())
             .collect();
@@ -107,6 +109,7 @@ mod tests {
             );
         });
         assert_eq!(permits.used(), 3, "the permit count changed");
+
         drop(all);
         assert_eq!(permits.used(), 0);
     }

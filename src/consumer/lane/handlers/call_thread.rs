@@ -41,13 +41,19 @@ pub(crate) fn on_call_threads(factory: HandlerFactory, env: &Arc<ConsumerEnv>) -
     let Some(timeout) = env.settings.handler_timeout.filter(|_| has_pool) else {
         return factory;
     };
+
     let env = Arc::clone(env);
     Arc::new(move |partition| {
-        let (handler, factory, env) = (factory(partition), Arc::clone(&factory), Arc::clone(&env));
+        let handler = factory(partition);
+        let factory = Arc::clone(&factory);
+        let env = Arc::clone(&env);
         let takes_batches = matches!(handler, Handler::Batches(_));
         let mut idle = Some(handler);
+
         let mut handle = move |batch: &Batch<'_>| {
-            let handler = (idle.take()).map_or_else(|| unwind::catch(|| factory(partition)), Ok);
+            let handler = idle
+                .take()
+                .map_or_else(|| unwind::catch(|| factory(partition)), Ok);
             let handler = handler.map_err(|cause| factory_failure(partition, &cause))?;
             call(handler, &mut idle, batch, &env, timeout)
         };
@@ -67,12 +73,17 @@ fn call(
     timeout: Duration,
 ) -> HandlerResult {
     let thread = CALL_THREAD.take().map_or_else(|| spawn(env), Ok)?;
-    let (bytes, records) = (batch.arena.to_vec(), batch.entries().to_vec());
+    let bytes = batch.arena.to_vec();
+    let records = batch.entries().to_vec();
+
     // Its own stats keep an abandoned call cancelled, and separate from the worker's next call.
-    let (mut context, stats) = (batch.context.clone(), Arc::<LaneStats>::default());
+    let mut context = batch.context.clone();
+    let stats = Arc::<LaneStats>::default();
     stats.call_timer.start(records[0].id, timeout);
     context.timeout = Some((timeout, Arc::clone(&stats)));
-    let ((sender, returned), consumer) = (bounded(1), Arc::clone(env));
+
+    let (sender, returned) = bounded(1);
+    let consumer = Arc::clone(env);
     let _ = thread.send(Box::new(move || {
         CONSUMER.set(Arc::as_ptr(&consumer));
         let _scope = consumer.topic_id.enter_handler();
@@ -82,20 +93,27 @@ fn call(
             Handler::Messages(h) => copy.messages().try_for_each(|m| h.handle(&m)),
             _ => unreachable!("a work queue's pool has no other handlers"),
         });
-        let (len, done) = (copy.len(), copy.progress());
+        let len = copy.len();
+        let done = copy.progress();
         let _ = sender.send((handler, result, len, done, context.was_cancelled));
     }));
-    let (abandoned, max) = (&env.counters.abandoned_calls, env.max_abandoned_calls());
+
+    let abandoned = &env.counters.abandoned_calls;
+    let max = env.max_abandoned_calls();
     let reserve = || abandoned.fetch_update(Relaxed, Relaxed, |n| (n < max).then_some(n + 1));
     let (result, done) = loop {
         if let Ok((handler, result, len, done, was_cancelled)) = returned.recv_timeout(timeout) {
             CALL_THREAD.set(Some(thread));
             batch.truncate(len);
-            (batch.context.was_cancelled).store(was_cancelled.into_inner(), Relaxed);
+            batch
+                .context
+                .was_cancelled
+                .store(was_cancelled.into_inner(), Relaxed);
             *idle = result.is_ok().then_some(handler);
             let panicked = |cause| Err(Failure::panicked("handler", cause));
             break (result.unwrap_or_else(panicked), done);
         }
+
         // At the limit, the worker keeps waiting.
         if reserve().is_ok() {
             let counters = Arc::clone(&env.counters);
@@ -105,6 +123,7 @@ fn call(
             break (Err("the call has exceeded handler_timeout".into()), done);
         }
     };
+
     if let Some(n) = done {
         batch.done(n);
     }
@@ -116,5 +135,7 @@ fn spawn(env: &ConsumerEnv) -> HandlerResult<CallThread> {
     // Dropping the result of an abandoned call runs user code.
     let run = move || calls.into_iter().for_each(|call| _ = unwind::catch(call));
     let spawned = spawn_consumer(format!("call-{}", env.topic), run);
-    (spawned.map(|_| sender)).map_err(|e| Failure::new(Action::Block, e))
+    spawned
+        .map(|_| sender)
+        .map_err(|e| Failure::new(Action::Block, e))
 }

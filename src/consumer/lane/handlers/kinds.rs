@@ -81,6 +81,7 @@ impl Handlers {
         if self.partition == Some(partition) {
             return;
         }
+
         let cached = self.idle.remove(&partition).map(Ok);
         let created = cached.unwrap_or_else(|| unwind::catch(|| (self.factory)(partition)));
         let previous = mem::replace(&mut self.partition, created.is_ok().then_some(partition));

@@ -48,6 +48,7 @@ impl LoanQueue {
         if !self.was_polled.load(Relaxed) {
             self.set(&self.was_polled);
         }
+
         while self.has_loans.load(Relaxed) {
             let loan = self.remove(|_| true)?;
             if loan.is_deliverable() {
@@ -58,6 +59,7 @@ impl LoanQueue {
             }
             loan.give_back(0, None);
         }
+
         None
     }
 
@@ -73,6 +75,7 @@ impl LoanQueue {
         while !loans.iter().any(|loan| is_next(loan)) && !deadline.remaining().is_zero() {
             self.changed.wait_for(&mut loans, deadline.remaining());
         }
+
         drop(loans);
         self.remove(|loan| is_next(loan) && !loan.records.is_empty() && loan.is_deliverable())
     }
@@ -151,7 +154,8 @@ impl Loan {
 
     /// Returns the arena to the lane, with the number of processed messages and the failure of the next one.
     pub(crate) fn give_back(mut self: Box<Self>, processed: usize, failure: Option<Failure>) {
-        (self.processed, self.failure) = (processed.min(self.records.len()), failure);
+        self.processed = processed.min(self.records.len());
+        self.failure = failure;
         let slot = Arc::clone(&self.slot);
         *slot.loan.lock() = Some(self);
         slot.filled.notify_one();
@@ -211,10 +215,12 @@ impl Lender {
                 failure: None,
             })
         });
+
         // The retry lane has one lender per partition, which can outlive the partition's lane.
         if !Arc::ptr_eq(&loan.context.interrupt, &context.interrupt) {
             loan.context = context.clone();
         }
+
         loan.context.start_call(context.attempt.load(Relaxed));
         loan.context.replay_id = context.replay_id;
         records.clone_into(&mut loan.records);
@@ -233,6 +239,7 @@ impl Lender {
                 break loan;
             }
         };
+
         std::mem::swap(arena, &mut loan.arena);
         context
             .was_cancelled

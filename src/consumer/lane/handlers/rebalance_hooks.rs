@@ -64,6 +64,7 @@ impl RebalanceNotifier {
         if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
             locks.revoke(partition);
         }
+
         if std::mem::take(&mut self.is_assigned)
             && let (Some(hook), Some(partition)) = (&self.hooks.on_revoked, spec.id.partition())
         {

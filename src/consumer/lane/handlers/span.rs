@@ -17,6 +17,7 @@ pub(crate) fn traced(factory: HandlerFactory, trace: Tracing) -> HandlerFactory 
         if !trace.has_spans() {
             return handler;
         }
+
         let trace = trace.clone();
         match handler {
             Handler::Batches(handler) => Handler::Batches(Box::new(Traced { handler, trace })),

@@ -30,6 +30,7 @@ impl FetchedBatch {
         if env.group().is_some() {
             index = index.tracking_skipped();
         }
+
         Self {
             arena: pool.take(),
             index,
@@ -149,6 +150,7 @@ impl FetchedBatch {
         if self.arena.capacity() > self.normal_bytes {
             self.small_in_a_row = 0;
         }
+
         fetched.map_err(|e| {
             e.with_operation("fetch external payload")
                 .with_outcome(Outcome::NotApplied)

@@ -68,10 +68,12 @@ mod tests {
         let mut s = FetchSize::new(1000, 256 * 1024);
         s.update(16, 16 * 5_000_000);
         assert_eq!(s.count(), 1);
+
         s.update(1, 5_000_000);
         assert_eq!(s.count(), 1);
         s.update(1, 1000);
         assert_eq!(s.count(), 2, "the count must grow again for small entries");
+
         let mut idle = FetchSize::new(1000, 256 * 1024);
         idle.update(0, 5);
         idle.update(3, 600);

@@ -258,15 +258,19 @@ impl ReadHistory {
         if state.divergence.is_some() {
             return Ok(false);
         }
-        let (earlier, anchors) = (*state.server.get_or_insert(server), state.anchors());
+
+        let earlier = *state.server.get_or_insert(server);
+        let anchors = state.anchors();
         drop(state);
         let divergence = self.compare(c, earlier, &anchors, group, timeout)?;
         let mut state = self.state.lock();
         if divergence.is_some() {
             state.divergence = divergence;
         } else {
-            (state.server, state.flusher) = (Some(server), None);
+            state.server = Some(server);
+            state.flusher = None;
         }
+
         Ok(divergence.is_none())
     }
 
@@ -293,7 +297,8 @@ impl ReadHistory {
     pub(crate) fn accept(&self, divergence: Divergence) {
         let mut state = self.state.lock();
         state.truncate(divergence.common);
-        (state.server, state.flusher) = (Some(divergence.server), None);
+        state.server = Some(divergence.server);
+        state.flusher = None;
         self.generation.fetch_add(1, Relaxed);
         self.has_effects.store(false, Relaxed);
         state.divergence = None;
@@ -309,10 +314,12 @@ impl ReadHistory {
     ) -> Result<Option<T>> {
         let server = history_id(c, timeout)?;
         let state = self.state.lock();
-        let (position, earlier) = (load(), state.server.unwrap_or(server));
+        let position = load();
+        let earlier = state.server.unwrap_or(server);
         if server == earlier || state.flusher == Some(server) {
             return Ok(Some(position));
         }
+
         let anchors = state.anchors();
         drop(state);
         let is_valid = self.compare(c, earlier, &anchors, None, timeout)?.is_none();
@@ -338,18 +345,22 @@ impl ReadHistory {
         if server == earlier {
             return Ok(None);
         }
+
         let changed = server.has_changed_from(earlier);
         let may_keep = !(changed && self.has_effects.load(Relaxed));
-        let (mut common, mut lost) = (anchors.first().map(|last| last.id), None);
+        let mut common = anchors.first().map(|last| last.id);
+        let mut lost = None;
         for (i, anchor) in anchors.iter().enumerate() {
             if !changed && lost.is_none() && i == ANCHORS_WITHOUT_INFO {
                 break;
             }
+
             let Anchor {
                 id,
                 fingerprint,
                 was_read,
             } = *anchor;
+
             // These positions have the same meaning in every history.
             let presence = if id == StreamId::MIN || id.is_time_boundary() {
                 Presence::Exists
@@ -379,6 +390,7 @@ impl ReadHistory {
                 _ => {}
             }
         }
+
         let common = common.unwrap_or(StreamId::MIN);
         Ok((changed || lost.is_some()).then_some(Divergence {
             server,

@@ -50,7 +50,8 @@ impl LaneIo {
 
     /// Moves the connection to a new value.
     pub(crate) fn take(&mut self) -> Self {
-        let (target, interrupt) = (Arc::clone(&self.target), Arc::clone(&self.interrupt));
+        let target = Arc::clone(&self.target);
+        let interrupt = Arc::clone(&self.interrupt);
         let unconnected = Self::new(&self.env, target, self.client_name.clone(), interrupt);
         std::mem::replace(self, unconnected)
     }
@@ -104,7 +105,8 @@ impl LaneIo {
     }
 
     pub(crate) fn connect(&mut self) -> Result<()> {
-        let (name, timeout) = (&self.client_name, self.env.timeout);
+        let name = &self.client_name;
+        let timeout = self.env.timeout;
         self.connection = Some(self.target.connect(name, Some(&self.interrupt), timeout)?);
         Ok(())
     }
@@ -172,6 +174,7 @@ impl LaneIo {
                 return Err(Error::new(ErrorKind::Timeout, "read", reason));
             }
         }
+
         // Only spin for the first bytes of a reply.
         let spin = if partial {
             Duration::ZERO

@@ -93,6 +93,7 @@ impl Payloads {
         if !self.requested.is_empty() && !self.is_offline {
             self.exchange(io, arena, index)?;
         }
+
         let mut ready = end;
         for requested in &self.requested {
             index.set_payload(requested.nth, requested.found);
@@ -102,6 +103,7 @@ impl Payloads {
                 break;
             }
         }
+
         self.ready = ready;
         Ok(())
     }
@@ -116,14 +118,18 @@ impl Payloads {
     ) -> usize {
         self.out.clear();
         self.requested.clear();
-        let (n, mut bytes) = (index.records().len(), 0);
+        let n = index.records().len();
+        let mut bytes = 0;
         for nth in start..n {
             let Some(reference) = index.reference(nth, arena.received()) else {
                 continue;
             };
+
             let len = reference.len();
-            let (first, large) = (self.requested.is_empty(), self.is_too_large(reference));
+            let first = self.requested.is_empty();
+            let large = self.is_too_large(reference);
             let full = self.requested.len() == MAX_PER_FETCH;
+
             // An oversized payload must not block the messages before it.
             if full
                 || !first && bytes + len > self.env.settings.batch_bytes as usize
@@ -131,25 +137,30 @@ impl Payloads {
             {
                 return nth;
             }
+
             let out = &mut self.out;
             resp::command(out, if large { 2 } else { 4 });
             resp::arg(out, if large { b"STRLEN" } else { b"GETRANGE" });
             resp::arg_joined(out, prefix, reference.id());
+
             if !large {
                 // Request one extra byte to detect a value that is too long.
                 resp::arg(out, b"0");
                 resp::arg_number(out, len as u64);
             }
+
             bytes += len;
             self.requested.push(PayloadRequest {
                 nth,
                 reference,
                 found: None,
             });
+
             if large {
                 return nth + 1;
             }
         }
+
         n
     }
 
@@ -168,9 +179,12 @@ impl Payloads {
             let reason = "the payloads exceed 4 GiB";
             return Err(Error::new(ErrorKind::TooLarge, "fetch", reason));
         }
+
         let timeout = self.env.settings.read_timeout;
         io.connection("fetch")?.send(&self.out, timeout)?;
-        let (mut at, mut began, mut rejected) = (reply_end, None, None);
+        let mut at = reply_end;
+        let mut began = None;
+        let mut rejected = None;
         for i in 0..self.requested.len() {
             let head = loop {
                 let mut c = Cursor::new(arena.received(), at);
@@ -191,6 +205,7 @@ impl Payloads {
                     }
                 }
             };
+
             match self.parse_payload(i, head, io.connection("fetch")?, arena.received(), index) {
                 Ok(found) => self.requested[i].found = found,
                 Err(e) => {
@@ -198,6 +213,7 @@ impl Payloads {
                 }
             }
         }
+
         if at != arena.received().len() {
             return Err(invalid_reply("excess data"));
         }

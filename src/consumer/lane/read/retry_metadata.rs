@@ -68,8 +68,13 @@ impl RetryMetadata {
         if name != b"!" || count == 0 || count > record.pairs {
             return None;
         }
-        let (mut partition, mut first, mut at) = (None, None, 0);
-        let (mut since_ms, mut attempts, mut deliveries) = (0, 0, None);
+
+        let mut partition = None;
+        let mut first = None;
+        let mut at = 0;
+        let mut since_ms = 0;
+        let mut attempts = 0;
+        let mut deliveries = None;
         for _ in 1..count {
             let (name, value, end) = pair()?;
             at = end;
@@ -82,6 +87,7 @@ impl RetryMetadata {
                 _ => {}
             }
         }
+
         let origin = Self {
             partition: partition?,
             first: first?,

@@ -70,7 +70,8 @@ impl PoolState {
     fn available_workers(&self) -> usize {
         let offers = self.offers.iter();
         let offers = offers.filter(|(lane, at)| at.is_none() && !lane.spec.failure_run.is_slowed());
-        (self.idle_workers).saturating_sub(self.reserved_workers + offers.count())
+        self.idle_workers
+            .saturating_sub(self.reserved_workers + offers.count())
     }
 
     fn wake_next_lane(&self) {
@@ -114,7 +115,8 @@ impl WorkerPool {
             let mut next = None;
             let due = state.offers.iter().find(|(lane, at)| {
                 let is_busy = lane.checkouts.load(SeqCst) > 0;
-                let later = (at.filter(|at| *at > clock::now()))
+                let later = at
+                    .filter(|at| *at > clock::now())
                     .or_else(|| lane.spec.failure_run.try_start(is_busy).err());
                 next = next.into_iter().chain(later).min();
                 later.is_none()
@@ -126,12 +128,14 @@ impl WorkerPool {
                 state.checkout_ms = clock::coarse_ms();
                 return Some(Checkout(lane));
             }
+
             state.wake_next_lane();
             match next {
                 Some(at) => _ = self.offered.wait_until(&mut state, at),
                 None => self.offered.wait(&mut state),
             }
         }
+
         state.idle_workers -= 1;
         None
     }
@@ -172,7 +176,8 @@ impl PooledLane {
 
     /// Stops the lane because of the error policy. It exits when its other handler calls have returned.
     pub(crate) fn stop(&self, exit: LaneExit) {
-        let (pool, id) = (&self.pool, self.spec.id);
+        let pool = &self.pool;
+        let id = self.spec.id;
         match exit {
             LaneExit::Stopped => return,
             LaneExit::ByPolicy(_) => {
@@ -226,7 +231,8 @@ impl PoolSender {
 
     /// Blocks until a worker is idle, and may reserve it. Returns `false` if the lane must check its signals first.
     pub(crate) fn wait_for_worker(&mut self, control: &Control, reserves: bool) -> bool {
-        let (pool, interrupt) = (&self.lane.pool, &control.spec().interrupt);
+        let pool = &self.lane.pool;
+        let interrupt = &control.spec().interrupt;
         pool.state.lock().waiting.push_back(Arc::clone(interrupt));
         let is_ready = wait_until(control, || {
             let state = pool.state.lock();
@@ -236,6 +242,7 @@ impl PoolSender {
                 .is_some_and(|w| Arc::ptr_eq(w, interrupt));
             is_first && state.available_workers() > 0
         });
+
         let mut state = pool.state.lock();
         state.waiting.retain(|w| !Arc::ptr_eq(w, interrupt));
         self.worker_share = (state.available_workers() / state.lanes) as u32;
@@ -243,6 +250,7 @@ impl PoolSender {
             self.has_reservation = true;
             state.reserved_workers += 1;
         }
+
         state.wake_next_lane();
         is_ready
     }
@@ -261,7 +269,8 @@ impl PoolSender {
 
     /// Returns `true` if no worker runs for this lane. Otherwise waits briefly for a worker to finish.
     pub(crate) fn poll_idle(&self) -> bool {
-        let (pool, mut state) = (&self.lane.pool, self.lane.pool.state.lock());
+        let pool = &self.lane.pool;
+        let mut state = self.lane.pool.state.lock();
         let is_idle = self.is_idle();
         if !is_idle {
             pool.checkout_ended.wait_for(&mut state, CHECK_INTERVAL);

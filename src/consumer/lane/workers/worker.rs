@@ -27,7 +27,9 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
     let mut io = LaneIo::new(env, Arc::clone(&env.target), client_name, Arc::default());
     let mut batch = FetchedBatch::new(env, &resources.arenas);
     let _scope = env.topic_id.enter_handler();
-    let (mut lanes, mut log_throttle) = (BTreeMap::new(), LogThrottle::default());
+
+    let mut lanes = BTreeMap::new();
+    let mut log_throttle = LogThrottle::default();
     while let Some(checkout) = pool.checkout() {
         let lane = Arc::clone(&checkout.0);
         let spec = &lane.spec;
@@ -38,9 +40,11 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
                 w.dispatcher.close(&w.control);
                 *w = new(); // The partition has a new lane.
             }
-            (w.task).run(&lane, &mut w.dispatcher, &mut io, &mut batch, &w.control);
+            w.task
+                .run(&lane, &mut w.dispatcher, &mut io, &mut batch, &w.control);
         });
         let Err(cause) = result else { continue };
+
         // Usually the handler factory. The dispatcher catches the panics of handlers.
         let description = format!("a worker panicked: {cause}");
         let stats = spec.stats.for_worker(index);
@@ -48,6 +52,7 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
             log_throttle,
             "{description} (event=panicked {spec}){suppressed}; the worker restarts"
         );
+
         let _ = unwind::catch(|| drop(lanes.remove(&spec.id)));
         drop(checkout);
         lane.wake_next_worker();
@@ -57,6 +62,7 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
         spec.interrupt.sleep(RETRY_DELAY, STOP);
         stats.set_state(LaneState::Running, "");
     }
+
     for worker in lanes.into_values() {
         worker.dispatcher.close(&worker.control);
         let _ = unwind::catch(|| drop(worker)); // Dropping the handler runs user code.
@@ -78,6 +84,7 @@ impl LaneWorker {
             ..lane.spec.clone()
         };
         let control = Control::new(resources, spec);
+
         Self {
             lane: Arc::clone(lane),
             dispatcher: Dispatcher::for_worker(&control, Arc::clone(&lane.failure_log)),

@@ -170,10 +170,12 @@ fn superseded_instance_renews_only_at_normal_interval() {
         let [older, newer] = &leases;
         s.spawn(|| run(older, &lanes));
         assert!(eventually(TIMEOUT, || owned(older).len() == 4));
+
         s.spawn(|| run(newer, &lanes));
         assert!(eventually(TIMEOUT, || lease_state(newer) == LeaseState::Held));
         older.mailbox().request_renewal();
         assert!(eventually(TIMEOUT, || lease_state(older) == LeaseState::Superseded));
+
         let odd = ["HSET", "re:o:{t}:c", "odd", "x"];
         server.command(&odd).unwrap();
         thread::sleep(Duration::from_secs(1));
@@ -188,7 +190,8 @@ fn superseded_instance_renews_only_at_normal_interval() {
 fn late_renewal_does_not_restore_leases() {
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
-    let (ttl, renew) = (Duration::from_secs(3), Duration::from_secs(1));
+    let ttl = Duration::from_secs(3);
+    let renew = Duration::from_secs(1);
     let leases = [lease(&relay.url(), "a", ttl, renew)];
     let lanes = Arc::<FakeLanes>::default();
     thread::scope(|s| {
@@ -196,19 +199,23 @@ fn late_renewal_does_not_restore_leases() {
         let [a] = &leases;
         s.spawn(|| run(a, &lanes));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
+
         // Wait for a poll, so that the next request is the renewal.
         let polls = call_count(&server, "hlen");
         assert!(eventually(TIMEOUT, || call_count(&server, "hlen") > polls));
+
         relay.fault(Direction::Requests, Fault::BlackHole);
         a.mailbox().request_renewal();
         assert!(eventually(TIMEOUT, || lease_state(a) == LeaseState::LeaseExpired));
         a.mailbox().abort();
     });
+
     // Simulate expiry on the server.
     let keys = ["DEL", "re:o:{t}:c", "re:e:{t}:c"];
     server.command(&keys).unwrap();
     let before = call_count(&server, "evalsha");
     relay.heal();
+
     let arrives = || call_count(&server, "evalsha") > before;
     assert!(
         eventually(TIMEOUT, arrives),
@@ -222,15 +229,18 @@ fn late_renewal_does_not_restore_leases() {
 fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
     let server = PrivateServer::start().unwrap();
     let relay = Relay::to(&server).unwrap();
-    let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
+    let ttl = Duration::from_secs(6);
+    let renew = Duration::from_secs(1);
     let lease = |url: &str, pod| lease(url, pod, ttl, renew);
     let leases = [lease(&relay.url(), "a"), lease(&server.url(), "b")];
-    let (lanes, others) = (Arc::<FakeLanes>::default(), Arc::<FakeLanes>::default());
+    let lanes = Arc::<FakeLanes>::default();
+    let others = Arc::<FakeLanes>::default();
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
         s.spawn(|| run(a, &lanes));
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
+
         s.spawn(|| run(b, &others));
         let even = eventually(TIMEOUT, || owned(a) == [0, 1] && owned(b) == [2, 3]);
         assert!(
@@ -239,11 +249,13 @@ fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
             a.mailbox().ownership(),
             b.mailbox().ownership()
         );
+
         relay.refuse_new(true).unwrap();
         relay.reset();
         lanes.stalls.store(true, Relaxed);
         thread::sleep(Duration::from_secs(4));
         assert_eq!(lanes.losses.load(Relaxed), 1);
+
         relay.refuse_new(false).unwrap();
         assert!(eventually(TIMEOUT, || owned(b).contains(&1)));
     });
@@ -252,7 +264,8 @@ fn stalled_lane_is_stopped_once_while_server_is_unreachable() {
 #[test]
 fn failed_deferred_lane_start_is_retried() {
     let server = PrivateServer::start().unwrap();
-    let (ttl, renew) = (Duration::from_secs(6), Duration::from_secs(1));
+    let ttl = Duration::from_secs(6);
+    let renew = Duration::from_secs(1);
     let leases = [lease(&server.url(), "a", ttl, renew)];
     let lanes = Arc::<FakeLanes>::default();
     thread::scope(|s| {

@@ -23,11 +23,15 @@ impl World {
             let left = left.text().parse::<i64>().ok();
             server.insert(name.text(), (value.text(), left));
         }
+
         let values = |(name, field): (&String, &Field)| (name.clone(), field.value.clone());
         let model: BTreeMap<_, _> = self.fields.iter().map(values).collect();
-        let found: BTreeMap<_, _> =
-            (server.iter().map(|(n, f)| (n.clone(), f.0.clone()))).collect();
+        let found: BTreeMap<_, _> = server
+            .iter()
+            .map(|(n, f)| (n.clone(), f.0.clone()))
+            .collect();
         assert_eq!(found, model);
+
         for (name, (_, left)) in &server {
             let end = self.fields[name].expiry;
             assert_eq!(
@@ -35,6 +39,7 @@ impl World {
                 end.is_some(),
                 "only one of server and model has an expiry for {name}"
             );
+
             if let (Some(left), Some(end)) = (left, end) {
                 let ahead = end.saturating_duration_since(self.now).as_millis() as i64;
                 let ago = self.now.saturating_duration_since(end).as_millis() as i64;
@@ -49,6 +54,7 @@ impl World {
         for p in 0..N {
             assert_eq!(view.owners.get(&p).map(LeaseHolder::as_str), self.owner(p));
         }
+
         let present = self.fields.iter().filter(|f| f.0.starts_with(PRESENCE));
         let present: BTreeSet<&str> = present.map(|f| f.1.value.as_str()).collect();
         let members: BTreeSet<&str> = view.members.iter().map(LeaseHolder::as_str).collect();
@@ -61,6 +67,7 @@ impl World {
             .filter(|(name, f)| f.value != me && **name != takes && *name != FOREIGN_FULL);
         let end = others.filter_map(|(_, field)| field.expiry).min();
         assert_eq!(view.next_expiry.is_some(), end.is_some());
+
         if let (Some(left), Some(end)) = (view.next_expiry, end) {
             let expected = end.duration_since(self.now);
             assert!(left <= expected && left + SLACK >= expected, "{left:?}");
@@ -110,6 +117,7 @@ impl World {
                 None,
                 "partition {p} is owned by a dead member"
             );
+
             for (profile, owned) in &live {
                 let full = owned.len() >= profile.max as usize;
                 let takes = !profile.foreign && !full && !profile.excluded.contains(&p);
@@ -119,9 +127,11 @@ impl World {
                 );
             }
         }
+
         for (profile, owned) in &live {
             assert!(owned.len() <= profile.max as usize && owned.is_disjoint(&profile.excluded));
         }
+
         if live
             .iter()
             .all(|(profile, _)| !profile.foreign && !profile.is_restricted())
@@ -130,6 +140,7 @@ impl World {
             let spread = counts.clone().max().unwrap() - counts.min().unwrap();
             assert!(spread <= 1, "{live:?}");
         }
+
         let owners = |w: &Self| {
             (0..N)
                 .map(|p| w.owner(p).map(str::to_owned))

@@ -53,14 +53,18 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 fn script_after_deadline_has_no_effect() {
     let server = PrivateServer::start().unwrap();
     let run = |script: &Script, args: &[&str], by: u64| {
-        let (hash, set, by) = ("re:o:{t}:c", "re:e:{t}:c", by.to_string());
+        let hash = "re:o:{t}:c";
+        let set = "re:e:{t}:c";
+        let by = by.to_string();
         let command = [&["EVAL", script.text, "2", hash, set], args, &[&by]];
         server.command(&command.concat())
     };
+
     let fields = || {
         let all = server.command(&["HKEYS", "re:o:{t}:c"]).unwrap();
         all.items().len()
     };
+
     let now = crate::base::clock::unix_ms(crate::base::clock::wall());
     let renewal = [
         "s",

@@ -30,6 +30,7 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
     let share = (N as usize).div_ceil(living.len());
     let all_ours = living.iter().all(|(_, field)| is_ours(&field.value));
     let floor = if all_ours { 0 } else { share };
+
     let limits = |(presence, field): (&String, &'_ Field)| {
         let takes = format!("takes:{}", &presence[PRESENCE.len()..]);
         let takes = fields.get(&takes).map(|f| f.value.split(' '));
@@ -37,6 +38,7 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
         let max = takes.next().unwrap_or(N) as usize;
         (max, takes.collect::<BTreeSet<_>>(), is_ours(&field.value))
     };
+
     let mut members: Vec<PlannedMember<'_>> = Vec::new();
     for (presence, field) in living {
         let (max, excluded, own) = limits((presence, field));
@@ -58,11 +60,13 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
             members[to].movable.push(p);
         }
     };
+
     let takes = |m: &PlannedMember<'_>, p: u32| m.load < m.max && !m.excluded.contains(&p);
     let least_loaded = |members: &Vec<PlannedMember<'_>>, p: u32| {
         let candidates = (0..members.len()).filter(|i| takes(&members[*i], p));
         candidates.min_by_key(|i| members[*i].load)
     };
+
     let (owned, free): (Vec<u32>, _) = (0..N).partition(|p| fields.contains_key(&p.to_string()));
     for p in owned {
         let value = &fields[&p.to_string()].value;
@@ -70,11 +74,13 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
             give(&mut members, p, owner);
         }
     }
+
     for member in &mut members {
         if fields.contains_key(FOREIGN_FULL) && !is_ours(member.value) {
             member.max = member.max.min(member.load);
         }
     }
+
     for p in free {
         let wanted = adopted.contains(&p) && takes(&members[own_index], p);
         let to = if wanted {
@@ -86,6 +92,7 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
             give(&mut members, p, to);
         }
     }
+
     // Move partitions from the most loaded member until no move is possible.
     loop {
         let mut by_load: Vec<usize> = (0..members.len()).collect();
@@ -101,10 +108,12 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
         let Some((from, at, to)) = transfer else {
             break;
         };
+
         members[from].load -= 1;
         let p = members[from].movable.remove(at);
         give(&mut members, p, to);
     }
+
     let value = |(p, i): (u32, usize)| (p, members[i].value.to_owned());
     plan.into_iter().map(value).collect()
 }

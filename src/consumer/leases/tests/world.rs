@@ -172,6 +172,7 @@ return found";
 impl World {
     pub(super) fn new(server: &PrivateServer) -> Self {
         static WORLDS: AtomicU32 = AtomicU32::new(0);
+
         let world = WORLDS.fetch_add(1, Relaxed);
         let mut client = server.client().unwrap();
         let probe = ["HPTTL", "none", "FIELDS", "1", "x"];
@@ -205,7 +206,8 @@ impl World {
     }
 
     pub(super) fn join(&mut self, id: u32, profile: MemberProfile) {
-        let (pod, id) = (format!("pod{id}"), InstanceId::derive(&id.to_string()));
+        let pod = format!("pod{id}");
+        let id = InstanceId::derive(&id.to_string());
         let token = if profile.foreign {
             LeaseHolder::read(format!("{id}|{pod}").as_bytes())
         } else {
@@ -268,12 +270,15 @@ impl World {
         if self.members[i].profile.foreign {
             return self.foreign_renew(i);
         }
+
         self.purge();
-        let (now, m) = (self.now, &mut self.members[i]);
+        let now = self.now;
+        let m = &mut self.members[i];
         let holds = !m.first && now < m.until;
         if !holds {
             m.rebalancer.clear();
         }
+
         let state = match (m.first, holds) {
             (true, _) => "first",
             (false, true) => "again",
@@ -300,7 +305,8 @@ impl World {
         let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
 
-        let (me, presence) = (&args[4], &args[3]);
+        let me = &args[4];
+        let presence = &args[3];
         let live = self.value(presence).filter(|value| value != me);
         let is_predecessor = |m: &Member| live.is_some() && self.value(&m.process) == live;
         let replaces = state == "first" || self.members[..i].iter().any(is_predecessor);
@@ -316,12 +322,14 @@ impl World {
             }
             return self.compare();
         }
+
         let Renewal::Renewed(view) = renewal else {
             panic!("{renewal:?} without a newer process");
         };
         if replaces {
             self.fence_earlier_processes(&LeaseHolder::read(me.as_bytes()));
         }
+
         let before = view.held.intersection(&self.owned_by(me)).count();
         let expected = self.expect(
             i,
@@ -334,12 +342,14 @@ impl World {
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
         assert_eq!(view.surplus, expected.surplus, "surplus");
+
         self.compare();
         self.compare_view(&view, me);
 
         // Invariants that do not depend on the model.
         let m = &mut self.members[i];
-        let (acquired, profile) = (&expected.acquired, &m.profile);
+        let acquired = &expected.acquired;
+        let profile = &m.profile;
         assert!(acquired.is_empty() || may_acquire && expected.restored.is_empty());
         assert!(acquired.is_disjoint(&profile.excluded));
         assert!(acquired.is_empty() || before + acquired.len() <= profile.max as usize);
@@ -380,9 +390,13 @@ impl World {
         adopted: &BTreeSet<u32>,
     ) -> Expected {
         let m = &self.members[i];
-        let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
-        let (profile, process) = (m.profile.clone(), m.process.clone());
+        let me = m.value();
+        let presence = m.token.presence();
+        let takes = m.takes();
+        let profile = m.profile.clone();
+        let process = m.process.clone();
         self.extend(process, &me);
+
         let presence_gone = again && !self.fields.contains_key(&presence);
         self.extend(presence, &me);
         let mut restored = valid.clone();
@@ -390,6 +404,7 @@ impl World {
         for p in &restored {
             self.extend(p.to_string(), &me);
         }
+
         restored.retain(|_| !replaces); // A failover has restored an earlier process, so nothing was deleted.
         let may_acquire = may_acquire && !presence_gone && restored.is_empty();
         if profile.is_restricted() {
@@ -398,6 +413,7 @@ impl World {
         } else {
             self.fields.remove(&takes);
         }
+
         let expiry = self.now + TIMING.ttl;
         for field in self.fields.values_mut() {
             field.expiry.get_or_insert(expiry);
@@ -412,6 +428,7 @@ impl World {
         for p in &held {
             self.extend(p.to_string(), &me);
         }
+
         let mut surplus = held.clone();
         surplus.retain(|p| may_acquire && plan[p] != me);
         Expected {
@@ -430,6 +447,7 @@ impl World {
         let has_foreign = members
             .iter()
             .any(|m| LeaseHolder::read(m.as_bytes()).is_foreign());
+
         let layout = format!("{N} {}", Vec::from_iter(members).join(" "));
         let layout = hex::encode(sha1_smol::Sha1::from(layout).digest().bytes());
         let adopts = has_foreign && adopted.iter().any(|p| self.owner(*p).is_none());
@@ -441,14 +459,17 @@ impl World {
     }
 
     pub(super) fn foreign_renew(&mut self, i: usize) {
-        let (me, presence) = (self.members[i].value(), self.members[i].token.presence());
-        let (seconds, n) = (TIMING.ttl.as_secs().to_string(), N.to_string());
+        let me = self.members[i].value();
+        let presence = self.members[i].token.presence();
+        let seconds = TIMING.ttl.as_secs().to_string();
+        let n = N.to_string();
         let response = self.run(FOREIGN, &[&me, &seconds, &n, &presence]);
         let held = response.items().iter().map(|r| r.text().parse().unwrap());
         let held: BTreeSet<u32> = held.collect();
         for p in self.owned_by(&me).difference(&held) {
             self.fields.remove(&p.to_string());
         }
+
         self.extend(presence, &me);
         for p in &held {
             assert!(self.owner(*p).is_none_or(|value| value == me));
@@ -476,7 +497,9 @@ impl World {
         let m = &mut self.members[i];
         m.alive = false;
         m.rebalancer.clear();
-        let (me, presence, takes) = (m.value(), m.token.presence(), m.takes());
+        let me = m.value();
+        let presence = m.token.presence();
+        let takes = m.takes();
         let mut names: BTreeSet<String> = (0..N).map(|p| p.to_string()).collect();
         names.extend([presence.clone(), m.process.clone()]);
         if self.value(&presence) == Some(&me) {
@@ -498,7 +521,8 @@ impl World {
 
     /// Modifies the keys externally.
     pub(super) fn tamper(&mut self, how: &Tampering) {
-        let (hash, set) = (self.hash.clone(), self.set.clone());
+        let hash = self.hash.clone();
+        let set = self.set.clone();
         let delete = |name: &str| vec!["HDEL".to_owned(), hash.clone(), name.to_owned()];
         let command = match how {
             Tampering::Lease(p) => {
@@ -517,6 +541,7 @@ impl World {
                 if let Some(field) = self.fields.get_mut(&name) {
                     field.expiry = None;
                 }
+
                 if self.has_field_ttl {
                     ["HPERSIST", &hash, "FIELDS", "1", &name]
                         .map(str::to_owned)
@@ -542,6 +567,7 @@ impl World {
                 }
             }
         };
+
         self.client.command(&command).unwrap();
         self.compare();
     }

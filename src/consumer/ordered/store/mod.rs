@@ -123,6 +123,7 @@ impl PositionStore {
             format!("{}:{MARK_FIELD}", partitions.start),
             format!("{}:processed", partitions.start),
         ]);
+
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
         let mut ordinals = commands::hmget(self.meta_key(), fields).run(connection, timeout)?;
@@ -148,6 +149,7 @@ impl PositionStore {
                 }
             })
             .collect();
+
         Ok(LoadedPositions {
             has_mark,
             processed,
@@ -321,6 +323,7 @@ impl PositionStore {
         COMMIT_POSITIONS.begin(out, eval, 4, 2 + 4 * positions.len());
         self.encode_keys(out);
         self.encode_lease(out);
+
         for (p, s) in positions {
             resp::arg_number(out, u64::from(*p));
             self.value(out, *s);
@@ -331,9 +334,11 @@ impl PositionStore {
             }
             resp::arg(out, self.text.as_bytes());
         }
+
         if !diagnostics {
             return 1;
         }
+
         resp::command(out, 2 + 4 * positions.len());
         resp::arg(out, b"HSET");
         resp::arg(out, self.meta_key());
@@ -343,6 +348,7 @@ impl PositionStore {
             self.arg(out, format_args!("{p}:instanceId"));
             resp::arg(out, &self.instance.encode());
         }
+
         2
     }
 
@@ -406,6 +412,7 @@ impl PositionStore {
         resp::arg(out, self.lease.env.keys.dead_letters_meta.as_bytes());
         self.encode_lease(out);
         resp::arg_number(out, u64::from(letter.metadata.partition));
+
         if let Some(position) = position {
             resp::arg(out, &self.value_of(position.id));
             ordinal(out, position);
@@ -413,11 +420,14 @@ impl PositionStore {
             resp::arg(out, b"");
             resp::arg(out, b"");
         }
+
         // The hash distinguishes messages that have the same ID in a recreated stream.
         let fields = letter.fields.iter().flat_map(|(name, value)| [name, value]);
         let hash = fields.fold(0, |seed, bytes| xxh3_64_with_seed(bytes, seed));
-        let (partition, id) = (letter.metadata.partition, letter.metadata.last);
+        let partition = letter.metadata.partition;
+        let id = letter.metadata.last;
         resp::arg(out, format!("m{partition}:{id}:{hash:x}").as_bytes());
+
         for arg in &args {
             resp::arg(out, arg);
         }

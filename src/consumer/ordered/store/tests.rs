@@ -86,7 +86,9 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     let mut fixture = Fixture::new();
     let lease = Arc::clone(&fixture.store.lease);
     let me = lease.token().as_str();
-    let (hash, set) = ("re:o:{t}:c", "re:e:{t}:c");
+    let hash = "re:o:{t}:c";
+    let set = "re:e:{t}:c";
+
     let set_owner =
         |p: &str, owner: &str| drop(fixture.server.command(&["HSET", hash, p, owner]).unwrap());
     for (p, owner) in [
@@ -99,6 +101,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     ] {
         set_owner(p, owner);
     }
+
     fixture.server.command(&["ZADD", set, "1", "5"]).unwrap(); // Expired.
     fixture.server.command(&["ZADD", set, "1e15", "6"]).unwrap();
     let max = "18446744073709551615-18446744073709551615|x";
@@ -114,8 +117,10 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     ]);
     fixture.set(&["0", "9-18446744073709551615|x"]);
     let positions: Vec<_> = (0..7).map(|p| (p, at(10))).collect();
+
     let mut commit_results = Vec::new();
-    let (store, connection) = (&mut fixture.store, &mut fixture.connection);
+    let store = &mut fixture.store;
+    let connection = &mut fixture.connection;
     for _ in 0..2 {
         commit_results.clear();
         store
@@ -137,12 +142,14 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
             ]
         );
     }
+
     assert!(fixture.get("0").starts_with("10-0|") && fixture.get("6").starts_with("10-0|"));
     assert_eq!([1, 2, 5].map(|p| fixture.get(&p.to_string())), ["", "", ""]);
     assert_eq!(
         [3, 4].map(|p| fixture.get(&p.to_string())),
         ["7-0|x", "20-0|x"]
     );
+
     let ordinal = |p| {
         let field = format!("{p}:ordinal");
         fixture
@@ -160,7 +167,8 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
         ..at(0)
     };
     let mut commit_result = None;
-    let (store, connection) = (&mut fixture.store, &mut fixture.connection);
+    let store = &mut fixture.store;
+    let connection = &mut fixture.connection;
     store
         .commit(connection, &[(0, almost)], LONG, |_, f| {
             commit_result = Some(f);
@@ -175,21 +183,25 @@ fn only_owner_can_move_position_back() {
     let lease = Arc::clone(&fixture.store.lease);
     let moves = |fixture: &mut Fixture, marker: Option<&str>| {
         let marker = marker.map(|m| StoredMarker::parse(m.as_bytes()).unwrap());
-        let (to, c) = (StreamId::new(1, 0), &mut fixture.connection);
+        let to = StreamId::new(1, 0);
+        let c = &mut fixture.connection;
         fixture
             .store
             .force_commit(c, 0, marker.as_ref(), to, LONG)
             .unwrap()
     };
+
     let set_owner = |fixture: &Fixture, owner: &str| {
         let cmd = ["HSET", "re:o:{t}:c", "0", owner];
         fixture.server.command(&cmd).unwrap();
     };
+
     fixture.set(&["0", "9-0|x"]);
     assert_eq!(moves(&mut fixture, None), PositionCommit::NoLease);
     set_owner(&fixture, "other-instance");
     assert_eq!(moves(&mut fixture, Some("1-0")), PositionCommit::NotOwner);
     assert_eq!(fixture.get("0"), "9-0|x");
+
     set_owner(&fixture, lease.token().as_str());
     fixture.set(&["__reset:0", "5-0|a"]);
     assert_eq!(
@@ -244,6 +256,7 @@ fn loads_markers_per_partition_and_ignores_invalid_ones() {
         let target = |m: Option<StoredMarker>| m.map(|m| m.reset.target.ms());
         found.into_iter().map(target).collect()
     };
+
     let found = fixture
         .store
         .markers(&mut fixture.connection, 0..4, LONG)
@@ -286,7 +299,9 @@ fn dead_letter(
         retention: (1000, Duration::ZERO),
         evicts: false,
     };
-    let (store, connection) = (&mut fixture.store, &mut fixture.connection);
+
+    let store = &mut fixture.store;
+    let connection = &mut fixture.connection;
     let (commit_result, written) = store
         .dead_letter(connection, &request, position.then(|| at(ms)), LONG)
         .unwrap();
@@ -315,11 +330,13 @@ fn dead_letter_commits_position_and_is_idempotent() {
     let (commit_result, letter) = dead_letter(&mut fixture, 5, true);
     assert_eq!(commit_result, PositionCommit::Stored);
     assert!(fixture.get("0").starts_with("5-0|"));
+
     // A retry after a lost reply.
     assert_eq!(
         dead_letter(&mut fixture, 5, true),
         (PositionCommit::Stored, letter)
     );
+
     // A stale writer moved the position back.
     fixture.set(&["0", "4-0|x"]);
     assert_eq!(
@@ -328,6 +345,7 @@ fn dead_letter_commits_position_and_is_idempotent() {
     );
     assert!(fixture.get("0").starts_with("5-0|"));
     assert_eq!(dead_lettered_ids(&fixture), [5]);
+
     // Another instance already processed the message.
     fixture.set(&["0", "8-0|x"]);
     assert_eq!(
@@ -338,6 +356,7 @@ fn dead_letter_commits_position_and_is_idempotent() {
         dead_letter(&mut fixture, 8, true),
         (PositionCommit::Stale, None)
     );
+
     let (commit_result, next) = dead_letter(&mut fixture, 10, true);
     assert!(commit_result == PositionCommit::Stored && next > letter);
     assert_eq!(dead_lettered_ids(&fixture), [5, 10]);
@@ -345,12 +364,14 @@ fn dead_letter_commits_position_and_is_idempotent() {
         .server
         .command(&["HGET", "re:p:{t}:c:meta", "0:ordinal"]);
     assert_eq!(ordinal.unwrap().text(), "10-0 10");
+
     // After a rewind, the last dead letter is written again only if it was deleted or replayed.
     fixture.set(&["0", "9-0|x"]);
     assert_eq!(
         dead_letter(&mut fixture, 10, true),
         (PositionCommit::Stored, next)
     );
+
     fixture.set(&["0", "9-0|x"]);
     let mark = [
         "HSET",
@@ -361,6 +382,7 @@ fn dead_letter_commits_position_and_is_idempotent() {
     fixture.server.command(&mark).unwrap();
     let third = dead_letter(&mut fixture, 10, true).1;
     assert!(third > next);
+
     fixture.set(&["0", "9-0|x"]);
     let delete = ["XDEL", "re:d:{t}:c", &third.unwrap().to_string()];
     fixture.server.command(&delete).unwrap();
@@ -395,6 +417,7 @@ fn dead_letter_checks_lease_and_reset_marker() {
         assert_eq!(dead_letter(&mut fixture, 5, true), (commit_result, None));
         assert_eq!(dead_letter(&mut fixture, 5, false), (commit_result, None));
     }
+
     let set_owner = ["HSET", "re:o:{t}:c", "0", me];
     fixture.server.command(&set_owner).unwrap();
     let over = ["ZADD", "re:e:{t}:c", "5", "0"];
@@ -403,12 +426,14 @@ fn dead_letter_checks_lease_and_reset_marker() {
     let lasts = ["ZADD", "re:e:{t}:c", "1e15", "0"];
     fixture.server.command(&lasts).unwrap();
     assert_eq!(expired, (PositionCommit::NoLease, None));
+
     fixture.set(&["__reset:0", "1-0"]);
     assert_eq!(
         dead_letter(&mut fixture, 5, true),
         (PositionCommit::ResetPending, None)
     );
     assert!(dead_lettered_ids(&fixture).is_empty() && fixture.get("0").is_empty());
+
     fixture
         .server
         .command(&["HDEL", "re:p:{t}:c", "__reset:0"])
@@ -416,11 +441,13 @@ fn dead_letter_checks_lease_and_reset_marker() {
     assert_eq!(dead_letter(&mut fixture, 5, true).0, PositionCommit::Stored);
     assert_eq!(dead_lettered_ids(&fixture), [5]);
     assert!(fixture.get("0").starts_with("5-0|"));
+
     // If the XADD fails, the position must not move.
     fixture
         .server
         .command(&["SET", "re:d:{t}:c", "mine"])
         .unwrap();
+
     let id = StreamId::new(6, 0);
     let request = PendingDeadLetter {
         metadata: DeadLetterMetadata {
@@ -515,11 +542,13 @@ fn commit_compares_ids_numerically() {
             ..at(0)
         };
         let mut actual = None;
-        let (store, connection) = (&mut fixture.store, &mut fixture.connection);
+        let store = &mut fixture.store;
+        let connection = &mut fixture.connection;
         store
             .commit(connection, &[(0, position)], LONG, |_, f| actual = Some(f))
             .unwrap();
         assert_eq!(actual, Some(commit_result), "{own:?} over {stored}");
+
         let kept = fixture.get("0") == stored;
         assert_eq!(
             kept,
@@ -548,6 +577,7 @@ fn concurrent_start_is_not_mistaken_for_lost_position() {
     .unwrap();
     let target = Target::parse(&stub.url()).unwrap();
     let mut connection = target.connect("store", None, LONG).unwrap();
+
     let store = PositionStore::new(&lease(&stub.url()));
     let LoadedPositions { positions, .. } = store.load(&mut connection, 0..1, LONG).unwrap();
     let began = ReadPosition {

@@ -87,6 +87,7 @@ impl Reclaimer {
             }
             skip_node_failure(keep_alive(&mut self.client, in_flight))?;
         }
+
         let now = clock::now();
         if now >= self.next_check {
             self.next_check = now + CHECK_INTERVAL;
@@ -100,12 +101,15 @@ impl Reclaimer {
                 self.lease.mailbox().is_only_member(),
             )?;
         }
+
         self.orphans.scan_pending(&mut self.client)
     }
 
     /// Returns `true` if a new job would wait for a worker here, although another member could read it.
     fn should_leave_jobs(&self) -> bool {
-        (self.workers.as_ref()).is_some_and(|workers| workers.is_busy_for(MAX_BRIEF_BLOCK))
+        self.workers
+            .as_ref()
+            .is_some_and(|workers| workers.is_busy_for(MAX_BRIEF_BLOCK))
             && !self.lease.mailbox().is_only_member()
     }
 
@@ -118,7 +122,9 @@ impl Reclaimer {
         } else {
             CheckScope::Gaps
         };
-        let (group, connection) = (Arc::clone(&self.client.group), self.client.connection()?);
+
+        let group = Arc::clone(&self.client.group);
+        let connection = self.client.connection()?;
         ignore_missing(check_group(&group, connection, in_flight, scope))?;
         if scope == CheckScope::All {
             in_flight.mark_checkpointed();
@@ -132,6 +138,7 @@ impl Task for Reclaimer {
         if (self.is_done)() || self.connection().interrupt().is_aborted() {
             return None;
         }
+
         // A member whose own lease may have expired must neither claim entries nor wait for new ones.
         let is_valid = self.lease.fence().is_valid_strict();
         if !is_valid || self.should_leave_jobs() {
@@ -139,6 +146,7 @@ impl Task for Reclaimer {
                 lane.wake();
             }
         }
+
         if is_valid && let Err(e) = self.run_once() {
             self.connection().on_error(&e);
             if !self.connection().interrupt().is_aborted() {
@@ -150,6 +158,7 @@ impl Task for Reclaimer {
                 );
             }
         }
+
         let settings = self.client.settings();
         let pause = (settings.claim_idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
         Some(NextStep::at(
@@ -170,6 +179,7 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
     if ids.is_empty() {
         return Ok(());
     }
+
     let at_ms = clock::coarse_ms();
     let texts: Vec<String> = ids.iter().map(StreamId::to_string).collect();
     let env = Arc::clone(&client.group.env);
@@ -184,13 +194,15 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
             return Ok(());
         }
     }
+
     in_flight.mark_refreshed(at_ms);
     Ok(())
 }
 
 /// Acknowledges the processed entries of a lane and its workers, without waiting for their running calls.
 fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
-    let (group, lane) = (Arc::clone(&client.group), in_flight.lane());
+    let group = Arc::clone(&client.group);
+    let lane = in_flight.lane();
     let unacked = group.unacked(lane);
     let ids: Vec<_> = unacked.iter().map(StreamId::to_string).collect();
     for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
@@ -199,6 +211,7 @@ fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> R
         let ack = group.command((&ACK, EvalMode::Eval), (lane, in_flight.stream()), &ids);
         client.connection()?.query::<()>(&ack, group.env.timeout)?;
     }
+
     Ok(())
 }
 

@@ -82,7 +82,9 @@ impl OrphanClaimer {
         if changed || due {
             self.scanned.clear();
         }
-        let (mut connected, was_dead) = (None, !self.dead.is_empty());
+
+        let mut connected = None;
+        let was_dead = !self.dead.is_empty();
         self.saw_dead = false;
         for in_flight in lanes {
             let lane = in_flight.lane();
@@ -94,6 +96,7 @@ impl OrphanClaimer {
                 self.scanned.insert(lane);
             }
         }
+
         if !self.saw_dead {
             self.dead.clear();
         }
@@ -110,6 +113,7 @@ impl OrphanClaimer {
         let Some(tokens) = client.run_script::<Vec<Vec<u8>>>(&LIVE_MEMBERS, &keys, &[])? else {
             return Ok(false);
         };
+
         let name = |token: &Vec<u8>| LeaseHolder::read(token).member_name();
         let live: BTreeSet<String> = tokens.iter().map(name).collect();
         let changed = live != self.live;
@@ -124,7 +128,8 @@ impl OrphanClaimer {
         in_flight: &InFlight,
         connected: &mut Option<String>,
     ) -> Result<()> {
-        let (lane, stream) = (in_flight.lane(), in_flight.stream());
+        let lane = in_flight.lane();
+        let stream = in_flight.stream();
         let group = Arc::clone(&client.group);
         let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
         for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
@@ -136,9 +141,11 @@ impl OrphanClaimer {
             {
                 in_flight.signal_strays();
             }
+
             if is_own || !is_streamlane_member(&name) || self.live.contains(&name) {
                 continue;
             }
+
             if !self.dead.contains_key(&name) {
                 // The member may have joined since the last check.
                 self.has_changed |= self.refresh_members(client)?;
@@ -146,11 +153,13 @@ impl OrphanClaimer {
                     continue;
                 }
             }
+
             self.saw_dead = true;
             let now = clock::now();
             if self.dead.len() >= MAX_DEAD_MEMBERS {
                 self.dead.clear();
             }
+
             let since = *self.dead.entry(name.clone()).or_insert(now);
             let confirmed_dead = now.duration_since(since) >= client.settings().lease_ttl;
             if pending == 0 {
@@ -167,9 +176,11 @@ impl OrphanClaimer {
                 }
                 continue;
             }
+
             if !client.is_shared(lane) {
                 continue;
             }
+
             // A process whose heartbeat was overwritten by another with the same pod name may still
             // be running.
             if !confirmed_dead
@@ -178,6 +189,7 @@ impl OrphanClaimer {
             {
                 continue;
             }
+
             let mut all = ClaimedEntries::default();
             let source_key = (lane, stream);
             let connection = client.connection()?;
@@ -188,6 +200,7 @@ impl OrphanClaimer {
                 (&name, MAX_CLAIM_ROUNDS),
                 &mut all,
             );
+
             // Even a failed request may have claimed entries.
             in_flight.signal_claimed();
             if all.entries > 0 {
@@ -202,6 +215,7 @@ impl OrphanClaimer {
                     if all.more { "; more remain" } else { "" }
                 );
             }
+
             in_flight.report_loss(Loss::Pending(&all.deleted));
             match taken {
                 Err(e) if e.is_connection_reusable() => {
@@ -213,12 +227,14 @@ impl OrphanClaimer {
                 taken => taken?,
             }
         }
+
         Ok(())
     }
 
     /// Returns `true` if this member's oldest pending entry has been idle for a claim interval.
     fn has_idle_entry(client: &mut ReclaimerClient, stream: &[u8]) -> Result<bool> {
-        let (env, all) = (&client.group.env, (StreamId::MIN, StreamId::MAX));
+        let env = &client.group.env;
+        let all = (StreamId::MIN, StreamId::MAX);
         let request = commands::xpending(stream, &env.name, all, 1, Some(&env.member));
         let oldest = client.query(&request)?.unwrap_or_default().pop();
         Ok(oldest.is_some_and(|entry| entry.idle >= client.settings().claim_interval))
@@ -233,6 +249,7 @@ impl OrphanClaimer {
             if !client.is_shared(lane) || !in_flight.can_take_more() {
                 continue;
             }
+
             if let Some(cursor) = self.cursors.remove(&lane) {
                 self.claim_idle(client, &in_flight, cursor)?;
             } else if self.next_scans.get(&lane).is_none_or(|next| now >= *next) {
@@ -241,6 +258,7 @@ impl OrphanClaimer {
                 self.claim_idle(client, &in_flight, StreamId::MIN)?;
             }
         }
+
         Ok(())
     }
 
@@ -251,7 +269,9 @@ impl OrphanClaimer {
         in_flight: &InFlight,
         mut cursor: StreamId,
     ) -> Result<()> {
-        let (lane, stream) = (in_flight.lane(), in_flight.stream());
+        let lane = in_flight.lane();
+        let stream = in_flight.stream();
+
         // A known XAUTOCLAIM bug was already logged at startup.
         let bug = client
             .connection()?
@@ -260,6 +280,7 @@ impl OrphanClaimer {
         if bug.is_some_and(|t| t.no_autoclaim) {
             return Ok(());
         }
+
         let min_live = self.min_live_id(client, stream)?;
         let mut total = 0;
         for _ in 0..MAX_SCAN_CALLS {
@@ -273,6 +294,7 @@ impl OrphanClaimer {
                 break; // Give other members a chance to claim a share.
             }
         }
+
         self.cursors.insert(lane, cursor);
         Ok(())
     }
@@ -284,7 +306,8 @@ impl OrphanClaimer {
         cursor: StreamId,
         min_live: StreamId,
     ) -> Result<Option<(StreamId, usize)>> {
-        let (lane, stream) = (in_flight.lane(), in_flight.stream());
+        let lane = in_flight.lane();
+        let stream = in_flight.stream();
         let group = Arc::clone(&client.group);
         let args = [
             &*group.env.name,
@@ -294,10 +317,12 @@ impl OrphanClaimer {
             &AUTOCLAIM_COUNT.to_string(),
             &min_live.to_string(),
         ];
+
         // Entries may have been claimed even if the reply is lost.
         let reply: Option<Vec<Vec<Option<String>>>> = client
             .run_script(&CLAIM_IDLE, &[stream], &args)
             .inspect_err(|_| in_flight.signal_claimed())?;
+
         // The parts are the cursor, the claimed IDs and the deleted IDs. Any can be missing, and an ID can be nil.
         let mut parts = reply.into_iter().flatten();
         let [next, claimed, gone] = [(); 3].map(|()| parts.next().unwrap_or_default());
@@ -312,6 +337,7 @@ impl OrphanClaimer {
             );
             in_flight.signal_claimed();
         }
+
         let parse = |id: &Option<String>| StreamId::parse(id.as_ref()?.as_bytes());
         let gone: Vec<_> = gone.iter().filter_map(parse).collect();
         in_flight.report_loss(Loss::Pending(&gone));
@@ -327,13 +353,15 @@ impl OrphanClaimer {
         let timeout = client.group.env.timeout;
         let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
         let first = info.first.unwrap_or(info.last.next());
-        let (group, range) = (&client.group.env.name, (StreamId::MIN, first.before()));
+        let group = &client.group.env.name;
+        let range = (StreamId::MIN, first.before());
         let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
         let gone = client.query(&gone)?.unwrap_or_default();
         if !gone.is_empty() {
             // The owner may have joined since the last check.
             self.has_changed |= self.refresh_members(client)?;
         }
+
         let has_live_owner = |entry: &commands::PendingEntry| {
             *entry.member == *client.group.env.member || self.live.contains(&entry.member)
         };
@@ -356,6 +384,7 @@ impl OrphanClaimer {
         let Some((_, incarnation)) = name.rsplit_once('#') else {
             return Ok(true);
         };
+
         if list.is_none() {
             *list = match client.query(&commands::client_list()) {
                 Err(e) if !e.is_connection_reusable() => return Err(e),
@@ -363,6 +392,7 @@ impl OrphanClaimer {
                 result => result.ok().flatten(),
             };
         }
+
         // If the client names of our lanes were truncated, the other member's may be too.
         let (_, own) = client.group.env.member.rsplit_once('#').unwrap_or_default();
         let is_listed = |id| {

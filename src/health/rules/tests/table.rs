@@ -17,6 +17,7 @@ pub(super) fn in_state(state: LaneState, seconds: u64) -> PartitionStatus {
     } else {
         "why"
     };
+
     PartitionStatus {
         topic: "orders".into(),
         consumer: "billing".into(),
@@ -123,6 +124,7 @@ pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthConte
         unowned_threshold: s(10),
     };
     change(&mut o);
+
     HealthContext {
         ownership: vec![o],
         ..consumers(1, 1)
@@ -369,6 +371,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
     let p = in_state;
     let day = 24 * 3600;
     let stalls = |for_ms: u64| vec![with(Running, |p| p.handler_elapsed = Some(ms(for_ms)))];
+
     let gap = |ago_ms: u64| {
         vec![
             with(Running, |p| p.since_gap = Some(ms(ago_ms))),

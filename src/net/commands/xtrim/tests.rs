@@ -58,6 +58,7 @@ fn approximate_trim_drops_nodes_and_exact_trim_the_rest() {
     assert_eq!(w.trim(TrimStrategy::MaxLen(120), true), 30);
     assert_eq!((w.len(), &*w.first()), (120, "3231-0"));
     assert_eq!(w.trim(TrimStrategy::MaxLen(0), true), 120);
+
     w.server.command(&["DEL", "s"]).unwrap();
     assert_eq!(w.trim(TrimStrategy::MinId(id(9)), true), 0, "no stream");
 }
@@ -85,6 +86,7 @@ fn trim_stops_when_callback_returns_false() {
     };
     let strategy = TrimStrategy::MaxLen(0);
     let mut progress = Vec::new();
+
     let mut should_continue = |deleted| {
         progress.push(deleted);
         deleted < 2000
@@ -121,6 +123,7 @@ fn exact_trim_leaves_no_empty_node() {
             let id = format!("{i}-0");
             w.server.command(&["XDEL", "s", &id]).unwrap();
         }
+
         let left = tail - 101;
         let done = w.trim(TrimStrategy::MinId(StreamId::new(tail, 0)), true);
         assert_eq!(done, 100 + left, "{tail}");

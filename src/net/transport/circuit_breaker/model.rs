@@ -16,10 +16,12 @@ fn with_waiter(end: fn(DialPermit<'_>, &Interrupt), verify: fn(Result<DialPermit
         let first = breaker
             .acquire(&Arc::default(), clock::now() + LONG)
             .unwrap();
-        let (shared, theirs) = (Arc::clone(&breaker), Arc::clone(&interrupt));
+        let shared = Arc::clone(&breaker);
+        let theirs = Arc::clone(&interrupt);
         let second = thread::spawn(move || verify(shared.acquire(&theirs, clock::now() + LONG)));
         end(first, &interrupt);
         second.join().unwrap();
+
         assert!(
             breaker.state.lock().waiting.is_empty(),
             "waiter was not removed"

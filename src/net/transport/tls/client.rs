@@ -35,12 +35,17 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
         reason = "applications can install a post-quantum provider"
     )]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+
     let configured = options
         .ca
         .as_ref()
         .map(|ca| load_certificates("tls_ca", ca));
     let configured = configured.transpose()?.unwrap_or_default();
-    let roots = (options.ca.as_ref()).map_or_else(system_roots, |ca| to_roots(ca, &configured))?;
+
+    let roots = options
+        .ca
+        .as_ref()
+        .map_or_else(system_roots, |ca| to_roots(ca, &configured))?;
     let verifier = Verifier::new(roots, configured, Arc::clone(&provider))?;
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -59,12 +64,14 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
                 .map_err(|e| format!("tls_key cannot be used with tls_certificate: {e}"))?
         }
     };
+
     config.resumption = Resumption::disabled();
     ClientConnection::new(Arc::new(config), name).map_err(|e| describe(&e))
 }
 
 fn system_roots() -> Result<Arc<RootCertStore>, String> {
     static ROOTS: PerProcess<Arc<RootCertStore>> = PerProcess::new();
+
     let roots = ROOTS.get_or_init(|| {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -107,6 +114,7 @@ pub(super) fn describe(e: &rustls::Error) -> String {
     use AlertDescription as Alert;
     use CertificateError as Invalid;
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
+
     let (cause, remedy) = match e {
         InvalidCertificate(Invalid::Expired | Invalid::ExpiredContext { .. }) => (
             "the server's certificate has expired",
@@ -152,6 +160,7 @@ pub(super) fn describe(e: &rustls::Error) -> String {
         InvalidMessage(_) => ("the server's reply is not TLS", PLAINTEXT_HINT),
         _ => return format!("TLS error: {e}"),
     };
+
     format!("{cause} ({e}); {remedy}")
 }
 
@@ -169,6 +178,7 @@ pub(in crate::net::transport) fn handshake_error(e: &io::Error, timeout: Duratio
         ),
         _ => e.to_string(),
     };
+
     let message = format!("TLS handshake failed: {reason}");
     Error::new(ErrorKind::Connect, "connect", message)
 }

@@ -61,7 +61,8 @@ impl TlsSession {
         send_all: impl Fn(&[u8]) -> io::Result<()>,
         recv: impl Fn(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<()> {
-        let (state, incoming) = (self.state.get_mut(), self.incoming.get_mut());
+        let state = self.state.get_mut();
+        let incoming = self.incoming.get_mut();
         let mut processed = Ok(());
         loop {
             // After a failure, this sends the alert for the server's log.
@@ -112,6 +113,7 @@ impl TlsSession {
                 Err(e) => return Err(e),
             }
         }
+
         Ok(filled)
     }
 
@@ -143,12 +145,14 @@ impl TlsSession {
         // failed write. The empty write emits those that precede it.
         let _empty = state.writer().write(&[])?;
         take_output(&mut state, &mut out.bytes)?;
+
         let start = out.bytes.len();
         state.writer().write_all(bytes)?;
         take_output(&mut state, &mut out.bytes)?;
         let [_, _, _, high, low, ..] = out.bytes[start..] else {
             return Err(ErrorKind::WriteZero.into());
         };
+
         out.record_end = start + RECORD_HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]));
         out.plaintext = bytes.len();
         Ok(())
@@ -156,7 +160,8 @@ impl TlsSession {
 
     /// Returns the alert that ends the session, unless a record is incomplete.
     pub(in crate::net::transport) fn close_notify(&mut self) -> Option<&[u8]> {
-        let (state, out) = (self.state.get_mut(), self.outgoing.get_mut());
+        let state = self.state.get_mut();
+        let out = self.outgoing.get_mut();
         if out.record_end > 0 {
             return None;
         }

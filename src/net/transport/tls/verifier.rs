@@ -45,19 +45,25 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::{NotValidForNameContext, Other, UnknownIssuer};
-        match (self.standard).verify_server_cert(certificate, intermediates, name, ocsp, now) {
+
+        match self
+            .standard
+            .verify_server_cert(certificate, intermediates, name, ocsp, now)
+        {
             // `Other` includes `CaUsedAsEndEntity`. The validity period is checked before all of these.
             Err(Error::InvalidCertificate(
                 UnknownIssuer | Other(_) | NotValidForNameContext { .. },
             )) if self.configured.contains(certificate) => {}
             result => return result,
         }
+
         match verify_server_name(&ParsedCertificate::try_from(certificate)?, name) {
             // By default, `openssl req -x509` adds no subjectAltName.
             Err(Error::InvalidCertificate(NotValidForNameContext { presented, .. }))
                 if presented.is_empty() => {}
             result => result?,
         }
+
         Ok(ServerCertVerified::assertion())
     }
 
@@ -67,7 +73,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        (self.standard).verify_tls12_signature(message, certificate, signature)
+        self.standard
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -76,7 +83,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        (self.standard).verify_tls13_signature(message, certificate, signature)
+        self.standard
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -61,6 +61,7 @@ fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
         balance = tx.get(BALANCES, account)?.unwrap_or(0) + change;
         tx.set(BALANCES, account, &balance)?;
     }
+
     let latest = tx.get(LATEST, &from)?.unwrap_or(0);
     tx.set(LATEST, &from, &latest.max(n))?;
     tx.send("receipts", &Record::json("Receipt", &(n, balance))?)?;
@@ -85,15 +86,16 @@ impl Bank {
         let topic = TopicSettings::default()
             .when_full(WhenFull::DropOldest)
             .max_len(MAX_TRANSFERS);
-        let settings = (Settings::default()
+        let settings = Settings::default()
             .url(url)
-            .key_prefix(format!("{{{tag}}}re:")))
-        .with_topic("transfers", topic.clone().partitions(PARTITIONS))
-        .with_topic("receipts", topic.partitions(1))
-        .publish_timeout(3 * SECOND);
+            .key_prefix(format!("{{{tag}}}re:"))
+            .with_topic("transfers", topic.clone().partitions(PARTITIONS))
+            .with_topic("receipts", topic.partitions(1))
+            .publish_timeout(3 * SECOND);
         let instances =
             ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().instance_name(pod))));
         let received = Arc::<AtomicU64>::default();
+
         let start = |streams: &Streams| {
             let builder = streams
                 .consumer("transfers")
@@ -107,6 +109,7 @@ impl Bank {
             });
             builder.start()
         };
+
         Self {
             _consumers: instances.each_ref().map(|s| retry(|| start(s))),
             streams: instances[0].clone(),
@@ -156,6 +159,7 @@ impl Bank {
             .items()
             .iter()
             .map(|e| e.items()[1].items()[1].text());
+
         bodies
             .map(|body| serde_json::from_slice(body.unwrap()).unwrap())
             .collect()
@@ -172,12 +176,14 @@ impl Bank {
             transfers.is_sorted_by(|a, b| a < b),
             "a transfer is stored twice"
         );
+
         let find_mismatch = || {
             retry(|| self.replay());
             let mut surplus: BTreeMap<_, _> = transfers.iter().map(|n| (*n, -1)).collect();
             for (n, _) in self.bodies::<(u64, i64)>("receipts", 0) {
                 *surplus.entry(n).or_default() += 1;
             }
+
             surplus.retain(|_, receipts| *receipts != 0);
             assert!(
                 surplus.values().all(|receipts| *receipts < 0),
@@ -186,6 +192,7 @@ impl Bank {
             (!surplus.is_empty()).then(|| format!("{surplus:?}: {}", self.streams.health()))
         };
         wait_for_none(find_mismatch).unwrap();
+
         // The receipts are a serial history that ends with the stored balances.
         let mut balances = BTreeMap::<_, i64>::new();
         for (n, balance) in self.bodies::<(u64, i64)>("receipts", 0) {
@@ -194,6 +201,7 @@ impl Bank {
             *balances.entry(to.clone()).or_default() += cents;
             assert_eq!(balances[&to], balance, "after transfer {n}");
         }
+
         let stored = self.streams.state_reader(BALANCES);
         for (account, balance) in balances {
             assert_eq!(retry(|| stored.get(&account)), Some(balance));
@@ -214,17 +222,24 @@ impl Drop for StopOnDrop<'_> {
 fn run(topology: Topology, tags: &[&str]) {
     capture_logs();
     let deployment = Deployment::start(topology, &PrivateServer::builder(), false, 1);
-    let banks: Vec<_> = (tags.iter().map(|tag| Bank::open(&deployment.url(), tag))).collect();
+    let banks: Vec<_> = tags
+        .iter()
+        .map(|tag| Bank::open(&deployment.url(), tag))
+        .collect();
+
     let wait_for_progress = || {
         let firsts: Vec<_> = banks.iter().map(|bank| bank.sent.load(Relaxed)).collect();
         for (bank, first) in banks.iter().zip(firsts) {
             wait_for_none(|| bank.find_stalled(first)).unwrap();
         }
     };
+
     let count = number_from_env("STREAMLANE_BANK_FAULTS").unwrap_or(DEFAULT_FAULTS);
     let run_time = number_from_env("STREAMLANE_FAULT_SECONDS").map(Duration::from_secs);
     let mut schedule = Schedule::new(Rng::new(&format!("{topology:?} bank")), topology);
-    let (stop, start, mut n) = (&Switch::default(), Instant::now(), 0);
+    let stop = &Switch::default();
+    let start = Instant::now();
+    let mut n = 0;
     thread::scope(|s| {
         let _stop = StopOnDrop(stop);
         for bank in &banks {
@@ -238,6 +253,7 @@ fn run(topology: Topology, tags: &[&str]) {
         }
         wait_for_progress();
         deployment.wait_until_stable();
+
         while run_time.map_or(n < count, |time| start.elapsed() < time) {
             let fault = if n % 2 == 0 {
                 schedule.lagging_failover()
@@ -252,6 +268,7 @@ fn run(topology: Topology, tags: &[&str]) {
             wait_for_progress();
         }
     });
+
     let sent: u64 = banks.iter().map(|bank| bank.sent.load(Relaxed)).sum();
     let held: usize = banks.iter().map(Bank::audit).sum();
     eprintln!(

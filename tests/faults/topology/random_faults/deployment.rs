@@ -121,6 +121,7 @@ impl Deployment {
             this.servers
                 .resize_with(1 + replicas, || builder.clone().start().unwrap());
         }
+
         let relay =
             |s: &PrivateServer| Relay::to_addr((Ipv4Addr::LOCALHOST, s.port()).into()).unwrap();
         this.relays = this.servers().iter().map(relay).collect();
@@ -129,9 +130,11 @@ impl Deployment {
                 node.set(name, &node.port().to_string());
             }
         }
+
         if topology != Topology::Cluster {
             (1..=replicas).for_each(|n| this.node(n).replicate(this.node(0)));
         }
+
         if topology == Topology::Sentinel {
             // The TLS handshakes after a failover delay the new primary, which must not cause a second failover.
             let (down_after, timeout) = if tls { (3000, 4000) } else { (800, 1500) };
@@ -265,7 +268,8 @@ impl Deployment {
         for n in 0..self.shards() {
             wait_for("replication", || {
                 let members = self.members(n);
-                let (primary, offset) = (members[0], members[0].offset());
+                let primary = members[0];
+                let offset = members[0].offset();
                 members[1..].iter().enumerate().all(|(i, replica)| {
                     replica.info("master_link_status") == "up"
                         && primary.info(&format!("slave{i}")).contains("state=online")
@@ -293,6 +297,7 @@ impl Deployment {
                     && command_text(server, &["CLUSTER", "INFO"]).contains("cluster_state:ok")
             });
         }
+
         self.sentinels.iter().all(|sentinel| {
             let state = run_command(sentinel, &["SENTINEL", "MASTER", SERVICE]);
             let field = |name| queue::xinfo_field(&state, name).text();

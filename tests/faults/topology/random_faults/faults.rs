@@ -82,6 +82,7 @@ impl Schedule {
             FaultKind::DropConnections,
             FaultKind::OutOfMemory,
         ];
+
         // These need no commands to a server that the first fault may have stopped.
         let mut second_kinds = vec![
             FaultKind::Primary(Outage::Partition),
@@ -99,6 +100,7 @@ impl Schedule {
                 second_kinds.push(FaultKind::Primary(Outage::Pause));
             }
         }
+
         Self {
             rng,
             kinds,
@@ -129,6 +131,7 @@ impl Schedule {
             duration: self.rng.ms(200..1200),
             second: None,
         };
+
         let at = self.rng.below(2 * self.second_kinds.len() as u64);
         let kind = self
             .second_kinds
@@ -185,7 +188,8 @@ impl PlannedFault {
         deployment: &'a Deployment,
         on_promotion: impl FnOnce(),
     ) -> Dropped<'a> {
-        let (dropped, shard) = (Dropped::default(), deployment.shard(self.target));
+        let dropped = Dropped::default();
+        let shard = deployment.shard(self.target);
         thread::scope(|s| {
             if let Some(second) = &self.second {
                 // It hits the primary of another shard, or else the replica that may be promoted.
@@ -196,6 +200,7 @@ impl PlannedFault {
                     }
                     _ => shard[1],
                 };
+
                 let dropped = &dropped;
                 s.spawn(move || {
                     thread::sleep(second.delay);
@@ -271,6 +276,7 @@ impl PlannedFault {
                     let keys = run_command(deployment.shard(shard)[0].server, &["KEYS", "*re:s:*"]);
                     streams.extend(keys.items().iter().map(Reply::text).map(|key| (key, shard)));
                 }
+
                 streams.sort();
                 let (key, shard) = &streams[self.target % streams.len()];
                 let [to, _] = deployment.shard(shard + 1);
@@ -295,6 +301,7 @@ impl PlannedFault {
         if let Some(outage) = outage {
             outage.begin(primary);
         }
+
         match (deployment.topology(), outage) {
             (Topology::Standalone, Some(_)) => {
                 thread::sleep(self.duration);
@@ -307,16 +314,19 @@ impl PlannedFault {
             _ => {}
         }
         deployment.wait_for_promotion(replica);
+
         replica.allow_promotion(false);
         if deployment.topology() == Topology::Standalone {
             for other in others {
                 other.replicate(replica);
             }
         }
+
         on_promotion();
         if let Some(outage) = outage {
             outage.end(primary);
         }
+
         if deployment.topology() == Topology::Standalone {
             // Both servers are primaries during this time.
             thread::sleep(self.duration);

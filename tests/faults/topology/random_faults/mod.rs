@@ -48,9 +48,11 @@ fn run(topology: Topology, tls: bool) {
         (number_from_env("STREAMLANE_FAULTS").unwrap_or(DEFAULT_FAULTS) + index) / DEPLOYMENTS;
     let run_time = number_from_env("STREAMLANE_FAULT_SECONDS").map(Duration::from_secs);
     let timeouts = run_time.map_or(Timeouts::Short, |_| Timeouts::Default);
+
     // This covers both layouts, and limits the number of TLS handshakes.
     let replicas = if tls { 1 } else { 2 };
     let mut rng = Rng::new(&name);
+
     // Each deployment gets a different schedule from the same seed.
     for _ in 0..index {
         rng.below(2);
@@ -61,6 +63,7 @@ fn run(topology: Topology, tls: bool) {
     let builder = pki
         .as_ref()
         .map_or_else(PrivateServer::builder, Pki::server);
+
     let deployment = Deployment::start(topology, &builder, tls, replicas as usize);
     let mut settings = Settings::default().url(deployment.url());
     let mut secrets = vec![PASSWORD.to_owned()];
@@ -72,6 +75,7 @@ fn run(topology: Topology, tls: bool) {
             .tls_certificate(certificate)
             .tls_key(key);
     }
+
     // Opening the connections of all six workloads at once would overload a small machine.
     let starting = STARTING.lock();
     let workload = Workload::start(
@@ -84,8 +88,11 @@ fn run(topology: Topology, tls: bool) {
     drop(starting);
     workload.wait_for_recovery();
 
-    let (mut schedule, mut slowest) = (Schedule::new(rng, topology), Duration::ZERO);
-    let (start, mut n, mut overlaps) = (Instant::now(), 0, 0);
+    let mut schedule = Schedule::new(rng, topology);
+    let mut slowest = Duration::ZERO;
+    let start = Instant::now();
+    let mut n = 0;
+    let mut overlaps = 0;
     let continues = |n| run_time.map_or(n < count, |time| start.elapsed() < time);
     while continues(n) {
         let fault = schedule.next_fault();
@@ -96,10 +103,12 @@ fn run(topology: Topology, tls: bool) {
         let filled_at = fault.fills_server().then(|| workload.note_stored());
         let _dropped = fault.inject(&deployment, || switch = workload.wait_for_switch());
         deployment.wait_until_stable();
+
         let recovery = workload.wait_for_recovery();
         if let Some(time_ns) = filled_at {
             workload.note_trimmed(time_ns);
         }
+
         eprintln!("{name} {n}: switched in {switch:.1?}, recovered in {recovery:.1?}");
         slowest = slowest.max(switch).max(recovery);
         if run_time.is_some() || !continues(n) {
@@ -125,6 +134,7 @@ fn run(topology: Topology, tls: bool) {
         "{}",
         totals.violations.join("\n")
     );
+
     for secret in &secrets {
         assert!(!diagnostics.contains(secret));
         assert_eq!(logged(&[secret]), [""; 0]);

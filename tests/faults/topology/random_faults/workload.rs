@@ -61,6 +61,7 @@ impl Api {
         fn each<T>(mut send: impl FnMut(&Record<'_>) -> Result<T> + 'static) -> SendRound {
             Box::new(move |round| round.iter().map(|m| send(m).map(drop)).collect())
         }
+
         let outcomes = |ids: Vec<Result<_>>| ids.into_iter().map(|id| id.map(drop)).collect();
         let publisher = streams.publisher(topic)?;
         Ok(match self {
@@ -156,6 +157,7 @@ impl TopicRecord {
         }));
         let bodies: Vec<_> = (first..attempts.len()).map(|n| n.to_string()).collect();
         drop(attempts);
+
         let round = bodies.iter().zip(partitions).map(|(body, partition)| {
             let record = Record::new("T", body).partition(partition);
             let record = record.key(format!("{api:?}"));
@@ -221,6 +223,7 @@ impl TopicRecord {
                 .lease_renew(ms(1500))
                 .block_timeout(3 * SECOND);
         }
+
         if self.is_throttled() {
             builder = builder.concurrency(2).rate_limit(200, SECOND);
         }
@@ -254,6 +257,7 @@ impl TopicRecord {
             .apis
             .iter()
             .flat_map(|api| (0..self.partitions).map(|p| (*api, p)));
+
         paths.find_map(|path| {
             let mut sent = attempts[start..]
                 .iter()
@@ -292,6 +296,7 @@ impl TopicRecord {
         let n = attempts
             .iter()
             .position(|a| a.stored.len() > 1 || gave_up(a))?;
+
         Some(format!(
             "{} {n} is not resent correctly: {:?}",
             self.topic, attempts[n]
@@ -316,11 +321,13 @@ impl TopicRecord {
                 }
                 _ => (Some(Kind::Unknown), n.to_string()),
             };
+
             let event =
                 |kind| Event::now(kind, &self.topic, attempt.partition, (n, 0), key.as_bytes());
             if let Some(kind) = kind {
                 checker.add(&event(kind));
             }
+
             // A consumer can receive a copy that a failover then loses, before the publisher finds out.
             let is_copy_lost = |id| !attempt.stored.contains(id) && attempt.api.resends();
             let deliveries = attempt.deliveries.iter();
@@ -331,6 +338,7 @@ impl TopicRecord {
                 });
             }
         }
+
         checker.finish()
     }
 }
@@ -377,6 +385,7 @@ impl Workload {
                 attempts: Mutex::default(),
             })
         };
+
         let records = [
             topic_record(
                 "orders",
@@ -432,21 +441,26 @@ impl Workload {
                 .wait_for_replicas(if h.is_durable { replicas } else { 0 });
             settings = settings.with_topic(&h.topic, topic);
         }
+
         let gap_topic = format!("{prefix}-gaps");
         let topic = TopicSettings::default().partitions(GAP_PARTITIONS);
         settings = settings.with_topic(&gap_topic, topic.co_locate_partitions(!spread));
         if timeouts == Timeouts::Short {
             settings = settings.publish_timeout(3 * SECOND);
         }
+
         let instances =
             ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().instance_name(pod))));
-        let (mut consumers, mut publishers, stop) = (Vec::new(), Vec::new(), Switch::default());
+        let mut consumers = Vec::new();
+        let mut publishers = Vec::new();
+        let stop = Switch::default();
         consumers.extend(
             ALL_MODES
                 .iter()
                 .map(|mode| records[0].consume(&instances[1], *mode, timeouts)),
         );
         consumers.push(records[2].consume(&instances[1], Delivery::Ordered, timeouts));
+
         for topic_record in &records {
             consumers.extend(
                 topic_record
@@ -455,19 +469,23 @@ impl Workload {
                     .map(|mode| topic_record.consume(&instances[0], *mode, timeouts)),
             );
         }
+
         let live = Seen::default();
         consumers.push(retry(|| {
-            let (live, reader) = (live.clone(), instances[1].reader(&*records[0].topic));
+            let live = live.clone();
+            let reader = instances[1].reader(&*records[0].topic);
             let record = move |m: &Message<'_>| {
                 live.push(body_text(m).parse()?);
                 Ok(())
             };
             reader.handler(record).start()
         }));
+
         let gaps = Seen::default();
         consumers.extend(GAP_MODES.map(|mode| {
             retry(|| {
-                let (gaps, builder) = (gaps.clone(), instances[0].consumer(&*gap_topic));
+                let gaps = gaps.clone();
+                let builder = instances[0].consumer(&*gap_topic);
                 let builder = builder
                     .name(format!("{mode:?}"))
                     .delivery(mode)
@@ -476,6 +494,7 @@ impl Workload {
                             gaps.push((mode, gap.partition));
                         }
                     });
+
                 // An idle lane checks for gaps between its reads.
                 builder
                     .block_timeout(2 * SECOND)
@@ -483,10 +502,12 @@ impl Workload {
                     .start()
             })
         }));
+
         for topic_record in &records {
             for &api in topic_record.apis {
-                let (topic_record, streams, stop) =
-                    (Arc::clone(topic_record), instances[0].clone(), stop.clone());
+                let topic_record = Arc::clone(topic_record);
+                let streams = instances[0].clone();
+                let stop = stop.clone();
                 publishers.push(thread::spawn(move || {
                     let mut send = api.open(&streams, &topic_record.topic).unwrap();
                     while !stop.is_on() {
@@ -496,6 +517,7 @@ impl Workload {
                 }));
             }
         }
+
         Self {
             records,
             gap_topic,
@@ -531,7 +553,9 @@ impl Workload {
     pub(super) fn check_gap_detection(&self, deployment: &Deployment) {
         const ADD_AND_TRIM: &str = "redis.call('XADD', KEYS[1], '*', 'b', '') \
                                     redis.call('XTRIM', KEYS[1], 'MAXLEN', 0)";
-        let (topic, earlier) = (&self.gap_topic, self.gaps.len());
+
+        let topic = &self.gap_topic;
+        let earlier = self.gaps.len();
         for p in 0..GAP_PARTITIONS {
             let key = match deployment.topology() {
                 Topology::Cluster => format!("re:s:{topic}:{p}"),
@@ -539,6 +563,7 @@ impl Workload {
             };
             deployment.command(&key, &["EVAL", ADD_AND_TRIM, "1", &key]);
         }
+
         self.wait_or_fail(|| {
             let reported = self.gaps.all().split_off(earlier);
             let mut lanes = (0..GAP_PARTITIONS).flat_map(|p| GAP_MODES.map(|mode| (mode, p)));
@@ -594,6 +619,7 @@ impl Workload {
                 .iter()
                 .map(|s| format!("{s:?} {:?} {:?}", s.settings(), s.health())),
         );
+
         for topic_record in &self.records {
             let attempts = topic_record.attempts.lock().unwrap();
             let errors = attempts
@@ -601,6 +627,7 @@ impl Workload {
                 .filter_map(|a| a.result.as_ref()?.as_ref().err());
             lines.extend(errors.map(|e| format!("{e} {e:?}")));
         }
+
         lines.into_iter().collect()
     }
 
@@ -610,6 +637,7 @@ impl Workload {
             publisher.join().unwrap();
         }
         let mut totals = Totals::default();
+
         // A full server does not keep messages for a live reader.
         let kept = self.records[0].note_stored(&self.instances[0]);
         let find_unread = || {
@@ -620,13 +648,16 @@ impl Workload {
             Some(format!("the live reader missed {n}: {:?}", attempts[n]))
         };
         totals.violations.extend(wait_for_none(find_unread).err());
+
         for topic_record in &self.records {
             totals
                 .violations
                 .extend(wait_for_none(|| topic_record.find_unhandled(topic_record.len())).err());
-            let (streams, violations) = (&self.instances[0], &mut totals.violations);
+            let streams = &self.instances[0];
+            let violations = &mut totals.violations;
             topic_record.note_stored(streams);
             violations.extend(topic_record.find_bad_resend(streams.settings().publish_timeout));
+
             for &mode in topic_record.modes {
                 let report = topic_record.check(mode);
                 if mode == Delivery::Ordered {
@@ -641,6 +672,7 @@ impl Workload {
                 }
             }
         }
+
         totals
     }
 }
@@ -666,7 +698,8 @@ pub(super) fn retry<T>(step: impl Fn() -> Result<T>) -> T {
 
 /// Returns the time until there is no problem, or the problem that remains after the timeout.
 pub(super) fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result<Duration, String> {
-    let (start, mut is_reported) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut is_reported = false;
     while let Some(problem) = find_problem() {
         if start.elapsed() > PROGRESS_TIMEOUT {
             return Err(problem);
@@ -676,5 +709,6 @@ pub(super) fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result
         }
         thread::sleep(ms(100));
     }
+
     Ok(start.elapsed())
 }

@@ -34,9 +34,11 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
     wait_until_running(&a.consumer);
     let b = join(&url, "b", "share");
     wait_until_balanced(&[&a, &b]);
+
     let stayed: Vec<u32> = a.lanes();
     let c = join(&url, "c", "share");
     wait_until_balanced(&[&a, &b, &c]);
+
     for p in a.lanes() {
         assert!(stayed.contains(&p));
         assert_eq!(
@@ -45,13 +47,16 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
             "an unmoved lane keeps its connection"
         );
     }
+
     fill(&server, "share", &["0", "1"]);
     wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() + c.seen.len() >= 16
     });
+
     let left = Instant::now();
     b.consumer.stop();
     wait_until_balanced(&[&a, &c]);
+
     println!("rebalanced after {:?}", left.elapsed());
     let mut all: Vec<_> = [&a, &b, &c].iter().flat_map(|m| m.seen.all()).collect();
     all.sort();
@@ -61,6 +66,7 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
         (16, 16),
         "each message is processed once"
     );
+
     drop((a, b, c));
     assert_eq!(
         lease_fields(&server, "share"),
@@ -79,13 +85,16 @@ fn graceful_stop_transfers_partitions_without_duplicates() {
     let b = join_as(&url, "b", "hand", slow);
     wait_until_balanced(&[&a, &b]);
     a.seen.wait_for(1);
+
     a.consumer.stop();
     let began = Instant::now();
     wait_until("the takeover of all partitions", || b.lanes().len() == 8);
+
     println!("owned after {:?}", began.elapsed());
     wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 24
     });
+
     thread::sleep(ms(300));
     let mut all = [a.seen.all(), b.seen.all()].concat();
     all.sort();
@@ -101,6 +110,7 @@ fn disconnected_instance_stops_before_takeover() {
     let a = join(&relay.url(), "a", "cutoff");
     let b = join(&server.url(), "b", "cutoff");
     wait_until_balanced(&[&a, &b]);
+
     relay.fault(Direction::Replies, Fault::BlackHole);
     wait_until("the takeover of all partitions", || {
         b.owned_count() == 8 && b.lanes().len() == 8
@@ -113,11 +123,13 @@ fn disconnected_instance_stops_before_takeover() {
     assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
     let health = a.streams.health();
     assert_eq!(health.status, Status::Unhealthy, "{health}");
+
     fill(&server, "cutoff", &["0"]);
     b.seen.wait_for(8);
     relay.heal();
     wait_until_balanced(&[&a, &b]);
     assert_eq!(a.seen.len(), 0);
+
     fill(&server, "cutoff", &["1"]);
     wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 16
@@ -130,11 +142,10 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let (streams, builder) = member_builder(&relay.url(), "a", "outlived");
-    let (cancelled, finish) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicBool::new(false)),
-    );
-    let (cancel_flag, done) = (cancelled.clone(), finish.clone());
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let finish = Arc::new(AtomicBool::new(false));
+    let cancel_flag = cancelled.clone();
+    let done = finish.clone();
     let calls = Arc::new(AtomicU32::new(0));
     let counted = calls.clone();
     let consumer = builder.handler(move |m: &Message<'_>| {
@@ -152,6 +163,7 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
         &["x", "y"],
     );
     wait_until("the call", || calls.load(SeqCst) == 1);
+
     relay.fault(Direction::Replies, Fault::BlackHole);
     wait_until("the handler to be cancelled", || cancelled.load(SeqCst));
     let b = join(&server.url(), "b", "outlived");
@@ -159,6 +171,7 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
     wait_until("the new owner's commit", || {
         stored_position(&server, "outlived", "c", 3).is_some_and(|id| id > StreamId::MIN)
     });
+
     let after = stored_position(&server, "outlived", "c", 3);
     relay.heal();
     finish.store(true, SeqCst);
@@ -179,6 +192,7 @@ fn newer_instance_supersedes_older_with_same_pod_name() {
     let relay = Relay::to(&server).unwrap(); // A second address bypasses the in-process duplicate check.
     let first = join(&server.url(), "twin", "twins");
     assert_eq!(first.owned_count(), 8);
+
     let second = join(&relay.url(), "twin", "twins");
     wait_until("the first instance to be superseded", || {
         first.consumer.ownership().lease_state == LeaseState::Superseded
@@ -190,9 +204,11 @@ fn newer_instance_supersedes_older_with_same_pod_name() {
     wait_until("the takeover of all partitions", || {
         second.lanes().len() == 8
     });
+
     fill(&server, "twins", &["0"]);
     second.seen.wait_for(8);
     assert_eq!(first.seen.len(), 0);
+
     second.consumer.stop();
     wait_until("the first instance to take over again", || {
         first.lanes().len() == 8
@@ -225,6 +241,7 @@ fn assignment_respects_partition_limits_and_filters() {
     wait_until("the limits to hold", || {
         even_ones.lanes().iter().all(|p| p % 2 == 0)
     });
+
     all.consumer.stop();
     wait_until("the limited members to take their share", || {
         owned().iter().collect::<BTreeSet<_>>().len() >= 4
@@ -243,6 +260,7 @@ fn deleted_leases_are_restored_without_rebalance() {
     let a = join(&url, "a", "lost-leases");
     let b = join(&url, "b", "lost-leases");
     wait_until_balanced(&[&a, &b]);
+
     let before = (a.lanes(), b.lanes());
     for _ in 0..3 {
         server.command(&["DEL", "re:o:{lost-leases}:c"]).unwrap();
@@ -250,6 +268,7 @@ fn deleted_leases_are_restored_without_rebalance() {
             lease_fields(&server, "lost-leases").len() >= 10
         });
     }
+
     server.command(&["DEL", "re:e:{lost-leases}:c"]).unwrap();
     server
         .command(&["HDEL", "re:o:{lost-leases}:c", "0", "1", "5"])
@@ -257,6 +276,7 @@ fn deleted_leases_are_restored_without_rebalance() {
     wait_until("the leases to be restored", || {
         lease_fields(&server, "lost-leases").len() >= 10
     });
+
     thread::sleep(2 * RENEW);
     assert_eq!(
         (a.lanes(), b.lanes()),
@@ -264,6 +284,7 @@ fn deleted_leases_are_restored_without_rebalance() {
         "{:#?}",
         logged(&["topic=lost-leases consumer=c"])
     );
+
     for p in before.0 {
         assert_eq!(a.connects(p), Some(1));
     }
@@ -288,6 +309,7 @@ fn deleted_positions_are_restored_for_all_partitions() {
     wait_until("the positions to be committed", || {
         (0..8).map(at).collect::<Vec<_>>() == before
     });
+
     server
         .command(&["DEL", "re:p:{wiped}:c", "re:p:{wiped}:c:meta"])
         .unwrap();
@@ -303,11 +325,13 @@ fn renewals_and_commits_succeed_during_oom() {
     fill(&server, "oom-leases", &["0"]);
     let a = join(&server.url(), "a", "oom-leases");
     a.seen.wait_for(8);
+
     fill(&server, "oom-leases", &["1", "2"]);
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
     a.seen.wait_for(24);
+
     thread::sleep(TTL + RENEW);
     assert_eq!(a.lanes().len(), 8);
     assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
@@ -316,6 +340,7 @@ fn renewals_and_commits_succeed_during_oom() {
     wait_until("the positions to be committed", || {
         (0..8).all(|p| at(p) == memory(p))
     });
+
     a.consumer.stop();
     assert_eq!(lease_fields(&server, "oom-leases"), [""; 0]);
 }
@@ -325,6 +350,7 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
     let server = server();
     let a = join(&server.url(), "a", "misconf");
     wait_until_running(&a.consumer);
+
     // Make the server reject all writes.
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "1"])
@@ -333,12 +359,14 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
     wait_until("health to report the expired leases", || {
         a.streams.health().cause == Cause::Unassigned
     });
+
     server
         .command(&["CONFIG", "SET", "min-replicas-to-write", "0"])
         .unwrap();
     let healed = Instant::now();
     wait_until("all partitions to be reacquired", || a.lanes().len() == 8);
     wait_until_running(&a.consumer);
+
     println!("back after {:?}", healed.elapsed());
     assert!(healed.elapsed() < ms(5000), "{:?}", healed.elapsed());
     fill(&server, "misconf", &["0"]);
@@ -361,11 +389,10 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
 fn stalled_partition_is_released_to_another_instance() {
     let server = server();
     let (streams, builder) = member_builder(&server.url(), "a", "stalled");
-    let (stuck, free) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicBool::new(false)),
-    );
-    let (at, release) = (stuck.clone(), free.clone());
+    let stuck = Arc::new(AtomicBool::new(false));
+    let free = Arc::new(AtomicBool::new(false));
+    let at = stuck.clone();
+    let release = free.clone();
     let builder = builder
         .degraded_stalled(Duration::from_secs(1))
         .release_stalled(true);
@@ -378,6 +405,7 @@ fn stalled_partition_is_released_to_another_instance() {
         })
         .start()
         .unwrap();
+
     publish_to(
         &open(&server.url(), "stalled", 8),
         "stalled",
@@ -392,14 +420,17 @@ fn stalled_partition_is_released_to_another_instance() {
         a.owned().contains(&2),
         "a sole member keeps the stalled partition"
     );
+
     let b = join(&server.url(), "b", "stalled");
     let has = b.seen.wait_for(2);
     assert_eq!(has, [(2, "stuck".into()), (2, "next".into())]);
     assert!(!a.owned().contains(&2) && b.lanes().contains(&2));
+
     free.store(true, SeqCst);
     wait_until("the stalled lane to exit", || {
         a.partitions().iter().all(|p| p.partition != 2)
     });
+
     thread::sleep(2 * RENEW);
     assert_eq!(b.seen.len(), 2, "no redelivery");
     drop(b);
@@ -415,6 +446,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
     let a = join(&server.url(), "a", "seen");
     let b = join(&server.url(), "b", "seen");
     wait_until_balanced(&[&a, &b]);
+
     let map = admin.ownership("seen", "c").unwrap();
     wait_until("the members to report the same owners", || {
         a.consumer.ownership().owners == map.owners
@@ -437,6 +469,7 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
         e.kind() == ErrorKind::Argument && e.to_string().contains("a#"),
         "{e}"
     );
+
     reset.force().apply().unwrap();
     wait_until("everything to be handled again", || {
         a.seen.len() + b.seen.len() == 32
@@ -460,12 +493,15 @@ fn partitions_acquired_while_paused_start_paused() {
     let a = join(&server.url(), "a", "held");
     let b = join(&server.url(), "b", "held");
     wait_until_balanced(&[&a, &b]);
+
     b.consumer.pause();
     a.consumer.stop();
     wait_until("the takeover of all partitions", || b.lanes().len() == 8);
+
     fill(&server, "held", &["0"]);
     thread::sleep(ms(300));
     assert_eq!(b.seen.len(), 0);
+
     b.consumer.resume();
     b.seen.wait_for(8);
 }
@@ -479,15 +515,18 @@ fn reacquired_partition_resumes_from_committed_position() {
     a.seen.wait_for(8);
     let b = join(&url, "b", "back");
     wait_until_balanced(&[&a, &b]);
+
     let moved = b.lanes();
     fill(&server, "back", &["1", "2"]);
     wait_until("each member to process its partitions", || {
         b.seen.len() == 8 && a.seen.len() == 16
     });
+
     b.consumer.stop();
     wait_until_balanced(&[&a]);
     fill(&server, "back", &["3"]);
     a.seen.wait_for(24);
+
     for p in moved {
         let all = a.seen.all().into_iter();
         let bodies: Vec<_> = all
@@ -509,6 +548,7 @@ fn rebalancing_leaks_no_connections() {
             .filter(|l| names.iter().any(|name| l.contains(name)))
             .count()
     };
+
     wait_until_running(&a.consumer);
     wait_until("ten connections", || count() == 10);
     for n in 0..5 {
@@ -527,6 +567,7 @@ fn leases_expire_on_misconf_and_are_reacquired() {
     let server = server();
     let a = join(&server.url(), "a", "nodisk");
     wait_until_running(&a.consumer);
+
     let file = server.command(&["CONFIG", "GET", "dbfilename"]).unwrap();
     let file = server.dir().join(file.items()[1].text());
     let _ = std::fs::remove_file(&file);
@@ -534,6 +575,7 @@ fn leases_expire_on_misconf_and_are_reacquired() {
     server
         .command(&["CONFIG", "SET", "save", "3600 1"])
         .unwrap();
+
     let refuses = || {
         let _ = server.command(&["BGSAVE"]);
         let write = server.command(&["SET", "x", "y"]);
@@ -550,15 +592,18 @@ fn leases_expire_on_misconf_and_are_reacquired() {
         ])
         .is_empty()
     );
+
     std::fs::remove_dir_all(&file).unwrap();
     wait_until("writes to be accepted", || {
         let _ = server.command(&["BGSAVE"]);
         server.command(&["SET", "x", "y"]).is_ok()
     });
+
     let healed = Instant::now();
     wait_until("all partitions to be reacquired", || a.lanes().len() == 8);
     wait_until_running(&a.consumer);
     assert!(healed.elapsed() < ms(5000), "{:?}", healed.elapsed());
+
     fill(&server, "nodisk", &["0"]);
     a.seen.wait_for(8);
 }
@@ -568,6 +613,7 @@ fn stolen_lease_stops_only_that_lane() {
     let server = server();
     let a = join(&server.url(), "a", "robbed");
     wait_until_running(&a.consumer);
+
     let taken = ["HSET", "re:o:{robbed}:c", "5", "other|else#0badcafe"];
     server.command(&taken).unwrap();
     let ends = ["ZADD", "re:e:{robbed}:c", "1e15", "5"];
@@ -576,9 +622,11 @@ fn stolen_lease_stops_only_that_lane() {
     wait_until("the lane to end", || !a.lanes().contains(&5));
     wait_until("the messages of the other partitions", || a.seen.len() >= 7);
     assert_eq!(a.lanes().len(), 7, "{:#?}", logged(&["robbed"]));
+
     for p in a.lanes() {
         assert_eq!(a.connects(p), Some(1));
     }
+
     // The message may have been delivered, but the fence rejects its commit.
     assert_eq!(
         stored_position(&server, "robbed", "c", 5),
@@ -605,6 +653,7 @@ fn start_without_script_permission_lists_required_acl() {
         .unwrap();
     let user = ["ACL", "SETUSER", "default", "-@scripting"];
     server.command(&user).unwrap();
+
     let (_streams, builder) = member_builder(&server.url(), "a", "ungranted");
     let e = builder
         .handler(|_: &Message<'_>| Ok(()))

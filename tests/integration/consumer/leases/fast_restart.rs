@@ -35,6 +35,7 @@ fn child() {
         std::process::exit(2) // The parent has exited.
     });
     let _consumer = consumer.start().unwrap();
+
     for () in calls {
         redis::cmd("INCR").arg("calls").exec(&mut signal).unwrap();
     }
@@ -56,7 +57,8 @@ fn start_child(server: &PrivateServer, topic: &str, mode: Delivery, pod: &str) -
 #[cfg(target_os = "linux")]
 fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     start_child(&server, topic, delivery, "").kill();
     let roll_back = save_leases(&server, topic);
     let streams = open(&server.url(), topic, 2);
@@ -69,12 +71,14 @@ fn restart_without_a_name_takes_over_from_a_killed_process(Mode { delivery, .. }
         "{ownership}"
     );
     assert_eq!(seen.wait_for(1), ["in flight"]);
+
     roll_back();
     publish_to(&open(&server.url(), topic, 2), topic, 1, &["next"]);
     wait_until("the second takeover", || {
         let releases = logged(&[&format!("process that has exited (topic={topic} ")]);
         releases.len() == 2 && seen.all().contains(&"next".to_owned())
     });
+
     consumer.stop();
     let leases = format!("re:o:{{{topic}}}:c");
     assert_eq!(command_int(&server, &["EXISTS", &leases]), 0);
@@ -85,14 +89,19 @@ in_modes!(restart_without_a_name_takes_over_from_a_killed_process: ordered, work
 #[test]
 #[cfg(target_os = "linux")]
 fn frozen_process_keeps_its_leases_until_it_is_a_zombie() {
-    let (server, seen, topic, mode) = (server(), Seen::default(), "zombie", Delivery::Ordered);
+    let server = server();
+    let seen = Seen::default();
+    let topic = "zombie";
+    let mode = Delivery::Ordered;
     let mut child = start_child(&server, topic, mode, "");
     child.freeze();
+
     let streams = open(&server.url(), topic, 2);
     let consumer = recording(builder(&streams, topic, mode), &seen)
         .start()
         .unwrap();
     assert_eq!(consumer.owned(), [0; 0]);
+
     child.0.kill().unwrap();
     assert_eq!(seen.wait_for(1), ["in flight"]);
     assert_eq!(
@@ -103,9 +112,11 @@ fn frozen_process_keeps_its_leases_until_it_is_a_zombie() {
 
 fn restart_with_the_same_name_takes_over_from_a_frozen_process(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     let child = start_child(&server, topic, delivery, "a");
     child.freeze();
+
     let streams = open_as_pod(&server, topic, 2, "a");
     let consumer = recording(builder(&streams, topic, delivery), &seen)
         .start()
@@ -118,6 +129,7 @@ in_modes!(restart_with_the_same_name_takes_over_from_a_frozen_process: ordered, 
 fn live_process_with_the_same_name_stops_before_its_next_renewal(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
+
     // A second address bypasses the in-process duplicate check.
     let [(_, older, stale), (streams, _newer, seen)] =
         [server.url(), server.tcp_url()].map(|url| {
@@ -132,6 +144,7 @@ fn live_process_with_the_same_name_stops_before_its_next_renewal(Mode { delivery
         older.ownership().lease_state == LeaseState::Superseded
     });
     publish_to(&streams, topic, 0, &["next"]);
+
     // In a work queue, the older process may have fetched the message.
     older.stop();
     assert_eq!(seen.wait_for(1), ["next"]);

@@ -26,11 +26,13 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     fill_backlog(&server, "refused", 100);
     let a = slow_member(&server.url(), "refused", ms(100));
     wait_until_running(&a.consumer);
+
     let publisher = a.streams.publisher("refused").unwrap();
     let set = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
     };
+
     let refused = |description: &str| {
         let e = publisher.publish("k", "T", "x").unwrap_err();
         assert!(e.is_retryable(), "{description}: {e}");
@@ -46,7 +48,8 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
 
     // An outage longer than the lease TTL stops the lanes.
-    let (begun, url) = (Instant::now(), server.url());
+    let begun = Instant::now();
+    let url = server.url();
     thread::scope(|s| {
         // Returns an error once the script is killed.
         s.spawn(|| server.command(&["EVAL", "while true do end", "0"]));
@@ -57,6 +60,7 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     });
     let late = a.calls_between(begun + TTL + SCHEDULING_SLACK, begun + ms(3400));
     assert_eq!(late, 0, "handler calls started after the leases expired");
+
     let took = a.wait_for_call();
     println!("resumed after {took:?} from a busy script");
     assert!(took < RECOVERY_LIMIT, "{took:?}");
@@ -70,6 +74,7 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     thread::sleep(ms(3500));
     let late = a.calls_between(begun + TTL + SCHEDULING_SLACK, begun + ms(3400));
     assert_eq!(late, 0, "handler calls started after the leases expired");
+
     let took = a.wait_for_call();
     println!("resumed after {took:?} from a pause");
     assert!(took < RECOVERY_LIMIT, "{took:?}");
@@ -85,8 +90,10 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     wait_until("everything to be handled", || {
         (0..8).all(|p| stored_position(&server, "refused", "c", p) == tail(p))
     });
+
     drop(rest);
     let mut warnings = warned("refused");
+
     // Exclude unrelated lines that contain the word "refused".
     warnings.retain(|line| {
         line.contains("topic=refused consumer=c") || line.contains("topic=refused partition=")
@@ -103,14 +110,17 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
     let server = server();
     let url = server.url();
     fill(&server, "deleted37", &["0", "1"]);
-    let (a, b) = (join(&url, "a", "deleted37"), join(&url, "b", "deleted37"));
+    let a = join(&url, "a", "deleted37");
+    let b = join(&url, "b", "deleted37");
     wait_until_balanced(&[&a, &b]);
+
     // Lanes must be running to have a position in memory.
     wait_until_running(&a.consumer);
     wait_until_running(&b.consumer);
     wait_until("everything to be handled", || {
         a.seen.len() + b.seen.len() >= 16
     });
+
     let at = || {
         let all = (0..8).map(|p| stored_position(&server, "deleted37", "c", p));
         all.collect::<Vec<_>>()
@@ -118,8 +128,11 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
     wait_until("the positions to be committed", || {
         at() == last_ids(&server, "deleted37")
     });
-    let (before, lanes) = (at(), (a.lanes(), b.lanes()));
-    let (handled_a, handled_b) = (a.seen.len(), b.seen.len());
+
+    let before = at();
+    let lanes = (a.lanes(), b.lanes());
+    let handled_a = a.seen.len();
+    let handled_b = b.seen.len();
     let keys = ["p:{deleted37}:c", "p:{deleted37}:c:meta", "o:{deleted37}:c"];
     let more = ["e:{deleted37}:c", "m:{deleted37}"];
     let all = keys.iter().chain(&more).map(|key| format!("re:{key}"));
@@ -128,11 +141,13 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
     wait_until("the positions and leases to be restored", || {
         at() == before && lease_fields(&server, "deleted37").len() >= 10
     });
+
     thread::sleep(TTL);
     assert_eq!((a.lanes(), b.lanes()), lanes, "no second owner");
     for p in a.lanes() {
         assert_eq!(a.connects(p), Some(1), "lanes must not restart");
     }
+
     fill(&server, "deleted37", &["2"]);
     wait_until("more to be handled", || a.seen.len() + b.seen.len() >= 24);
     assert_eq!((a.seen.len(), b.seen.len()), (handled_a + 4, handled_b + 4));
@@ -147,17 +162,20 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
 #[test]
 fn key_eviction_is_warned_about_and_losses_are_reported() {
     const TOPIC: &str = "evicted37";
+
     capture_logs();
     let server = PrivateServer::builder().config("maxmemory 20mb");
     let server = server
         .config("maxmemory-policy allkeys-lru")
         .start()
         .unwrap();
+
     // A topic that rejects would keep the server below its limit.
     let topic = crate::support::retention::dropping().partitions(8);
     connect_admin(&server)
         .create(TOPIC, topic.max_len(1_000_000))
         .unwrap();
+
     let start = |pod| {
         let (streams, builder) = member_builder(&server.url(), pod, TOPIC);
         let seen = Seen::default();
@@ -169,12 +187,15 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         });
         (consumer.start().unwrap(), seen, streams)
     };
-    let (a, b) = (start("a"), start("b"));
+
+    let a = start("a");
+    let b = start("b");
     wait_until("the rebalance", || {
         a.0.owned().len() == 4 && b.0.owned().len() == 4
     });
     wait_until_running(&a.0);
     wait_until_running(&b.0);
+
     let endpoint = server.socket_path().display().to_string();
     let warning = ["WARN", &endpoint, "maxmemory-policy is allkeys-lru"];
     assert!(!logged(&warning).is_empty());
@@ -189,6 +210,7 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
                 .send(&Record::new("T", &*body).partition(n % 8))
                 .map(StreamId::from)
         };
+
         // Some servers return OOM intermittently while evicting.
         wait_until("the publish to succeed", || match publish() {
             Ok(id) => {
@@ -205,8 +227,10 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
             }
         });
     }
+
     let stats = server.command(&["INFO", "stats"]).unwrap().text();
     assert!(!stats.contains("evicted_keys:0\r"), "{stats}");
+
     // Stop evicting.
     server
         .command(&["CONFIG", "SET", "maxmemory", "0"])
@@ -221,13 +245,15 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         all.filter(|p| p.gaps > 0).map(|p| p.partition).collect()
     };
     let unreported = || {
-        let (handled, gap_partitions) = (handled(), with_gaps());
+        let handled = handled();
+        let gap_partitions = with_gaps();
         let missing = published.iter().filter(|m| !handled.contains(m));
         missing.filter(|(p, _)| !gap_partitions.contains(p)).count()
     };
     wait_until("each message to be processed or reported as a gap", || {
         unreported() == 0
     });
+
     let last = &published[2000..];
     wait_until("the last message of each partition", || {
         last.iter().all(|m| handled().contains(m))
@@ -240,6 +266,7 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
             ))
         })
     });
+
     let mut once = handled();
     println!(
         "{} of {} handled, gaps in {:?}",
@@ -247,6 +274,7 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         published.len(),
         with_gaps()
     );
+
     once.sort_unstable();
     let n = once.len();
     once.dedup();
@@ -255,6 +283,7 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         lease_fields(&server, TOPIC).len() >= 10
     });
     assert_eq!([a.0.owned(), b.0.owned()], owned, "no second owner");
+
     for (consumer, seen, _) in [&a, &b] {
         let of_others = seen.all();
         let of_others = of_others
@@ -272,11 +301,13 @@ fn positions_deleted_while_stopped_are_logged_at_start() {
     fill(&server, "missed37", &["0", "1"]);
     let first = join(&url, "a", "missed37");
     first.seen.wait_for(16);
+
     drop(first);
     let keys = ["DEL", "re:p:{missed37}:c"];
     server.command(&keys).unwrap();
     fill(&server, "missed37", &["2"]);
     let second = join(&url, "a", "missed37");
+
     // By default, a missing position means the start of the stream.
     let mut all = second.seen.wait_for(24);
     all.sort();
@@ -297,6 +328,7 @@ fn failed_commits_are_retried() {
         let memory = |p| a.consumer.position(p).map(|s| s.id);
         let all_stored = || (0..8).all(|p| stored_position(&server, topic, "c", p) == memory(p));
         wait_until("the positions to be committed", all_stored);
+
         let key = format!("re:p:{{{topic}}}:c");
         server.command(&["DEL", &key]).unwrap();
         server.command(&["SET", &key, "no hash"]).unwrap();
@@ -305,15 +337,18 @@ fn failed_commits_are_retried() {
         let expected = if persist == Commit::Message { 16 } else { 24 };
         assert_eq!(a.seen.len(), expected, "{persist:?}");
         assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
+
         server.command(&["DEL", &key]).unwrap();
         let healed = Instant::now();
         wait_until("the remaining messages", || a.seen.len() == 24);
         wait_until("the positions to be committed", all_stored);
+
         let took = healed.elapsed();
         println!("{persist:?}: all stored after {took:?}");
         assert!(took < RECOVERY_LIMIT, "{took:?}");
         assert_eq!(a.lanes().len(), 8);
     };
+
     thread::scope(|s| {
         s.spawn(|| run_case("lazy109", Commit::Interval));
         run_case("careful109", Commit::Message);
@@ -324,7 +359,8 @@ fn failed_commits_are_retried() {
 fn handler_slower_than_lease_ttl_keeps_partition() {
     let server = server();
     let (_streams, builder) = member_builder(&server.url(), "a", "slow110");
-    let (ttl, renew) = (ms(1200), ms(200));
+    let ttl = ms(1200);
+    let renew = ms(200);
     let short = |b: ConsumerBuilder| b.lease_ttl(ttl).lease_renew(renew);
     let calls = Seen::default();
     let all = calls.clone();
@@ -347,6 +383,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
     wait_until("the rebalance", || {
         a.owned().len() == 4 && b.owned_count() == 4
     });
+
     let owned = a.owned();
     let streams = open(&server.url(), "slow110", 8);
     publish_to(&streams, "slow110", owned[0], &["sleep"]);
@@ -357,6 +394,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
         "the calls must not be cancelled"
     );
     assert_eq!((a.owned(), b.seen.len()), (owned, 0), "no takeover");
+
     thread::sleep(2 * renew);
     assert_eq!(calls.len(), 2, "no redelivery");
 }
@@ -365,7 +403,8 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
 fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     let server = server();
     let (_streams, builder) = member_builder(&server.url(), "a", "later110");
-    let (ttl, renew) = (ms(1200), ms(200));
+    let ttl = ms(1200);
+    let renew = ms(200);
     let short = |b: ConsumerBuilder| b.lease_ttl(ttl).lease_renew(renew);
     let calls = Seen::default();
     let all = calls.clone();
@@ -388,6 +427,7 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     wait_until("the rebalance", || {
         a.owned().len() == 4 && b.owned_count() == 4
     });
+
     let owned = a.owned();
     let streams = open(&server.url(), "later110", 8);
     let ids = [(owned[0], "retried"), (owned[1], "blocked")]
@@ -398,6 +438,7 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
         ids.iter().all(is_stored)
     });
     assert!(begun.elapsed() > 3 * ttl);
+
     let all = calls.all();
     let of = |body: &str| all.iter().filter(|(b, ..)| b == body).count();
     assert!(of("retried") == 2 && of("blocked") >= 3, "{all:?}");
@@ -413,14 +454,17 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
         let relay = Relay::to(&server).unwrap();
         let a = join(&relay.url(), "a", &topic);
         assert_eq!(a.owned_count(), 8);
+
         relay.fault(Direction::Requests, Fault::BlackHole);
         if stops {
             a.consumer.stop();
         }
+
         let b = join(&server.url(), "b", &topic);
         wait_until("the successor to own all", || b.lanes().len() == 8);
         fill(&server, &topic, &["0"]);
         b.seen.wait_for(8);
+
         // Deliver the delayed requests.
         relay.heal();
         if stops {
@@ -429,6 +473,7 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
         } else {
             wait_until_balanced(&[&a, &b]);
         }
+
         fill(&server, &topic, &["1"]);
         wait_until("everything to be handled", || {
             a.seen.len() + b.seen.len() >= 16
@@ -442,6 +487,7 @@ fn late_release_or_renewal_does_not_affect_new_owner() {
 fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
     static FIRST: AtomicBool = AtomicBool::new(false);
     static SECOND: AtomicBool = AtomicBool::new(false);
+
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let publisher = open(&server.url(), "neighbour", 8);
@@ -464,21 +510,25 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
         .start()
         .unwrap();
     calls.wait_for(1);
+
     publish_to(&publisher, "neighbour", 1, &["other"]);
     calls.wait_for(2);
     relay.fault(Direction::Requests, Fault::BlackHole);
     FIRST.store(true, SeqCst);
     calls.wait_for(3);
     wait_until("the leases to expire", || a.owned().is_empty());
+
     thread::sleep(TTL / 5); // Let them expire on the server too.
     relay.heal();
     wait_until("the other partitions to be reacquired", || {
         a.owned().len() == 7
     });
     wait_until_running(&a);
+
     let mark = ["HSET", "re:p:{neighbour}:c", "__reset:1", "0-0"];
     server.command(&mark).unwrap();
     assert_eq!(calls.wait_for(4), ["first", "other", "second", "other"]);
+
     let before = call_count(&server, "evalsha");
     thread::sleep(ms(2000));
     let script_calls = call_count(&server, "evalsha") - before;
@@ -486,8 +536,10 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
         script_calls < 12,
         "{script_calls} calls, of which 5 are renewals"
     );
+
     SECOND.store(true, SeqCst);
     wait_until("the partition to be reacquired", || a.owned().len() == 8);
+
     // The uncommitted messages are redelivered.
     calls.wait_for(6);
 }
@@ -496,6 +548,7 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
 #[test]
 fn lane_outliving_shutdown_still_releases_lease() {
     static GATE: AtomicBool = AtomicBool::new(false);
+
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let (_streams, builder) = member_builder(&relay.url(), "a", "lingers");
@@ -513,11 +566,13 @@ fn lane_outliving_shutdown_still_releases_lease() {
         .unwrap();
     publish_to(&open(&server.url(), "lingers", 8), "lingers", 3, &["x"]);
     calls.wait_for(1);
+
     relay.fault(Direction::Replies, Fault::Delay(ms(30)));
     assert_eq!(a.stop().still_running, [3]);
     wait_until("the other leases to be released", || {
         lease_fields(&server, "lingers") == ["3"]
     });
+
     relay.reset();
     GATE.store(true, SeqCst);
     wait_until("the last lease to be released", || {
@@ -538,12 +593,14 @@ fn persist_none_resumes_from_memory_after_lease_expiry() {
     let a = a.start().unwrap();
     fill(&server, "memory", &["0", "1"]);
     seen.wait_for(16);
+
     relay.fault(Direction::Replies, Fault::BlackHole);
     wait_until("the leases to expire", || a.partitions().is_empty());
     relay.heal();
     wait_until("all partitions to be reacquired", || {
         a.partitions().len() == 8
     });
+
     fill(&server, "memory", &["2"]);
     wait_until("the last message of each partition", || {
         let all = seen.all();

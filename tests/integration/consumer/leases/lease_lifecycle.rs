@@ -29,34 +29,41 @@ fn new_partitions_are_balanced_and_read_from_start() {
             all.push((m.partition(), body));
             Ok(())
         });
+
         Member {
             consumer: consumer.start().unwrap(),
             streams,
             seen,
         }
     };
-    let (a, b) = (start("a"), start("b"));
+
+    let a = start("a");
+    let b = start("b");
     wait_until("the rebalance", || {
         a.lanes().len() == 2 && b.lanes().len() == 2
     });
     let before = [a.lanes(), b.lanes()];
+
     // Publish to the new partitions before any member has discovered them.
     fill(&server, "added", &["0", "1"]);
     wait_until_balanced(&[&a, &b]);
     wait_until("all messages to be processed", || {
         a.seen.len() + b.seen.len() >= 16
     });
+
     for (m, before) in [&a, &b].iter().zip(before) {
         for p in before {
             assert_eq!(m.connects(p), Some(1), "existing lanes must not restart");
         }
     }
+
     b.consumer.stop();
     wait_until_balanced(&[&a]);
     fill(&server, "added", &["2"]);
     wait_until("all messages to be processed", || {
         a.seen.len() + b.seen.len() >= 24
     });
+
     let mut all = [a.seen.all(), b.seen.all()].concat();
     all.sort();
     let n = all.len();
@@ -75,10 +82,12 @@ fn rebalance_does_not_wait_for_next_renewal() {
     let server = server();
     let a = join_as(&server.url(), "a", "seldom", rare_renewals);
     wait_until_running(&a.consumer);
+
     let joined = Instant::now();
     let b = join_as(&server.url(), "b", "seldom", rare_renewals);
     wait_until_balanced(&[&a, &b]);
     println!("shared after {:?}", joined.elapsed());
+
     // Half of the messages wait for the takeover.
     b.consumer.pause();
     fill(&server, "seldom", &["0"]);
@@ -86,6 +95,7 @@ fn rebalance_does_not_wait_for_next_renewal() {
     b.consumer.stop();
     wait_until_balanced(&[&a]);
     a.seen.wait_for(8);
+
     println!("all read after {:?}", stopped_at.elapsed());
     assert!(
         stopped_at.elapsed() < ms(1500),
@@ -105,11 +115,13 @@ fn deleted_leases_of_unreachable_member_are_not_taken_early() {
     wait_until_balanced(&[&a, &b]);
     wait_until_running(&a.consumer);
     wait_until_running(&b.consumer);
+
     let before = (a.lanes(), b.lanes());
     relay.fault(Direction::Requests, Fault::BlackHole);
     server
         .command(&["DEL", "re:o:{late-loss}:c", "re:e:{late-loss}:c"])
         .unwrap();
+
     // Allow several renewals and polls.
     thread::sleep(ms(2500));
     assert_eq!(
@@ -118,6 +130,7 @@ fn deleted_leases_of_unreachable_member_are_not_taken_early() {
         "four leases and one heartbeat"
     );
     assert_eq!((a.lanes(), b.lanes()), before);
+
     relay.heal();
     wait_until("all leases", || {
         lease_fields(&server, "late-loss").len() == 10
@@ -130,12 +143,18 @@ fn deleted_leases_of_unreachable_member_are_not_taken_early() {
 #[test]
 fn slow_renewal_reply_does_not_extend_local_lease() {
     const HASH: &str = "re:o:{slowly}:c";
+
     let server = server();
     let relay = Relay::to(&server).unwrap();
     fill_backlog(&server, "slowly", 20);
-    let (calls, cancellations, expired) = (Seen::default(), Seen::default(), Switch::default());
-    let (started, results, is_expired) = (calls.clone(), cancellations.clone(), expired.clone());
+    let calls = Seen::default();
+    let cancellations = Seen::default();
+    let expired = Switch::default();
+    let started = calls.clone();
+    let results = cancellations.clone();
+    let is_expired = expired.clone();
     let (_streams, builder) = member_builder(&relay.url(), "slow", "slowly");
+
     // The TTL must cover three delayed replies: two renewals and a poll between them.
     // Each lane stays in the first call of its batch until the lease has expired on the server.
     let builder = builder.lease_ttl(ms(3500)).handler(move |m| {
@@ -148,9 +167,11 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
     let consumer = builder.start().unwrap();
     calls.wait_for(8);
     relay.fault(Direction::Replies, Fault::Delay(ms(700)));
+
     // Allow some delayed renewals.
     thread::sleep(ms(4000));
     assert_eq!(consumer.ownership().lease_state, LeaseState::Held);
+
     relay.fault(Direction::Requests, Fault::BlackHole);
     let has_ended = || {
         let end = server.command(&["ZSCORE", "re:e:{slowly}:c", "0"]).unwrap();
@@ -161,17 +182,21 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
         let [seconds, micros] = [0, 1].map(|i| now.items()[i].text().parse::<f64>().unwrap());
         end <= seconds * 1e3 + micros / 1e3
     };
-    let (mut last_held, mut checked) = (Instant::now(), Instant::now());
+
+    let mut last_held = Instant::now();
+    let mut checked = Instant::now();
     wait_until("the leases to expire on the server", || {
         last_held = std::mem::replace(&mut checked, Instant::now());
         has_ended()
     });
+
     expired.turn_on();
     for cancelled in cancellations.wait_for(8) {
         let early = last_held
             .saturating_duration_since(cancelled.expect("the local lease should expire first"));
         assert!(early < ms(500), "cancelled {early:?} before the expiry");
     }
+
     wait_until("the lanes to stop", || consumer.partitions().is_empty());
     assert_eq!(
         calls.len(),
@@ -184,17 +209,21 @@ fn slow_renewal_reply_does_not_extend_local_lease() {
 fn reset_is_applied_only_by_partition_owner() {
     let server = server();
     let url = server.url();
-    let (a, b) = (join(&url, "a", "onereset"), join(&url, "b", "onereset"));
+    let a = join(&url, "a", "onereset");
+    let b = join(&url, "b", "onereset");
     wait_until_balanced(&[&a, &b]);
+
     fill(&server, "onereset", &["0", "1"]);
     wait_until("all messages to be processed", || {
         a.seen.len() == 8 && b.seen.len() == 8
     });
+
     let p = b.lanes()[0];
     let reset = open(&url, "onereset", 8).admin();
     let reset = reset.reset("onereset", "c", ResetTo::Start);
     reset.partition(p).repeat().force().apply().unwrap();
     b.seen.wait_for(10);
+
     thread::sleep(2 * RENEW);
     assert_eq!((a.seen.len(), b.seen.len()), (8, 10));
     let found = format!("event=reset_found topic=onereset consumer=c partition={p}");
@@ -217,11 +246,14 @@ fn standby_member_is_healthy_and_takes_over() {
         let consumer = recording(builder, &seen).start().unwrap();
         (consumer, seen, streams)
     };
-    let (a, b) = (start("a"), start("b"));
+    let a = start("a");
+
+    let b = start("b");
     wait_until("both members in the ownership map", || {
         b.0.ownership().members.len() == 2 && b.0.ownership().is_fully_assigned()
     });
     assert!(b.0.owned().is_empty());
+
     thread::sleep(3 * RENEW);
     for m in [&a, &b] {
         let health = m.2.health();
@@ -240,6 +272,7 @@ fn standby_member_is_healthy_and_takes_over() {
         1,
         "an unchanged assignment is logged once"
     );
+
     a.0.stop();
     publish(&b.2, "spare", 0..1);
     b.1.wait_for(1);
@@ -267,11 +300,13 @@ fn trimmed_messages_and_partial_drain_are_logged() {
     wait_until("the log line", || logged(&begins).len() == 1);
     let all = logged(&["event=trimmed_before_start topic=about "]);
     assert_eq!(all.len(), 1, "{all:?}");
+
     // Limit this member so that it drains only part of the topic.
     let b = join_as(&server.url(), "b", "about", |b| b.max_partitions(1));
     wait_until("the rebalance", || {
         b.owned_count() == 1 && a.owned_count() == 7
     });
+
     b.consumer.drain(WAIT_TIMEOUT).unwrap();
     let drained = [
         "INFO",
@@ -280,6 +315,7 @@ fn trimmed_messages_and_partial_drain_are_logged() {
     ];
     assert_eq!(logged(&drained).len(), 1);
     wait_until("the takeover of all partitions", || a.owned_count() == 8);
+
     a.consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         logged(&["topic=about consumer=c", "drained"]).len(),

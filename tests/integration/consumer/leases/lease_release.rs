@@ -25,12 +25,14 @@ return persistent";
 fn leases_always_expire_and_release_removes_only_own() {
     let server = server();
     let streams = open(&server.url(), "own-leases", 4);
-    let (hash, set) = ("re:o:{own-leases}:c", "re:e:{own-leases}:c");
+    let hash = "re:o:{own-leases}:c";
+    let set = "re:e:{own-leases}:c";
     let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
         let _stop_guard = StopOnDrop(&stop_flag);
         let watching = s.spawn(|| {
-            let (mut polls, mut held) = (0, 0);
+            let mut polls = 0;
+            let mut held = 0;
             while !stop_flag.load(SeqCst) {
                 let persistent =
                     run_command(&server, &["EVAL", FIELDS_WITHOUT_EXPIRY, "2", hash, set]);
@@ -40,6 +42,7 @@ fn leases_always_expire_and_release_removes_only_own() {
             }
             (polls, held)
         });
+
         for _ in 0..5 {
             let seen = Seen::default();
             let consumer = recording(
@@ -53,10 +56,12 @@ fn leases_always_expire_and_release_removes_only_own() {
             wait_until_running(&consumer);
             consumer.stop();
         }
+
         stop_flag.store(true, SeqCst);
         let (polls, held) = watching.join().unwrap();
         assert!(polls > 0 && held > 0, "{polls} {held}");
     });
+
     let seen = Seen::default();
     let consumer = recording(
         streams
@@ -67,10 +72,12 @@ fn leases_always_expire_and_release_removes_only_own() {
     );
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     let successor = "0f0f0f0f-0000-4000-8000-000000000000|other#0badcafe";
     run_command(&server, &["HSET", hash, "1", successor]);
     consumer.stop();
     assert_eq!(run_command(&server, &["HGET", hash, "1"]).text(), successor);
+
     // The wait is shorter than the lease TTL, so expiry cannot satisfy it.
     wait_until("the consumer's own leases to be released", || {
         ["0", "2", "3"].map(|p| command_int(&server, &["HEXISTS", hash, p])) == [0; 3]
@@ -91,30 +98,38 @@ fn late_shutdown_does_not_release_new_owners_lease() {
             }
             false
         });
+
         let builder = builder
             .shutdown_timeout(Duration::from_secs(1))
             .block_timeout(ms(100));
         (builder.handler(handle).start().unwrap(), streams)
     };
+
     let claim = || run_command(&server, &["HGET", "re:o:{late-release}:c", "0"]);
-    let (slow, first, second) = (Switch::default(), Seen::default(), Seen::default());
+    let slow = Switch::default();
+    let first = Seen::default();
+    let second = Seen::default();
     let publisher = open(&server.url(), "late-release", 1);
     let (retired, streams) = start("a", &first, &slow);
     publish_to(&publisher, "late-release", 0, &["slow"]);
     first.wait_for(1);
+
     retired.stop();
     let released = Switch::default();
     released.turn_on();
     let (successor, _streams) = start("b", &second, &released);
     second.wait_for(1);
+
     let new_lease = claim();
     slow.turn_on();
     drop((retired, streams));
     thread::sleep(ms(300)); // three renewals
     assert_eq!((claim(), successor.owned()), (new_lease, vec![0]));
+
     publish_to(&publisher, "late-release", 0, &["next"]);
     assert_eq!(bodies(&second.wait_for(2)), ["slow", "next"]);
     assert_eq!(first.len(), 1);
+
     successor.stop();
     wait_until("the lease to be released", || claim() == Reply::Nil);
 }

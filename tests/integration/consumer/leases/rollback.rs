@@ -35,13 +35,15 @@ fn restarted_instance_continues_after_a_failover_restores_its_predecessor() {
         |b| b.assignment(Assignment::Static { index: 0, count: 1 }),
     ];
     for configure in configs {
-        let (server, topic) = (server(), &*unique_topic());
+        let server = server();
+        let topic = &*unique_topic();
         let start = || join_as(&server.url(), "a", topic, |b| configure(b).lease_ttl(HOUR));
         let predecessor = start();
         let roll_back = save_leases(&server, topic);
         predecessor.consumer.stop();
         let a = start();
         wait_until_running(&a.consumer);
+
         roll_back();
         fill(&server, topic, &["next"]);
         a.seen.wait_for(8);
@@ -50,6 +52,7 @@ fn restarted_instance_continues_after_a_failover_restores_its_predecessor() {
         wait_until("the renewal", || {
             command_text(&server, &heartbeat).ends_with(&me.epoch)
         });
+
         thread::sleep(RENEW);
         for event in ["instance_superseded", "leases_deleted"] {
             assert_eq!(logged(&[event, &format!("topic={topic} ")]), [""; 0]);
@@ -59,7 +62,9 @@ fn restarted_instance_continues_after_a_failover_restores_its_predecessor() {
 
 #[test]
 fn failover_after_a_restart_with_other_partitions_leaves_none_unassigned() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
+
     // Without a scheduled renewal, no member adopts a partition that its planned owner leaves free.
     let slow = |b: ConsumerBuilder| b.lease_ttl(HOUR).lease_renew(HOUR / 3);
     let predecessor = join_as(&server.url(), "a", topic, |b| {
@@ -67,12 +72,14 @@ fn failover_after_a_restart_with_other_partitions_leaves_none_unassigned() {
     });
     let b = join_as(&server.url(), "b", topic, slow);
     wait_until_balanced(&[&predecessor, &b]);
+
     let roll_back = save_leases(&server, topic);
     predecessor.consumer.stop();
     wait_until_balanced(&[&b]);
     let a = join_as(&server.url(), "a", topic, slow);
     wait_until_balanced(&[&a, &b]);
     assert_eq!(a.consumer.owned(), [4, 5, 6, 7]);
+
     roll_back();
     wait_until("the takeover", || a.lanes() == [0, 1, 2, 7]);
     wait_until_balanced(&[&a, &b]);
@@ -85,7 +92,8 @@ fn failover_after_a_restart_with_other_partitions_leaves_none_unassigned() {
 #[test]
 fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
     let check = |is_static: bool, joins_later: bool| {
-        let (server, topic) = (server(), &*unique_topic());
+        let server = server();
+        let topic = &*unique_topic();
         let relay = Relay::to(&server).unwrap();
         let start = |url: &str, pod, index| {
             join_as(url, pod, topic, |b| {
@@ -101,6 +109,7 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
         if let Some(b) = &survivor {
             wait_until_balanced(&[&frozen, b]);
         }
+
         relay.fault(Direction::Requests, Fault::BlackHole);
         set_clock_back(&server, topic);
         let survivor = survivor.unwrap_or_else(|| start(&server.url(), "b", 1));
@@ -111,9 +120,11 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
                 ownership.members.len() == 1 && ownership.is_fully_assigned() != is_static
             },
         );
+
         relay.refuse_new(true).unwrap();
         relay.reset();
     };
+
     thread::scope(|s| {
         for (is_static, joins_later) in [(false, false), (false, true), (true, false), (true, true)]
         {
@@ -124,7 +135,8 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
 
 #[test]
 fn leases_of_a_foreign_member_expire_although_the_clock_was_set_back() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     let a = join(&server.url(), "a", topic);
     add_foreign_member(&server, topic, "4000", &["0", "1"]);
     wait_until("the lost leases", || a.owned_count() < 8);
@@ -135,11 +147,13 @@ fn leases_of_a_foreign_member_expire_although_the_clock_was_set_back() {
 /// A RedisEvents member takes no more partitions if the topic has grown since it started.
 #[test]
 fn partitions_are_offered_only_once_to_a_foreign_member() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     add_foreign_member(&server, topic, "600000", &["0", "1"]);
     let members =
         ["a", "b"].map(|pod| join_as(&server.url(), pod, topic, |b| b.shutdown_timeout(SECOND)));
     let counts = || members.each_ref().map(Member::owned_count);
+
     // Each offer lasts 15 s.
     assert!(
         eventually(29 * SECOND, || counts() == [3, 3]),

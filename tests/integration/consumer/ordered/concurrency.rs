@@ -62,10 +62,12 @@ fn keys_and_keyless_messages_use_all_workers_but_no_more() {
             };
             case.send(&Record::new("T", "hold").key(key).partition(0));
         }
+
         let instance = case.start(|b| b);
         case.gate.wait_for(WORKERS as usize - 1);
         thread::sleep(SHORT);
         assert_eq!(case.calls.len(), WORKERS as usize);
+
         case.gate.open();
         instance.finish();
         assert_eq!(case.processed.len(), 2 * WORKERS as usize);
@@ -76,6 +78,7 @@ fn keys_and_keyless_messages_use_all_workers_but_no_more() {
 #[test]
 fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
     const LOOK_AHEAD: usize = 64; // 32 reads of 2 messages.
+
     for (word, keys) in [("hold", 3), ("block", 9), ("later", 9), ("fail", 9)] {
         let case = keyed();
         let first = publish_keys(&case, ["first"])[0];
@@ -85,10 +88,13 @@ fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
         for _ in 0..LOOK_AHEAD {
             case.send(&Record::new("T", "same key").key(&waiting[0]).partition(0));
         }
+
         let last = publish_keys(&case, ["last"])[0];
-        let (release, obey) = (Switch::default(), case.handler());
+        let release = Switch::default();
+        let obey = case.handler();
         let released = release.clone();
         let handler = move |m: &Message<'_>| if released.is_on() { Ok(()) } else { obey(m) };
+
         let configure = |b: ConsumerBuilder| {
             let b = b.on_error(OnError::DeadLetter).retries(1_000_000);
             b.retry_backoff_with(|_| ms(5)).batch_size(2)
@@ -101,6 +107,7 @@ fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
         wait_until("the commit", || position(&case) == Some(first));
         let e = case.streams.admin().progress(&case.topic, "c").unwrap();
         assert!(!e.partitions[0].is_caught_up());
+
         thread::sleep(3 * SHORT);
         assert_eq!(case.processed.len(), processed, "{word}");
         assert_eq!(
@@ -128,10 +135,12 @@ fn look_ahead_is_limited_in_bytes() {
         let key = if n < 50 { "other" } else { "hold" };
         case.send(&Record::new("T", "x".repeat(4096)).key(key).partition(0));
     }
+
     publish_keys(&case, ["last"]);
     let instance = case.start(|b| b.batch_bytes(4096).batch_size(10));
     case.processed.wait_for(50);
     wait_until_held(&instance, holder);
+
     thread::sleep(3 * SHORT);
     assert_eq!(case.processed.len(), 50);
     case.gate.open();
@@ -155,6 +164,7 @@ fn drain_and_stop_do_not_pass_a_waiting_message_or_repeat_dead_letters() {
         let e = instance.with(|c| c.drain(SECOND)).unwrap_err();
         assert!(e.to_string().contains(&ids[1].to_string()), "{e}");
         assert_eq!(position(&case), Some(ids[0]));
+
         let letters = case.dead_letters();
         assert_eq!(
             sorted(letters.iter().map(|l| l.first_id).collect()),
@@ -162,8 +172,10 @@ fn drain_and_stop_do_not_pass_a_waiting_message_or_repeat_dead_letters() {
         );
         letters.iter().map(|l| l.id).collect::<Vec<_>>()
     };
+
     let stored = run();
     assert_eq!(run(), stored);
+
     // A message whose dead letter was deleted would otherwise be lost.
     dead_letter_admin(&case.streams, &case.topic)
         .delete_all()
@@ -192,6 +204,7 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
         let reset = case.streams.admin().reset(&case.topic, "c", to);
         reset.force().repeat().apply().unwrap();
     }
+
     fn replace_stream(case: &Case, last: &str) {
         let key = stream_key(&case.topic, 0);
         case.redis(&format!("DEL {key}"));
@@ -199,7 +212,9 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
             case.redis(&format!("XADD {key} {id} t T k {body} b {body}"));
         }
     }
+
     type Change = fn(&Case);
+
     let changes: [(&str, Change, &[&str]); 8] = [
         ("nothing", |_| {}, &["later"]),
         (
@@ -216,6 +231,7 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
                         .unwrap()
                         .consumer(&case.topic),
                 );
+
                 let calls = Seen::default();
                 let record = calls.clone();
                 let consumer = builder.handler(move |_| {
@@ -310,11 +326,13 @@ fn committed_messages_after_a_waiting_one_do_not_run_again_after_a_crash() {
         let value = case.redis(&ranges).text();
         value.ends_with(&last) && value.split(' ').count() == 5
     });
+
     let owners = format!("re:o:{{{}}}:c", case.topic);
     case.redis(&format!("HSET {owners} 0 thief"));
     wait_until("the loss of the lease", || {
         first.with(Consumer::owned).is_empty()
     });
+
     first.stop();
     case.redis(&format!("HDEL {owners} 0"));
     case.consume(|b| b, |_| Ok(()));
@@ -325,13 +343,13 @@ fn committed_messages_after_a_waiting_one_do_not_run_again_after_a_crash() {
 #[test]
 fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease() {
     const PER_STEP: usize = 150;
+
     let seed = fastrand::u64(..);
     let mut random = fastrand::Rng::with_seed(seed);
     let case = Case::new(Mode::named("keyed"), 3);
-    let (release, publisher) = (
-        Switch::default(),
-        case.streams.publisher(&case.topic).unwrap(),
-    );
+    let release = Switch::default();
+    let publisher = case.streams.publisher(&case.topic).unwrap();
+
     let start = |pod: usize, batch_size| {
         let released = release.clone();
         let handler = move |m: &Message<'_>| {
@@ -342,12 +360,15 @@ fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease()
             }
             Ok(())
         };
+
         let configure = |b: ConsumerBuilder| b.lease_renew(SHORT).batch_size(batch_size);
         case.start_as(&format!("pod{pod}"), configure, handler)
             .unwrap()
     };
+
     let mut published = BTreeMap::<String, Vec<StreamId>>::new();
-    let (mut instances, mut graceful_calls) = (vec![start(0, 10)], 0);
+    let mut instances = vec![start(0, 10)];
+    let mut graceful_calls = 0;
     for step in 1..=16 {
         let key = |_| (random.u32(..8) * random.u32(..8)).to_string();
         let keys: Vec<_> = (0..PER_STEP).map(key).collect();
@@ -357,16 +378,21 @@ fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease()
             ids.push(ack.unwrap().id);
         }
         case.processed.wait_for((step - 1) * PER_STEP / 2 + 1);
+
         thread::sleep(ms(random.u64(..150)));
         if step == 10 {
             graceful_calls = case.processed.len();
         }
+
         if step >= 10 && random.bool() {
             // The lane ends without a commit, as in a crash.
-            let (p, key) = (random.u32(..3), format!("re:o:{{{}}}:c", case.topic));
+            let p = random.u32(..3);
+            let key = format!("re:o:{{{}}}:c", case.topic);
             case.redis(&format!("HSET {key} {p} thief"));
             wait_until("the loss of the lease", || {
-                (instances.iter()).all(|i| !i.with(Consumer::owned).contains(&p))
+                instances
+                    .iter()
+                    .all(|i| !i.with(Consumer::owned).contains(&p))
             });
             case.redis(&format!("HDEL {key} {p}"));
         } else if instances.len() == 1 || instances.len() == 2 && random.bool() {
@@ -375,6 +401,7 @@ fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease()
             instances.swap_remove(random.usize(..instances.len()));
         }
     }
+
     release.turn_on();
     instances[0].wait_until_committed();
 
@@ -410,15 +437,18 @@ fn records_of_deleted_dead_letters_are_pruned() {
 fn gap_does_not_move_the_position_past_a_running_call() {
     const ADD_AND_TRIM: &str =
         "redis.call('XADD', KEYS[1], '*', 'b', '') redis.call('XTRIM', KEYS[1], 'MAXLEN', 0)";
+
     let case = keyed();
     let ids = publish_keys(&case, ["a", "hold"]);
     let instance = case.start(|b| b);
     wait_until_held(&instance, ids[1]);
+
     run_command(
         &case.server,
         &["EVAL", ADD_AND_TRIM, "1", &stream_key(&case.topic, 0)],
     );
     wait_until("the gap", || instance.total(|p| p.lost) == 1);
+
     thread::sleep(3 * SHORT);
     assert_eq!(position(&case), Some(ids[0]));
     case.gate.open();
@@ -431,12 +461,15 @@ fn gap_does_not_move_the_position_past_a_running_call() {
 #[test]
 fn message_of_a_replaced_stream_does_not_move_the_position() {
     let case = keyed();
-    let (key, old) = (stream_key(&case.topic, 0), publish_keys(&case, ["hold"])[0]);
+    let key = stream_key(&case.topic, 0);
+    let old = publish_keys(&case, ["hold"])[0];
     let instance = case.start(|b| b);
     wait_until_held(&instance, old);
+
     case.redis(&format!("DEL {key}"));
     case.redis(&format!("XADD {key} 5-0 t T k new b new"));
     wait_until("the gap", || instance.total(|p| p.gaps) == 1);
+
     case.gate.open();
     assert_eq!(case.processed.wait_for(2)[1].body, "new");
     instance.stop();
@@ -452,10 +485,12 @@ fn restored_copy_of_the_stream_does_not_move_the_position_past_a_waiting_message
     publish_keys(&case, ["lost"]);
     let instance = case.start(|b| b);
     case.processed.wait_for(3);
+
     case.redis(&format!("COPY copy {key} REPLACE"));
     wait_until("the gap", || instance.total(|p| p.gaps) == 1);
     publish_keys(&case, ["new"]);
     wait_until("the new message", || !case.attempts("new").is_empty());
+
     instance.stop();
     assert!(position(&case) < Some(ids[1]));
     assert_eq!(instance.total(|p| p.gaps), 1);
@@ -468,16 +503,19 @@ fn reset_discards_the_look_ahead_after_the_running_calls() {
     let ids = publish_keys(&case, ["later", "hold", "a", "b"]);
     let instance = case.start(|b| b);
     case.processed.wait_for(2);
+
     let reset = case
         .streams
         .admin()
         .reset(&case.topic, "c", ResetTo::Id(ids[2]));
     reset.discard().repeat().force().apply().unwrap();
     wait_for_log(&["event=reset_found", &case.topic]);
+
     thread::sleep(3 * SHORT);
     assert_eq!(case.attempts("b"), [1]);
     case.gate.open();
     wait_until("the commit", || position(&case) == Some(ids[3]));
+
     instance.finish();
     assert_eq!(bodies(&case.processed.all()), ["a", "b", "b", "hold"]);
 }
@@ -491,11 +529,13 @@ fn replay_waits_for_running_calls_but_not_for_a_blocked_key() {
     let _instance = case.start_as("a", |b| b, handler).unwrap();
     let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
     case.gate.wait_for(0);
+
     dead_letter_admin(&case.streams, &case.topic)
         .replay(&[letter.id])
         .unwrap();
     thread::sleep(5 * SHORT);
     assert_eq!(case.processed.len(), 0);
+
     case.gate.open();
     case.processed.wait_for(2);
     publish_keys(&case, ["a"]);
@@ -505,6 +545,7 @@ fn replay_waits_for_running_calls_but_not_for_a_blocked_key() {
 #[test]
 fn unsupported_combinations_are_refused_with_the_reason() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
     let cases: [(Configure, &str); 4] = [
         (|b| b.commit(Commit::Batch), "commit"),
         (|b| b.commit(Commit::Message), "commit"),
@@ -516,10 +557,12 @@ fn unsupported_combinations_are_refused_with_the_reason() {
         let e = e.unwrap_err().to_string();
         assert!(e.contains("concurrency") && e.contains(reason), "{e}");
     }
+
     // A high-water mark would skip the messages that finish late.
     let case = keyed();
     publish_keys(&case, ["a"]);
     let forwarder = case.streams.forwarder("out").unwrap();
+
     let forward = move |m: &Message<'_>| {
         let _ = forwarder.forward(&SourcePosition::from_message(m), &[Record::new("T", "")])?;
         Ok(())
@@ -541,6 +584,7 @@ fn test_consumer_holds_up_only_the_waiting_key() {
         ] {
             case.send(&Record::new("T", body).key(key).partition(0));
         }
+
         if case.mode.is_double {
             case.expect(|b| b, &[Blocked, Processed, Pending, Blocked, Processed]);
         } else {
@@ -592,6 +636,7 @@ fn only_the_poison_message_among_many_keys_fails() {
         });
         return drop(consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap());
     }
+
     // The slow key keeps the position more than one read before the poison message.
     let case = keyed();
     publish_keys(&case, ["slow"; 10]);
@@ -599,6 +644,7 @@ fn only_the_poison_message_among_many_keys_fails() {
     let poison = publish_keys(&case, ["poison", "last"])[0];
     let mut exits = (0..8).map(|_| start_child(&case, "a").0.wait().unwrap().code());
     assert_eq!(exits.find(|code| *code != Some(9)), Some(Some(0)));
+
     let letters = case.dead_letters();
     assert_eq!(
         letters.iter().map(|l| l.first_id).collect::<Vec<_>>(),
@@ -620,14 +666,17 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
         wait_until("the other key", || {
             streams.partitions().iter().any(|p| p.handled == 1)
         });
+
         thread::sleep(SECOND);
         process::exit(9);
     }
+
     let case = keyed();
     publish_keys(&case, ["later"]);
     for _ in 0..3 {
         assert_eq!(start_child(&case, "a").0.wait().unwrap().code(), Some(9));
     }
+
     let _instance = case.start(|b| b);
     publish_keys(&case, ["b"]);
     assert_eq!(bodies(&case.processed.wait_for(1)), ["b"]);
@@ -638,7 +687,8 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
 #[test]
 fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
     if let Some((streams, builder, _)) = child_builder() {
-        let (own, publishing) = (process::id().to_string(), streams.clone());
+        let own = process::id().to_string();
+        let publishing = streams.clone();
         let consumer = builder.handler(move |m| {
             if m.body() == b"later" {
                 return Err(LedgerDown).or_retry_after(HOUR);
@@ -651,17 +701,20 @@ fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
                 thread::sleep(2 * SECOND);
                 process::exit(9);
             }
+
             Ok(())
         });
         let _consumer = consumer.start().unwrap();
         return thread::sleep(WAIT_TIMEOUT);
     }
+
     let case = keyed();
     publish_keys(&case, ["later"]);
     for _ in 0..2 {
         publish_keys(&case, ["a"]);
         assert_eq!(start_child(&case, "a").0.wait().unwrap().code(), Some(9));
     }
+
     let _instance = case.start(|b| b);
     case.processed.wait_for(1);
     assert_eq!(case.logged(&["event=poison_suspected"]), [""; 0]);
@@ -681,6 +734,7 @@ fn poison_message_behind_a_retried_message_of_its_key_fails() {
         let consumer = consumer.commit_interval(5 * SECOND).start().unwrap();
         return drop(consumer.drain(WAIT_TIMEOUT).unwrap());
     }
+
     let case = keyed();
     let send = |body| case.send(&Record::new("T", body).key("k").partition(0));
     let ids = ["fail", "poison"].map(send);
@@ -695,24 +749,28 @@ fn poison_message_behind_a_retried_message_of_its_key_fails() {
 fn order_per_key_holds_through_rebalances_and_kills() {
     const KEYS: u32 = 40;
     const PER_KEY: u32 = 150;
+
     if let Some((_streams, builder, name)) = child_builder() {
         let log = File::options()
             .create(true)
             .append(true)
             .open(env::var("LOG").unwrap());
-        let (log, epochs) = (log.unwrap(), Arc::<[AtomicU32; 4]>::default());
+        let log = log.unwrap();
+        let epochs = Arc::<[AtomicU32; 4]>::default();
         let assigned = Arc::clone(&epochs);
         let consumer = builder
             .lease_ttl(2 * leases::TTL)
             .lease_renew(SHORT)
             .on_assigned(move |p| _ = assigned[p as usize].fetch_add(1, SeqCst))
             .handler(move |m| {
-                let (p, n) = (m.partition(), body_text(m).parse::<u64>()?);
+                let p = m.partition();
+                let n = body_text(m).parse::<u64>()?;
                 let owner = format!("{name}{}", epochs[p as usize].load(SeqCst));
                 let write = |event| {
                     (&log).write_all(format!("{event} {owner} {p} {} {n}\n", m.key()).as_bytes())
                 };
                 write("start")?;
+
                 let choice = (m.id().seq() + n) % 20;
                 thread::sleep(ms(choice));
                 if choice == 0 && m.attempt() == 1 {
@@ -728,6 +786,7 @@ fn order_per_key_holds_through_rebalances_and_kills() {
         let _consumer = consumer.start().unwrap();
         return drop(io::stdin().read_line(&mut String::new()));
     }
+
     let case = Case::new(Mode::named("keyed"), 4);
     let record =
         |n: u32| Record::new("T", (n / KEYS + 1).to_string()).key(format!("k{}", n % KEYS));
@@ -738,6 +797,7 @@ fn order_per_key_holds_through_rebalances_and_kills() {
         .unwrap()
         .send_batch(&records);
     assert!(acks.iter().all(Result::is_ok));
+
     let log = || fs::read_to_string(case.server.dir().join("calls")).unwrap_or_default();
     let wait_for_calls = |name: &str| {
         let done = format!("done {name}");
@@ -751,6 +811,7 @@ fn order_per_key_holds_through_rebalances_and_kills() {
     a.kill();
     writeln!(b.0.stdin.as_mut().unwrap()).unwrap();
     assert!(b.0.wait().unwrap().success());
+
     wait_up_to(3 * WAIT_TIMEOUT, "all commits", || {
         let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
         progress
@@ -761,7 +822,8 @@ fn order_per_key_holds_through_rebalances_and_kills() {
 
     let log = log();
     // By partition: the owner and the keys of its running calls. By key: the last owner, its last number and the highest.
-    let (mut running, mut keys) = (BTreeMap::new(), BTreeMap::new());
+    let mut running = BTreeMap::new();
+    let mut keys = BTreeMap::new();
     for line in log.lines() {
         let [event, owner, p, key, n] = line.split(' ').collect::<Vec<_>>().try_into().unwrap();
         let n: u32 = n.parse().unwrap();
@@ -773,6 +835,7 @@ fn order_per_key_holds_through_rebalances_and_kills() {
             );
             (*previous, *calls) = (owner, BTreeSet::new());
         }
+
         let (last_owner, last, highest) = keys.entry(key).or_insert((owner, 0, 0));
         if event == "start" {
             assert!(calls.insert(key), "{line} overlaps");
@@ -783,14 +846,18 @@ fn order_per_key_holds_through_rebalances_and_kills() {
                 n <= *highest + 1
             };
             assert!(is_next, "{line} follows {last}");
-            (*last_owner, *last) = (owner, n - 1);
+            *last_owner = owner;
+            *last = n - 1;
         } else {
             assert!(calls.remove(key), "{line}");
         }
+
         if event == "done" {
-            (*last, *highest) = (n, n.max(*highest));
+            *last = n;
+            *highest = n.max(*highest);
         }
     }
+
     assert_eq!(keys.len(), KEYS as usize);
     assert!(
         keys.values().all(|(_, last, _)| *last == PER_KEY),
@@ -812,12 +879,14 @@ fn call_that_fails_during_a_pause_releases_its_worker() {
         let instance = case.start_as("a", |b| b.concurrency(1), handler).unwrap();
         case.gate.wait_for(0);
         assert!(instance.with(|c| c.pause_partition(0)));
+
         case.gate.open();
         case.publish(1, &["b"]);
         wait_until(&format!("the other partition in mode {mode}"), || {
             case.processed.len() == 1
         });
         assert!(instance.with(|c| c.resume_partition(0)));
+
         instance.finish();
         assert_eq!(case.dead_letters().len(), 1);
     }

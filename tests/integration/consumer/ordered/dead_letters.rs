@@ -35,7 +35,8 @@ fn last_ids(letters: &[DeadLetter]) -> Vec<StreamId> {
 
 /// Returns the raw fields of an entry.
 fn fields(server: &PrivateServer, topic: &str, id: StreamId) -> Vec<(String, String)> {
-    let (key, id) = (format!("re:s:{{{topic}}}:0"), id.to_string());
+    let key = format!("re:s:{{{topic}}}:0");
+    let id = id.to_string();
     let range = server.command(&["XRANGE", &key, &id, &id]).unwrap();
     let pair = |p: &[Reply]| (p[0].text(), p[1].text());
     let entry = range.items()[0].items()[1].items();
@@ -85,6 +86,7 @@ fn odd_entries(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
 #[test]
 fn malformed_entry_is_dead_lettered_with_all_fields() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
     let policy: Configure = |b| b.on_error(OnError::DeadLetter).retries(3);
     let hook: Configure = |b| {
         let malformed = |e: &Failure| {
@@ -93,6 +95,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         };
         b.on_error(OnError::Skip).classify(malformed)
     };
+
     let server = server();
     for (topic, configure) in [("odd-policy", policy), ("odd-hook", hook)] {
         let streams = open(&server.url(), topic, 1);
@@ -108,6 +111,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
         assert_eq!(seen.all(), [ids[3]], "only the valid message is delivered");
         let letters = read_dead_letters(&streams, topic);
         assert_eq!(last_ids(&letters), ids);
+
         for (letter, id) in letters.iter().zip(&ids) {
             assert_eq!(dead_letter_fields(letter), fields(&server, topic, *id));
             let reason = if *id == ids[3] {
@@ -117,10 +121,12 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             };
             assert_eq!(letter.reason, Some(reason));
         }
+
         let present: Vec<_> = letters
             .iter()
             .map(|l| (l.body().is_some(), l.key().is_some()))
             .collect();
+
         // Absent and empty fields stay distinct.
         assert_eq!(
             present,
@@ -132,6 +138,7 @@ fn malformed_entry_is_dead_lettered_with_all_fields() {
             "the last occurrence of a field wins"
         );
     }
+
     // Under `skip` without the hook, malformed entries are skipped.
     let streams = open(&server.url(), "odd-skip", 1);
     drop(streams.publisher("odd-skip").unwrap());
@@ -161,16 +168,19 @@ fn dead_letter_keeps_fields_and_truncates_error() {
         .traceparent("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
     publisher.send(&full).unwrap();
     publisher.publish("k", "", "").unwrap();
+
     let many: Vec<String> = (0..3500)
         .flat_map(|n| [format!("f{n}"), n.to_string()])
         .collect();
     let mut entry = vec!["XADD", "re:s:{parts}:0", "*", "b", "x", "t", "T"];
     entry.extend(many.iter().map(String::as_str));
     server.command(&entry).unwrap();
+
     let consumer = dead_lettering(&streams, "parts").handler(|_| Err("ä".repeat(2000).into()));
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     let letters = read_dead_letters(&streams, "parts");
     assert_eq!(letters.len(), 3);
+
     let entries = server
         .command(&["XRANGE", "re:s:{parts}:0", "-", "+"])
         .unwrap();
@@ -185,6 +195,7 @@ fn dead_letter_keeps_fields_and_truncates_error() {
         assert_eq!(letter.fields.len() + letter.omitted, entry.len());
         assert_eq!(letter.error, "ä".repeat(512));
     }
+
     assert_eq!(
         letters.iter().map(|l| l.omitted).collect::<Vec<_>>(),
         [0, 0, 502]
@@ -200,6 +211,7 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
         let ids = publish_to(&streams, topic, 0, &["0", "1", "2", "3"]);
         let seen = Seen::default();
         let calls = seen.clone();
+
         let one = move |m: &Message<'_>| -> HandlerResult {
             if body_text(m) == "1" {
                 Err(LedgerDown)?;
@@ -216,6 +228,7 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
             }
         });
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+
         let dead_lettered = last_ids(&read_dead_letters(&streams, topic));
         if marks {
             assert_eq!(seen.all(), ["0123", "123", "123", "23"]);
@@ -230,6 +243,7 @@ fn whole_batch_is_dead_lettered_unless_progress_is_reported() {
 #[test]
 fn dead_letter_commits_position_in_every_persist_mode() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
     let hour = Duration::from_hours(1);
     let cases: [(&str, Configure); 4] = [
         ("async", |b| b),
@@ -249,6 +263,7 @@ fn dead_letter_commits_position_in_every_persist_mode() {
         if topic != "nowhere" {
             builder = builder.commit_interval(hour);
         }
+
         let consumer = configure(builder).handler(move |m| {
             calls.push(body_text(m));
             match &*body_text(m) {
@@ -262,6 +277,7 @@ fn dead_letter_commits_position_in_every_persist_mode() {
         wait_until("the next message to be delivered", || {
             seen.all().last().is_some_and(|b| b == "2")
         });
+
         let position = (topic != "nowhere").then_some(ids[1]);
         assert_eq!(stored_position(&server, topic, "c", 0), position, "{topic}");
         assert_eq!(
@@ -269,11 +285,13 @@ fn dead_letter_commits_position_in_every_persist_mode() {
             [ids[1]],
             "{topic}"
         );
+
         if position.is_some() {
             let key = format!("re:p:{{{topic}}}:c:meta");
             let ordinal = server.command(&["HGET", &key, "0:ordinal"]).unwrap().text();
             assert_eq!(ordinal, format!("{} 2", ids[1]), "{topic}");
         }
+
         consumer.stop();
         assert_eq!(read_dead_letters(&streams, topic).len(), 1, "{topic}");
     }
@@ -300,12 +318,14 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         wait_until("the dead letters", || {
             consumer.partitions()[0].dead_lettered == 150
         });
+
         std::thread::sleep(age + age / 8);
         publish(&streams, topic, 150..300);
         wait_until("the dead letters", || {
             consumer.partitions()[0].dead_lettered == 300
         });
         consumer.stop(); // The lane counts evictions after it counts the dead letter.
+
         // Approximate trimming removes whole nodes of 100 entries.
         let kept = read_dead_letters(&streams, topic);
         assert!((100..=200).contains(&kept.len()), "{topic}: {}", kept.len());
@@ -314,6 +334,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
             Some(&b"299"[..]),
             "the newest is kept"
         );
+
         // Only trimming by count is reported as a loss.
         let displaced = consumer.partitions()[0].dead_letters_trimmed as usize;
         assert_eq!(displaced, if max_len == 100 { 300 - kept.len() } else { 0 });
@@ -352,6 +373,7 @@ fn dead_letter_logs_and_keys_are_bounded() {
         1
     );
     assert!(logged(&["ERROR", "topic=litters partition=0 consumer=c"]).len() <= 2);
+
     let keys = server.command(&["KEYS", "*d:{litters}*"]).unwrap();
     let mut keys: Vec<_> = keys.items().iter().map(Reply::text).collect();
     keys.sort();
@@ -377,6 +399,7 @@ fn dead_letter_settings_are_applied_and_validated() {
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0 1", "0 2"]);
     assert_eq!(last_ids(&read_dead_letters(&streams, "dlq-settings")), ids);
+
     let e = streams
         .consumer("dlq-settings")
         .on_error(OnError::Skip)
@@ -398,7 +421,8 @@ fn gated_consumer(
     go: &Arc<AtomicU32>,
     calls: &Seen<String>,
 ) -> Consumer {
-    let (go, calls) = (Arc::clone(go), calls.clone());
+    let go = Arc::clone(go);
+    let calls = calls.clone();
     let builder = streams.consumer(topic).name("c");
     let builder = builder.commit_interval(Duration::from_millis(20));
     let consumer = builder.handler(move |m| {
@@ -414,18 +438,22 @@ fn gated_consumer(
 #[test]
 fn stale_owner_cannot_write_dead_letter() {
     let (server, streams, ids) = topic_with_messages("superseded", 1);
-    let (go, calls) = (Arc::default(), Seen::default());
+    let go = Arc::default();
+    let calls = Seen::default();
     let consumer = gated_consumer(&streams, "superseded", &go, &calls);
     calls.wait_for(1);
+
     let set_owner = |by: &str| {
         let set = ["HSET", "re:o:{superseded}:c", "0", by];
         server.command(&set).unwrap();
     };
+
     let own_lease = server
         .command(&["HGET", "re:o:{superseded}:c", "0"])
         .unwrap();
     set_owner("other|else");
     go.store(1, SeqCst);
+
     // A lease renewal may detect the takeover before the write does.
     let is_logged = |text| !logged(&["superseded", text]).is_empty();
     let refused =
@@ -436,10 +464,12 @@ fn stale_owner_cannot_write_dead_letter() {
         stored_position(&server, "superseded", "c", 0),
         Some(StreamId::MIN)
     );
+
     set_owner(&own_lease.text());
     wait_until("the dead letter", || {
         !read_dead_letters(&streams, "superseded").is_empty()
     });
+
     consumer.stop();
     assert_eq!(last_ids(&read_dead_letters(&streams, "superseded")), ids);
     assert_eq!(stored_position(&server, "superseded", "c", 0), Some(ids[0]));
@@ -448,9 +478,11 @@ fn stale_owner_cannot_write_dead_letter() {
 #[test]
 fn pending_reset_takes_precedence_over_dead_letter() {
     let (server, streams, ids) = topic_with_messages("reset-first", 3);
-    let (go, calls) = (Arc::default(), Seen::default());
+    let go = Arc::default();
+    let calls = Seen::default();
     let consumer = gated_consumer(&streams, "reset-first", &go, &calls);
     calls.wait_for(1);
+
     // Reset past the message that is still in the handler.
     let marker = ids[1].to_string();
     let reset = ["HSET", "re:p:{reset-first}:c", "__reset:0", &marker];

@@ -30,10 +30,12 @@ fn delivery_record(server: &PrivateServer, topic: &str) -> String {
 #[test]
 fn error_policy_applies_when_max_deliveries_is_reached() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
     let classifier = |e: &Failure| {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };
+
     let cases: [(&str, Configure, bool, bool); 8] = [
         // Topic, policy, whether the message is dead-lettered, whether the lane continues.
         ("given-up-default", |b| b, true, true),
@@ -97,6 +99,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
                 );
                 continue;
             }
+
             let status = wait_for_state(&consumer, 0, LaneState::Stopped);
             let error_text = if topic.ends_with("fail") {
                 streams.wait().unwrap_err().to_string()
@@ -106,11 +109,13 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
             for part in [&*ids[0].to_string(), "delivered 20 times", "max_deliveries"] {
                 assert!(error_text.contains(part), "{part}: {error_text}");
             }
+
             assert!(seen.all().is_empty() && status.failures == 1, "{topic}");
             let position = stored_position(&server, topic, "c", 0).unwrap_or(StreamId::MIN);
             assert_eq!(position, StreamId::MIN, "{topic}");
             assert!(delivery_record(&server, topic).ends_with(&format!("{} 20", ids[0])));
         }
+
         let letters = read_dead_letters(&streams, topic);
         let of: Vec<_> = letters
             .iter()
@@ -123,6 +128,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
                 .iter()
                 .all(|l| l.reason == Some(DeadLetterReason::Deliveries))
         );
+
         if continues && !dead_lettered {
             let lines = logged(&[
                 "ERROR",
@@ -130,6 +136,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
                 "delivered 20 times",
             ]);
             assert_eq!(lines.len(), 1, "{lines:?}");
+
             for part in [
                 &*ids[0].to_string(),
                 "event=message_skipped",
@@ -139,6 +146,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
             }
         }
     }
+
     // The `classify` hook overrides the policy.
     let (server, streams, ids) = topic_with_messages("given-up-hook", 2);
     set_delivery_count(&server, "given-up-hook", ids[0], 22);
@@ -150,6 +158,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
         .classify(classifier);
     let consumer = recording(builder, &seen).start().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
+
     assert_eq!(seen.all(), ["1"]);
     let letters = read_dead_letters(&streams, "given-up-hook");
     assert_eq!((letters.len(), letters[0].deliveries), (1, 22));
@@ -168,6 +177,7 @@ fn reopen(server: &PrivateServer, topic: &str, streams: &Streams) -> Streams {
 #[test]
 fn message_is_delivered_below_limit_after_reset_or_without_limit() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
     let cases: [(&str, Configure, u32); 5] = [
         ("below", |b| b, 4),
         ("raised", |b| b.max_deliveries(21), 20),
@@ -186,10 +196,12 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
             let marker = ["HSET", &format!("re:p:{{{topic}}}:c"), "__reset:0", "0-0"];
             server.command(&marker).unwrap();
         }
+
         let seen = Seen::default();
         let builder = configure(streams.consumer(topic).name("c"));
         let consumer = recording(builder, &seen).start().unwrap();
         seen.wait_for(3);
+
         drop(consumer);
         assert_eq!(seen.all(), ["0", "1", "2"], "{topic}");
     }
@@ -204,6 +216,7 @@ fn healthy_lane_counts_only_its_first_read() {
         let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
         let ids = publish_to(&streams, topic, 0, &bodies);
         let seen = Seen::default();
+
         let start = || {
             let builder = streams.consumer(topic).name("c").batch_size(20);
             recording(builder.commit(persist), &seen).start().unwrap()
@@ -215,9 +228,11 @@ fn healthy_lane_counts_only_its_first_read() {
             ids[..20].iter().any(|id| first == format!("0-0 {id} 1")),
             "{first}"
         );
+
         drop(consumer);
         let idle = start();
         wait_until_running(&idle);
+
         drop(idle);
         assert_eq!(delivery_record(&server, topic), first);
         let consumer = start();
@@ -239,6 +254,7 @@ fn suspect_is_counted_only_during_its_calls() {
     set_delivery_count(&server, topic, ids[0], 3);
     let gate = HandlerGate::default();
     let held = gate.clone();
+
     let handler = move |m: &Message<'_>| {
         held.enter(m)
             .and_then(|()| Err(LedgerDown).or_retry_after(HOUR))
@@ -251,6 +267,7 @@ fn suspect_is_counted_only_during_its_calls() {
         .unwrap();
     gate.wait_for(0);
     assert!(delivery_record(&server, topic).ends_with(" 4"));
+
     gate.open();
     wait_until("the count to be undone", || {
         delivery_record(&server, topic).ends_with(&format!("{} 3", ids[0]))

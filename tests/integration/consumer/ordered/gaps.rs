@@ -35,13 +35,15 @@ struct GapRecorder {
 
 impl GapRecorder {
     fn start(builder: ConsumerBuilder) -> Self {
-        let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
+        let seen = Seen::default();
+        let gaps = Seen::<Gap>::default();
         let gap_sink = gaps.clone();
         let builder = builder
             .name("c")
             .block_timeout(SOON)
             .on_gap(move |gap| gap_sink.push(gap.clone()));
         let consumer = recording(builder, &seen).start().unwrap();
+
         Self {
             consumer,
             seen,
@@ -119,6 +121,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
     server
         .command(&["CONFIG", "SET", "stream-node-max-entries", "7"])
         .unwrap();
+
     for (topic, remove) in REMOVALS {
         let streams = open(&server.url(), topic, 1);
         let ids = handle(&streams, topic, &refs(&ten()));
@@ -139,6 +142,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
         let kept = first.items().len();
         let lost = 90 - kept as u64;
         assert!(lost > 0, "{topic}: {left:?} left");
+
         let recorder = GapRecorder::start(streams.consumer(topic));
         let gap = recorder.expect_gap();
         assert_eq!(
@@ -150,6 +154,7 @@ fn entries_removed_while_stopped_are_counted_exactly() {
             (&*gap.topic, &*gap.consumer, gap.partition),
             (topic, "c", 0)
         );
+
         if topic != "middle" {
             assert_eq!(gap.position, ids[9], "{topic}");
             let first = first.items().first().map(|e| e.items()[0].text());
@@ -164,15 +169,18 @@ fn entries_removed_while_stopped_are_counted_exactly() {
             streams.health().cause == Cause::Lost
         });
         assert_eq!(streams.health().status, Status::Degraded);
+
         let lines = logged(&[
             "ERROR",
             &format!("event=gap_detected topic={topic} partition=0 consumer=c"),
             &lost.to_string(),
         ]);
         assert_eq!(lines.len(), 1, "{lines:?}");
+
         // The gap is not reported again, even after a restart.
         publish_to(&streams, topic, 0, &["later"]);
         recorder.seen.wait_for(kept + 1);
+
         recorder.consumer.stop();
         assert_eq!(recorder.gaps.len(), 1);
         drop(recorder);
@@ -191,11 +199,13 @@ fn trimming_processed_entries_is_not_a_gap() {
             .unwrap();
         handle(&streams, "fine", &["more"]);
     }
+
     // Neither is trimming before the first start, nor deleting a processed entry.
     let ids = publish_to(&streams, "fine", 0, &["a", "b", "c"]);
     server
         .command(&["XTRIM", &stream_key("fine", 0), "MAXLEN", "2"])
         .unwrap();
+
     let gaps = Seen::<Gap>::default();
     let gap_sink = gaps.clone();
     let seen = Seen::default();
@@ -205,11 +215,13 @@ fn trimming_processed_entries_is_not_a_gap() {
         .on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(2), ["b", "c"]);
+
     server
         .command(&["XDEL", &stream_key("fine", 0), &ids[1].to_string()])
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert!(gaps.all().is_empty(), "{:?}", gaps.all());
+
     let mut warnings = warned("topic=fine partition=0 ");
     warnings.retain(|line| !line.contains("event=trimmed_before_start"));
     assert_eq!(warnings, [""; 0]);
@@ -220,15 +232,19 @@ fn trim_under_slow_consumer_reports_gap() {
     let server = server();
     for (topic, ahead) in [("slow", false), ("slow-ahead", true)] {
         let streams = open(&server.url(), topic, 1);
-        let (gaps, seen) = (Seen::<Gap>::default(), Seen::<String>::default());
-        let (gap_sink, record) = (gaps.clone(), seen.clone());
+        let gaps = Seen::<Gap>::default();
+        let seen = Seen::<String>::default();
+        let gap_sink = gaps.clone();
+        let record = seen.clone();
         let hold = Arc::new(AtomicBool::new(true));
         let held = Arc::clone(&hold);
         let bodies = numbers(0..60);
         publish_to(&streams, topic, 0, &refs(&bodies));
         server.command(&["CONFIG", "RESETSTAT"]).unwrap();
+
         let times = Seen::default();
-        let (started, called) = (times.clone(), times.clone());
+        let started = times.clone();
+        let called = times.clone();
         let consumer = streams
             .consumer(topic)
             .name("c")
@@ -245,18 +261,22 @@ fn trim_under_slow_consumer_reports_gap() {
             })
             .start()
             .unwrap();
+
         seen.wait_for(1);
         wait_until("the server to execute the read-ahead", || {
             let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
             !ahead || !stats.contains("cmdstat_xread:calls=1,")
         });
+
         server
             .command(&["XTRIM", &stream_key(topic, 0), "MAXLEN", "10"])
             .unwrap();
+
         // Outlast the gap check interval: 2 s, or 100 times the duration of the first check.
         let times = times.all();
         let first_check = times[1] - times[0] + Duration::from_millis(10);
         eventually(Duration::from_millis(2100).max(100 * first_check), || false);
+
         hold.store(false, SeqCst);
         let expected_lost = 60 - 10 - 4 * (1 + u64::from(ahead));
         let reports = gaps.wait_for(1);
@@ -268,6 +288,7 @@ fn trim_under_slow_consumer_reports_gap() {
         let lost = expected_lost;
         seen.wait_for((60 - lost) as usize);
         assert_eq!(seen.all()[(50 - lost) as usize..], bodies[50..]);
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(gaps.len(), 1);
     }
@@ -281,12 +302,14 @@ fn stream_recreated_while_running_is_read_from_start() {
         let recorder = GapRecorder::start(streams.consumer(topic));
         publish_to(&streams, topic, 0, &refs(&ten()));
         recorder.seen.wait_for(10);
+
         let remove: &[&str] = if flush {
             &["FLUSHALL"]
         } else {
             &["DEL", &stream_key(topic, 0)]
         };
         server.command(remove).unwrap();
+
         // These IDs are below the current position.
         for id in ["1-1", "1-2", "1-3"] {
             server
@@ -303,6 +326,7 @@ fn stream_recreated_while_running_is_read_from_start() {
                 ])
                 .unwrap();
         }
+
         let all = recorder.seen.wait_for(13);
         assert_eq!(all[10..], ["1-1", "1-2", "1-3"], "{topic}");
         let gap = recorder.expect_gap();
@@ -338,6 +362,7 @@ fn stream_recreated_while_stopped_is_read_from_start() {
                 ])
                 .unwrap();
         }
+
         let recorder = GapRecorder::start(streams.consumer(topic));
         assert_eq!(recorder.seen.wait_for(3), ["0", "1", "2"], "{topic}");
         let gap = recorder.expect_gap();
@@ -346,6 +371,7 @@ fn stream_recreated_while_stopped_is_read_from_start() {
             (GapCause::Recreated, None),
             "{topic}: {gap}"
         );
+
         recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
         handle(&streams, topic, &["after"]);
     }
@@ -359,12 +385,14 @@ fn gap_is_detected_before_first_processed_message() {
     server
         .command(&["XTRIM", &stream_key("never", 0), "MAXLEN", "0"])
         .unwrap();
+
     let consumer = recording(streams.consumer("never").name("c"), &Seen::default());
     consumer.start().unwrap().stop();
     publish_to(&streams, "never", 0, &["lost", "lost", "kept"]);
     server
         .command(&["XTRIM", &stream_key("never", 0), "MAXLEN", "1"])
         .unwrap();
+
     let recorder = GapRecorder::start(streams.consumer("never"));
     assert_eq!(recorder.seen.wait_for(1), ["kept"]);
     let gap = recorder.expect_gap();
@@ -377,6 +405,7 @@ fn xinfo_precedes_first_read_on_each_connection() {
     let streams = open(&server.url(), "before", 1);
     let recorder = GapRecorder::start(streams.consumer("before"));
     wait_until_running(&recorder.consumer);
+
     for connects in 2..6 {
         let monitor = Monitor::of(&server);
         for id in connections(&server, "streams-rd") {
@@ -386,10 +415,12 @@ fn xinfo_precedes_first_read_on_each_connection() {
         wait_until("another connection", || {
             recorder.status().connects == connects
         });
+
         // Ensure that a read follows the reconnect.
         publish_to(&streams, "before", 0, &["x"]);
         recorder.seen.wait_for(connects as usize - 1);
         let commands = monitor.commands(&server, &[]);
+
         // Background threads also connect, so find the lane's handshake by its client name.
         let mut commands = commands.iter();
         let connected = commands.any(|c| c.iter().any(|w| w.starts_with("streams-rd")));
@@ -425,12 +456,14 @@ fn lost_stream_tail_causes_no_duplicates() {
         let recorder = GapRecorder::start(streams.consumer(topic));
         let kept = publish_to(&streams, topic, 0, &refs(&ten()));
         recorder.seen.wait_for(10);
+
         let backup = Backup::of(&server, topic);
         let gone = publish_to(&streams, topic, 0, &["x", "y", "z"]);
         recorder.seen.wait_for(13);
         wait_until("the position to be stored", || {
             stored_position(&server, topic, "c", 0) == Some(gone[2])
         });
+
         let recorder = if running {
             backup.restore(&server, topic);
             recorder
@@ -439,6 +472,7 @@ fn lost_stream_tail_causes_no_duplicates() {
             backup.restore(&server, topic);
             GapRecorder::start(streams.consumer(topic))
         };
+
         let before = recorder.seen.len();
         let gap = recorder.expect_gap();
         wait_until("the resume position to be committed", || {
@@ -449,6 +483,7 @@ fn lost_stream_tail_causes_no_duplicates() {
             (GapCause::TailLost, gone[2], kept[9]),
             "{gap}"
         );
+
         // An ID between the restored tail and the old position, as clock skew can cause after a
         // failover.
         let next = StreamId::new(kept[9].ms(), kept[9].seq() + 1).to_string();
@@ -467,6 +502,7 @@ fn lost_stream_tail_causes_no_duplicates() {
             .unwrap();
         let all = recorder.seen.wait_for(before + 1);
         assert_eq!(all[before..], ["new"]);
+
         recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(recorder.seen.len(), before + 1);
     }
@@ -485,13 +521,16 @@ fn restart_from_older_snapshot_causes_no_duplicates() {
     wait_until("the position to be stored", || {
         stored_position(&server, "older", "c", 0) == Some(kept[9])
     });
+
     server.command(&["SAVE"]).unwrap();
     publish_to(&streams, "older", 0, &["x", "y", "z"]);
     recorder.seen.wait_for(13);
+
     server.kill();
     server.restart().unwrap();
     let gap = recorder.expect_gap();
     assert_eq!(gap.cause, GapCause::Failover, "{gap}");
+
     publish_to(&streams, "older", 0, &["new"]);
     assert_eq!(recorder.seen.wait_for(14)[13], "new");
     recorder.consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -507,10 +546,12 @@ fn position_past_stream_end_waits_for_reset() {
     server
         .command(&["HSET", &positions("far"), "0", FUTURE_ID])
         .unwrap();
+
     let recorder = GapRecorder::start(streams.consumer("far"));
     wait_until("the Ahead state", || {
         recorder.status().state == LaneState::Ahead
     });
+
     let status = recorder.status();
     assert!(
         status.reason.contains("streamlane status"),
@@ -523,6 +564,7 @@ fn position_past_stream_end_waits_for_reset() {
         (Status::Unhealthy, Cause::Stopped)
     );
     publish_to(&streams, "far", 0, &["new"]);
+
     // Allow several checks, which should reuse the connection.
     eventually(Duration::from_millis(2500), || false);
     assert_eq!((recorder.seen.len(), recorder.gaps.len()), (0, 0));
@@ -536,6 +578,7 @@ fn position_past_stream_end_waits_for_reset() {
         Some(FUTURE_ID.parse().unwrap()),
         "the position is left for the operator"
     );
+
     // A reset resolves it.
     server
         .command(&["HSET", &positions("far"), "__reset:0", "0-0"])
@@ -551,6 +594,7 @@ fn gap_without_ordinal_is_not_a_warning() {
     let server = server();
     let streams = open(&server.url(), "peer", 1);
     let ids = handle(&streams, "peer", &refs(&ten()));
+
     // Another implementation commits a position without an ordinal.
     server
         .command(&["HSET", &positions("peer"), "0", &ids[5].to_string()])
@@ -560,6 +604,7 @@ fn gap_without_ordinal_is_not_a_warning() {
         .unwrap();
     let recorder = GapRecorder::start(streams.consumer("peer"));
     assert_eq!(recorder.seen.wait_for(2), ["8", "9"]);
+
     let gap = recorder.expect_gap();
     assert_eq!((gap.cause, gap.lost), (GapCause::Uncounted, None));
     let status = recorder.status();
@@ -575,6 +620,7 @@ fn gap_without_ordinal_is_not_a_warning() {
         1
     );
     assert!(warned("topic=peer partition=0 consumer=c").is_empty());
+
     // Later gaps are counted again.
     recorder.consumer.stop();
     publish_to(&streams, "peer", 0, &["lost", "kept"]);
@@ -595,6 +641,7 @@ fn deleted_positions_are_restored_from_memory() {
         wait_until("the position to be committed", || {
             stored_position(&server, topic, "c", 0) == Some(ids[9])
         });
+
         let meta = positions(topic) + ":meta";
         server.command(&["DEL", &positions(topic), &meta]).unwrap();
         wait_until("the position to be restored", || {
@@ -604,12 +651,14 @@ fn deleted_positions_are_restored_from_memory() {
             let ordinal = server.command(&["HGET", &meta, "0:ordinal"]).unwrap();
             ordinal.text() == format!("{} 10", ids[9])
         });
+
         let lines = logged(&[
             "ERROR",
             &format!("topic={topic} partition=0 consumer=c"),
             "event=position_deleted",
         ]);
         assert_eq!(lines.len(), 1, "{lines:?}");
+
         recorder.consumer.stop();
         assert_eq!(recorder.gaps.len(), 0);
     }
@@ -632,6 +681,7 @@ fn missing_position_hash_at_start_logs_error() {
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert_eq!(recorder.gaps.len(), 0);
     drop(recorder);
+
     // A new consumer has no positions to lose.
     recording(streams.consumer("pos-gone").name("other"), &Seen::default())
         .start()
@@ -649,6 +699,7 @@ fn stream_ttl_logs_warning_and_expiry_reports_gap() {
     server
         .command(&["PEXPIRE", &stream_key("mortal", 0), "3000"])
         .unwrap();
+
     let recorder = GapRecorder::start(streams.consumer("mortal"));
     recorder.seen.wait_for(1);
     wait_until("a warning", || {
@@ -662,6 +713,7 @@ fn stream_ttl_logs_warning_and_expiry_reports_gap() {
     });
     let gap = recorder.expect_gap();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[0]));
+
     publish_to(&streams, "mortal", 0, &["1"]);
     assert_eq!(recorder.seen.wait_for(2), ["0", "1"]);
     assert_eq!(
@@ -684,9 +736,12 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
         .consumer("expires38")
         .batch_size(1)
         .read_ahead(false);
-    let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
-    let (all, gap_sink) = (seen.clone(), gaps.clone());
+    let seen = Seen::default();
+    let gaps = Seen::<Gap>::default();
+    let all = seen.clone();
+    let gap_sink = gaps.clone();
     let builder = builder.name("c").block_timeout(SOON);
+
     let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(String::from_utf8_lossy(m.body()).into_owned());
@@ -695,10 +750,12 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     });
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     // The backlog lasts longer than the wait for the warning.
     let bodies = numbers(0..150);
     let ids = publish_to(&streams, "expires38", 0, &refs(&bodies));
     seen.wait_for(2);
+
     let key = stream_key("expires38", 0);
     server.command(&["EXPIRE", &key, "3600"]).unwrap();
     wait_until("a warning", || {
@@ -710,6 +767,7 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
         ])
         .is_empty()
     });
+
     server.command(&["PEXPIRE", &key, "1"]).unwrap();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!(gap.cause, GapCause::Recreated);
@@ -720,6 +778,7 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     );
     let reported = (gap.position, gap.lost);
     assert_eq!(reported, (ids[handled - 1], None), "{gap:?}");
+
     publish_to(&streams, "expires38", 0, &["later"]);
     wait_until("the new message", || {
         seen.all().last().is_some_and(|b| b == "later")
@@ -749,15 +808,19 @@ fn future_ids_are_consumed_normally() {
             ])
             .unwrap()
     };
+
     let recorder = GapRecorder::start(streams.consumer("future"));
     add("9999999999999-5");
     recorder.seen.wait_for(1);
+
     publish_to(&streams, "future", 0, &["next"]);
     assert_eq!(recorder.seen.wait_for(2)[1], "next");
     add("18446744073709551615-18446744073709551615");
     recorder.seen.wait_for(3);
+
     recorder.consumer.stop();
     drop(recorder);
+
     // After a restart the position is still valid, even if the stream is empty.
     for _ in 0..2 {
         let recorder = GapRecorder::start(streams.consumer("future"));
@@ -779,14 +842,17 @@ fn denied_xinfo_warns_once_and_reading_continues() {
         "ACL", "SETUSER", "blind", "on", ">pw", "~*", "+@all", "-xinfo",
     ];
     server.command(&user).unwrap();
+
     let url = server.url().replace("://", "://blind:pw@");
     let streams = open(&url, "blind", 1);
     let recorder = GapRecorder::start(streams.consumer("blind"));
     recorder.seen.wait_for(1);
     eventually(Duration::from_millis(2500), || false);
+
     publish_to(&streams, "blind", 0, &["1"]);
     assert_eq!(recorder.seen.wait_for(2), ["0", "1"]);
     let mut lines = warned("topic=blind partition=0 consumer=c");
+
     // The lag sampler logs its own warning.
     lines.retain(|l| !l.contains("event=lag_sample_"));
     assert_eq!(lines.len(), 1, "{lines:?}");
@@ -810,6 +876,7 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
     });
     let consumer = recording(builder, &seen).start().unwrap();
     wait_until_running(&consumer);
+
     let key = stream_key("backwards", 0);
     let add = |id: &str, body: &str| {
         let add = ["XADD", &key, id, "b", body, "t", "T", "k", ""];
@@ -817,6 +884,7 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
     };
     add("500-0", "old");
     seen.wait_for(1);
+
     let another = "redis.call('DEL', KEYS[1]); \
                    redis.call('XADD', KEYS[1], '100-0', 'b', 'new', 't', 'T', 'k', '')";
     server.command(&["EVAL", another, "1", &key]).unwrap();
@@ -825,6 +893,7 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
         server.command(&kill).unwrap();
     }
     hook_calls.wait_for(1);
+
     add("200-0", "more");
     wait_until("the remaining messages", || {
         seen.all().contains(&"more".to_owned())
@@ -833,6 +902,7 @@ fn rewound_position_is_kept_during_slow_on_gap_hook() {
     wait_until("the position to be committed", || {
         stored_position(&server, "backwards", "c", 0) == end
     });
+
     consumer.stop();
     assert_eq!(stored_position(&server, "backwards", "c", 0), end);
 }

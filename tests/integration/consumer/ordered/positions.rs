@@ -26,6 +26,7 @@ fn async_positions_are_stored_by_the_timer_and_at_stop() {
         let consumer = streams.consumer(topic).name("c").commit_interval(interval);
         let consumer = recording(consumer, &seen).start().unwrap();
         seen.wait_for(3);
+
         if by_timer {
             wait_until("the position to be stored", || {
                 stored_position(&server, topic, "c", 0) == Some(ids[2])
@@ -50,6 +51,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
     let server = server();
     let bodies: Vec<String> = (0..12).map(|n| n.to_string()).collect();
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
+
     // At the start of each call, all earlier batches (or messages) must be committed.
     for (topic, persist, batches, calls) in [
         ("sync-batch-b", Commit::Batch, true, 3),
@@ -65,7 +67,9 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
             .batch_size(4)
             .commit(persist);
         let seen = Seen::default();
-        let (record, socket) = (seen.clone(), server.socket_path());
+        let record = seen.clone();
+        let socket = server.socket_path();
+
         let record_position = move |id: StreamId| {
             let mut client = Client::connect_unix(&socket).unwrap();
             let value = client
@@ -86,9 +90,11 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
                 Ok(())
             })
         };
+
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let seen = seen.all();
         assert_eq!(seen.len(), calls, "{topic}: {seen:?}");
+
         for (first, at) in seen {
             let n = ids.iter().position(|id| *id == first).unwrap();
             let finished = if persist == Commit::Batch {
@@ -117,6 +123,7 @@ fn sync_position_advances_past_filtered_messages() {
                 .id
         })
         .collect();
+
     let seen = Seen::default();
     let consumer = streams.consumer("sync-filter").name("c").filter(["A"]);
     let consumer = recording(consumer.commit(Commit::Message), &seen)
@@ -153,6 +160,7 @@ fn persist_none_writes_no_positions() {
             .drain(WAIT_TIMEOUT)
             .unwrap();
         assert_eq!(seen.len(), handled, "each run starts from the beginning");
+
         // Only the consumer registry is written.
         let reader = server.command(&["DEL", "re:c:{none}"]).unwrap();
         assert_eq!(reader.int(), Some(1));
@@ -170,6 +178,7 @@ fn position_and_metadata_have_expected_format() {
     let value = field(&server, &positions_key("format"), "0");
     let (id, writer) = value.split_once('|').unwrap();
     assert_eq!(id, ids[1].to_string());
+
     let parts: Vec<usize> = writer.split('-').map(str::len).collect();
     assert_eq!(parts, [8, 4, 4, 4, 12], "{writer}");
     assert!(
@@ -178,6 +187,7 @@ fn position_and_metadata_have_expected_format() {
             .all(|c| c == '-' || c.is_ascii_digit() || ('a'..='f').contains(&c)),
         "{writer}"
     );
+
     let meta = positions_key("format") + ":meta";
     assert_eq!(field(&server, &meta, "0:instanceId"), writer);
     assert_eq!(field(&server, &meta, "0:ordinal"), format!("{} 2", ids[1]));
@@ -195,12 +205,14 @@ fn ordinals_include_filtered_entries() {
     let publisher = streams.publisher("ordinals").unwrap();
     let meta = positions_key("ordinals") + ":meta";
     let mut n = 0;
+
     // Put filtered runs at the start, middle and end.
     for (run, t) in [(3, "B"), (1, "A"), (40, "B"), (7, "A"), (1, "B")] {
         for _ in 0..run {
             n += 1;
             publisher.publish(format!("k{n}"), t, "x").unwrap();
         }
+
         let seen = Seen::default();
         let consumer = streams
             .consumer("ordinals")
@@ -212,6 +224,7 @@ fn ordinals_include_filtered_entries() {
             .unwrap()
             .drain(WAIT_TIMEOUT)
             .unwrap();
+
         for p in 0..2 {
             let stream = format!("re:s:{{ordinals}}:{p}");
             let length = server.command(&["XLEN", &stream]).unwrap().text();
@@ -233,6 +246,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
         server
             .command(&["XTRIM", &format!("re:s:{{{topic}}}:0"), "MAXLEN", "1"])
             .unwrap();
+
         let seen = Seen::default();
         let consumer = streams.consumer(topic).name("c").start_from(StartFrom::Now);
         let consumer = recording(consumer.block_timeout(SOON).commit(persist), &seen)
@@ -240,6 +254,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
             .unwrap();
         let ordinal = || field(&server, &(positions_key(topic) + ":meta"), "0:ordinal");
         wait_until("the ordinal to be recovered", || ordinal().ends_with(" 3"));
+
         let ids = publish_to(&streams, topic, 0, &["3", "4"]);
         wait_until("the ordinal to advance", || {
             ordinal() == format!("{} 5", ids[1])
@@ -260,6 +275,7 @@ fn async_commit_failure_does_not_stop_processing() {
         .commit_interval(SOON);
     let consumer = recording(consumer, &seen).start().unwrap();
     wait_until_running(&consumer);
+
     set_wrong_type(&server, &positions_key("wrong-type"));
     publish_to(&streams, "wrong-type", 0, &["0", "1"]);
     seen.wait_for(2);
@@ -272,9 +288,11 @@ fn async_commit_failure_does_not_stop_processing() {
         ])
         .is_empty()
     });
+
     let ids = publish_to(&streams, "wrong-type", 0, &["2", "3"]);
     seen.wait_for(4);
     assert_eq!(consumer.partitions()[0].state, LaneState::Running);
+
     let refused = || {
         let stats = server.command(&["INFO", "commandstats"]).unwrap().text();
         let line = stats.lines().find(|l| l.starts_with("cmdstat_evalsha:"));
@@ -283,6 +301,7 @@ fn async_commit_failure_does_not_stop_processing() {
     };
     let before = refused();
     wait_until("two retries", || refused() >= before + 2);
+
     server
         .command(&["DEL", &positions_key("wrong-type")])
         .unwrap();
@@ -297,6 +316,7 @@ fn async_commit_failure_does_not_stop_processing() {
         ])
         .is_empty()
     });
+
     // The reset poll also fails and may log its own warning.
     let (stores, others): (Vec<_>, Vec<_>) = warned("topic=wrong-type consumer=c")
         .into_iter()
@@ -326,6 +346,7 @@ fn sync_commit_failure_blocks_lane() {
         let consumer = recording(consumer, &seen).start().unwrap();
         wait_until_running(&consumer);
         set_wrong_type(&server, &positions_key(topic));
+
         // Add the entries atomically so that the first batch is full.
         let xadd =
             |n: &str| format!("redis.call('XADD', KEYS[1], '*', 'b', '{n}', 't', 'T', 'k', '')");
@@ -340,6 +361,7 @@ fn sync_commit_failure_blocks_lane() {
         let unstored = if persist == Commit::Batch { 2 } else { 1 };
         assert_eq!(seen.len(), unstored, "{topic}: {:?}", seen.all());
         assert_eq!(streams.health().cause, Cause::Refused);
+
         server.command(&["DEL", &positions_key(topic)]).unwrap();
         assert_eq!(seen.wait_for(4), ["0", "1", "2", "3"]);
         wait_until("the position to be committed", || {
@@ -348,6 +370,7 @@ fn sync_commit_failure_blocks_lane() {
         wait_until("the lane to resume", || {
             consumer.partitions()[0].state == LaneState::Running
         });
+
         // The handshake ends with `PING`, and the lane can resume before the first reset poll.
         wait_until("the flusher's first command", || {
             let clients = command_text(&server, &["CLIENT", "LIST"]);
@@ -383,26 +406,28 @@ fn stored_positions_never_move_backwards() {
         if persist == Commit::Interval {
             consumer = consumer.commit_interval(Duration::from_millis(1));
         }
+
         let consumer = recording(consumer, &seen).start().unwrap();
         let publisher = streams.publisher(topic).unwrap();
         for n in 0..600 {
             publisher.publish(format!("k{n}"), "T", "x").unwrap();
         }
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 600);
         let mut last = [StreamId::MIN; 4];
         let writes = monitor.commands(&server, &["HSET", &positions_key(topic)]);
         assert!(writes.len() > 4, "{writes:?}");
+
         for write in writes {
             for pair in write[2..].chunks(2) {
-                let (p, id): (usize, StreamId) = (
-                    pair[0].parse().unwrap(),
-                    pair[1].split('|').next().unwrap().parse().unwrap(),
-                );
+                let p: usize = pair[0].parse().unwrap();
+                let id: StreamId = pair[1].split('|').next().unwrap().parse().unwrap();
                 assert!(id >= last[p], "{topic}[{p}] went from {} to {id}", last[p]);
                 last[p] = id;
             }
         }
+
         for (p, last) in last.into_iter().enumerate() {
             assert_eq!(stored_position(&server, topic, "c", p as u32), Some(last));
         }
@@ -423,12 +448,14 @@ fn flush_commits_partitions_in_chunks() {
         publish_to(&streams, "forty", p, &["x"]);
     }
     seen.wait_for(40);
+
     let monitor = Monitor::of(&server);
     let stopped = consumer.stop();
     let writes = monitor.commands(&server, &["HSET", &positions_key("forty")]);
     let sizes: Vec<usize> = writes.iter().map(|w| (w.len() - 2) / 2).collect();
     assert_eq!(sizes.iter().sum::<usize>(), 40, "{sizes:?}");
     assert!(sizes.iter().all(|n| *n <= 16), "{sizes:?}");
+
     for (p, id) in stopped.positions.into_iter().enumerate() {
         assert_eq!(stored_position(&server, "forty", "c", p as u32), Some(id));
     }

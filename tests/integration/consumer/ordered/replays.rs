@@ -44,7 +44,8 @@ fn replay_all(streams: &Streams, count: usize) {
 
 #[test]
 fn replay_runs_on_the_lane_that_owns_its_partition() {
-    let (server, calls) = (server(), Seen::default());
+    let server = server();
+    let calls = Seen::default();
     let instances = ["a", "b"].map(|pod| open_with(&server, pod, partitions(2)));
     let _consumers = [0, 1].map(|i| {
         let calls = calls.clone();
@@ -58,6 +59,7 @@ fn replay_runs_on_the_lane_that_owns_its_partition() {
     for n in 0..40 {
         send(&instances[0], n % 2, "x");
     }
+
     replay_all(&instances[0], 40);
     wait_until("the replays", || {
         run_command(&server, &["XLEN", "re:rt:{t}:c"]).int() == Some(0)
@@ -68,11 +70,13 @@ fn replay_runs_on_the_lane_that_owns_its_partition() {
 
 #[test]
 fn filter_removes_only_the_replays_of_its_own_partitions() {
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     let streams = open_with(&server, "a", partitions(2));
     let first = consumer(&streams).handler(only_replays).start().unwrap();
     send(&streams, 1, "other partition");
     wait_for_dead_letters(&streams, "t", 1);
+
     send(&streams, 0, "filtered");
     first.drain(WAIT_TIMEOUT).unwrap();
     replay_all(&streams, 2);
@@ -86,6 +90,7 @@ fn filter_removes_only_the_replays_of_its_own_partitions() {
         run_command(&server, &["XLEN", "re:rt:{t}:c"]).int(),
         Some(1)
     );
+
     let last = recording(consumer(&streams), &seen).start().unwrap();
     last.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["other partition"]);
@@ -99,7 +104,8 @@ fn large_body_is_replayed_under_each_layout_and_commit_mode() {
         (true, Commit::Message),
         (false, Commit::Batch),
     ] {
-        let (server, seen) = (server(), Seen::default());
+        let server = server();
+        let seen = Seen::default();
         let topic = partitions(2).co_locate_partitions(is_co_located);
         let streams = open_with(&server, "a", topic.claim_check_above(64 << 10));
         let id = send(&streams, 1, &body);
@@ -118,10 +124,12 @@ fn large_body_is_replayed_under_each_layout_and_commit_mode() {
 
 #[test]
 fn forwarder_forwards_a_replay_once_and_skips_no_backlog() {
-    let (server, results) = (server(), Seen::default());
+    let server = server();
+    let results = Seen::default();
     let streams = open_with(&server, "a", partitions(1));
     let start = || {
-        let (forwarder, results) = (streams.forwarder("out").unwrap(), results.clone());
+        let forwarder = streams.forwarder("out").unwrap();
+        let results = results.clone();
         let handler = move |m: &Message<'_>| {
             if m.body() == b"fails before" {
                 only_replays(m)?;
@@ -136,9 +144,11 @@ fn forwarder_forwards_a_replay_once_and_skips_no_backlog() {
         };
         consumer(&streams).handler(handler).start().unwrap()
     };
+
     for body in ["fails before", "fails after", "succeeds"] {
         send(&streams, 0, body);
     }
+
     start().drain(WAIT_TIMEOUT).unwrap();
     send(&streams, 0, "waits");
     replay_all(&streams, 2);
@@ -149,30 +159,36 @@ fn forwarder_forwards_a_replay_once_and_skips_no_backlog() {
 
 #[test]
 fn replay_that_crashes_the_process_is_dead_lettered_again() {
-    let (server, gate) = (server(), HandlerGate::default());
+    let server = server();
+    let gate = HandlerGate::default();
     let streams = open_with(&server, "a", partitions(1));
     let held = gate.clone();
     let handler = move |m: &Message<'_>| only_replays(m).and_then(|()| held.enter(m));
+
     let start = || {
         let builder = consumer(&streams)
             .max_deliveries(1)
             .shutdown_timeout(SECOND);
         builder.handler(handler.clone()).start().unwrap()
     };
+
     let id = send(&streams, 0, "x");
     let first = start();
     replay_all(&streams, 1);
     gate.wait_for(0);
+
     // A crash would leave the keys as they are during the call.
     let keys = ["re:rt:{t}:c", "re:d:{t}:c:meta"];
     for key in keys {
         run_command(&server, &["COPY", key, &format!("{key}:copy")]);
     }
+
     gate.open();
     first.drain(WAIT_TIMEOUT).unwrap();
     for key in keys {
         run_command(&server, &["RENAME", &format!("{key}:copy"), key]);
     }
+
     start().drain(WAIT_TIMEOUT).unwrap();
     let letter = wait_for_dead_letters(&streams, "t", 2).remove(1);
     let history = (letter.first_id, letter.deliveries, letter.reason);
@@ -190,6 +206,7 @@ fn replay_is_not_delivered_until_it_can_be_removed() {
     let lane = || consumer.partitions().remove(0);
     wait_until("the rejection", || lane().state == LaneState::Refused);
     assert_eq!(lane().handled, 0);
+
     run_command(&server, &["ACL", "SETUSER", "default", "+xdel"]);
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(lane().handled, 1);
@@ -197,13 +214,15 @@ fn replay_is_not_delivered_until_it_can_be_removed() {
 
 #[test]
 fn waiting_replay_does_not_make_other_lanes_reconnect_repeatedly() {
-    let (server, refresh) = (server(), 3 * SECOND);
+    let server = server();
+    let refresh = 3 * SECOND;
     let streams = Streams::open(settings(&server.url(), "t", 2).topic_refresh(refresh)).unwrap();
     let builder = streams.consumer("t").name("c");
     let consumer = builder.handler(|_| Err(LedgerDown).or_dead_letter());
     let consumer = consumer.start().unwrap();
     send(&streams, 0, "x");
     wait_for_dead_letters(&streams, "t", 1);
+
     consumer.pause_partition(0);
     wait_for_state(&consumer, 0, LaneState::Paused);
     let before = consumer.partitions()[1].connects;
@@ -215,13 +234,16 @@ fn waiting_replay_does_not_make_other_lanes_reconnect_repeatedly() {
 
 #[test]
 fn backlog_behind_a_replay_is_reported() {
-    let (server, gate) = (server(), HandlerGate::default());
-    let (streams, held) = (open_with_fast_sampling(&server, "t", 1), gate.clone());
+    let server = server();
+    let gate = HandlerGate::default();
+    let streams = open_with_fast_sampling(&server, "t", 1);
+    let held = gate.clone();
     let handler = move |m: &Message<'_>| only_replays(m).and_then(|()| held.enter(m));
     let consumer = consumer(&streams).handler(handler).start().unwrap();
     send(&streams, 0, "replayed");
     wait_for_dead_letters(&streams, "t", 1);
     wait_until_idle(&streams);
+
     replay_all(&streams, 1);
     gate.wait_for(0);
     send(&streams, 0, "waiting");

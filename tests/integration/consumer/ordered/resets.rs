@@ -67,6 +67,7 @@ fn running_consumer_applies_reset_marker() {
         let (streams, ids) = filled(&server, topic, 20);
         let seen = Seen::default();
         let builder = quick(&streams, topic).commit(persist);
+
         // The reset must interrupt a blocking read.
         let consumer = recording(builder.block_timeout(Duration::from_secs(15)), &seen);
         let consumer = consumer.start().unwrap();
@@ -74,6 +75,7 @@ fn running_consumer_applies_reset_marker() {
         wait_until("the position to be stored", || {
             stored_position(&server, topic, "c", 0) == Some(ids[19])
         });
+
         // Like other RedisEvents tools, write the marker and the position. A separate write of the
         // position could arrive after the replay and overwrite its commit.
         let marker = format!("{}|2026-11-29T20:21:00.1945215+00:00", ids[9]);
@@ -89,6 +91,7 @@ fn running_consumer_applies_reset_marker() {
         wait_until("the position to be back at the tail", || {
             stored_position(&server, topic, "c", 0) == Some(ids[19])
         });
+
         publish(&streams, topic, 20..22);
         assert_eq!(seen.wait_for(32)[30..], numbers(20..22));
         consumer.stop();
@@ -119,8 +122,10 @@ fn gated_handler(
 ) {
     let (begun, has_begun) = mpsc::channel();
     let (end, ends) = mpsc::channel::<HandlerResult>();
-    let (seen, hold) = (seen.clone(), Arc::new(Mutex::new(hold.to_vec())));
+    let seen = seen.clone();
+    let hold = Arc::new(Mutex::new(hold.to_vec()));
     let ends = Arc::new(Mutex::new(ends));
+
     let one = move |m: &Message<'_>, begun: &mpsc::Sender<()>| -> HandlerResult {
         let body = String::from_utf8_lossy(m.body()).into_owned();
         seen.push(body.clone());
@@ -132,7 +137,8 @@ fn gated_handler(
     };
     let builder = if batches {
         builder.batches(move |_| {
-            let (one, begun) = (one.clone(), begun.clone());
+            let one = one.clone();
+            let begun = begun.clone();
             move |batch: &Batch<'_>| -> HandlerResult {
                 batch.done(0);
                 batch.each(|m| one(m, &begun))
@@ -140,10 +146,12 @@ fn gated_handler(
         })
     } else {
         builder.messages(move |_| {
-            let (one, begun) = (one.clone(), begun.clone());
+            let one = one.clone();
+            let begun = begun.clone();
             move |m: &Message<'_>| one(m, &begun)
         })
     };
+
     (builder, has_begun, end)
 }
 
@@ -167,10 +175,12 @@ fn messages_read_before_reset_are_not_committed() {
                 let (builder, begun, end) = gated_handler(builder, &seen, batches, &["4"]);
                 let consumer = builder.start().unwrap();
                 begun.recv_timeout(WAIT_TIMEOUT).unwrap();
+
                 let target = to.map_or(StreamId::MIN, |n: usize| ids[n]);
                 set_marker(&server, &topic, 0, &target.to_string());
                 let found = format!("event=reset_found topic={topic} consumer=c");
                 wait_until("the marker to be found", || !warned(&found).is_empty());
+
                 let before = get(&server, &topic, "0");
                 std::thread::sleep(SETTLE_TIME / 3);
                 assert!(
@@ -212,13 +222,16 @@ fn batch_progress_is_not_committed_over_reset() {
     wait_until("the partial progress to be committed", || {
         stored_position(&server, "marks", "c", 0) == Some(ids[0])
     });
+
     set_marker(&server, "marks", 0, "0-0");
     wait_until("the marker to be found", || {
         !warned("event=reset_found topic=marks consumer=c").is_empty()
     });
+
     end.send(Ok(())).unwrap();
     begun.recv_timeout(WAIT_TIMEOUT).unwrap();
     assert_eq!(consumer.position(0).unwrap().id, ids[3], "in memory");
+
     std::thread::sleep(SETTLE_TIME);
     assert_eq!(stored_position(&server, "marks", "c", 0), Some(ids[0]));
     end.send(Ok(())).unwrap();
@@ -230,10 +243,13 @@ fn batch_progress_is_not_committed_over_reset() {
 fn reset_skips_blocking_message() {
     let server = server();
     let (streams, ids) = filled(&server, "poison", 5);
-    let (seen, tries) = (Seen::default(), Seen::default());
-    let (record, tried) = (seen.clone(), tries.clone());
+    let seen = Seen::default();
+    let tries = Seen::default();
+    let record = seen.clone();
+    let tried = tries.clone();
     let builder = quick(&streams, "poison").messages(move |_| {
-        let (record, tried) = (record.clone(), tried.clone());
+        let record = record.clone();
+        let tried = tried.clone();
         move |m: &Message<'_>| -> HandlerResult {
             if m.body() == b"2" {
                 tried.push(());
@@ -245,6 +261,7 @@ fn reset_skips_blocking_message() {
     });
     let consumer = builder.start().unwrap();
     tries.wait_for(2); // The next attempts follow after 2 s and 4 s.
+
     set_marker(&server, "poison", 0, &ids[2].to_string());
     assert_eq!(seen.wait_for(4), ["0", "1", "3", "4"]);
     wait_until_cleared(&server, "poison");
@@ -260,6 +277,7 @@ fn consecutive_identical_resets_are_all_applied() {
     let consumer = recording(quick(&streams, "row"), &seen).start().unwrap();
     seen.wait_for(6);
     let mut expected = 6;
+
     // Other tools may omit the timestamp.
     for to in [3, 3, 1] {
         set_marker(&server, "row", 0, &ids[to].to_string());
@@ -267,6 +285,7 @@ fn consecutive_identical_resets_are_all_applied() {
         seen.wait_for(expected);
         wait_until_cleared(&server, "row");
     }
+
     // Of two markers written back to back, the last wins.
     for (to, time) in [(1, "2026-01-01T00:00:00Z"), (4, "2026-01-01T00:00:01Z")] {
         set_marker(&server, "row", 0, &format!("{}|{time}", ids[to]));
@@ -276,6 +295,7 @@ fn consecutive_identical_resets_are_all_applied() {
         consumer.position(0).unwrap().id == ids[5]
     });
     assert!(seen.len() > expected && seen.all().ends_with(&["5".into()]));
+
     consumer.stop();
     assert_eq!(stored_position(&server, "row", "c", 0), Some(ids[5]));
 }
@@ -289,6 +309,7 @@ fn marker_overrides_start_from() {
         let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
         publish_to(&streams, "cold", p, &bodies);
     }
+
     let tail = |p: u32| {
         let key = format!("re:s:{{cold}}:{p}");
         let last = server.command(&["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
@@ -301,6 +322,7 @@ fn marker_overrides_start_from() {
     set_marker(&server, "cold", 1, "not-an-id");
     set_marker(&server, "cold", 7, "0-0"); // No such partition.
     let seen = Seen::default();
+
     // The long interval keeps the flusher from finding the marker.
     let builder = quick(&streams, "cold").commit_interval(Duration::from_hours(1));
     let builder = builder.start_from(StartFrom::Now);
@@ -312,6 +334,7 @@ fn marker_overrides_start_from() {
         stored_position(&server, "cold", "c", 0),
         Some(StreamId::MIN)
     );
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         seen.all(),
@@ -339,6 +362,7 @@ fn persist_none_ignores_markers() {
         .start()
         .unwrap();
     wait_until_running(&consumer);
+
     set_marker(&server, "unkept", 0, "0-0");
     std::thread::sleep(SETTLE_TIME);
     consumer.stop();
@@ -353,11 +377,13 @@ fn paused_lane_applies_reset_without_delivering() {
     let seen = Seen::default();
     let consumer = recording(quick(&streams, "paused"), &seen).start().unwrap();
     seen.wait_for(5);
+
     consumer.pause();
     set_marker(&server, "paused", 0, &ids[1].to_string());
     wait_until("the position to be reset", || {
         consumer.position(0).unwrap().id == ids[1]
     });
+
     std::thread::sleep(SETTLE_TIME);
     assert_eq!(seen.len(), 5);
     consumer.resume();
@@ -379,12 +405,14 @@ fn unapplied_reset_waits_for_next_start() {
     wait_until("the marker to be found", || {
         !warned("event=reset_found topic=later consumer=c").is_empty()
     });
+
     let before = get(&server, "later", "0");
     let stopped = consumer.stop();
     assert_eq!(
         (&stopped.uncommitted[..], &stopped.still_running[..]),
         (&[][..], &[0][..])
     );
+
     end.send(Ok(())).unwrap();
     wait_until("the lane to end", || {
         consumer.partitions()[0].state == LaneState::Stopped
@@ -394,6 +422,7 @@ fn unapplied_reset_waits_for_next_start() {
         before,
         "the position is unchanged"
     );
+
     // The lane reports `Stopped` before it exits. The consumer name is reserved until then.
     wait_until("the lane thread to exit", || lane_threads("later").0 == 0);
     drop(consumer);
@@ -410,9 +439,11 @@ fn unapplied_reset_waits_for_next_start() {
     wait_until("the partition to stop", || {
         stopped.partitions()[0].state == LaneState::Stopped
     });
+
     set_marker(&server, "later", 0, &ids[4].to_string());
     std::thread::sleep(SETTLE_TIME);
     assert!(!get(&server, "later", "__reset:0").is_empty());
+
     stopped.stop();
     let first = seen.len();
     let _next = recording(quick(&streams, "later"), &seen).start().unwrap();
@@ -433,15 +464,18 @@ fn pending_reset_survives_server_restart() {
     wait_until("the marker to be found", || {
         !warned("event=reset_found topic=away consumer=c").is_empty()
     });
+
     server.kill();
     end.send(Ok(())).unwrap();
     wait_until("the in-memory position to be reset", || {
         consumer.position(0).unwrap().id == ids[1]
     });
     assert_eq!(seen.len(), 5, "no delivery before the reset is committed");
+
     server.restart().unwrap();
     assert_eq!(seen.wait_for(9)[5..], numbers(2..6));
     wait_until_cleared(&server, "away");
+
     consumer.stop();
     assert_eq!(stored_position(&server, "away", "c", 0), Some(ids[5]));
 }
@@ -456,6 +490,7 @@ fn marker_poll_recovers_from_wrongtype() {
     wait_until("the position to be stored", || {
         stored_position(&server, "spoilt", "c", 0) == Some(ids[2])
     });
+
     server
         .command(&["SET", &positions_key("spoilt"), "no hash"])
         .unwrap();
@@ -465,6 +500,7 @@ fn marker_poll_recovers_from_wrongtype() {
         "WRONGTYPE",
     ];
     wait_until("the warning", || !logged(&line).is_empty());
+
     std::thread::sleep(SETTLE_TIME);
     assert_eq!(logged(&line).len(), 1, "the warning is throttled");
     server.command(&["DEL", &positions_key("spoilt")]).unwrap();
@@ -485,6 +521,7 @@ fn pending_reset_does_not_block_final_commit_of_other_partitions() {
     let consumer = recording(builder, &seen).start().unwrap();
     let ids = [0, 17].map(|p| publish_to(&streams, "groups", p, &["x"])[0]);
     seen.wait_for(2);
+
     set_marker(&server, "groups", 0, "0-0");
     let stopped = consumer.stop();
     assert_eq!(

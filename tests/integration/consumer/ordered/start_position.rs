@@ -66,6 +66,7 @@ fn start_from_applies_only_without_a_stored_position() {
     assert!(run(builder("now").start_from(StartFrom::Now)).is_empty());
     let date = streams_with_date(&server, "missing", "date");
     assert_eq!(run(date.consumer("missing").name("date")), IDS[2..]);
+
     // A restart resumes from the committed position, even with another value.
     add(&server, "missing", 0, "1700000000002-0");
     for (name, from) in [
@@ -99,6 +100,7 @@ fn missing_positions_are_resolved_per_partition() {
     server
         .command(&["HSET", "re:p:{grown}:c", "0", "5-0"])
         .unwrap();
+
     let mut seen = run(streams.consumer("grown").name("c"));
     seen.sort();
     assert_eq!(
@@ -130,6 +132,7 @@ fn start_from_now_is_resolved_before_start_returns() {
         let seen = Seen::default();
         let builder = streams.consumer(topic).name("c").commit(persist);
         let (consumer, hold) = start_gated(builder.start_from(StartFrom::Now), &seen);
+
         let kept = (persist != Commit::Never).then_some([last, StreamId::MIN]);
         for p in 0..2 {
             assert_eq!(
@@ -138,11 +141,13 @@ fn start_from_now_is_resolved_before_start_returns() {
                 "{topic}"
             );
         }
+
         // the lanes have not read anything yet
         publish_to(&streams, topic, 0, &["new"]);
         publish_to(&streams, topic, 1, &["new"]);
         drop(hold);
         assert_eq!(seen.wait_for(2), ["new", "new"]);
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 2);
     }
@@ -162,11 +167,13 @@ fn start_date_is_inclusive() {
         .command(&["HGET", "re:p:{dated}:c", "0"])
         .unwrap()
         .text();
+
     // i64::MAX is the largest sequence number that all RedisEvents clients can parse.
     assert!(
         value.starts_with("1699999999999-9223372036854775807|"),
         "{value}"
     );
+
     drop(hold);
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), IDS[2..]);
@@ -185,6 +192,7 @@ fn persist_none_applies_start_from_every_time() {
         );
         assert!(run(builder().start_from(StartFrom::Now)).is_empty());
     }
+
     assert_eq!(
         server.command(&["KEYS", "re:p:*"]).unwrap().items().len(),
         0

@@ -20,10 +20,12 @@ fn ack_delete_immediate_requires_sole_consumer() {
     publish(&streams, "deleting", 0..50);
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.len(), 50);
+
     // The conflict is rejected whichever consumer starts first.
     let other = streams.consumer("deleting").name("other");
     let e = recording(other, &seen).start().unwrap_err();
     assert!(e.to_string().contains("ack_delete immediate"), "{e}");
+
     let read = open(&server.url(), "read", 1);
     let _other = recording(read.consumer("read").name("other"), &seen)
         .start()
@@ -31,6 +33,7 @@ fn ack_delete_immediate_requires_sole_consumer() {
     let deleting = worker(&read, "read").ack_delete(AckDelete::Immediate);
     let e = recording(deleting, &seen).start().unwrap_err();
     assert!(e.to_string().contains("other"), "{e}");
+
     // A refused consumer is not registered, so it does not hold back the topic.
     let key = stream_key("foreign", 0);
     run_command(&server, &["XGROUP", "CREATE", &key, "app", "0", "MKSTREAM"]);
@@ -52,7 +55,8 @@ fn ack_delete_immediate_requires_sole_consumer() {
 fn ack_delete_runs_after_slowest_consumer_catches_up() {
     let server = server();
     let streams = open(&server.url(), "quiet-end", 1);
-    let (fast, slow) = (Seen::default(), Seen::default());
+    let fast = Seen::default();
+    let slow = Seen::default();
     let deleting = worker(&streams, "quiet-end").ack_delete(AckDelete::AllGroups);
     let _deleting = recording(deleting, &fast).start().unwrap();
     let reader = streams
@@ -63,6 +67,7 @@ fn ack_delete_runs_after_slowest_consumer_catches_up() {
     reader.pause();
     publish(&streams, "quiet-end", 0..20);
     fast.wait_for(20);
+
     thread::sleep(Duration::from_secs(4)); // Let the deletion pass go idle.
     let length = || {
         server
@@ -71,6 +76,7 @@ fn ack_delete_runs_after_slowest_consumer_catches_up() {
             .int()
     };
     assert!(length() >= Some(20 - i64::try_from(slow.len()).unwrap()));
+
     reader.resume();
     slow.wait_for(20);
     wait_until("all to be deleted", || length() == Some(0));
@@ -103,14 +109,17 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
         let builder = builder.delivery(Delivery::WorkQueue);
         recording(builder, &late).start().unwrap()
     };
+
     let before = open(&server.url(), "missing-group", 1);
     publish(&before, "missing-group", 0..3);
     other(&before).drain(WAIT_TIMEOUT).unwrap();
+
     // Destroy the stopped group and add a partition.
     run_command(
         &server,
         &["XGROUP", "DESTROY", &stream_key("missing-group", 0), "d"],
     );
+
     let streams = open(&server.url(), "missing-group", 2);
     publish_to(&streams, "missing-group", 0, &["3", "4"]);
     publish_to(&streams, "missing-group", 1, &["5"]);
@@ -119,16 +128,20 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
     let deleting = recording(builder, &seen).start().unwrap();
     seen.wait_for(6);
     wait_until_drained(&server, "missing-group", 2);
+
     thread::sleep(ms(2500)); // Allow two deletion passes.
     let lengths = || [0, 1].map(|p| stream_len(&server, "missing-group", p));
     assert_eq!(lengths(), [5, 1]);
+
     other(&streams).drain(WAIT_TIMEOUT).unwrap();
     let missed = ["3", "4", "5"].map(str::to_owned);
     assert!(missed.iter().all(|m| late.all().contains(m)), "{late:?}");
+
     for p in 0..2 {
         publish_to(&streams, "missing-group", p, &["6"]);
     }
     seen.wait_for(8);
+
     other(&streams).drain(WAIT_TIMEOUT).unwrap();
     wait_until("all to be deleted", || lengths() == [0, 0]);
     deleting.stop();
@@ -138,7 +151,9 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
 fn ack_delete_waits_for_stopped_group() {
     let server = server();
     let streams = open(&server.url(), "stopped-group", 1);
-    let (seen, late) = (Seen::default(), Seen::default());
+    let seen = Seen::default();
+    let late = Seen::default();
+
     let other = || {
         let builder = streams.consumer("stopped-group").name("d");
         recording(builder.delivery(Delivery::WorkQueue), &late)
@@ -146,15 +161,18 @@ fn ack_delete_waits_for_stopped_group() {
             .unwrap()
     };
     other().stop();
+
     let builder = worker(&streams, "stopped-group").ack_delete(AckDelete::AllGroups);
     let _consumer = recording(builder, &seen).start().unwrap();
     publish(&streams, "stopped-group", 0..5);
     seen.wait_for(5);
     wait_until_drained(&server, "stopped-group", 1);
+
     thread::sleep(ms(2500)); // Allow two deletion passes.
     assert_eq!(stream_len(&server, "stopped-group", 0), 5);
     let other = other();
     assert_eq!(late.wait_for(5), seen.all());
+
     publish(&streams, "stopped-group", 5..6);
     late.wait_for(6);
     wait_until("all to be deleted", || {
@@ -173,6 +191,7 @@ fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
     let ids = run_command(&server, &["XRANGE", &key, "-", "+"]);
     let first = ids.items()[0].items()[0].text();
     run_command(&server, &["XACK", &key, "c", &first]);
+
     // Group d deletes entries while the second one is pending for a dead member of group c.
     let seen = Seen::default();
     let deleting = second_group(&streams, "keep-pending").ack_delete(AckDelete::AllGroups);
@@ -181,6 +200,7 @@ fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
     wait_until("the acknowledged entry to be deleted", || {
         stream_len(&server, "keep-pending", 0) == 2
     });
+
     thread::sleep(ms(1500)); // Allow another deletion pass.
     assert_eq!(
         (
@@ -189,6 +209,7 @@ fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
         ),
         (2, 2)
     );
+
     deleting.stop();
     run_command(&server, &["XTRIM", &key, "MAXLEN", "1"]);
     let seen = Seen::default();

@@ -27,6 +27,7 @@ fn entry_stays_pending_until_retry_is_stored() {
     let _consumer = builder.handler(handle).start().unwrap();
     publish(&streams, "retry-first", 0..1);
     seen.wait_for(1);
+
     // The script writes this key before it fails.
     wait_until("an attempt", || exists(&server, "re:ri:{retry-first}:c"));
     assert_eq!(
@@ -36,6 +37,7 @@ fn entry_stays_pending_until_retry_is_stored() {
         ),
         (1, 1)
     );
+
     run_command(&server, &["DEL", "re:r:{retry-first}:c"]);
     let calls = seen.wait_for(2);
     assert_eq!((calls[0].attempt, calls[1].attempt), (1, 2));
@@ -54,6 +56,7 @@ fn rejected_xack_is_logged_and_retried() {
     publish_to(&streams, "xack-denied", 0, &["0"]);
     seen.wait_for(1);
     wait_until_drained(&server, "xack-denied", 1);
+
     run_command(&server, &["ACL", "SETUSER", "default", "-xack"]);
     publish_to(&streams, "xack-denied", 0, &["1"]);
     seen.wait_for(2);
@@ -63,6 +66,7 @@ fn rejected_xack_is_logged_and_retried() {
             .any(|line| line.contains("xack"))
     });
     assert_eq!(pending_count(&server, &stream_key("xack-denied", 0)), 1);
+
     run_command(&server, &["ACL", "SETUSER", "default", "+xack"]);
     wait_until_drained(&server, "xack-denied", 1);
     publish_to(&streams, "xack-denied", 0, &["2"]);
@@ -79,13 +83,14 @@ fn processed_entries_are_acknowledged_before_pausing() {
     let topic = "acked-paused";
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
-    let (begun, seen, go) = (
-        Seen::default(),
-        Seen::default(),
-        Arc::new(AtomicBool::new(false)),
-    );
+
+    let begun = Seen::default();
+    let seen = Seen::default();
+    let go = Arc::new(AtomicBool::new(false));
     let handle = {
-        let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
+        let begun = begun.clone();
+        let seen = seen.clone();
+        let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
             wait_until("the test to release the handler", || go.load(SeqCst));
@@ -93,6 +98,7 @@ fn processed_entries_are_acknowledged_before_pausing() {
             Ok(())
         }
     };
+
     let consumer = worker(&streams, topic).handler(handle).start().unwrap();
     begun.wait_for(1);
     consumer.pause();
@@ -101,6 +107,7 @@ fn processed_entries_are_acknowledged_before_pausing() {
     wait_until("the processed entry to be acknowledged", || {
         pending_count(&server, &stream_key(topic, 0)) == 0
     });
+
     consumer.resume();
     assert_eq!(seen.len(), 1);
 }
@@ -108,11 +115,14 @@ fn processed_entries_are_acknowledged_before_pausing() {
 #[test]
 fn large_batches_are_acknowledged_in_chunks() {
     let server = server();
-    let (topic, many) = ("large-batch", 30_000);
+    let topic = "large-batch";
+    let many = 30_000;
     let streams = open(&server.url(), topic, 1);
     streams.publisher(topic).unwrap();
+
     let script = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
-    let (key, all) = (stream_key(topic, 0), many.to_string());
+    let key = stream_key(topic, 0);
+    let all = many.to_string();
     for command in [
         &["EVAL", script, "1", &*key, &all][..],
         &["CONFIG", "SET", "slowlog-max-len", "100000"],
@@ -120,7 +130,9 @@ fn large_batches_are_acknowledged_in_chunks() {
     ] {
         server.command(command).unwrap();
     }
-    let (idle, seen) = (Duration::from_millis(600), Seen::default());
+
+    let idle = Duration::from_millis(600);
+    let seen = Seen::default();
     let handle = {
         let seen = seen.clone();
         move |batch: &Batch<'_>| -> HandlerResult {
@@ -131,6 +143,7 @@ fn large_batches_are_acknowledged_in_chunks() {
             Ok(())
         }
     };
+
     let worker = worker(&streams, topic).claim_idle(idle);
     let consumer = worker
         .batch_size(many)
@@ -143,12 +156,16 @@ fn large_batches_are_acknowledged_in_chunks() {
     wait_until("all to be acknowledged", || {
         pending_count(&server, &key) == 0
     });
+
     consumer.stop();
     assert!(*seen.all().iter().max().unwrap() > 8000, "{:?}", seen.all());
     let log = server.command(&["SLOWLOG", "GET", "-1"]).unwrap();
     let of_scripts = log.items().iter().filter_map(|entry| {
         let words = entry.items()[3].items();
-        (words[0].text().eq_ignore_ascii_case("EVALSHA")).then(|| words.last().unwrap().text())
+        words[0]
+            .text()
+            .eq_ignore_ascii_case("EVALSHA")
+            .then(|| words.last().unwrap().text())
     });
     let counts = of_scripts.filter_map(|last| {
         let more = last
@@ -203,17 +220,20 @@ fn lane_restart_does_not_redeliver_processed_entries() {
             Ok(())
         }
     };
+
     let consumer = worker(&streams, "lane-restart")
         .on_error(config::OnError::Skip)
         .handler(handle)
         .start()
         .unwrap();
+
     // After this, acknowledgements are deferred until the next read.
     publish_to(&streams, "lane-restart", 0, &["first"]);
     seen.wait_for(1);
     wait_until("the first message to be acknowledged", || {
         pending_count(&server, &stream_key("lane-restart", 0)) == 0
     });
+
     let both = "for n = 0, 1 do redis.call('XADD', KEYS[1], '*', 'b', n, 't', 'T') end";
     server
         .command(&["EVAL", both, "1", &stream_key("lane-restart", 0)])
@@ -221,6 +241,7 @@ fn lane_restart_does_not_redeliver_processed_entries() {
     wait_until("the lane to panic", || {
         !warned("dropped (event=panicked topic=lane-restart partition=0 consumer=c").is_empty()
     });
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["first", "0", "1"]);
     assert_eq!(pending_count(&server, &stream_key("lane-restart", 0)), 0);
@@ -231,10 +252,13 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
     let server = server();
     let topic = "late-ack";
     let streams = open(&server.url(), topic, 1);
-    let (begun, seen) = (Seen::default(), Seen::default());
+    let begun = Seen::default();
+    let seen = Seen::default();
     let go = Arc::new(AtomicBool::new(false));
     let handle = {
-        let (begun, seen, go) = (begun.clone(), seen.clone(), Arc::clone(&go));
+        let begun = begun.clone();
+        let seen = seen.clone();
+        let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
             wait_until("the test to release the handler", || go.load(SeqCst));
@@ -242,21 +266,26 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
             Ok(())
         }
     };
+
     let worker = worker(&streams, topic).commit_interval(SHORT);
     let consumer = worker.handler(handle).start().unwrap();
     let id = publish_to(&streams, topic, 0, &["held"])[0].to_string();
     begun.wait_for(1);
     let key = stream_key(topic, 0);
+
     // An external consumer claims the entry, and keeps it until the idle timeout.
     let claim = ["XCLAIM", &key, "c", "tool", "0", &id];
     assert_eq!(server.command(&claim).unwrap().items().len(), 1);
+
     go.store(true, SeqCst);
     let late = || consumer.partitions()[0].late;
     wait_until("the late counter", || late() == 1);
+
     let entries = || {
         let all = pending_entries(&server, &key).into_iter();
         all.map(|(id, name, _)| (id, name)).collect::<Vec<_>>()
     };
+
     let of_the_other = [(id.clone(), "tool".to_owned())];
     assert_eq!(entries(), of_the_other);
 
@@ -266,6 +295,7 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
     wait_until("the second message to be acknowledged", || {
         entries() == of_the_other
     });
+
     consumer.stop();
     assert_eq!((entries().len(), late(), seen.len()), (1, 1, 2));
     let warnings = warned("event=ack_too_late");
@@ -290,10 +320,8 @@ fn large_batch_acknowledges_only_its_own_entries() {
     ];
     for case @ (lost, gained) in cases {
         let server = server();
-        let (streams, key) = (
-            open(&server.url(), "large-batch", 1),
-            stream_key("large-batch", 0),
-        );
+        let streams = open(&server.url(), "large-batch", 1);
+        let key = stream_key("large-batch", 0);
         let ids: Vec<_> = (1..=200).map(|ms| StreamId::new(ms, 0)).collect();
         for id in &ids {
             run_command(
@@ -301,6 +329,7 @@ fn large_batch_acknowledges_only_its_own_entries() {
                 &["XADD", &key, &id.to_string(), "b", "job", "t", "T"],
             );
         }
+
         let builder = worker(&streams, "large-batch").batch_size(40);
         let mut consumer = builder.start_polling().unwrap();
         let batch = loop {
@@ -310,10 +339,12 @@ fn large_batch_acknowledges_only_its_own_entries() {
             }
             batch.commit();
         };
+
         let first = batch.messages().next().unwrap().id();
         let start = ids.iter().position(|id| *id == first).unwrap();
         let id_at = |at| ids[start.strict_add_signed(at)];
         let member = member_names(&server, &key).remove(0);
+
         // Leave no new entries, so that only the acknowledgement changes the pending list.
         run_command(&server, &["XGROUP", "SETID", &key, "c", "$"]);
         let lost_to_tool = lost.iter().map(|at| (*at, "tool"));
@@ -321,6 +352,7 @@ fn large_batch_acknowledges_only_its_own_entries() {
             let id = id_at(at).to_string();
             run_command(&server, &["XCLAIM", &key, "c", owner, "0", &id, "FORCE"]);
         }
+
         let mut expected = pending_entries(&server, &key);
         let is_in_batch = |id: &str| batch.messages().any(|m| m.id().to_string() == id);
         expected.retain(|(id, owner, _)| *owner != member || !is_in_batch(id));
@@ -332,6 +364,7 @@ fn large_batch_acknowledges_only_its_own_entries() {
                 && consumer.consumer().partitions()[0].late == lost.len() as u64
         });
         assert_eq!(call_count(&server, "xgroup|delconsumer"), 0, "{case:?}");
+
         if let Some(&at) = lost.first() {
             let field = format!("first={})", id_at(at));
             wait_until("the first late ID to be logged", || {
@@ -351,13 +384,17 @@ fn add_two_batches(server: &PrivateServer, key: &str) {
 
 #[test]
 fn batch_does_not_acknowledge_entries_of_recreated_stream() {
-    let (server, topic) = (server(), "batch-recreated");
-    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let server = server();
+    let topic = "batch-recreated";
+    let streams = open(&server.url(), topic, 1);
+    let key = stream_key(topic, 0);
     add_two_batches(&server, &key);
+
     let mut consumer = worker(&streams, topic).start_polling().unwrap();
     consumer.poll(WAIT_TIMEOUT).unwrap().unwrap().commit();
     let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
     assert_eq!(batch.len(), 32);
+
     // The member claims a new entry whose ID is between those of its batch.
     let recreate = "redis.call('DEL', KEYS[1])
         redis.call('XADD', KEYS[1], '20-1', 'b', 'new', 't', 'T')
@@ -375,11 +412,15 @@ fn batch_does_not_acknowledge_entries_of_recreated_stream() {
 
 #[test]
 fn acknowledgement_survives_lost_reply_and_failover() {
-    let (pair, topic) = (Replicated::start(), "batch-failover");
-    let (primary, replica) = (&pair.primary, &pair.replica);
+    let pair = Replicated::start();
+    let topic = "batch-failover";
+    let primary = &pair.primary;
+    let replica = &pair.replica;
     let relay = Relay::to(primary).unwrap();
-    let (streams, key) = (open(&relay.url(), topic, 1), stream_key(topic, 0));
+    let streams = open(&relay.url(), topic, 1);
+    let key = stream_key(topic, 0);
     add_two_batches(primary, &key);
+
     let mut consumer = worker(&streams, topic).start_polling().unwrap();
     consumer.poll(WAIT_TIMEOUT).unwrap().unwrap().commit();
     let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
@@ -388,6 +429,7 @@ fn acknowledgement_survives_lost_reply_and_failover() {
     relay.fault(Direction::Replies, Fault::Swallow);
     batch.commit();
     wait_until("the acknowledgement", || pending_count(primary, &key) == 0);
+
     pair.catch_up();
     assert_eq!(pending_count(replica, &key), 0);
     assert_eq!(member_names(replica, &key), members);
@@ -398,12 +440,14 @@ fn acknowledgement_survives_lost_reply_and_failover() {
     relay.redirect_to(replica).unwrap();
     relay.close();
     relay.heal();
+
     let mut bodies = Vec::new();
     while bodies.len() < 32 {
         let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
         bodies.extend(batch.messages().map(|m| body_text(&m)));
         batch.commit();
     }
+
     assert_eq!(
         bodies,
         (100..132).map(|n| n.to_string()).collect::<Vec<_>>()
@@ -416,7 +460,8 @@ fn acknowledgement_survives_lost_reply_and_failover() {
 fn processed_entries_are_acknowledged_when_heartbeat_expires() {
     let topic = "expired-member";
     let (server, streams, ids) = topic_with_messages(topic, 5);
-    let (seen, expired) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let expired = Switch::default();
     let is_expired = expired.clone();
     let handler = recording_handler(&seen, move |m| {
         testing::eventually(WAIT_TIMEOUT, || m.body() != b"2" || is_expired.is_on());
@@ -425,6 +470,7 @@ fn processed_entries_are_acknowledged_when_heartbeat_expires() {
     let builder = member(&streams, topic).commit_interval(HOUR);
     let consumer = builder.handler(handler).start().unwrap();
     seen.wait_for(3);
+
     // Renewals need HGETALL, but acknowledgements do not.
     run_command(&server, &["ACL", "SETUSER", "default", "-hgetall"]);
     thread::sleep(TTL);

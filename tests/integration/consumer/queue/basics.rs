@@ -17,6 +17,7 @@ fn consumer_name_cannot_switch_between_positions_and_group() {
     let seen = Seen::default();
     let ordered = || streams.consumer("two-modes").name("c");
     drop(recording(ordered(), &seen).start().unwrap());
+
     let e = recording(worker(&streams, "two-modes"), &seen)
         .start()
         .unwrap_err();
@@ -25,12 +26,14 @@ fn consumer_name_cannot_switch_between_positions_and_group() {
         e.to_string().contains("positions") && e.to_string().contains("group"),
         "{e}"
     );
+
     let queue = || worker(&streams, "two-modes").name("q");
     drop(recording(queue(), &seen).start().unwrap());
     let e = recording(queue().delivery(Delivery::Ordered), &seen)
         .start()
         .unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config, "{e}");
+
     drop(
         recording(queue().delivery(Delivery::LeasedQueue), &seen)
             .start()
@@ -57,11 +60,13 @@ fn forwarder_rejects_queue_messages() {
             Ok(())
         }
     };
+
     let consumer = worker(&streams, "not-forwarded")
         .handler(handle)
         .start()
         .unwrap();
     publish(&streams, "not-forwarded", 0..1);
+
     let errors = errors.wait_for(1);
     assert!(
         errors[0].contains("cannot forward from a queue"),
@@ -78,6 +83,7 @@ fn start_creates_groups_at_beginning_of_stream() {
     let consumer = recording(worker(&streams, "new-groups"), &seen)
         .start()
         .unwrap();
+
     for key in [
         stream_key("new-groups", 0),
         stream_key("new-groups", 1),
@@ -89,6 +95,7 @@ fn start_creates_groups_at_beginning_of_stream() {
             "{key}"
         );
     }
+
     publish_to(&streams, "new-groups", 1, &["0"]);
     seen.wait_for(1);
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -123,13 +130,16 @@ fn partition_added_while_stopped_is_read_from_start() {
         let worker = worker(streams, topic).start_from(StartFrom::Now);
         recording(worker, &seen).start().unwrap()
     };
+
     let streams = open(&server.url(), topic, 1);
     let consumer = start(&streams);
     wait_until_running(&consumer);
+
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
     consumer.stop();
     drop(streams);
+
     let streams = open(&server.url(), topic, 2);
     let publisher = streams.publisher(topic).unwrap();
     for n in 1..20 {
@@ -137,11 +147,13 @@ fn partition_added_while_stopped_is_read_from_start() {
             .publish(n.to_string(), "T", n.to_string())
             .unwrap();
     }
+
     let added = server.command(&["XLEN", &stream_key(topic, 1)]).unwrap();
     assert!(
         added.int().unwrap() > 0,
         "the new partition should have messages"
     );
+
     let _consumer = start(&streams);
     seen.wait_for(20);
 }

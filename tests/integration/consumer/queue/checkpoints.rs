@@ -23,6 +23,7 @@ fn position_and_group_checkpoint_round_trip() {
     wait_until("the last message", || {
         consumer.position(0).is_some_and(|p| p.id == ids[2])
     });
+
     consumer.stop();
     assert_eq!(stored_position(&server, "round-trip", "c", 0), Some(ids[2]));
     let preview = streams
@@ -31,6 +32,7 @@ fn position_and_group_checkpoint_round_trip() {
         .preview()
         .unwrap();
     assert_eq!(preview.partitions[0].current, Some(ids[2]));
+
     // A destroyed group is recreated from its checkpoint.
     let work = || {
         let seen = Seen::default();
@@ -44,11 +46,13 @@ fn position_and_group_checkpoint_round_trip() {
     seen.wait_for(3);
     let mark = || run_command(&server, &["HGET", "re:p:{round-trip}:g:meta", "0:group"]).text();
     wait_until("the checkpoint", || mark() == format!(" {}", ids[2]));
+
     consumer.stop();
     run_command(
         &server,
         &["XGROUP", "DESTROY", &stream_key("round-trip", 0), "g"],
     );
+
     let (consumer, seen) = work();
     publish_to(&streams, "round-trip", 0, &["3"]);
     assert_eq!(seen.wait_for(1), ["3"]);
@@ -83,11 +87,13 @@ fn group_checkpoint_never_moves_backwards() {
         builder.handler(uneven).start().unwrap()
     });
     consumers.iter().for_each(wait_until_running);
+
     let stop_flag = AtomicBool::new(false);
     thread::scope(|s| {
         let _stop_guard = StopOnDrop(&stop_flag);
         let watching = s.spawn(|| {
-            let (mut last, mut moves) = (StreamId::MIN, BTreeSet::new());
+            let mut last = StreamId::MIN;
+            let mut moves = BTreeSet::new();
             while !stop_flag.load(SeqCst) {
                 if let Some((id, text)) = checkpoint(&server, "monotonic") {
                     assert!(id >= last, "{text} after {last}");
@@ -96,12 +102,15 @@ fn group_checkpoint_never_moves_backwards() {
                 }
                 thread::sleep(ms(5));
             }
+
             moves.len()
         });
+
         for wave in 0..4 {
             publish(&pods[0], "monotonic", wave * 200..wave * 200 + 200);
             thread::sleep(ms(500));
         }
+
         seen.wait_for(800);
         let newest = run_command(
             &server,
@@ -118,6 +127,7 @@ fn group_checkpoint_never_moves_backwards() {
         wait_until("the checkpoint to reach the last entry", || {
             checkpoint(&server, "monotonic").is_some_and(|(_, text)| text == format!(" {newest}"))
         });
+
         stop_flag.store(true, SeqCst);
         assert!(
             watching.join().unwrap() > 1,
@@ -133,25 +143,31 @@ fn destroyed_group_is_recreated_at_checkpoint() {
     for has_other_member in [false, true] {
         let server = server();
         let topic = &format!("lost-group-{has_other_member}");
-        let (seen, gate) = (Seen::default(), HandlerGate::default());
+        let seen = Seen::default();
+        let gate = HandlerGate::default();
         let [streams, other] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
+
         let start = |streams| {
-            let (seen, gate) = (seen.clone(), gate.clone());
+            let seen = seen.clone();
+            let gate = gate.clone();
             let builder = worker(streams, topic).handler(move |m| {
                 seen.push(body_text(m));
                 gate.enter(m)
             });
             builder.start().unwrap()
         };
+
         let wait_for_checkpoint = |index: usize| {
             let (last, _) = entries(&server, topic, 0).remove(index);
             wait_until("a checkpoint with no pending entries", || {
                 checkpoint(&server, topic).is_some_and(|(_, text)| text == format!(" {last}"))
             });
         };
+
         let consumer = start(&streams);
         publish(&streams, topic, 0..1);
         gate.wait_for(0);
+
         let other = has_other_member.then(|| {
             consumer.pause(); // During a call, so that no read is in progress.
             gate.open();
@@ -159,17 +175,21 @@ fn destroyed_group_is_recreated_at_checkpoint() {
             thread::sleep(2 * SECOND); // A member stores two checkpoints after each change.
             start(&other)
         });
+
         gate.open();
         publish(&streams, topic, 1..20);
         seen.wait_for(20);
         wait_for_checkpoint(19);
+
         if let Some(other) = other {
             other.stop();
         }
+
         run_command(&server, &["XGROUP", "DESTROY", &stream_key(topic, 0), "c"]);
         consumer.resume();
         publish(&streams, topic, 20..25);
         seen.wait_for(25);
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.all(), numbers(0..25), "{topic}");
         let errors = warned(&format!("topic={topic} partition=0 consumer=c"));
@@ -185,7 +205,8 @@ fn destroyed_group_resumes_from_checkpoint() {
         let server = server();
         let topic = &format!("checkpoints-destroyed-{stopped}");
         let key = stream_key(topic, 0);
-        let (seen, streams) = (Seen::<String>::default(), open(&server.url(), topic, 1));
+        let seen = Seen::<String>::default();
+        let streams = open(&server.url(), topic, 1);
         let ids = publish_to(
             &streams,
             topic,
@@ -195,10 +216,13 @@ fn destroyed_group_resumes_from_checkpoint() {
                 .map(String::as_str)
                 .collect::<Vec<_>>(),
         );
-        let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
+        let held = Arc::new(AtomicBool::new(true));
+        let all = seen.clone();
         let hold = Arc::clone(&held);
+
         let start = || {
-            let (hold, all) = (Arc::clone(&hold), all.clone());
+            let hold = Arc::clone(&hold);
+            let all = all.clone();
             let consumer = member(&streams, topic).handler(move |m: &Message<'_>| {
                 if body_text(m) == "9" {
                     while hold.load(SeqCst) && !m.is_cancelled() {
@@ -209,12 +233,14 @@ fn destroyed_group_resumes_from_checkpoint() {
                     }
                 }
                 all.push(body_text(m));
+
                 // Slow enough for acknowledgements to be flushed between messages.
                 thread::sleep(ms(60));
                 Ok(())
             });
             consumer.start().unwrap()
         };
+
         let consumer = start();
         seen.wait_for(8);
         let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
@@ -222,10 +248,12 @@ fn destroyed_group_resumes_from_checkpoint() {
         wait_until("the group checkpoint", || {
             server.command(&mark).unwrap().text().starts_with(&first)
         });
+
         if stopped {
             consumer.stop();
             assert_eq!(pending_entries(&server, &key)[0].0, ids[8].to_string());
         }
+
         server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
         publish(&streams, topic, 21..26);
         held.store(false, SeqCst);
@@ -233,12 +261,14 @@ fn destroyed_group_resumes_from_checkpoint() {
         assert_eq!(seen.wait_for(25), numbers(1..26), "stopped: {stopped}");
         assert_drained(&server, topic, 1);
         assert_eq!(seen.len(), 25, "no duplicates");
+
         let lines = warned(&key);
         let lost: Vec<_> = lines
             .iter()
             .filter(|l| l.contains("event=group_lost"))
             .collect();
         assert_eq!(lost.len(), 1, "{lines:#?}");
+
         for expected in [&*ids[8].to_string(), "last checkpoint"] {
             assert!(lost[0].contains(expected), "{expected}: {}", lost[0]);
         }

@@ -125,6 +125,7 @@ fn entry() {
         let line = format!("{} {} {line}\n", process::id(), now_ns() / 1_000_000);
         (&lines).write_all(line.as_bytes()).unwrap();
     });
+
     let streams = settings(&job.url, &job.topic, job.partitions).instance_name(&*job.pod);
     let streams = Streams::open(streams).unwrap();
     let mut builder = streams.consumer(&*job.topic).name("c").block_timeout(SHORT);
@@ -133,12 +134,14 @@ fn entry() {
     } else {
         Delivery::WorkQueue
     });
+
     if let Some(ttl) = job.ttl {
         builder = builder.lease_ttl(ttl).lease_renew(ttl / 6);
     }
     if let Some((idle, interval)) = job.claims {
         builder = builder.claim_idle(idle).claim_interval(interval);
     }
+
     if let Some(attempts) = job.retries {
         builder = builder
             .on_error(OnError::Retry)
@@ -146,9 +149,11 @@ fn entry() {
             .retry_backoff(SHORT)
             .retry_backoff_max(SHORT);
     }
+
     if let Some(workers) = job.concurrency {
         builder = builder.concurrency(workers);
     }
+
     let log = append(&job.log);
     let work = job.work;
     let handle = move |m: &Message<'_>| -> HandlerResult {
@@ -163,6 +168,7 @@ fn entry() {
         note(format!("finished {}\n", body_text(m)));
         Ok(())
     };
+
     let builder = if job.batched {
         builder.batch_handler(queue::batched(handle))
     } else {

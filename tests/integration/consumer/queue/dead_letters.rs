@@ -13,6 +13,7 @@ fn delivery_count_comes_from_server() {
     publish(&streams, "server-count", 0..1);
     leave_pending(&server, "server-count", "ghost");
     set_delivery_count(&server, "server-count", "3");
+
     let seen = Seen::default();
     let builder = worker(&streams, "server-count")
         .on_error(OnError::Retry)
@@ -43,6 +44,7 @@ fn entry_over_max_deliveries_is_dead_lettered_without_delivery() {
         .handler(recording_handler(&seen, |_| false))
         .start()
         .unwrap();
+
     let letter = wait_for_dead_letters(&streams, "over-limit", 1).remove(0);
     assert_eq!(letter.reason, Some(DeadLetterReason::Deliveries));
     assert_eq!(letter.last_id.to_string(), id);
@@ -64,12 +66,15 @@ fn entry_claimed_during_a_reread_keeps_its_delivery_count() {
             Some(DeadLetterReason::Deliveries),
         ),
     ] {
-        let (server, topic) = (server(), "claim-race");
-        let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+        let server = server();
+        let topic = "claim-race";
+        let streams = open(&server.url(), topic, 1);
+        let key = stream_key(topic, 0);
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("key", first_type, "0").unwrap();
         publisher.publish("key", "T", "1").unwrap();
         let ids = orphan(&server, &key, 2);
+
         // The member gains the second entry before it lists its pending entries, and the first before it reads them.
         let mut steps = vec![("XREADGROUP", 3, 0), ("XPENDING", 6, 1)];
         let front = proxy::intercepting_proxy(&server, move |args, client| {
@@ -92,6 +97,7 @@ fn entry_claimed_during_a_reread_keeps_its_delivery_count() {
             proxy::forward(client, &claim.map(Vec::from));
             None
         });
+
         let seen = Seen::default();
         let builder = retrying(&open(&front.url(), topic, 1), topic).max_deliveries(2);
         let _consumer = recording(builder.filter(["T"]), &seen).start().unwrap();
@@ -116,6 +122,7 @@ fn claimed_malformed_entry_is_dead_lettered_once() {
     ];
     let junk = run_command(&server, &junk).text();
     leave_pending(&server, "claimed-junk", "ghost");
+
     let seen = Seen::default();
     let consumer = retrying(&streams, "claimed-junk")
         .claim_idle(ms(100))
@@ -128,6 +135,7 @@ fn claimed_malformed_entry_is_dead_lettered_once() {
     assert_eq!(letter.reason, Some(DeadLetterReason::Malformed));
     assert_eq!(letter.last_id.to_string(), junk);
     wait_until_drained(&server, "claimed-junk", 1);
+
     thread::sleep(ms(400)); // Allow several claim scans.
     assert_eq!(wait_for_dead_letters(&streams, "claimed-junk", 1).len(), 1);
     assert_eq!(bodies(&seen.all()), ["0"]);
@@ -146,11 +154,13 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
     let all = dead_letter_admin(&streams, "malformed-entry");
     all.replay(&[letter.id]).unwrap();
     wait_for_dead_letters(&streams, "malformed-entry", 2);
+
     // A replay preserves all fields, except for the publisher's token.
     for call in seen.all() {
         assert_eq!((&*call.body, &call.fields[..]), ("0", &letter.fields[..3]));
     }
     assert_eq!(seen.len(), 6);
+
     for key in ["re:s:{malformed-entry}:0", "re:rt:{malformed-entry}:c"] {
         run_command(
             &server,
@@ -158,6 +168,7 @@ fn malformed_entries_in_topic_or_retry_stream_skip_handler() {
         );
         run_command(&server, &["XADD", key, "*", "b", "a body and no type"]);
     }
+
     let dead = wait_for_dead_letters(&streams, "malformed-entry", 6);
     let junk = dead[2..].iter();
     assert!(
@@ -182,16 +193,19 @@ fn message_with_too_many_fields_is_dead_lettered_without_retry() {
             Err("no such account".into())
         }
     };
+
     let consumer = worker(&streams, "many-fields")
         .on_error(OnError::Retry)
         .retries(3)
         .handler(handle)
         .start()
         .unwrap();
+
     let mut add = vec!["XADD".to_owned(), stream_key("many-fields", 0), "*".into()];
     add.extend(["b", "x", "t", "T"].map(str::to_owned));
     add.extend((0..3500).flat_map(|n| [format!("f{n}"), n.to_string()]));
     server.command(&add).unwrap();
+
     let letters = || {
         streams
             .admin()
@@ -218,6 +232,7 @@ fn forged_reference_reads_and_deletes_nothing() {
     for key in ["victim", others] {
         run_command(&server, &["SET", key, "secret"]);
     }
+
     let forged = [
         "victim".to_owned(),
         others.to_owned(),
@@ -248,6 +263,7 @@ fn forged_reference_reads_and_deletes_nothing() {
             ],
         );
     }
+
     let seen = Seen::default();
     let builder = retrying(&streams, "forged-ref");
     let consumer = builder
@@ -256,10 +272,12 @@ fn forged_reference_reads_and_deletes_nothing() {
         .unwrap();
     seen.wait_for(2 * forged.len());
     wait_until_drained(&server, "forged-ref", 1);
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     for call in seen.all() {
         assert!(call.body.is_empty() || call.body == "mine", "{call:?}");
     }
+
     for key in ["victim", others] {
         assert_eq!(
             run_command(&server, &["GET", key]).text(),

@@ -23,7 +23,8 @@ use crate::support::{queue::*, *};
 fn entry_of_frozen_member_is_claimed_after_idle_time() {
     let server = server();
     let topic = "killed-idle";
-    let (idle, interval) = (ms(1000), ms(100));
+    let idle = ms(1000);
+    let interval = ms(100);
     let job = ChildConfig {
         ttl: Some(Duration::from_mins(1)),
         claims: Some((idle, interval)),
@@ -33,6 +34,7 @@ fn entry_of_frozen_member_is_claimed_after_idle_time() {
     let streams = open_as_pod(&server, topic, 1, "sibling");
     publish_after_group_exists(&server, &streams, topic, 1);
     job.wait_for_calls(1);
+
     // The entry must not be claimed while its owner is alive.
     let seen = Seen::default();
     let builder = worker(&streams, topic).lease_ttl(Duration::from_mins(1));
@@ -40,10 +42,12 @@ fn entry_of_frozen_member_is_claimed_after_idle_time() {
     let _sibling = recording(builder, &seen).start().unwrap();
     thread::sleep(ms(1500));
     assert_eq!(seen.len(), 0);
+
     victim.freeze();
     let begun = Instant::now();
     seen.wait_for(1);
     let took = begun.elapsed();
+
     // The reclaimer polls once per second.
     assert!(took < idle + interval + ms(2000), "{took:?}");
     assert_drained(&server, topic, 1);
@@ -51,7 +55,9 @@ fn entry_of_frozen_member_is_claimed_after_idle_time() {
 
 /// Uses default settings, so the lane's read blocks for longer than the time limit.
 fn idle_member_takes_over_from_a_killed_process_on_its_host(mode: Mode) {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
     let job = ChildConfig {
         leased: mode.delivery == Delivery::LeasedQueue,
         partitions: 2,
@@ -64,9 +70,11 @@ fn idle_member_takes_over_from_a_killed_process_on_its_host(mode: Mode) {
     publish_after_group_exists(&server, &streams, topic, 0);
     publish_to(&streams, topic, 0, &["a"]);
     job.wait_for_calls(1);
+
     let _sibling = recording(builder, &seen).start().unwrap();
     wait_until_idle(&streams);
     victim.kill();
+
     // The guide says about two seconds.
     wait_up_to(4 * SECOND, "the takeover", || seen.len() == 1);
 }
@@ -90,6 +98,7 @@ fn reclaim_completes_although_reclaimers_are_killed() {
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..300);
     assert_eq!(orphan(&server, &key, 300).len(), 300);
+
     let job = |n: u64| ChildConfig {
         ttl: Some(ms(600)),
         claims: Some((ms(100), ms(50))),
@@ -98,7 +107,8 @@ fn reclaim_completes_although_reclaimers_are_killed() {
     };
     for n in 0..10_u64 {
         let config = job(n);
-        let (process, before) = (config.start(), config.begun().len());
+        let process = config.start();
+        let before = config.begun().len();
         // Vary the kill point, including before the first delivery.
         if n % 3 != 0 {
             config.wait_for_calls(before + 1);
@@ -106,12 +116,14 @@ fn reclaim_completes_although_reclaimers_are_killed() {
         thread::sleep(ms(n * 37 % 120));
         process.kill();
     }
+
     let seen = Seen::default();
     let builder = worker(&streams, topic)
         .lease_ttl(ms(600))
         .lease_renew(ms(100));
     let builder = builder.claim_idle(ms(100)).claim_interval(ms(50));
     let _last = recording(builder, &seen).start().unwrap();
+
     let everything = || {
         let mut all = job(0).finished();
         all.extend(seen.all());
@@ -133,6 +145,7 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
     // A lane's first read fetches 16 entries.
     const PARTITIONS: u32 = 7;
     const ALL: u32 = 16 * PARTITIONS;
+
     for sibling in [true, false] {
         let server = server();
         let topic = &format!("killed-sibling-{sibling}");
@@ -143,17 +156,20 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
             partitions: PARTITIONS,
             ..ChildConfig::new(&server, topic, "victim")
         };
+
         let bodies = numbers(0..ALL);
         let bodies: Vec<_> = bodies.iter().map(String::as_str).collect();
         for (p, bodies) in (0..).zip(bodies.chunks(16)) {
             publish_to(&streams, topic, p, bodies);
         }
+
         let victim = job.start();
         let in_flight = || -> i64 {
             (0..PARTITIONS)
                 .map(|p| pending_count(&server, &stream_key(topic, p)))
                 .sum()
         };
+
         job.wait_for_calls(PARTITIONS as usize);
         assert_eq!(in_flight(), i64::from(ALL));
         let seen = Seen::default();
@@ -166,6 +182,7 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
             thread::sleep(ms(300));
             assert_eq!(seen.len(), 0);
         }
+
         victim.freeze();
         let begun = Instant::now();
         let _later = (!sibling).then(start);
@@ -195,8 +212,10 @@ fn busy_member_reclaims_once_its_handler_returns() {
     let victim = job.start();
     publish_after_group_exists(&server, &streams, topic, 1);
     job.wait_for_calls(1);
+
     let seen = Seen::default();
-    let (all, held) = (seen.clone(), Arc::new(AtomicBool::new(true)));
+    let all = seen.clone();
+    let held = Arc::new(AtomicBool::new(true));
     let hold = Arc::clone(&held);
     let builder = worker(&streams, topic)
         .lease_ttl(quick)
@@ -211,12 +230,14 @@ fn busy_member_reclaims_once_its_handler_returns() {
     let _sibling = sibling.start().unwrap();
     publish(&streams, topic, 1..2);
     seen.wait_for(1);
+
     thread::sleep(ms(2200)); // Long enough for the reclaimer to stop claiming for this lane.
     victim.kill();
     thread::sleep(quick + ms(1500));
     held.store(false, SeqCst);
     let begun = Instant::now();
     assert_eq!(seen.wait_for(2), ["1", "0"]);
+
     // Must not wait for the idle scan, which runs every 30 s.
     assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     assert_drained(&server, topic, 1);
@@ -251,6 +272,7 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
         );
         victim.kill();
     }
+
     let rest = cases.each_ref().map(|(topic, url, leased)| {
         let streams = settings(url, topic, 1).instance_name("other");
         let streams = Streams::open(streams).unwrap();
@@ -287,6 +309,7 @@ fn crashes_do_not_consume_retries() {
     let topic = "killed-innocent";
     let streams = open_as_pod(&server, topic, 1, "fixed");
     publish(&streams, topic, 0..1);
+
     let job = ChildConfig {
         retries: Some(3),
         ..ChildConfig::new(&server, topic, "fixed")
@@ -296,6 +319,7 @@ fn crashes_do_not_consume_retries() {
         job.wait_for_calls(n);
         process.kill();
     }
+
     let attempts: Vec<_> = job
         .begun()
         .into_iter()
@@ -323,6 +347,7 @@ fn crashes_do_not_consume_retries() {
         Err("no such account".into())
     });
     let _consumer = consumer.start().unwrap();
+
     wait_until("a dead letter", || {
         read_dead_letters(&streams, topic).len() == 1
     });

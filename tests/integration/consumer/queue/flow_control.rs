@@ -17,6 +17,7 @@ fn paused_member_does_not_reclaim() {
     consumers.iter().for_each(wait_until_running);
     consumers[0].pause();
     add_pending_for(&server, &stream_key(topic, 0), "gone#0a1b2c3d", 0..900);
+
     seen.wait_for(900);
     wait_until("all to be acknowledged", || {
         pending_count(&server, &stream_key(topic, 0)) == 0
@@ -34,6 +35,7 @@ fn drain_waits_for_read_in_progress() {
         if round % 2 == 0 {
             wait_until_running(&consumer); // Odd rounds drain during startup.
         }
+
         publish_to(&streams, "drain-read", 0, &["0", "1"]);
         publish_to(&streams, "drain-read", 1, &["2"]);
         consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -50,6 +52,7 @@ fn drain_polls_over_one_connection() {
     let consumer = builder.handler(|_| Err("down").or_block()).start().unwrap();
     wait_until_running(&consumer);
     publish_to(&streams, "drain-polls", 0, &["0"]);
+
     // Client IDs are consecutive.
     let next_client_id = || {
         server
@@ -61,8 +64,10 @@ fn drain_polls_over_one_connection() {
             .unwrap()
     };
     let before = next_client_id();
+
     // This polls about 40 times.
     consumer.drain(ms(2000)).unwrap_err();
+
     // Background threads also connect on first use.
     let opened = next_client_id() - before;
     assert!(opened < 12, "{opened} connections");

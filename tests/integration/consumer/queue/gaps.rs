@@ -50,12 +50,15 @@ struct Member {
 
 impl Member {
     fn start(builder: ConsumerBuilder, on_first: impl Fn() + Send + Sync + 'static) -> Self {
-        let (seen, gaps) = (Seen::default(), Seen::<Gap>::default());
-        let (gap_sink, handled) = (gaps.clone(), seen.clone());
+        let seen = Seen::default();
+        let gaps = Seen::<Gap>::default();
+        let gap_sink = gaps.clone();
+        let handled = seen.clone();
         let on_first = Arc::new(on_first);
         let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
         let consumer = builder.messages(move |_| {
-            let (on_first, handled) = (on_first.clone(), handled.clone());
+            let on_first = on_first.clone();
+            let handled = handled.clone();
             move |m: &Message<'_>| -> HandlerResult {
                 let body = String::from_utf8_lossy(m.body()).into_owned();
                 if body == "0" {
@@ -65,6 +68,7 @@ impl Member {
                 Ok(())
             }
         });
+
         Self {
             consumer: consumer.start().unwrap(),
             seen,
@@ -90,6 +94,7 @@ fn gate() -> (mpsc::Sender<()>, impl Fn() + Send + Sync) {
 fn trim_under_blocked_members_is_counted_once() {
     capture_logs();
     let server = server();
+
     // In a leased queue only the owner blocks; the other member is idle.
     for (topic, kind, blocked) in [
         ("stands-a", worker as fn(&_, &_) -> _, 2),
@@ -103,20 +108,24 @@ fn trim_under_blocked_members_is_counted_once() {
             Member::start(kind(streams, topic), move || held())
         });
         let [a, b] = members.each_ref().map(|m| &m.consumer);
+
         for n in 1..=blocked {
             publish(&pods[0], topic, 0..1);
             wait_until("a handler to block", || {
                 pending_count(&server, &stream_key(topic, 0)) == i64::from(n)
             });
         }
+
         for (bodies, gone) in [(1..501, 400), (501..601, 500)] {
             flood(&server, topic, bodies);
             wait_until("the loss to be counted", || lost(&[a, b]) == gone);
         }
+
         let health = pods.each_ref().map(Streams::health);
         let mut reasons = health.iter().flat_map(|h| &h.reasons);
         assert!(reasons.any(|r| r.cause == Cause::Lost), "{health:?}");
         assert!(!logged(&[topic, "event=gap_detected", " 400 messages"]).is_empty());
+
         drop(go);
         let sum = |of: fn(&Member) -> u64| members.iter().map(of).sum::<u64>();
         wait_until("the rest to be handled", || {
@@ -125,10 +134,12 @@ fn trim_under_blocked_members_is_counted_once() {
         wait_until("the hooks to be called", || {
             sum(Member::reported_lost) == 500
         });
+
         // The in-flight messages were also trimmed, but do not count as lost.
         let parts = [a, b].map(|c| c.partitions()[0].clone());
         let sum = |of: fn(&PartitionStatus) -> u64| parts.iter().map(of).sum::<u64>();
         assert_eq!((sum(|p| p.lost), sum(|p| p.late)), (500, 0));
+
         for member in members {
             member.consumer.drain(WAIT_TIMEOUT).unwrap();
         }
@@ -138,7 +149,8 @@ fn trim_under_blocked_members_is_counted_once() {
 #[test]
 fn trim_during_one_handler_call_is_counted() {
     let server = server();
-    let (url, server) = (server.url(), Arc::new(server));
+    let url = server.url();
+    let server = Arc::new(server);
     let streams = open(&url, "burst", 1);
     let flooded = Arc::clone(&server);
     let member = Member::start(worker(&streams, "burst"), move || {
@@ -146,6 +158,7 @@ fn trim_during_one_handler_call_is_counted() {
         std::thread::sleep(SOON); // Gap checks are at least 10 ms apart.
     });
     wait_until_running(&member.consumer);
+
     publish(&streams, "burst", 0..1);
     member.seen.wait_for(KEPT as usize + 1);
     assert_eq!(lost(&[&member.consumer]), 1900);
@@ -170,10 +183,12 @@ fn trim_while_stopped_is_counted_at_start() {
         let streams = &pods[0];
         let member = start(streams);
         wait_until_running(&member.consumer);
+
         publish(streams, topic, 0..10);
         member.seen.wait_for(10);
         member.consumer.drain(WAIT_TIMEOUT).unwrap();
         drop(member);
+
         for (round, bodies) in [(0, 10..510), (1, 510..1010)] {
             flood(&server, topic, bodies);
             let progress = streams.admin().progress(topic, "c").unwrap();
@@ -185,6 +200,7 @@ fn trim_while_stopped_is_counted_at_start() {
             });
             let lost = lost(&members.each_ref().map(|m| &m.consumer));
             assert_eq!(lost, 400, "{topic}, round {round}");
+
             for member in members {
                 member.consumer.drain(WAIT_TIMEOUT).unwrap();
             }
@@ -200,6 +216,7 @@ fn loss_is_counted_from_reset_position() {
     let start = || Member::start(worker(&streams, "moved-back"), || ());
     let member = start();
     wait_until_running(&member.consumer);
+
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
     for pending in [Reset::keep_pending, Reset::drop_pending] {
         let to = ResetTo::Id(ids[39]);
@@ -208,6 +225,7 @@ fn loss_is_counted_from_reset_position() {
         trim_to(&server, "moved-back", 20);
         assert_eq!(lost_after_drain(&start(), 20), 0);
     }
+
     let to = ResetTo::Id(ids[49]);
     let reset = streams
         .admin()
@@ -235,11 +253,13 @@ fn trimming_processed_entries_is_not_a_loss() {
     let streams = open(&server.url(), "no-loss", 1);
     let member = Member::start(worker(&streams, "no-loss"), || ());
     wait_until_running(&member.consumer);
+
     publish(&streams, "no-loss", 0..50);
     member.seen.wait_for(50);
     trim_to(&server, "no-loss", 0);
     publish(&streams, "no-loss", 50..60);
     member.seen.wait_for(60);
+
     let group = |read: &str| {
         let groups = server.command(&["XINFO", "GROUPS", &key]).unwrap();
         let facts = groups.items()[0].items();
@@ -247,6 +267,7 @@ fn trimming_processed_entries_is_not_a_loss() {
         facts[at + 1].text()
     };
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
+
     // An external client reads from the same group.
     publish(&streams, "no-loss", 60..100);
     let read = [
@@ -262,6 +283,7 @@ fn trimming_processed_entries_is_not_a_loss() {
         ">",
     ];
     server.command(&read).unwrap();
+
     // Simulate the stale counter of a Redis 7.0 replica.
     let last = group("last-delivered-id");
     for known in ["-1", "3"] {
@@ -306,12 +328,15 @@ fn aof_restart_causes_no_false_loss() {
         server.kill();
         server.restart().unwrap();
     };
+
     // Restart with no member running.
-    let (topic, key) = ("came-back-a", stream_key("came-back-a", 0));
+    let topic = "came-back-a";
+    let key = stream_key("came-back-a", 0);
     let streams = open(&server.url(), topic, 1);
     let start = || Member::start(worker(&streams, topic), || ());
     let member = start();
     wait_until_running(&member.consumer);
+
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
     drop(member);
     publish(&streams, topic, 1..21);
@@ -321,13 +346,16 @@ fn aof_restart_causes_no_false_loss() {
     let progress = streams.admin().progress(topic, "c").unwrap();
     assert!(!progress.partitions[0].causes.contains(&Cause::Lost));
     assert_eq!(lost_after_drain(&start(), 10), 0);
+
     // Restart while a member is blocked mid-stream.
-    let (topic, key) = ("came-back-b", stream_key("came-back-b", 0));
+    let topic = "came-back-b";
+    let key = stream_key("came-back-b", 0);
     let streams = open(&server.url(), topic, 1);
     let (go, held) = gate();
     for bodies in [1..21, 0..1, 21..61] {
         publish(&streams, topic, bodies);
     }
+
     let member = Member::start(worker(&streams, topic).batch_size(7), held);
     member.seen.wait_for(20);
     let two_checks = Duration::from_millis(2500); // Long enough for two gap checks.
@@ -345,11 +373,13 @@ fn aof_restart_causes_no_false_loss() {
 fn loss_is_reported_even_if_check_reply_is_lost() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let (topic, key) = ("unheard", stream_key("unheard", 0));
+    let topic = "unheard";
+    let key = stream_key("unheard", 0);
     let (go, held) = gate();
     let proxied = open(&relay.url(), topic, 1);
     let member = Member::start(worker(&proxied, topic), held);
     wait_until_running(&member.consumer);
+
     let direct = open(&server.url(), topic, 1);
     publish(&direct, topic, 0..1);
     let counts = |many: &str| {
@@ -359,9 +389,11 @@ fn loss_is_reported_even_if_check_reply_is_lost() {
     wait_until("the handler to block and the ordinal to be stored", || {
         pending_count(&server, &key) == 1 && counts(" 1")
     });
+
     publish(&direct, topic, 1..501);
     relay.fault(Direction::Replies, Fault::BlackHole);
     trim_to(&server, topic, KEPT);
+
     // Times out if another request was in flight; the gap is then found later.
     eventually(Duration::from_secs(3), || counts(" 401"));
     relay.reset();
@@ -380,14 +412,17 @@ fn trim_during_delayed_read_reply_is_counted() {
     let member = Member::start(worker(&proxied, topic).block_timeout(WAIT_TIMEOUT), || ());
     wait_until_running(&member.consumer);
     wait_until_lanes_block(&server, topic, 2);
+
     for way in [Direction::Requests, Direction::Replies] {
         relay.fault(way, Fault::BlackHole);
     }
+
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..1);
     wait_until("the entry to become pending", || {
         pending_count(&server, &stream_key(topic, 0)) == 1
     });
+
     flood(&server, topic, 1..501);
     std::thread::sleep(SOON); // Gap checks are at least 10 ms apart.
     relay.heal();
@@ -401,6 +436,7 @@ fn trim_of_partition_added_while_stopped_is_counted() {
     let one = open(&server.url(), topic, 1);
     let member = Member::start(worker(&one, topic), || ());
     wait_until_running(&member.consumer);
+
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
     drop((member, one));
     let two = open(&server.url(), topic, 2);
@@ -419,10 +455,12 @@ fn on_gap_runs_before_stop_completes() {
     let (go, held) = gate();
     let member = Member::start(worker(&streams, topic), held);
     wait_until_running(&member.consumer);
+
     publish(&streams, topic, 0..1);
     wait_until("the handler to block", || member.consumer.in_flight() == 1);
     flood(&server, topic, 1..501);
     wait_until("the loss to be counted", || lost(&[&member.consumer]) > 0);
+
     std::thread::scope(|scope| {
         scope.spawn(|| member.consumer.stop());
         std::thread::sleep(Duration::from_millis(200)); // Let the stop begin.
@@ -436,22 +474,26 @@ fn on_gap_runs_before_stop_completes() {
 #[test]
 fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
     let server = server();
-    let (topic, key) = ("left-behind", stream_key("left-behind", 0));
+    let topic = "left-behind";
+    let key = stream_key("left-behind", 0);
     let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 1, pod));
     let (go, held) = gate();
     let scanning = |streams| worker(streams, topic).claim_interval(SHORT);
     let owner = Member::start(scanning(&pods[0]).claim_idle(2 * HOUR), held);
     publish(&pods[0], topic, 0..1);
     wait_until("the handler to block", || owner.consumer.in_flight() == 1);
+
     let all = [&owner, &Member::start(scanning(&pods[1]), || {})];
     queue::add_pending_for(&server, &key, "tool", 1..11);
     let pending = queue::pending_entries(&server, &key).into_iter();
     let ids: Vec<_> = pending.map(|(id, ..)| id).collect();
     assert_eq!(ids.len(), 11);
+
     trim_to(&server, topic, 10);
     queue::make_idle(&server, &key, &ids[1..]);
     let handled = || all.iter().map(|m| m.seen.len()).sum::<usize>();
     wait_until("the remaining messages to be processed", || handled() == 10);
+
     drop(go);
     wait_until("the rest to be handled", || handled() == 11);
     for member in all {
@@ -469,11 +511,14 @@ fn trim_during_idle_scan_keeps_in_flight_entry_pending() {
         ("scan-a", "XINFO CONSUMERS re:rt:{scan-a}:c"),
         ("scan-b", "XPENDING re:s:{scan-b}:0 2000"),
     ] {
-        let (server, key) = (server(), stream_key(topic, 0));
-        let (scans, (resume_scan, hold_scan)) = (Seen::<()>::default(), gate());
+        let server = server();
+        let key = stream_key(topic, 0);
+        let scans = Seen::<()>::default();
+        let (resume_scan, hold_scan) = gate();
         let started = Switch::default();
         let proxy = proxy::intercepting_proxy(&server, {
-            let (started, scans) = (started.clone(), scans.clone());
+            let started = started.clone();
+            let scans = scans.clone();
             move |args, client| {
                 let has_arg = |arg| proxy::has_arg(args, arg);
                 if !started.is_on() || !command.split(' ').all(has_arg) {
@@ -489,14 +534,18 @@ fn trim_during_idle_scan_keeps_in_flight_entry_pending() {
         let scanner = Member::start(worker(&streams, topic).claim_interval(SHORT), || {});
         started.turn_on();
         scans.wait_for(1);
-        let (streams, handler) = (open_as_pod(&server, topic, 1, "b"), HandlerGate::default());
+
+        let streams = open_as_pod(&server, topic, 1, "b");
+        let handler = HandlerGate::default();
         let owner = handler.on(worker(&streams, topic)).start().unwrap();
         publish(&streams, topic, 0..1);
         handler.wait_for(0);
+
         trim_to(&server, topic, 0);
         drop(resume_scan);
         scans.wait_for(2);
         assert_eq!(pending_count(&server, &key), 1, "{topic}");
+
         handler.open();
         owner.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(lost(&[&scanner.consumer, &owner]), 0, "{topic}");

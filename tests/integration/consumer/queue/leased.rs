@@ -16,9 +16,11 @@ fn leased_queue_keeps_order_across_takeover() {
     let pods = ["a", "b"].map(|pod| open_as_pod(&server, "leased-queue", 1, pod));
     let seen = Seen::<String>::default();
     publish(&pods[0], "leased-queue", 0..50);
+
     let begun = Seen::default();
     let first = {
-        let (seen, begun) = (seen.clone(), begun.clone());
+        let seen = seen.clone();
+        let begun = begun.clone();
         leased_worker(&pods[0], "leased-queue")
             .shutdown_timeout(Duration::from_secs(5))
             .handler(move |m: &Message<'_>| {
@@ -32,6 +34,7 @@ fn leased_queue_keeps_order_across_takeover() {
                 Ok(())
             })
     };
+
     let first = first.start().unwrap();
     begun.wait_for(1);
     let second = recording(leased_worker(&pods[1], "leased-queue"), &seen)
@@ -40,6 +43,7 @@ fn leased_queue_keeps_order_across_takeover() {
     first.stop();
     publish(&pods[0], "leased-queue", 50..60);
     seen.wait_for(60);
+
     second.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         seen.all(),
@@ -51,7 +55,8 @@ fn leased_queue_keeps_order_across_takeover() {
 #[test]
 fn leased_queue_rebalances_on_join() {
     let server = server();
-    let (first, second) = (Seen::default(), Seen::default());
+    let first = Seen::default();
+    let second = Seen::default();
     let join = |pod: &str, seen: &Seen<Call>| {
         let streams = open_as_pod(&server, "join-leased", 4, pod);
         let builder = streams
@@ -62,6 +67,7 @@ fn leased_queue_rebalances_on_join() {
             .lease_ttl(ms(3000))
             .lease_renew(ms(200))
             .block_timeout(SHORT);
+
         (
             builder
                 .handler(recording_handler(seen, |_| false))
@@ -70,6 +76,7 @@ fn leased_queue_rebalances_on_join() {
             streams,
         )
     };
+
     let (a, streams) = join("a", &first);
     wait_until("the first member to own all partitions", || {
         a.owned().len() == 4
@@ -78,6 +85,7 @@ fn leased_queue_rebalances_on_join() {
     wait_until("the rebalance", || {
         a.owned().len() == 2 && b.owned().len() == 2
     });
+
     for p in 0..4 {
         publish_to(&streams, "join-leased", p, &["0", "1"]);
     }
@@ -90,13 +98,16 @@ fn leased_queue_rebalances_on_join() {
 
 #[test]
 fn retry_cancelled_by_a_rebalance_is_not_a_failure() {
-    let (server, topic) = (server(), "revoked-retry");
+    let server = server();
+    let topic = "revoked-retry";
     let pods = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
     let member = |streams| {
         let builder = retrying(streams, topic).delivery(Delivery::LeasedQueue);
         builder.lease_renew(SHORT)
     };
-    let (begun, seen) = (Seen::default(), Seen::<String>::default());
+
+    let begun = Seen::default();
+    let seen = Seen::<String>::default();
     let sink = begun.clone();
     let handler = move |m: &Message<'_>| {
         if m.attempt() > 1 {
@@ -106,9 +117,11 @@ fn retry_cancelled_by_a_rebalance_is_not_a_failure() {
         Err("not finished".into())
     };
     let first = member(&pods[0]).handler(handler).start().unwrap();
+
     // An owner gives up its highest partitions.
     publish_to(&pods[0], topic, 1, &["job"]);
     begun.wait_for(1);
+
     let _second = recording(member(&pods[1]), &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), ["job"]);
     let retries = first.partitions().into_iter();
@@ -125,8 +138,10 @@ fn entries_read_by_former_owner_are_reclaimed() {
     let consumer = recording(leased_worker(&streams, topic).claim_interval(SHORT), &seen);
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
+
     // Simulate a former owner's XREADGROUP that completes after the takeover.
     add_pending_for(&server, &stream_key(topic, 0), "former#0a1b2c3d", 1..3);
     let all = seen.wait_for(3);
@@ -157,24 +172,31 @@ fn disconnected_member_is_cancelled_and_fenced() {
         });
         (consumer.start().unwrap(), streams)
     };
-    let (first, second) = (Seen::default(), Seen::default());
+
+    let first = Seen::default();
+    let second = Seen::default();
     let (a, _streams) = join(&relay.url(), "a", &first);
     wait_until_running(&a);
+
     let publisher = open(&server.url(), "fenced-member", 1);
     publish_to(&publisher, "fenced-member", 0, &["slow"]);
     first.wait_for(1);
+
     relay.fault(Direction::Requests, Fault::BlackHole);
     relay.fault(Direction::Replies, Fault::BlackHole);
     second.push("not the first".into());
     let (b, _others) = join(&server.url(), "b", &second);
     assert_eq!(first.wait_for(2), ["slow", "cancelled: true"]);
+
     publish_to(&publisher, "fenced-member", 0, &["1", "2", "3"]);
     let mut received = second.wait_for(5);
     received.sort();
     assert_eq!(received, ["1", "2", "3", "not the first", "slow"]);
+
     relay.heal();
     wait_until_running(&a);
     wait_until_drained(&server, "fenced-member", 1);
+
     b.stop();
     publish_to(&publisher, "fenced-member", 0, &["4"]);
     assert_eq!(first.wait_for(3), ["slow", "cancelled: true", "4"]);
@@ -183,8 +205,11 @@ fn disconnected_member_is_cancelled_and_fenced() {
 
 #[test]
 fn idle_read_of_a_disconnected_owner_ends_before_its_lease() {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
     let relay = Relay::to(&server).unwrap();
+
     let join = |url: &str, pod: &str| {
         let streams = Streams::open(settings(url, topic, 1).instance_name(pod)).unwrap();
         let builder = streams.consumer(topic).name("c").lease_ttl(4 * SECOND);
@@ -193,10 +218,12 @@ fn idle_read_of_a_disconnected_owner_ends_before_its_lease() {
     };
     let (_a, streams) = join(&relay.url(), "a");
     wait_until_idle(&streams);
+
     relay.fault(Direction::Requests, Fault::BlackHole);
     let (b, streams) = join(&server.url(), "b");
     wait_until("the takeover", || b.owned() == [0]);
     wait_until_idle(&streams);
+
     publish_to(&streams, topic, 0, &["0"]);
     publish_to(&streams, topic, 0, &["1"]);
     let order = seen.wait_for(2);

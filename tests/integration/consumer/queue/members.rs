@@ -23,6 +23,7 @@ fn stopped_members_are_removed_from_group() {
         let builder = worker(streams, topic);
         builder.lease_ttl(ms(900)).lease_renew(ms(150))
     };
+
     let seen = Seen::default();
     let here = open_as_pod(&server, topic, 1, "here");
     let _stays = recording(quick(&here), &seen).start().unwrap();
@@ -35,12 +36,14 @@ fn stopped_members_are_removed_from_group() {
         consumer.stop();
     }
     assert!(peak_members > 2, "running members should be in the group");
+
     for key in &keys {
         wait_until("the stopped members to be removed", || {
             member_names(&server, key).len() == 1
         });
         assert!(member_names(&server, key)[0].starts_with("here#"));
     }
+
     publish(&here, topic, 0..10);
     seen.wait_for(10);
     assert_drained(&server, topic, 1);
@@ -63,11 +66,13 @@ fn idle_members_are_not_removed() {
     consumers.iter().for_each(wait_until_running);
     let before = member_names(&server, &key);
     assert_eq!(before.len(), 2, "{before:?}");
+
     let begun = Instant::now();
     while begun.elapsed() < ms(8000) {
         assert_eq!(member_names(&server, &key), before);
         thread::sleep(ms(50));
     }
+
     publish(&open(&server.url(), topic, 1), topic, 0..20);
     seen.wait_for(20);
     assert_eq!(seen.len(), 20);
@@ -83,14 +88,17 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
         work: Some(ms(2)),
         ..ChildConfig::new(&server, topic, "twin")
     };
+
     let publisher = open(&server.url(), topic, 1);
     let first = job.start();
     publish(&publisher, topic, 0..300);
     job.wait_for_calls(10);
+
     let streams = open_as_pod(&server, topic, 1, "twin");
     let seen = Seen::default();
     let second = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&publisher, topic, 300..500);
+
     let everything = || {
         let mut all = job.finished();
         all.extend(seen.all());
@@ -103,12 +111,14 @@ fn processes_with_same_pod_name_cause_no_duplicates() {
         numbers(0..500),
         "each message is processed once"
     );
+
     // The newer process supersedes the older one.
     publish(&publisher, topic, 500..510);
     wait_until("the second process to receive messages", || {
         seen.len() >= 10
     });
     assert_drained(&server, topic, 1);
+
     second.stop();
     first.kill();
 }
@@ -135,6 +145,7 @@ fn restarted_pod_reclaims_pending_entries_immediately() {
     let job = ChildConfig::new(&server, topic, "fixed");
     let process = job.start();
     job.wait_for_calls(1);
+
     process.kill();
     let seen = Seen::default();
     let begun = Instant::now();
@@ -166,16 +177,19 @@ fn restarts_of_one_pod_get_distinct_member_names() {
         let ordered = ordered.start().unwrap();
         publish_to(&streams, "member-names", 0, &["body"]);
         seen.wait_for(2);
+
         let members = run_command(&server, &["XINFO", "CONSUMERS", &key, "c"]);
         known.extend(members.items().iter().map(|m| m.items()[1].text()));
         let claim = run_command(&server, &["HGET", "re:o:{member-names}:e", "0"]).text();
         known.insert(claim.split('|').nth(1).unwrap().to_owned());
+
         // Each name is the pod name plus a new epoch.
         assert!(
             known.iter().all(|name| name.starts_with("pod#")),
             "{known:?}"
         );
         assert!(known.len() >= round, "{known:?}");
+
         work.stop();
         ordered.stop();
     }
@@ -184,7 +198,9 @@ fn restarts_of_one_pod_get_distinct_member_names() {
 #[test]
 fn new_member_is_not_treated_as_dead() {
     let server = server();
-    let (topic, partitions) = ("just-come", 32);
+    let topic = "just-come";
+    let partitions = 32;
+
     // Slow down this member's reclaim pass, so that its member list becomes stale.
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), topic, partitions).instance_name("looks");
@@ -193,9 +209,11 @@ fn new_member_is_not_treated_as_dead() {
     let worker = |streams: &Streams| worker(streams, topic).claim_interval(SHORT);
     let first = recording(worker(&reclaiming), &seen).start().unwrap();
     wait_until_running(&first);
+
     for way in [Direction::Requests, Direction::Replies] {
         relay.fault(way, Fault::Delay(Duration::from_millis(20)));
     }
+
     let joining = open_as_pod(&server, topic, partitions, "comes");
     let handle = {
         let seen = seen.clone();
@@ -205,6 +223,7 @@ fn new_member_is_not_treated_as_dead() {
             Ok(())
         }
     };
+
     thread::sleep(Duration::from_secs(1)); // Join in the middle of a pass.
     let second = worker(&joining).handler(handle).start().unwrap();
     let publisher = joining.publisher(topic).unwrap();
@@ -213,11 +232,13 @@ fn new_member_is_not_treated_as_dead() {
         publisher.publish(n.clone(), "T", n).unwrap();
     }
     seen.wait_for(100);
+
     relay.heal();
     let key = |p| stream_key(topic, p);
     wait_until("all to be acknowledged", || {
         (0..partitions).all(|p| pending_count(&server, &key(p)) == 0)
     });
+
     second.stop();
     first.stop();
     let mut all = seen.all();
@@ -232,11 +253,13 @@ fn without_client_list_only_same_pod_entries_wait_for_reclaim() {
     let topic = "no-list";
     let rules = ["ACL", "SETUSER", "default", "-client|list"];
     server.command(&rules).unwrap();
-    let (streams, seen) = (open_as_pod(&server, topic, 1, "m"), Seen::default());
+    let streams = open_as_pod(&server, topic, 1, "m");
+    let seen = Seen::default();
     let worker = worker(&streams, topic).claim_interval(SHORT);
     let worker = worker.lease_ttl(Duration::from_secs(4)).lease_renew(SHORT);
     let consumer = recording(worker, &seen).start().unwrap();
     wait_until_running(&consumer);
+
     // The first member has the same pod name and could still be running, so its entry is reclaimed
     // later.
     add_pending_for(&server, &stream_key(topic, 0), "m#0a1b2c3d", 0..1);
@@ -249,12 +272,14 @@ fn restart_leaks_no_threads_or_connections() {
     let server = server();
     let streams = open(&server.url(), "noleak", 2);
     let seen = Seen::default();
+
     // Exclude process-wide connections, which open lazily.
     let connected = || {
         let all = run_command(&server, &["CLIENT", "LIST"]).text();
         let of_consumer = |line: &&str| line.contains(":noleak:") && !line.contains("streams-pub");
         all.lines().filter(of_consumer).count()
     };
+
     let mut first = (0, 0);
     for round in 0..4 {
         let builder = retrying(&streams, "noleak").claim_interval(ms(50));
@@ -262,13 +287,16 @@ fn restart_leaks_no_threads_or_connections() {
         publish(&streams, "noleak", 0..1);
         seen.wait_for(round + 1);
         wait_until_running(&consumer);
-        let (threads, connections) = (lane_threads("noleak").0, connected());
+
+        let threads = lane_threads("noleak").0;
+        let connections = connected();
         if round == 0 {
             first = (threads, connections);
         }
         assert!(threads >= 3, "two partitions and retries: {threads}");
         assert_eq!(threads, first.0, "round {round}");
         assert!(connections >= 3, "one per lane: {connections}");
+
         // One connection may open late.
         assert!(connections <= first.1 + 1, "{connections}, first {first:?}");
         consumer.stop();

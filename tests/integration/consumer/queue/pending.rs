@@ -46,10 +46,12 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
     let key = stream_key(topic, 0);
     publish(&open(&server.url(), topic, 1), topic, 0..3);
     let ids = orphan(&server, &key, 3);
+
     // The proxy forwards only one `XAUTOCLAIM`, during the first scan.
     make_idle(&server, &key, &ids);
     let cursors = Seen::<String>::default();
-    let (seen_cursors, of) = (cursors.clone(), key.clone());
+    let seen_cursors = cursors.clone();
+    let of = key.clone();
     let gone = ids[1..].to_vec();
     let front = intercepting_proxy(&server, move |args, client| {
         // Only the script that runs `XAUTOCLAIM` has one key and six arguments, of which the third is the idle time.
@@ -60,6 +62,7 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
         {
             return None;
         }
+
         seen_cursors.push(String::from_utf8_lossy(&args[7]).into_owned());
         let nil = || Reply::Nil;
         let (next, entries) = match seen_cursors.len() {
@@ -75,6 +78,7 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
                 let mut delete = vec![b"XDEL".to_vec(), of.clone().into_bytes()];
                 delete.extend(gone.iter().map(|id| id.clone().into_bytes()));
                 forward(client, &delete);
+
                 (
                     "0-0",
                     claimed.into_iter().take(1).chain([nil(), nil()]).collect(),
@@ -82,10 +86,13 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
             }
             _ => ("0-0", vec![]),
         };
+
         let answer = vec![Reply::bulk(next), Reply::Array(entries)];
         Some(StubResponse::Reply(Reply::Array(answer)))
     });
-    let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+
+    let seen = Seen::default();
+    let streams = open(&front.url(), topic, 1);
     let builder = member(&streams, topic)
         .claim_idle(ms(100))
         .claim_interval(ms(50));
@@ -95,6 +102,7 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
         consumer.partitions()[0].lost == 2
     });
     assert_drained(&server, topic, 1);
+
     // The scan follows the cursor past the nil entries.
     wait_until("more claims", || cursors.len() > 2);
     let all = cursors.all();
@@ -126,6 +134,7 @@ fn deleted_pending_entries_are_reported_as_lost() {
         publish(&streams, topic, 0..3);
         let ids = read_as(&server, name, &key, 3);
         server.command(&["XDEL", &key, &ids[0], &ids[2]]).unwrap();
+
         let seen = Seen::default();
         let builder = member(&streams, topic).claim_interval(ms(50));
         let builder = match name {
@@ -139,6 +148,7 @@ fn deleted_pending_entries_are_reported_as_lost() {
         });
         assert_drained(&server, topic, 1);
         assert_eq!(seen.len(), 1, "{topic}");
+
         let log_lines = logged(&["ERROR", topic, "event=pending_deleted"]);
         assert_eq!(log_lines.len(), 1, "{log_lines:?}");
         assert!(
@@ -172,6 +182,7 @@ fn idle_entries_are_claimed_behind_active_ones() {
                 thread::sleep(ms(50));
             }
         });
+
         let _stop_guard = StopOnDrop(&stop_flag);
         let members = ["a", "b"].map(|pod| {
             let streams = open_as_pod(&server, topic, 1, pod);
@@ -180,17 +191,20 @@ fn idle_entries_are_claimed_behind_active_ones() {
             builder.handler(calls.handler(ms(1))).start().unwrap()
         });
         calls.0.wait_for(100);
+
         thread::sleep(ms(600));
         assert_eq!(
             sort_numeric(calls.bodies()),
             numbers(250..350),
             "active entries must not be claimed"
         );
+
         stop_flag.store(true, SeqCst);
         calls.0.wait_for(350);
         assert_drained(&server, topic, 1);
         drop(members);
     });
+
     assert_eq!(
         sort_numeric(calls.bodies()),
         numbers(0..350),
@@ -209,6 +223,7 @@ fn entry_in_slow_handler_is_not_claimed() {
 
 fn check_slow_handler(members: usize) {
     const IDLE: i64 = 1200;
+
     let server = server();
     let topic = &format!("pending-slow-{members}");
     let calls = Calls::default();
@@ -223,10 +238,12 @@ fn check_slow_handler(members: usize) {
         .collect();
     all.iter().for_each(wait_until_running);
     publish(&open(&server.url(), topic, 1), topic, 0..1);
+
     let key = stream_key(topic, 0);
     wait_until("the entry to become pending", || {
         pending_count(&server, &key) == 1
     });
+
     let mut oldest = 0;
     let begun = Instant::now();
     while begun.elapsed() < ms(3900) {
@@ -239,9 +256,11 @@ fn check_slow_handler(members: usize) {
             Reply::Int(1),
             "resetting the idle time must not count as a delivery"
         );
+
         oldest = oldest.max(entry[2].int().unwrap());
         thread::sleep(ms(20));
     }
+
     assert!((200..IDLE).contains(&oldest), "idle for {oldest} ms");
     assert_drained(&server, topic, 1);
     let calls = calls.0.all();
@@ -253,10 +272,12 @@ fn check_slow_handler(members: usize) {
 #[test]
 fn entries_waiting_in_slow_batch_are_not_claimed() {
     const ONE_READ: u32 = 16;
+
     let server = server();
     let topic = "pending-waiting";
     let calls = Calls::default();
     publish(&open(&server.url(), topic, 1), topic, 0..ONE_READ);
+
     let start = |pod| {
         let streams = open_as_pod(&server, topic, 1, pod);
         let builder = member(&streams, topic).claim_idle(ms(1200));
@@ -270,6 +291,7 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
     wait_until("the whole batch to become pending", || {
         pending_count(&server, &stream_key(topic, 0)) == i64::from(ONE_READ)
     });
+
     // Offset the two members' reclaim timers.
     thread::sleep(ms(500));
     let idle = start("idle");
@@ -292,6 +314,7 @@ fn concurrent_members_claim_each_entry_once() {
     publish(&open(&server.url(), topic, 1), topic, 0..500);
     let ids = orphan(&server, &key, 500);
     let calls = Calls::default();
+
     // The default idle time and heartbeat TTL rule out a second, legitimate claim from a stalled member.
     let start = |n| {
         let streams = open_as_pod(&server, topic, 1, &format!("pod-{n}"));
@@ -308,6 +331,7 @@ fn concurrent_members_claim_each_entry_once() {
         numbers(0..500),
         "each message is processed once"
     );
+
     let shares = members.iter().filter(|m| m.partitions()[0].handled > 0);
     assert!(
         shares.count() > 1,
@@ -324,6 +348,7 @@ fn zero_claim_idle_or_interval_is_rejected() {
         assert_eq!(e.kind(), ErrorKind::Config, "{e}");
         e.to_string()
     };
+
     let builder = || worker(&streams, "pending-zero");
     let e = refused(builder().claim_idle(Duration::ZERO));
     assert!(e.contains("claim_idle") && e.contains("100"), "{e}");
@@ -336,13 +361,13 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
     let server = server();
     let pods = ["slow", "other"].map(|pod| open_as_pod(&server, "kept-alive", 1, pod));
     let idle = ms(1200);
-    let (begun, go, seen) = (
-        Seen::default(),
-        Arc::new(AtomicU32::new(0)),
-        Seen::default(),
-    );
+    let begun = Seen::default();
+    let go = Arc::new(AtomicU32::new(0));
+    let seen = Seen::default();
     let handle = {
-        let (begun, go, seen) = (begun.clone(), go.clone(), seen.clone());
+        let begun = begun.clone();
+        let go = go.clone();
+        let seen = seen.clone();
         move |m: &Message<'_>| -> HandlerResult {
             begun.push(());
             wait_until("the test to release the handler", || go.load(SeqCst) > 0);
@@ -350,6 +375,7 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
             Ok(())
         }
     };
+
     let claims = |b: ConsumerBuilder| b.claim_idle(idle).claim_interval(SHORT / 2);
     publish(&pods[0], "kept-alive", 0..3); // Publish first so that one read returns all three.
     let slow = claims(worker(&pods[0], "kept-alive"))
@@ -357,6 +383,7 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
         .start()
         .unwrap();
     begun.wait_for(1);
+
     // Leave one entry pending for a dead external consumer.
     let key = stream_key("kept-alive", 0);
     publish(&pods[0], "kept-alive", 3..4);
@@ -377,10 +404,12 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
         1,
         "the slow member has the other entries"
     );
+
     let other = recording(claims(worker(&pods[1], "kept-alive")), &seen)
         .start()
         .unwrap();
     seen.wait_for(1);
+
     thread::sleep(3 * idle);
     assert_eq!(
         seen.all(),
@@ -394,6 +423,7 @@ fn abandoned_entries_are_claimed_but_in_flight_ones_are_not() {
         counts.items().iter().all(|e| e.items()[3] == Reply::Int(1)),
         "{counts:?}"
     );
+
     go.store(1, SeqCst);
     seen.wait_for(4);
     slow.stop();
@@ -412,6 +442,7 @@ fn in_flight_entry_is_protected_without_claim_scan() {
         assert_eq!(e.kind(), ErrorKind::Config);
         assert!(e.to_string().contains("claim_idle"), "{e}");
     }
+
     let seen = Seen::default();
     let join = |pod: &str, scan_interval: Duration| {
         let streams = open_as_pod(&server, "no-claim-scan", 1, pod);
@@ -423,10 +454,12 @@ fn in_flight_entry_is_protected_without_claim_scan() {
         let builder = builder.claim_interval(scan_interval).handler(slow);
         (builder.start().unwrap(), streams)
     };
+
     // Disable the owner's claim scan, which would also reset the idle time.
     let first = join("a", Duration::from_hours(1));
     publish(&streams, "no-claim-scan", 0..1);
     seen.wait_for(1);
+
     let second = join("b", ms(50));
     wait_until_drained(&server, "no-claim-scan", 1);
     second.0.drain(WAIT_TIMEOUT).unwrap();
@@ -441,6 +474,7 @@ fn in_flight_entry_is_protected_without_claim_scan() {
 #[test]
 fn idle_entries_are_claimed_behind_1500_active_ones() {
     const BUSY: u16 = 1500;
+
     let server = server();
     let streams = open(&server.url(), "long-pel", 1);
     let key = stream_key("long-pel", 0);
@@ -452,6 +486,7 @@ fn idle_entries_are_claimed_behind_1500_active_ones() {
     leave_pending(&server, "long-pel", "busy");
     run_command(&server, &["EVAL", fill, "1", &key, "2", "abandoned"]);
     leave_pending(&server, "long-pel", "ghost");
+
     let range = run_command(
         &server,
         &["XRANGE", &key, "-", "+", "COUNT", &BUSY.to_string()],
@@ -475,9 +510,11 @@ fn idle_entries_are_claimed_behind_1500_active_ones() {
         });
         let consumer = recording(builder, &seen).start().unwrap();
         assert_eq!(seen.wait_for(2), ["abandoned", "abandoned"]);
+
         consumer.stop();
         stop_flag.store(true, SeqCst);
     });
+
     assert_eq!(
         pending_count(&server, &key),
         i64::from(BUSY),
@@ -492,19 +529,22 @@ fn entry_claimed_during_reread_keeps_its_delivery_count() {
     let (server, _streams, _) = topic_with_messages(topic, 1);
     let key = stream_key(topic, 0);
     let mut ids = orphan(&server, &key, 1);
+
     // Claim the entry just after the lane has listed its own pending entries.
     let proxy = intercepting_proxy(&server, move |args, client| {
         if !is_command(args, "XPENDING") || args[1] != key.as_bytes() {
             return None;
         }
-        let (member, id) = (String::from_utf8_lossy(args.get(6)?), ids.pop()?);
+        let member = String::from_utf8_lossy(args.get(6)?);
+        let id = ids.pop()?;
         let reply = forward(client, args);
         client
             .command(&["XCLAIM", &key, "c", &member, "0", &id, "JUSTID"])
             .unwrap();
         Some(StubResponse::Reply(reply))
     });
-    let (streams, seen) = (open(&proxy.url(), topic, 1), Seen::default());
+    let streams = open(&proxy.url(), topic, 1);
+    let seen = Seen::default();
     let builder = worker(&streams, topic)
         .claim_idle(SECOND)
         .claim_interval(SHORT);

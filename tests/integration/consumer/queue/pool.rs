@@ -13,7 +13,8 @@ use crate::support::{queue::*, *};
 
 /// Starts a consumer whose handler passes `gate` and then records the body.
 fn start_gated(builder: ConsumerBuilder, gate: &HandlerGate, done: &Seen<String>) -> Consumer {
-    let (gate, done) = (gate.clone(), done.clone());
+    let gate = gate.clone();
+    let done = done.clone();
     let builder = builder.handler(move |m| gate.enter(m).map(|()| done.push(body_text(m))));
     builder.start().unwrap()
 }
@@ -25,25 +26,31 @@ fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
         [("pool-1", 1, 1), ("pool-12", 12, 1), ("pool-retry", 2, 2)]
     {
         let streams = open(&server.url(), topic, partitions);
-        let (gate, done) = (HandlerGate::default(), Seen::default());
-        let (entry, record) = (gate.clone(), done.clone());
+        let gate = HandlerGate::default();
+        let done = Seen::default();
+        let entry = gate.clone();
+        let record = done.clone();
         let builder = retrying(&streams, topic).concurrency(8).handler(move |m| {
             if m.attempt() < attempts {
                 return Err("first attempt".into());
             }
             entry.enter(m).map(|()| record.push(body_text(m)))
         });
+
         // Due retries must not wait for a blocking read to end.
         let consumer = builder.block_timeout(LONG_BLOCK).start().unwrap();
         wait_until_running(&consumer);
+
         for n in 0..60 {
             publish_to(&streams, topic, n % partitions, &[&n.to_string()]);
         }
         gate.wait_for(7);
+
         thread::sleep(SHORT);
         assert_eq!(consumer.in_flight(), 8, "{topic}");
         gate.open();
         done.wait_for(60);
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(sort_numeric(done.all()), numbers(0..60));
         assert_eq!(
@@ -56,11 +63,14 @@ fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
 
 #[test]
 fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
-    let (server, topic) = (server(), "pool-untaken");
+    let server = server();
+    let topic = "pool-untaken";
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..600);
-    let (gate, key) = (HandlerGate::default(), stream_key(topic, 0));
+    let gate = HandlerGate::default();
+    let key = stream_key(topic, 0);
     let entry = gate.clone();
+
     // Fast jobs make the reads larger than the pool.
     let builder = worker(&streams, topic).concurrency(1).handler(move |m| {
         if body_text(m) == "300" {
@@ -73,6 +83,7 @@ fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
     });
     let consumer = builder.start().unwrap();
     gate.wait_for(0);
+
     gate.open();
     consumer.stop();
     let counts = pending_entries(&server, &key)
@@ -87,11 +98,13 @@ fn slow_members_read_only_the_jobs_that_they_can_start() {
     for (topic, workers) in [("hoard-lane", 1), ("hoard-pool", 2)] {
         let pods = ["a", "b", "c"].map(|pod| open_as_pod(&server, topic, 1, pod));
         publish(&pods[0], topic, 0..32);
-        let (gate, done) = (HandlerGate::default(), Seen::default());
+        let gate = HandlerGate::default();
+        let done = Seen::default();
         let _members = pods.each_ref().map(|streams| match workers {
             1 => start_gated(worker(streams, topic), &gate, &done),
             n => start_gated(worker(streams, topic).concurrency(n), &gate, &done),
         });
+
         let running = 3 * workers as usize;
         for round in 1..=3 {
             gate.wait_for(round * running - 1);
@@ -129,12 +142,14 @@ fn fast_handlers_keep_large_reads() {
 fn running_jobs_are_not_redelivered_by_reconnects_or_claims() {
     let (server, streams, _) = topic_with_messages("pool-reread", 3);
     let key = stream_key("pool-reread", 0);
-    let (gate, done) = (HandlerGate::default(), Seen::default());
+    let gate = HandlerGate::default();
+    let done = Seen::default();
     let builder = worker(&streams, "pool-reread")
         .concurrency(8)
         .claim_idle(SECOND);
     let consumer = start_gated(builder, &gate, &done);
     gate.wait_for(2);
+
     // Entries of a lost reply, between entries that are running.
     add_pending_for(&server, &key, &member_names(&server, &key)[0], 3..5);
     publish(&streams, "pool-reread", 5..6);
@@ -142,6 +157,7 @@ fn running_jobs_are_not_redelivered_by_reconnects_or_claims() {
     wait_until("a refresh of the running jobs", || {
         call_count(&server, "xclaim") > 0
     });
+
     run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
     gate.wait_for(5);
     gate.open();
@@ -164,9 +180,11 @@ fn pause_and_shutdown_lose_and_repeat_nothing() {
         );
         gate.release(20);
         gate.wait_for(23);
+
         consumer.pause();
         gate.release(30);
         wait_until("the running calls to end", || consumer.in_flight() == 0);
+
         thread::sleep(SOON);
         assert_eq!(done.len(), round * 50 - 26);
         consumer.resume();
@@ -194,6 +212,7 @@ fn killed_pools_lose_nothing() {
         job.wait_for_calls(calls);
         child.kill();
     }
+
     let _child = job.start();
     wait_until("every job to finish", || {
         BTreeSet::from_iter(job.finished()).len() == 400
@@ -221,20 +240,25 @@ fn suspected_poison_messages_run_one_at_a_time() {
             ],
         );
     }
-    let (gate, done) = (HandlerGate::default(), Seen::default());
+
+    let gate = HandlerGate::default();
+    let done = Seen::default();
     let consumer = start_gated(
         retrying(&streams, "pool-poison").concurrency(4),
         &gate,
         &done,
     );
     gate.wait_for(0);
+
     thread::sleep(SHORT);
     assert_eq!(consumer.in_flight(), 1);
+
     // The lane lowers an entry's count for one round trip before it rereads the entry.
     wait_until("only the running delivery to be counted", || {
         let pending = pending_entries(&server, &key);
         pending.iter().map(|e| e.2).sum::<i64>() == 10
     });
+
     gate.open();
     done.wait_for(3);
 }
@@ -263,17 +287,22 @@ fn invalid_combinations_are_refused_with_the_fix() {
 
 #[test]
 fn idle_lanes_of_a_busy_pool_leave_jobs_to_other_members() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     let [a, b] = ["a", "b"].map(|pod| open_as_pod(&server, topic, 2, pod));
-    let (gate, done) = (HandlerGate::default(), Seen::default());
+    let gate = HandlerGate::default();
+    let done = Seen::default();
     let member = |streams| worker(streams, topic).block_timeout(LONG_BLOCK);
     let _busy = start_gated(member(&a).concurrency(1), &gate, &done);
     wait_until_idle(&a);
+
     publish_to(&a, topic, 0, &["slow"]);
     gate.wait_for(0);
+
     // Redis serves the oldest blocked read first.
     let _free = recording(member(&b), &done).start().unwrap();
     wait_until_idle(&b);
+
     thread::sleep(2 * SECOND);
     publish_to(&a, topic, 1, &["next"]);
     wait_up_to(5 * SECOND, "the free member", || done.len() == 1);
@@ -281,14 +310,18 @@ fn idle_lanes_of_a_busy_pool_leave_jobs_to_other_members() {
 
 #[test]
 fn lane_that_waits_for_a_worker_reports_its_backlog() {
-    let (server, topic, gate) = (server(), &*unique_topic(), HandlerGate::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let gate = HandlerGate::default();
     let streams = open_with_fast_sampling(&server, topic, 2);
     let builder = worker(&streams, topic).concurrency(1);
     let _consumer = gate.on(builder).start().unwrap();
     wait_until_idle(&streams);
+
     publish_to(&streams, topic, 0, &["slow"]);
     gate.wait_for(0);
     wait_until_lanes_block(&server, &format!("{topic}:c:p1"), 0);
+
     // The lane may still read once, but then takes at most `batch_size` jobs.
     publish_to(&streams, topic, 1, &["waiting"; 200]);
     wait_until("the backlog", || {
@@ -313,7 +346,8 @@ fn start_failing(builder: ConsumerBuilder, max_len: u64, calls: &Seen<String>) -
 
 #[test]
 fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     let of_topic = TopicSettings::default()
         .partitions(3)
         .claim_check_above(1024);
@@ -322,13 +356,16 @@ fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
     for (body, n) in bodies.iter().zip(0..) {
         publish_to(&streams, topic, n % 3, &[body]);
     }
+
     let calls = Seen::default();
     let consumer = start_failing(worker(&streams, topic), 3, &calls);
     calls.wait_for(6);
+
     for partition in 0..3 {
         publish_to(&streams, topic, partition, &["ok"]);
     }
     calls.wait_for(9);
+
     consumer.stop();
     let pending = (0..3).flat_map(|p| pending_entries(&server, &stream_key(topic, p)));
     assert_eq!(pending.map(|entry| entry.2).collect::<Vec<_>>(), [0; 3]);
@@ -337,9 +374,11 @@ fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
     calls.wait_for(12);
     let payloads = run_command(&server, &["KEYS", "re:x:*"]);
     assert!(!payloads.items().is_empty());
+
     for key in payloads.items() {
         run_command(&server, &["DEL", &key.text()]); // As if the payloads had expired.
     }
+
     let mut letters = wait_for_dead_letters(&streams, topic, 3);
     dead_letter_admin(&streams, topic).delete_all().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -354,15 +393,18 @@ fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
 
 #[test]
 fn jobs_that_wait_for_room_are_bounded() {
-    let (server, topic) = (server(), &*unique_topic());
+    let server = server();
+    let topic = &*unique_topic();
     let streams = open(&server.url(), topic, 1);
     publish(&streams, topic, 0..2200);
     let calls = Seen::default();
     let consumer = start_failing(worker(&streams, topic), 1100, &calls);
+
     // The dead letters, the waiting jobs, and one on the worker.
     calls.wait_for(1100 + 1000 + 1);
     thread::sleep(SHORT);
     assert_eq!(calls.len(), 2101);
+
     dead_letter_admin(&streams, topic).delete_all().unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(sort_numeric(calls.all()), numbers(0..2200));
@@ -371,9 +413,12 @@ fn jobs_that_wait_for_room_are_bounded() {
 
 #[test]
 fn jobs_that_wait_for_room_leave_a_slowed_lane_its_calls() {
-    let (server, topic, gate) = (server(), &*unique_topic(), HandlerGate::default());
+    let server = server();
+    let topic = &*unique_topic();
+    let gate = HandlerGate::default();
     let streams = open(&server.url(), topic, 1);
-    let (calls, entry) = (Seen::default(), gate.clone());
+    let calls = Seen::default();
+    let entry = gate.clone();
     let record = calls.clone();
     let builder = worker(&streams, topic)
         .on_error(config::OnError::DeadLetter)
@@ -391,10 +436,12 @@ fn jobs_that_wait_for_room_leave_a_slowed_lane_its_calls() {
     let consumer = builder.start().unwrap();
     publish_to(&streams, topic, 0, &["long"]);
     gate.wait_for(0);
+
     publish(&streams, topic, 0..15);
     calls.wait_for(15);
     publish_to(&streams, topic, 0, &["later"]);
     calls.wait_for(16);
+
     gate.open();
     wait_until("no failing call", || consumer.partitions()[0].attempt == 0);
 }

@@ -41,10 +41,13 @@ fn read_reply_later_than_block_time_is_tolerated() {
             reply => StubResponse::Reply(reply),
         })
     });
-    let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+
+    let seen = Seen::default();
+    let streams = open(&front.url(), topic, 1);
     let builder = member(&streams, topic).block_timeout(ms(500));
     let consumer = recording(builder, &seen).start().unwrap();
     wait_until_running(&consumer);
+
     thread::sleep(ms(1500));
     publish(&open(&server.url(), topic, 1), topic, 0..5);
     assert_eq!(seen.wait_for(5), numbers(0..5));
@@ -59,7 +62,9 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
     let server = server();
     let topic = "recovery-silent";
     let relay = Relay::to(&server).unwrap();
-    let (seen, streams) = (Seen::default(), open(&relay.url(), topic, 1));
+    let seen = Seen::default();
+    let streams = open(&relay.url(), topic, 1);
+
     // The claim idle time is five minutes, so reclaiming plays no part here.
     let builder = worker(&streams, topic).block_timeout(ms(5000));
     let consumer = recording(builder, &seen).start().unwrap();
@@ -71,10 +76,12 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
 
     relay.fault_existing(Direction::Replies, Fault::Swallow);
     publish(&direct, topic, 1..4);
+
     // The entry is pending, but the member never received it.
     wait_until("an entry to become pending", || {
         pending_count(&server, &stream_key(topic, 0)) >= 1
     });
+
     thread::sleep(ms(200));
     assert_eq!(seen.len(), 1);
     relay.heal();
@@ -92,8 +99,10 @@ fn entries_of_lost_read_reply_are_processed_after_reconnect() {
 fn group_is_recreated_after_flushall_and_logged_once() {
     let server = server();
     let topic = "recovery-flushed";
-    let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
-    let (held, all) = (Arc::new(AtomicBool::new(false)), seen.clone());
+    let seen = Seen::default();
+    let streams = open(&server.url(), topic, 1);
+    let held = Arc::new(AtomicBool::new(false));
+    let all = seen.clone();
     let hold = Arc::clone(&held);
     let consumer =
         member(&streams, topic)
@@ -106,17 +115,20 @@ fn group_is_recreated_after_flushall_and_logged_once() {
                 Ok(())
             });
     let consumer = consumer.start().unwrap();
+
     let loss_logs = || {
         let mut lines = warned(&stream_key(topic, 0));
         lines.retain(|l| l.contains("event=group_lost"));
         lines
     };
+
     let is_checkpointed = |id: StreamId| {
         let mark = ["HGET", &format!("re:p:{{{topic}}}:c:meta"), "0:group"];
         let mark = server.command(&mark).unwrap().text();
         // Both the checkpoint and the member's status show no pending entries.
         mark == format!(" {id}") && consumer.partitions()[0].pending == Some(0)
     };
+
     let ids = publish_to(&streams, topic, 0, &["0", "1"]);
     seen.wait_for(2);
     wait_until("the group checkpoint", || is_checkpointed(ids[1]));
@@ -128,6 +140,7 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     let lines = loss_logs();
     assert_eq!(lines.len(), 1, "{lines:#?}");
+
     // The log describes the last checkpoint.
     assert!(lines[0].contains("first_pending=none"), "{}", lines[0]);
     wait_until("the group checkpoint", || is_checkpointed(ids[0]));
@@ -135,6 +148,7 @@ fn group_is_recreated_after_flushall_and_logged_once() {
     held.store(true, SeqCst);
     publish_to(&streams, topic, 0, &["3"]);
     seen.wait_for(4);
+
     server.command(&["FLUSHALL"]).unwrap();
     held.store(false, SeqCst);
     publish_to(&streams, topic, 0, &["4"]);
@@ -153,8 +167,10 @@ fn reused_id_in_recreated_stream_is_delivered() {
     let server = server();
     let topic = "recovery-same-id";
     let key = stream_key(topic, 0);
-    let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
-    let (held, all) = (Arc::new(AtomicBool::new(true)), seen.clone());
+    let seen = Seen::default();
+    let streams = open(&server.url(), topic, 1);
+    let held = Arc::new(AtomicBool::new(true));
+    let all = seen.clone();
     let hold = Arc::clone(&held);
     let consumer = member(&streams, topic).handler(move |m: &Message<'_>| {
         all.push(body_text(m));
@@ -164,12 +180,14 @@ fn reused_id_in_recreated_stream_is_delivered() {
         Ok(())
     });
     let consumer = consumer.start().unwrap();
+
     let add = |body| {
         let add = ["XADD", &key, "5-1", "b", body, "t", "T"];
         server.command(&add).unwrap();
     };
     add("0");
     seen.wait_for(1);
+
     server.command(&["DEL", &key]).unwrap();
     add("1");
     held.store(false, SeqCst);
@@ -193,18 +211,21 @@ fn blocked_reader_recovers_from_stream_removal() {
         for delivery in [Delivery::WorkQueue, Delivery::LeasedQueue] {
             let topic = &format!("{case}-{delivery:?}");
             let key = stream_key(topic, 0);
-            let (seen, streams) = (Seen::default(), open(&server.url(), topic, 1));
+            let seen = Seen::default();
+            let streams = open(&server.url(), topic, 1);
             let builder = member(&streams, topic)
                 .delivery(delivery)
                 .block_timeout(ms(1000));
             let consumer = recording(builder, &seen).start().unwrap();
             publish(&streams, topic, 0..1);
             seen.wait_for(1);
+
             thread::sleep(ms(20)); // Let the lane block again.
             let mut command: Vec<&str> = command.to_vec();
             if command[0] != "FLUSHDB" {
                 command.insert(1, &key);
             }
+
             server.command(&command).unwrap();
             if command[0] == "SET" {
                 wait_until("the Refused state", || {
@@ -217,6 +238,7 @@ fn blocked_reader_recovers_from_stream_removal() {
                         || !warned(&key).is_empty()
                 });
             }
+
             let begun = Instant::now();
             publish(&streams, topic, 1..2);
             assert_eq!(seen.wait_for(2), numbers(0..2), "{topic}");
@@ -240,18 +262,22 @@ fn group_is_recreated_for_every_missing_group_error() {
         let topic = &format!("nogroup-error-{n}");
         let key = stream_key(topic, 0);
         let gone = Arc::new(AtomicU32::new(0));
-        let (times, of) = (Arc::clone(&gone), key.clone());
+        let times = Arc::clone(&gone);
+        let of = key.clone();
         let front = intercepting_proxy(&server, move |args, _| {
             let is_target = is_command(args, "XREADGROUP") && has_arg(args, &of);
             let less = |n: u32| n.checked_sub(1);
             let now = is_target && times.fetch_update(SeqCst, SeqCst, less).is_ok();
             now.then(|| StubResponse::Reply(Reply::Error(error.into())))
         });
-        let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+
+        let seen = Seen::default();
+        let streams = open(&front.url(), topic, 1);
         let consumer = recording(member(&streams, topic), &seen).start().unwrap();
         let direct = open(&server.url(), topic, 1);
         publish(&direct, topic, 0..1);
         seen.wait_for(1);
+
         server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
         gone.store(2, SeqCst);
         publish(&direct, topic, 1..3);
@@ -269,25 +295,31 @@ fn group_is_recreated_for_every_missing_group_error() {
 fn concurrent_starts_create_one_group_without_warnings() {
     let server = server();
     let topic = "recovery-at-once";
-    let (seen, barrier) = (Seen::default(), Barrier::new(20));
+    let seen = Seen::default();
+    let barrier = Barrier::new(20);
     let members: Vec<_> = thread::scope(|s| {
         let start = |n| {
-            let (server, seen, barrier) = (&server, &seen, &barrier);
+            let server = &server;
+            let seen = &seen;
+            let barrier = &barrier;
             move || {
                 let streams = open_as_pod(server, topic, 1, &format!("pod-{n}"));
                 barrier.wait();
                 recording(worker(&streams, topic), seen).start().unwrap()
             }
         };
+
         let all: Vec<_> = (0..20).map(|n| s.spawn(start(n))).collect();
         all.into_iter().map(|t| t.join().unwrap()).collect()
     });
+
     for key in [stream_key(topic, 0), format!("re:rt:{{{topic}}}:c")] {
         let groups = server.command(&["XINFO", "GROUPS", &key]).unwrap();
         assert_eq!(groups.items().len(), 1, "{key}");
         let at = xinfo_field(&groups.items()[0], "last-delivered-id").text();
         assert_eq!(at, "0-0", "{key}");
     }
+
     publish(&open(&server.url(), topic, 1), topic, 0..400);
     seen.wait_for(400);
     assert_drained(&server, topic, 1);
@@ -308,7 +340,9 @@ fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
         let first = is_target && metadata_reads.fetch_add(1, SeqCst) == 0;
         first.then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
     });
-    let (seen, streams) = (Seen::default(), open(&front.url(), topic, 1));
+
+    let seen = Seen::default();
+    let streams = open(&front.url(), topic, 1);
     let _consumer = recording(member(&streams, topic), &seen).start().unwrap();
     seen.wait_for(1);
     assert!(front.count("HMGET") > 1);
@@ -323,10 +357,12 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     let streams = open_as_pod(&server, topic, 1, "fixed");
     let refuses = worker(&streams, topic).batch_handler(|_| Err("not now").or_block());
     publish(&streams, topic, 0..3);
+
     let refuses = refuses.start().unwrap();
     wait_until("three pending entries", || {
         pending_count(&server, &stream_key(topic, 0)) == 3
     });
+
     refuses.stop();
     assert_eq!(pending_count(&server, &stream_key(topic, 0)), 3);
 
@@ -336,21 +372,26 @@ fn restarted_member_processes_pending_entries_then_blocks() {
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(3), numbers(0..3));
     assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
+
     publish(&streams, topic, 3..5);
     seen.wait_for(5);
     assert_drained(&server, topic, 1);
     wait_until_running(&consumer);
+
     thread::sleep(ms(1200));
     server.command(&["CONFIG", "RESETSTAT"]).unwrap();
-    let (begun, seconds) = (Instant::now(), 4);
+    let begun = Instant::now();
+    let seconds = 4;
     thread::sleep(Duration::from_secs(seconds));
     let all = server.command(&["INFO", "commandstats"]).unwrap().text();
     let passed = begun.elapsed().as_secs_f64();
+
     let calls = |name: &str| -> f64 {
         let begins = format!("cmdstat_{name}:calls=");
         let found = all.lines().find_map(|l| l.strip_prefix(&*begins));
         found.map_or(0.0, |rest| rest.split(',').next().unwrap().parse().unwrap())
     };
+
     // Two lanes read: the partition lane and the retry lane.
     let reads = calls("xreadgroup") / 2.0 / passed;
     assert!((0.1..2.0).contains(&reads), "{reads} reads a second: {all}");
@@ -370,17 +411,20 @@ fn entries_of_lost_reply_precede_new_ones() {
         let consumer = recording(builder, &seen).start().unwrap();
         wait_until_running(&consumer);
         let publisher = open(&server.url(), &topic, 1);
+
         // After this message the lane starts a new read, which is still blocked when "1" arrives.
         publish_to(&publisher, &topic, 0, &["0"]);
         seen.wait_for(1);
         wait_until_drained(&server, &topic, 1);
         wait_until_lanes_block(&server, &topic, 2);
+
         relay.fault_existing(Direction::Replies, Fault::Swallow);
         publish_to(&publisher, &topic, 0, &["1", "2"]);
         wait_until("an entry to become pending", || {
             pending_count(&server, &stream_key(&topic, 0)) > 0
         });
         publish_to(&publisher, &topic, 0, &["3", "4", "5", "6", "7", "8", "9"]);
+
         // The wait is far shorter than the claim idle time.
         let all: Vec<String> = (0..10).map(|n| n.to_string()).collect();
         assert_eq!(seen.wait_for(10), all, "{topic}");
@@ -414,6 +458,7 @@ fn scripts_are_reloaded_after_script_flush() {
         let consumer = kind(&streams, topic).batch_size(5).handler(handle);
         let consumer = consumer.start().unwrap();
         wait_until_running(&consumer);
+
         for round in 0..2 {
             thread::sleep(Duration::from_millis(1100)); // Let the connection count as stable.
             publish(&streams, topic, 0..20);
@@ -421,6 +466,7 @@ fn scripts_are_reloaded_after_script_flush() {
             server.command(&["SCRIPT", "FLUSH"]).unwrap();
             seen.wait_for(round * 20 + 20);
         }
+
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 40, "{topic}");
         assert_eq!(warned(topic), [""; 0]);

@@ -21,7 +21,9 @@ fn large_body_reaches_every_group_and_replay() {
         .start()
         .unwrap()
         .stop();
-    let (seen, late) = (Seen::default(), Seen::default());
+
+    let seen = Seen::default();
+    let late = Seen::default();
     let builder = worker(&streams, "large-body")
         .on_error(OnError::Retry)
         .retries(0);
@@ -31,15 +33,18 @@ fn large_body_reaches_every_group_and_replay() {
     let letter = wait_for_dead_letters(&streams, "large-body", 1).remove(0);
     wait_until_drained(&server, "large-body", 1);
     assert_eq!(letter.body(), Some(large(1).as_bytes()));
+
     consumer.stop();
     let d = second_group(&streams, "large-body").handler(recording_handler(&late, |_| false));
     let d = d.start().unwrap();
     let all = dead_letter_admin(&streams, "large-body");
     late.wait_for(2);
+
     all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     let calls = late.wait_for(3);
     assert_eq!(bodies(&calls), [large(0), large(1), large(1)]);
     d.stop();
+
     // A new ordered consumer also receives all three.
     let again = Seen::default();
     let ordered = recording(streams.consumer("large-body").name("e"), &again);
@@ -51,7 +56,8 @@ fn large_body_reaches_every_group_and_replay() {
 fn replay_keeps_key_and_headers() {
     let server = server();
     let streams = open(&server.url(), "replay-fields", 1);
-    let (seen, fixed) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let fixed = Switch::default();
     let broken = fixed.clone();
     let builder = worker(&streams, "replay-fields")
         .on_error(OnError::Retry)
@@ -88,6 +94,7 @@ fn replay_keeps_key_and_headers() {
         .id;
     let letter = wait_for_dead_letters(&streams, "replay-fields", 1).remove(0);
     fixed.turn_on();
+
     let all = dead_letter_admin(&streams, "replay-fields");
     all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     let received = received.wait_for(2);
@@ -115,6 +122,7 @@ fn failed_replay_writes_nothing() {
     publish_to(&streams, "replay-atomic", 0, &[&large(0)]);
     let letter = wait_for_dead_letters(&streams, "replay-atomic", 1).remove(0);
     wait_until_drained(&server, "replay-atomic", 1);
+
     consumer.stop();
     let keys = || {
         let keys = run_command(&server, &["KEYS", "*"]);
@@ -125,6 +133,7 @@ fn failed_replay_writes_nothing() {
         });
         sizes.collect::<BTreeMap<_, _>>()
     };
+
     let all = dead_letter_admin(&streams, "replay-atomic");
     let to_all = all.clone().to_all_consumers();
     for (config, letters) in [
@@ -139,6 +148,7 @@ fn failed_replay_writes_nothing() {
         run_command(&server, &["CONFIG", "SET", config, "0"]);
         assert_eq!(keys(), before, "{config}");
     }
+
     let done = all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     assert_eq!(done.replayed, 1, "{done:?}");
     assert_eq!(stream_len(&server, "replay-atomic", 0), 2);
@@ -154,6 +164,7 @@ fn dead_letter_is_replayed_to_original_partition() {
         .retries(1)
         .retry_backoff(TICK)
         .retry_backoff_max(TICK);
+
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.handler(handle).start().unwrap();
     publish_to(&streams, "same-partition", 2, &["body"]);
@@ -162,6 +173,7 @@ fn dead_letter_is_replayed_to_original_partition() {
         (letter.partition, stream_len(&server, "same-partition", 2)),
         (2, 1)
     );
+
     let all = dead_letter_admin(&streams, "same-partition");
     all.clone().to_all_consumers().replay(&[letter.id]).unwrap();
     assert_eq!(stream_len(&server, "same-partition", 2), 2);
@@ -173,7 +185,8 @@ fn dead_letter_is_replayed_to_original_partition() {
 fn failed_replay_keeps_dead_letter() {
     let server = server();
     let streams = open(&server.url(), "replay-fails", 1);
-    let (seen, fixed) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let fixed = Switch::default();
     let broken = fixed.clone();
     let _consumer = worker(&streams, "replay-fails")
         .on_error(OnError::Retry)
@@ -181,23 +194,27 @@ fn failed_replay_keeps_dead_letter() {
         .handler(recording_handler(&seen, move |_| !broken.is_on()))
         .start()
         .unwrap();
+
     publish(&streams, "replay-fails", 0..1);
     let first = wait_for_dead_letters(&streams, "replay-fails", 1)[0].id;
     let all = dead_letter_admin(&streams, "replay-fails");
     run_command(&server, &["CONFIG", "SET", "min-replicas-to-write", "1"]);
     let e = all.replay(&[first]).unwrap_err();
     assert_eq!(e.server_code(), Some("NOREPLICAS"), "{e}");
+
     run_command(&server, &["CONFIG", "SET", "min-replicas-to-write", "0"]);
     assert_eq!(
         wait_for_dead_letters(&streams, "replay-fails", 1)[0].replayed,
         None
     );
+
     // The replayed message fails again and creates a second dead letter.
     let replayed = all.replay(&[first]).unwrap();
     assert_eq!(replayed.replayed, 1, "{replayed:?}");
     let both = wait_for_dead_letters(&streams, "replay-fails", 2);
     assert!(both[0].replayed.is_some() && both[1].replayed.is_none());
     assert_eq!(both[0].first_id, both[1].first_id);
+
     fixed.turn_on();
     all.replay(&[both[1].id]).unwrap();
     seen.wait_for(3);
@@ -225,6 +242,7 @@ fn retry_or_replay_creates_one_copy() {
     publish(&streams, "one-copy", 0..2);
     let letter = &wait_for_dead_letters(&streams, "one-copy", 1)[0];
     wait_until_drained(&server, "one-copy", 1);
+
     let calls = seen.all();
     let of = |body: &str| calls.iter().filter(|call| call.body == body).count();
     assert_eq!((of("0"), of("1")), (2, 3));
@@ -239,6 +257,7 @@ fn retry_or_replay_creates_one_copy() {
         "one entry per retry"
     );
     assert_eq!(stream_len(&server, "one-copy", 0), 2);
+
     let all = dead_letter_admin(&streams, "one-copy");
     let to_all = all.clone().to_all_consumers();
     assert_eq!(to_all.replay(&[letter.id]).unwrap().replayed, 1);

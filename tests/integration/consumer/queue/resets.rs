@@ -29,10 +29,12 @@ fn group_reset_keeps_or_drops_pending_entries() {
         .unwrap();
     publish(&streams, "moved-group", 0..10);
     seen.wait_for(10);
+
     let admin = streams.admin();
     let reset = |to| admin.reset("moved-group", "c", to).repeat();
     let e = reset(ResetTo::Start).apply().unwrap_err();
     assert!(e.to_string().contains("--force"), "{e}");
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let key = stream_key("moved-group", 0);
     publish(&streams, "moved-group", 10..15);
@@ -48,6 +50,7 @@ fn group_reset_keeps_or_drops_pending_entries() {
         ">",
     ];
     server.command(&read).unwrap();
+
     let preview = reset(ResetTo::Start).preview().unwrap();
     let p = &preview.partitions[0];
     assert_eq!(
@@ -57,12 +60,16 @@ fn group_reset_keeps_or_drops_pending_entries() {
     assert!(preview.to_string().contains("pending 5"), "{preview}");
     let e = reset(ResetTo::Start).apply().unwrap_err();
     assert!(e.to_string().contains("--pending keep"), "{e}");
+
     reset(ResetTo::End).keep_pending().apply().unwrap();
     assert_eq!(pending_count(&server, &key), 5);
     reset(ResetTo::Start).drop_pending().apply().unwrap();
     assert_eq!(pending_count(&server, &key), 0);
-    let (again, seen) = (Seen::default(), seen.len());
+
+    let again = Seen::default();
+    let seen = seen.len();
     assert_eq!(seen, 10);
+
     let consumer = recording(worker(&streams, "moved-group"), &again)
         .start()
         .unwrap();
@@ -75,11 +82,15 @@ fn group_reset_keeps_or_drops_pending_entries() {
 
 #[test]
 fn kept_entries_are_processed_if_the_group_is_lost_after_a_reset() {
-    let (server, topic, seen) = (server(), &*unique_topic(), Seen::default());
-    let (streams, key) = (open(&server.url(), topic, 1), stream_key(topic, 0));
+    let server = server();
+    let topic = &*unique_topic();
+    let seen = Seen::default();
+    let streams = open(&server.url(), topic, 1);
+    let key = stream_key(topic, 0);
     let start = || recording(worker(&streams, topic), &seen).start().unwrap();
     start().drain(WAIT_TIMEOUT).unwrap();
     add_pending_for(&server, &key, "gone#0a1b2c3d", 0..3);
+
     let admin = streams.admin();
     let reset = admin.reset(topic, "c", ResetTo::End).keep_pending();
     reset.apply().unwrap();
@@ -93,15 +104,18 @@ fn reset_does_not_drop_entries_delivered_after_it() {
     let server = server();
     let topic = "reset-drops";
     let streams = open(&server.url(), topic, 1);
-    let (seen, go) = (Seen::default(), Arc::new(AtomicBool::new(true)));
+    let seen = Seen::default();
+    let go = Arc::new(AtomicBool::new(true));
     let handle = {
-        let (seen, go) = (seen.clone(), Arc::clone(&go));
+        let seen = seen.clone();
+        let go = Arc::clone(&go);
         move |m: &Message<'_>| -> HandlerResult {
             seen.push(body_text(m));
             wait_until("the test to release the handler", || go.load(SeqCst));
             Ok(())
         }
     };
+
     let _consumer = worker(&streams, topic).handler(handle).start().unwrap();
     publish(&streams, topic, 0..10);
     seen.wait_for(10);
@@ -110,6 +124,7 @@ fn reset_does_not_drop_entries_delivered_after_it() {
         pending_count(&server, &key) == 0
     });
     go.store(false, SeqCst);
+
     // Delay the replies so that members read between the reset's commands.
     let relay = Relay::to(&server).unwrap();
     let proxied = open(&relay.url(), topic, 1);
@@ -122,11 +137,13 @@ fn reset_does_not_drop_entries_delivered_after_it() {
         .force()
         .apply()
         .unwrap();
+
     seen.wait_for(11);
     assert!(
         pending_count(&server, &key) > 0,
         "the in-flight entry stays pending"
     );
+
     go.store(true, SeqCst);
     seen.wait_for(20);
     wait_until("all to be acknowledged", || {
@@ -139,11 +156,13 @@ fn group_rollback_skips_no_messages() {
     let server = PrivateServer::builder().tcp().start().unwrap();
     capture_logs();
     let topic = "group-rollback";
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
     publish(&streams, topic, 0..500);
     seen.wait_for(500);
     assert_drained(&server, topic, 1);
+
     server.command(&["SAVE"]).unwrap();
     let lost = publish_to(
         &streams,
@@ -155,6 +174,7 @@ fn group_rollback_skips_no_messages() {
             .collect::<Vec<_>>(),
     );
     seen.wait_for(1000);
+
     server.kill();
     server.restart().unwrap();
     let there = server.command(&["XLEN", &stream_key(topic, 0)]).unwrap();
@@ -163,8 +183,10 @@ fn group_rollback_skips_no_messages() {
         Some(500),
         "entries after the snapshot are lost"
     );
+
     let begun = Instant::now();
     wait_until_running(&consumer);
+
     // New entries must not be mistaken for processed ones.
     let again = publish_to(&streams, topic, 0, &["1000", "1001"]);
     assert!(again[0] > lost[499]);
@@ -182,9 +204,11 @@ fn group_rollback_skips_no_messages() {
     let back = ["XGROUP", "SETID", &key, "c", "0"];
     server.command(&back).unwrap();
     seen.wait_for(1002 + 502);
+
     publish(&streams, topic, 1002..1003);
     seen.wait_for(1002 + 503);
     assert_drained(&server, topic, 1);
+
     thread::sleep(Duration::from_millis(100));
     assert_eq!(seen.len(), 1505);
 }
@@ -199,15 +223,18 @@ fn reset_with_pending_entries_requires_policy() {
     publish(&streams, topic, 0..5);
     let refuses = refuses.start().unwrap();
     wait_until("five pending entries", || pending_count(&server, &key) == 5);
+
     let admin = streams.admin();
     let reset = || admin.reset(topic, "c", ResetTo::End);
     let e = reset().drop_pending().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument, "a member is running: {e}");
+
     refuses.stop();
     assert_eq!(reset().preview().unwrap().partitions[0].pending, Some(5));
     let e = reset().discard().apply().unwrap_err();
     assert!(e.to_string().contains("--pending drop"), "{e}");
     assert_eq!(pending_count(&server, &key), 5, "nothing was changed");
+
     reset().discard().drop_pending().apply().unwrap();
     let seen = Seen::default();
     let consumer = recording(member(&streams, topic), &seen).start().unwrap();
@@ -235,6 +262,7 @@ fn reset_returns_targets_and_keeps_group() {
     });
     let start = [(0, StreamId::MIN), (1, StreamId::MIN)];
     let end = [(0, last[0]), (1, last[1])];
+
     // This member would disappear if the group were recreated.
     run_command(
         &server,
@@ -246,6 +274,7 @@ fn reset_returns_targets_and_keeps_group() {
             "0",
         ],
     );
+
     run_command(
         &server,
         &[
@@ -256,6 +285,7 @@ fn reset_returns_targets_and_keeps_group() {
             "witness",
         ],
     );
+
     for (name, delivery) in [("c", Delivery::WorkQueue), ("e", Delivery::Ordered)] {
         let handled = || {
             let seen = Seen::default();
@@ -267,6 +297,7 @@ fn reset_returns_targets_and_keeps_group() {
             consumer.drain(WAIT_TIMEOUT).unwrap();
             seen.len()
         };
+
         let reset = |to| {
             let reset = streams
                 .admin()
@@ -276,6 +307,7 @@ fn reset_returns_targets_and_keeps_group() {
                 .force();
             reset.apply().unwrap()
         };
+
         assert_eq!(handled(), 4);
         assert_eq!(reset(ResetTo::Start), start);
         assert_eq!(handled(), 4, "all messages are redelivered");
@@ -283,6 +315,7 @@ fn reset_returns_targets_and_keeps_group() {
         assert_eq!(reset(ResetTo::End), end);
         assert_eq!(handled(), 0);
     }
+
     let members = run_command(
         &server,
         &["XINFO", "CONSUMERS", &stream_key("reset-targets", 1), "c"],
@@ -298,6 +331,7 @@ fn ids_are_compared_numerically() {
     for id in ["9-9", "9-10", "10-9", "10-10", "100-0"] {
         run_command(&server, &["XADD", &key, id, "b", id, "t", "T"]);
     }
+
     let streams = open(&server.url(), "numeric-ids", 1);
     let seen = Seen::default();
     let ordered = recording(streams.consumer("numeric-ids").name("c"), &seen);
@@ -308,6 +342,7 @@ fn ids_are_compared_numerically() {
         stored_position(&server, "numeric-ids", "c", 0),
         Some(id(100, 0))
     );
+
     for (to, entries) in [
         (id(9, 9), 4),
         (id(9, 10), 3),
@@ -323,6 +358,7 @@ fn ids_are_compared_numerically() {
             (Ordering::Less, entries)
         );
     }
+
     let refused = ["XADD", &key, "99-0", "b", "", "t", "T"];
     let e = server.command(&refused).unwrap_err();
     assert!(e.to_string().contains("equal or smaller"), "{e}");

@@ -20,9 +20,11 @@ use crate::support::{queue::*, *};
 #[test]
 fn failing_retries_do_not_delay_other_messages() {
     const PAUSE: Duration = ms(400);
+
     let server = server();
     let topic = "retries-many";
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
     let all = seen.clone();
     let builder = member(&streams, topic)
         .on_error(OnError::Retry)
@@ -44,6 +46,7 @@ fn failing_retries_do_not_delay_other_messages() {
     for n in 0..200 {
         publish(format!("bad {n}"));
     }
+
     publish("good one".into());
     let calls = |prefix: &str| -> Vec<(String, u32, Instant)> {
         let mut all = seen.all();
@@ -51,6 +54,7 @@ fn failing_retries_do_not_delay_other_messages() {
         all
     };
     wait_until("the first failures", || calls("good").len() == 1);
+
     let begun = Instant::now();
     for n in 0..100 {
         publish(format!("new {n}"));
@@ -59,6 +63,7 @@ fn failing_retries_do_not_delay_other_messages() {
     let took = begun.elapsed();
     assert!(took < RECLAIM_LIMIT, "new messages were delayed: {took:?}");
     wait_until("the successful retry", || calls("good").len() == 2);
+
     let good = calls("good");
     let late = good[1].2.duration_since(good[0].2).saturating_sub(PAUSE);
     assert!(late < RECLAIM_LIMIT, "{late:?} late");
@@ -91,9 +96,11 @@ fn failing_retries_do_not_delay_other_messages() {
 fn attempt_number_spans_claims_and_retries_until_replay() {
     let server = server();
     let topic = "retries-attempts";
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
     let ids = publish_to(&streams, topic, 0, &["x"]);
     orphan(&server, &stream_key(topic, 0), 1);
+
     let all = seen.clone();
     let builder = member(&streams, topic)
         .on_error(OnError::Retry)
@@ -111,6 +118,7 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
     wait_until("a dead letter", || {
         read_dead_letters(&streams, topic).len() == 1
     });
+
     let of = |attempt| (attempt, ids[0], 0);
     assert_eq!(seen.all(), [of(2), of(3), of(4)]);
     let letter = read_dead_letters(&streams, topic).remove(0);
@@ -126,6 +134,7 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
     });
     assert_drained(&server, topic, 1);
     assert_eq!(seen.all()[3..], [of(1), of(2), of(3)]);
+
     let again = &read_dead_letters(&streams, topic)[1];
     assert_eq!((again.attempts, again.deliveries), (2, 3));
     assert_eq!(again.first_id, ids[0], "the original ID is kept");
@@ -137,7 +146,8 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
 fn retries_are_not_visible_to_other_groups() {
     let server = server();
     let streams = open(&server.url(), "private-retry", 1);
-    let (seen, others) = (Seen::default(), Seen::default());
+    let seen = Seen::default();
+    let others = Seen::default();
     let builder = retrying(&streams, "private-retry");
     let _c = builder
         .handler(recording_handler(&seen, |_| true))
@@ -148,6 +158,7 @@ fn retries_are_not_visible_to_other_groups() {
     publish(&streams, "private-retry", 0..3);
     wait_for_dead_letters(&streams, "private-retry", 3);
     wait_until_drained(&server, "private-retry", 1);
+
     d.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(
         (seen.len(), stream_len(&server, "private-retry", 0)),
@@ -168,6 +179,7 @@ fn retries_and_delays_respect_max_len() {
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("retry-maxlen").unwrap();
     publish(&streams, "retry-maxlen", 0..10);
+
     let seen = Seen::default();
     let builder = retrying(&streams, "retry-maxlen").slow_down(Duration::ZERO);
     let _consumer = builder
@@ -180,16 +192,19 @@ fn retries_and_delays_respect_max_len() {
         (seen.len(), stream_len(&server, "retry-maxlen", 0)),
         (30, 10)
     );
+
     for n in 0..10 {
         let body = format!("late-{n}");
         publisher
             .schedule(&Record::new("T", &body), DeliveryTime::After(TICK))
             .unwrap();
     }
+
     let all = dead_letter_admin(&streams, "retry-maxlen");
     wait_until("the delayed messages to be dead-lettered", || {
         all.count().unwrap() == 20
     });
+
     all.replay_all(1000).unwrap();
     wait_until("the replayed messages to be dead-lettered", || {
         all.count().unwrap() == 40
@@ -207,6 +222,7 @@ fn retry_due_time_uses_server_clock() {
         let part = |i: usize| time.items()[i].text().parse::<i64>().unwrap();
         part(0) * 1000 + part(1) / 1000
     };
+
     let hour = Duration::from_hours(1);
     let seen = Seen::default();
     let builder = worker(&streams, "server-clock")
@@ -215,10 +231,12 @@ fn retry_due_time_uses_server_clock() {
         .retry_backoff(hour)
         .retry_backoff_max(hour)
         .retry_jitter(0);
+
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.handler(handle).start().unwrap();
     let before = clock();
     publish(&streams, "server-clock", 0..1);
+
     let due = || {
         run_command(
             &server,
@@ -226,16 +244,20 @@ fn retry_due_time_uses_server_clock() {
         )
     };
     wait_until("the retry to be scheduled", || due().items().len() == 2);
+
     let after = clock();
-    let (item, at) = (due().items()[0].text(), due().items()[1].text());
+    let item = due().items()[0].text();
+    let at = due().items()[1].text();
     let at: i64 = at.parse().unwrap();
     assert!(
         (before + 3_600_000..=after + 3_600_000).contains(&at),
         "{before} {at} {after}"
     );
+
     // The stored score alone determines when the retry is due.
     thread::sleep(ms(300));
     assert_eq!(seen.len(), 1);
+
     let soon = (clock() + 200).to_string();
     run_command(&server, &["ZADD", "re:r:{server-clock}:c", &soon, &item]);
     let handled = seen.wait_for(2);
@@ -272,6 +294,7 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
         .command(&["XADD", &stream_key(topic, 0), "5-0", "b", "new", "t", "T"])
         .unwrap();
     add_retry(&server, topic, "5-0", "0", "replayed");
+
     let seen = Seen::default();
     let handle = {
         let seen = seen.clone();
@@ -283,6 +306,7 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
             Ok(())
         }
     };
+
     let consumer = worker(&streams, topic)
         .on_error(OnError::Retry)
         .retries(3)
@@ -303,9 +327,12 @@ fn retry_waits_while_the_factory_panics() {
     for (partition, body) in [("0", "a"), ("1", "b"), ("0", "c")] {
         add_retry(&server, topic, "*", partition, body);
     }
-    let (seen, is_fixed) = (Seen::default(), Switch::default());
+
+    let seen = Seen::default();
+    let is_fixed = Switch::default();
     let factory = {
-        let (seen, is_fixed) = (seen.clone(), is_fixed.clone());
+        let seen = seen.clone();
+        let is_fixed = is_fixed.clone();
         move |p| {
             let thread = thread::current();
             let retries = thread.name().is_some_and(|name| name.contains("retries"));
@@ -317,6 +344,7 @@ fn retry_waits_while_the_factory_panics() {
             }
         }
     };
+
     let consumer = worker(&streams, topic)
         .on_error(OnError::Retry)
         .retries(0)
@@ -326,6 +354,7 @@ fn retry_waits_while_the_factory_panics() {
         let cause = "the handler factory panicked for partition 1: no database";
         streams.health().description.contains(cause)
     });
+
     is_fixed.turn_on();
     seen.wait_for(3);
     consumer.stop();
@@ -370,6 +399,7 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
             .retry_backoff_max(2 * WAIT_TIMEOUT),
         _ => builder.on_error(policy),
     };
+
     publish_to(&streams, topic, 0, &["asks", "next"]); // Publish first so that one read returns both.
     let calls = TimedCalls::default();
     let all = calls.clone();
@@ -394,6 +424,7 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
     };
     calls.wait_for(3);
     assert_eq!(order(&calls), expected.map(of), "{topic}");
+
     let all = calls.all();
     let attempts: Vec<_> = all.iter().filter(|(body, ..)| body == "asks").collect();
     let delay = attempts[1].2.duration_since(attempts[0].2);
@@ -413,6 +444,7 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
 #[test]
 fn retry_after_follows_delivery_mode_and_policy() {
     use Delivery::{LeasedQueue, WorkQueue};
+
     let server = server();
     thread::scope(|s| {
         for (delivery, policy, topic) in [
@@ -432,10 +464,13 @@ fn server_restart_does_not_redeliver_processed_retries(Mode { delivery, .. }: Mo
     capture_logs();
     let topic = &*unique_topic();
     let server = Arc::new(PrivateServer::builder().aof(Aof::Always).start().unwrap());
-    let (streams, seen) = (open(&server.url(), topic, 1), Seen::default());
+    let streams = open(&server.url(), topic, 1);
+    let seen = Seen::default();
     let restarts = Seen::<()>::default();
-    let (hook_server, hook_restarts) = (Arc::downgrade(&server), restarts.clone());
+    let hook_server = Arc::downgrade(&server);
+    let hook_restarts = restarts.clone();
     let event = format!("event=message_dead_lettered topic={topic} ");
+
     // Runs on the lane's thread, before its next acknowledgement.
     on_log(move |line| {
         if line.contains(&event)
@@ -446,6 +481,7 @@ fn server_restart_does_not_redeliver_processed_retries(Mode { delivery, .. }: Mo
             hook_restarts.push(());
         }
     });
+
     let _consumer = worker(&streams, topic)
         .delivery(delivery)
         .on_error(OnError::Retry)
@@ -458,11 +494,13 @@ fn server_restart_does_not_redeliver_processed_retries(Mode { delivery, .. }: Mo
         }))
         .start()
         .unwrap();
+
     publish(&streams, topic, 0..3);
     let queue = format!("re:r:{{{topic}}}:c");
     wait_until("the retries", || {
         command_int(&server, &["ZCARD", &queue]) == 3
     });
+
     // Halves the due times, so that all retries become due together and in order.
     run_command(
         &server,

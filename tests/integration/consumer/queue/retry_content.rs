@@ -70,11 +70,13 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let draft = Record::new("T", &all).key(b"k\0\r\n\xff");
     let draft = draft.header("name", b"\0value\xff").header("empty", "");
     let draft = draft.correlation_id("corr").partition(1);
+
     // The outbox adds no token, which a replay would remove.
     let outbox = streams.outbox(topic).unwrap();
     let _ = outbox.transaction().send(&draft).commit().unwrap();
     add(&server, &key, &[b"b", b"", b"t", b"T", b"k", b""]);
     add(&server, &key, &[b"b", b"", b"t", b"T"]);
+
     // A missing body is malformed, unlike an empty one.
     add(&server, &key, &[b"t", b"T", b"k", b"no body"]);
     add(
@@ -84,6 +86,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
             b"x", b"y", b"b", b"1", b"t", b"T", b"b", b"2", b"!", b"9", b"!first", b"0-0", b"", b"",
         ],
     );
+
     let entries = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
     let mut there: BTreeMap<StreamId, Fields> = entries
         .items()
@@ -107,6 +110,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     wait_until("dead letters", || {
         read_dead_letters(&streams, topic).len() == there.len()
     });
+
     let first = read_dead_letters(&streams, topic);
     let admin = streams.admin().dead_letters(topic, "c");
     let done = admin.replay_all(1000).unwrap();
@@ -120,6 +124,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
         assert_eq!(letter.fields, there[&letter.first_id], "{letter}");
         assert_eq!((letter.partition, letter.omitted), (1, 0));
     }
+
     let absent = |id: &StreamId| first.iter().find(|l| l.first_id == *id).unwrap();
     let keys: Vec<_> = there
         .keys()
@@ -130,6 +135,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
         [Some(vec![]), None],
         "an empty key differs from a missing one"
     );
+
     let malformed = |l: &&DeadLetter| l.reason == Some(DeadLetterReason::Malformed);
     let malformed: Vec<_> = first.iter().filter(malformed).collect();
     assert_eq!(malformed.len(), 1);
@@ -147,6 +153,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
         by_id.keys().collect::<Vec<_>>(),
         there.keys().collect::<Vec<_>>()
     );
+
     for (id, times) in by_id {
         assert_eq!(
             times.len(),
@@ -164,7 +171,8 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
 fn corrupt_retry_items_do_not_block_other_messages() {
     let server = server();
     let topic = "broken-items";
-    let (streams, seen) = (open(&server.url(), topic, 2), Seen::default());
+    let streams = open(&server.url(), topic, 2);
+    let seen = Seen::default();
     let all = seen.clone();
     let builder = member(&streams, topic)
         .on_error(OnError::Retry)
@@ -180,17 +188,20 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     });
     let consumer = consumer.start().unwrap();
     wait_until_running(&consumer);
+
     let [bucket, items, retries] = ["r", "ri", "rt"].map(|kind| format!("re:{kind}:{{{topic}}}:c"));
     for n in 0..50 {
         let item = format!("0-{n}-1-0");
         server.command(&["HSET", &items, &item, "garbage"]).unwrap();
         server.command(&["ZADD", &bucket, "1", &item]).unwrap();
     }
+
     // A due item without a payload.
     server.command(&["ZADD", &bucket, "2", "0-0-2-0"]).unwrap();
     add(&server, &retries, &[b"!", b"4000000000"]);
     add(&server, &retries, &[b"!", b"6", b"!partition", b"x"]);
     let begun = Instant::now();
+
     for p in 0..2 {
         publish_to(
             &streams,
@@ -199,6 +210,7 @@ fn corrupt_retry_items_do_not_block_other_messages() {
             &[&format!("new {p}"), &format!("later {p}")],
         );
     }
+
     let received =
         |body: &str, times: usize| seen.all().iter().filter(|b| *b == body).count() == times;
     wait_until("all valid messages", || {
@@ -206,6 +218,7 @@ fn corrupt_retry_items_do_not_block_other_messages() {
     });
     assert!(begun.elapsed() < RECLAIM_LIMIT, "{:?}", begun.elapsed());
     assert_drained(&server, topic, 2);
+
     let broken = read_dead_letters(&streams, topic);
     let malformed = broken
         .iter()
@@ -228,6 +241,7 @@ fn binary_fields_survive_delay_and_retry_queues() {
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("binary-fields").unwrap();
+
     let draft = || {
         let draft = Record::new(&all, &all).key(&all);
         draft.header("h", &all).correlation_id(&all)
@@ -236,6 +250,7 @@ fn binary_fields_survive_delay_and_retry_queues() {
     publisher
         .schedule(&draft(), DeliveryTime::After(TICK))
         .unwrap();
+
     let calls = seen.wait_for(6);
     for call in &calls {
         assert_eq!(call.fields, calls[0].fields);
@@ -245,6 +260,7 @@ fn binary_fields_survive_delay_and_retry_queues() {
         }
     }
     wait_until_drained(&server, "binary-fields", 1);
+
     thread::sleep(TICK);
     assert_eq!(seen.len(), 6);
 }
@@ -263,12 +279,14 @@ fn retry_and_replay_keep_id_and_timestamp() {
         })
         .start()
         .unwrap();
+
     let id = publish_to(&streams, "same-identity", 0, &["body"])[0];
     let letter = wait_for_dead_letters(&streams, "same-identity", 1).remove(0);
     assert_eq!(
         (letter.first_id, letter.last_failure > letter.first_failure),
         (id, true)
     );
+
     let all = dead_letter_admin(&streams, "same-identity");
     all.replay(&[letter.id]).unwrap();
     assert_eq!(
@@ -296,16 +314,16 @@ fn retry_adds_bounded_size_overhead() {
     let _consumer = builder.handler(handle).start().unwrap();
     publish_to(&streams, "retry-overhead", 0, &[&body]);
     seen.wait_for(2);
+
     let size = |key: &str| -> usize {
         let entries = run_command(&server, &["XRANGE", key, "-", "+"]);
         let fields = entries.items()[0].items()[1].items();
         fields.iter().map(|f| f.text().len()).sum()
     };
-    let (published, again) = (
-        size(&stream_key("retry-overhead", 0)),
-        size("re:rt:{retry-overhead}:c"),
-    );
+    let published = size(&stream_key("retry-overhead", 0));
+    let again = size("re:rt:{retry-overhead}:c");
     gate.turn_on();
+
     let calls = seen.wait_for(3);
     assert!(calls.iter().all(|call| call.body == body), "byte for byte");
     assert!(again <= published + 200, "{published}, then {again}");
@@ -316,7 +334,8 @@ fn retry_adds_bounded_size_overhead() {
 fn empty_and_absent_key_stay_distinct() {
     let server = server();
     let streams = open(&server.url(), "empty-key", 1);
-    let (seen, fixed) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let fixed = Switch::default();
     let broken = fixed.clone();
     let builder = worker(&streams, "empty-key")
         .on_error(OnError::Retry)
@@ -326,12 +345,14 @@ fn empty_and_absent_key_stay_distinct() {
     let handle = recording_handler(&seen, move |_| !broken.is_on());
     let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("empty-key").unwrap();
+
     // This library always writes the key field; other publishers may omit it.
     publisher.send(&Record::new("T", "empty")).unwrap();
     let later = Record::new("T", "empty").key("");
     publisher
         .schedule(&later, DeliveryTime::After(TICK))
         .unwrap();
+
     for _ in 0..2 {
         run_command(
             &server,
@@ -346,6 +367,7 @@ fn empty_and_absent_key_stay_distinct() {
             ],
         );
     }
+
     let dead = wait_for_dead_letters(&streams, "empty-key", 4);
     fixed.turn_on();
     for letter in &dead {
@@ -355,6 +377,7 @@ fn empty_and_absent_key_stay_distinct() {
             .replay(&[letter.id])
             .unwrap();
     }
+
     let calls = seen.wait_for(12);
     for call in &calls {
         let key = call.fields.iter().find(|(name, _)| name == b"k");
@@ -381,6 +404,7 @@ fn empty_and_absent_body_stay_distinct() {
         .unwrap();
     let calls = seen.wait_for(6);
     wait_until_drained(&server, "empty-body", 1);
+
     for call in &calls {
         let body: Vec<_> = call
             .fields
@@ -390,11 +414,13 @@ fn empty_and_absent_body_stay_distinct() {
         assert_eq!(body, [&(b"b".to_vec(), Vec::new())], "{call:?}");
         assert!(call.body.is_empty());
     }
+
     // A missing body is malformed and must not turn into an empty one.
     run_command(
         &server,
         &["XADD", &stream_key("empty-body", 0), "*", "t", "T"],
     );
+
     let letter = wait_for_dead_letters(&streams, "empty-body", 1).remove(0);
     assert_eq!(
         (letter.body(), letter.message_type()),
@@ -410,7 +436,8 @@ const CONTROL: &str = "\n\t\r\0\x01\x1f\"'\\{}[]:,\u{7f}\u{2028}";
 fn headers_survive_retry_dead_letter_and_replay() {
     let server = server();
     let streams = open(&server.url(), "control-chars", 1);
-    let (seen, fixed) = (Seen::default(), Switch::default());
+    let seen = Seen::default();
+    let fixed = Switch::default();
     let broken = fixed.clone();
     let consumer = worker(&streams, "control-chars")
         .on_error(OnError::Retry)
@@ -424,11 +451,13 @@ fn headers_survive_retry_dead_letter_and_replay() {
         }))
         .start()
         .unwrap();
+
     let publisher = streams.publisher("control-chars").unwrap();
     let draft = Record::new("T", "body").key(CONTROL);
     publisher.send(&draft.header(CONTROL, CONTROL)).unwrap();
     let letter = wait_for_dead_letters(&streams, "control-chars", 1).remove(0);
     fixed.turn_on();
+
     let all = dead_letter_admin(&streams, "control-chars");
     all.replay(&[letter.id]).unwrap();
     let calls = seen.wait_for(3);
@@ -456,6 +485,7 @@ fn corrupt_retry_item_is_dead_lettered() {
         run_command(&server, &["HSET", "re:ri:{corrupt-item}:c", &item, junk]);
         run_command(&server, &["ZADD", "re:r:{corrupt-item}:c", "1", &item]);
     }
+
     run_command(
         &server,
         &[
@@ -465,12 +495,14 @@ fn corrupt_retry_item_is_dead_lettered() {
             "there is no such item",
         ],
     );
+
     let seen = Seen::default();
     let builder = retrying(&streams, "corrupt-item");
     let handle = recording_handler(&seen, |m| m.attempt() < 3);
     let _consumer = builder.handler(handle).start().unwrap();
     assert_eq!(seen.wait_for(9).len(), 9);
     wait_until_drained(&server, "corrupt-item", 1);
+
     let dead = wait_for_dead_letters(&streams, "corrupt-item", 5);
     assert!(
         dead.iter()
@@ -513,12 +545,14 @@ fn reserved_looking_headers_do_not_affect_retries() {
             ],
         );
     }
+
     let seen = Seen::default();
     let builder = retrying(&streams, "reserved-names");
     let handle = recording_handler(&seen, |m| m.attempt() == 1);
     let _consumer = builder.handler(handle).start().unwrap();
     let calls = seen.wait_for(4 * names.len());
     wait_until_drained(&server, "reserved-names", 1);
+
     for name in names {
         let of: Vec<_> = calls.iter().filter(|call| call.body == name).collect();
         assert_eq!(of.len(), 4, "{name}: {of:?}");

@@ -51,6 +51,7 @@ fn appended_events_are_readable_and_published() {
     let read = store.read("a1", StreamId::MIN, 10).unwrap();
     assert_eq!(read.iter().map(|e| e.id).collect::<Vec<_>>(), ids);
     assert!(ids.is_sorted());
+
     for (read, event) in read.iter().zip(["1", "", "naïve\0日本"]) {
         assert_eq!(&*read.body, event.as_bytes());
     }
@@ -69,10 +70,13 @@ fn read_paginates_after_id() {
     let store = store(&server.url());
     assert_eq!(store.read("a1", StreamId::MIN, 10).unwrap(), []);
     assert_eq!(store.version("a1").unwrap(), 0);
+
     let bodies: Vec<_> = (0..7).map(|n| n.to_string()).collect();
     let events: Vec<_> = bodies.iter().map(|b| event(b)).collect();
     let ids = ids(store.append("a1", 0, &events));
-    let (mut after, mut sizes, mut seen) = (StreamId::MIN, vec![], vec![]);
+    let mut after = StreamId::MIN;
+    let mut sizes = vec![];
+    let mut seen = vec![];
     loop {
         let page = store.read("a1", after, 3).unwrap();
         sizes.push(page.len());
@@ -93,6 +97,7 @@ fn version_conflict_changes_nothing() {
         let appended = store.append("a1", wrong, &[event("2")]).unwrap();
         assert_eq!(appended, AppendResult::Conflict, "{wrong}");
     }
+
     assert_eq!(
         (state(&server).len(), stream_len(&server, "accounts", 0)),
         (1, 1)
@@ -102,6 +107,7 @@ fn version_conflict_changes_nothing() {
         .unwrap();
     assert_eq!(always.len(), 2);
     assert_eq!(store.version("a1").unwrap(), 3);
+
     // Each state has its own version.
     ids(store.append("a2", 0, &[event("1")]));
 }
@@ -123,6 +129,7 @@ fn one_concurrent_append_wins_per_version() {
         });
         assert_eq!(wins, 1);
     }
+
     assert_eq!(
         (state(&server).len(), stream_len(&server, "accounts", 0)),
         (20, 20)
@@ -140,6 +147,7 @@ fn state_metadata_is_opt_in() {
             .header("source", "web")
     };
     ids(store(&server.url()).append("a1", 0, &[full()]));
+
     let topic = TopicSettings::default().partitions(1).state_metadata(true);
     let settings = Settings::default().url(server.url());
     let streams = Streams::open(settings.with_topic("accounts", topic)).unwrap();
@@ -148,6 +156,7 @@ fn state_metadata_is_opt_in() {
     let [plain, kept, least] = &state(&server)[..] else {
         panic!("{:?}", state(&server));
     };
+
     assert_eq!(*plain, ["b", "1", "t", "Deposited"]);
     assert_eq!(
         kept.join(" "),
@@ -160,6 +169,7 @@ fn state_metadata_is_opt_in() {
     assert_eq!(read[1].traceparent.as_deref(), Some(&b"00-1-2-01"[..]));
     let header: (Box<[u8]>, Box<[u8]>) = (b"source"[..].into(), b"web"[..].into());
     assert_eq!(read[1].headers, [header]);
+
     for published in &entries(&server, "accounts", 0)[..2] {
         assert_eq!(
             published.1.join(" "),
@@ -181,6 +191,7 @@ fn max_len_trims_topic_but_not_state() {
     for n in 0..5 {
         ids(store.append("a1", n, &[event("x")]));
     }
+
     assert_eq!(
         (state(&server).len(), stream_len(&server, "accounts", 0)),
         (5, 2)
@@ -196,6 +207,7 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
     let e = streams.event_store("spread").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);
     assert!(e.to_string().contains("co_locate_partitions"), "{e}");
+
     let store = streams.event_store("accounts").unwrap();
     for e in [
         store.append("a1", 0, &[]).unwrap_err(),
@@ -212,6 +224,7 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
         );
         assert!(e.key().is_some(), "{e}");
     }
+
     server.command(&["SET", STATE, "a string"]).unwrap();
     for e in [
         store.append("a1", 0, &[event("1")]).unwrap_err(),
@@ -229,6 +242,7 @@ fn invalid_arguments_and_corrupt_state_return_errors() {
             "{e}"
         );
     }
+
     assert_eq!(stream_len(&server, "accounts", 0), 0);
     let e = store.append_always("a1", &[event("1")]).unwrap_err();
     assert_eq!((e.outcome(), e.operation()), (Outcome::Applied, "append"));
@@ -254,6 +268,7 @@ fn retry_after_lost_reply_returns_conflict() {
     let relay = Relay::to(&server).unwrap();
     let store = store(&relay.url());
     ids(store.append("a1", 0, &[event("1")]));
+
     // Cut after the first byte of the second round trip's reply.
     let first = "+OK\r\n:1\r\n+OK\r\n".len() as u64;
     relay.fault_existing(Direction::Replies, Fault::CutAfter(first + 1));
@@ -264,6 +279,7 @@ fn retry_after_lost_reply_returns_conflict() {
         "{e}"
     );
     wait_until("the append to be applied", || state(&server).len() == 2);
+
     let again = store.append("a1", 1, &[event("2")]).unwrap();
     assert_eq!(
         again,

@@ -64,6 +64,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
     let outbox = streams.outbox("orders").unwrap();
     let key = outbox.state_key("o1").unwrap();
     assert_eq!(key, STATE);
+
     let message = || {
         Record::new("OrderPaid", "naïve\0日本")
             .key("o1")
@@ -93,6 +94,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
         committed.replies,
         [Reply::Int(2), Reply::Int(-2), Reply::Array(all.into())]
     );
+
     // The entry matches a direct publish.
     let published = streams
         .publisher("orders")
@@ -101,6 +103,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
     let all: Vec<_> = (0..4).flat_map(|p| entries(&server, "orders", p)).collect();
     let (explicit, stored): (Vec<_>, Vec<_>) = all.iter().partition(|(_, f)| f[1] == "0");
     assert_eq!(explicit[0].0, committed.ids[1].to_string());
+
     let [(first, ours), (second, direct)] = &stored[..] else {
         panic!("{stored:?}");
     };
@@ -125,6 +128,7 @@ fn commit_requires_all_conditions() {
     let streams = open(&server.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
     let mut stored = 0;
+
     let version = |test: fn(&Reply) -> bool| {
         Condition::check(Command::new("HGET").key(STATE).arg("version"), test)
     };
@@ -171,6 +175,7 @@ fn commit_requires_all_conditions() {
         for condition in conditions {
             t = t.when(condition);
         }
+
         let commit = t.send(&Record::new("T", "B")).commit().unwrap();
         stored += i64::from(holds);
         assert_eq!(
@@ -184,6 +189,7 @@ fn commit_requires_all_conditions() {
             stored.to_string()
         );
     }
+
     assert_eq!(
         connections(&server, "streams-outbox").len(),
         1,
@@ -251,6 +257,7 @@ fn invalid_transaction_is_rejected_before_sending() {
             assert!(e.to_string().contains(text), "{text} in {e} for {shown}");
         }
     }
+
     assert_eq!(stub.count("HMGET"), 0, "nothing is sent");
     assert_fails(
         outbox.transaction().send(&message().partition(1)).commit(),
@@ -265,6 +272,7 @@ fn invalid_transaction_is_rejected_before_sending() {
         ErrorKind::TooLarge,
         Outcome::NotApplied,
     );
+
     for name in ["MULTI", "WATCH", "SET", "XADD"] {
         assert_eq!(stub.count(name), 0, "{name}");
     }
@@ -288,6 +296,7 @@ fn non_colocated_transaction_is_limited_to_one_partition() {
     let two = outbox.transaction().send(&to(0)).send(&to(1));
     let e = assert_fails(two.commit(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("co_locate_partitions=false"), "{e}");
+
     let key = outbox.state_key("o1").unwrap();
     let elsewhere = outbox
         .transaction()
@@ -295,6 +304,7 @@ fn non_colocated_transaction_is_limited_to_one_partition() {
         .send(&to(0));
     let e = assert_fails(elsewhere.commit(), ErrorKind::Argument, Outcome::NotApplied);
     assert!(e.to_string().contains("re:s:orders:0"), "{e}");
+
     let committed = unwrap_committed(
         outbox
             .transaction()
@@ -313,11 +323,13 @@ fn concurrent_write_fails_condition() {
     let outbox = outbox(&server.url());
     server.command(&["HSET", STATE, "version", "1"]).unwrap();
     let other = Arc::clone(&server);
+
     // WATCH fires on any write, even of the same value.
     let interfere = move |reply: &Reply| {
         other.command(&["HSET", STATE, "version", "1"]).unwrap();
         reply.int() == Some(1)
     };
+
     let read = Command::new("HGET").key(STATE).arg("version");
     let commit = set_version(&outbox, 2)
         .when(Condition::check(read, interfere))
@@ -325,6 +337,7 @@ fn concurrent_write_fails_condition() {
     assert_eq!(commit.unwrap(), CommitResult::ConditionFailed);
     assert_eq!(command_text(&server, &["HGET", STATE, "version"]), "1");
     assert_eq!(stream_len(&server, "orders", 0), 0);
+
     let unchanged = Condition::hash_equal(STATE, "version", 1);
     unwrap_committed(set_version(&outbox, 2).when(unchanged).commit());
     assert_eq!(connections(&server, "streams-outbox").len(), 1);
@@ -334,7 +347,8 @@ fn concurrent_write_fails_condition() {
 fn shared_outbox_loses_no_updates() {
     let server = server();
     let outbox = outbox(&server.url());
-    let (threads, each) = (4, 25);
+    let threads = 4;
+    let each = 25;
     thread::scope(|s| {
         for _ in 0..threads {
             s.spawn(|| {
@@ -353,6 +367,7 @@ fn shared_outbox_loses_no_updates() {
                             .commit()
                             .unwrap();
                         seen += 1;
+
                         if next != CommitResult::ConditionFailed {
                             break;
                         }
@@ -361,6 +376,7 @@ fn shared_outbox_loses_no_updates() {
             });
         }
     });
+
     let total = threads * each;
     assert_eq!(
         command_text(&server, &["HGET", STATE, "version"]),
@@ -390,9 +406,11 @@ fn reader_never_sees_partial_transaction() {
                 assert_eq!(count.int().unwrap_or(0), len.int().unwrap());
                 reads += 1;
             }
+
             reads
         });
         let end = StopOnDrop(&stop_flag);
+
         for n in 0..300 {
             let add = Command::new("INCR").key(&key);
             let mut t = outbox
@@ -404,6 +422,7 @@ fn reader_never_sees_partial_transaction() {
             }
             unwrap_committed(t.commit());
         }
+
         drop(end);
         assert!(observer.join().unwrap() > 0);
     });
@@ -428,6 +447,7 @@ fn acl_denial_applies_nothing_and_names_command() {
             "ACL", "SETUSER", user, "reset", "on", ">pw", "~*", "&*", "+@all", denied,
         ];
         server.command(&rule).unwrap();
+
         let streams = Streams::open(
             Settings::default()
                 .url(server.url())
@@ -466,6 +486,7 @@ fn oom_rejects_whole_transaction() {
     server
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
+
     for _ in 0..2 {
         let t = set_version(&outbox, 2).when(Condition::hash_equal(STATE, "version", 1));
         let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
@@ -482,6 +503,7 @@ fn oom_rejects_whole_transaction() {
         assert_eq!(e.key(), Some(STATE));
     }
     assert_eq!(stream_len(&server, "orders", 0), 1);
+
     server
         .command(&["CONFIG", "SET", "maxmemory", "0"])
         .unwrap();
@@ -504,6 +526,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
             .send(&Record::new("T", "first"))
             .commit(),
     );
+
     server.command(&["SET", STATE, "a string"]).unwrap();
     let t = outbox
         .transaction()
@@ -515,6 +538,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
     assert_eq!(e.server_error_kind(), Some(ServerErrorKind::WrongType));
     assert_eq!((e.server_code(), e.key()), (Some("WRONGTYPE"), Some(STATE)));
     assert!(!e.is_retryable(), "{e}");
+
     let stored = entries(&server, "orders", 0);
     let partly = e.partial_failure().unwrap();
     assert_eq!(partly.command, 1);
@@ -524,6 +548,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
         .map(|id| id.unwrap().to_string())
         .collect();
     assert_eq!(ids, [&*stored[1].0, &*stored[2].0]);
+
     for expected in [
         "command 1",
         "HSET",
@@ -544,6 +569,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
     let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
     assert_eq!(e.partial_failure().unwrap().command, 0);
     assert_eq!(e.partial_failure().unwrap().published, [None]);
+
     let alone = outbox.transaction().send(&Record::new("T", "B")).commit();
     let e = assert_fails(alone, ErrorKind::Server, Outcome::NotApplied);
     assert!(
@@ -556,6 +582,7 @@ fn runtime_error_in_exec_reports_partial_failure() {
         (counts.stored[0], counts.refused, counts.unknown),
         (3, 2, 0)
     );
+
     // A condition on a key of the wrong type fails before any write.
     server.command(&["SET", STATE, "a string"]).unwrap();
     let t = set_version(&outbox, 1).when(Condition::hash_equal(STATE, "a", 1));
@@ -594,8 +621,10 @@ fn disconnect_before_exec_reports_not_applied() {
     assert!(e.is_retryable(), "{e}");
     assert_eq!(command_text(&server, &["EXISTS", STATE]), "0");
     assert_eq!(stream_len(&server, "orders", 0), 1);
+
     // The next commit reconnects.
     unwrap_committed(set_version(&outbox, 1).commit());
+
     // A disconnect while idle causes no error.
     relay.reset();
     unwrap_committed(set_version(&outbox, 2).commit());
@@ -610,6 +639,7 @@ fn lost_exec_reply_reports_unknown() {
             .unwrap();
     let outbox = streams.outbox("orders").unwrap();
     unwrap_committed(outbox.transaction().send(&Record::new("T", "B")).commit());
+
     let r = Arc::clone(&relay);
     let mute = between_round_trips(move || r.fault_existing(Direction::Replies, Fault::Swallow));
     let lost = thread::scope(|s| {
@@ -641,6 +671,7 @@ fn lost_exec_reply_reports_unknown() {
         "{e}"
     );
     relay.heal();
+
     // The late reply must not be matched to the next request.
     let after = unwrap_committed(outbox.transaction().send(&Record::new("T", "B")).commit());
     let stored = entries(&server, "orders", 0);
@@ -692,7 +723,8 @@ fn disconnect_at_any_byte_keeps_state_and_stream_consistent() {
     let relay = Relay::to(&server).unwrap();
     let outbox = outbox(&relay.url());
     let mut outcomes = vec![];
-    let (mut kinds, mut n) = ([0; 3], 0);
+    let mut kinds = [0; 3];
+    let mut n = 0;
     for direction in [Direction::Requests, Direction::Replies] {
         for bytes in (0..400).step_by(3) {
             n += 1;
@@ -709,6 +741,7 @@ fn disconnect_at_any_byte_keeps_state_and_stream_consistent() {
             relay.fault_existing(direction, Fault::Pass);
         }
     }
+
     assert_matches_outcomes(&server, &outcomes);
     let [committed, _, unknown] = kinds;
     assert!(committed > 10 && unknown > 10, "{kinds:?}");
@@ -725,12 +758,14 @@ fn server_kill_keeps_state_and_stream_consistent() {
         .unwrap()
         .committed()
         .unwrap();
+
     let stop_flag = AtomicBool::new(false);
     let outcomes: Vec<_> = thread::scope(|s| {
         let end = StopOnDrop(&stop_flag);
         let writers: Vec<_> = (1..=3)
             .map(|w| {
-                let (outbox, stop_flag) = (streams.outbox("orders").unwrap(), &stop_flag);
+                let outbox = streams.outbox("orders").unwrap();
+                let stop_flag = &stop_flag;
                 s.spawn(move || {
                     let numbers = (w * 1_000_000..).take_while(|_| !stop_flag.load(Relaxed));
                     numbers
@@ -739,6 +774,7 @@ fn server_kill_keeps_state_and_stream_consistent() {
                 })
             })
             .collect();
+
         for _ in 0..3 {
             let before = stream_len(&server, "orders", 0);
             wait_until("more to be written", || {
@@ -747,10 +783,12 @@ fn server_kill_keeps_state_and_stream_consistent() {
             server.kill();
             server.restart().unwrap();
         }
+
         let before = stream_len(&server, "orders", 0);
         wait_until("commits to resume", || {
             stream_len(&server, "orders", 0) > before
         });
+
         drop(end);
         writers
             .into_iter()
@@ -780,6 +818,7 @@ fn readonly_error_closes_connection() {
     wait_until("the connection to be gone", || {
         connections(&server, "streams-outbox").is_empty()
     });
+
     server.command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     unwrap_committed(set_version(&outbox, 2).commit());
     assert_eq!(stream_len(&server, "orders", 0), 2);
@@ -806,6 +845,7 @@ fn disconnect_on_multi_is_retried_once() {
 #[test]
 fn missing_queued_reply_reports_unknown() {
     use testing::Reply::{Int, Status};
+
     let stub = topic_stub(|args| match &args[0][..] {
         b"MULTI" => StubResponse::Reply(Status("OK".into())),
         // Simulates a proxy that drops the MULTI state.
@@ -857,6 +897,7 @@ fn waiting_for_connection_respects_timeout() {
             Outcome::NotApplied,
         );
         assert!(e.to_string().contains("other callers"), "{e}");
+
         // Each outbox has its own connection.
         unwrap_committed(
             streams
@@ -867,6 +908,7 @@ fn waiting_for_connection_respects_timeout() {
                 .commit(),
         );
         drop(leave);
+
         // The first caller has also exceeded its deadline.
         assert_fails(
             slow.join().unwrap(),

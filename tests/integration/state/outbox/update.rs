@@ -59,9 +59,11 @@ fn read_rejects_writes_and_reports_server_errors() {
         );
     }
     assert_eq!(outbox.read(&get()).unwrap(), Reply::Nil);
+
     run_command(&server, &["SET", KEY, "7"]);
     let e = outbox.read(&Command::new("hgetall").key(KEY)).unwrap_err();
     assert_eq!((e.server_code(), e.key()), (Some("WRONGTYPE"), Some(KEY)));
+
     run_command(&server, &["CLIENT", "KILL", "TYPE", "normal"]);
     assert_eq!(outbox.read(&get()).unwrap().int(), Some(7));
 }
@@ -88,6 +90,7 @@ fn failed_or_always_conflicting_update_publishes_nothing() {
         anyhow::bail!("refused")
     });
     assert_eq!(failed.unwrap_err().to_string(), "refused");
+
     let e = increment(&outbox, || _ = command_int(&server, &["INCR", KEY])).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),

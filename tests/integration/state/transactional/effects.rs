@@ -21,6 +21,7 @@ fn batch_commits_once_and_stores_nothing_per_message() {
     let trace = Traceparent::new([1; 16], [2; 8], 1);
     bank.order(&numbers(0..300));
     bank.streams.trace_with(move || Some(trace)).unwrap();
+
     let consumer = bank.start(|m, tx| {
         tx.command(Command::new("SET").key("any-slot").arg(m.body()))?;
         tx.send("audit", &Record::new("Seen", m.body()).partition(0))?;
@@ -48,6 +49,7 @@ fn failed_call_contributes_nothing_and_its_replay_takes_effect_once() {
     bank.order(&[
         "a", "fail", "b", "panic", "c", "retry", "arity", "d", "large",
     ]);
+
     let builder = bank
         .builder()
         .on_error(OnError::DeadLetter)
@@ -76,6 +78,7 @@ fn failed_call_contributes_nothing_and_its_replay_takes_effect_once() {
     bank.replay(4);
     run_command(&server, &["COPY", retries, "replays"]);
     booked.extend(["fail", "panic", "arity", "large"]);
+
     for _ in 0..2 {
         bank.catch_up();
         bank.assert_booked(&booked);
@@ -89,10 +92,13 @@ fn reads_see_earlier_messages_and_a_slow_partition_wins_a_hot_key() {
     let server = server();
     let orders = TopicSettings::default().partitions(3);
     let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
-    let (is_done, calls) = (Switch::default(), Seen::default());
-    let (done, attempts) = (is_done.clone(), calls.clone());
+    let is_done = Switch::default();
+    let calls = Seen::default();
+    let done = is_done.clone();
+    let attempts = calls.clone();
     publish_to(&bank.streams, "orders", 1, &["fast"; 20]);
     publish_to(&bank.streams, "orders", 2, &["fast"; 20]);
+
     let consumer = bank.start(move |m, tx| {
         attempts.push(m.attempt());
         let total = tx
@@ -111,6 +117,7 @@ fn reads_see_earlier_messages_and_a_slow_partition_wins_a_hot_key() {
     });
     bank.order(&["slow"; 3]);
     bank.assert_booked(&["slow"; 3]);
+
     is_done.turn_on();
     let total = || {
         (0..3)
@@ -127,10 +134,8 @@ fn reads_see_earlier_messages_and_a_slow_partition_wins_a_hot_key() {
 #[test]
 fn failure_that_depends_on_an_outdated_read_uses_no_attempt() {
     let server = server();
-    let (bank, client) = (
-        Bank::open(&server.url()),
-        parking_lot::Mutex::new(server.client().unwrap()),
-    );
+    let bank = Bank::open(&server.url());
+    let client = parking_lot::Mutex::new(server.client().unwrap());
     bank.order(&["a"]);
     let consumer = bank.start(move |m, tx| {
         if tx.read(&Command::new("GET").key("funds"))? == Reply::Nil {
@@ -148,12 +153,11 @@ fn endless_conflicts_with_another_client_block_only_their_partition() {
     let server = server();
     let orders = TopicSettings::default().partitions(2);
     let bank = Bank::with(Bank::settings(&server.url()).with_topic("orders", orders));
-    let (client, is_quiet) = (
-        parking_lot::Mutex::new(server.client().unwrap()),
-        Switch::default(),
-    );
+    let client = parking_lot::Mutex::new(server.client().unwrap());
+    let is_quiet = Switch::default();
     let quiet = is_quiet.clone();
     bank.order(&["hot"]);
+
     let _consumer = bank.start(move |m, tx| {
         if m.body() == b"hot" && !quiet.is_on() {
             tx.read(&Command::new("GET").key("hot"))?;
@@ -165,6 +169,7 @@ fn endless_conflicts_with_another_client_block_only_their_partition() {
         bank.wait_for_state(LaneState::Blocked)
             .contains("keeps changing")
     );
+
     publish_to(&bank.streams, "orders", 1, &["cold"]);
     bank.assert_booked(&["cold"]);
     is_quiet.turn_on();
@@ -193,6 +198,7 @@ fn only_a_reset_or_deletion_repeats_effects() {
     let ids = bank.order(&["a", "b"]);
     let consumer = bank.start(book);
     bank.assert_booked(&["a", "b"]);
+
     bank.reset(ResetTo::Id(ids[0]));
     let mut booked = vec!["a", "b", "b"];
     bank.assert_booked(&booked);
@@ -203,10 +209,12 @@ fn only_a_reset_or_deletion_repeats_effects() {
         booked.extend(added);
         bank.assert_booked(&booked);
     };
+
     // A failover restores a reset marker that was applied.
     bank.reset(ResetTo::Start);
     let marker = command_text(&server, &["HGET", &positions_key("orders"), "__reset:0"]);
     assert_adds(&["a", "b"]);
+
     run_command(
         &server,
         &["HSET", &positions_key("orders"), "__reset:0", &marker],
@@ -258,6 +266,7 @@ fn new_partitions_and_skipped_messages_move_the_mark() {
             .create(topic, TopicSettings::default().partitions(1))
             .unwrap();
     }
+
     let builder = bank.builder().filter(["Order"]).on_error(OnError::Skip);
     let builder = builder.transactional_handler(|m, tx| match m.body() {
         b"fail" => Err("no".into()),
@@ -265,6 +274,7 @@ fn new_partitions_and_skipped_messages_move_the_mark() {
     });
     let _consumer = builder.start().unwrap();
     admin.grow("orders", 2).unwrap();
+
     for (message_type, body) in [("Order", "a"), ("Other", "b"), ("Order", "fail")] {
         let key = stream_key("orders", 1);
         let id = command_text(
@@ -285,6 +295,7 @@ fn full_output_topic_blocks_unless_it_is_the_source() {
     let settings = Bank::settings(&server.url()).with_topic("orders", small.clone());
     let bank = Bank::with(settings.with_topic("payments", small));
     bank.order(&["split"]);
+
     let consumer = bank.start(|m, tx| {
         if m.body() == b"split" {
             for n in numbers(0..300) {
@@ -295,11 +306,10 @@ fn full_output_topic_blocks_unless_it_is_the_source() {
         book(m, tx).map_err(|e| e.with_default_action(handler::Action::DeadLetter))
     });
     assert!(bank.wait_for_state(LaneState::Blocked).contains("payments"));
-    let (stored, position) = (
-        stream_len(&server, "payments", 0),
-        consumer.partitions()[0].handled,
-    );
+    let stored = stream_len(&server, "payments", 0);
+    let position = consumer.partitions()[0].handled;
     assert!((100..250).contains(&stored) && position == stored.unsigned_abs() + 1);
+
     let reader = bank.streams.consumer("payments").name("reader");
     let _reader = reader
         .commit_interval(SOON)
@@ -322,15 +332,18 @@ fn commit_waits_for_the_replicas_of_an_output_topic() {
     pair.stall();
     bank.order(&["a"]);
     assert!(bank.wait_for_state(LaneState::Refused).contains("replicas"));
+
     bank.order(&["b"]);
     thread::sleep(3 * SECOND);
     bank.assert_booked(&["a"]);
+
     // Retention follows the position.
     consumer.stop();
     assert_eq!(
         stored_position(&pair.primary, "orders", "c", 0),
         Some(StreamId::MIN)
     );
+
     pair.catch_up();
     bank.catch_up();
     bank.assert_booked(&["a", "b"]);
@@ -346,6 +359,7 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
         for topic in ["orders", "payments"] {
             rules.extend([format!("~re:*{{{topic}}}*"), format!("~re:s:{topic}:0")]);
         }
+
         rules.push("~re:kv:{balances}:*".into());
         let roles = [
             AclRole::OrderedConsumer,
@@ -359,6 +373,7 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
                 .flat_map(|r| r.commands())
                 .map(|c| format!("+{c}")),
         );
+
         for rule in &rules {
             // Older servers lack field expiry.
             let _ = server.command(&[
@@ -368,6 +383,7 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
                 &rule.replace("~re:", &format!("~{prefix}")),
             ]);
         }
+
         let url = server.tcp_url().replace("://", "://app:pw@");
         let bank = open(&url);
         let _consumer = bank.start(|m, tx| {
@@ -379,6 +395,7 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
             book(m, tx)
         });
         assert!(bank.wait_for_state(LaneState::Blocked).contains("hincrby"));
+
         run_command(&server, &["ACL", "SETUSER", "app", "+hincrby"]);
         let admin = open(&server.url());
         wait_for_dead_letters(&admin.streams, "orders", 1);
@@ -389,6 +406,7 @@ fn denied_command_blocks_and_the_documented_rules_suffice() {
 #[test]
 fn unsupported_combinations_are_refused_with_the_reason() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
+
     let server = server();
     let bank = Bank::open(&server.url());
     bank.order(&["a"]);
@@ -422,6 +440,7 @@ fn unsupported_combinations_are_refused_with_the_reason() {
             "{e}"
         );
     }
+
     let reader = bank.streams.reader("orders");
     let started = reader.transactional_handler(book).start();
     assert!(started.unwrap_err().to_string().contains("live reader"));
@@ -435,10 +454,12 @@ fn unsupported_combinations_are_refused_with_the_reason() {
 #[test]
 fn anything_in_another_slot_blocks_or_is_refused() {
     type Call = fn(&mut HandlerTransaction<'_>) -> streamlane::Result<()>;
+
     let server = single_node_cluster();
     let settings = Bank::settings(&server.tcp_url());
     let bank = Bank::with(settings.clone());
     bank.order(&["a"]);
+
     let remedy = "a new prefix starts empty";
     let calls: [(Call, &str); 6] = [
         (|tx| tx.get(BALANCES, "ann").map(drop), remedy),
@@ -483,13 +504,16 @@ fn hash_tag_in_the_prefix_puts_all_topics_into_one_slot() {
         .claim_check_above(1024);
     let settings = Bank::settings(&cluster.url()).with_topic("orders", orders);
     let bank = Bank::with(settings.key_prefix("app:{bank}:"));
-    let (admin, large) = (bank.streams.admin(), "x".repeat(2000));
+    let admin = bank.streams.admin();
+    let large = "x".repeat(2000);
     bank.order(&["a", "fail", &large]);
+
     let consumer = bank.start(|m, tx| match m.body() {
         b"fail" if m.replay_id().is_none() => Err("no".into()),
         _ => book(m, tx).and_then(|()| Ok(tx.send("audit", &Record::new("Seen", ""))?)),
     });
     bank.assert_booked(&["a", &large]);
+
     bank.replay(1);
     bank.assert_booked(&["a", &large, "fail"]);
     consumer.stop();
@@ -499,6 +523,7 @@ fn hash_tag_in_the_prefix_puts_all_topics_into_one_slot() {
     bank.read(&Command::new("DEL").key("app:{bank}:topics"));
     assert_eq!(admin.adopt().unwrap(), ["audit", "orders", "payments"]);
     assert_eq!(admin.consumers("orders").unwrap(), ["c"]);
+
     admin.delete("orders").discard().force().apply().unwrap();
     let mark = Command::new("EXISTS").key("app:{bank}:hw:{orders}:c:0");
     assert_eq!(bank.read(&mark), Reply::Int(0));
@@ -517,6 +542,7 @@ fn test_consumer_records_the_effects_of_successful_calls() {
     .unwrap();
     consumer.set_reply(&limit(b"ann"), Reply::Int(5));
     consumer.set_reply(&limit(b"bob"), Reply::Nil);
+
     let reports = ["bob", "ann", "eve"].map(|b| consumer.deliver(&TestMessage::new("k", "T", b)));
     assert_eq!(reports[1].disposition, Disposition::Processed);
     assert!(
@@ -557,11 +583,13 @@ fn marks_that_were_recreated_while_running_are_deleted_with_the_consumer() {
     bank.order(&["lost"]);
     let consumer = bank.start(book);
     bank.assert_booked(&["lost"]);
+
     server.kill();
     server.restart().unwrap();
     let bank = Bank::open(&server.url());
     bank.order(&["a"]);
     bank.assert_booked(&["a"]);
+
     consumer.stop();
     let admin = bank.streams.admin();
     admin

@@ -17,7 +17,8 @@ const MID_COMMIT: Fault = Fault::CutAfter(400);
 
 /// Returns a function whose first call cuts the connection during the next commit.
 fn cut_once(relay: &Arc<Relay>, direction: Direction) -> impl Fn() + use<> {
-    let (relay, is_done) = (Arc::clone(relay), Switch::default());
+    let relay = Arc::clone(relay);
+    let is_done = Switch::default();
     move || {
         if !is_done.is_on() {
             is_done.turn_on();
@@ -47,6 +48,7 @@ fn run_child(spec: &str) {
             )?;
             thread::sleep(SHORT); // Another thread may receive the signal.
         }
+
         Ok(())
     });
     let _consumer = builder.start().unwrap();
@@ -63,6 +65,7 @@ fn killed_and_paused_owners_repeat_nothing() {
     if let Ok(spec) = env::var(CHILD) {
         return run_child(&spec);
     }
+
     let server = server();
     let bank = Bank::open(&server.url());
     bank.order(&numbers(0..100));
@@ -70,9 +73,11 @@ fn killed_and_paused_owners_repeat_nothing() {
         let mut child = spawn(&server, "kill", body);
         wait_until("the child to kill itself", || child.exit_status().is_some());
     }
+
     // It pauses with message 60 in its transaction. Its successor commits nothing before it resumes.
     let paused = spawn(&server, "stop", "60");
     paused.wait_until_stopped();
+
     let (_, committed) = bank.effects();
     let gate = HandlerGate::default();
     let held = gate.clone();
@@ -84,14 +89,17 @@ fn killed_and_paused_owners_repeat_nothing() {
         book(m, tx)
     });
     gate.wait_for(0);
+
     let commits = call_count(&server, "multi");
     paused.thaw();
     wait_until("the former owner to try", || {
         call_count(&server, "multi") > commits
     });
+
     thread::sleep(SHORT);
     paused.kill();
     bank.assert_booked(&committed);
+
     gate.open();
     bank.assert_booked(&[numbers(0..60), numbers(61..100)].concat());
     bank.replay(1);
@@ -104,8 +112,10 @@ fn rebalances_repeat_nothing() {
     let settings =
         Bank::settings(&server.url()).with_topic("orders", TopicSettings::default().partitions(4));
     let [a, b] = ["a", "b"].map(|pod| Bank::with(settings.clone().instance_name(pod)));
-    let (publisher, mut sent) = (a.streams.publisher("orders").unwrap(), 0);
+    let publisher = a.streams.publisher("orders").unwrap();
+    let mut sent = 0;
     let _first = a.start(book);
+
     for _ in 0..2 {
         let second = b.start(book);
         wait_until("the second instance to work", || {
@@ -115,6 +125,7 @@ fn rebalances_repeat_nothing() {
         });
         second.stop();
     }
+
     wait_until("all effects", || a.effects().1.len() >= sent as usize);
     let (counted, outputs) = a.effects();
     assert_eq!(
@@ -128,9 +139,12 @@ fn lost_request_or_reply_of_a_commit_repeats_nothing() {
     for direction in [Direction::Requests, Direction::Replies] {
         let server = server();
         let relay = Arc::new(Relay::to(&server).unwrap());
-        let (bank, direct) = (Bank::open(&relay.url()), Bank::open(&server.url()));
+        let bank = Bank::open(&relay.url());
+        let direct = Bank::open(&server.url());
         direct.order(&numbers(0..50));
-        let (cut, calls) = (cut_once(&relay, direction), Seen::default());
+
+        let cut = cut_once(&relay, direction);
+        let calls = Seen::default();
         let seen = calls.clone();
         let _consumer = bank.start(move |m, tx| {
             book(m, tx)?;
@@ -141,6 +155,7 @@ fn lost_request_or_reply_of_a_commit_repeats_nothing() {
             Ok(())
         });
         calls.wait_for(50);
+
         direct.order(&["50"]);
         direct.assert_booked(&numbers(0..51));
         assert_eq!(calls.len() > 51, direction == Direction::Requests);
@@ -155,6 +170,7 @@ fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
         let direct = Bank::open(&server.url());
         let ids = direct.order(&numbers(0..30));
         set_wrong_type(&server, "string");
+
         let expected = if loses_reply {
             format!(" to {}", ids[29])
         } else {
@@ -162,7 +178,8 @@ fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
         };
         let cut = Arc::new(cut_once(&relay, Direction::Replies));
         for url in [relay.url(), server.url()] {
-            let (bank, cut) = (Bank::open(&url), Arc::clone(&cut));
+            let bank = Bank::open(&url);
+            let cut = Arc::clone(&cut);
             let _consumer = bank.start(move |m, tx| {
                 book(m, tx)?;
                 if m.body() == b"29" {
@@ -175,11 +192,13 @@ fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
             });
             let reason = bank.wait_for_state(LaneState::Stopped);
             assert!(reason.contains(&expected), "{reason}");
+
             relay.heal();
             direct.order(&["later"]);
             direct.assert_booked(&numbers(0..30));
         }
         assert!(read_dead_letters(&direct.streams, "orders").is_empty());
+
         let reset = direct
             .streams
             .admin()
@@ -196,15 +215,19 @@ fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
 fn lost_connections_before_a_dead_letter_store_it_once() {
     let server = server();
     let relay = Arc::new(Relay::to(&server).unwrap());
-    let (bank, direct) = (Bank::open(&relay.url()), Bank::open(&server.url()));
+    let bank = Bank::open(&relay.url());
+    let direct = Bank::open(&server.url());
     direct.order(&["a", "fail", "b"]);
-    let (is_done, faulty) = (Switch::default(), Arc::clone(&relay));
+
+    let is_done = Switch::default();
+    let faulty = Arc::clone(&relay);
     let builder = bank
         .builder()
         .transactional_handler(|m, tx| match m.body() {
             b"fail" if m.replay_id().is_none() => Err("no".into()),
             _ => book(m, tx),
         });
+
     // The hook runs between the commit of the earlier messages and the dead letter.
     let builder = builder.classify(move |_| {
         if !is_done.is_on() {
@@ -215,6 +238,7 @@ fn lost_connections_before_a_dead_letter_store_it_once() {
     });
     let _consumer = builder.start().unwrap();
     direct.assert_booked(&["a", "b"]);
+
     direct.replay(1);
     direct.assert_booked(&["a", "b", "fail"]);
 }
@@ -229,6 +253,7 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
         if !is_stored {
             set_wrong_type(&server, "re:d:{orders}:c");
         }
+
         let consumer = bank.start(|m, tx| match m.body() {
             b"fail" => Err("no".into()),
             _ => book(m, tx),
@@ -239,6 +264,7 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
             bank.wait_for_state(LaneState::Refused);
             consumer.stop();
         }
+
         // Restore the last mark before the dead letter.
         let writes = monitor.commands(&server, &["HSET", MARK, "mark"]);
         let before = writes.iter().rfind(|words| words[3] == ids[0].to_string());
@@ -249,6 +275,7 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
         if is_stored {
             bank.replay(1);
         }
+
         bank.catch_up();
         bank.assert_booked(&["a", "fail"]);
     }
@@ -259,10 +286,12 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
     for (has_mark, loses_lease) in [(false, false), (false, true), (true, false)] {
         let pair = Replicated::start();
         let address = Relay::to(&pair.primary).unwrap();
-        let (bank, gate) = (Bank::open(&address.url()), HandlerGate::default());
+        let bank = Bank::open(&address.url());
+        let gate = HandlerGate::default();
         bank.order(&numbers(0..5));
         let held = gate.clone();
         let start = || bank.start(move |m, tx| held.enter(m).and_then(|()| book(m, tx)));
+
         let stall = || {
             pair.catch_up();
             pair.stall();
@@ -276,20 +305,24 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
             stall();
             start()
         };
+
         gate.open();
         bank.assert_booked(&numbers(0..5));
         pair.primary.kill();
         pair.promote();
         let survivor = Bank::open(&pair.replica.url());
         survivor.assert_booked(&[""; 0]);
+
         if loses_lease {
             wait_until("the lease to expire", || {
                 bank.streams.partitions().is_empty()
             });
         }
+
         address.redirect_to(&pair.replica).unwrap();
         address.reset();
         survivor.assert_booked(&numbers(0..5));
+
         survivor.order(&["5"]);
         survivor.assert_booked(&numbers(0..6));
     }
@@ -299,12 +332,15 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
 fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
     let pair = Replicated::start();
     let address = Relay::to(&pair.primary).unwrap();
-    let (bank, former) = (Bank::open(&address.url()), Bank::open(&pair.primary.url()));
+    let bank = Bank::open(&address.url());
+    let former = Bank::open(&pair.primary.url());
     former.order(&["a"]);
     let _consumer = bank.start(book);
     former.assert_booked(&["a"]);
+
     pair.catch_up();
     pair.promote();
+
     // Only the connection for transactions breaks, so the lane still reads from the former primary.
     address.redirect_to(&pair.replica).unwrap();
     let clients = command_text(&pair.primary, &["CLIENT", "LIST"]);
@@ -325,15 +361,18 @@ fn server_idle_timeout_does_not_close_the_connection_of_an_idle_lane() {
     let builder = builder.transactional_handler(book);
     let consumer = builder.start().unwrap();
     wait_until_idle(&bank.streams);
+
     let mut unused = server.client().unwrap();
     unused.command(&["CLIENT", "SETNAME", "unused"]).unwrap();
     run_command(&server, &["CONFIG", "SET", "timeout", "5"]);
     wait_until("the timeout", || connections(&server, "unused").is_empty());
+
     // The server does not close all idle connections at the same time.
     let clients = command_text(&server, &["CLIENT", "LIST"]);
     let is_active = |c: &str| (0..6).any(|seconds| c.contains(&format!(" idle={seconds} ")));
     let is_open = |c: &str| c.contains("streams-txn") && is_active(c);
     assert!(clients.lines().any(is_open), "{clients}");
+
     bank.order(&["a"]);
     bank.assert_booked(&["a"]);
     assert_eq!(consumer.partitions()[0].connects, 1);
@@ -399,6 +438,7 @@ fn assert_blocks_above_the_limit(
     let lane = || consumer.partitions().remove(0);
     wait_until("a second failure", || lane().failures >= 2);
     bank.assert_booked(&["a", "b"]);
+
     let lane = lane();
     assert!(
         lane.state == LaneState::Blocked && lane.in_state > ms(900),
@@ -406,6 +446,7 @@ fn assert_blocks_above_the_limit(
     );
     assert!(lane.reason.contains(&ids[2].to_string()), "{lane:?}");
     assert!(lane.reason.contains("proto-max-bulk-len"), "{lane:?}");
+
     set_limit("3mb");
     bank.assert_booked(&["a", "b", "large", "c"]);
 }

@@ -22,6 +22,7 @@ fn wallet(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
             }
         }
     }
+
     let balance = tx.get(BALANCES, &account)?;
     Ok(tx.send("payments", &Record::json("Balance", &balance)?)?)
 }
@@ -80,6 +81,7 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
         read_dead_letters(&bank.streams, "orders").len(),
         cases.len() - expected.len()
     );
+
     let reader = bank.streams.state_reader(BALANCES);
     assert_eq!(accounts.map(|a| reader.get(a).unwrap()), balances);
     assert_eq!(command_text(&server, &["GET", &key_of("bob")]), "2");
@@ -88,11 +90,14 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
 
     let mut double = TestConsumer::new("orders", |b| b.transactional_handler(wallet)).unwrap();
     double.set_state(BALANCES, "ann", &100).unwrap();
-    (double.set_state(KeyedState::new("balances"), "text", &"secret")).unwrap();
+    double
+        .set_state(KeyedState::new("balances"), "text", &"secret")
+        .unwrap();
     double.set_reply(
         &Command::new("XLEN").key(stream_key("payments", 0)),
         Reply::Int(0),
     );
+
     for (key, body, result) in cases {
         let report = double.deliver(&TestMessage::new(key, "T", body));
         match result {
@@ -100,6 +105,7 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
             Err(text) => assert!(report.errors[0].contains(text), "{report:?}"),
         }
     }
+
     let published = double.published("payments");
     let bodies: Vec<_> = published.iter().map(|m| body_text(&m.message())).collect();
     assert_eq!(bodies, expected);
@@ -119,10 +125,12 @@ fn batch_loads_and_writes_its_keys_once_however_they_repeat() {
             &bank,
             keys.iter().cycle().take(300).map(|key| (&**key, "1")),
         );
+
         let builder = bank.builder().batch_size(100).transactional_handler(wallet);
         builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let balance = bank.streams.state_reader(BALANCES).get("0").unwrap();
         assert_eq!(balance, Some(300 / i64::try_from(keys.len()).unwrap()));
+
         // A slow machine commits more than once per batch.
         let commits = call_count(&server, "mset");
         assert!((3..30).contains(&commits), "{commits}");
@@ -143,10 +151,8 @@ fn change_by_another_writer_reruns_the_handler_only_if_the_value_was_read() {
         let server = server();
         let bank = Bank::open(&server.url());
         send(&bank, [("eve", "zero"), ("ann", body), ("bob", "zero")]);
-        let (client, attempts) = (
-            parking_lot::Mutex::new(server.client().unwrap()),
-            Seen::default(),
-        );
+        let client = parking_lot::Mutex::new(server.client().unwrap());
+        let attempts = Seen::default();
         let seen = attempts.clone();
         let consumer = bank.start(move |m, tx| {
             let result = wallet(m, tx);

@@ -90,6 +90,7 @@ impl Bank {
         let range = Command::new("XRANGE").key(key(&stream_key("payments", 0)));
         let entries = self.read(&range.arg("-").arg("+"));
         let outputs = entries.items().iter();
+
         (
             counts.into_iter().flat_map(repeat).collect(),
             outputs.map(|e| text(&e.items()[1].items()[1])).collect(),
@@ -114,6 +115,7 @@ impl Bank {
                 .into_iter()
                 .find(|p| p.state == state && !p.reason.is_empty())
         };
+
         let mut found = None;
         wait_until(&format!("a lane to be {state:?}"), || {
             found = find();

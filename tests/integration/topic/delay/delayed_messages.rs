@@ -65,6 +65,7 @@ fn delayed_messages_are_published_in_due_order() {
         let m = Record::new("T", body).key("k");
         publisher.schedule(&m, DeliveryTime::After(ms(d))).unwrap()
     };
+
     let before = server_ms(&server);
     let last = delay("last", 5000);
     let after = server_ms(&server);
@@ -72,8 +73,10 @@ fn delayed_messages_are_published_in_due_order() {
         (before + 5000..=after + 5001).contains(&due_ms(&last)),
         "{before} {last} {after}: the due time should use the server clock"
     );
+
     let first = delay("first", 3000);
     let due_at = first.due() + ms(200);
+
     // Messages due in the same millisecond keep their scheduling order.
     let same = (0..50).map(|n| {
         let body = format!("same-{n}");
@@ -89,6 +92,7 @@ fn delayed_messages_are_published_in_due_order() {
     wait_until("all to be published", || {
         stream_len(&server, "later", 0) == 53
     });
+
     let all = entries(&server, "later", 0);
     let mut order = vec!["now".to_owned(), "first".to_owned()];
     order.extend((0..50).map(|n| format!("same-{n}")));
@@ -100,6 +104,7 @@ fn delayed_messages_are_published_in_due_order() {
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
+
     let status = status(&streams, "later");
     assert_eq!(
         (status.scheduled, status.moved, status.postponed),
@@ -138,6 +143,7 @@ fn delayed_entry_matches_directly_published_entry() {
     let all: &Vec<u8> = &(0..=255).collect();
     let large = &all.repeat(40_000);
     let mut expected = 0;
+
     let mut published = |description| {
         expected += 1;
         wait_until(description, || stream_len(&server, "bytes", 0) == expected);
@@ -152,6 +158,7 @@ fn delayed_entry_matches_directly_published_entry() {
         dedicated.schedule(&nth!(n, all, large), past).unwrap();
         published("the overdue message");
     }
+
     let range = server.command(&["XRANGE", "re:s:{bytes}:0", "-", "+"]);
     let range = range.unwrap();
     let fields: Vec<_> = range.items().iter().map(|e| &e.items()[1]).collect();
@@ -177,12 +184,14 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
             .schedule(&draft(), DeliveryTime::At(due_at))
             .unwrap();
     }
+
     publisher
         .schedule(&draft(), DeliveryTime::After(Duration::ZERO))
         .unwrap();
     wait_until("all messages to be published", || {
         stream_len(&server, "times", 0) == 4
     });
+
     let years = 366 * 24 * HOUR;
     for (refused, named) in [
         (
@@ -214,10 +223,12 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
         );
         assert!(e.to_string().contains(named), "{e}");
     }
+
     let far = publisher
         .schedule(&draft(), DeliveryTime::After(9 * years))
         .unwrap();
     assert!(publisher.cancel(&far).unwrap());
+
     let large = vec![b'x'; 6_000_000];
     let small = settings(&server.url(), "times", 1).max_message_bytes(5_000_000);
     let small = Streams::open(small).unwrap().publisher("times").unwrap();
@@ -229,6 +240,7 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
         (ErrorKind::TooLarge, Outcome::NotApplied),
         "{e}"
     );
+
     let status = status(&streams, "times");
     assert_eq!((status.scheduled, status.refused), (5, 5));
     wait_until("the delay queue keys to be deleted", || {
@@ -249,6 +261,7 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     let [third, fourth] = ["c", "d"].map(|key| delay(key, ms(600)));
     assert!(publisher.cancel(&first).unwrap());
     assert!(!publisher.cancel(&first).unwrap(), "already cancelled");
+
     let written = second.to_string();
     let other = open(&server.url(), "withdrawn", 2)
         .publisher("withdrawn")
@@ -259,6 +272,7 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     wait_until("the uncancelled messages", || {
         total(&server, "withdrawn", 2) == 2
     });
+
     let left: BTreeSet<_> = (0..2)
         .flat_map(|p| stored_bodies(&server, "withdrawn", p))
         .collect();
@@ -267,6 +281,7 @@ fn delayed_message_can_be_cancelled_by_handle_or_its_string_form() {
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
+
     // A handle with an out-of-range partition.
     let beyond: ScheduledMessage = format!("7 {}", &written[2..]).parse().unwrap();
     let e = publisher.cancel(&beyond).unwrap_err();
@@ -286,6 +301,7 @@ fn lost_cancel_reply_reports_unknown() {
     let m = Record::new("T", "B");
     let delayed = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     relay.fault(Direction::Replies, Fault::CutAfter(0));
+
     let e = publisher.cancel(&delayed).unwrap_err();
     assert_eq!(
         (e.operation(), e.outcome()),
@@ -309,6 +325,7 @@ fn partition_is_fixed_at_scheduling_time() {
                 .unwrap()
         })
         .collect();
+
     let keyless: BTreeSet<_> = (0..4)
         .map(|_| {
             let m = Record::new("T", "keyless");
@@ -324,6 +341,7 @@ fn partition_is_fixed_at_scheduling_time() {
         "keyless messages are assigned round-robin"
     );
     let large = open(&server.url(), "grown", 6).publisher("grown").unwrap();
+
     // The first publisher does not know this partition yet.
     let m = Record::new("T", "new").partition(5);
     large
@@ -332,6 +350,7 @@ fn partition_is_fixed_at_scheduling_time() {
     wait_until("all messages to be published", || {
         total(&server, "grown", 6) == 45
     });
+
     for (delayed, k) in delayed.iter().zip(&names) {
         let there = stored_bodies(&server, "grown", delayed.partition());
         assert!(there.contains(k), "{delayed}");
@@ -345,11 +364,13 @@ fn non_colocated_partitions_have_separate_delay_queues() {
     let not_colocated = TopicSettings::default()
         .partitions(4)
         .co_locate_partitions(false);
+
     let settings = settings(&server.url(), "apart", 4).with_topic("apart", not_colocated);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.publisher("apart").unwrap();
     for n in 0..40 {
-        let (key, id) = (n.to_string(), format!("id-{n}"));
+        let key = n.to_string();
+        let id = format!("id-{n}");
         let m = Record::new("T", &key).key(&key).dedupe(&id, HOUR);
         let delay = if n == 0 { HOUR } else { ms(300) };
         let delayed = publisher.schedule(&m, DeliveryTime::After(delay)).unwrap();
@@ -367,10 +388,12 @@ fn non_colocated_partitions_have_separate_delay_queues() {
                 command_int(&server, &["EXISTS", &format!("re:once:{{{stream}}}:id-0")]),
                 1
             );
+
             let make_due = make_due_command(&format!("re:dl:{{{stream}}}"), &delayed);
             server.command(&make_due).unwrap();
         }
     }
+
     let streams_of = |p: u32| format!("re:s:apart:{p}");
     wait_until("all messages to be published", || {
         (0..4)
@@ -401,6 +424,7 @@ fn dedupe_id_schedules_message_once() {
         (first.due(), first.to_string()),
         (again.due(), again.to_string())
     );
+
     let e = publisher.send(&draft("at once")).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
@@ -412,10 +436,12 @@ fn dedupe_id_schedules_message_once() {
         stream_len(&server, "once-later", 0) == 1
     });
     assert_eq!(stored_bodies(&server, "once-later", 0), ["first"]);
+
     let late = publisher
         .schedule(&draft("late"), DeliveryTime::After(SHORT_DELAY))
         .unwrap();
     assert!(late.repeated() && !publisher.cancel(&late).unwrap());
+
     // The dedupe ID was first used by a direct publish.
     let id = publisher
         .send(&Record::new("T", "B").dedupe("other", HOUR))
@@ -428,6 +454,7 @@ fn dedupe_id_schedules_message_once() {
     assert!(!publisher.cancel(&repeated).unwrap());
     let status = status(&streams, "once-later");
     assert_eq!((status.scheduled, status.repeated), (1, 3));
+
     // A malformed dedupe marker.
     command_text(&server, &["SET", "re:once:{once-later}:odd", "~1 x"]);
     let odd = || Record::new("T", "B").dedupe("odd", HOUR);
@@ -452,6 +479,7 @@ fn competing_schedulers_publish_each_message_once() {
     let seen = Seen::default();
     let consumer = recording(all[0].consumer("shared-delays").name("c"), &seen);
     let consumer = consumer.start().unwrap();
+
     let publishers = all
         .each_ref()
         .map(|s| s.publisher("shared-delays").unwrap());
@@ -463,6 +491,7 @@ fn competing_schedulers_publish_each_message_once() {
             .schedule(&m, DeliveryTime::After(ms(n * 7919 % 1500)))
             .unwrap();
     }
+
     let handled = seen.wait_for(600);
     let different: BTreeSet<_> = handled.iter().collect();
     assert_eq!(
@@ -472,6 +501,7 @@ fn competing_schedulers_publish_each_message_once() {
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
+
     let moved = || all.iter().flat_map(Streams::publish_stats).map(|s| s.moved);
     wait_until("the moves to be counted", || moved().sum::<u64>() >= 600);
     assert_eq!(moved().sum::<u64>(), 600);
@@ -491,11 +521,13 @@ fn consumer_only_process_publishes_due_messages() {
     wait_until("the publisher-only process to publish the message", || {
         stream_len(&server, "left", 0) == 1
     });
+
     let m = Record::new("T", "after it");
     let delayed = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     drop(publisher);
     let make_due = make_due_command("re:dl:{left}", &delayed);
     server.command(&make_due).unwrap();
+
     let seen = Seen::default();
     let streams = open(&server.url(), "left", 1);
     let consumer = recording(streams.consumer("left").name("c"), &seen);
@@ -513,6 +545,7 @@ fn scheduler_lease_always_expires_or_is_released() {
     let streams = open(&server.url(), "leased", 1);
     let publisher = streams.publisher("leased").unwrap();
     let lease = "re:dl:{leased}:mover";
+
     // Simulate the lease of a killed process.
     command_text(&server, &["SET", lease, "another", "PX", "3000"]);
     let head = server_ms(&server).to_string();
@@ -529,6 +562,7 @@ fn scheduler_lease_always_expires_or_is_released() {
     wait_until("the message to be published", || {
         stream_len(&server, "leased", 0) == 1
     });
+
     let late = entries(&server, "leased", 0)[0]
         .0
         .parse::<StreamId>()
@@ -539,11 +573,13 @@ fn scheduler_lease_always_expires_or_is_released() {
     wait_until("the delay queue keys to be deleted", || {
         keys(&server).is_empty()
     });
+
     // The lease always has a TTL.
     let m = Record::new("T", "B");
     publisher
         .schedule(&m, DeliveryTime::After(ms(1500)))
         .unwrap();
+
     while stream_len(&server, "leased", 0) < 2 {
         match command_int(&server, &["PTTL", lease]) {
             -2 => {}
@@ -551,15 +587,18 @@ fn scheduler_lease_always_expires_or_is_released() {
         }
         std::thread::sleep(ms(5));
     }
+
     wait_until("the lease to be released once the queue is empty", || {
         command_int(&server, &["EXISTS", lease]) == 0
     });
+
     // No lease is held for a message that is due much later.
     let m = Record::new("T", "B");
     let far = publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
     std::thread::sleep(ms(1200));
     assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
     assert!(publisher.cancel(&far).unwrap());
+
     // Shutdown releases the lease.
     let renewals = call_count(&server, "pexpire");
     let m = Record::new("T", "B");
@@ -572,6 +611,7 @@ fn scheduler_lease_always_expires_or_is_released() {
     wait_until("the scheduler to renew the lease", || {
         call_count(&server, "pexpire") > renewals
     });
+
     drop((publisher, streams));
     assert_eq!(command_int(&server, &["EXISTS", lease]), 0);
 }
@@ -595,6 +635,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     publisher
         .schedule(&draft("stuck", 1), DeliveryTime::After(SHORT_DELAY))
         .unwrap();
+
     for body in ["one", "two"] {
         publisher
             .schedule(&draft(body, 0), DeliveryTime::After(ms(100)))
@@ -615,6 +656,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     let log_lines = wait_for_log(&["ERROR", "event=delayed_publish_failed", "topic=bad-delays"]);
     assert_eq!(log_lines.len(), 1, "errors are throttled: {log_lines:?}");
     assert!(log_lines[0].contains("id=broken"), "{log_lines:?}");
+
     // Fix the stream and skip the one-minute retry delay.
     command_text(&server, &["DEL", "re:s:{bad-delays}:1"]);
     let left = server
@@ -623,6 +665,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     for id in left.items() {
         command_text(&server, &["ZADD", "re:dl:{bad-delays}", "5", &id.text()]);
     }
+
     wait_until("the postponed message", || {
         stored_bodies(&server, "bad-delays", 1) == ["stuck"]
     });
@@ -638,6 +681,7 @@ fn delayed_messages_survive_restart_and_oom() {
         .unwrap();
     let streams = open(&server.url(), "restarted", 1);
     let publisher = streams.publisher("restarted").unwrap();
+
     let delay = |body: &'static str, d: u64| {
         publisher
             .schedule(&Record::new("T", body), DeliveryTime::After(ms(d)))
@@ -647,15 +691,18 @@ fn delayed_messages_survive_restart_and_oom() {
     wait_until("the first message", || {
         stream_len(&server, "restarted", 0) == 1
     });
+
     for _ in 0..2 {
         delay("while it was down", 50);
     }
+
     server.kill();
     server.restart().unwrap();
     wait_until("the messages that fell due during the outage", || {
         stream_len(&server, "restarted", 0) == 3
     });
     let delayed = delay("when it was full", 3_600_000);
+
     // The transaction prevents the scheduler from publishing before the memory limit applies.
     let mut client = server.client().unwrap();
     client.command(&["MULTI"]).unwrap();
@@ -665,6 +712,7 @@ fn delayed_messages_survive_restart_and_oom() {
         .command(&["CONFIG", "SET", "maxmemory", "1"])
         .unwrap();
     client.command(&["EXEC"]).unwrap();
+
     let e = publisher
         .schedule(&Record::new("T", "no"), DeliveryTime::After(SHORT_DELAY))
         .unwrap_err();
@@ -686,6 +734,7 @@ fn lost_scheduler_reply_causes_no_duplicates() {
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "never-heard", 1);
     let publisher = streams.publisher("never-heard").unwrap();
+
     let delay = |d: u64| {
         let m = Record::new("T", "B");
         publisher.schedule(&m, DeliveryTime::After(ms(d))).unwrap()
@@ -697,9 +746,11 @@ fn lost_scheduler_reply_causes_no_duplicates() {
                 .schedule(&Record::new("T", "B"), DeliveryTime::At(due))
                 .unwrap();
         }
+
         wait_until("the scheduler to acquire the lease", || {
             server_ms(&server) + 200 > due.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
         });
+
         // The publish script still runs, but its reply is lost.
         relay.fault_existing(Direction::Replies, Fault::Swallow);
         wait_until("the messages to be published", || {
@@ -707,6 +758,7 @@ fn lost_scheduler_reply_causes_no_duplicates() {
         });
         relay.close();
     }
+
     delay(10);
     wait_until("the next message", || {
         stream_len(&server, "never-heard", 0) == 31
@@ -735,6 +787,7 @@ fn delayed_publish_applies_max_len() {
             .schedule(&Record::new("T", &body), DeliveryTime::After(SHORT_DELAY))
             .unwrap();
     }
+
     wait_until("the last three messages", || {
         stored_bodies(&server, "trimmed-later", 0) == ["7", "8", "9"]
     });
@@ -755,6 +808,7 @@ fn scheduler_releases_topic_when_last_handle_is_dropped() {
         command_text(&server, &["ZADD", "re:dl:{let-go}", &later, id]);
         lease()
     });
+
     let deleted = call_count(&server, "del");
     drop(publisher);
     wait_until("the lease to be released", || {
@@ -776,6 +830,7 @@ fn idle_scheduler_only_polls_with_exists() {
     wait_until("the scheduler to connect", || {
         !connections(&server, "streams-delays").is_empty()
     });
+
     let polls = call_count(&server, "exists");
     wait_until("two polls", || call_count(&server, "exists") >= polls + 2);
     assert_eq!(
@@ -783,6 +838,7 @@ fn idle_scheduler_only_polls_with_exists() {
         0
     );
     assert!(keys(&server).is_empty());
+
     let delays = || {
         let tasks = fs::read_dir("/proc/self/task").unwrap().flatten();
         let names = tasks.filter_map(|t| fs::read_to_string(t.path().join("comm")).ok());
@@ -790,6 +846,7 @@ fn idle_scheduler_only_polls_with_exists() {
     };
     assert!(delays() > 0);
     assert_eq!(connections(&server, "streams-delays").len(), 1);
+
     drop((publisher, streams));
     wait_until("the scheduler to disconnect", || {
         connections(&server, "streams-delays").is_empty()
@@ -807,10 +864,12 @@ fn corrupt_delay_queue_does_not_affect_other_topics() {
     );
     command_text(&server, &["ZADD", "re:dl:{another}", "1", "x"]);
     command_text(&server, &["SET", "re:di:{another}", "no hash"]);
+
     let all = ["insane", "another", "sane"].map(|topic| streams.publisher(topic).unwrap());
     for publisher in &all {
         publisher.publish("k", "T", "B").unwrap();
     }
+
     for n in 1..=3 {
         let m = Record::new("T", "B");
         all[2].schedule(&m, DeliveryTime::After(ms(1000))).unwrap();
@@ -818,6 +877,7 @@ fn corrupt_delay_queue_does_not_affect_other_topics() {
             stream_len(&server, "sane", 0) == 1 + n
         });
     }
+
     wait_until("both errors to be logged", || {
         let log_lines = warned("event=delayed_");
         let of = |description| {
@@ -836,6 +896,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
     let mut setuser = vec!["ACL", "SETUSER", "poor"];
     setuser.extend(acl.split(' '));
     assert_eq!(command_text(&server, &setuser), "OK");
+
     let settings = settings(&server.url(), "denied-delays", 1)
         .username("poor")
         .password("x");
@@ -845,6 +906,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
     wait_until("a poll to be denied", || {
         !logged(&["failed to poll delayed messages", "denied-delays"]).is_empty()
     });
+
     let polls = call_count(&server, "exists");
     std::thread::sleep(ms(2500));
     assert!(
@@ -856,6 +918,7 @@ fn missing_acl_permission_is_reported_only_when_scheduling() {
         "{:?}",
         warned("denied-delays")
     );
+
     let e = publisher
         .schedule(&Record::new("T", "B"), DeliveryTime::After(SHORT_DELAY))
         .unwrap_err();
@@ -885,12 +948,14 @@ fn scheduler_logs_required_acl_permissions() {
             &server,
             &["ACL", "SETUSER", "part", "on", ">x", "~*", "+@all"],
         );
+
         let settings = settings(&server.url(), topic, 1)
             .username("part")
             .password("x");
         let streams = Streams::open(settings).unwrap();
         let publisher = streams.publisher(topic).unwrap();
         publisher.publish("k", "T", "B").unwrap();
+
         let m = Record::new("T", "B");
         publisher.schedule(&m, DeliveryTime::After(HOUR)).unwrap();
         command_text(&server, &["ACL", "SETUSER", "part", &deny]);
@@ -901,6 +966,7 @@ fn scheduler_logs_required_acl_permissions() {
                 .iter()
                 .any(|l| l.contains(&format!("'{denied}'")) && grant.iter().all(|g| l.contains(g)))
         });
+
         if denied == "zrange" {
             let polls = call_count(&server, "exists");
             std::thread::sleep(ms(2500));
@@ -922,12 +988,14 @@ fn item_that_cannot_be_removed_is_not_published() {
         .schedule(&message, DeliveryTime::After(HOUR))
         .unwrap();
     command_text(&server, &["ACL", "SETUSER", "default", "-zrem"]);
+
     let queue = "re:dl:{no-zrem}";
     let id = run_command(&server, &["ZRANGE", queue, "0", "0"]).items()[0].text();
     command_text(&server, &["ZADD", queue, "1", &id]);
     wait_until("the error", || {
         !logged(&["event=delayed_publish_failed topic=no-zrem)", "+zrem"]).is_empty()
     });
+
     // Otherwise each retry would publish it again.
     assert_eq!(stream_len(&server, "no-zrem", 0), 0);
 }
@@ -942,6 +1010,7 @@ fn items_handled_before_a_general_error_are_reported() {
         .schedule(&message, DeliveryTime::After(HOUR))
         .unwrap();
     command_text(&server, &["ACL", "SETUSER", "default", "-xadd"]);
+
     let queue = "re:dl:{partial}";
     let id = server
         .command(&["ZRANGE", queue, "0", "0"])

@@ -30,6 +30,7 @@ fn trimmed(streams: &Streams, reason: TrimReason) -> u64 {
 fn old_entries_are_trimmed_up_to_slowest_consumer() {
     let server = server();
     add_expired_topic(&server, "slowest", 200);
+
     // Neither consumer is registered.
     set_position(&server, "slowest", "slow", 50);
     set_position(&server, "slowest", "fast", 120);
@@ -38,6 +39,7 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
     wait_for_trim("the processed entries to be trimmed", || {
         stream_len(&server, "slowest", 0) == 150
     });
+
     let first = server.command(&["XRANGE", &stream_key("slowest", 0), "-", "+", "COUNT", "1"]);
     let first = first.unwrap().items()[0].items()[0].text();
     assert_eq!(first, old_id(50), "the entry at the position is kept");
@@ -46,10 +48,12 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
             .iter()
             .any(|l| l.contains("consumer=slow "))
     });
+
     server.command(&["DEL", "re:p:{slowest}:slow"]).unwrap();
     wait_for_trim("trimming up to the next consumer", || {
         stream_len(&server, "slowest", 0) == 80
     });
+
     server.command(&["DEL", "re:p:{slowest}:fast"]).unwrap();
     wait_for_trim("all entries to be trimmed", || {
         stream_len(&server, "slowest", 0) == 0
@@ -71,6 +75,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
     for topic in ["young", "group"] {
         add_expired_topic(&server, topic, 10);
     }
+
     let group = stream_key("group", 0);
     for n in 0..2 {
         // Groups created by another client.
@@ -80,6 +85,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
             .command(&["XGROUP", "CREATE", &group, &name, at])
             .unwrap();
     }
+
     let read = [
         "XREADGROUP",
         "GROUP",
@@ -95,6 +101,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
     for n in [0, 1, 2, 5] {
         server.command(&["XACK", &group, "g0", &old_id(n)]).unwrap();
     }
+
     let (_streams, publisher) = open_trimmer(&server.url(), "young", retention_settings(HOUR), "p");
     let (_others, _publisher) = open_trimmer(&server.url(), "group", retention_settings(HOUR), "q");
     for n in 0..5 {
@@ -106,6 +113,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
     wait_for_trim("the processed entries to be trimmed", || {
         stream_len(&server, "group", 0) == 7
     });
+
     sleep_trim_intervals();
     assert_eq!(
         (
@@ -118,6 +126,7 @@ fn recent_and_unacknowledged_entries_are_kept() {
         !warned("event=retention_blocked topic=group ").is_empty(),
         "group g0 should block trimming"
     );
+
     for n in [3, 4, 6, 7] {
         server.command(&["XACK", &group, "g0", &old_id(n)]).unwrap();
     }
@@ -136,6 +145,7 @@ fn caught_up_and_stateless_consumers_do_not_block_trim() {
     server
         .command(&["HSET", register, "forgetful", "nothing"])
         .unwrap();
+
     // The stream exceeds the release threshold, so a blocking consumer would show up in `released`.
     let settings = retention_settings(HOUR).max_len(10);
     let (streams, _publisher) = open_trimmer(&server.url(), "idle", settings, "p");
@@ -145,6 +155,7 @@ fn caught_up_and_stateless_consumers_do_not_block_trim() {
     assert_trimmed(&streams, TrimReason::Age, 30);
     assert_eq!(streams.trim_stats()[0].released.len(), 0);
     assert_eq!(warned("topic=idle "), [""; 0]);
+
     add_old_entries(&server, "idle", 30..31);
     sleep_trim_intervals();
     assert_eq!(
@@ -161,6 +172,7 @@ fn registered_consumer_without_position_blocks_trim() {
     server
         .command(&["HSET", "re:c:{fresh}", "new", "positions"])
         .unwrap();
+
     let (_streams, _publisher) =
         open_trimmer(&server.url(), "fresh", retention_settings(HOUR), "p");
     wait_until("the warning", || {
@@ -169,6 +181,7 @@ fn registered_consumer_without_position_blocks_trim() {
             .any(|l| l.contains("consumer=new"))
     });
     assert_eq!(stream_len(&server, "fresh", 0), 30);
+
     server.command(&["HDEL", "re:c:{fresh}", "new"]).unwrap();
     wait_for_trim("all entries to be trimmed", || {
         stream_len(&server, "fresh", 0) == 0
@@ -183,6 +196,7 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
         .max_len(100)
         .clamp_release_threshold(0.5);
     let (streams, _publisher) = open_trimmer(&server.url(), "dead", settings, "p");
+
     let send = |n: u32| {
         // The entries share one timestamp, so that they reach the age limit together.
         let script = "local now = redis.call('TIME')
@@ -193,10 +207,12 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
             .unwrap();
     };
     send(1);
+
     let seen = Seen::default();
     let consumer = recording(streams.consumer("dead").name("dead-b"), &seen);
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["0"]);
+
     send(49);
     wait_until("the warning", || {
         let words = warned("event=retention_blocked topic=dead ").into_iter();
@@ -208,11 +224,13 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
     );
     let errors = || logged(&["ERROR", "event=retention_forced topic=dead ", "dead-b"]);
     assert_eq!(errors().len(), 0, "the backlog is below the threshold");
+
     // Ten times max_len.
     send(1000);
     wait_for_trim("the unread entries to be trimmed", || {
         errors().len() == 1 && stream_len(&server, "dead", 0) == 0
     });
+
     let of = || {
         let mut all = streams.trim_stats().into_iter();
         all.find(|t| t.topic == "dead").unwrap()
@@ -224,10 +242,12 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
     });
     assert_eq!(of().released.get("dead-b"), Some(&1));
     assert!(errors()[0].contains("consumer=dead-b count="));
+
     // New entries are protected until the threshold is reached again.
     send(20);
     sleep_trim_intervals();
     assert_eq!((stream_len(&server, "dead", 0), errors().len()), (20, 1));
+
     send(80);
     wait_for_trim("the second loss to be logged", || {
         of().released.get("dead-b") == Some(&2) && errors().len() == 2
@@ -247,9 +267,11 @@ fn forced_trim_keeps_recent_entries_that_fit() {
     wait_for_trim("the processed entries to be trimmed", || {
         stream_len(&server, "room", 0) == 31
     });
+
     for n in 0..55 {
         publisher.publish("k", "T", n.to_string()).unwrap();
     }
+
     // Length 86 exceeds the threshold of 80. The target is 66, and 55 entries are recent.
     wait_for_trim("the old entries to be trimmed", || {
         stream_len(&server, "room", 0) == 55
@@ -289,6 +311,7 @@ fn dead_letters_expire_without_new_writes() {
         })
         .start()
         .unwrap();
+
     let key = "re:d:{letters}:c";
     wait_for_trim("the dead letters", || {
         command_int(&server, &["EXISTS", key]) == 1
@@ -332,11 +355,13 @@ fn approximate_trim_exceeds_max_len_by_at_most_one_node() {
                 for stored in publisher.send_batch(&all) {
                     stored.unwrap();
                 }
+
                 let len = stream_len(&server, &topic, 0).cast_unsigned();
                 let upper_bound = if trim == Trim::Exact { max } else { max + more };
                 assert!((max..=upper_bound).contains(&len), "{nodes} {topic}: {len}");
             }
         }
+
         // The first publish trims a stream that is already far above the limit.
         add_old_topic(&server, "approx-trim", 3000);
         let settings = TopicSettings::default().partitions(1).max_len(100);
@@ -361,7 +386,8 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
         .delivery(Delivery::WorkQueue)
         .batch_size(1)
         .messages(move |_| {
-            let (of, held) = (of.clone(), held.clone());
+            let of = of.clone();
+            let held = held.clone();
             move |m: &Message<'_>| -> HandlerResult {
                 of.push(m.id());
                 while m.body() == b"first" && held.load(std::sync::atomic::Ordering::SeqCst) {
@@ -374,6 +400,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
         .unwrap();
     publisher.publish("k", "T", "first").unwrap();
     seen.wait_for(1);
+
     // Trim the first entry while its handler is still running.
     let all: Vec<_> = (0..500).map(|_| Record::new("T", "x").key("k")).collect();
     for _ in 0..40 {
@@ -381,6 +408,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
             stored.unwrap();
         }
     }
+
     assert!(
         stream_len(&server, "bounded-queue", 0) <= 1100,
         "bounded by default"
@@ -396,6 +424,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
         ])
         .unwrap();
     assert!(gone.items()[0].items()[0].text() > seen.all()[0].to_string());
+
     hold.store(false, std::sync::atomic::Ordering::SeqCst);
     wait_until("the remaining messages to be processed", || {
         let pending = server
@@ -403,6 +432,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
             .unwrap();
         seen.len() > 900 && pending.items()[0].int() == Some(0)
     });
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     let status = &consumer.partitions()[0];
     assert_eq!(
@@ -417,10 +447,12 @@ fn ack_delete_counts_only_topic_entries_once() {
     let server = server();
     let (streams, publisher) =
         open_trimmer(&server.url(), "ack-counts", retention_settings(HOUR), "p");
+
     // Publish first, so that some acknowledgements are pipelined with a read and some are not.
     for body in [["x"; 50].as_slice(), &["again", "bad"], &["x"; 30]].concat() {
         publisher.publish("k", "T", body).unwrap();
     }
+
     let consumer = streams
         .consumer("ack-counts")
         .name("c")
@@ -446,6 +478,7 @@ fn ack_delete_counts_only_topic_entries_once() {
             && stream_len(&server, "ack-counts", 0) == 0
             && command_int(&server, &["XLEN", retries]) == 0
     });
+
     consumer.stop();
     assert_trimmed(&streams, TrimReason::Ack, 82);
     assert_eq!(streams.trim_stats().len(), 1, "{:?}", streams.trim_stats());
@@ -472,6 +505,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
         })
         .start()
         .unwrap();
+
     // Build a node of old entries that ends in a recent tombstone.
     add_expired_topic(&server, "loadable-rdb-hole", 120);
     let kept = retention_settings(HOUR).background_trim_interval(Duration::ZERO);
@@ -481,12 +515,14 @@ fn xdel_and_trim_leave_loadable_rdb() {
     server.command(&["XDEL", &hole, &last]).unwrap();
     let trim_report = others.admin().trim_now("loadable-rdb-hole").unwrap();
     assert_eq!((trim_report[0].trimmed, trim_report[0].length), (120, 120));
+
     let info = server.command(&["XINFO", "STREAM", &hole]).unwrap();
     let nodes = info
         .items()
         .chunks(2)
         .find(|p| p[0].text() == "radix-tree-keys");
     assert_eq!(nodes.unwrap()[1].int(), Some(0), "no empty node is left");
+
     let stream_info = |name: &str| {
         let stream_info = server
             .command(&["XINFO", "STREAM", &stream_key("loadable-rdb", 0)])
@@ -501,6 +537,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
             let body = if n % 3 == 1 { "waits" } else { "x" };
             publisher.publish("k", "T", body).unwrap();
         }
+
         // An external XDEL past the trim point.
         let last = publisher.publish("k", "T", "by hand").unwrap();
         server
@@ -514,6 +551,7 @@ fn xdel_and_trim_leave_loadable_rdb() {
         assert_eq!(reloaded.text(), "OK", "round {round}");
         server.check_dump().unwrap();
     }
+
     drop(consumer);
     assert_eq!(
         logged(&["ERROR", "event=retention_", "topic=loadable-rdb"]),

@@ -32,7 +32,8 @@ impl Fixture {
     }
 
     fn without_consumer(of_topic: TopicSettings) -> Self {
-        let (server, topic) = (server(), unique_topic());
+        let server = server();
+        let topic = unique_topic();
         let streams = open_fast(&server.url(), &topic, of_topic);
         Self {
             publisher: streams.publisher(&topic).unwrap(),
@@ -73,7 +74,8 @@ impl Fixture {
 
     fn commit(&self, consumer: &str, id: StreamId) {
         let key = format!("re:p:{{{}}}:{consumer}", self.topic);
-        let (stream, id) = (stream_key(&self.topic, 0), id.to_string());
+        let stream = stream_key(&self.topic, 0);
+        let id = id.to_string();
         let script = "redis.call('HSET', KEYS[1], 0, ARGV[1])
             local count = #redis.call('XRANGE', KEYS[2], '-', ARGV[1])
             return redis.call('HSET', KEYS[1] .. ':meta', '0:ordinal', ARGV[1] .. ' ' .. count)";
@@ -110,7 +112,8 @@ fn assert_near(stored: usize, limit: u64) {
 
 #[test]
 fn default_settings_keep_the_messages_of_a_stopped_consumer() {
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     let streams = Streams::connect(server.url()).unwrap();
     let start = || {
         recording(streams.consumer("kept").name("c"), &seen)
@@ -142,6 +145,7 @@ fn only_processed_messages_are_trimmed() {
         );
         let ids = f.send_batch(1000, "x").unwrap();
         let stream = stream_key(&f.topic, 0);
+
         // A RedisEvents consumer, and a group with a pending message.
         f.commit("foreign", ids[600]);
         run_command(
@@ -162,6 +166,7 @@ fn only_processed_messages_are_trimmed() {
                 ">",
             ],
         );
+
         run_command(&f.server, &["XGROUP", "SETID", &stream, "g", "$"]);
         let untracked = f
             .streams
@@ -170,6 +175,7 @@ fn only_processed_messages_are_trimmed() {
             .commit(Commit::Never)
             .start_from(StartFrom::Now);
         drop(recording(untracked, &Seen::default()).start().unwrap());
+
         let expect = |kept: u64| {
             // The last processed message may remain.
             wait_until("trimmed", || f.len() <= kept + 1 + slack);
@@ -190,11 +196,13 @@ fn only_processed_messages_are_trimmed() {
 #[test]
 fn unprocessed_messages_do_not_expire() {
     for has_consumer in [false, true] {
-        let (server, topic) = (server(), unique_topic());
+        let server = server();
+        let topic = unique_topic();
         add_expired_topic(&server, &topic, 100);
         if has_consumer {
             set_position(&server, &topic, "c", 9);
         }
+
         let of_topic = retention_settings(HOUR)
             .max_len(10)
             .when_full(WhenFull::Reject);
@@ -213,6 +221,7 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
     let (ids, e) = f.fill("x");
     assert_near(ids.len(), LIMIT);
     assert!(e.is_retryable() && e.outcome() == Outcome::NotApplied);
+
     for part in [
         "slowest consumer is c;",
         "backlog limit",
@@ -220,6 +229,7 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
     ] {
         assert!(e.to_string().contains(part), "{e}");
     }
+
     let apis = publish_apis(&f.streams, &f.topic);
     let to = |partition| TestMessage {
         key: "k",
@@ -232,6 +242,7 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
         assert_eq!(command_int(&f.server, &["DBSIZE"]), keys, "{name}");
         publish(to(1)).unwrap();
     }
+
     let mut dedicated = f.publisher.dedicated();
     let published = dedicated.send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
@@ -261,6 +272,7 @@ fn topic_without_consumers_recommends_dropping() {
         .alter(&f.topic)
         .when_full(WhenFull::DropOldest);
     assert_eq!(alter.apply().unwrap_err().kind(), ErrorKind::Argument);
+
     alter.discard().apply().unwrap();
     wait_until("the publisher follows", || f.publish(0, "x").is_ok());
     f.send_batch(1000, "x").unwrap();
@@ -294,6 +306,7 @@ fn any_room_admits_a_whole_batch_or_transaction() {
 #[test]
 fn processed_messages_do_not_count() {
     const BYTES: u64 = 1 << 20;
+
     let large = "x".repeat(4096);
     // The limit is reached by count or by size, after a short or a long run of processed messages.
     for (max_backlog, body, expected) in [(1000, "x", 1000), (1 << 30, &*large, BYTES / 4096)] {
@@ -305,8 +318,10 @@ fn processed_messages_do_not_count() {
                 *f.send_batch(history, old_body).unwrap().last().unwrap(),
             );
             wait_until("room", || f.publish(0, body).is_ok());
+
             let mut ids = f.send_batch(expected / 2, body).unwrap();
             ids.extend(f.fill(body).0);
+
             // The server rounds each allocation up.
             let range = expected * 2 / 3..=expected + 2;
             assert!(
@@ -367,6 +382,7 @@ fn process_that_exits_before_its_first_refresh_publishes_and_trims() {
         if is_registered {
             run_command(&server, &["HSET", "re:c:{t}", "c", "positions"]);
         }
+
         let streams = Streams::connect(server.url()).unwrap();
         let publisher = streams.publisher("t").unwrap();
         publisher.publish("k", "T", "x").unwrap();
@@ -389,6 +405,7 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
         add_old_entries(&server, topic, 0..LIMIT);
         set_position(&server, topic, "foreign", LIMIT - 21);
     }
+
     let publish_all = || {
         let streams = open_fast(&server.url(), "unused", of_topic());
         let open = |topic| streams.publisher(topic).unwrap();
@@ -398,12 +415,15 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
         }
         all
     };
+
     let wait_for_length = |n| {
         wait_until("the trim", || {
             topics.iter().all(|t| stream_len(&server, t, 0) == n)
         });
     };
-    let (started, publishers) = (Instant::now(), publish_all());
+
+    let started = Instant::now();
+    let publishers = publish_all();
     wait_for_length(22);
     assert!(call_count(&server, "scan") <= 1 + started.elapsed().as_secs());
     drop(publishers);
@@ -412,6 +432,7 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
     for topic in &topics {
         set_position(&server, topic, "foreign", LIMIT - 16);
     }
+
     let _publishers = publish_all();
     wait_for_length(18);
     wait_for_log(&["event=consumer_scan_failed", "+scan"]);
@@ -431,11 +452,13 @@ fn foreign_consumer_that_stores_no_position_holds_nothing_back() {
         &["HSET", &format!("{}:peer", key("o")), "0", "pod"],
     );
     f.commit("c", f.send_batch(100, "x").unwrap()[99]);
+
     wait_until("the discovery", || {
         command_int(&f.server, &["HEXISTS", &key("c"), "peer"]) == 1
     });
     f.wait_for_refreshes();
     assert_eq!(f.len(), 100, "the consumer may still store a position");
+
     // Move the time of its discovery back.
     run_command(&f.server, &["HINCRBY", &key("c"), "peer", "-30000"]);
     wait_until("the trim", || f.len() == 10);
@@ -451,6 +474,7 @@ fn measuring_does_not_grow_with_the_backlog() {
         other.admin().backlogs(&f.topic).unwrap()[0].messages,
         40_000
     );
+
     let published = other
         .publisher(&f.topic)
         .unwrap()
@@ -465,8 +489,10 @@ fn consumer_scan_completes_when_nothing_is_left_to_trim() {
     // A scan takes about 23 calls in two steps.
     let populate = "for i = 1, 11000 do redis.call('SET', 'other' .. i, '') end";
     run_command(&f.server, &["EVAL", populate, "0"]);
+
     // A consumer that starts at a future date is always caught up.
     f.commit("c", StreamId::new(2 * PAST_MS, 0).before());
+
     // The result of the first scan expires during the delay.
     for delay in [SOON, 7 * SECOND] {
         thread::sleep(delay);
@@ -490,6 +516,7 @@ fn buffered_messages_wait_in_order_while_other_partitions_continue() {
                 .unwrap();
         }
     }
+
     wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 50);
     let report = buffered.flush(SECOND / 2);
     assert_eq!((report.queued, report.refused), (50, 0));
@@ -513,6 +540,7 @@ fn buffered_messages_wait_in_order_while_other_partitions_continue() {
 fn due_messages_stay_scheduled_while_other_partitions_continue() {
     let f = Fixture::new(limited().max_backlog(300));
     let ids = f.send_batch(300, "x").unwrap();
+
     // A measurement that overlaps the batch can grant a little more credit.
     let full = (300..400).find(|_| f.send_batch(1, "x").is_err()).unwrap();
     let schedule = |partition, body: &str| {
@@ -521,10 +549,12 @@ fn due_messages_stay_scheduled_while_other_partitions_continue() {
             .schedule(&message, DeliveryTime::After(SOON))
             .unwrap();
     };
+
     // More than one call of the script reads.
     for body in numbers(0..250) {
         schedule(0, &body);
     }
+
     schedule(1, "other");
     wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 1);
     assert_eq!(f.len(), full);
@@ -540,18 +570,21 @@ fn due_messages_stay_scheduled_while_other_partitions_continue() {
 
 #[test]
 fn many_waiting_due_messages_do_not_starve_other_partitions() {
-    let (server, topic) = (server(), unique_topic());
+    let server = server();
+    let topic = unique_topic();
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_topic(&relay.url(), &topic, limited().max_backlog(1));
     let publisher = streams.publisher(&topic).unwrap();
     let message = |partition| Record::new("T", "x").partition(partition);
     publisher.send(&message(0)).unwrap();
     wait_until("full", || publisher.send(&message(0)).is_err());
+
     for partition in [vec![0; 1200], vec![1]].concat() {
         publisher
             .schedule(&message(partition), DeliveryTime::After(HOUR))
             .unwrap();
     }
+
     // Skipping 1200 messages now takes longer than the interval at which they are checked again.
     relay.fault(Direction::Replies, Fault::Delay(SHORT));
     let queue = format!("re:dl:{{{topic}}}");
@@ -582,14 +615,14 @@ in_modes!(handler_publishes_to_its_own_full_topic: ordered, ordered_batch, work_
 fn handler_publishes_to_its_own_full_topic(mode: Mode) {
     let f = Fixture::without_consumer(limited().partitions(1).max_backlog(5));
     f.send_batch(10, "first").unwrap();
+
     // Another client of the same process.
     let other = open_fast(&f.server.url(), &f.topic, TopicSettings::default());
-    let (publisher, buffered) = (
-        other.publisher(&f.topic).unwrap(),
-        other.buffered(&f.topic).unwrap(),
-    );
+    let publisher = other.publisher(&f.topic).unwrap();
+    let buffered = other.buffered(&f.topic).unwrap();
     let seen = Seen::default();
     let record = seen.clone();
+
     let handler = move |m: &Message<'_>| -> HandlerResult {
         if m.body() == b"first" {
             publisher.publish("", "T", "blocking")?;
@@ -599,6 +632,7 @@ fn handler_publishes_to_its_own_full_topic(mode: Mode) {
         record.push(body_text(m));
         Ok(())
     };
+
     let builder = mode.configure(f.streams.consumer(&f.topic));
     if mode.is_polled {
         let mut consumer = builder.start_polling().unwrap();
@@ -618,6 +652,7 @@ fn handler_publishes_to_its_own_full_topic(mode: Mode) {
 #[test]
 fn recorded_choice_decides() {
     use WhenFull::{DropOldest, Reject};
+
     // The creator's setting, or `None` for RedisEvents; the setting of a later process; whether it keeps messages.
     for (created, later, keeps) in [
         (Some(None), None, true),
@@ -627,7 +662,8 @@ fn recorded_choice_decides() {
         (None, None, false),
         (None, Some(Reject), true),
     ] {
-        let (server, topic) = (server(), unique_topic());
+        let server = server();
+        let topic = unique_topic();
         let with = |when_full| {
             let mut of_topic = TopicSettings::default().partitions(1).max_len(10);
             of_topic.when_full = when_full;
@@ -637,15 +673,18 @@ fn recorded_choice_decides() {
             Some(choice) => assert!(connect_admin(&server).create(&topic, with(choice)).unwrap()),
             None => add_old_topic(&server, &topic, 1),
         }
+
         let streams = open_fast(&server.url(), &topic, with(later));
         let publisher = streams.publisher(&topic).unwrap();
         publisher.publish("k", "T", "x").unwrap();
+
         // The process restores the choice, or its absence.
         let meta = format!("re:m:{{{topic}}}");
         run_command(&server, &["DEL", &meta]);
         wait_until("restored", || {
             command_int(&server, &["HEXISTS", &meta, "partitions"]) == 1
         });
+
         publish_batch(
             &open_fast(&server.url(), &topic, with(None)),
             &topic,
@@ -672,6 +711,7 @@ fn lowering_a_limit_deletes_only_processed_messages() {
         .max_backlog(10);
     let preview = alter.preview().unwrap();
     assert_eq!((preview.deleted, preview.unprocessed), (400, 0));
+
     alter.apply().unwrap();
     assert_eq!(f.len(), 600);
     wait_until("the publisher follows", || f.publish(0, "x").is_err());
@@ -688,6 +728,7 @@ fn deleting_a_consumer_counts_unread_and_processed_messages() {
         e.contains("discard 60 unread") && e.contains("repeat 40 processed"),
         "{e}"
     );
+
     delete.clone().discard().apply().unwrap_err();
     let delete = delete.repeat();
     delete.apply().unwrap_err();
@@ -709,6 +750,7 @@ fn health_and_metrics_warn_before_the_backlog_is_full() {
         });
         used
     };
+
     let ids = f.send_batch(79, "x").unwrap();
     wait_until("79%", || used() == Some(79.0));
     assert_eq!(f.streams.health().status, Status::Healthy);
@@ -734,12 +776,14 @@ fn trimming_frees_a_server_that_is_out_of_memory() {
     let ids = f.send_batch(2000, &"x".repeat(4096)).unwrap();
     run_command(&f.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
     assert!(f.publish(0, "x").unwrap_err().is_retryable());
+
     f.streams
         .admin()
         .alter(&f.topic)
         .max_len(5)
         .apply()
         .unwrap();
+
     let consumer = recording(f.streams.consumer(&f.topic).name("c"), &Seen::default());
     let _consumer = consumer.start().unwrap();
     wait_until("memory is free", || f.publish(0, "x").is_ok());
@@ -748,13 +792,15 @@ fn trimming_frees_a_server_that_is_out_of_memory() {
 
 #[test]
 fn spread_topic_limits_and_trims_each_partition() {
-    let (cluster, seen) = (PrivateCluster::start(3, 0).unwrap(), Seen::default());
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let seen = Seen::default();
     let of_topic = limited().partitions(6).max_len(1).trim(Trim::Exact);
     let streams = open_fast(
         &cluster.url(),
         "spread",
         of_topic.co_locate_partitions(false),
     );
+
     let publisher = streams.publisher("spread").unwrap();
     let publish = |p| publisher.send(&Record::new("T", "x").partition(p));
     let mut stored = 0;
@@ -763,6 +809,7 @@ fn spread_topic_limits_and_trims_each_partition() {
         assert_near(accepted, LIMIT);
         stored += accepted;
     }
+
     let _consumer = recording(streams.consumer("spread").name("c"), &seen)
         .start()
         .unwrap();

@@ -63,15 +63,19 @@ fn fill<T>(mut publish: impl FnMut() -> Result<T>) -> (usize, Error) {
 #[test]
 fn processed_messages_give_way() {
     for format in [EntryFormat::Plain, EntryFormat::Packed] {
-        let ((server, streams), topic, seen) = (small_server(), &unique_topic(), Seen::default());
+        let (server, streams) = small_server();
+        let topic = &unique_topic();
+        let seen = Seen::default();
         let of_topic = TopicSettings::default().format(format);
         streams.admin().create(topic, of_topic).unwrap();
+
         let ids = seen.clone();
         let consumer = streams.consumer(topic).handler(move |m| {
             ids.push(m.id());
             Ok(())
         });
-        let (_consumer, publisher) = (consumer.start().unwrap(), streams.publisher(topic).unwrap());
+        let _consumer = consumer.start().unwrap();
+        let publisher = streams.publisher(topic).unwrap();
         let body = BODY.repeat(5);
         let count = 2 * MAX_MEMORY / body.len();
         (0..count).for_each(|_| insist(|| publisher.publish("", "T", &body)));
@@ -89,15 +93,19 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
             .start()
             .unwrap()
     };
-    let (stopped, running) = (Seen::default(), Seen::default());
+
+    let stopped = Seen::default();
+    let running = Seen::default();
     drop(start("slow", &stopped));
-    let (slow, mut has_warned) = (streams.publisher("slow").unwrap(), false);
+    let slow = streams.publisher("slow").unwrap();
+    let mut has_warned = false;
     let _running = start("fast", &running);
     let (count, e) = fill(|| {
         has_warned |= streams.health().cause == Cause::Full;
         slow.publish("k", "T", BODY)
     });
     assert!(has_warned);
+
     for part in [
         "% of maxmemory",
         "slowest consumer is c;",
@@ -105,6 +113,7 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
     ] {
         assert!(e.to_string().contains(part), "{e}");
     }
+
     assert!(
         streams
             .metrics()
@@ -134,11 +143,13 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
 
 #[test]
 fn delayed_messages_are_rejected_and_still_become_due() {
-    let ((server, streams), seen) = (small_server(), Seen::default());
+    let (server, streams) = small_server();
+    let seen = Seen::default();
     let publisher = streams.publisher("t").unwrap();
     let schedule = || publisher.schedule(&Record::new("T", BODY), DeliveryTime::After(HOUR));
     let (count, e) = fill(schedule);
     assert!(e.to_string().contains("% of maxmemory"), "{e}");
+
     run_command(
         &server,
         &[
@@ -151,6 +162,7 @@ fn delayed_messages_are_rejected_and_still_become_due() {
         ],
     );
     wait_until("the move", || !exists(&server, "re:dl:{t}"));
+
     let _consumer = recording(streams.consumer("t"), &seen).start().unwrap();
     seen.wait_for(count);
     insist(schedule);
@@ -159,11 +171,13 @@ fn delayed_messages_are_rejected_and_still_become_due() {
 
 #[test]
 fn handler_can_schedule_on_its_own_topic_beyond_the_reserve() {
-    let ((server, streams), seen) = (small_server(), Seen::default());
+    let (server, streams) = small_server();
+    let seen = Seen::default();
     let publisher = streams.publisher("t").unwrap();
     publisher.publish("k", "T", "first").unwrap();
     let schedule = move || publisher.schedule(&Record::new("T", BODY), DeliveryTime::After(HOUR));
     fill(&schedule);
+
     let results = seen.clone();
     let consumer = streams.consumer("t").handler(move |_| {
         results.push(schedule().is_ok());
@@ -181,6 +195,7 @@ fn credit_for_delayed_messages_ends_when_memory_becomes_scarce() {
         |bytes: usize| run_command(&server, &["CONFIG", "SET", "maxmemory", &bytes.to_string()]);
     let publisher = streams.publisher("t").unwrap();
     let schedule = || publisher.schedule(&Record::new("T", BODY), DeliveryTime::After(HOUR));
+
     // This credit exceeds the memory that is free later.
     set_limit(100 * MAX_MEMORY);
     schedule().unwrap();
@@ -194,14 +209,18 @@ fn credit_for_delayed_messages_ends_when_memory_becomes_scarce() {
 in_modes!(dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server: ordered, work_queue);
 
 fn dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server(mode: Mode) {
-    let ((server, streams), fixed, seen) = (small_server(), Switch::default(), Seen::default());
+    let (server, streams) = small_server();
+    let fixed = Switch::default();
+    let seen = Seen::default();
     let publisher = streams.publisher("t").unwrap();
     for _ in 0..1000 {
         publisher
             .send(&Record::new("T", BODY).partition(0))
             .unwrap();
     }
-    let (is_fixed, ids) = (fixed.clone(), seen.clone());
+
+    let is_fixed = fixed.clone();
+    let ids = seen.clone();
     let consumer = mode.configure(streams.consumer("t")).handler(move |m| {
         if !is_fixed.is_on() {
             return Err("failed").or_dead_letter();
@@ -226,6 +245,7 @@ fn dead_letters_block_at_their_budget_and_are_replayed_on_a_full_server(mode: Mo
         .map(|l| l.id)
         .collect();
     assert_eq!(letters.replay(&ids).unwrap().replayed, 10);
+
     run_command(&server, &["CONFIG", "SET", "maxmemory", "0"]);
     seen.wait_for(1000 - count as usize);
 }
@@ -239,6 +259,7 @@ fn large_dead_letters_after_small_ones_stay_within_their_budget() {
             .send(&Record::new("T", body).partition(0))
             .unwrap();
     }
+
     let consumer = streams
         .consumer("t")
         .name("c")
@@ -252,13 +273,14 @@ fn large_dead_letters_after_small_ones_stay_within_their_budget() {
 #[test]
 fn stage_whose_output_for_one_message_exceeds_the_reserve_drains() {
     const FAN_OUT: usize = 200;
-    let ((server, streams), seen) = (small_server(), Seen::default());
-    let (source, out) = (
-        streams.publisher("in").unwrap(),
-        streams.publisher("out").unwrap(),
-    );
+
+    let (server, streams) = small_server();
+    let seen = Seen::default();
+    let source = streams.publisher("in").unwrap();
+    let out = streams.publisher("out").unwrap();
     let _sink = recording(streams.consumer("out"), &seen).start().unwrap();
     fill(|| source.publish("k", "T", BODY));
+
     let finished = Switch::default();
     let is_finished = finished.clone();
     let stage = streams.consumer("in").handler(move |_| {
@@ -283,6 +305,7 @@ fn retries_block_at_their_budget() {
             .send(&Record::new("T", BODY).partition(0))
             .unwrap();
     }
+
     let builder = worker(&streams, "t")
         .on_error(OnError::Retry)
         .batch_size(20);
@@ -298,7 +321,9 @@ fn retries_block_at_their_budget() {
 fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
     // The topics receive five messages of 16 KB for each one from the source.
     const COUNT: usize = 10 * MAX_MEMORY / (4 * BODY.len()) / 5 + 1;
-    let (mut rng, (server, streams)) = (Rng::new("pipeline"), small_server());
+
+    let mut rng = Rng::new("pipeline");
+    let (server, streams) = small_server();
     let [stop_at, fail_from] = [(); 2].map(|()| rng.below(COUNT as u64 / 2) as usize);
     let number = |body: &[u8]| {
         str::from_utf8(&body[..8])
@@ -315,13 +340,16 @@ fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
         }
         Ok(())
     });
+
     let start_forward = || {
         let builder = streams.consumer("mid").name("c");
         let builder =
             builder.transactional_handler(|m, tx| Ok(tx.send("out", &Record::new("T", m.body()))?));
         builder.start().unwrap()
     };
-    let (seen, calls) = (Seen::default(), Arc::new(AtomicUsize::new(0)));
+
+    let seen = Seen::default();
+    let calls = Arc::new(AtomicUsize::new(0));
     let processed = seen.clone();
     let sink = streams
         .consumer("out")
@@ -334,17 +362,22 @@ fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
         processed.push(number(m.body()));
         Ok(())
     });
-    let (_double, _sink) = (double.start().unwrap(), sink.start().unwrap());
-    let (mut forward, source) = (Some(start_forward()), streams.publisher("in").unwrap());
+    let _double = double.start().unwrap();
+    let _sink = sink.start().unwrap();
+
+    let mut forward = Some(start_forward());
+    let source = streams.publisher("in").unwrap();
     for n in 0..COUNT {
         if n == stop_at {
             forward = None;
         }
+
         // A source that is always faster would keep the server full, which limits each stage to its reserve.
         wait_up_to(3 * WAIT_TIMEOUT, "progress", || {
             forward.is_none() || 2 * n < seen.len() + 150
         });
-        let (key, body) = (rng.below(100).to_string(), body(n));
+        let key = rng.below(100).to_string();
+        let body = body(n);
         insist(|| {
             let result = source.publish(&key, "T", &body);
             // The stage stays stopped until the server is full.
@@ -356,6 +389,7 @@ fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
         });
     }
     assert!(forward.is_some());
+
     let letters = wait_for_dead_letters(&streams, "out", 50);
     let dead: Vec<_> = letters.iter().map(|l| number(l.body().unwrap())).collect();
     wait_up_to(3 * WAIT_TIMEOUT, "every message", || {

@@ -16,6 +16,7 @@ fn stream_that_another_client_created_keeps_its_messages() {
             &server,
             &["XGROUP", "CREATE", &stream, "g", "$", "MKSTREAM"],
         );
+
         let streams = Streams::connect(server.url()).unwrap();
         match first {
             "consumer" => drop(
@@ -31,6 +32,7 @@ fn stream_that_another_client_created_keeps_its_messages() {
             ),
             _ => {}
         }
+
         publish_batch(&streams, "t", 0..12_000);
         assert_eq!(stream_len(&server, "t", 0), 12_000, "{first}");
     }
@@ -48,6 +50,7 @@ fn process_recreates_a_lost_topic_as_it_knew_it() {
         let first = streams.buffered("t").unwrap();
         first.enqueue(&Record::new("T", "x")).unwrap();
         assert_eq!(first.flush(WAIT_TIMEOUT).stored, 1);
+
         let _first = keeps_publisher.then_some(first);
         run_command(&server, &["FLUSHALL"]);
 
@@ -57,6 +60,7 @@ fn process_recreates_a_lost_topic_as_it_knew_it() {
             (topic.partitions.len(), topic.format),
             (1, EntryFormat::Packed)
         );
+
         if keeps_publisher {
             assert_eq!(
                 (topic.limits.when_full, topic.limits.max_len),
@@ -68,7 +72,8 @@ fn process_recreates_a_lost_topic_as_it_knew_it() {
 
 #[test]
 fn topic_that_is_recreated_with_another_format_is_reported() {
-    let (server, topic) = (server(), &unique_topic());
+    let server = server();
+    let topic = &unique_topic();
     let streams = Streams::connect(server.url()).unwrap();
     publish(&streams, topic, 0..1);
     run_command(&server, &["FLUSHALL"]);
@@ -85,11 +90,13 @@ fn packed_topic_with_large_entries_stays_trimmed() {
     connect_admin(&server)
         .create("t", of_topic.max_len(1000))
         .unwrap();
+
     let streams = Streams::connect(server.url()).unwrap();
     for _ in 0..10 {
         // Each new publisher checks the length.
         publish_batch(&streams, "t", 0..450);
     }
+
     let length = streams.admin().describe("t").unwrap().unwrap().entries();
     assert!((1000..1450).contains(&length), "{length}");
 }
@@ -115,6 +122,7 @@ fn name_cannot_change_its_kind_until_the_consumer_is_deleted() {
     ] {
         let topic = &format!("{first}-{second}");
         start(topic, first).unwrap();
+
         // The progress counts even without the registration.
         for _ in 0..2 {
             let e = start(topic, second).unwrap_err().to_string();
@@ -124,6 +132,7 @@ fn name_cannot_change_its_kind_until_the_consumer_is_deleted() {
             );
             run_command(&server, &["DEL", &format!("re:c:{{{topic}}}")]);
         }
+
         streams
             .admin()
             .delete_consumer(topic, "c")

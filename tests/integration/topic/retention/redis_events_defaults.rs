@@ -14,15 +14,18 @@ fn send(publisher: &Publisher, count: usize) {
 
 #[test]
 fn default_max_len_deletes_the_backlog_of_a_stopped_consumer() {
-    let (server, seen) = (server(), Seen::default());
+    let server = server();
+    let seen = Seen::default();
     let streams = Streams::open(redis_events_settings(&server.url())).unwrap();
     let publisher = streams.publisher("t").unwrap();
+
     let consume = || {
         let consumer = recording(streams.consumer("t").name("c"), &seen);
         let consumer = consumer.start().unwrap();
         consumer.drain(WAIT_TIMEOUT).unwrap();
         consumer.partitions()[0].lost as usize
     };
+
     send(&publisher, 1);
     consume();
     send(&publisher, 20_000);
@@ -43,6 +46,7 @@ fn trimming_by_age_keeps_a_backlog_until_it_reaches_80_percent_of_max_len() {
     sleep_trim_intervals();
     assert_eq!(stream_len(&server, "t", 0), 79);
     send(&publisher, 2);
+
     // The two newest messages may not have expired yet, and are then protected again.
     wait_for_trim("the backlog to be released", || {
         let mut stats = streams.trim_stats().into_iter();

@@ -56,6 +56,7 @@ impl MessageHandler for RecordingHandler {
             sent_ns,
             at_ns,
         });
+
         if self.log.len().is_multiple_of(BATCH) {
             self.bar.inc(BATCH as u64);
         }

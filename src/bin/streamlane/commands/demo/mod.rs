@@ -94,6 +94,7 @@ impl Demo {
         if let Some(listen) = self.ui {
             return shop::run(listen, out);
         }
+
         let temporary;
         let url = if let Some(url) = &self.url {
             url.clone()
@@ -102,6 +103,7 @@ impl Demo {
             temporary = PrivateServer::builder().config("save 3600 1").start()?;
             temporary.url()
         };
+
         let suffix = getrandom::u64().expect("the operating system provides random bytes");
         let topic = format!("demo-{suffix:016x}");
         let limits = TopicSettings::default()
@@ -111,6 +113,7 @@ impl Demo {
         let settings = Settings::default().url(url);
         let streams = Streams::open(settings.with_topic(&topic, limits))?;
         let report = self.measure(&streams, &topic);
+
         let deleted = if self.url.is_none() || self.keep {
             Ok(())
         } else {
@@ -118,6 +121,7 @@ impl Demo {
             let admin = streams.admin().timeout(server::TIMEOUT);
             admin.delete(&topic).force().discard().apply().map(drop)
         };
+
         let report = report?;
         out.show(&report, report.to_string().trim_end())?;
         deleted
@@ -142,10 +146,12 @@ impl Demo {
 
         let single = run_phase(&mut workers, Phase::Single, &published)?;
         let batches = run_phase(&mut workers, Phase::Batches, &published)?;
+
         // Continue after an error: verification reports any missing messages.
         if let Err(e) = consumer.drain(DRAIN_TIMEOUT) {
             print_err(format_args!("error: {e}"));
         }
+
         drop(consumer);
         for error in workers.iter().filter_map(|s| s.error.as_ref()) {
             print_err(format_args!("error: {error}"));
@@ -155,19 +161,27 @@ impl Demo {
         if let Some(fault) = self.break_it {
             fault.apply(&mut logs);
         }
+
         let phases = [(Phase::Single, single), (Phase::Batches, batches)]
             .map(|(phase, timing)| PhaseReport::of(workload, phase, timing, &logs));
-        let progress = (streams.admin().timeout(server::TIMEOUT)).progress(topic, CONSUMER);
+        let progress = streams
+            .admin()
+            .timeout(server::TIMEOUT)
+            .progress(topic, CONSUMER);
         let stored = progress.map(|c| c.partitions.iter().map(|p| p.position).collect());
         let stored = stored.unwrap_or_else(|e| {
             print_err(format_args!("error: failed to read stored positions: {e}"));
             vec![None; PARTITIONS as usize]
         });
-        let positions: Vec<_> = (logs.iter().zip(stored).enumerate())
+        let positions: Vec<_> = logs
+            .iter()
+            .zip(stored)
+            .enumerate()
             .map(|(p, (log, stored))| PositionCheck::of(p, log, stored))
             .collect();
         let sent: Vec<_> = workers.iter().map(|s| &s.ids[..]).collect();
         let verdict = verify(&sent, &logs);
+
         Ok(DemoReport {
             ok: verdict.is_clean() && positions.iter().all(|p| p.matches),
             server,

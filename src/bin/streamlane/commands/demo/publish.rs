@@ -31,7 +31,8 @@ pub(super) fn run_phase(
     bar: &ProgressBar,
 ) -> io::Result<Timing> {
     bar.set_message(phase.name());
-    let (before, started_ns) = (bar.position(), now_ns());
+    let before = bar.position();
+    let started_ns = now_ns();
     let calls = thread::scope(|scope| {
         let mut threads = Vec::new();
         for worker in workers {
@@ -41,6 +42,7 @@ pub(super) fn run_phase(
         let calls: Result<Vec<_>, _> = threads.into_iter().map(ScopedJoinHandle::join).collect();
         calls.map_err(|_| io::Error::other("a publishing thread panicked"))
     })?;
+
     Ok(Timing {
         started_ns,
         ended_ns: now_ns(),
@@ -80,6 +82,7 @@ impl PublishWorker {
             Phase::Single => 1,
             Phase::Batches => BATCH,
         };
+
         let mut calls = Vec::with_capacity(part.len().div_ceil(size));
         let mut bodies = vec![[b'.'; BODY_BYTES]; size];
         let mut results = Vec::with_capacity(size);
@@ -87,11 +90,13 @@ impl PublishWorker {
             if self.error.is_some() {
                 break;
             }
+
             let names = (from..part.end.min(from + size)).map(|i| MessageTag::of(self.number, i));
             let stamp = now_ns();
             for (body, name) in bodies.iter_mut().zip(names.clone()) {
                 write_body(body, name, stamp);
             }
+
             if phase == Phase::Single {
                 let key = &self.keys[MessageTag::of(self.number, from).key as usize];
                 results.push(
@@ -99,13 +104,15 @@ impl PublishWorker {
                         .send(&Record::new(MESSAGE_TYPE, &bodies[0]).key(key)),
                 );
             } else {
-                let records: Vec<_> = (names.zip(&bodies))
+                let records: Vec<_> = names
+                    .zip(&bodies)
                     .map(|(n, body)| {
                         Record::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
                     })
                     .collect();
                 self.publisher.send_batch_into(&records, &mut results);
             }
+
             let elapsed = now_ns() - stamp;
             bar.inc(results.iter().flatten().count() as u64);
             for result in results.drain(..) {
@@ -113,10 +120,12 @@ impl PublishWorker {
                     .push(result.as_ref().map_or(StreamId::MIN, |ack| ack.id));
                 self.error = self.error.take().or(result.err());
             }
+
             if self.error.is_none() {
                 calls.push(elapsed);
             }
         }
+
         calls
     }
 }

@@ -91,11 +91,13 @@ impl PhaseReport {
         if timing.published == 0 && handled.is_empty() {
             return None;
         }
+
         let last_ns = handled.iter().map(|h| h.at_ns).max();
         let last_ns = last_ns.unwrap_or(timing.ended_ns);
         let wait = |h: &&HandlerCall| h.at_ns.saturating_sub(h.sent_ns);
         let rate =
             |n: u64, until_ns: u64| crate::clock::per_second(n, until_ns - timing.started_ns);
+
         Some(Self {
             phase,
             messages: timing.published,

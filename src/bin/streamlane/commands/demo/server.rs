@@ -14,6 +14,7 @@ pub(super) fn describe(streams: &Streams, is_temporary: bool) -> Result<String> 
     let find = |prefix: &str| info.lines().find_map(|line| line.strip_prefix(prefix));
     let name = find("server_name:").unwrap_or("redis");
     let version = find(&format!("{name}_version:")).unwrap_or("?");
+
     Ok(if is_temporary {
         format!("{name} {version} (temporary, Unix socket)")
     } else {

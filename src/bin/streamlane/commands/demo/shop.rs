@@ -25,8 +25,10 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
         .url(server.url())
         .instance_name("shop-1");
     crate::suggestion::set_server(&settings, None);
+
     let streams = Streams::open(settings.with_topic("orders", topic))?;
-    let (orders, emails) = (streams.publisher("orders")?, streams.publisher("emails")?);
+    let orders = streams.publisher("orders")?;
+    let emails = streams.publisher("emails")?;
     let started_ns = clock::now_ns();
     let seconds = move || (clock::now_ns() - started_ns) / NS_PER_SECOND;
 
@@ -36,6 +38,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
         .commit(Commit::Batch)
         .handler(|_| Ok(()))
         .start()?;
+
     let shipping = streams
         .consumer("orders")
         .name("shipping")
@@ -61,6 +64,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
         server.url()
     ))?;
     let (stop, stopped) = bounded::<()>(0);
+
     thread::scope(|scope| {
         scope.spawn(|| {
             let mut order = 0;
@@ -73,6 +77,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
                 }
             }
         });
+
         let admin = streams.admin();
         let exit = ui::serve(move || Ok(admin.clone()), listen, &[], Duration::MAX, out);
         drop(stop);
@@ -99,5 +104,6 @@ fn publish(order: u64, orders: &Publisher, emails: &Publisher) -> streamlane::Re
     } else if order.is_multiple_of(3) {
         emails.send(&Record::json("Receipt", &email)?.key(&customer))?;
     }
+
     Ok(())
 }

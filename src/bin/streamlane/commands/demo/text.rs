@@ -13,13 +13,12 @@ use crate::output::format::with_commas;
 
 impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (messages, bytes, keys) = (
-            with_commas(self.messages as u64),
-            self.body_bytes,
-            self.keys,
-        );
+        let messages = with_commas(self.messages as u64);
+        let bytes = self.body_bytes;
+        let keys = self.keys;
         writeln!(f, "{messages} messages of {bytes} bytes, {keys} keys")?;
-        let (threads, lanes) = (self.publishers, self.lanes);
+        let threads = self.publishers;
+        let lanes = self.lanes;
         writeln!(f, "{threads} publishing threads, {lanes} lanes")?;
         writeln!(f, "server: {}", self.server)?;
         writeln!(f, "topic:  {}", self.topic)?;
@@ -53,6 +52,7 @@ fn write_latencies(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
         row(f, &call, times(&p.publish))?;
         row(f, end_to_end, times(&p.end_to_end))?;
     }
+
     if report.phases.iter().any(|p| p.phase == Phase::Batches) {
         writeln!(f, "  * includes queueing behind earlier messages")?;
     }
@@ -60,15 +60,20 @@ fn write_latencies(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
 }
 
 fn write_stored(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result {
-    let (handled, last, stored) = ("handled", "last handled", "stored position");
+    let handled = "handled";
+    let last = "last handled";
+    let stored = "stored position";
     writeln!(f, "\npartition  {handled:>10}   {last:22}{stored}")?;
+
     for p in &report.positions {
-        let (partition, handled) = (p.partition, with_commas(p.handled as u64));
+        let partition = p.partition;
+        let handled = with_commas(p.handled as u64);
         let last = p.last_handled.to_string();
         let stored = p.stored.map_or("none".into(), |id| id.to_string());
         let mark = if p.matches { "" } else { "  mismatch" };
         writeln!(f, "{partition:>9}  {handled:>10}   {last:22}{stored}{mark}")?;
     }
+
     Ok(())
 }
 
@@ -87,6 +92,7 @@ fn write_verification(report: &DemoReport, f: &mut Formatter<'_>) -> fmt::Result
     for example in &v.examples {
         writeln!(f, "  {example}")?;
     }
+
     let verdict = if report.ok {
         "OK: each message was handled exactly once, in order per key"
     } else {
@@ -122,6 +128,7 @@ mod tests {
         ] {
             assert_eq!(with_commas(n), text);
         }
+
         for (ns, text) in [
             (312, "312.0ns"),
             (42_130, "42.1µs"),

@@ -76,6 +76,7 @@ pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
             }
         }
     }
+
     for (publisher, (ids, seen)) in sent.iter().zip(&seen).enumerate() {
         for (index, (id, seen)) in ids.iter().zip(seen).enumerate() {
             if !seen && *id != StreamId::MIN {
@@ -88,6 +89,7 @@ pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
             }
         }
     }
+
     let all = || sent.iter().copied().flatten();
     verdict.unpublished = all().filter(|id| **id == StreamId::MIN).count();
     verdict.published = all().count() - verdict.unpublished;
@@ -113,6 +115,7 @@ impl InjectedFault {
         let Some(log) = logs.iter_mut().find(|log| !log.is_empty()) else {
             return;
         };
+
         let first = log[0];
         match self {
             Self::Lose => drop(log.remove(0)),
@@ -138,10 +141,8 @@ mod tests {
         let mut logs = vec![Log::new(); 2];
         for index in 0..each {
             for (publisher, ids) in sent.iter_mut().enumerate() {
-                let (id, tag) = (
-                    StreamId::new(1 + index as u64, publisher as u64),
-                    MessageTag::of(publisher, index),
-                );
+                let id = StreamId::new(1 + index as u64, publisher as u64);
+                let tag = MessageTag::of(publisher, index);
                 ids.push(id);
                 logs[usize::from(tag.key >= 500)].push(HandlerCall {
                     id,
@@ -151,6 +152,7 @@ mod tests {
                 });
             }
         }
+
         (sent, logs)
     }
 

@@ -40,7 +40,8 @@ impl MessageTag {
 
     /// Returns the publisher and the index. The inverse of [`of`](Self::of).
     pub(super) fn origin(self) -> (usize, usize) {
-        let (key, seq) = (self.key as usize, self.seq as usize);
+        let key = self.key as usize;
+        let seq = self.seq as usize;
         (
             key % PUBLISHERS,
             seq * KEYS_PER_PUBLISHER + key / PUBLISHERS,
@@ -138,6 +139,7 @@ mod tests {
                     assert_eq!(tag.origin(), (publisher, index));
                     assert_eq!(workload.phase(tag), phase);
                     assert!(seen.insert((tag.key, tag.seq)));
+
                     let mut body = [b'.'; BODY_BYTES];
                     write_body(&mut body, tag, 77 << 40);
                     let key = key_text(tag.key as usize);

@@ -70,11 +70,13 @@ pub(super) fn check(
     user: Option<&str>,
     is_in_cluster: bool,
 ) -> Result<Vec<Permission>> {
-    let (mut permissions, mut known) = (Vec::new(), BTreeMap::new());
+    let mut permissions = Vec::new();
+    let mut known = BTreeMap::new();
     for (role, _) in ROLES {
         if role == AclRole::Packed && !scope.has_packed_topic {
             continue;
         }
+
         let is_consumer = matches!(role, AclRole::OrderedConsumer | AclRole::QueueConsumer);
         let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);
@@ -89,6 +91,7 @@ pub(super) fn check(
             });
         }
     }
+
     Ok(permissions)
 }
 
@@ -119,10 +122,12 @@ fn probe(
             });
         }
     }
+
     // `HSETNX` writes with any arguments, and a transaction would include the following commands.
     if scope.user.is_some() || matches!(name, "hsetnx" | "multi" | "exec") {
         return Ok(Access::Unknown);
     }
+
     let command = words[1..]
         .iter()
         .fold(Command::new(&words[0]), Command::arg);

@@ -60,15 +60,18 @@ fn version(facts: &ServerFacts) -> Finding {
             .finding("version", reason)
             .with_fix("grant +info, or run this as an administrator");
     };
+
     let Some(version) = parse(text) else {
         return CheckStatus::Unknown.finding("version", format!("{name} {text}"));
     };
+
     if valkey.is_none() && version < [7, 0, 0] {
         let message = format!("{name} {text} is too old");
         return CheckStatus::Error
             .finding("version", message)
             .with_fix("upgrade to Redis 7.0 or later, or to Valkey");
     }
+
     if valkey.is_none()
         && let Some(bug) = KnownServerBug::for_version(text)
     {
@@ -76,6 +79,7 @@ fn version(facts: &ServerFacts) -> Finding {
         let fix = format!("upgrade to {} or later", bug.fixed_in);
         return CheckStatus::Error.finding("version", message).with_fix(fix);
     }
+
     CheckStatus::Ok.finding("version", format!("{name} {text}"))
 }
 
@@ -91,14 +95,17 @@ fn role(facts: &ServerFacts) -> Finding {
         Some("master") => {
             let n = facts.number("connected_slaves").unwrap_or(0);
             let layout = format!("a primary with {n} replica(s){part}");
+
             // `CLUSTER FAILOVER` pauses writes itself.
             if n < 2 || !part.is_empty() {
                 return CheckStatus::Ok.finding("role", layout);
             }
+
             let message = format!(
                 "{layout}: SENTINEL FAILOVER or a manual promotion loses acknowledged messages if \
                  wait_for_replicas is below {n}"
             );
+
             CheckStatus::Warn.finding("role", message).with_fix(format!(
                 "run CLIENT PAUSE 60000 WRITE on the primary first (see the failover guide), or set \
                  wait_for_replicas to {n}"
@@ -151,6 +158,7 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
             .finding("persistence", "CONFIG GET is not permitted")
             .with_fix("grant +config|get"),
     });
+
     for (field, message) in [
         ("rdb_last_bgsave_status", "the last snapshot failed"),
         ("aof_last_write_status", "the last AOF write failed"),
@@ -165,6 +173,7 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
             );
         }
     }
+
     found
 }
 
@@ -174,7 +183,9 @@ fn memory(facts: &ServerFacts) -> Finding {
         return CheckStatus::Unknown
             .finding("memory", "the server does not report its memory usage");
     };
-    let (used_mb, limit_mb) = (used >> 20, limit >> 20);
+
+    let used_mb = used >> 20;
+    let limit_mb = limit >> 20;
     if limit == 0 {
         let message = format!(
             "{used_mb} MB are in use and maxmemory is not set: the OOM killer may stop the server"
@@ -183,17 +194,20 @@ fn memory(facts: &ServerFacts) -> Finding {
             .finding("memory", message)
             .with_fix("set maxmemory below the machine's available memory");
     }
+
     let usage = format!("{used_mb} MB of {limit_mb} MB are in use");
     let percent = used.saturating_mul(100) / limit;
     if percent < Backlog::HIGH_MEMORY_PERCENT {
         return CheckStatus::Ok.finding("memory", usage);
     }
+
     let status = if percent < Backlog::FULL_MEMORY_PERCENT {
         CheckStatus::Warn
     } else {
         CheckStatus::Error
     };
     let message = format!("{usage}: from 80%, publishing fails for partitions that have a backlog");
+
     status
         .finding("memory", message)
         .with_fix("raise maxmemory, or let the consumers that are behind catch up")
@@ -227,6 +241,7 @@ fn eviction(facts: &ServerFacts) -> Finding {
             } else {
                 CheckStatus::Warn
             };
+
             status
                 .finding("eviction", message)
                 .with_fix("maxmemory-policy noeviction")
@@ -235,10 +250,8 @@ fn eviction(facts: &ServerFacts) -> Finding {
 }
 
 fn connections(facts: &ServerFacts) -> Option<Finding> {
-    let (now, max) = (
-        facts.number("connected_clients")?,
-        facts.number("maxclients")?,
-    );
+    let now = facts.number("connected_clients")?;
+    let max = facts.number("maxclients")?;
     let message = format!("{now} of {max} connections are in use");
     if now * 10 < max * 8 {
         return Some(CheckStatus::Ok.finding("connections", message));
@@ -254,6 +267,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
     let required = permissions
         .iter()
         .filter(|p| !p.role.is_optional(p.command));
+
     // A user that was created for one role is expected to lack the others.
     let has_a_role = ROLES
         .iter()
@@ -264,6 +278,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
         if role == AclRole::Packed && of_role().next().is_none() {
             continue; // No topic is packed.
         }
+
         let missing = || of_role().filter(is_denied);
         if let Some(Access::Denied(reason)) = missing().next().map(|p| &p.access) {
             // Include the commands that could not be checked, if every server has them.
@@ -273,6 +288,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 .chain(unchecked)
                 .map(|p| format!("+{}", p.command))
                 .collect();
+
             let lacks = |command| missing().any(|p| p.command == command);
             let effect = match role {
                 AclRole::KillConnections => {
@@ -283,6 +299,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 }
                 _ => "",
             };
+
             let message = format!("{user} lacks permissions for {name}{effect}: {reason}");
             let status = if has_a_role || role == AclRole::KillConnections {
                 CheckStatus::Warn
@@ -306,6 +323,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
             );
         }
     }
+
     found
 }
 
@@ -315,11 +333,10 @@ fn clock(clock: Option<ClockSkew>) -> Finding {
             .finding("clock", "TIME is not permitted")
             .with_fix("grant +time");
     };
+
     let skew = ahead_ms.unsigned_abs().saturating_sub(error_ms);
-    let (offset, direction) = (
-        format_duration(Duration::from_millis(ahead_ms.unsigned_abs())),
-        if ahead_ms < 0 { "behind" } else { "ahead of" },
-    );
+    let offset = format_duration(Duration::from_millis(ahead_ms.unsigned_abs()));
+    let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
     let message = format!("the server's clock is {offset} {direction} the local clock");
     let fix =
         "synchronize both clocks with NTP: timestamps, ages and delays use the server's clock";
@@ -352,10 +369,12 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
                 .with_fix("check the topic name and --key-prefix"),
         ];
     }
+
     if topic.partitions > MAX_PARTITIONS {
         let error = excess_partitions_error(&topic.name);
         return vec![CheckStatus::Error.finding("topic", error.to_string())];
     }
+
     if topic.expiring.is_empty() {
         let message = format!(
             "{}: {} partition(s), no expiring keys",
@@ -363,6 +382,7 @@ fn topic(topic: &TopicFacts) -> Vec<Finding> {
         );
         return vec![CheckStatus::Ok.finding("topic", message)];
     }
+
     let expiring = topic.expiring.iter().map(|(key, left)| {
         let message = format!(
             "{key} expires in {}: its data will be lost",

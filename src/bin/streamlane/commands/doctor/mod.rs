@@ -65,6 +65,7 @@ impl Doctor {
             // If listing is denied, the ACL check reports the missing permissions.
             topics = topic_names(&admin).unwrap_or_default();
         }
+
         let mut scope = DoctorScope {
             prefix: &streams.settings().key_prefix,
             topics: &topics,
@@ -73,23 +74,29 @@ impl Doctor {
             user: self.user.as_deref(),
             timeout: global.timeout,
         };
+
         let mut sessions = admin.sessions()?;
-        let (several, mut errors) = (sessions.len() > 1, 0);
+        let several = sessions.len() > 1;
+        let mut errors = 0;
         for session in &mut sessions {
             if several {
                 out.line(format!("{}:", session.endpoint()))?;
             }
+
             scope.has_packed_topic |= probe::has_packed_topic(session, &scope)?;
             let gather = || ServerFacts::gather(session, &scope);
             let facts = progress::with_spinner("checking the server", gather)?;
             for finding in run_checks(&facts) {
                 errors += usize::from(finding.status == CheckStatus::Error);
-                let (server, text) = (session.endpoint(), finding.text());
+                let server = session.endpoint();
+                let text = finding.text();
                 out.show(&NodeFinding { server, finding }, text)?;
             }
+
             // Topic checks are routed by key, so run them only once.
             scope.topics = &[];
         }
+
         out.line(match errors {
             0 => "No errors found".to_owned(),
             n => format!("{n} error(s) found"),

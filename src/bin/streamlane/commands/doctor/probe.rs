@@ -81,10 +81,12 @@ impl ServerFacts {
         let user = user.as_ref().and_then(Reply::text);
         let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
         let user = scope.user.map(str::to_owned).or(user);
-        let (key, block_ms) = (acl::probe_key(scope, "s"), WAIT.as_millis() as u64);
+        let key = acl::probe_key(scope, "s");
+        let block_ms = WAIT.as_millis() as u64;
         let read = Command::new("XREAD").arg("BLOCK").arg(block_ms);
         let read = read.arg("STREAMS").key(key).arg("0-0");
         let ping = Command::new("PING");
+
         Ok(Self {
             info: info_fields(&String::from_utf8_lossy(info)),
             config: config.map_or(BTreeMap::new(), |c| pairs(&c)),
@@ -130,17 +132,20 @@ fn clock(session: &mut Session, timeout: Duration) -> Result<Option<ClockSkew>> 
         let Some(reply) = try_call(session, &Command::new("TIME"), timeout)? else {
             return Ok(None);
         };
+
         let after = now();
         let int = |i: usize| reply.items().get(i)?.int();
         let (Some(seconds), Some(micros)) = (int(0), int(1)) else {
             return Ok(None);
         };
+
         let server = seconds * 1000 + micros / 1000;
         let seen = compare(before, after, server);
         if best.is_none_or(|b| seen.error_ms < b.error_ms) {
             best = Some(seen);
         }
     }
+
     Ok(best)
 }
 
@@ -149,8 +154,10 @@ fn compare(before: SystemTime, after: SystemTime, server_ms: i64) -> ClockSkew {
         let since = t.duration_since(UNIX_EPOCH).unwrap_or_default();
         i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
     };
-    let (before, after) = (ms(before), ms(after));
+    let before = ms(before);
+    let after = ms(after);
     let round_trip = (after - before).unsigned_abs();
+
     ClockSkew {
         ahead_ms: server_ms - before.midpoint(after),
         error_ms: round_trip / 2 + 1,
@@ -202,7 +209,8 @@ pub(super) fn has_packed_topic(session: &mut Session, scope: &DoctorScope<'_>) -
 fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFacts>> {
     let mut topics = Vec::new();
     for name in scope.topics {
-        let (prefix, timeout) = (scope.prefix, scope.timeout);
+        let prefix = scope.prefix;
+        let timeout = scope.timeout;
         let meta = format!("{prefix}m:{{{name}}}");
         let mut field =
             |name| try_call(session, &Command::new("HGET").key(&meta).arg(name), timeout);
@@ -218,6 +226,7 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
             keys.push(format!("{prefix}s:{{{name}}}:{p}"));
             keys.push(format!("{prefix}s:{name}:{p}"));
         }
+
         let mut expiring = Vec::new();
         for keys in keys.chunks(500) {
             let commands: Vec<_> = keys
@@ -232,12 +241,14 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
                 expiring.extend(ttl.map(|ms| (key.clone(), Duration::from_millis(ms))));
             }
         }
+
         topics.push(TopicFacts {
             name: name.clone(),
             partitions,
             expiring,
         });
     }
+
     Ok(topics)
 }
 

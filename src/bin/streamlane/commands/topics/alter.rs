@@ -102,6 +102,7 @@ impl Alter {
         if has_changes && !self.confirm.dry_run {
             alter.check(&preview)?;
         }
+
         let action = format!(
             "This changes the retention of topic {} and deletes {} messages.",
             self.topic,
@@ -114,6 +115,7 @@ impl Alter {
         } else if !has_changes {
             out.line("nothing was changed")?;
         }
+
         out.object(&json!({
             "topic": self.topic,
             "before": to_json(preview.before),

@@ -202,6 +202,7 @@ fn list(admin: &Admin, out: &mut Output) -> Result {
         let partitions = t.partitions.len();
         out.object(&json!({ "topic": t.topic, "partitions": partitions, "entries": t.entries(), "memory": t.memory(), "delayed": t.delayed }))?;
     }
+
     let table = Table::new(&found)
         .left("topic", |t| &t.topic)
         .right("partitions", |t| t.partitions.len())
@@ -265,7 +266,8 @@ impl Create {
 
 impl Grow {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let (topic, now) = (&self.topic, self.partitions);
+        let topic = &self.topic;
+        let now = self.partitions;
         let found = admin.describe(topic)?;
         let before = found
             .ok_or_else(|| CliError::no_topic(topic))?
@@ -273,12 +275,14 @@ impl Grow {
             .len();
         let action =
             format!("This permanently changes topic {topic} from {before} to {now} partitions.");
+
         // `grow` explains why it cannot reduce the count.
         let applied = before > now as usize || out.confirm(global, &self.confirm, &action)?;
         if applied {
             admin.grow(topic, now)?;
             out.line(format_args!("partitions: {before} -> {now}"))?;
         }
+
         out.object(
             &json!({ "topic": topic, "before": before, "partitions": now, "applied": applied }),
         )?;
@@ -299,20 +303,24 @@ impl Delete {
         if preview.partitions == 0 && preview.keys() == 0 {
             return Err(CliError::no_topic(&self.topic));
         }
+
         out.lines(&preview)?;
         if !self.confirm.dry_run {
             delete.check(&preview)?;
         }
+
         let action = format!(
             "This permanently deletes topic {} with {} entries.",
             self.topic,
             with_commas(preview.entries)
         );
-        let (applied, mut keys) = (out.confirm(global, &self.confirm, &action)?, preview.keys());
+        let applied = out.confirm(global, &self.confirm, &action)?;
+        let mut keys = preview.keys();
         if applied {
             keys = job.run("deleting", (keys, "keys"), || delete.apply())?;
             out.line(format_args!("{keys} keys were deleted"))?;
         }
+
         let kinds = |all: &[(String, u64)]| -> Vec<_> {
             let kind = |(kind, n): &(String, u64)| json!({ "kind": kind, "keys": n });
             all.iter().map(kind).collect()
@@ -345,6 +353,7 @@ fn to_json(t: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::
             "memory": p.memory,
         })
     };
+
     let consumer = |c: &ConsumerProgress| json!({ "name": c.consumer, "is_group": c.kind == ConsumerKind::Group, "registered": c.registered });
     json!({
         "topic": t.topic,
@@ -378,6 +387,7 @@ fn print_description(
         format_count(t.memory()),
         with_commas(t.delayed)
     ))?;
+
     out.line(format_args!(
         "created {}, format {}, max length {}, partitioner {}{}{}",
         t.created.map_or("?".into(), format_time),
@@ -387,6 +397,7 @@ fn print_description(
         note(!t.has_metadata, ", metadata missing"),
         note(!t.listed, ", not registered (run `topics adopt`)")
     ))?;
+
     out.line(format_args!("limits: {}", t.limits))?;
     let consumers: Vec<_> = consumers
         .iter()
@@ -394,6 +405,7 @@ fn print_description(
         .collect();
     let none = note(consumers.is_empty(), "none");
     out.line(format_args!("consumers: {}{none}", consumers.join(", ")))?;
+
     let table = Table::new(&t.partitions)
         .right("partition", |p| p.partition)
         .right("length", |p| {

@@ -25,12 +25,16 @@ impl Access {
     pub(super) fn new(listen: SocketAddr, hosts: &[String]) -> Result<Self> {
         let token = std::env::var_os(TOKEN_VARIABLE);
         let is_local = listen.ip().is_loopback() && hosts.is_empty();
-        if (token.as_ref()).map_or(!is_local, |token| token.len() < MIN_TOKEN_BYTES) {
+        if token
+            .as_ref()
+            .map_or(!is_local, |token| token.len() < MIN_TOKEN_BYTES)
+        {
             return Err(CliError::usage(format!(
                 "set {TOKEN_VARIABLE} to a secret of at least {MIN_TOKEN_BYTES} characters; only a \
                  loopback address without --allow-host needs no token"
             )));
         }
+
         Ok(Self {
             token_digest: token.map(|token| Sha256::digest(token.as_encoded_bytes()).into()),
             hosts: hosts.to_vec(),
@@ -46,12 +50,14 @@ impl Access {
         if self.token_digest.is_some() && self.token_digest != password_digest(request) {
             return Err((StatusCode::UNAUTHORIZED, "Enter the token as the password."));
         }
+
         if request.method() != Method::GET {
             return Err((
                 StatusCode::METHOD_NOT_ALLOWED,
                 "The dashboard is read-only.",
             ));
         }
+
         Ok(())
     }
 

@@ -32,12 +32,14 @@ fn draw(svg: &mut String, series: &[Series]) -> anyhow::Result<()> {
     let points = || series.iter().flat_map(|(_, points)| points).flatten();
     let seconds = points().map(|p| p.0).fold(MIN_SECONDS, f64::max);
     let top = points().map(|p| p.1).fold(4.0, f64::max) * 1.1;
+
     // Ticks are at round numbers of this unit.
     let unit = if seconds > 2.0 * MIN_SECONDS {
         60.0
     } else {
         1.0
     };
+
     let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
     let mut chart = ChartBuilder::on(&area)
         .margin(10)
@@ -56,6 +58,7 @@ fn draw(svg: &mut String, series: &[Series]) -> anyhow::Result<()> {
         .x_label_formatter(&|x| format_ago(-x * unit))
         .y_label_formatter(&|value| format_compact(*value))
         .draw()?;
+
     for ((_, points), color) in series.iter().zip(COLORS) {
         for run in points.split(Option::is_none).filter(|run| run.len() > 1) {
             let run = run.iter().flatten().map(|(age, y)| (-age / unit, *y));
@@ -63,6 +66,7 @@ fn draw(svg: &mut String, series: &[Series]) -> anyhow::Result<()> {
             chart.draw_series(line.border_style(color.stroke_width(2)))?;
         }
     }
+
     Ok(area.present()?)
 }
 

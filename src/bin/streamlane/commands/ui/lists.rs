@@ -91,7 +91,9 @@ impl Lists {
                 let rows = Arc::new(read(admin, scope, list, find).map_err(|e| e.to_string()));
                 let after = |time: Duration| clock::now_ns() + time.as_nanos() as u64;
                 *next_read_ns = after(READ_INTERVAL);
-                (self.cache.lock()).insert(key.clone(), (after(INTERVAL), Arc::clone(&rows)));
+                self.cache
+                    .lock()
+                    .insert(key.clone(), (after(INTERVAL), Arc::clone(&rows)));
                 Some(rows)
             })
         })
@@ -130,6 +132,7 @@ fn read(admin: &Admin, scope: &Scope, list: List, find: &str) -> streamlane::Res
                     || l.key() == Some(find.as_bytes())
                     || [l.id, l.first_id, l.last_id].into_iter().any(has_id)
             });
+
             let row = |letter| dead_letter(letter, topic, consumer);
             let items = matches.by_ref().take(PAGE_LEN).map(row).collect();
             let next = matches.next().map(|letter| letter.id).or(page.next);
@@ -148,6 +151,7 @@ fn read(admin: &Admin, scope: &Scope, list: List, find: &str) -> streamlane::Res
             (page.items.iter().map(row).collect(), next)
         }
     };
+
     let find = find.into();
     Ok(Page { items, next, find })
 }
@@ -160,7 +164,9 @@ fn find_messages(
     find: &str,
 ) -> streamlane::Result<(Vec<Row>, Option<StreamId>)> {
     let partitions = admin.describe(topic)?.map_or(0, |d| d.partitions.len());
-    let (mut by_id, mut by_key, mut next) = (Vec::new(), Vec::new(), None);
+    let mut by_id = Vec::new();
+    let mut by_key = Vec::new();
+    let mut next = None;
     for partition in 0..partitions as u32 {
         let entries = admin.entries(topic, partition).newest_first();
         let page = entries.page(from, MAX_SEARCHED / partitions)?;
@@ -173,6 +179,7 @@ fn find_messages(
             by_id.extend(page.items.iter().map(message));
         }
     }
+
     by_key.retain(|(id, _)| Some(*id) > next);
     by_key.sort_by_key(|(id, _)| Reverse(*id));
     by_id.extend(by_key.into_iter().map(|(_, row)| row));
@@ -200,12 +207,15 @@ fn message(entry: &StoredEntry) -> Row {
 }
 
 fn scheduled(entry: &ScheduledEntry, command: &str, topic: &str, consumer: &str) -> Row {
-    let (id, partition) = (&entry.id, entry.message.partition());
+    let id = &entry.id;
+    let partition = entry.message.partition();
+
     // The ID is stored data, and `command_line` quotes only names.
     let is_plain = id
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "-:.".contains(c))
         && !id.starts_with('-');
+
     Row {
         id: text(id),
         at: Some(entry.due),
@@ -226,6 +236,7 @@ fn dead_letter(letter: &DeadLetter, topic: &str, consumer: &str) -> Row {
         consumer,
     );
     let replayed = letter.replayed.map_or("", |_| ", replayed");
+
     Row {
         at: letter.id.checked_timestamp(),
         message_type: text(letter.message_type().unwrap_or_default()),

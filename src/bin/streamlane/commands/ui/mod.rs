@@ -103,7 +103,8 @@ struct Dashboard {
 
 impl Ui {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
-        let (settings, timeout) = (global.settings()?, global.timeout);
+        let settings = global.settings()?;
+        let timeout = global.timeout;
         let connect = move || Streams::open(settings.clone()).map(|s| s.admin().timeout(timeout));
         match connect() {
             Err(e) if !e.is_retryable() => return Err(e.into()),
@@ -121,7 +122,8 @@ pub(super) fn serve(
     idle_after: Duration,
     out: &mut Output,
 ) -> Result {
-    let (snapshot, (requests, received)) = (Arc::<RwLock<Snapshot>>::default(), bounded(1));
+    let snapshot = Arc::<RwLock<Snapshot>>::default();
+    let (requests, received) = bounded(1);
     let dashboard = Dashboard {
         access: Access::new(listen, hosts)?,
         snapshot: Arc::clone(&snapshot),
@@ -130,15 +132,18 @@ pub(super) fn serve(
     };
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     let failed = |e| CliError::failed(format!("cannot listen on {listen}: {e}"));
+
     // The server does not report which port it was assigned.
-    let address =
-        (TcpListener::bind(listen).and_then(|probe| probe.local_addr())).map_err(failed)?;
+    let address = TcpListener::bind(listen)
+        .and_then(|probe| probe.local_addr())
+        .map_err(failed)?;
     Server::new(move |request| dashboard.respond(request))
         .bind(address)
         .with_global_timeout(IDLE_TIMEOUT)
         .with_max_concurrent_connections(MAX_CONNECTIONS)
         .spawn()
         .map_err(failed)?;
+
     let monitor = thread::Builder::new().name("monitor".into());
     monitor.spawn(move || monitor::run(&connect, &snapshot, &received, idle_after))?;
     let url = format!("http://{address}/");
@@ -169,6 +174,7 @@ impl Dashboard {
         for (name, value) in HEADERS {
             response = response.header(name, value);
         }
+
         if status == StatusCode::UNAUTHORIZED {
             response = response.header(header::WWW_AUTHENTICATE, "Basic realm=\"streamlane\"");
         }
@@ -192,9 +198,11 @@ impl Dashboard {
     fn page(&self, query: &str) -> std::result::Result<(StatusCode, Content), Rejection> {
         let (scope, list, find) =
             route::parse(query).ok_or((StatusCode::BAD_REQUEST, "Invalid parameters."))?;
+
         // A full channel has the same effect.
         let _ = self.requests.try_send(());
         monitor::wait_for_first_read(&self.snapshot);
+
         let admin = self.snapshot.read().admin_for(&scope);
         let busy = (
             StatusCode::SERVICE_UNAVAILABLE,

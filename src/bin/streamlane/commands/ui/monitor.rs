@@ -66,6 +66,7 @@ pub(super) fn run(
                 requested_ns = clock::now_ns();
             }
         }
+
         // The next viewer must not see an old status.
         let mut snapshot = snapshot.write();
         snapshot.history = std::mem::take(&mut *snapshot).history;
@@ -81,17 +82,22 @@ fn refresh(
     let admin = snapshot.read().admin.clone();
     let admin = admin.map_or_else(|| connect().map(|admin| admin.for_monitoring()), Ok)?;
     snapshot.write().admin = Some(admin.clone());
+
     // The address can change during an outage.
     let is_connected = snapshot.read().is_connected();
     if !is_connected && let Ok(session) = admin.session() {
         snapshot.write().endpoint = session.endpoint().into();
     }
+
     let started_ns = clock::now_ns();
     let overview = Overview::gather(&admin, None, None)?;
     let elapsed = Duration::from_nanos(clock::now_ns() - started_ns);
+
     // A large system is read less often.
     let interval = elapsed.clamp(INTERVAL, MAX_INTERVAL);
-    (snapshot.write()).record(overview, interval + elapsed + MAX_DELAY);
+    snapshot
+        .write()
+        .record(overview, interval + elapsed + MAX_DELAY);
     Ok(interval)
 }
 
@@ -108,7 +114,9 @@ impl Snapshot {
     /// Returns the reason that the data is missing or outdated.
     pub(super) fn outage(&self) -> Option<&str> {
         let is_late = self.expected_ns.is_some_and(|at| clock::now_ns() > at);
-        (self.error.as_deref()).or(is_late.then_some("the server is not replying"))
+        self.error
+            .as_deref()
+            .or(is_late.then_some("the server is not replying"))
     }
 
     /// Returns the age of the data if the next read is taking long.
@@ -129,7 +137,10 @@ impl Snapshot {
 
     pub(super) fn sample(&self, scope: &Scope) -> Sample {
         let samples = self.history.get(scope).into_iter().flatten();
-        (samples.copied().rfind(|sample| sample.at_ns != 0)).unwrap_or_default()
+        samples
+            .copied()
+            .rfind(|sample| sample.at_ns != 0)
+            .unwrap_or_default()
     }
 
     fn record_error(&mut self, error: String) {
@@ -139,7 +150,9 @@ impl Snapshot {
     }
 
     fn interrupt_lines(&mut self) {
-        (self.history.values_mut()).for_each(|samples| samples.push_back(Sample::default()));
+        self.history
+            .values_mut()
+            .for_each(|samples| samples.push_back(Sample::default()));
     }
 
     fn record(&mut self, overview: Overview, valid_for: Duration) {
@@ -161,11 +174,15 @@ impl Snapshot {
                 published,
                 ..sum(at_ns, &consumers)
             };
-            let scopes = (topic.consumers.iter()).map(|c| Scope::consumer(&c.topic, &c.consumer));
+            let scopes = topic
+                .consumers
+                .iter()
+                .map(|c| Scope::consumer(&c.topic, &c.consumer));
             samples.extend(scopes.zip(consumers));
             samples.push((Scope::Topic(topic.name.clone()), total));
             topics.push(total);
         }
+
         samples.push((Scope::All, sum(at_ns, &topics)));
         let mut previous = std::mem::take(&mut self.history);
         for (scope, sample) in samples {
@@ -175,8 +192,10 @@ impl Snapshot {
             history.push_back(sample);
             self.history.insert(scope, history);
         }
+
         self.expected_ns = Some(at_ns + valid_for.as_nanos() as u64);
-        (self.latest, self.error) = (Some((overview, clock::now())), None);
+        self.latest = Some((overview, clock::now()));
+        self.error = None;
     }
 
     /// Does not use the rate tracker, which covers only topics with consumers.
@@ -201,6 +220,9 @@ fn sum(at_ns: u64, parts: &[Sample]) -> Sample {
         published: add(|part| part.published),
         processed: add(|part| part.processed),
         failures: add(|part| part.failures),
-        lag: (parts.iter().filter_map(|part| part.lag)).reduce(u64::saturating_add),
+        lag: parts
+            .iter()
+            .filter_map(|part| part.lag)
+            .reduce(u64::saturating_add),
     }
 }

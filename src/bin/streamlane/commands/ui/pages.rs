@@ -52,6 +52,7 @@ pub(super) fn render(
             }
         }
     };
+
     // Lists are not refreshed automatically, so that their rows do not move.
     (status, layout(snapshot, scope, rows.is_none(), &content))
 }
@@ -118,6 +119,7 @@ fn content(
         Scope::Topic(topic) => (topic, None),
         Scope::Consumer(topic, consumer) => (topic, Some(consumer)),
     };
+
     let topic = overview.topics.iter().find(|topic| topic.name == *name)?;
     let progress = match consumer {
         Some(name) => Some(topic.consumers.iter().find(|c| c.consumer == *name)?),
@@ -146,6 +148,7 @@ fn content(
             ),
         ],
     };
+
     let is_relevant = |p: &&Problem| p.affects(name, consumer.map(String::as_str), None);
     let problems: Vec<_> = overview.problems.iter().filter(is_relevant).collect();
     let current = list.as_ref().map(discriminant);
@@ -183,6 +186,7 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
                     of other clients, run:";
         return empty("No topics yet", text, Some("topics adopt"));
     }
+
     let scope = |topic: &TopicStatus| Scope::Topic(topic.name.clone());
     let count = |topic: &TopicStatus, count: fn(&_) -> u64| {
         format_count(topic.description.as_ref().map(count))
@@ -201,6 +205,7 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
         .column(("Messages", "number"), |t| {
             count(t, TopicDescription::entries)
         });
+
     let dead_letters = overview.consumers().map(|c| c.dead_letters).sum();
     html! {
         div {
@@ -243,6 +248,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
             .as_ref()
             .map_or("-".into(), |o| escape(o.to_string()))
     };
+
     let age = |p: &PartitionProgress| duration(overview::oldest_age(p, consumer.at));
     let partitions = Table::new(&consumer.partitions)
         .column(("Partition", ""), |p| p.partition)
@@ -257,10 +263,12 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         })
         .column(("Oldest unread", "number wide"), age)
         .column(("Lag", "number"), overview::lag);
-    let lanes = consumer
-        .partitions
-        .iter()
-        .flat_map(|p| (p.lanes.iter()).map(|lane| (format!("Partition {}", p.partition), lane)));
+
+    let lanes = consumer.partitions.iter().flat_map(|p| {
+        p.lanes
+            .iter()
+            .map(|lane| (format!("Partition {}", p.partition), lane))
+    });
     let retry_lanes = consumer
         .retry_lanes
         .iter()
@@ -314,6 +322,7 @@ fn list_page(topic: &TopicStatus, scope: &Scope, list: List, rows: &Rows) -> Mar
         List::DeadLetters(_) => (List::DeadLetters(None), "Oldest first", "No dead letters"),
         List::Retries(_) => (List::Retries(None), "By due time", "No scheduled retries"),
     };
+
     let count = topic
         .description
         .as_ref()
@@ -402,6 +411,7 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
         let own = problems.find(|p| p.topic == c.topic && p.consumer.as_ref() == Some(&c.consumer));
         overview::first_cause(c).min(own.map_or(Cause::Healthy, |problem| problem.cause))
     };
+
     // Healthy consumers keep their order, so that their rows do not move.
     all.sort_by_cached_key(|c| state(c) == Cause::Healthy);
     let scope = |c: &ConsumerProgress| Scope::consumer(&c.topic, &c.consumer);
@@ -433,8 +443,14 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
 
 /// Formats the used share of the backlog limit, for one partition or the fullest one.
 fn backlog(topic: &TopicStatus, partition: Option<u32>) -> String {
-    let selected = (topic.backlogs.iter()).filter(|b| partition.is_none_or(|p| p == b.partition));
-    (selected.map(|b| b.percent).max()).map_or("-".into(), |percent| format!("{percent}%"))
+    let selected = topic
+        .backlogs
+        .iter()
+        .filter(|b| partition.is_none_or(|p| p == b.partition));
+    selected
+        .map(|b| b.percent)
+        .max()
+        .map_or("-".into(), |percent| format!("{percent}%"))
 }
 
 fn duration(time: Option<std::time::Duration>) -> String {

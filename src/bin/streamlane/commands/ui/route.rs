@@ -48,6 +48,7 @@ impl Scope {
                 query.extend_pairs([("topic", topic), ("consumer", name)])
             }
         };
+
         if let Some(list) = list {
             let (name, from) = match list {
                 List::Messages(partition, from) => {
@@ -58,10 +59,12 @@ impl Scope {
                 List::DeadLetters(from) => ("dead-letters", from.map(|id| id.to_string())),
                 List::Retries(from) => ("retries", from.map(|n| n.to_string())),
             };
+
             query.append_pair("list", name);
             query.extend_pairs(from.map(|from| ("from", from)));
             query.extend_pairs((!find.is_empty()).then_some(("find", find)));
         }
+
         format!("?{}", query.finish())
     }
 }
@@ -74,6 +77,7 @@ pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>, String)> {
             return None;
         }
     }
+
     let mut take = |name: &str| parameters.remove(name);
     let scope = match (take("topic"), take("consumer")) {
         (None, None) => Scope::All,
@@ -93,6 +97,7 @@ pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>, String)> {
         }
         _ => return None,
     };
+
     let is_searchable = matches!(list, Some(List::Messages(..) | List::DeadLetters(_)));
     let find = is_searchable.then(|| take("find")).flatten();
     let is_too_far =

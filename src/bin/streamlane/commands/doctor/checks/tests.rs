@@ -73,6 +73,7 @@ fn checks_persistence_settings() {
             "{config:?}"
         );
     }
+
     let without_config = facts(&[("aof_enabled", "0")], &[]);
     assert_eq!(status(&persistence(&without_config), "persistence"), Warn);
     for field in [
@@ -91,7 +92,10 @@ fn checks_persistence_settings() {
 #[test]
 fn checks_memory_usage_and_eviction_policy() {
     let mb = |n: u64| (n << 20).to_string();
-    let (limit, low, near, high) = (mb(100), mb(74), mb(75), mb(80));
+    let limit = mb(100);
+    let low = mb(74);
+    let near = mb(75);
+    let high = mb(80);
     for (used, limit, expected) in [
         (&low, &*limit, Fine),
         (&near, &limit, Warn),
@@ -101,6 +105,7 @@ fn checks_memory_usage_and_eviction_policy() {
         let found = run_checks(&facts(&[("used_memory", used)], &[("maxmemory", limit)]));
         assert_eq!(status(&found, "memory"), expected, "{used} of {limit}");
     }
+
     for (policy, limit, evicted, expected) in [
         ("noeviction", "1", "0", Fine),
         ("allkeys-lru", "1", "0", Error),
@@ -116,6 +121,7 @@ fn checks_memory_usage_and_eviction_policy() {
             "{policy} {limit} {evicted}"
         );
     }
+
     let silent = run_checks(&ServerFacts::default());
     assert_eq!(
         (status(&silent, "memory"), status(&silent, "eviction")),
@@ -142,6 +148,7 @@ fn checks_role_and_connection_limits() {
     ] {
         assert_eq!(role(&facts(info, &[])).status, expected, "{info:?}");
     }
+
     for (clients, expected) in [("79", Fine), ("80", Error)] {
         let found = connections(&facts(
             &[("connected_clients", clients), ("maxclients", "100")],
@@ -158,6 +165,7 @@ fn missing_permissions_suggest_acl_setuser() {
         command,
         access: held,
     };
+
     let no = || Access::Denied("no permissions".into());
     let found = permissions(
         Some("svc"),
@@ -201,6 +209,7 @@ fn checks_clock_skew_and_latency_thresholds() {
         assert_eq!(found.status, expected, "{ahead_ms} {within_ms}");
     }
     assert_eq!(clock(None).status, Unknown);
+
     for (us, expected) in [(9_999, Fine), (10_000, Warn), (10_000_000, Warn)] {
         let elapsed = Duration::from_micros(us);
         let found = latency(
@@ -231,6 +240,7 @@ fn expiring_topic_keys_are_errors() {
             expiring,
         })
     };
+
     assert_eq!(status(&of(0, &[]), "topic"), Error);
     assert_eq!(status(&of(2, &[]), "topic"), Fine);
     let found = of(2, &[("a", 60), ("b", 1)]);
