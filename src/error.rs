@@ -524,10 +524,10 @@ impl Error {
     pub(crate) fn reason(&self) -> impl fmt::Display {
         fmt::from_fn(|f| {
             f.write_str(&self.0.message)?;
-            self.0
-                .source
-                .iter()
-                .try_for_each(|source| write!(f, ": {source}"))
+            if let Some(source) = &self.0.source {
+                write!(f, ": {source}")?;
+            }
+            Ok(())
         })
     }
 }
@@ -546,15 +546,16 @@ impl fmt::Display for Error {
         write!(f, ": {}", self.reason())?;
         match e.outcome {
             // The message already states what was stored.
-            _ if e.kind == ErrorKind::NotDurable => Ok(()),
-            Outcome::NotApplied => Ok(()),
-            Outcome::Applied => f.write_str(" (it was applied)"),
-            Outcome::Unknown => f.write_str(" (it may have been applied)"),
-        }?;
+            _ if e.kind == ErrorKind::NotDurable => {}
+            Outcome::NotApplied => {}
+            Outcome::Applied => f.write_str(" (it was applied)")?,
+            Outcome::Unknown => f.write_str(" (it may have been applied)")?,
+        }
 
-        e.acl_advice
-            .iter()
-            .try_for_each(|advice| write!(f, "; {advice}"))
+        if let Some(advice) = &e.acl_advice {
+            write!(f, "; {advice}")?;
+        }
+        Ok(())
     }
 }
 

@@ -24,13 +24,15 @@ fn in_child<T>(inherited: T, child: impl FnOnce(T)) -> T {
     if pid == 0 {
         // SAFETY: no preconditions. Kills a child that hangs.
         unsafe { libc::alarm(60) };
-        panic::set_hook(Box::new(|info| drop(writeln!(io::stderr(), "{info}"))));
+        panic::set_hook(Box::new(|info| {
+            let _ = writeln!(io::stderr(), "{info}");
+        }));
         let failed = panic::catch_unwind(AssertUnwindSafe(|| child(inherited))).is_err();
         // SAFETY: no preconditions.
         unsafe { libc::_exit(failed.into()) };
     }
-    let mut status = -1;
 
+    let mut status = -1;
     // SAFETY: `status` is valid for writes.
     unsafe { libc::waitpid(pid, &raw mut status, 0) };
     assert_eq!(status, 0);

@@ -43,8 +43,10 @@ impl RawConnection {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca)?)?;
         #[allow(deprecated, reason = "selects the same provider as the library")]
-        let config = rustls::ClientConfig::builder().with_root_certificates(roots);
-        let config = config.with_no_client_auth().into();
+        let config = rustls::ClientConfig::builder()
+            .with_root_certificates(roots)
+            .with_no_client_auth()
+            .into();
         let session = rustls::ClientConnection::new(config, "localhost".try_into()?)?;
         let tcp = Self::tcp(port)?;
         let stream = rustls::StreamOwned::new(session, tcp.socket);
@@ -119,7 +121,7 @@ impl RawConnection {
                     return Err(server_error(&self.buffer[..self.filled]));
                 }
                 at = end;
-                left = left - 1;
+                left -= 1;
             }
 
             if left == 0 {
@@ -136,7 +138,9 @@ impl RawConnection {
         cursor: &mut Vec<u8>,
         mut each: impl FnMut(&[u8]),
     ) -> io::Result<usize> {
-        self.scan(cursor, |bytes, (at, len)| each(&bytes[at..][..len]))
+        self.scan(cursor, |bytes, Span { start, len }| {
+            each(&bytes[start..][..len]);
+        })
     }
 
     /// Like [`entries`](Self::entries), for an `XREADGROUP` reply that may follow an `XACK` reply.
@@ -154,12 +158,12 @@ impl RawConnection {
             at = header(&self.buffer[..self.filled], 0).map_or(0, |(_, end)| end);
         }
 
-        self.scan_from(at, &mut Vec::new(), |bytes, (id, len), (body, size)| {
+        self.scan_from(at, &mut Vec::new(), |bytes, id, body| {
             // Writing to a `Vec` cannot fail.
-            let _ = write!(ids, "${len}\r\n");
-            ids.extend_from_slice(&bytes[id..][..len]);
+            let _ = write!(ids, "${}\r\n", id.len);
+            ids.extend_from_slice(&bytes[id.start..][..id.len]);
             ids.extend_from_slice(b"\r\n");
-            each(&bytes[body..][..size]);
+            each(&bytes[body.start..][..body.len]);
         })
     }
 
@@ -167,21 +171,21 @@ impl RawConnection {
     pub(crate) fn index(
         &mut self,
         cursor: &mut Vec<u8>,
-        spans: &mut Vec<(usize, usize)>,
+        spans: &mut Vec<Span>,
     ) -> io::Result<usize> {
         spans.clear();
         self.scan(cursor, |_, span| spans.push(span))
     }
 
     /// Returns an indexed body. Spans are valid until the next reply is received.
-    pub(crate) fn body(&mut self, (at, len): (usize, usize)) -> &mut [u8] {
-        &mut self.buffer[at..][..len]
+    pub(crate) fn body(&mut self, Span { start, len }: Span) -> &mut [u8] {
+        &mut self.buffer[start..][..len]
     }
 
     fn scan(
         &mut self,
         cursor: &mut Vec<u8>,
-        mut each: impl FnMut(&[u8], (usize, usize)),
+        mut each: impl FnMut(&[u8], Span),
     ) -> io::Result<usize> {
         self.scan_from(0, cursor, |bytes, _, body| each(bytes, body))
     }
@@ -192,7 +196,7 @@ impl RawConnection {
         &mut self,
         from: usize,
         cursor: &mut Vec<u8>,
-        mut each: impl FnMut(&[u8], (usize, usize), (usize, usize)),
+        mut each: impl FnMut(&[u8], Span, Span),
     ) -> io::Result<usize> {
         let mut at = 0;
         let mut left = None;
@@ -218,9 +222,9 @@ impl RawConnection {
                     && let Some(e) = entry(bytes, at)
                 {
                     each(bytes, e.id, e.body);
-                    id = e.id.0..e.id.0 + e.id.1;
+                    id = e.id.start..e.id.start + e.id.len;
                     at = e.end;
-                    *left = *left - 1;
+                    *left -= 1;
                 }
 
                 if *left == 0 {
@@ -268,10 +272,17 @@ fn first_entry(bytes: &[u8]) -> Option<(usize, usize)> {
     Some((entries, n))
 }
 
-/// The `(offset, length)` spans of an entry, and its end offset.
+/// A part of a reply.
+#[derive(Clone, Copy)]
+pub(crate) struct Span {
+    start: usize,
+    len: usize,
+}
+
+/// The spans of an entry, and its end offset.
 struct Entry {
-    id: (usize, usize),
-    body: (usize, usize),
+    id: Span,
+    body: Span,
     end: usize,
 }
 
@@ -279,14 +290,14 @@ struct Entry {
 fn entry(bytes: &[u8], at: usize) -> Option<Entry> {
     let (_, at) = header(bytes, at)?;
     let (len, text) = header(bytes, at)?;
-    let id = (text, len);
+    let id = Span { start: text, len };
     let (fields, mut at) = header(bytes, text + len + 2)?;
-    let mut body = (at, 0);
+    let mut body = Span { start: at, len: 0 };
     for _ in 0..fields / 2 {
         let (name_len, name) = header(bytes, at)?;
         let (len, value) = header(bytes, name + name_len + 2)?;
         if *bytes.get(name)? == b'b' {
-            body = (value, len);
+            body = Span { start: value, len };
         }
         at = value + len + 2;
     }

@@ -79,8 +79,12 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
             .try_for_each(|id| id.map(drop))?;
     }
 
-    let consumer = streams.consumer(TOPIC).name(setup::group()).delivery(mode);
-    let consumer = consumer.handler(|_: &Message<'_>| Ok(())).start()?;
+    let consumer = streams
+        .consumer(TOPIC)
+        .name(setup::group())
+        .delivery(mode)
+        .handler(|_: &Message<'_>| Ok(()))
+        .start()?;
     consumer.drain(Duration::from_mins(5))?;
 
     let lease_port = cluster.owner(TOPIC)?.port();
@@ -93,7 +97,8 @@ fn run(bench: &Bench, cluster: &PrivateCluster, mode: Delivery) -> BenchResult<V
         results[2] += cpu;
     }
 
-    drop((consumer, publisher));
+    drop(consumer);
+    drop(publisher);
     streams.admin().delete(TOPIC).discard().force().apply()?;
     Ok(results)
 }

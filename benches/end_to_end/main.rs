@@ -90,24 +90,21 @@ impl Bench {
         // The baselines trim with each `XADD`, and most topics have no consumer.
         let dropping = || TopicSettings::default().when_full(WhenFull::DropOldest);
         let topic = || dropping().partitions(1);
-        let settings = [latency::TOPIC, publish::TOPIC, contention::TOPIC]
-            .into_iter()
-            .fold(Settings::default(), |s, name| {
-                s.with_topic(name, topic().max_len(MAX_LEN))
-            });
-        let settings = options.bodies.iter().fold(settings, |s, body| {
-            s.with_topic(drain::topic(*body), topic().max_len(100_000_000))
-        });
-        let several = options.lanes.iter().map(|n| (lanes::topic(*n), *n));
-        let several = several.chain([(overhead::TOPIC.to_owned(), overhead::LANES)]);
-        let settings = several.fold(settings, |s, (name, n)| {
-            s.with_topic(name, dropping().partitions(n).max_len(100_000_000))
-        });
-        let settings = [drain::DOCUMENTS, drain::QUEUE, large_messages::TOPIC]
-            .into_iter()
-            .fold(settings, |s, name| {
-                s.with_topic(name, topic().max_len(100_000_000))
-            });
+        let unlimited = |partitions| dropping().partitions(partitions).max_len(100_000_000);
+        let mut settings = Settings::default();
+        for name in [latency::TOPIC, publish::TOPIC, contention::TOPIC] {
+            settings = settings.with_topic(name, topic().max_len(MAX_LEN));
+        }
+        for &body in &options.bodies {
+            settings = settings.with_topic(drain::topic(body), unlimited(1));
+        }
+        for &count in &options.lanes {
+            settings = settings.with_topic(lanes::topic(count), unlimited(count));
+        }
+        settings = settings.with_topic(overhead::TOPIC, unlimited(overhead::LANES));
+        for name in [drain::DOCUMENTS, drain::QUEUE, large_messages::TOPIC] {
+            settings = settings.with_topic(name, unlimited(1));
+        }
 
         let buffer = PublisherSettings::new(publish::TOPIC).buffer_size(publish::QUEUE);
         let settings = settings.with_publisher(buffer).url(url);

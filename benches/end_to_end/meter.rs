@@ -65,10 +65,9 @@ impl Meter {
     /// Waits until all lanes are done.
     pub(crate) fn wait(&self) -> BenchResult<()> {
         let mut marks = self.0.marks.lock();
-        let ended = || "timed out waiting for messages".into();
         while marks.last.is_none() {
             if self.0.ended.wait_for(&mut marks, TIMEOUT).timed_out() {
-                return Err(ended());
+                return Err("timed out waiting for messages".into());
             }
         }
         Ok(())
@@ -88,9 +87,9 @@ impl Meter {
         }
 
         let marks = self.0.marks.lock();
-        let (Some((from, before)), Some((to, after))) = (marks.first, marks.last) else {
-            return Err("the measurement is incomplete".into());
-        };
+        let incomplete = "the measurement is incomplete";
+        let (from, before) = marks.first.ok_or(incomplete)?;
+        let (to, after) = marks.last.ok_or(incomplete)?;
 
         let n = (to - from) as f64;
         Ok(vec![

@@ -89,7 +89,7 @@ impl Options {
 
         // Only `cargo bench` passes `--bench`, so `cargo test --benches` runs in smoke mode.
         let measures = given("--bench") && !given("--smoke");
-        let mut o = if measures {
+        let mut options = if measures {
             Self::default()
         } else {
             Self::smoke()
@@ -100,30 +100,30 @@ impl Options {
             match arg.as_str() {
                 "--bench" | "--smoke" => {}
                 "--help" | "-h" => return Ok(None),
-                "--unix" => o.unix = true,
-                "--tls" => o.tls = true,
-                "--cores" => o.cores = value()?.parse()?,
-                "--rounds" => o.rounds = value()?.parse()?,
-                "--bodies" => o.bodies = list(&value()?)?,
-                "--counts" => o.counts = list(&value()?)?,
-                "--threads" => o.threads = list(&value()?)?,
-                "--lanes" => o.lanes = list(&value()?)?,
-                "--entries" => o.entries = value()?.parse()?,
-                "--only" => o.only = Some(value()?),
+                "--unix" => options.unix = true,
+                "--tls" => options.tls = true,
+                "--cores" => options.cores = value()?.parse()?,
+                "--rounds" => options.rounds = value()?.parse()?,
+                "--bodies" => options.bodies = list(&value()?)?,
+                "--counts" => options.counts = list(&value()?)?,
+                "--threads" => options.threads = list(&value()?)?,
+                "--lanes" => options.lanes = list(&value()?)?,
+                "--entries" => options.entries = value()?.parse()?,
+                "--only" => options.only = Some(value()?),
                 _ => return Err(format!("{arg}: no such option; see --help").into()),
             }
         }
 
-        if o.rounds == 0 || o.threads.contains(&0) || o.lanes.contains(&0) {
+        if options.rounds == 0 || options.threads.contains(&0) || options.lanes.contains(&0) {
             return Err("--rounds, --threads and --lanes must be at least 1".into());
         }
-        if o.tls && o.unix {
+        if options.tls && options.unix {
             return Err("--tls cannot be combined with --unix".into());
         }
-        if o.bodies.iter().any(|b| *b < 64) {
+        if options.bodies.iter().any(|b| *b < 64) {
             return Err("--bodies must be at least 64".into());
         }
-        Ok(Some(o))
+        Ok(Some(options))
     }
 
     /// Returns the stream length for this body size.

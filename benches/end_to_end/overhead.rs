@@ -74,19 +74,24 @@ fn flushes(bench: &Bench) -> BenchResult<Vec<f64>> {
     server.command(&["CONFIG", "SET", "slowlog-log-slower-than", "10000"])?;
     consumer.stop();
     let n = calls.len() as f64;
-    let sum = |f: fn(&(f64, f64)) -> f64| calls.iter().map(f).sum::<f64>();
-    let slowest = calls.iter().map(|c| c.0).fold(0.0, f64::max);
+    let sum = |f: fn(&CommitCall) -> f64| calls.iter().map(f).sum::<f64>();
+    let slowest = calls.iter().map(|c| c.micros).fold(0.0, f64::max);
 
     Ok(vec![
         n / seconds,
-        sum(|c| c.1) / n,
-        sum(|c| c.0) / n,
+        sum(|c| c.positions) / n,
+        sum(|c| c.micros) / n,
         slowest,
     ])
 }
 
-/// Returns the duration in microseconds and the position count of each commit.
-fn commits(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
+struct CommitCall {
+    micros: f64,
+    positions: f64,
+}
+
+/// Returns the commits in `SLOWLOG`.
+fn commits(server: &PrivateServer) -> BenchResult<Vec<CommitCall>> {
     let log = server.command(&["SLOWLOG", "GET", "-1"])?;
     let calls = log.items().iter().filter_map(|entry| {
         let [_, _, took, words, ..] = entry.items() else {
@@ -107,7 +112,10 @@ fn commits(server: &PrivateServer) -> BenchResult<Vec<(f64, f64)>> {
 
         // Nine fixed arguments are followed by three per position.
         let positions = words.saturating_sub(9) / 3;
-        commits.then(|| (took.int().unwrap_or_default() as f64, positions as f64))
+        commits.then(|| CommitCall {
+            micros: took.int().unwrap_or_default() as f64,
+            positions: positions as f64,
+        })
     });
     let calls: Vec<_> = calls.collect();
     if calls.is_empty() {

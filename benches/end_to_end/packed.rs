@@ -149,9 +149,10 @@ fn buffered(
     let call = || {
         records.iter().try_for_each(|r| publisher.enqueue(r))?;
         let is_stored = publisher.flush(Duration::from_secs(10)).is_clean();
-        is_stored
-            .then_some(())
-            .ok_or_else(|| "messages were not stored".into())
+        if !is_stored {
+            return Err("messages were not stored".into());
+        }
+        Ok(())
     };
     Ok(throughput(&run_single(bench, TICKS, call)?))
 }

@@ -49,7 +49,9 @@ struct IdleService {
     partitions: usize,
     /// Excludes one thread per partition.
     threads: usize,
-    _handles: (Vec<Publisher>, Vec<Consumer>, Streams),
+    _publishers: Vec<Publisher>,
+    _consumers: Vec<Consumer>,
+    _streams: Streams,
     server: PrivateServer,
 }
 
@@ -82,7 +84,9 @@ impl IdleService {
             label,
             partitions,
             threads: threads()?.saturating_sub(before + partitions),
-            _handles: (publishers, consumers, streams),
+            _publishers: publishers,
+            _consumers: consumers,
+            _streams: streams,
             server,
         })
     }
@@ -104,7 +108,9 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
     let start = Instant::now();
     let mut readings = vec![Vec::new(); services.len()];
     for round in 0..=options.rounds {
-        thread::sleep(options.idle_window * u32::from(round > 0));
+        if round > 0 {
+            thread::sleep(options.idle_window);
+        }
         for (IdleService { server, .. }, readings) in services.iter().zip(&mut readings) {
             let [commands, user, system] = info(
                 server,
@@ -252,13 +258,13 @@ fn idle_latency(bench: &Bench) -> BenchResult<()> {
             alone()
         }),
     ];
-    let s = report::measure(bench.options.rounds, &mut cases)?;
+    let results = report::measure(bench.options.rounds, &mut cases)?;
     print_header("idle latency, us");
 
     let lanes = bench.options.idle_consumers * PARTITIONS;
     for (c, p) in TAILS.iter().enumerate() {
         let label = format!("blocking publish p{p}, beside {lanes} idle lanes against none");
-        print_row(&label, c, &s[2], &s[0], &s[1]);
+        print_row(&label, c, &results[2], &results[0], &results[1]);
     }
     Ok(())
 }
@@ -275,20 +281,20 @@ fn throughput(bench: &Bench) -> BenchResult<()> {
                 publish::shared_batches(bench, body, count as usize)
             }),
         ];
-        let s = report::measure(bench.options.rounds, &mut cases)?;
+        let results = report::measure(bench.options.rounds, &mut cases)?;
         for c in [0, 3, 4] {
             let label = format!(
                 "batches of {count} against an untrimmed pipeline, {}",
                 load::COLUMNS[c]
             );
-            print_row(&label, c, &s[2], &s[0], &s[1]);
+            print_row(&label, c, &results[2], &results[0], &results[1]);
         }
 
-        let s = drain::work_queue(bench, body, count)?;
-        for (handler, samples) in [("batch", &s[2]), ("message", &s[3])] {
+        let results = drain::work_queue(bench, body, count)?;
+        for (handler, samples) in [("batch", &results[2]), ("message", &results[3])] {
             for (c, unit) in drain::COLUMNS.iter().enumerate() {
                 let label = format!("work queue, batches of {count}, {handler} handler, {unit}");
-                print_row(&label, c, samples, &s[0], &s[1]);
+                print_row(&label, c, samples, &results[0], &results[1]);
             }
         }
     }
@@ -335,7 +341,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
         Case::new("streamlane", || percentiles(bench, Client::Streamlane)),
         Case::new("redis crate", || percentiles(bench, Client::RedisCrate)),
     ];
-    let s = report::measure(bench.options.rounds, &mut cases)?;
+    let results = report::measure(bench.options.rounds, &mut cases)?;
     let paths = [
         ("blocking publish", 0),
         ("publish to handler", PERCENTILES.len()),
@@ -350,9 +356,9 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
             print_row(
                 &format!("{path} p{p} against a bare socket"),
                 c,
-                &s[2],
-                &s[0],
-                &s[1],
+                &results[2],
+                &results[0],
+                &results[1],
             );
         }
     }
@@ -365,7 +371,7 @@ fn tail_latency(bench: &Bench) -> BenchResult<()> {
         );
         println!("|---|{}", "---|".repeat(PERCENTILES.len()));
 
-        for (case, samples) in cases.iter().zip(&s) {
+        for (case, samples) in cases.iter().zip(&results) {
             let cells = (first..first + PERCENTILES.len()).map(|c| spread(&column(samples, c)));
             println!(
                 "| {} | {} |",

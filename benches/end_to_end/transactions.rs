@@ -37,9 +37,8 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     if bench.options.tls {
         return Ok(()); // The `redis` crate is built without TLS.
     }
-    [10_000, 10]
-        .into_iter()
-        .try_for_each(|accounts| measure_wallet(bench, accounts))
+    measure_wallet(bench, 10_000)?;
+    measure_wallet(bench, 10)
 }
 
 /// Opens a client whose `source` keeps all messages.
@@ -103,7 +102,7 @@ fn measure_wallet(bench: &Bench, accounts: u64) -> BenchResult<()> {
 fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64>> {
     type Entries = Vec<(String, HashMap<String, Vec<u8>>)>;
 
-    let mut c = redis::Client::open(url)?.get_connection()?;
+    let mut connection = redis::Client::open(url)?.get_connection()?;
     let source = baseline::stream(source);
     let receipts = baseline::stream(OUTPUTS[0]);
     let mut cursor = "0-0".to_owned();
@@ -112,12 +111,13 @@ fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64
 
     while done < messages {
         let read = ("COUNT", BATCH, "STREAMS", &source, &cursor);
-        let ((_, entries),): ((String, Entries),) = redis::cmd("XREAD").arg(read).query(&mut c)?;
+        let ((_, entries),): ((String, Entries),) =
+            redis::cmd("XREAD").arg(read).query(&mut connection)?;
         let key_of = |fields: &HashMap<_, Vec<u8>>| [&b"wallets:"[..], &fields["k"]].concat();
         let keys: BTreeSet<_> = entries.iter().map(|(_, fields)| key_of(fields)).collect();
         let mut load = redis::pipe();
         load.cmd("WATCH").arg("wallet-position").arg(&keys).ignore();
-        let (values,): (Vec<Option<u64>>,) = load.cmd("MGET").arg(&keys).query(&mut c)?;
+        let (values,): (Vec<Option<u64>>,) = load.cmd("MGET").arg(&keys).query(&mut connection)?;
 
         let values = values.into_iter().map(Option::unwrap_or_default);
         let mut balances: HashMap<_, _> = keys.into_iter().zip(values).collect();
@@ -138,7 +138,7 @@ fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64
             .ignore();
         commit
             .atomic()
-            .query::<Option<()>>(&mut c)?
+            .query::<Option<()>>(&mut connection)?
             .ok_or("conflict")?;
         done += entries.len() as u64;
     }
@@ -220,7 +220,8 @@ fn run(
     let (sender, times) = mpsc::channel();
     let builder = builder.name(setup::group()).batch_size(BATCH);
     let builder = builder.transactional_handler(move |m, tx| {
-        if [0, measured].contains(&calls.fetch_add(1, Relaxed)) {
+        let call = calls.fetch_add(1, Relaxed);
+        if call == 0 || call == measured {
             let _ = sender.send(Instant::now());
         }
         handle(m, tx)

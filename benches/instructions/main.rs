@@ -79,8 +79,12 @@ fn main() -> ExitCode {
 
 /// Prints the counts and returns `false` if any path regressed.
 fn count(args: &[&str]) -> BenchResult<bool> {
-    let only = args.iter().position(|a| *a == "--only");
-    let only = only.and_then(|i| args.get(i + 1)).copied().unwrap_or("");
+    let only = args
+        .iter()
+        .position(|a| *a == "--only")
+        .and_then(|i| args.get(i + 1))
+        .copied()
+        .unwrap_or("");
     let server = PrivateServer::start()?;
     paths::prepare(&server)?;
     let stub = StubServer::start(&server)?;
@@ -95,8 +99,7 @@ fn count(args: &[&str]) -> BenchResult<bool> {
         let each = many.saturating_sub(few) as f64 / (MANY - FEW) as f64;
         let comparison = expected.compare(path.name, each);
         passed &= comparison != Comparison::Regressed;
-        let baseline = expected.of(path.name);
-        let baseline = baseline.map_or("-".into(), |n| n.to_string());
+        let baseline = expected.of(path.name).map_or("-".into(), |n| n.to_string());
         println!("| {} | {baseline} | {each:.0} | {comparison} |", path.name);
         expected.update(path.name, each);
     }

@@ -31,8 +31,8 @@ fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<(
     let mut filled = 0;
     let mut out = Vec::new();
 
-    // The number of commands in the open transaction.
     let mut appended = 0;
+    // The number of commands in the open transaction.
     let mut queued = None;
     loop {
         match connection.read(&mut input[filled..])? {

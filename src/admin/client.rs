@@ -241,9 +241,8 @@ impl<'a> TopicClient<'a> {
     pub(super) fn is_co_located(&mut self) -> Result<bool> {
         // One at a time, because the second key may be on an unrelated cluster node.
         for co_located in [true, false] {
-            if self.run(&commands::exists(
-                self.keys.stream(self.topic, 0, co_located),
-            ))? {
+            let stream = self.keys.stream(self.topic, 0, co_located);
+            if self.run(&commands::exists(stream))? {
                 return Ok(co_located);
             }
         }
@@ -347,7 +346,7 @@ impl<'a> TopicClient<'a> {
             partition,
             key: stream.as_bytes(),
         };
-        let by = self.deadline();
+        let deadline = self.deadline();
 
         measure(
             self.connection,
@@ -355,7 +354,7 @@ impl<'a> TopicClient<'a> {
             readers,
             limits,
             partitions as u64,
-            by,
+            deadline,
         )
     }
 
@@ -374,13 +373,12 @@ impl<'a> TopicClient<'a> {
         let keys = self.keys;
         let topic = self.topic;
         let field = format!("{partition}:processed");
-        let stored = self.pipeline((
+        let (ranges, position) = self.pipeline((
             commands::hget::<Vec<u8>>(keys.positions_meta(topic, consumer), field),
             commands::hget::<Vec<u8>>(keys.positions(topic, consumer), partition),
         ))?;
-        let ranges = stored
-            .0
-            .zip(stored.1)
+        let ranges = ranges
+            .zip(position)
             .and_then(|(ranges, at)| ProcessedRanges::parse(&ranges, &at));
         Ok(ranges.unwrap_or_default())
     }
@@ -403,7 +401,8 @@ impl<'a> TopicClient<'a> {
     pub(super) fn has_entry_between(
         &mut self,
         key: &str,
-        (after, before): (StreamId, StreamId),
+        after: StreamId,
+        before: StreamId,
     ) -> Result<bool> {
         let first = commands::first_id(key, after.next(), before.before());
         Ok(self.run(&first)?.is_some())
@@ -414,7 +413,8 @@ impl<'a> TopicClient<'a> {
     pub(super) fn count(
         &mut self,
         key: &str,
-        (mut after, upto): (StreamId, StreamId),
+        mut after: StreamId,
+        upto: StreamId,
         stream: &StreamInfo,
         cap: u64,
         until: Deadline,
@@ -427,10 +427,15 @@ impl<'a> TopicClient<'a> {
         }
 
         if stream.is_packed {
-            let range = (after, upto);
             let timeout = self.timeout();
-            let n =
-                commands::count_packed(self.connection, key.as_bytes(), range, stream, timeout)?;
+            let n = commands::count_packed(
+                self.connection,
+                key.as_bytes(),
+                after,
+                upto,
+                stream,
+                timeout,
+            )?;
             return Ok((n.unwrap_or(0), n.is_some()));
         }
 

@@ -77,16 +77,12 @@ impl<'a> ConsumerLoader<'a> {
         name: &str,
     ) -> Result<ConsumerState> {
         let registered = self.registry.get(name).copied();
-        let mode = match registered {
-            Some(mode) => mode,
-            None if self
-                .groups(client)?
-                .iter()
-                .any(|all| find(all, name).is_some()) =>
-            {
-                CommitMode::Group
-            }
-            None => CommitMode::Positions,
+        let mode = if let Some(mode) = registered {
+            mode
+        } else if self.has_group(client, name)? {
+            CommitMode::Group
+        } else {
+            CommitMode::Positions
         };
 
         Ok(ConsumerState {
@@ -106,6 +102,11 @@ impl<'a> ConsumerLoader<'a> {
             self.groups = Some(client.run_all(self.streams, commands::xinfo_groups)?);
         }
         Ok(self.groups.as_deref().unwrap_or_default())
+    }
+
+    fn has_group(&mut self, client: &mut TopicClient<'_>, name: &str) -> Result<bool> {
+        let groups = self.groups(client)?;
+        Ok(groups.iter().any(|all| find(all, name).is_some()))
     }
 
     fn position_progress(

@@ -76,11 +76,14 @@ impl AdminContext {
         let rules = AclRules::of(AclRole::Admin).keys(self.keys.prefix());
         let target = self.target.for_slot(slot_of(key)).with_acl(rules);
         follow_redirects(&target, deadline, || {
-            let mut c = self.connect_to(&target, deadline)?;
-            let probe = commands::exists(key);
-            match c.is_in_cluster().then(|| probe.run(&mut c, deadline)) {
-                Some(Err(e)) if e.server_code() == Some("MOVED") => Err(e),
-                _ => Ok(c),
+            let mut connection = self.connect_to(&target, deadline)?;
+            if !connection.is_in_cluster() {
+                return Ok(connection);
+            }
+
+            match commands::exists(key).run(&mut connection, deadline) {
+                Err(e) if e.server_code() == Some("MOVED") => Err(e),
+                _ => Ok(connection),
             }
         })
     }

@@ -167,21 +167,20 @@ impl PendingMessages {
         let consumer = self.operation.consumer();
         let member = self.member.as_deref();
         let (numbers, streams) = group_streams(client, consumer, self.partition)?;
-        let (partition, mut at) = from.unwrap_or((0, StreamId::MIN));
+        let (first_partition, mut at) = from.unwrap_or((0, StreamId::MIN));
         let mut messages = Vec::new();
         let mut requests = 0;
-        for (p, stream) in numbers
-            .iter()
-            .zip(&streams)
-            .filter(|(p, _)| **p >= partition)
-        {
-            if *p != partition {
+        for (&partition, stream) in numbers.iter().zip(&streams) {
+            if partition < first_partition {
+                continue;
+            }
+            if partition > first_partition {
                 at = StreamId::MIN;
             }
 
             loop {
                 if messages.len() == limit || requests == MAX_REQUESTS_PER_PAGE {
-                    let next = Some((*p, at));
+                    let next = Some((partition, at));
                     return Ok(Page {
                         items: messages,
                         next,
@@ -190,21 +189,24 @@ impl PendingMessages {
                 requests += 1;
 
                 // Avoid the IDLE option: it can scan the whole pending entries list in one call.
-                let range = (at, StreamId::MAX);
+                let range = at..=StreamId::MAX;
                 let request = commands::xpending(stream, consumer, range, XPENDING_COUNT, member);
                 let found = client.run(&request.allow_missing())?;
                 let is_last = found.len() < XPENDING_COUNT;
-                at = found.last().map_or(at, |m| m.id.next());
+                at = found.last().map_or(at, |entry| entry.id.next());
 
-                for m in found.into_iter().filter(|m| m.idle >= self.min_idle) {
+                for entry in found
+                    .into_iter()
+                    .filter(|entry| entry.idle >= self.min_idle)
+                {
                     if messages.len() == limit {
-                        let next = Some((*p, m.id));
+                        let next = Some((partition, entry.id));
                         return Ok(Page {
                             items: messages,
                             next,
                         });
                     }
-                    messages.push(PendingMessage::new(*p, m));
+                    messages.push(PendingMessage::new(partition, entry));
                 }
 
                 if is_last {

@@ -11,6 +11,8 @@
 // - `operation`: the options that all builders have, and `run`.
 // - `client`: queries about one topic.
 // - `members`, `unprocessed`: find running instances and messages that a deletion would discard.
+// - `consumer_state`: loads the stored progress and leases of a consumer.
+// - `session`: runs arbitrary commands.
 // - `paging`: reply and page sizes.
 
 mod client;

@@ -26,6 +26,17 @@ pub(super) struct Operation {
     per_round_trip: bool,
 }
 
+/// Descriptions of the effects that a change may have only on request.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Effects<'a> {
+    /// The active users of the topic or consumer.
+    pub(super) users: &'a [String],
+    /// The unprocessed messages that would be lost.
+    pub(super) discarded: &'a [String],
+    /// The processed messages that would be delivered again.
+    pub(super) repeated: &'a [String],
+}
+
 impl Operation {
     pub(super) fn new(admin: &Admin, topic: impl Into<String>) -> Self {
         Self {
@@ -57,13 +68,12 @@ impl Operation {
         self.consumer.as_deref().unwrap_or_default()
     }
 
-    /// Fails with every effect that was not allowed. The lists describe the active users, the unprocessed messages
-    /// that would be lost, and the processed messages that would be delivered again.
-    pub(super) fn check(&self, [users, discarded, repeated]: [&[String]; 3]) -> Result<()> {
+    /// Fails with every effect that was not allowed.
+    pub(super) fn check(&self, effects: Effects<'_>) -> Result<()> {
         let effects = [
-            (users, self.force, "affect the running", "--force"),
-            (discarded, self.discard, "discard", "--discard"),
-            (repeated, self.repeat, "repeat", "--repeat"),
+            (effects.users, self.force, "affect the running", "--force"),
+            (effects.discarded, self.discard, "discard", "--discard"),
+            (effects.repeated, self.repeat, "repeat", "--repeat"),
         ];
         let refused: Vec<_> = effects
             .iter()
@@ -104,22 +114,36 @@ impl Operation {
     ) -> Result<T> {
         let topic = &self.topic;
         self.admin.context.settings.check_topic(topic)?;
-        self.consumer.as_deref().map(check_consumer).transpose()?;
+        if let Some(consumer) = &self.consumer {
+            check_consumer(consumer)?;
+        }
+
         let context = &self.admin.context;
-        let deadline = self.admin.context.deadline();
-        let result = context.connect(topic, deadline).and_then(|mut c| {
-            let mut client =
-                TopicClient::new(context, topic, &mut c, deadline, self.per_round_trip);
-            f(&mut client).inspect(|_| context.release(c))
+        let deadline = context.deadline();
+        let result = context.connect(topic, deadline).and_then(|mut connection| {
+            let mut client = TopicClient::new(
+                context,
+                topic,
+                &mut connection,
+                deadline,
+                self.per_round_trip,
+            );
+            let value = f(&mut client)?;
+            context.release(connection);
+            Ok(value)
         });
         result.map_err(|e| e.with_operation(name))
     }
 }
 
-/// Writes one line for each effect. The lists are those of [`Operation::check`].
-pub(super) fn write_warnings(f: &mut fmt::Formatter<'_>, effects: [&[String]; 3]) -> fmt::Result {
-    for (list, verb) in effects.iter().zip(["in use by", "discards", "repeats"]) {
-        for effect in *list {
+/// Writes one line for each effect.
+pub(super) fn write_warnings(f: &mut fmt::Formatter<'_>, effects: Effects<'_>) -> fmt::Result {
+    for (verb, list) in [
+        ("in use by", effects.users),
+        ("discards", effects.discarded),
+        ("repeats", effects.repeated),
+    ] {
+        for effect in list {
             write!(f, "\nWarning: {verb} {}", Escaped(effect))?;
         }
     }

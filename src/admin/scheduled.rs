@@ -36,17 +36,19 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     pub fn delayed(&self, topic: impl Into<String>) -> Schedule {
-        Schedule(Operation::new(self, topic).per_round_trip())
+        Schedule {
+            operation: Operation::new(self, topic).per_round_trip(),
+        }
     }
 
     /// Returns a handle to the scheduled retries of a queue. A retry leaves the schedule when it is due and an
     /// instance has moved it to the retry stream.
     pub fn retries(&self, topic: impl Into<String>, consumer: impl Into<String>) -> Schedule {
-        Schedule(
-            Operation::new(self, topic)
+        Schedule {
+            operation: Operation::new(self, topic)
                 .with_consumer(consumer)
                 .per_round_trip(),
-        )
+        }
     }
 }
 
@@ -55,7 +57,9 @@ impl Admin {
 /// Calls block for a few round trips per message, and the [timeout](Admin::timeout) applies to each round trip.
 #[derive(Clone, Debug)]
 #[must_use = "this handle does nothing until one of its methods is called"]
-pub struct Schedule(Operation);
+pub struct Schedule {
+    operation: Operation,
+}
 
 /// A delayed message or a scheduled retry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -98,8 +102,9 @@ impl Schedule {
             let start = first.cast_signed();
             let end = (from + limit as u64).cast_signed();
             let heads = client.run_all(queues, |q| commands::zrange_by_rank(&q.ids, start, end))?;
-            let heads = queues.iter().zip(heads);
-            let mut heads: Vec<_> = heads
+            let mut heads: Vec<_> = queues
+                .iter()
+                .zip(heads)
                 .flat_map(|(queue, ids)| ids.into_iter().map(move |id| (queue, id)))
                 .collect();
             heads.sort_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
@@ -114,8 +119,7 @@ impl Schedule {
                         next: Some(n),
                     });
                 }
-                let entry =
-                    self.read(client, layout, queue, (&String::from_utf8_lossy(id), *due))?;
+                let entry = self.read(client, layout, queue, &String::from_utf8_lossy(id), *due)?;
                 bytes += entry.as_ref().map_or(0, |entry| entry.message.size());
                 items.extend(entry);
             }
@@ -133,7 +137,7 @@ impl Schedule {
         self.run(
             "show a scheduled message",
             |client, layout, queues| match find(client, queues, id)? {
-                Some((queue, due)) => self.read(client, layout, queue, (id, due)),
+                Some((queue, due)) => self.read(client, layout, queue, id, due),
                 None => Ok(None),
             },
         )
@@ -203,14 +207,14 @@ impl Schedule {
             })?;
             log::warn!(
                 "scheduled messages cancelled on request (event=admin_change {} count={count})",
-                self.0
+                self.operation
             );
             Ok(count)
         })
     }
 
     fn has_retries(&self) -> bool {
-        !self.0.consumer().is_empty()
+        !self.operation.consumer().is_empty()
     }
 
     fn run<T>(
@@ -218,7 +222,7 @@ impl Schedule {
         name: &'static str,
         f: impl FnOnce(&mut TopicClient<'_>, &StoredLayout, &[Queue]) -> Result<T>,
     ) -> Result<T> {
-        self.0.run(name, |client| {
+        self.operation.run(name, |client| {
             let keys = client.keys;
             let topic = client.topic;
             let layout = client.require_layout()?;
@@ -229,8 +233,8 @@ impl Schedule {
             };
             let queues = if self.has_retries() {
                 vec![Queue {
-                    ids: keys.retry_queue(topic, self.0.consumer()),
-                    items: keys.retry_items(topic, self.0.consumer()),
+                    ids: keys.retry_queue(topic, self.operation.consumer()),
+                    items: keys.retry_items(topic, self.operation.consumer()),
                     first_partition: 0,
                 }]
             } else {
@@ -247,7 +251,8 @@ impl Schedule {
         client: &mut TopicClient<'_>,
         layout: &StoredLayout,
         queue: &Queue,
-        (id, due_ms): (&str, f64),
+        id: &str,
+        due_ms: f64,
     ) -> Result<Option<ScheduledEntry>> {
         let Some(bytes) = client.run(&commands::hget::<Vec<u8>>(&queue.items, id))? else {
             return Ok(None);
@@ -259,12 +264,12 @@ impl Schedule {
         // The metadata of a retry precedes the message, and its first field counts the metadata fields.
         let count = fields
             .first()
-            .filter(|(name, _)| name == b"!" && self.has_retries());
-        let count = count
+            .filter(|(name, _)| name == b"!" && self.has_retries())
             .and_then(|(_, count)| decimal::parse(count))
             .unwrap_or(0);
         let metadata: Vec<_> = fields.drain(..fields.len().min(count as usize)).collect();
         let get = |name: &str| FieldMap::find(None, &metadata, name.as_bytes());
+
         let partition = get("!partition").and_then(parse_partition);
         let partition = partition.unwrap_or(queue.first_partition.saturating_add(target));
         let key = layout
@@ -286,7 +291,7 @@ impl Schedule {
             fetch_page(
                 client.connection,
                 std::slice::from_mut(&mut message),
-                self.0.timeout(),
+                self.operation.timeout(),
             )?;
         }
 
@@ -329,7 +334,8 @@ fn change_each(
         entries.extend(found.filter_map(|(id, due)| Some((due?, id, queue))));
     }
 
-    entries.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(b.1)));
+    entries
+        .sort_by(|(a_due, a_id, _), (b_due, b_id, _)| a_due.total_cmp(b_due).then(a_id.cmp(b_id)));
     let mut count = 0;
     for (done, (_, id, queue)) in (0..).zip(&entries) {
         if !client.context.report_progress(done) {

@@ -51,8 +51,10 @@ impl Admin {
         if nodes.len() == 1 {
             return Ok(vec![first]);
         }
-        let each = nodes.iter().map(|node| Session::open(&self.context, node));
-        each.collect()
+        nodes
+            .iter()
+            .map(|node| Session::open(&self.context, node))
+            .collect()
     }
 }
 
@@ -123,9 +125,10 @@ impl Session {
         let mut redirects = RedirectState::default();
         while let Some(next) = commands.get(results.len()) {
             let node = self.route(next);
-            let rest = commands[results.len()..].iter();
-            let batch = rest.take_while(|c| self.route(c).same_node(&node));
-            let batch: Vec<_> = batch.collect();
+            let batch: Vec<_> = commands[results.len()..]
+                .iter()
+                .take_while(|command| self.route(command).same_node(&node))
+                .collect();
             self.connection.set_target(Arc::clone(&node));
 
             let connection = self.connection.get_or_connect(self.connect_timeout);
@@ -144,6 +147,7 @@ impl Session {
                 0 => e,
                 _ => e.with_outcome(Outcome::Unknown), // earlier commands already ran
             })?;
+
             let replies = all.into_iter().zip(batch).map(|(reply, command)| {
                 let add_context = |e: Error| node.add_context(e.with_operation(command.name()));
                 reply.map(Reply::from_value).map_err(add_context)

@@ -5,7 +5,11 @@
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
-use super::{Admin, client::TopicClient, operation::Operation};
+use super::{
+    Admin,
+    client::TopicClient,
+    operation::{Effects, Operation},
+};
 use crate::{
     base::{Deadline, Escaped, log},
     error::{Error, ErrorKind, Result},
@@ -230,9 +234,8 @@ impl TrimTopic {
             for plan in self.plan(client)? {
                 let upto = plan.from.before();
                 let limit = plan.limit.min(COUNT_LIMIT);
-                let between = (StreamId::MIN, upto);
                 let (trimmed, counted) =
-                    client.count(&plan.stream, between, &plan.info, limit, until)?;
+                    client.count(&plan.stream, StreamId::MIN, upto, &plan.info, limit, until)?;
                 let exact = counted || trimmed >= plan.limit;
                 let trimmed = trimmed.min(plan.limit);
                 all.push(plan.into_report(trimmed, exact));
@@ -254,7 +257,10 @@ impl TrimTopic {
             let plans = self.plan(client)?;
             if plans.iter().any(TrimBounds::deletes_untracked) {
                 let discarded = ["messages for which no consumer stores progress".into()];
-                self.operation.check([&[], &discarded, &[]])?;
+                self.operation.check(Effects {
+                    discarded: &discarded,
+                    ..Effects::default()
+                })?;
             }
 
             let mut all = Vec::new();
@@ -304,24 +310,27 @@ impl TrimTopic {
 
             let stream = plan.stream.as_bytes();
             let timeout = deadline.remaining();
-            let exact = true;
-            let options = TrimOptions { exact, timeout };
-            let c = &mut *client.connection;
+            let options = TrimOptions {
+                exact: true,
+                timeout,
+            };
+            let connection = &mut *client.connection;
 
             let proceed = &mut should_continue;
-            let mut trim = |strategy| commands::trim(c, stream, strategy, options, proceed);
+            let mut trim =
+                |strategy| commands::trim(connection, stream, strategy, options, proceed);
             let keep = match self.to {
                 TrimTo::Length(n) => n.max(plan.info.length() - plan.limit),
                 TrimTo::Age(_) => 0,
             };
             let trimmed = match self.to {
                 _ if plan.info.is_packed => {
-                    commands::trim_packed(c, stream, (plan.from, keep), timeout, proceed)
+                    commands::trim_packed(connection, stream, plan.from, keep, timeout, proceed)
                 }
                 TrimTo::Length(_) if self.operation.discard => trim(TrimStrategy::MaxLen(keep)),
                 TrimTo::Age(_) => trim(TrimStrategy::MinId(plan.from)),
                 TrimTo::Length(_) => {
-                    trim_oldest(c, stream, (plan.from, plan.limit), timeout, proceed)
+                    trim_oldest(connection, stream, plan.from, plan.limit, timeout, proceed)
                 }
             };
 
@@ -389,7 +398,7 @@ impl TrimTopic {
                     // A consumer limits the trim only if it has unread entries in the trimmed
                     // range.
                     if low_watermark < wanted
-                        && client.has_entry_between(&plan.stream, (low_watermark, wanted))?
+                        && client.has_entry_between(&plan.stream, low_watermark, wanted)?
                     {
                         plan.from = low_watermark;
                         plan.held_by = names.into_iter().map(String::from).collect();

@@ -100,8 +100,14 @@ pub(super) fn replay_allowance(
     };
 
     let info = client.stream_info(stream)?;
-    let range = (position, StreamId::MAX);
-    let (backlog, is_exact) = client.count(stream, range, &info, max_backlog, client.deadline())?;
+    let (backlog, is_exact) = client.count(
+        stream,
+        position,
+        StreamId::MAX,
+        &info,
+        max_backlog,
+        client.deadline(),
+    )?;
     if is_exact && backlog < max_backlog {
         return Ok(max_backlog - backlog);
     }

@@ -19,22 +19,23 @@ pub(crate) struct Round {
 
 /// Keeps the error to log after a round: the first that is not an outage, otherwise the first.
 #[derive(Default)]
-pub(crate) struct RoundErrors(pub(super) Option<Error>);
+pub(crate) struct RoundErrors {
+    pub(super) kept: Option<Error>,
+}
 
 impl RoundErrors {
     pub(crate) fn add(&mut self, e: Error) {
-        let is_outage = Error::is_outage_or_shutdown;
-        if self
-            .0
-            .as_ref()
-            .is_none_or(|first| is_outage(first) && !is_outage(&e))
-        {
-            self.0 = Some(e);
+        let should_keep = match &self.kept {
+            Some(kept) => kept.is_outage_or_shutdown() && !e.is_outage_or_shutdown(),
+            None => true,
+        };
+        if should_keep {
+            self.kept = Some(e);
         }
     }
 
     pub(crate) fn into_error(self) -> Option<Error> {
-        self.0
+        self.kept
     }
 
     /// Records an error that affects only one request, and returns `None` for it. Fails if the

@@ -1,6 +1,6 @@
 //! Background work for a whole client, which starts on first use and stops when its handle is dropped.
 
-use std::{fmt, mem, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
@@ -54,8 +54,13 @@ pub(crate) struct ServiceHandle {
     target: Arc<Target>,
     timeout: Duration,
     interrupt: Arc<Interrupt>,
-    /// The running task and its time to stop.
-    task: Mutex<Option<(ExitSignal, Duration)>>,
+    task: Mutex<Option<RunningTask>>,
+}
+
+struct RunningTask {
+    exit: ExitSignal,
+    /// How long the task has to stop before its I/O is aborted.
+    grace: Duration,
 }
 
 impl ServiceHandle {
@@ -94,7 +99,14 @@ impl ServiceHandle {
             has_waited: false,
         };
         match self.pool.spawn(format_args!("service={}", self.name), task) {
-            Ok(task) => *running = Some((task, STOP_GRACE * u32::from(S::USES_LOCKS))),
+            Ok(exit) => {
+                let grace = if S::USES_LOCKS {
+                    STOP_GRACE
+                } else {
+                    Duration::ZERO
+                };
+                *running = Some(RunningTask { exit, grace });
+            }
             Err(e) => log::warn!(
                 "failed to start a background thread, {}: {e} (event=thread_spawn_failed thread={})",
                 S::IF_NOT_STARTED,
@@ -116,19 +128,20 @@ impl ServiceHandle {
 
 impl Drop for ServiceHandle {
     fn drop(&mut self) {
-        let Some((task, grace)) = self.task.get_mut().take() else {
+        let Some(RunningTask { exit, grace }) = self.task.get_mut().take() else {
             return;
         };
         if self.target.process().is_forked() {
-            return fork::leak(task);
+            fork::leak(exit);
+            return;
         }
         self.interrupt.set(STOP);
 
         // A task can drop the last reference to a client, and must not wait for itself.
         if !TaskPool::is_pool_thread() {
-            task.wait_until(clock::after(grace));
+            exit.wait_until(clock::after(grace));
             self.interrupt.abort(STOP);
-            task.wait_until(clock::after(ABORT_TIMEOUT));
+            exit.wait_until(clock::after(ABORT_TIMEOUT));
         }
     }
 }
@@ -162,8 +175,11 @@ impl<S: Service> Task for ServiceTask<S> {
 
         // Clear first, so that a signal during the round causes another one.
         interrupt.clear(bits & WAKE);
-        if mem::replace(&mut self.has_waited, true) || bits & WAKE != 0 {
-            self.service.run_round(&mut self.round, bits & WAKE != 0);
+        let is_woken = bits & WAKE != 0;
+        let is_due = self.has_waited || is_woken;
+        self.has_waited = true;
+        if is_due {
+            self.service.run_round(&mut self.round, is_woken);
             self.log_result();
         }
 
@@ -180,7 +196,7 @@ impl<S: Service> ServiceTask<S> {
     fn log_result(&mut self) {
         let name = self.name;
         let has_connected = self.round.connection.current().is_some();
-        match self.round.errors.0.take() {
+        match self.round.errors.kept.take() {
             Some(e) if e.is_outage_or_shutdown() => {
                 log::debug!("background work failed: {e} (thread={name})");
             }
@@ -215,7 +231,10 @@ mod tests {
     const LONG: Duration = Duration::from_secs(30);
 
     /// Calls a closure in each round, and runs only when woken.
-    struct TestService<F>(F, BackgroundLock);
+    struct TestService<F> {
+        run: F,
+        lock: BackgroundLock,
+    }
 
     impl<F: FnMut(&mut Round, &mut BackgroundLock) + Send + 'static> Service for TestService<F> {
         const IF_NOT_STARTED: &str = "the test fails";
@@ -226,13 +245,13 @@ mod tests {
         }
 
         fn run_round(&mut self, round: &mut Round, _: bool) {
-            self.0(round, &mut self.1);
+            (self.run)(round, &mut self.lock);
         }
 
         fn log_failure(&self, _: &mut OutageLog, _: &Error) {}
 
         fn locks(&mut self) -> Vec<&mut BackgroundLock> {
-            vec![&mut self.1]
+            vec![&mut self.lock]
         }
     }
 
@@ -244,7 +263,7 @@ mod tests {
         let handle = ServiceHandle::new("test", "pod", &target, LONG * 2);
         let lock = BackgroundLock::new("lock".into(), &"token".into(), &target);
         let run = move |r: &mut Round, lock: &mut BackgroundLock| round(r, lock, &target);
-        handle.start(|| TestService(run, lock));
+        handle.start(|| TestService { run, lock });
         handle.wake();
         handle
     }
@@ -260,7 +279,8 @@ mod tests {
             send_now(&tx);
             panic!("injected panic");
         });
-        let [first, second] = [(); 2].map(|()| calls.recv_timeout(LONG).unwrap());
+        let first = calls.recv_timeout(LONG).unwrap();
+        let second = calls.recv_timeout(LONG).unwrap();
         assert!(second - first >= RESTART_DELAY, "{:?}", second - first);
     }
 

@@ -111,8 +111,10 @@ impl ScheduledTask {
             (self.interrupt.bits() & STOP == 0).then_some(restart)
         });
         self.task.connection().release();
-        self.next = next.unwrap_or(self.next);
-        next.is_some()
+
+        let Some(next) = next else { return false };
+        self.next = next;
+        true
     }
 }
 
@@ -132,12 +134,9 @@ struct Schedule {
 impl Schedule {
     /// Returns the index and start time of the next task.
     fn next(&mut self, now: Instant) -> Option<(usize, Instant)> {
-        for ScheduledTask {
-            interrupt, next, ..
-        } in &mut self.waiting
-        {
-            if interrupt.bits() & next.wake_on != 0 {
-                next.due = next.due.min(now);
+        for task in &mut self.waiting {
+            if task.interrupt.bits() & task.next.wake_on != 0 {
+                task.next.due = task.next.due.min(now);
             }
         }
 
@@ -235,10 +234,12 @@ impl TaskPool {
         loop {
             let seen = self.wakeup.wakes();
             let now = clock::now();
-            let next = schedule
-                .next(now)
-                .filter(|_| !schedule.has_surplus_thread(now));
-            let Some((index, start)) = next else { break };
+            let Some((index, start)) = schedule.next(now) else {
+                break;
+            };
+            if schedule.has_surplus_thread(now) {
+                break;
+            }
             if start > now {
                 MutexGuard::unlocked(&mut schedule, || self.wakeup.wait(seen, start));
                 continue;
@@ -248,6 +249,7 @@ impl TaskPool {
             schedule.busy_threads += 1;
             schedule.stalls_at = Some(now + STALL_TIMEOUT);
             let standby = self.ensure_standby(&mut schedule, now);
+
             let task = MutexGuard::unlocked(&mut schedule, || {
                 if let Err(e) = standby {
                     log::warn_throttled!(
@@ -259,6 +261,7 @@ impl TaskPool {
                 }
                 self.run_task(task)
             });
+
             schedule.busy_threads -= 1;
             schedule.stalls_at = None;
             schedule.waiting.extend(task);

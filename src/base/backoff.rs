@@ -1,6 +1,6 @@
 //! Backoff schedules. They only compute delays and never sleep or read a clock.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 /// Limits a periodic check to about 1% of the server's time.
 #[derive(Debug, Default)]
@@ -14,8 +14,9 @@ impl CheckBackoff {
     /// A check is also slow during a fault, which is when the next one matters. The delay therefore
     /// follows the shorter of the last two checks, and is at most 20 s.
     pub(crate) fn next_delay_ms(&mut self, took_ms: u64) -> u64 {
-        let took_ms = took_ms.min(mem::replace(&mut self.previous_ms, took_ms));
-        (100 * took_ms).min(20_000)
+        let shorter_ms = took_ms.min(self.previous_ms);
+        self.previous_ms = took_ms;
+        (100 * shorter_ms).min(20_000)
     }
 }
 

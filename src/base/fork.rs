@@ -48,7 +48,14 @@ pub(crate) fn leak<T>(inherited: T) {
 }
 
 /// A lazily initialized static that is initialized again in a forked child.
-pub(crate) struct PerProcess<T>(OnceLock<Box<(Process, T, Self)>>);
+pub(crate) struct PerProcess<T>(OnceLock<Box<ProcessValue<T>>>);
+
+struct ProcessValue<T> {
+    process: Process,
+    value: T,
+    /// Replaces `value` in a forked child of `process`.
+    child: PerProcess<T>,
+}
 
 impl<T> PerProcess<T> {
     pub(crate) const fn new() -> Self {
@@ -56,12 +63,18 @@ impl<T> PerProcess<T> {
     }
 
     pub(crate) fn get_or_init(&self, init: fn() -> T) -> &T {
-        let create = || Box::new((Process::default(), init(), Self::new()));
-        let (process, value, child) = &**self.0.get_or_init(create);
-        if process.is_forked() {
-            child.get_or_init(init)
+        let current = self.0.get_or_init(|| {
+            Box::new(ProcessValue {
+                process: Process::default(),
+                value: init(),
+                child: Self::new(),
+            })
+        });
+
+        if current.process.is_forked() {
+            current.child.get_or_init(init)
         } else {
-            value
+            &current.value
         }
     }
 }
@@ -120,6 +133,7 @@ impl Condvar {
     #[inline]
     pub(crate) fn notify_one(&self) {
         if self.waiters.load(Ordering::Relaxed) > 0 {
+            // Wait until a thread that is entering its wait can receive the notification.
             drop(self.entering.lock());
             self.inner.notify_one();
         }

@@ -12,7 +12,8 @@ use super::{Escaped, unwind};
 /// Logs a record. The arguments are evaluated only if the level is enabled.
 macro_rules! log {
     ($level:expr, $($text:tt)+) => {{
-        let (level, module) = ($level, module_path!());
+        let level = $level;
+        let module = module_path!();
         if $crate::base::log::is_enabled(level, module) {
             $crate::base::log::write(level, module, format_args!($($text)+));
         }

@@ -45,14 +45,17 @@ mod imp {
         // `NSpid` has several values if /proc was mounted for an outer PID namespace.
         let status = fs::read("/proc/self/status").ok()?;
         let own_pid = format!("\nNSpid:\t{}\n", std::process::id());
-        String::from_utf8_lossy(&status).find(&own_pid)?;
+        if !String::from_utf8_lossy(&status).contains(&own_pid) {
+            return None;
+        }
+
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let pids = fs::read_link("/proc/self/ns/pid").ok()?;
-
         // A time namespace shifts start times. Kernels before 5.6 have none.
         let time = fs::read_link("/proc/self/ns/time").unwrap_or_default();
         let uname = rustix::system::uname();
         let host = uname.nodename().to_string_lossy();
+
         let scope = format!("{boot}{}{}{host}", pids.display(), time.display());
         (!boot.trim().is_empty()).then_some(scope)
     }

@@ -25,8 +25,10 @@ pub(crate) fn spawn_scoped<'scope>(
     name: &str,
     run: impl FnOnce() + Send + 'scope,
 ) -> io::Result<()> {
-    let builder = Builder::new().name(name.into());
-    builder.spawn_scoped(scope, run).map(drop)
+    Builder::new()
+        .name(name.into())
+        .spawn_scoped(scope, run)
+        .map(drop)
 }
 
 /// Spawns a named thread that may run message handlers.
@@ -34,8 +36,10 @@ pub(crate) fn spawn_consumer(
     name: String,
     run: impl FnOnce() + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let builder = Builder::new().name(name);
-    builder.stack_size(HANDLER_STACK_BYTES).spawn(run)
+    Builder::new()
+        .name(name)
+        .stack_size(HANDLER_STACK_BYTES)
+        .spawn(run)
 }
 
 /// Logs a panic of background work that restarts after [`RESTART_DELAY`].

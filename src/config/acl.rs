@@ -95,7 +95,8 @@ const OPTIONAL: [&str; 8] = [
 impl AclRole {
     /// Returns the commands as ACL rules name them, such as `xadd` or `xinfo|stream`.
     pub fn commands(self) -> impl Iterator<Item = &'static str> {
-        ROLES[self as usize].1.split(' ')
+        let (_, commands) = ROLES[self as usize];
+        commands.split(' ')
     }
 
     /// Returns `true` if clients of this role still run when `command` is denied, without the checks or features that use it.
@@ -121,7 +122,9 @@ impl AclRules {
 
     /// Adds a role if `is_needed`.
     pub(crate) fn with(mut self, role: AclRole, is_needed: bool) -> Self {
-        self.roles.extend(is_needed.then_some(role));
+        if is_needed {
+            self.roles.push(role);
+        }
         self
     }
 

@@ -83,7 +83,8 @@ impl<T: fmt::Display> SettingCodec for Scalar<T> {
 /// A value with a minimum and a maximum.
 pub(super) struct Bounded<T> {
     noun: &'static str,
-    limits: [T; 2],
+    min: T,
+    max: T,
     parse: fn(&str) -> Option<T>,
     format: fn(T) -> String,
 }
@@ -91,7 +92,8 @@ pub(super) struct Bounded<T> {
 pub(super) fn integer<T: FromStr + fmt::Display>(min: T, max: T) -> Bounded<T> {
     Bounded {
         noun: "an integer",
-        limits: [min, max],
+        min,
+        max,
         parse: |text| text.parse().ok(),
         format: |n| n.to_string(),
     }
@@ -101,7 +103,8 @@ pub(super) fn integer<T: FromStr + fmt::Display>(min: T, max: T) -> Bounded<T> {
 pub(super) fn size<T: TryFrom<u64> + Into<u64>>(min: T, max: T) -> Bounded<T> {
     Bounded {
         noun: "a size",
-        limits: [min, max],
+        min,
+        max,
         parse: |text| text.parse::<ByteSize>().ok()?.as_u64().try_into().ok(),
         format: |bytes| FormattedSize(bytes.into()).to_string(),
     }
@@ -111,9 +114,11 @@ pub(super) fn size<T: TryFrom<u64> + Into<u64>>(min: T, max: T) -> Bounded<T> {
 pub(super) fn duration(min: Duration, max: Duration) -> Bounded<Duration> {
     Bounded {
         noun: "a duration",
-        limits: [min, max],
+        min,
+        max,
         parse: |text| {
-            let span: Span = if text == "0" { "0s" } else { text }.parse().ok()?;
+            let text = if text == "0" { "0s" } else { text };
+            let span: Span = text.parse().ok()?;
             let signed = span.to_duration(SpanRelativeTo::days_are_24_hours());
             signed.ok()?.try_into().ok()
         },
@@ -125,12 +130,13 @@ impl<T: Copy + PartialOrd> SettingCodec for Bounded<T> {
     type Value = T;
 
     fn allowed(&self) -> String {
-        let [min, max] = self.limits.map(self.format);
+        let min = (self.format)(self.min);
+        let max = (self.format)(self.max);
         format!("{} from {min} to {max}", self.noun)
     }
 
     fn read(&self, text: &str) -> Option<T> {
-        (self.parse)(text.trim()).filter(|value| (self.limits[0]..=self.limits[1]).contains(value))
+        (self.parse)(text.trim()).filter(|value| (self.min..=self.max).contains(value))
     }
 
     fn write(&self, value: &T) -> Vec<String> {
@@ -150,12 +156,13 @@ impl SettingCodec for Rate {
 
     fn read(&self, text: &str) -> Option<Self::Value> {
         let (calls, period) = text.split_once('/')?;
-        integer(1, u32::MAX)
-            .read(calls)
-            .zip(duration(MILLISECOND, DAY).read(period))
+        let calls = integer(1, u32::MAX).read(calls)?;
+        let period = duration(MILLISECOND, DAY).read(period)?;
+        Some((calls, period))
     }
 
-    fn write(&self, (calls, period): &Self::Value) -> Vec<String> {
+    fn write(&self, value: &Self::Value) -> Vec<String> {
+        let (calls, period) = value;
         vec![format!("{calls}/{}", FormattedDuration(*period))]
     }
 }
@@ -200,7 +207,7 @@ fn write_in_largest_unit(
         if count == 0 || !count.is_multiple_of(factor) {
             break;
         }
-        count = count / factor;
+        count /= factor;
         unit = larger;
     }
     write!(f, "{count}{unit}")

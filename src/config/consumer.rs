@@ -198,50 +198,62 @@ impl ConsumerSettings {
 
     /// Fills in the defaults that depend on other settings.
     pub(crate) fn resolved(&self, has_redis_events_defaults: bool) -> ResolvedSettings {
-        let mut s = self.clone();
-        let start_from = if s.is_live {
+        let default_start = if self.is_live {
             StartFrom::Now
         } else {
             StartFrom::Beginning
         };
+        let start_from = self.start_from.unwrap_or(default_start);
 
-        let on_error = *s
-            .on_error
-            .get_or_insert(match (s.delivery, has_redis_events_defaults) {
-                (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Skip,
-                (Delivery::Ordered, false) => OnError::DeadLetter,
-                _ => OnError::Retry,
-            });
-        let retries = if self.on_error.is_some() || on_error == OnError::Retry {
+        let default_policy = match (self.delivery, has_redis_events_defaults) {
+            (Delivery::Ordered | Delivery::WorkQueue, true) => OnError::Skip,
+            (Delivery::Ordered, false) => OnError::DeadLetter,
+            _ => OnError::Retry,
+        };
+        let on_error = self.on_error.unwrap_or(default_policy);
+
+        let default_retries = if self.on_error.is_some() || on_error == OnError::Retry {
             DEFAULT_RETRIES
         } else {
             0
         };
+        let retries = self.retries.unwrap_or(default_retries);
 
+        // If only one bound of the backoff is set, the default of the other must not conflict with it.
         let (initial, max) = match on_error {
             OnError::Retry => (SECOND, MINUTE),
             _ => (100 * MILLISECOND, 10 * SECOND),
         };
-        let retry_backoff = *s
-            .retry_backoff
-            .get_or_insert(initial.min(s.retry_backoff_max.unwrap_or(max)));
-        let max_deliveries = if has_redis_events_defaults {
+        let default_backoff = initial.min(self.retry_backoff_max.unwrap_or(max));
+        let retry_backoff = self.retry_backoff.unwrap_or(default_backoff);
+        let retry_backoff_max = self.retry_backoff_max.unwrap_or(max.max(retry_backoff));
+
+        let default_deliveries = if has_redis_events_defaults {
             0
         } else {
             DEFAULT_MAX_DELIVERIES
         };
-        let claim_interval = (s.claim_idle / 10).clamp(50 * MILLISECOND, 30 * SECOND);
+        let max_deliveries = self.max_deliveries.unwrap_or(default_deliveries);
+        let default_claim_interval = (self.claim_idle / 10).clamp(50 * MILLISECOND, 30 * SECOND);
 
         ResolvedSettings {
-            start_from: *s.start_from.get_or_insert(start_from),
+            start_from,
             on_error,
-            retries: *s.retries.get_or_insert(retries),
+            retries,
             retry_backoff,
-            retry_backoff_max: *s.retry_backoff_max.get_or_insert(max.max(retry_backoff)),
-            max_deliveries: *s.max_deliveries.get_or_insert(max_deliveries),
-            lease_renew: s.lease_renew.unwrap_or(s.lease_ttl / 3),
-            claim_interval: s.claim_interval.unwrap_or(claim_interval),
-            all: s,
+            retry_backoff_max,
+            max_deliveries,
+            lease_renew: self.lease_renew.unwrap_or(self.lease_ttl / 3),
+            claim_interval: self.claim_interval.unwrap_or(default_claim_interval),
+            all: Self {
+                start_from: Some(start_from),
+                on_error: Some(on_error),
+                retries: Some(retries),
+                retry_backoff: Some(retry_backoff),
+                retry_backoff_max: Some(retry_backoff_max),
+                max_deliveries: Some(max_deliveries),
+                ..self.clone()
+            },
         }
     }
 

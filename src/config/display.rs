@@ -94,15 +94,13 @@ pub fn settings_table() -> String {
 
 fn rows<S: Section>() -> Vec<String> {
     let rows = S::KEYS.iter().map(|key| {
-        let default = Some((key.get)(&S::default()).concat()).filter(|text| !text.is_empty());
-        // Rustdoc needs backticks around names.
-        let default = default.map(|text| {
-            if text.contains('_') {
-                format!("`{text}`")
-            } else {
-                text
-            }
-        });
+        let mut default = (key.get)(&S::default()).concat();
+        if default.is_empty() {
+            default = "unset".into();
+        } else if default.contains('_') {
+            // Rustdoc needs backticks around names.
+            default = format!("`{default}`");
+        }
 
         let mut allowed = (key.allowed)();
         if let Some(choices) = allowed.strip_prefix("one of ") {
@@ -114,7 +112,7 @@ fn rows<S: Section>() -> Vec<String> {
             S::PATH,
             key.name,
             allowed,
-            default.as_deref().unwrap_or("unset"),
+            default,
             key.description.trim()
         )
     });

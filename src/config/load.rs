@@ -33,8 +33,11 @@ impl<'de> Deserialize<'de> for Settings {
         if !problems.is_empty() {
             validate(&settings, &mut problems);
         }
-        let result = problems.into_result().map(|()| settings);
-        result.map_err(|e| D::Error::custom(e.message()))
+
+        match problems.into_result() {
+            Ok(()) => Ok(settings),
+            Err(e) => Err(D::Error::custom(e.message())),
+        }
     }
 }
 
@@ -118,11 +121,13 @@ fn load_key<S: Section>(
     let path = format!("{at}{name}");
     let Some(key) = find::<S>(name) else {
         if let Some(right) = path_of(name) {
-            return problems.reject(path, &format!("is in the wrong section; write {right}"));
+            problems.reject(path, &format!("is in the wrong section; write {right}"));
+            return;
         }
         let sections = SECTIONS.into_iter().filter(|_| at.is_empty());
         let known = S::KEYS.iter().map(|key| key.name).chain(sections);
-        return problems.reject_unknown(at, name, known);
+        problems.reject_unknown(at, name, known);
+        return;
     };
 
     let allowed = (key.allowed)();
@@ -140,8 +145,12 @@ fn load_key<S: Section>(
     };
 
     match values {
-        Some(values) if (key.put)(section, &values) => {}
-        Some(values) => problems.reject_value(path, key, &values.concat()),
+        Some(values) => {
+            let is_valid = (key.put)(section, &values);
+            if !is_valid {
+                problems.reject_value(path, key, &values.concat());
+            }
+        }
         None => problems.reject(path, &format!("has the wrong type; expected {allowed}")),
     }
 }

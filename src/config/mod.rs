@@ -9,6 +9,7 @@
 
 // Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section` and `codec`.
 // Loading: `load` reads a `document`, and `redis_events` imports that library's files.
+// Connecting: `url` parses and masks the server address.
 // Security: `tls`, `credentials`, `secret` and `acl`.
 // Output: `validate` collects `problem`s, and `display` formats the summary and the key table.
 // `suggestion` names the server in suggested commands.

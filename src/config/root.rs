@@ -239,11 +239,10 @@ impl Settings {
         };
 
         check_spelling("consumers", "consumer", name, &names)?;
-        let entry = names
-            .iter()
-            .position(|n| n == name)
-            .map(|i| entries[i].clone());
-        Ok(entry.unwrap_or_else(|| ConsumerSettings::new(topic).name(name)))
+        match names.iter().position(|n| n == name) {
+            Some(i) => Ok(entries[i].clone()),
+            None => Ok(ConsumerSettings::new(topic).name(name)),
+        }
     }
 
     /// Returns the publisher entry for `topic`, or the defaults.

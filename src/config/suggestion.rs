@@ -11,8 +11,10 @@ pub fn command_builder(settings: &Settings, file: Option<&Path>) -> CommandBuild
     let needs_mask = settings.password.is_some() && file.is_none();
     let url = settings.url.as_ref().map(|url| {
         let masked = url.to_string();
+        if !needs_mask || masked != url.reveal() {
+            return masked;
+        }
         match masked.split_once("://") {
-            _ if !needs_mask || masked != url.reveal() => masked,
             Some((scheme, rest)) => format!("{scheme}://{MASK}@{rest}"),
             None => format!("{masked},password={MASK}"),
         }

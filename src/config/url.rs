@@ -449,17 +449,20 @@ impl ConnectOptions {
         match name.to_ascii_lowercase().as_str() {
             "password" if value.is_empty() => self.password = None,
             "password" => self.password = Some(SecretBytes::new(value.as_bytes())),
-            "servicename" => self.sentinel.service = (!value.is_empty()).then(|| value.into()),
-            "sentineluser" => self.sentinel.username = (!value.is_empty()).then(|| value.into()),
+            "servicename" => self.sentinel.service = non_empty(value),
+            "sentineluser" => self.sentinel.username = non_empty(value),
             "sentinelpassword" => {
                 self.sentinel.password =
                     (!value.is_empty()).then(|| SecretBytes::new(value.as_bytes()));
             }
-            "user" => self.username = (!value.is_empty()).then(|| value.into()),
+            "user" => self.username = non_empty(value),
             "defaultdatabase" => self.db = parse_database("option defaultDatabase", value)?,
-            "ssl" if parse_bool("option ssl", value)? => _ = self.tls.get_or_insert_default(),
-            "ssl" => {}
-            "sslhost" => self.ssl_host = (!value.is_empty()).then(|| value.into()),
+            "ssl" => {
+                if parse_bool("option ssl", value)? {
+                    self.tls.get_or_insert_default();
+                }
+            }
+            "sslhost" => self.ssl_host = non_empty(value),
             "abortconnect" => self.wait_for_server = !parse_bool("option abortConnect", value)?,
             "connecttimeout" => {
                 self.connect_timeout = Some(parse_millis("option connectTimeout", value)?);
@@ -485,6 +488,10 @@ fn invalid(part: &str, reason: &str) -> Error {
 /// Like [`invalid`], with a hint about percent-encoding.
 fn badly_encoded(part: &str, reason: &str) -> Error {
     invalid(part, &format!("{reason}; {ENCODING_HINT}"))
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.into())
 }
 
 fn split_optional(text: &str, at: char) -> (&str, Option<&str>) {

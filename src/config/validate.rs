@@ -42,17 +42,25 @@ impl Settings {
     pub(crate) fn check_topic(&self, topic: &str) -> Result<()> {
         wire::check_topic(topic)?;
         let topics: Vec<_> = self.topics.keys().cloned().collect();
-        let published: Vec<_> = self.publishers.iter().map(|p| p.topic.clone()).collect();
+        let published: Vec<_> = self
+            .publishers
+            .iter()
+            .map(|publisher| publisher.topic.clone())
+            .collect();
         check_spelling("topics", "topic", topic, &topics)?;
         check_spelling("publishers", "topic", topic, &published)
     }
 }
 
 /// Rejects loaded entries for two spellings of a topic. They result from a file and its environment overlay.
-pub(super) fn check_lookalike_topics(s: &Settings, problems: &mut Problems) {
-    let published = s.publishers.iter().map(|p| &p.topic).collect();
+pub(super) fn check_lookalike_topics(settings: &Settings, problems: &mut Problems) {
+    let published = settings
+        .publishers
+        .iter()
+        .map(|publisher| &publisher.topic)
+        .collect();
     for (section, names) in [
-        ("topics", s.topics.keys().collect::<Vec<_>>()),
+        ("topics", settings.topics.keys().collect::<Vec<_>>()),
         ("publishers", published),
     ] {
         for (i, name) in names.iter().enumerate() {
@@ -68,30 +76,40 @@ pub(super) fn check_lookalike_topics(s: &Settings, problems: &mut Problems) {
 }
 
 /// Adds all validation errors to `problems`.
-pub(super) fn validate(s: &Settings, problems: &mut Problems) {
-    Validator::new(s, String::new(), problems);
-    for (name, topic) in &s.topics {
-        check_topic(s, name, topic, problems);
+pub(super) fn validate(settings: &Settings, problems: &mut Problems) {
+    // Creating a validator checks the ranges, which is all that the top level needs.
+    Validator::new(settings, String::new(), problems);
+    for (name, topic) in &settings.topics {
+        check_topic(settings, name, topic, problems);
     }
 
     let mut seen = BTreeSet::new();
-    for c in &s.consumers {
-        check_consumer(s, c, problems);
-        if !seen.insert((&c.topic, s.name_of(c))) && !c.topic.trim().is_empty() {
+    for consumer in &settings.consumers {
+        check_consumer(settings, consumer, problems);
+        let is_duplicate = !seen.insert((&consumer.topic, settings.name_of(consumer)));
+        if is_duplicate && !consumer.topic.trim().is_empty() {
             let text = format!(
                 "another entry with this name reads topic {:?}; rename or remove one",
-                c.topic
+                consumer.topic
             );
-            problems.conflict(&consumer_path(s, c), &["name", "topic"], &text);
+            problems.conflict(
+                &consumer_path(settings, consumer),
+                &["name", "topic"],
+                &text,
+            );
         }
     }
 
     let mut seen = BTreeSet::new();
-    for p in &s.publishers {
-        let mut v = Validator::new(p, entry_path("publishers", &p.topic), problems);
-        v.require_name(&p.topic);
-        if !seen.insert(&p.topic) {
-            v.reject_entry("is listed twice; remove one");
+    for publisher in &settings.publishers {
+        let mut validator = Validator::new(
+            publisher,
+            entry_path("publishers", &publisher.topic),
+            problems,
+        );
+        validator.require_name(&publisher.topic);
+        if !seen.insert(&publisher.topic) {
+            validator.reject_entry("is listed twice; remove one");
         }
     }
 }
@@ -145,13 +163,13 @@ impl<'a, S: Section> Validator<'a, S> {
     }
 }
 
-fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut Problems) {
-    let mut v = Validator::new(topic, entry_path("topics", name), problems);
-    v.require_name(name);
+fn check_topic(settings: &Settings, name: &str, topic: &TopicSettings, problems: &mut Problems) {
+    let mut validator = Validator::new(topic, entry_path("topics", name), problems);
+    validator.require_name(name);
     if topic.partitioner_name.trim().is_empty() {
-        v.conflict(&["partitioner"], "has a blank name; name the partitioner");
+        validator.conflict(&["partitioner"], "has a blank name; name the partitioner");
     } else if topic.custom_partitioner.is_some() && topic.partitioner_name == XXH3 {
-        v.conflict(
+        validator.conflict(
             &["partitioner"],
             "is named xxh3, which is reserved; rename it",
         );
@@ -159,24 +177,25 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
 
     if topic.claim_check_above.is_none() {
         let text = "without claim_check_above; remove it or set both";
-        v.no_effect(&["claim_check_ttl"], "claim_check_above", text);
+        validator.no_effect(&["claim_check_ttl"], "claim_check_above", text);
     }
     if topic.is_packed() && topic.claim_check_above.is_some() {
         let text = "is not supported by a packed format; remove one of the two";
-        v.conflict(&["claim_check_above", "format"], text);
+        validator.conflict(&["claim_check_above", "format"], text);
     }
 
-    let keys = Keys::with_prefix(&s.key_prefix).unwrap_or_default();
+    let keys = Keys::with_prefix(&settings.key_prefix).unwrap_or_default();
     if topic.has_existing_streams() {
-        return check_existing_streams(&keys, name, topic, &mut v);
+        check_existing_streams(&keys, name, topic, &mut validator);
+        return;
     }
     if !topic.co_locate_partitions && keys.tag().is_some() {
         let text = "cannot be false, because the hash tag in key_prefix puts all keys into one slot; remove one of the two";
-        v.conflict(&["co_locate_partitions"], text);
+        validator.conflict(&["co_locate_partitions"], text);
     }
 
     let text = "without stream_keys; remove it or list the streams to read";
-    v.no_effect(
+    validator.no_effect(
         &["body_field", "key_field", "type_field"],
         "stream_keys",
         text,
@@ -184,14 +203,15 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
 
     if topic.trim == Some(Trim::None) {
         let text = "while trim is none; remove one of the two";
-        return v.no_effect(&["max_len", "retention"], "trim", text);
+        validator.no_effect(&["max_len", "retention"], "trim", text);
+        return;
     }
     let Some(age) = topic.retention else {
         return;
     };
 
     if topic.max_len.is_none() {
-        v.conflict(
+        validator.conflict(
             &["retention", "max_len"],
             "needs max_len, which is not configured; its default of 10000 could trim messages \
              early, so set max_len to the number of messages expected in the retention period",
@@ -205,7 +225,7 @@ fn check_topic(s: &Settings, name: &str, topic: &TopicSettings, problems: &mut P
             FormattedDuration(topic.claim_check_ttl),
             FormattedDuration(age)
         );
-        v.conflict(&["claim_check_ttl", "retention"], &text);
+        validator.conflict(&["claim_check_ttl", "retention"], &text);
     }
 }
 
@@ -213,7 +233,7 @@ fn check_existing_streams(
     own: &Keys,
     name: &str,
     topic: &TopicSettings,
-    v: &mut Validator<'_, TopicSettings>,
+    validator: &mut Validator<'_, TopicSettings>,
 ) {
     let keys = [
         "partitions",
@@ -226,10 +246,10 @@ fn check_existing_streams(
         "max_backlog",
         "max_backlog_bytes",
     ];
-    v.no_effect(&keys, "stream_keys", "with stream_keys; remove it");
+    validator.no_effect(&keys, "stream_keys", "with stream_keys; remove it");
     let keys = ["max_len", "trim", "retention", "clamp_release_threshold"];
     let text = "with stream_keys; remove it, and set limits with `streamlane topics alter`";
-    v.no_effect(&keys, "stream_keys", text);
+    validator.no_effect(&keys, "stream_keys", text);
 
     let mut seen = BTreeSet::new();
     for key in &topic.stream_keys {
@@ -244,37 +264,47 @@ fn check_existing_streams(
         } else {
             continue;
         };
-        v.conflict(&["stream_keys"], &format!("{key:?} {problem}"));
+        validator.conflict(&["stream_keys"], &format!("{key:?} {problem}"));
     }
 }
 
-fn consumer_path(s: &Settings, c: &ConsumerSettings) -> String {
+fn consumer_path(settings: &Settings, consumer: &ConsumerSettings) -> String {
     entry_path(
         "consumers",
-        &c.table_name.clone().unwrap_or_else(|| s.name_of(c)),
+        &consumer
+            .table_name
+            .clone()
+            .unwrap_or_else(|| settings.name_of(consumer)),
     )
 }
 
 /// Refuses the options of a live reader that need state in Redis.
-fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.start_after.is_some() && (!c.is_live || c.start_from.is_some()) {
-        v.conflict(
+fn check_live(consumer: &ConsumerSettings, validator: &mut Validator<'_, ConsumerSettings>) {
+    if consumer.start_after.is_some() && (!consumer.is_live || consumer.start_from.is_some()) {
+        validator.conflict(
             &["start_from"],
             "start_after replaces start_from, and is only for a live reader; remove one of them, or \
              reset the consumer with `Admin::reset`",
         );
     }
 
+    if !consumer.is_live {
+        return;
+    }
+
     let needs_state = [
-        ("delivery", c.delivery != Delivery::Ordered),
-        ("commit", c.commit != Commit::Never),
+        ("delivery", consumer.delivery != Delivery::Ordered),
+        ("commit", consumer.commit != Commit::Never),
         (
             "on_error",
-            matches!(c.on_error, Some(OnError::DeadLetter | OnError::Retry)),
+            matches!(
+                consumer.on_error,
+                Some(OnError::DeadLetter | OnError::Retry)
+            ),
         ),
         (
             "assignment",
-            c.assignment != Assignment::Lease || c.partition_filter.is_some(),
+            consumer.assignment != Assignment::Lease || consumer.partition_filter.is_some(),
         ),
     ];
     let unused = [
@@ -286,13 +316,12 @@ fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
         "dead_letters_evict",
         "dead_letters_max_age",
     ];
-    let unused = unused.map(|name| (name, !c.is_default(name)));
-    for (name, _) in needs_state
-        .into_iter()
-        .chain(unused)
-        .filter(|r| r.1 && c.is_live)
-    {
-        v.conflict(
+    let unused = unused.map(|name| (name, !consumer.is_default(name)));
+    for (name, is_set) in needs_state.into_iter().chain(unused) {
+        if !is_set {
+            continue;
+        }
+        validator.conflict(
             &[name],
             "needs state in Redis, but a live reader reads all partitions and stores nothing; remove it, \
              or use `Streams::consumer`",
@@ -300,91 +329,91 @@ fn check_live(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
     }
 }
 
-fn check_consumer(s: &Settings, c: &ConsumerSettings, problems: &mut Problems) {
-    let v = &mut Validator::new(c, consumer_path(s, c), problems);
-    check_live(c, v);
-    let c = &c.resolved(s.has_redis_events_defaults);
-    if c.topic.trim().is_empty() {
-        v.conflict(&["topic"], "is missing or blank; name the topic");
+fn check_consumer(settings: &Settings, consumer: &ConsumerSettings, problems: &mut Problems) {
+    let validator = &mut Validator::new(consumer, consumer_path(settings, consumer), problems);
+    check_live(consumer, validator);
+    let consumer = &consumer.resolved(settings.has_redis_events_defaults);
+    if consumer.topic.trim().is_empty() {
+        validator.conflict(&["topic"], "is missing or blank; name the topic");
     }
 
-    let topic = s.topic(&c.topic);
-    if topic.has_existing_streams() && topic.type_field.is_none() && !c.filter.is_empty() {
+    let topic = settings.topic(&consumer.topic);
+    if topic.has_existing_streams() && topic.type_field.is_none() && !consumer.filter.is_empty() {
         let text = "would skip every message, because the topic has no type_field; set that or remove filter";
-        v.conflict(&["filter"], text);
+        validator.conflict(&["filter"], text);
     }
 
-    if topic.is_packed() && c.delivery.is_queue() {
+    if topic.is_packed() && consumer.delivery.is_queue() {
         let text =
             "must be ordered, because the topic has a packed format; queues need the format plain";
-        v.conflict(&["delivery"], text);
+        validator.conflict(&["delivery"], text);
     }
 
-    if c.poll_interval.is_some() {
+    if consumer.poll_interval.is_some() {
         let text = "with poll_interval, which disables blocking reads; remove one of them";
-        v.no_effect(&["block_timeout", "spin"], "poll_interval", text);
+        validator.no_effect(&["block_timeout", "spin"], "poll_interval", text);
     }
 
-    check_positions(c, v);
-    check_delivery(c, v);
-    check_leases(c, v);
-    check_retries(c, v);
+    check_positions(consumer, validator);
+    check_delivery(consumer, validator);
+    check_leases(consumer, validator);
+    check_retries(consumer, validator);
 }
 
-fn check_positions(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.commit != Commit::Never {
+fn check_positions(consumer: &ResolvedSettings, validator: &mut Validator<'_, ConsumerSettings>) {
+    if consumer.commit != Commit::Never {
         return;
     }
     let text = "while commit is never, which stores nothing; remove it or change commit";
-    v.no_effect(&["commit_interval"], "commit", text);
-    if c.max_deliveries > 0 {
-        v.no_effect(&["max_deliveries"], "commit", text);
+    validator.no_effect(&["commit_interval"], "commit", text);
+    if consumer.max_deliveries > 0 {
+        validator.no_effect(&["max_deliveries"], "commit", text);
     }
 }
 
 /// Rejects settings that do not apply to the delivery mode.
-fn check_delivery(c: &ConsumerSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.delivery.is_queue() {
+fn check_delivery(consumer: &ConsumerSettings, validator: &mut Validator<'_, ConsumerSettings>) {
+    if consumer.delivery.is_queue() {
         let text = "unless delivery is ordered; remove it or change delivery";
-        v.no_effect(&["commit", "read_ahead", "assignment"], "delivery", text);
+        validator.no_effect(&["commit", "read_ahead", "assignment"], "delivery", text);
     } else {
         let text = "unless delivery is work_queue or leased_queue; remove it or change delivery";
-        v.no_effect(&["claim_idle", "ack_delete"], "delivery", text);
+        validator.no_effect(&["claim_idle", "ack_delete"], "delivery", text);
     }
 
-    if c.delivery == Delivery::WorkQueue {
+    if consumer.delivery == Delivery::WorkQueue {
         let text =
             "in a work_queue, whose partitions have no owner; remove it, or use leased_queue";
-        v.no_effect(&["unhealthy_behind"], "delivery", text);
-    } else if c.delivery == Delivery::LeasedQueue {
+        validator.no_effect(&["unhealthy_behind"], "delivery", text);
+    } else if consumer.delivery == Delivery::LeasedQueue {
         let text = "in a leased_queue; remove it, or use ordered or work_queue";
-        v.no_effect(&["concurrency"], "delivery", text);
-    } else if c.concurrency.is_some() && c.commit.is_sync() {
+        validator.no_effect(&["concurrency"], "delivery", text);
+    } else if consumer.concurrency.is_some() && consumer.commit.is_sync() {
         let text = "cannot wait for each commit, because calls end in any order; remove it or set commit to interval";
-        v.conflict(&["concurrency", "commit"], text);
+        validator.conflict(&["concurrency", "commit"], text);
     }
 
-    if c.concurrency.is_some() {
+    if consumer.concurrency.is_some() {
         let text = "with concurrency, which already limits handler calls; remove one of them";
-        v.no_effect(&["max_in_flight"], "concurrency", text);
+        validator.no_effect(&["max_in_flight"], "concurrency", text);
     }
 }
 
-fn check_leases(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    if c.lease_renew >= c.lease_ttl {
+fn check_leases(consumer: &ResolvedSettings, validator: &mut Validator<'_, ConsumerSettings>) {
+    if consumer.lease_renew >= consumer.lease_ttl {
         let text = format!(
             "must exceed the renewal interval of {}",
-            FormattedDuration(c.lease_renew)
+            FormattedDuration(consumer.lease_renew)
         );
-        v.conflict(&["lease_ttl", "lease_renew"], &text);
+        validator.conflict(&["lease_ttl", "lease_renew"], &text);
     }
 
-    if c.release_stalled && c.degraded_stalled.is_zero() {
+    if consumer.release_stalled && consumer.degraded_stalled.is_zero() {
         let text = "while degraded_stalled is 0; set that, or remove this";
-        v.no_effect(&["release_stalled"], "degraded_stalled", text);
+        validator.no_effect(&["release_stalled"], "degraded_stalled", text);
     }
 
-    let (cause, text) = match (c.delivery, c.assignment) {
+    let (cause, text) = match (consumer.delivery, consumer.assignment) {
         (Delivery::WorkQueue, _) => (
             "delivery",
             "in a work_queue, where every instance reads every partition; remove it, or use leased_queue",
@@ -396,18 +425,18 @@ fn check_leases(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
         ),
     };
 
-    v.no_effect(&["max_partitions", "release_stalled"], cause, text);
-    if c.partition_filter.is_some() {
-        v.conflict(
+    validator.no_effect(&["max_partitions", "release_stalled"], cause, text);
+    if consumer.partition_filter.is_some() {
+        validator.conflict(
             &["partition_filter", cause],
             &format!("has no effect {text}"),
         );
     }
 }
 
-fn check_retries(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) {
-    match c.on_error {
-        OnError::Retry if !c.delivery.is_queue() => v.conflict(
+fn check_retries(consumer: &ResolvedSettings, validator: &mut Validator<'_, ConsumerSettings>) {
+    match consumer.on_error {
+        OnError::Retry if !consumer.delivery.is_queue() => validator.conflict(
             &["on_error", "delivery"],
             "is retry, which reorders messages and conflicts with delivery ordered; use \
              dead_letter, or delivery work_queue",
@@ -415,7 +444,7 @@ fn check_retries(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) 
         OnError::Retry | OnError::DeadLetter => {}
         _ => {
             let text = "unless on_error is dead_letter or retry; remove it or change on_error";
-            v.no_effect(
+            validator.no_effect(
                 &["retries", "retry_backoff", "retry_backoff_max"],
                 "on_error",
                 text,
@@ -423,9 +452,9 @@ fn check_retries(c: &ResolvedSettings, v: &mut Validator<'_, ConsumerSettings>) 
         }
     }
 
-    if c.retry_backoff_max < c.retry_backoff {
+    if consumer.retry_backoff_max < consumer.retry_backoff {
         let text = "is less than retry_backoff; raise it or lower retry_backoff";
-        v.conflict(&["retry_backoff_max", "retry_backoff"], text);
+        validator.conflict(&["retry_backoff_max", "retry_backoff"], text);
     }
 }
 

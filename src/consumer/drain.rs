@@ -249,7 +249,7 @@ impl Drain<'_> {
         if is_drained && self.state.env.is_work_queue() {
             for member in other_members(&ownership) {
                 let name = format!("{}#{}", member.pod, member.epoch);
-                let all = (StreamId::MIN, StreamId::MAX);
+                let all = StreamId::MIN..=StreamId::MAX;
                 let oldest =
                     commands::xpending(&spec.key, &self.state.env.name, all, 1, Some(&name));
                 if let Some(entry) = self.query(|c, timeout| oldest.run(c, timeout))?.first() {

@@ -88,8 +88,10 @@ impl Consumer {
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();
         let ConsumerState { table, lanes, .. } = self.state();
-        let lanes = lanes.all().into_iter();
-        let still_running = lanes.filter(|lane| lane.state() != LaneState::Stopped);
+        let still_running = lanes
+            .all()
+            .into_iter()
+            .filter(|lane| lane.state() != LaneState::Stopped);
         ShutdownReport {
             positions: (0..table.len()).map(|p| table.load(p).id).collect(),
             uncommitted: self.supervisor.uncommitted(),
@@ -142,14 +144,20 @@ impl Consumer {
     ///
     /// In a `work_queue`, the partition's retries continue. Pass [`PartitionStatus::RETRIES`] to pause all retries.
     pub fn pause_partition(&self, partition: u32) -> bool {
-        let lane = self.state().lanes.get(LaneId::from_number(partition));
-        lane.map(|l| l.spec.interrupt.set(LOCAL_PAUSE)).is_some()
+        let Some(lane) = self.state().lanes.get(LaneId::from_number(partition)) else {
+            return false;
+        };
+        lane.spec.interrupt.set(LOCAL_PAUSE);
+        true
     }
 
     /// Resumes one partition. Returns `false` if this instance has no lane for it.
     pub fn resume_partition(&self, partition: u32) -> bool {
-        let lane = self.state().lanes.get(LaneId::from_number(partition));
-        lane.map(|l| l.spec.interrupt.clear(LOCAL_PAUSE)).is_some()
+        let Some(lane) = self.state().lanes.get(LaneId::from_number(partition)) else {
+            return false;
+        };
+        lane.spec.interrupt.clear(LOCAL_PAUSE);
+        true
     }
 
     /// Returns the number of handler calls currently running. `concurrency` or `max_in_flight` limits it.
@@ -189,8 +197,10 @@ impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         if self.state().env.target.process().is_forked() {
-            return fork::leak(Arc::clone(&self.supervisor));
+            fork::leak(Arc::clone(&self.supervisor));
+            return;
         }
+
         self.supervisor.signal_stop();
         // Otherwise health must still report it, and `Streams::stop` must wait for its final commit.
         if self.supervisor.wait_stopped() {

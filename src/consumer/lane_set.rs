@@ -228,8 +228,11 @@ impl LaneSet {
     pub(super) fn set_stored_pauses(&self, mut pauses: Pauses) -> bool {
         let mut state = self.0.lock();
         let skips = mem::take(&mut pauses.skips);
-        if state.resources.as_ref().is_some_and(|r| r.skips.set(skips)) {
-            state.each(|spec| spec.interrupt.wake());
+        if let Some(resources) = &state.resources {
+            let has_new_skips = resources.skips.set(skips);
+            if has_new_skips {
+                state.each(|spec| spec.interrupt.wake());
+            }
         }
 
         let has_changed = state.stored_pauses != pauses;
@@ -255,15 +258,18 @@ impl LaneSet {
 
     pub(super) fn totals(&self) -> LaneTotals {
         let state = self.0.lock();
-        let each = state.lanes.values();
-        each.fold(state.removed_totals, |sum, lane| sum.add(&lane.spec.stats))
+        state
+            .lanes
+            .values()
+            .fold(state.removed_totals, |sum, lane| sum.add(&lane.spec.stats))
     }
 }
 
 impl LaneSetState {
     fn has(&self, lane: &Arc<LaneHandle>) -> bool {
-        let lanes = self.lanes.get(&lane.spec.id);
-        lanes.is_some_and(|l| Arc::ptr_eq(l, lane))
+        self.lanes
+            .get(&lane.spec.id)
+            .is_some_and(|l| Arc::ptr_eq(l, lane))
     }
 
     fn remove(&mut self, lane: &Arc<LaneHandle>) {

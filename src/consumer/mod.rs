@@ -11,7 +11,8 @@
 // Lifecycle: `builder` collects the options, `startup` prepares Redis and assembles the `state`, and
 // the `supervisor` runs the threads in its `lane_set`. `handle` and `drain` implement `Consumer`.
 // Reading: `lane` fetches and dispatches. `progress` is stored as positions (`ordered`) or in a Redis
-// consumer group (`group`).
+// consumer group (`queue`). `position_table` has the positions in memory, and `polling` replaces the handler.
+// Ownership: `leases` assigns partitions to instances, and `name_guard` keeps names unique in a process.
 
 mod builder;
 mod drain;

@@ -105,11 +105,14 @@ impl PollingConsumer {
         match self.queue.try_take() {
             None if self.queue.is_closed() => Err(self.stopped()),
             None => Ok(None),
-            loan => Ok(Some(PolledBatch {
-                loan: loan.inspect(|loan| loan.start_timeout()),
-                process: &self.process,
-                _scope: self.topic_id.enter_handler(),
-            })),
+            Some(loan) => {
+                loan.start_timeout();
+                Ok(Some(PolledBatch {
+                    loan: Some(loan),
+                    process: &self.process,
+                    _scope: self.topic_id.enter_handler(),
+                }))
+            }
         }
     }
 
@@ -242,7 +245,9 @@ impl PolledBatch<'_> {
 
     fn give_back(&mut self, processed: usize, failure: Option<Failure>) {
         // A forked child has no lane to return the loan to.
-        if let Some(loan) = self.loan.take().filter(|_| !self.process.is_forked()) {
+        if let Some(loan) = self.loan.take()
+            && !self.process.is_forked()
+        {
             loan.give_back(processed, failure);
         }
     }

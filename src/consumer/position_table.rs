@@ -60,14 +60,20 @@ impl Default for PositionSlot {
     }
 }
 
-/// Returns a partition's segment and its index within the segment.
-fn locate(partition: u32) -> (usize, usize) {
+/// A slot's segment, and its index within the segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct SlotLocation {
+    segment: usize,
+    index: usize,
+}
+
+fn locate(partition: u32) -> SlotLocation {
     let n = u64::from(partition) + FIRST_SEGMENT_LEN;
     let segment = n.ilog2() - FIRST_SEGMENT_LEN.ilog2();
-    (
-        segment as usize,
-        (n - (FIRST_SEGMENT_LEN << segment)) as usize,
-    )
+    SlotLocation {
+        segment: segment as usize,
+        index: (n - (FIRST_SEGMENT_LEN << segment)) as usize,
+    }
 }
 
 impl PositionTable {
@@ -91,7 +97,12 @@ impl PositionTable {
             return;
         };
 
-        for (i, segment) in self.segments.iter().enumerate().take(locate(last).0 + 1) {
+        for (i, segment) in self
+            .segments
+            .iter()
+            .enumerate()
+            .take(locate(last).segment + 1)
+        {
             segment.get_or_init(|| {
                 (0..FIRST_SEGMENT_LEN << i)
                     .map(|_| CachePadded::default())
@@ -104,9 +115,9 @@ impl PositionTable {
     }
 
     fn get(&self, partition: u32) -> Option<&PositionSlot> {
-        let (segment, location) = locate(partition);
+        let SlotLocation { segment, index } = locate(partition);
         let slots = self.segments[segment].get()?;
-        (partition < self.len()).then(|| &*slots[location])
+        (partition < self.len()).then(|| &*slots[index])
     }
 
     /// Panics if the partition's segment is not allocated.
@@ -115,9 +126,9 @@ impl PositionTable {
     }
 
     #[inline]
-    fn slot_at(&self, (segment, location): (usize, usize)) -> &PositionSlot {
-        let slots = self.segments[segment].get();
-        &slots.expect("partition out of range")[location]
+    fn slot_at(&self, location: SlotLocation) -> &PositionSlot {
+        let slots = self.segments[location.segment].get();
+        &slots.expect("partition out of range")[location.index]
     }
 
     /// Returns the partition's exclusive writer, or `None` if it is taken or out of range.
@@ -197,7 +208,7 @@ pub(crate) struct PositionWriter {
     table: Arc<PositionTable>,
     partition: u32,
     /// The cached segment and index of the slot.
-    location: (usize, usize),
+    location: SlotLocation,
 }
 
 impl PositionWriter {
@@ -296,15 +307,19 @@ mod tests {
 
     #[test]
     fn partitions_map_to_consecutive_slots() {
-        let mut next = (0, 0);
+        let mut next = SlotLocation {
+            segment: 0,
+            index: 0,
+        };
         for p in 0..5000 {
             assert_eq!(locate(p), next, "{p}");
-            next.1 += 1;
-            if next.1 as u64 == FIRST_SEGMENT_LEN << next.0 {
-                next = (next.0 + 1, 0);
+            next.index += 1;
+            if next.index as u64 == FIRST_SEGMENT_LEN << next.segment {
+                next.segment += 1;
+                next.index = 0;
             }
         }
-        assert_eq!(locate(u32::MAX).0, SEGMENTS - 1);
+        assert_eq!(locate(u32::MAX).segment, SEGMENTS - 1);
     }
 
     #[test]

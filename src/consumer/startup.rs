@@ -45,7 +45,7 @@ pub(super) fn start(
 
     // A reader that is started again has a new name, but must replace the report of its failed start.
     let name = if env.is_live() { "reader" } else { consumer };
-    context.consumers.track_start((topic, name), || {
+    context.consumers.track_start(topic, name, || {
         let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
         let state = join(context, &env, holder, handler, hooks).map_err(with_acl_rules)?;
         let supervisor = Supervisor::new(state, name_guard);
@@ -198,8 +198,7 @@ fn join_topic(
         reject_other_groups(env, c, &streams)?;
     }
 
-    let names = (&**name, &*env.name);
-    register_consumer(c, keys, names, &streams, commit_mode, env.timeout)?;
+    register_consumer(c, keys, name, &env.name, &streams, commit_mode, env.timeout)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {
         partitions.note_streams(count);
         retention::start_deleting_on_ack(c, partitions, &env.cleanup, env.timeout)?;

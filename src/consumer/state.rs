@@ -145,10 +145,13 @@ impl ConsumerStatus for ConsumerState {
     fn servers(&self) -> Vec<Arc<Target>> {
         let target = &self.env.target;
         let lanes = self.lanes.all();
-        let keys = lanes.iter().map(|lane| &lane.spec.key);
-        let others = keys.filter(|key| target.is_cross_slot(key));
-        let others = others.map(|key| target.for_key(key));
-        others.chain([Arc::clone(target)]).collect()
+        lanes
+            .iter()
+            .map(|lane| &lane.spec.key)
+            .filter(|key| target.is_cross_slot(key))
+            .map(|key| target.for_key(key))
+            .chain([Arc::clone(target)])
+            .collect()
     }
 
     fn env(&self) -> &Arc<ConsumerEnv> {
@@ -231,7 +234,8 @@ impl ConsumerStatus for ConsumerState {
             let spec = &lane.spec;
             spec.stats.fold((), |(), s| s.check_timeout(false, spec));
             let is_stalled = self.is_stalled(&lane);
-            if !lane.stalled.swap(is_stalled, Relaxed) && is_stalled {
+            let was_stalled = lane.stalled.swap(is_stalled, Relaxed);
+            if is_stalled && !was_stalled {
                 log::error!(
                     "handler has not returned for {} s (degraded_stalled) and blocks its \
                      partition (event=handler_stalled {spec})",

@@ -140,7 +140,9 @@ impl Supervisor {
             self.spawn_assignor(timeout)?;
         }
         if state.env.reads_all_partitions() {
-            (0..state.table.len()).try_for_each(|p| self.start_lane(p))?;
+            for partition in 0..state.table.len() {
+                self.start_lane(partition)?;
+            }
         }
         if let Some(group) = state.progress.group() {
             self.start_group_lane(LaneId::Retry, group)?;
@@ -259,15 +261,20 @@ impl Supervisor {
 
     /// Spawns the threads of the worker pool, if there is one.
     fn spawn_workers(&self) -> Result<()> {
-        let (Some(pool), Some(resources)) = (&self.workers, self.state.lanes.resources()) else {
+        let Some(pool) = &self.workers else {
             return Ok(());
         };
-        (0..self.state.env.settings.concurrency.unwrap_or(0)).try_for_each(|index| {
+        let Some(resources) = self.state.lanes.resources() else {
+            return Ok(());
+        };
+
+        for index in 0..self.state.env.settings.concurrency.unwrap_or(0) {
             let pool = Arc::clone(pool);
             let resources = Arc::clone(&resources);
             let name = format!("worker{index}-{}", self.state.env.topic);
-            self.spawn(name, move || run_worker(&pool, index, &resources))
-        })
+            self.spawn(name, move || run_worker(&pool, index, &resources))?;
+        }
+        Ok(())
     }
 
     /// Starts the task that manages pending entries.
@@ -357,9 +364,12 @@ impl Supervisor {
 
         // Hold the lock so that a concurrent revocation either sees the new lane or cancels it.
         let mut deferred = self.deferred.lock();
-        let next = deferred
-            .remove(&p)
-            .then(|| self.start_or_defer(p, &mut deferred));
+        let was_deferred = deferred.remove(&p);
+        let next = if was_deferred {
+            Some(self.start_or_defer(p, &mut deferred))
+        } else {
+            None
+        };
         drop(deferred);
 
         if let Some(result) = next {
@@ -451,7 +461,9 @@ impl Supervisor {
             &self.state.lease,
             AssignmentCallbacks {
                 lanes: Arc::new(this),
-                on_started: Some(Box::new(move |result| drop(sender.try_send(result)))),
+                on_started: Some(Box::new(move |result| {
+                    let _ = sender.try_send(result);
+                })),
                 on_released: Some(Box::new(move || drop(exit_guard))),
             },
         )?;
@@ -491,10 +503,8 @@ impl Supervisor {
                 until
             };
 
-        if let Some(flusher) = self
-            .flusher_exit
-            .get()
-            .filter(|f| !f.wait_until(flush_until))
+        if let Some(flusher) = self.flusher_exit.get()
+            && !flusher.wait_until(flush_until)
         {
             // The flusher may be blocked on an unresponsive server.
             self.flush_interrupt.abort(STOP);
@@ -507,41 +517,54 @@ impl Supervisor {
         }
 
         let release = clock::now() + GRACE;
-        if let Some(assignor_exit) = self.assignor_exit.get().filter(|c| !c.wait_until(release)) {
+        if let Some(assignor_exit) = self.assignor_exit.get()
+            && !assignor_exit.wait_until(release)
+        {
             // The server is unresponsive. Let the leases expire instead.
             self.state.lease.mailbox().abort();
             assignor_exit.wait_until(clock::now() + GRACE);
         }
 
         if lanes_exited {
-            // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
-            let threads = std::mem::take(&mut *self.threads.lock());
-            let tasks = std::mem::take(&mut *self.tasks.lock());
-            if !tasks.is_empty() {
-                let totals = self.state.lanes.totals();
-                log::info!(
-                    "consumer stopped ({self} handled={} \
+            self.join_threads(until);
+        } else {
+            self.report_shutdown_timeout();
+        }
+        lanes_exited
+    }
+
+    /// Waits for the threads and tasks after all lanes have exited, and releases the consumer's name.
+    fn join_threads(&self, until: Instant) {
+        // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
+        let threads = std::mem::take(&mut *self.threads.lock());
+        let tasks = std::mem::take(&mut *self.tasks.lock());
+        if !tasks.is_empty() {
+            let totals = self.state.lanes.totals();
+            log::info!(
+                "consumer stopped ({self} handled={} \
                      skipped={} dead_letters={})",
-                    totals.handled,
-                    totals.skipped,
-                    totals.dead_lettered
-                );
-            }
-
-            for thread in threads {
-                let _ = thread.join(); // Panics were logged where they were caught.
-            }
-
-            for task in tasks {
-                task.wait_until(until.max(clock::now() + GRACE));
-            }
-
-            drop(self.name_guard.lock().take());
-            return true;
+                totals.handled,
+                totals.skipped,
+                totals.dead_lettered
+            );
         }
 
-        if self.timeout_logged.swap(true, Ordering::Relaxed) {
-            return false;
+        for thread in threads {
+            let _ = thread.join(); // Panics were logged where they were caught.
+        }
+
+        for task in tasks {
+            task.wait_until(until.max(clock::now() + GRACE));
+        }
+
+        drop(self.name_guard.lock().take());
+    }
+
+    /// Logs the threads that are still running, once.
+    fn report_shutdown_timeout(&self) {
+        let was_logged = self.timeout_logged.swap(true, Ordering::Relaxed);
+        if was_logged {
+            return;
         }
 
         let threads = self.threads.lock();
@@ -555,7 +578,6 @@ impl Supervisor {
              redelivered (event=shutdown_timed_out {self} threads={stuck:?})",
             self.state.env.settings.shutdown_timeout.as_secs_f64()
         );
-        false
     }
 }
 
@@ -671,7 +693,9 @@ impl RunningConsumer for Supervisor {
             let missing = added
                 .clone()
                 .filter(|p| !self.state.lanes.is_running(LaneId::Partition(*p)));
-            missing.into_iter().try_for_each(|p| self.start_lane(p))?;
+            for partition in missing {
+                self.start_lane(partition)?;
+            }
         }
 
         log::info!(
@@ -680,7 +704,9 @@ impl RunningConsumer for Supervisor {
         );
         self.state.table.grow(added.end);
         if env.is_live() {
-            added.into_iter().try_for_each(|p| self.start_lane(p))?;
+            for partition in added {
+                self.start_lane(partition)?;
+            }
         }
 
         self.state.lease.mailbox().request_renewal();

@@ -4,7 +4,8 @@
 //! ones. A [`Projector`] consumes the published events and updates a [`ViewStore`]. See
 //! [event sourcing](crate::guide::event_sourcing).
 
-// This module uses only the public API of the crate.
+// `repository` is the write side; `projector` and `view_store` are the read side. Both use `event`
+// and `error`. This module uses only the public API of the crate.
 
 mod error;
 mod event;

@@ -117,12 +117,13 @@ impl<A: Aggregate> Entity<A> {
 
     fn records<'a>(&'a self, events: &'a [(String, Vec<u8>)]) -> Vec<Record<'a>> {
         let records = events.iter().map(|(message_type, body)| {
-            let record = Record::new(message_type, body)
+            let mut record = Record::new(message_type, body)
                 .key(&self.id)
                 .correlation_id(&self.correlation_id);
-            self.headers
-                .iter()
-                .fold(record, |record, (name, value)| record.header(name, value))
+            for (name, value) in &self.headers {
+                record = record.header(name, value);
+            }
+            record
         });
         records.collect()
     }
@@ -199,7 +200,14 @@ impl<A: Aggregate> Repository<A> {
     /// again. The entity is then unchanged, and saving it again cannot duplicate its events.
     pub fn save(&self, entity: &mut Entity<A>) -> Result<u64, StoreError> {
         let events = entity.encode_unsaved()?;
-        if !events.is_empty() {
+        if events.is_empty() {
+            let is_current = self
+                .store
+                .wait_until_durable(entity.state_name()?, entity.version)?;
+            if !is_current {
+                return Err(entity.conflict());
+            }
+        } else {
             let result = self.store.append(
                 entity.state_name()?,
                 entity.version,
@@ -213,11 +221,6 @@ impl<A: Aggregate> Repository<A> {
                 entity.version += 1;
                 entity.last_event = id;
             }
-        } else if !self
-            .store
-            .wait_until_durable(entity.state_name()?, entity.version)?
-        {
-            return Err(entity.conflict());
         }
 
         entity.unsaved.clear();

@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::error::{StoreError, check_id};
 use crate::{
     message::{Message, Scratch, encode::JsonEncoder},
-    state::{Command, Condition, Outbox},
+    state::{Command, CommitResult, Condition, Outbox},
 };
 
 /// A collection of views (read models) by ID.
@@ -124,7 +124,10 @@ impl<V> RedisViewStore<V> {
             .command(token("HSET").arg(fastrand::u64(..)))
             .command(command)
             .commit()?;
-        result.committed().map(drop).ok_or(StoreError::Fenced)
+        match result {
+            CommitResult::Committed(_) => Ok(()),
+            CommitResult::ConditionFailed => Err(StoreError::Fenced),
+        }
     }
 
     fn set_command(&self, id: &str, view: &impl Serialize) -> Result<Command, StoreError> {

@@ -33,6 +33,7 @@ fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
     if funds < cents {
         return Ok(tx.send("results", &Record::new("Declined", m.body()))?);
     }
+
     tx.set(BALANCES, &from, &(funds - cents))?;
     let savings = tx.get(BALANCES, &to)?.unwrap_or(OPENING_BALANCE);
     tx.set(BALANCES, &to, &(savings + cents))?;
@@ -95,8 +96,12 @@ fn main() -> support::Result {
         let mut expected = OPENING_BALANCE;
         for result in results.iter().filter(|r| r.message_type() == "Paid") {
             let paid: Payment = result.json()?;
-            expected +=
-                paid.cents * (i64::from(paid.to == account) - i64::from(paid.from == account));
+            if paid.to == account {
+                expected += paid.cents;
+            }
+            if paid.from == account {
+                expected -= paid.cents;
+            }
         }
         assert!(balances.get(account)? == Some(expected) && expected >= 0);
         println!("{account} has {expected} cents");

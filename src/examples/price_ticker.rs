@@ -35,8 +35,12 @@ struct Board {
 
 impl Board {
     fn update(&mut self, tick: &Message<'_>) -> HandlerResult {
-        let index = SYMBOLS.iter().position(|symbol| tick.key() == *symbol);
-        self.prices[index.ok_or("unknown symbol")?] = u64::from_le_bytes(tick.body().try_into()?);
+        let price = u64::from_le_bytes(tick.body().try_into()?);
+        let index = SYMBOLS
+            .iter()
+            .position(|symbol| tick.key() == *symbol)
+            .ok_or("unknown symbol")?;
+        self.prices[index] = price;
         Ok(())
     }
 }

@@ -14,7 +14,7 @@
 //! [`Action`] with [`OrAction`](crate::OrAction). See [error
 //! handling](crate::guide::error_handling).
 
-// Handlers: `traits` for raw messages; `typed` for values decoded by a `codec`.
+// Handlers: `traits` for raw messages; `typed` for values decoded by a `codec` into `decode_buffers`.
 // Errors: `failure` and `report` (anyhow, eyre); `policy` decides what happens next.
 
 mod codec;

@@ -71,65 +71,65 @@ impl NextAction {
     }
 }
 
-pub(crate) fn decide(f: &FailedCall) -> FailureDecision {
-    let done = f.done.unwrap_or(0).min(f.delivered);
-    let next = match f.action.unwrap_or(Action::ApplyPolicy) {
+pub(crate) fn decide(call: &FailedCall) -> FailureDecision {
+    let done = call.done.unwrap_or(0).min(call.delivered);
+    let next = match call.action.unwrap_or(Action::ApplyPolicy) {
         Action::Block => NextAction::Block,
         Action::Stop => NextAction::StopPartition,
-        Action::DeadLetter => dead_letter(f, done),
-        Action::RetryAfter(delay) if !f.is_permanent => defer(f, done, delay),
-        Action::NeverSkip if f.policy == OnError::Skip => NextAction::Block,
-        Action::RetryAfter(_) | Action::ApplyPolicy | Action::NeverSkip => match f.policy {
+        Action::DeadLetter => dead_letter(call, done),
+        Action::RetryAfter(delay) if !call.is_permanent => defer(call, done, delay),
+        Action::NeverSkip if call.policy == OnError::Skip => NextAction::Block,
+        Action::RetryAfter(_) | Action::ApplyPolicy | Action::NeverSkip => match call.policy {
             OnError::Skip => NextAction::Continue,
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,
-            OnError::DeadLetter if done == f.delivered => NextAction::Continue,
-            OnError::DeadLetter if f.attempts < f.max_attempts && !f.is_permanent => {
+            OnError::DeadLetter if done == call.delivered => NextAction::Continue,
+            OnError::DeadLetter if call.attempts < call.max_attempts && !call.is_permanent => {
                 NextAction::RetryWithBackoff
             }
-            OnError::DeadLetter => dead_letter(f, done),
-            OnError::Retry => retry(f, done),
+            OnError::DeadLetter => dead_letter(call, done),
+            OnError::Retry => retry(call, done),
         },
     };
 
-    let finished = match (next, f.done) {
+    let finished = match (next, call.done) {
         // The handler reported no progress, so the whole batch failed.
-        (NextAction::Continue, None) => f.delivered,
-        (NextAction::Continue, Some(_)) => (done + 1).min(f.delivered),
+        (NextAction::Continue, None) => call.delivered,
+        (NextAction::Continue, Some(_)) => (done + 1).min(call.delivered),
         _ => done,
     };
 
     FailureDecision { finished, next }
 }
 
-fn defer(f: &FailedCall, done: usize, delay: Duration) -> NextAction {
-    if f.out_of_order {
-        return for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, Some(delay)));
+fn defer(call: &FailedCall, done: usize, delay: Duration) -> NextAction {
+    if call.out_of_order {
+        return for_failed_messages(call, done, |n| NextAction::ScheduleRetry(n, Some(delay)));
     }
     NextAction::Defer(delay)
 }
 
 /// Schedules a retry of the failed messages, or dead-letters them if no attempts remain.
-fn retry(f: &FailedCall, done: usize) -> NextAction {
-    if f.attempts < f.max_attempts && !f.is_permanent {
-        return for_failed_messages(f, done, |n| NextAction::ScheduleRetry(n, None));
+fn retry(call: &FailedCall, done: usize) -> NextAction {
+    if call.attempts < call.max_attempts && !call.is_permanent {
+        return for_failed_messages(call, done, |n| NextAction::ScheduleRetry(n, None));
     }
-    dead_letter(f, done)
+    dead_letter(call, done)
 }
 
-fn dead_letter(f: &FailedCall, done: usize) -> NextAction {
-    for_failed_messages(f, done, NextAction::DeadLetter)
+fn dead_letter(call: &FailedCall, done: usize) -> NextAction {
+    for_failed_messages(call, done, NextAction::DeadLetter)
 }
 
 /// Builds an action from the number of failed messages. Continues if all were marked done.
 fn for_failed_messages(
-    f: &FailedCall,
+    call: &FailedCall,
     done: usize,
     next: impl FnOnce(usize) -> NextAction,
 ) -> NextAction {
-    match f.done {
-        None => next(f.delivered),
-        Some(_) if done < f.delivered => next(1),
+    match call.done {
+        None => next(call.delivered),
+        Some(_) if done < call.delivered => next(1),
         Some(_) => NextAction::Continue,
     }
 }
@@ -150,6 +150,7 @@ mod tests {
         let m = 1;
         let b = 5; // Messages per call: message handler, batch handler.
         let again = Some(RetryAfter(DELAY));
+
         #[rustfmt::skip]
         let table = [
             // Columns: policy, action, delivered, done -> finished, next action.
@@ -196,6 +197,7 @@ mod tests {
             (Skip,  Some(Stop),   b, None,    0, End),
             (Fl,    Some(Stop),   b, Some(3), 3, End),
         ];
+
         for (policy, action, delivered, done, finished, next) in table {
             let f = FailedCall {
                 policy,
@@ -214,18 +216,17 @@ mod tests {
     #[test]
     fn decides_dead_lettering() {
         use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
-
         use NextAction::{
             Block, Continue, DeadLetter as Letters, Defer, RetryWithBackoff as Again,
             StopPartition as End,
         };
-
         use OnError::{DeadLetter as Dlq, Fail as Fl, Skip, StopPartition as StopP};
 
         let m = 1;
         let b = 5;
         let later = Some(RetryAfter(DELAY));
         let max_attempts = 2;
+
         #[rustfmt::skip]
         let table = [
             // Columns: policy, action, delivered, done, attempts, malformed -> finished,
@@ -273,6 +274,7 @@ mod tests {
             (Skip,  None,         m, None,    0, true,  1, Continue),
             (StopP, None,         m, None,    0, true,  0, End),
         ];
+
         for (policy, action, delivered, done, attempts, malformed, finished, next) in table {
             let f = FailedCall {
                 policy,
@@ -291,12 +293,10 @@ mod tests {
     #[test]
     fn decides_out_of_order_retries() {
         use Action::{ApplyPolicy as Pol, Block as Blk, DeadLetter as Dead, RetryAfter, Stop};
-
         use NextAction::{
             Block, Continue, DeadLetter as Letters, Defer as InPlace, RetryWithBackoff as Again,
             ScheduleRetry, StopPartition as End,
         };
-
         use OnError::{DeadLetter as Dlq, Fail as Fl, Retry as Ret, Skip, StopPartition as StopP};
 
         let m = 1;
@@ -304,6 +304,7 @@ mod tests {
         let after = Some(RetryAfter(DELAY));
         let own = Some(DELAY);
         let max_attempts = 2;
+
         #[rustfmt::skip]
         let table = [
             // Columns: policy, action, delivered, done, attempts, permanent, out of order
@@ -355,9 +356,19 @@ mod tests {
             (Dlq,   None,         m, None,    0, false, true,  0, Again),
             (Skip,  Some(Blk),    m, None,    0, false, true,  0, Block),
         ];
-        for row in table {
-            let (policy, action, delivered, done, attempts, ..) = row;
-            let (.., is_permanent, out_of_order, finished, next) = row;
+
+        for (
+            policy,
+            action,
+            delivered,
+            done,
+            attempts,
+            is_permanent,
+            out_of_order,
+            finished,
+            next,
+        ) in table
+        {
             let f = FailedCall {
                 policy,
                 action,

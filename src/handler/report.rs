@@ -17,12 +17,15 @@ pub(super) fn boxed<E: Into<BoxError> + 'static>(error: E) -> BoxError {
     fn take<T: 'static>(slot: &mut dyn Any) -> Option<T> {
         slot.downcast_mut::<Option<T>>()?.take()
     }
+
     let mut slot = Some(error);
-    let report = take(&mut slot).map(ErrorReport::Anyhow);
-    match report.or_else(|| take(&mut slot).map(ErrorReport::Eyre)) {
-        Some(report) => Box::new(report),
-        None => slot.expect("only reports are taken").into(),
+    if let Some(report) = take(&mut slot) {
+        return Box::new(ErrorReport::Anyhow(report));
     }
+    if let Some(report) = take(&mut slot) {
+        return Box::new(ErrorReport::Eyre(report));
+    }
+    slot.expect("only reports are taken").into()
 }
 
 impl ErrorReport {

@@ -75,9 +75,10 @@ pub fn typed<S: Schema>(
 ) -> impl MessageHandler {
     let mut buffers = DecodeBuffers::default();
     move |message: &Message<'_>| {
-        let value = codec.decode(message.body(), &mut buffers.acquire(1)[0]);
-        let value = value.map_err(|e| e.with_decode_context(message));
-        let result = value.and_then(|value| handle(value, message));
+        let result = match codec.decode(message.body(), &mut buffers.acquire(1)[0]) {
+            Ok(value) => handle(value, message),
+            Err(e) => Err(e.with_decode_context(message)),
+        };
         // Skipped on panic, when the buffers are dropped with the handler.
         buffers.release(1);
         result
@@ -135,11 +136,14 @@ pub fn typed_batch<S: Schema<Of<'static>: Send>>(
         let mut in_use = mem::take(&mut buffers);
         let mut values = recycle_vec(mem::take(&mut spare));
         let count = batch.len();
-        let decoded = decode_all(&mut codec, batch, in_use.acquire(count), &mut values);
-        let decoded = decoded.unwrap_or_else(|payload| {
-            codec = pristine.clone();
-            Err(Failure::panicked("codec", payload))
-        });
+
+        let decoded = match decode_all(&mut codec, batch, in_use.acquire(count), &mut values) {
+            Ok(decoded) => decoded,
+            Err(payload) => {
+                codec = pristine.clone();
+                Err(Failure::panicked("codec", payload))
+            }
+        };
         let result = match decoded {
             // The first message failed to decode, so fail only that message.
             Err(failure) if values.is_empty() => {

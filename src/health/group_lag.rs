@@ -115,7 +115,7 @@ pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
 
     PendingSample {
         oldest_idle: idle.max(),
-        max_deliveries: entries.iter().map(|e| e.3).max(),
+        max_deliveries: entries.iter().map(|(.., deliveries)| *deliveries).max(),
     }
 }
 

@@ -34,8 +34,8 @@ pub(crate) struct LagTracker {
 
 #[derive(Debug, Default)]
 struct LagState {
-    /// The latest sample and its timestamp.
-    sample: Option<(LagSample, u64)>,
+    /// The latest sample.
+    sample: Option<LagSample>,
     /// When the next sample is due.
     due_ms: u64,
     backoff: CheckBackoff,
@@ -71,6 +71,7 @@ pub(crate) struct ServerSample {
 /// The server state combined with the consumer's position at sampling time.
 #[derive(Clone, Copy, Debug)]
 struct LagSample {
+    taken_ms: u64,
     reply: ServerSample,
     lag: Option<u64>,
     /// Queue modes: an upper bound on the age of the oldest undelivered entry.
@@ -112,7 +113,7 @@ impl LagTracker {
 
     /// Returns the dead-letter count, if it was sampled with this partition.
     pub(crate) fn dead_letters(&self) -> Option<u64> {
-        self.state.lock().sample.as_ref()?.0.reply.dead_letters
+        self.state.lock().sample.as_ref()?.reply.dead_letters
     }
 
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
@@ -139,7 +140,7 @@ impl LagTracker {
     /// Returns the number of trimmed unread messages, only when it first becomes nonzero.
     pub(crate) fn missing(&self, stats: &LaneStats) -> Option<u64> {
         let mut state = self.state.lock();
-        let (sample, _) = state.sample.as_ref()?;
+        let sample = state.sample.as_ref()?;
         let missing = stats.missing(sample.stream().removed);
         let was_logged = std::mem::replace(&mut state.gap_logged, missing > 0);
         (missing > 0 && !was_logged).then_some(missing)
@@ -173,10 +174,10 @@ impl LagTracker {
             last_empty_read_ms: stats.caught_up_ms(),
         };
         let state = self.state.lock();
-        state.fill_status(self, lane, status, (now_ms, wall_ms));
+        state.fill_status(self, lane, status, now_ms, wall_ms);
 
         if status.sample_is_fresh
-            && let Some((sample, _)) = &state.sample
+            && let Some(sample) = &state.sample
         {
             status.missing = stats.missing(sample.stream().removed);
         }
@@ -196,23 +197,24 @@ impl LagState {
     /// Records the current position, or the group's last delivered ID.
     fn update_position(&mut self, position: StreamId, now_ms: u64) {
         if self.position != Some(position) {
-            let is_first = self.position.replace(position).is_none();
-            if !is_first {
+            if self.position.is_some() {
                 self.position_since_ms = now_ms;
             }
+            self.position = Some(position);
             self.behind_ms = None;
         }
-        let tail = self.sample.as_ref().map(|(s, _)| s.tail());
+        let tail = self.sample.as_ref().map(LagSample::tail);
         let is_behind = tail.is_some_and(|tail| tail > position);
         self.behind_ms = is_behind.then(|| self.behind_ms.unwrap_or(now_ms));
     }
 
     /// Returns the age of an entry that is next to be processed.
-    fn age(&self, id: StreamId, (now_ms, wall_ms): (u64, u64)) -> Option<Duration> {
-        Some(Duration::from_millis(match id.checked_timestamp() {
-            Some(_) => wall_ms.saturating_sub(id.ms()),
-            None => now_ms.saturating_sub(self.waiting?.1),
-        }))
+    fn age(&self, id: StreamId, now_ms: u64, wall_ms: u64) -> Option<Duration> {
+        if id.checked_timestamp().is_some() {
+            return Some(Duration::from_millis(wall_ms.saturating_sub(id.ms())));
+        }
+        let (_, sampled_ms) = self.waiting?;
+        Some(Duration::from_millis(now_ms.saturating_sub(sampled_ms)))
     }
 
     fn apply_sample(
@@ -243,14 +245,15 @@ impl LagState {
                 return Some(Duration::ZERO);
             }
             let since = g.delivered.max(stream.first.unwrap_or_default());
-            self.age(since, (now_ms, wall_ms))
+            self.age(since, now_ms, wall_ms)
         });
         let sample = LagSample {
+            taken_ms: now_ms,
             reply: *reply,
             lag,
             oldest_age,
         };
-        self.sample = Some((sample, now_ms));
+        self.sample = Some(sample);
 
         // The tail may have changed, so recheck whether the position is behind it.
         let position = group.map(|g| g.delivered).or(self.position);
@@ -264,36 +267,38 @@ impl LagState {
         tracker: &LagTracker,
         lane: LaneReads,
         status: &mut PartitionStatus,
-        (now_ms, wall_ms): (u64, u64),
+        now_ms: u64,
+        wall_ms: u64,
     ) {
         let since = |then_ms: u64| Duration::from_millis(now_ms.saturating_sub(then_ms));
         let sample = self.sample.as_ref();
-        let fresh = sample.filter(|(_, at)| now_ms.saturating_sub(*at) <= tracker.fresh_ms);
+        let fresh =
+            sample.filter(|sample| now_ms.saturating_sub(sample.taken_ms) <= tracker.fresh_ms);
         status.recent_dead_letters = self.dead_letters.sum(now_ms);
         status.position_unchanged = self.position.map(|_| since(self.position_since_ms));
         status.sample_is_fresh = fresh.is_some();
         status.behind_for = self.behind_ms.filter(|_| fresh.is_some()).map(since);
 
-        if let Some((s, at)) = sample {
-            status.sample_age = Some(since(*at));
-            status.stream_exists = Some(s.reply.stream.is_some());
-            status.stream_length = Some(s.stream().length());
-            status.tail = Some(s.tail());
-            status.lag_entries = s.lag;
-            status.oldest_idle = s.reply.pending_sample.oldest_idle;
-            status.max_deliveries = s.reply.pending_sample.max_deliveries;
+        if let Some(sample) = sample {
+            status.sample_age = Some(since(sample.taken_ms));
+            status.stream_exists = Some(sample.reply.stream.is_some());
+            status.stream_length = Some(sample.stream().length());
+            status.tail = Some(sample.tail());
+            status.lag_entries = sample.lag;
+            status.oldest_idle = sample.reply.pending_sample.oldest_idle;
+            status.max_deliveries = sample.reply.pending_sample.max_deliveries;
 
             if tracker.is_queue {
-                status.unread = s.lag;
-                status.pending = status.pending.or(s.reply.group.map(|g| g.pending));
+                status.unread = sample.lag;
+                status.pending = status.pending.or(sample.reply.group.map(|g| g.pending));
             }
         }
 
         let position = (status.position.version > 0).then_some(status.position.id);
         status.caught_up = match fresh {
             _ if lane.is_reading => lane.last_read_empty,
-            Some((s, _)) if tracker.is_queue => s.lag == Some(0),
-            Some((s, _)) => position >= Some(s.tail()),
+            Some(sample) if tracker.is_queue => sample.lag == Some(0),
+            Some(sample) => position >= Some(sample.tail()),
             None => false,
         };
 
@@ -309,14 +314,14 @@ impl LagState {
         }
 
         let (age, since_sample) = if tracker.is_queue {
-            (sample.and_then(|(s, _)| s.oldest_age), None)
+            (sample.and_then(|sample| sample.oldest_age), None)
         } else {
-            let first = sample.and_then(|(s, _)| s.stream().first);
+            let first = sample.and_then(|sample| sample.stream().first);
             let next = position.filter(|id| *id > StreamId::MIN).max(first);
-            let age = next.and_then(|id| self.age(id, (now_ms, wall_ms)));
+            let age = next.and_then(|id| self.age(id, now_ms, wall_ms));
             // If the sampled tail is processed, no unread entry can be older than the sample.
-            let processed = sample.filter(|(s, _)| status.position.id >= s.tail());
-            (age, processed.map(|(_, at)| since(*at)))
+            let processed = sample.filter(|sample| status.position.id >= sample.tail());
+            (age, processed.map(|sample| since(sample.taken_ms)))
         };
 
         // No unread entry can be older than the lane's last empty read.

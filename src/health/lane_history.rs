@@ -8,7 +8,7 @@ use std::{
 use super::{
     PartitionStatus,
     lane_report::LaneReport,
-    rules::{is_stalled, lane_problem},
+    rules::{Finding, is_stalled, lane_problem},
 };
 use crate::{
     base::clock,
@@ -62,19 +62,19 @@ impl LaneHistory {
     }
 
     /// Adds a sample and returns the report.
-    pub(crate) fn update(&mut self, p: &PartitionStatus) -> &LaneReport {
+    pub(crate) fn update(&mut self, status: &PartitionStatus) -> &LaneReport {
         let last = self.samples[self.samples.len() - 1];
-        if p.handled < last.handled || p.failures < last.failures {
+        if status.handled < last.handled || status.failures < last.failures {
             // A new lane has replaced the previous one.
             *self = Self::new(self.report.member.clone());
-            return self.update(p);
+            return self.update(status);
         }
 
-        if p.failures > last.failures {
+        if status.failures > last.failures {
             self.report.last_error = Some((clock::wall(), String::new()));
         }
         if let Some((_, text)) = &mut self.report.last_error {
-            *text = truncate(&p.last_error);
+            *text = truncate(&status.last_error);
         }
         if self.samples.len() == WINDOW {
             self.samples.pop_front();
@@ -82,73 +82,85 @@ impl LaneHistory {
 
         self.samples.push_back(Sample {
             at: clock::now(),
-            handled: p.handled,
-            failures: p.failures,
-            held_by: p.held_by,
+            handled: status.handled,
+            failures: status.failures,
+            held_by: status.held_by,
         });
 
-        self.busy_samples = p
-            .handler_elapsed
-            .map_or(0, |_| self.busy_samples.saturating_add(1));
-        let (fault, age) = self.classify(p).unwrap_or_default();
+        self.busy_samples = match status.handler_elapsed {
+            Some(_) => self.busy_samples.saturating_add(1),
+            None => 0,
+        };
+
+        let (fault, age) = self.classify(status).unwrap_or_default();
         let report = &mut self.report;
         if fault.cause != report.cause {
-            (report.cause, report.since) = (fault.cause, clock::wall() - age);
+            report.cause = fault.cause;
+            report.since = clock::wall() - age;
         }
 
         report.reason = truncate(&fault.reason);
         report.message_id = fault.message_id;
-        report.skipped = p.skipped;
-        report.dead_lettered = p.dead_lettered;
-        report.failures = p.failures;
-        report.lost = p.lost + p.missing;
+        report.skipped = status.skipped;
+        report.dead_lettered = status.dead_lettered;
+        report.failures = status.failures;
+        report.lost = status.lost + status.missing;
         report
     }
 
     /// Returns the lane's first problem, and how long it is known to have lasted.
-    fn classify(&self, p: &PartitionStatus) -> Option<(Fault, Duration)> {
+    fn classify(&self, status: &PartitionStatus) -> Option<(Fault, Duration)> {
         let found = |cause, id, reason: &str, age| Some((Fault::new(cause, id, reason), age));
-        let call = p.handler_elapsed.unwrap_or_default();
+        let call = status.handler_elapsed.unwrap_or_default();
         let zero = Duration::ZERO;
-        let is_running = matches!(p.state, LaneState::Running | LaneState::Starting);
-        match lane_problem(p) {
-            _ if p.was_stopped_on_request() => return None,
-            Some((_, cause, _)) if cause <= Cause::Stalled || !is_stalled(p) => {
-                let has_age = !is_running && cause != Cause::Paused;
-                let age = if has_age { p.in_state } else { zero };
-                return found(cause, p.message_id, &p.reason, age);
-            }
-            _ if is_stalled(p) => return found(Cause::Stalled, None, HUNG, call),
-            _ if !is_running => return found(Cause::Paused, None, "", zero),
-            _ => {}
+        let is_running = matches!(status.state, LaneState::Running | LaneState::Starting);
+
+        if status.was_stopped_on_request() {
+            return None;
+        }
+        if let Some(Finding { cause, .. }) = lane_problem(status)
+            && (cause <= Cause::Stalled || !is_stalled(status))
+        {
+            let has_age = !is_running && cause != Cause::Paused;
+            let age = if has_age { status.in_state } else { zero };
+            return found(cause, status.message_id, &status.reason, age);
+        }
+        if is_stalled(status) {
+            return found(Cause::Stalled, None, HUNG, call);
+        }
+        if !is_running {
+            return found(Cause::Paused, None, "", zero);
         }
 
-        if let Some(error) = &p.commit_error {
+        if let Some(error) = &status.commit_error {
             let reason = format!("cannot commit: {error}");
             return found(Cause::Refused, None, &reason, zero);
         }
 
         let first = self.samples[0];
-        let handled = p.handled - first.handled;
-        let failures = p.failures - first.failures;
+        let handled = status.handled - first.handled;
+        let failures = status.failures - first.failures;
         if failures >= handled.max(MIN_FAILURES) {
             return found(Cause::Failing, None, "most handler calls fail", zero);
         }
 
-        let is_held =
-            self.samples.len() == WINDOW && self.samples.iter().all(|s| s.held_by == p.held_by);
-        let held_by = p.held_by.filter(|_| is_held);
-        let is_waiting = handled == 0 && self.busy_samples == 0 && !p.is_rate_limited;
+        let is_held = self.samples.len() == WINDOW
+            && self.samples.iter().all(|s| s.held_by == status.held_by);
+        let held_by = status.held_by.filter(|_| is_held);
+        let is_waiting = handled == 0 && self.busy_samples == 0 && !status.is_rate_limited;
 
         // `Lagging` only explains why messages could wait. The reader of the report checks whether they do.
         let (reason, age) = match held_by {
-            Some(id) if is_waiting && p.failures > 0 => {
-                let reason = format!("message {id} waits for its next attempt: {}", p.last_error);
+            Some(id) if is_waiting && status.failures > 0 => {
+                let reason = format!(
+                    "message {id} waits for its next attempt: {}",
+                    status.last_error
+                );
                 return found(Cause::Blocked, held_by, &reason, first.at.elapsed());
             }
             Some(id) => (format!("message {id} holds the position"), call),
             None if call >= LONG_CALL => (HUNG.into(), call),
-            None if p.is_rate_limited => ("messages wait for the rate_limit".into(), zero),
+            None if status.is_rate_limited => ("messages wait for the rate_limit".into(), zero),
             None if self.busy_samples >= BUSY_SAMPLES => {
                 ("the handler is always busy".into(), call)
             }

@@ -20,11 +20,30 @@ use crate::{
 const EVENT_WINDOW: Duration = Duration::from_mins(10);
 
 /// A problem and its description.
-type Finding = (Status, Cause, String);
+pub(super) struct Finding {
+    status: Status,
+    pub(super) cause: Cause,
+    message: String,
+}
+
+impl Finding {
+    fn new(status: Status, cause: Cause, message: String) -> Self {
+        Self {
+            status,
+            cause,
+            message,
+        }
+    }
+}
 
 /// Returns whether `time` exceeds `limit`. A zero limit is disabled.
 fn exceeds(time: Option<Duration>, limit: Duration) -> bool {
     !limit.is_zero() && time > Some(limit)
+}
+
+/// Returns `count` if it has reached `limit`. A zero limit is disabled.
+fn reached(count: Option<u64>, limit: u64) -> Option<u64> {
+    count.filter(|n| limit > 0 && *n >= limit)
 }
 
 pub(super) fn is_stalled(p: &PartitionStatus) -> bool {
@@ -78,10 +97,18 @@ pub(super) fn lane_problem(p: &PartitionStatus) -> Option<Finding> {
         LaneState::Paused | LaneState::Stopped if p.reason.is_empty() => return None,
         LaneState::Stopped => (Degraded, Cause::Stopped, "stopped"),
         LaneState::Paused => {
-            return Some((Degraded, Cause::Paused, format!("{p} was {}", p.reason)));
+            return Some(Finding::new(
+                Degraded,
+                Cause::Paused,
+                format!("{p} was {}", p.reason),
+            ));
         }
         LaneState::Starting | LaneState::Running => {
-            return Some((Degraded, reported?, format!("{p}: {}", p.reason)));
+            return Some(Finding::new(
+                Degraded,
+                reported?,
+                format!("{p}: {}", p.reason),
+            ));
         }
     };
 
@@ -90,9 +117,9 @@ pub(super) fn lane_problem(p: &PartitionStatus) -> Option<Finding> {
     let text = format!("{p} has been {state} for {time}: {}", p.reason);
     if p.state == LaneState::Blocked && p.in_state > limit {
         let text = format!("{text}; unhealthy_blocked is {}", FormattedDuration(limit));
-        return Some((Unhealthy, cause, text));
+        return Some(Finding::new(Unhealthy, cause, text));
     }
-    Some((status, cause, text))
+    Some(Finding::new(status, cause, text))
 }
 
 /// Returns the problems of a partition. It has none if it was stopped on request.
@@ -115,10 +142,11 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
             "{p} has been behind the tail for {time} without progress, past unhealthy_behind of {limit}: \
              position {position}, tail {tail}"
         );
-        found.push((Unhealthy, Cause::Stalled, text));
+        found.push(Finding::new(Unhealthy, Cause::Stalled, text));
     }
 
-    let mut degrade = |cause, text: String| found.push((Degraded, cause, format!("{p}: {text}")));
+    let mut degrade =
+        |cause, text: String| found.push(Finding::new(Degraded, cause, format!("{p}: {text}")));
     if let Some(error) = &p.commit_error {
         degrade(
             Cause::Refused,
@@ -137,9 +165,8 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         degrade(Cause::Stalled, text);
     }
 
-    let reached = |count: Option<u64>, limit| count.filter(|n| limit > 0 && *n >= limit);
-    if let Some(n) =
-        reached(p.max_deliveries, limits.degraded_deliveries).filter(|_| p.sample_is_fresh)
+    if p.sample_is_fresh
+        && let Some(n) = reached(p.max_deliveries, limits.degraded_deliveries)
     {
         degrade(
             Cause::Failing,
@@ -157,6 +184,13 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         degrade(Cause::Lagging, text);
     }
 
+    check_losses(p, &mut degrade);
+    check_dead_letters(p, &mut degrade);
+    found
+}
+
+/// Reports trimmed messages, recent gaps and missing payloads.
+fn check_losses(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
     let is_recent = |since: Option<Duration>| since.is_some_and(|time| time <= EVENT_WINDOW);
     let missing = p.missing;
     let lost = p.lost;
@@ -181,7 +215,11 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         );
         degrade(Cause::Lost, text);
     }
+}
 
+/// Reports too many recent or stored dead letters.
+fn check_dead_letters(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
+    let limits = &p.thresholds;
     if let Some(n) = reached(Some(p.recent_dead_letters), limits.degraded_dead_letters) {
         degrade(
             Cause::DeadLetters,
@@ -193,7 +231,6 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
         let text = format!("the consumer has {n} dead letters, and blocks at dead_letters_max_len");
         degrade(Cause::DeadLetters, text);
     }
-    found
 }
 
 /// Returns the status of one partition and the cause of its first problem, without I/O.
@@ -209,11 +246,11 @@ fn partition_problems(p: &PartitionStatus) -> Vec<Finding> {
 /// assert_eq!(evaluate_partition(&partition), (Status::Unhealthy, Cause::Blocked));
 /// ```
 pub fn evaluate_partition(partition: &PartitionStatus) -> (Status, Cause) {
-    let found = partition_problems(partition).into_iter();
-    let first = found.min_by_key(|(status, cause, _)| (Reverse(*status), *cause));
-    first.map_or((Status::Healthy, Cause::Healthy), |(status, cause, _)| {
-        (status, cause)
-    })
+    let problems = partition_problems(partition);
+    match problems.iter().min_by_key(|p| (Reverse(p.status), p.cause)) {
+        Some(first) => (first.status, first.cause),
+        None => (Status::Healthy, Cause::Healthy),
+    }
 }
 
 /// Returns the most recently active partition of each consumer that has been idle for longer than `degraded_silence`.
@@ -236,10 +273,10 @@ fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
         let is_silent = exceeds(p.position_unchanged, p.thresholds.degraded_silence);
         p.state == LaneState::Running && at_tail && is_silent
     };
-    let idle = consumers
+    consumers
         .into_values()
-        .filter(|all| all.iter().all(is_idle));
-    idle.filter_map(|all| all.into_iter().min_by_key(|p| p.position_unchanged))
+        .filter(|all| all.iter().all(is_idle))
+        .filter_map(|all| all.into_iter().min_by_key(|p| p.position_unchanged))
         .collect()
 }
 
@@ -248,10 +285,46 @@ fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
 /// The status is that of the worst problem, so it is never better than the [`evaluate_partition`] of a partition.
 /// Partitions that were stopped on request are ignored.
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
-    let active = partitions.iter().filter(|p| !p.was_stopped_on_request());
-    let active: Vec<&PartitionStatus> = active.collect();
+    let mut reasons = find_reasons(partitions, context);
+    reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
+
+    let mut liveness_failures: Vec<_> = context
+        .liveness_failures
+        .iter()
+        .map(|f| Escaped(f).to_string())
+        .collect();
+    let unhealthy = |cause| {
+        reasons
+            .iter()
+            .filter(move |r| (r.status, r.cause) == (Unhealthy, cause))
+    };
+    // A restart does not fix a stall while Redis is unreachable.
+    if unhealthy(Cause::Unreachable).next().is_none() {
+        liveness_failures.extend(unhealthy(Cause::Stalled).map(|r| r.message.clone()));
+    }
+
+    Health {
+        status: reasons.first().map_or(Status::Healthy, |r| r.status),
+        cause: reasons.first().map_or(Cause::Healthy, |r| r.cause),
+        description: describe(&reasons),
+        liveness_failures,
+        reasons,
+    }
+}
+
+/// Applies every rule. The result is not sorted.
+fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<Reason> {
+    let active: Vec<_> = partitions
+        .iter()
+        .filter(|p| !p.was_stopped_on_request())
+        .collect();
     let mut reasons = Vec::new();
-    let mut add = |subject: &str, (status, cause, message): Finding| {
+    let mut add = |subject: &str, finding: Finding| {
+        let Finding {
+            status,
+            cause,
+            message,
+        } = finding;
         reasons.push(Reason {
             status,
             cause,
@@ -269,37 +342,40 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         }
     }
 
-    for o in &context.ownership {
-        for problem in assignment_problems(o) {
-            add(&format!("{}/{}", o.topic, o.consumer), problem);
+    for ownership in &context.ownership {
+        for problem in assignment_problems(ownership) {
+            add(
+                &format!("{}/{}", ownership.topic, ownership.consumer),
+                problem,
+            );
         }
     }
 
     for name in &context.starting {
         add(
             name,
-            (Degraded, Cause::Starting, format!("{name} is starting")),
+            Finding::new(Degraded, Cause::Starting, format!("{name} is starting")),
         );
     }
 
     for (name, error, age) in &context.failed_starts {
         let message = format!("{name} failed to start: {error}");
         if context.consumers_started == 0 {
-            add(name, (Unhealthy, Cause::Stopped, message));
+            add(name, Finding::new(Unhealthy, Cause::Stopped, message));
         } else if *age <= EVENT_WINDOW {
-            add(name, (Degraded, Cause::Stopped, message));
+            add(name, Finding::new(Degraded, Cause::Stopped, message));
         }
     }
 
     for (topic, error) in &context.publish_failures {
         let message = format!("publishing to {topic} is failing: {error}");
-        add(topic, (Degraded, Cause::Failing, message));
+        add(topic, Finding::new(Degraded, Cause::Failing, message));
     }
 
     for (b, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
         let status = if *has_rejected { Unhealthy } else { Degraded };
         let subject = format!("{}[{}]", b.topic, b.partition);
-        add(&subject, (status, Cause::Full, b.to_string()));
+        add(&subject, Finding::new(status, Cause::Full, b.to_string()));
     }
 
     let memory = context
@@ -308,11 +384,11 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         .filter_map(|(b, _)| b.memory_percent);
     if let Some(used) = memory.max().filter(|n| *n >= Backlog::HIGH_MEMORY_PERCENT) {
         let message = format!("the server uses {used}% of maxmemory");
-        add("", (Degraded, Cause::Full, message));
+        add("", Finding::new(Degraded, Cause::Full, message));
     }
 
     for (topic, loss) in &context.lost_tails {
-        add(topic, (Degraded, Cause::Lost, loss.clone()));
+        add(topic, Finding::new(Degraded, Cause::Lost, loss.clone()));
     }
 
     for p in find_idle(partitions) {
@@ -320,28 +396,10 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
         let text = format!("{subject} has received no messages for");
         let limit = p.thresholds.degraded_silence;
         let message = overrun(&text, p.position_unchanged, "degraded_silence", limit);
-        add(&subject, (Degraded, Cause::Idle, message));
+        add(&subject, Finding::new(Degraded, Cause::Idle, message));
     }
 
-    reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
-    let failures = context.liveness_failures.iter();
-    let mut liveness_failures: Vec<_> = failures.map(|f| Escaped(f).to_string()).collect();
-    let unhealthy = |cause| {
-        reasons
-            .iter()
-            .filter(move |r| (r.status, r.cause) == (Unhealthy, cause))
-    };
-    if unhealthy(Cause::Unreachable).next().is_none() {
-        liveness_failures.extend(unhealthy(Cause::Stalled).map(|r| r.message.clone()));
-    }
-
-    Health {
-        status: reasons.first().map_or(Status::Healthy, |r| r.status),
-        cause: reasons.first().map_or(Cause::Healthy, |r| r.cause),
-        description: describe(&reasons),
-        liveness_failures,
-        reasons,
-    }
+    reasons
 }
 
 /// Summarizes the reasons with one clause per status and cause.
@@ -362,13 +420,15 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
         (Unhealthy, &context.primary_conflict),
         (Degraded, &context.sentinel_error),
     ] {
-        found.extend(error.clone().map(|e| (status, Cause::Unreachable, e)));
+        if let Some(error) = error {
+            found.push(Finding::new(status, Cause::Unreachable, error.clone()));
+        }
     }
 
     let consumers = context.consumers;
     if consumers > 0 && context.consumers_started == 0 {
         let message = format!("all {consumers} consumers were stopped");
-        found.push((Unhealthy, Cause::Stopped, message));
+        found.push(Finding::new(Unhealthy, Cause::Stopped, message));
     }
 
     // Every instance has a retry lane, so it does not count as a running partition.
@@ -379,7 +439,7 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     };
     if partitions().count() > 0 && partitions().all(|p| p.state == LaneState::Stopped) {
         let message = "all partitions are stopped".to_owned();
-        found.push((Unhealthy, Cause::Stopped, message));
+        found.push(Finding::new(Unhealthy, Cause::Stopped, message));
     }
 
     let reads = |p: &&PartitionStatus| {
@@ -392,54 +452,58 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
     let starts = |p: &&PartitionStatus| p.state == LaneState::Starting;
     if active.iter().any(starts) && !active.iter().any(reads) {
         let message = "no partition has completed its first read".to_owned();
-        found.push((Degraded, Cause::Starting, message));
+        found.push(Finding::new(Degraded, Cause::Starting, message));
     }
     found
 }
 
 /// Evaluates the partition assignment rules.
-fn assignment_problems(o: &Ownership) -> Vec<Finding> {
-    let subject = format!("{}/{}", o.topic, o.consumer);
+fn assignment_problems(ownership: &Ownership) -> Vec<Finding> {
+    let subject = format!("{}/{}", ownership.topic, ownership.consumer);
     let mut found = Vec::new();
-    match o.lease_state {
+    match ownership.lease_state {
         LeaseState::Superseded => {
-            let me = o.me.as_ref().map_or("(unknown)", |me| &*me.pod);
+            let me = ownership.me.as_ref().map_or("(unknown)", |me| &*me.pod);
             let message =
                 format!("{subject}: superseded by a newer process with instance name {me}");
-            found.push((Unhealthy, Cause::Stopped, message));
+            found.push(Finding::new(Unhealthy, Cause::Stopped, message));
         }
         LeaseState::LeaseExpired => {
             let message = format!("{subject}: the leases were not renewed in time");
-            found.push((Unhealthy, Cause::Unassigned, message));
+            found.push(Finding::new(Unhealthy, Cause::Unassigned, message));
         }
-        LeaseState::Joining if o.me.is_some() && o.members.is_empty() => {
+        LeaseState::Joining if ownership.me.is_some() && ownership.members.is_empty() => {
             let message = format!("{subject}: waiting for the first lease renewal");
-            found.push((Degraded, Cause::Starting, message));
+            found.push(Finding::new(Degraded, Cause::Starting, message));
         }
-        LeaseState::Held => found.extend(orphan_reason(o)),
+        LeaseState::Held => found.extend(orphan_reason(ownership)),
         LeaseState::Joining => {}
     }
 
-    if o.unowned_for > Some(o.unowned_threshold) {
-        let message = format!("{subject}: partitions {:?} are unassigned", o.unowned());
-        found.push((Degraded, Cause::Unassigned, message));
+    if ownership.unowned_for > Some(ownership.unowned_threshold) {
+        let message = format!(
+            "{subject}: partitions {:?} are unassigned",
+            ownership.unowned()
+        );
+        found.push(Finding::new(Degraded, Cause::Unassigned, message));
     }
     found
 }
 
 /// Reports partitions that are leased to a process that is gone. Only that process's successor becomes unready.
-fn orphan_reason(o: &Ownership) -> Option<Finding> {
-    let orphaned = o.orphaned();
+fn orphan_reason(ownership: &Ownership) -> Option<Finding> {
+    let orphaned = ownership.orphaned();
     let owners = || {
         orphaned
             .iter()
-            .filter_map(|p| o.owners[*p as usize].as_ref())
+            .filter_map(|p| ownership.owners[*p as usize].as_ref())
     };
-    let predecessor =
-        o.me.as_ref()
-            .and_then(|me| owners().find(|owner| owner.instance == me.instance));
+    let predecessor = ownership
+        .me
+        .as_ref()
+        .and_then(|me| owners().find(|owner| owner.instance == me.instance));
     let owner = predecessor.or_else(|| owners().next())?;
-    let cause = if predecessor.is_some() && o.owned.is_empty() {
+    let cause = if predecessor.is_some() && ownership.owned.is_empty() {
         Cause::Starting
     } else {
         Cause::Unassigned
@@ -447,9 +511,9 @@ fn orphan_reason(o: &Ownership) -> Option<Finding> {
 
     let message = format!(
         "{}/{}: partitions {orphaned:?} are not read until the leases of a previous process of {owner} expire",
-        o.topic, o.consumer
+        ownership.topic, ownership.consumer
     );
-    Some((Degraded, cause, message))
+    Some(Finding::new(Degraded, cause, message))
 }
 
 #[cfg(test)]

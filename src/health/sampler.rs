@@ -101,7 +101,8 @@ impl Service for Sampler {
     fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
         // Lanes already log a server that is not ready.
         if e.kind() == ErrorKind::Server {
-            return log::debug!("lag sampling failed: {e}");
+            log::debug!("lag sampling failed: {e}");
+            return;
         }
         log::warn_throttled!(
             failures,
@@ -200,7 +201,8 @@ impl Sampler {
                 // Scripts may be forbidden; use plain XINFO on the next tick.
                 Some(_) if self.strip_bodies => self.strip_bodies = false,
                 Some(e) => {
-                    if tracker.record_rejection(due_ms) {
+                    let is_first = tracker.record_rejection(due_ms);
+                    if is_first {
                         self.log_rejection(target, "lag", &add_context(e));
                     }
                 }
@@ -215,9 +217,8 @@ impl Sampler {
                         report_loss(Loss::Unread(missing), None, target);
                     }
 
-                    if tracker.record_group_result(parsed.rejection.is_some())
-                        && let Some(e) = parsed.rejection
-                    {
+                    let is_first = tracker.record_group_result(parsed.rejection.is_some());
+                    if is_first && let Some(e) = parsed.rejection {
                         self.log_rejection(target, "pending entries", &add_context(e));
                     }
                 }
@@ -292,11 +293,18 @@ impl SampleReply {
                 Err(e) => self.error = Some(e),
             },
             SampleRequest::DeadLetters => self.sample.dead_letters = decode(reply),
-            _ if self.check_error(request, reply) => {}
             SampleRequest::Groups => {
-                self.sample.group = parse_group(reply, target.consumer.as_bytes());
+                let is_error = self.check_error(request, reply);
+                if !is_error {
+                    self.sample.group = parse_group(reply, target.consumer.as_bytes());
+                }
             }
-            SampleRequest::Pending => self.sample.pending_sample = parse_pending(reply),
+            SampleRequest::Pending => {
+                let is_error = self.check_error(request, reply);
+                if !is_error {
+                    self.sample.pending_sample = parse_pending(reply);
+                }
+            }
         }
     }
 

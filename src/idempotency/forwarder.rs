@@ -276,9 +276,11 @@ impl Forwarder {
         match &result {
             Ok(ForwardResult::OutOfOrder { mark }) => self.warn(source, *mark),
             Ok(_) => {}
-            Err(e) => messages
-                .iter()
-                .for_each(|_| context.counts.count_failure(e)),
+            Err(e) => {
+                for _ in messages {
+                    context.counts.count_failure(e);
+                }
+            }
         }
 
         result.map_err(|e| {
@@ -421,18 +423,19 @@ impl ForwardState {
         out.clear();
         let keys = 2 + payloads.len() + messages.len();
         FORWARD.begin(out, mode, keys, args + payloads.len());
-        resp::arg(out, forwarder.marks_key.as_bytes());
 
+        // The keys of the script.
+        resp::arg(out, forwarder.marks_key.as_bytes());
         let prefix = context.topic.keys.idempotency_prefix(&context.topic.name);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
         for (payload, _) in &payloads {
             payload.encode_key(out);
         }
-
         for p in partitions {
             resp::arg(out, encoder.stream(*p));
         }
 
+        // Its other arguments.
         resp::arg(out, source.name.as_bytes());
         resp::arg(out, source.position.to_string().as_bytes());
         resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
@@ -441,7 +444,6 @@ impl ForwardState {
         for (_, body) in payloads {
             resp::arg(out, body);
         }
-
         out.extend_from_slice(&appends);
         Ok(())
     }

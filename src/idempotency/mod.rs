@@ -63,8 +63,7 @@ const DONE: &str = "1";
 impl Idempotency {
     pub(crate) fn new(context: &Context, scope: &str) -> Self {
         let prefix = context.keys.idempotency_prefix(scope);
-        let client =
-            PrefixClient::new(context, ["streams-dedupe", scope], AclRole::Markers, prefix);
+        let client = PrefixClient::new(context, "streams-dedupe", scope, AclRole::Markers, prefix);
         Self {
             shared: Arc::new(client),
         }
@@ -174,6 +173,22 @@ impl Idempotency {
             }),
             Some(existing) if is_token(&existing) => ClaimResult::InProgress,
             Some(_) => ClaimResult::Completed,
+        })
+    }
+
+    /// Sets the marker if it is absent. Otherwise returns its current value.
+    fn mark(&self, id: &[u8], value: &str, ttl: Duration) -> Result<Option<Vec<u8>>> {
+        check_marker("claim", id, ttl).map_err(|e| self.shared.add_context(e))?;
+        let cmd = commands::set_nx_get(self.shared.key(id), value, clock::ceil_ms(ttl));
+        let reply = self
+            .shared
+            .call(&cmd, self.shared.deadline())
+            .map_err(|e| e.with_operation("claim"))?;
+
+        Ok(match reply {
+            Value::Nil => None,
+            Value::BulkString(existing) => Some(existing),
+            other => Some(format!("{other:?}").into_bytes()),
         })
     }
 }
@@ -289,9 +304,10 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if self.release_on_drop
-            && let Err(e) = self.release_now()
-        {
+        if !self.release_on_drop {
+            return;
+        }
+        if let Err(e) = self.release_now() {
             log::warn!(
                 "failed to release an idempotency claim: {e} (event=claim_release_failed \
              expires_in={:?})",
@@ -307,23 +323,5 @@ impl fmt::Debug for Claim {
             .field("key", &String::from_utf8_lossy(&self.key))
             .field("remaining", &self.remaining())
             .finish_non_exhaustive()
-    }
-}
-
-impl Idempotency {
-    /// Sets the marker if it is absent. Otherwise returns its current value.
-    fn mark(&self, id: &[u8], value: &str, ttl: Duration) -> Result<Option<Vec<u8>>> {
-        check_marker("claim", id, ttl).map_err(|e| self.shared.add_context(e))?;
-        let cmd = commands::set_nx_get(self.shared.key(id), value, clock::ceil_ms(ttl));
-        let reply = self
-            .shared
-            .call(&cmd, self.shared.deadline())
-            .map_err(|e| e.with_operation("claim"))?;
-
-        Ok(match reply {
-            Value::Nil => None,
-            Value::BulkString(existing) => Some(existing),
-            other => Some(format!("{other:?}").into_bytes()),
-        })
     }
 }

@@ -1,5 +1,5 @@
 //! Incrementally parses an `XREAD` or `XREADGROUP` reply in place and records the offsets of its
-//! messages.
+//! messages. `packed` then replaces packed entries with the messages that they contain.
 
 mod packed;
 
@@ -84,8 +84,14 @@ pub(crate) struct Filter {
     /// `None` for the standard entry format.
     fields: Option<FieldMap>,
     topic: Box<str>,
-    /// Whether an entry without the `key_field`, and one without the `type_field`, were logged.
-    logged: Arc<[AtomicBool; 2]>,
+    logged: Arc<LoggedFields>,
+}
+
+/// Whether an entry that lacks the field was already logged.
+#[derive(Debug, Default)]
+struct LoggedFields {
+    key_field: AtomicBool,
+    type_field: AtomicBool,
 }
 
 impl Filter {
@@ -112,16 +118,15 @@ impl Filter {
         }
     }
 
-    /// Logs the first entry that lacks its key field, and the first that lacks its type field.
-    fn log_missing_fields(&self, id: StreamId, is_missing: [bool; 2]) {
-        for (i, setting) in ["key_field", "type_field"].iter().enumerate() {
-            if is_missing[i] && !self.logged[i].swap(true, Relaxed) {
-                log::warn!(
-                    "an entry lacks the field that {setting} names, so the value is empty \
-                     (event=field_missing topic={} id={id}); check {setting}",
-                    self.topic
-                );
-            }
+    /// Logs the first entry that lacks the field that `setting` names.
+    fn log_missing_field(&self, id: StreamId, setting: &str, logged: &AtomicBool) {
+        let was_logged = logged.swap(true, Relaxed);
+        if !was_logged {
+            log::warn!(
+                "an entry lacks the field that {setting} names, so the value is empty \
+                 (event=field_missing topic={} id={id}); check {setting}",
+                self.topic
+            );
         }
     }
 
@@ -226,7 +231,9 @@ impl Index {
         self.read = 0;
         self.nils = 0;
         self.filtered = 0;
-        self.skipped.iter_mut().for_each(Vec::clear);
+        if let Some(skipped) = &mut self.skipped {
+            skipped.clear();
+        }
         self.external = 0;
         self.has_packed = false;
         self.last_fields = None;
@@ -377,12 +384,14 @@ impl Index {
                 } => ParseState::Stream { left: streams_left },
                 ParseState::Entries { left, streams_left } => {
                     for left in (0..left).rev() {
-                        self.entry(&mut c, bytes, cursor, filter).inspect_err(|_| {
+                        if let Err(e) = self.entry(&mut c, bytes, cursor, filter) {
+                            // Resume at this entry when more bytes arrive.
                             self.state = ParseState::Entries {
                                 left: left + 1,
                                 streams_left,
                             };
-                        })?;
+                            return Err(e);
+                        }
                         self.at = c.at();
                     }
                     ParseState::Stream { left: streams_left }
@@ -507,7 +516,7 @@ impl Index {
             _ => return Err(Invalid("something other than fields")),
         };
 
-        self.message(c, bytes, id, (fields, odd), filter)
+        self.message(c, bytes, id, fields, odd, filter)
     }
 
     /// Indexes the `fields` pairs at `c`, which are followed by a name without a value if `odd`.
@@ -517,10 +526,11 @@ impl Index {
         c: &mut Cursor<'_>,
         bytes: &[u8],
         id: StreamId,
-        (fields, odd): (usize, bool),
+        fields: usize,
+        odd: bool,
         filter: &Filter,
     ) -> ParseResult<()> {
-        let mut r = IndexEntry {
+        let mut record = IndexEntry {
             id,
             body: ByteRange::default(),
             message_type: ByteRange::default(),
@@ -545,14 +555,14 @@ impl Index {
             let value = c.text()?.unwrap_or_default();
             match name {
                 Field::Body => {
-                    r.body = value;
+                    record.body = value;
                     seen.body = true;
                 }
                 Field::Type => {
-                    r.message_type = value;
+                    record.message_type = value;
                     seen.first_type.get_or_insert(value);
                 }
-                Field::Key => r.key = value,
+                Field::Key => record.key = value,
                 Field::Headers => seen.headers = Some(value),
                 // References matter only for empty bodies, which are rescanned below.
                 Field::CorrelationId | Field::Traceparent | Field::Reference | Field::Other => {}
@@ -566,10 +576,10 @@ impl Index {
         self.read += 1;
         self.last = Some(id);
         if let Some(map) = &filter.fields {
-            self.push_mapped(bytes, id, (r.fields, r.pairs), map, filter);
+            self.push_mapped(bytes, id, record.fields, record.pairs, map, filter);
             return Ok(());
         }
-        if !seen.body && self.push_if_packed(bytes, r) {
+        if !seen.body && self.push_if_packed(bytes, record) {
             return Ok(());
         }
         if !filter.matches(seen.first_type.map(|t| t.of(bytes))) {
@@ -577,7 +587,7 @@ impl Index {
             return Ok(());
         }
 
-        r.malformed = if odd {
+        record.malformed = if odd {
             Some(DecodeError::OddFields)
         } else if !seen.body {
             Some(DecodeError::NoBody)
@@ -592,8 +602,8 @@ impl Index {
             None
         };
 
-        self.records.push(r);
-        if r.body.len == 0 {
+        self.records.push(record);
+        if record.body.len == 0 {
             self.detect_reference(bytes);
         }
         Ok(())
@@ -629,7 +639,8 @@ impl Index {
         &mut self,
         bytes: &[u8],
         id: StreamId,
-        (fields, pairs): (u32, u32),
+        fields: u32,
+        pairs: u32,
         map: &FieldMap,
         filter: &Filter,
     ) {
@@ -637,9 +648,9 @@ impl Index {
         let mut c = Cursor::new(bytes, fields as usize);
         let mut values = [None; 3];
         for _ in 0..pairs {
-            let (Ok(Some(name)), Ok(value)) = (c.text(), c.text()) else {
-                continue;
-            };
+            let name = c.text();
+            let Ok(value) = c.text() else { continue };
+            let Ok(Some(name)) = name else { continue };
             for (wanted, found) in names.iter().zip(&mut values) {
                 if *wanted == Some(name.of(bytes)) {
                     *found = value;
@@ -653,11 +664,17 @@ impl Index {
         let malformed = if lacks_type && !filter.types.is_empty() {
             Some(DecodeError::NoTypeField)
         } else if !filter.matches(message_type.map(|t| t.of(bytes))) {
-            return self.filter_out(id);
+            self.filter_out(id);
+            return;
         } else if lacks_body {
             Some(DecodeError::NoBodyField)
         } else {
-            filter.log_missing_fields(id, [lacks_key, lacks_type]);
+            if lacks_key {
+                filter.log_missing_field(id, "key_field", &filter.logged.key_field);
+            }
+            if lacks_type {
+                filter.log_missing_field(id, "type_field", &filter.logged.type_field);
+            }
             None
         };
 
@@ -679,32 +696,34 @@ impl Index {
     #[cold]
     #[inline(never)]
     fn detect_reference(&mut self, bytes: &[u8]) {
-        let Some(r) = self.records.last_mut() else {
+        let Some(record) = self.records.last_mut() else {
             return;
         };
 
-        let mut c = Cursor::new(bytes, r.fields as usize);
+        let mut c = Cursor::new(bytes, record.fields as usize);
         let mut reference = None;
-        for _ in 0..r.pairs {
+        for _ in 0..record.pairs {
             // Cannot fail: the entry was already parsed.
-            let (Ok(name), Ok(value)) = (c.text(), c.text()) else {
-                return;
-            };
+            let Ok(name) = c.text() else { return };
+            let Ok(value) = c.text() else { return };
             if name.is_some_and(|name| name.of(bytes) == REFERENCE) {
                 reference = value.or(Some(ByteRange::default()));
             }
         }
 
-        let Some(reference) = reference.filter(|_| r.malformed.is_none()) else {
+        if record.malformed.is_some() {
+            return;
+        }
+        let Some(reference) = reference else {
             return;
         };
         if PayloadRef::parse(reference.of(bytes)).is_none() {
-            r.malformed = Some(DecodeError::Reference);
+            record.malformed = Some(DecodeError::Reference);
             return;
         }
 
-        r.body = reference;
-        r.location = BodyLocation::External;
+        record.body = reference;
+        record.location = BodyLocation::External;
         self.external += 1;
     }
 }

@@ -9,7 +9,9 @@
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 // Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
-// `decode_error` removes the contents of a body from the errors of both.
+// `decode_error` removes the contents of a body from the errors of both. `message_type` names Rust types.
+
+// Checks: `fuzzing` has the fuzz targets. `json_differential` and `packed_differential` compare decoders.
 
 mod arena;
 mod decode_error;

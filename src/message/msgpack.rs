@@ -212,6 +212,8 @@ fn compress(out: &mut Vec<u8>, start: usize) -> CodecResult<()> {
         .unwrap_or_default();
     let len = block::compress_into_with_table(&head[start..end], tail, &mut table)?;
     let _ = COMPRESS_TABLE.try_with(|slot| slot.set(Some(table)));
+
+    // Fill in the length of the bin32, and remove the uncompressed value.
     head[block_start - 4..].copy_from_slice(&u32::try_from(len)?.to_be_bytes());
     out.truncate(block_start + len);
     out.drain(start..end);
@@ -221,7 +223,10 @@ fn compress(out: &mut Vec<u8>, start: usize) -> CodecResult<()> {
 /// Returns the marker and the bytes of the integer that has exactly this value.
 #[expect(clippy::cast_precision_loss)]
 fn as_integer(float: f64) -> Option<(u8, [u8; 8])> {
-    let n = Some(float as i128).filter(|n| (*n as f64).to_bits() == float.to_bits())?;
+    let n = float as i128;
+    if (n as f64).to_bits() != float.to_bits() {
+        return None;
+    }
     match u64::try_from(n) {
         Ok(n) => Some((0xcf, n.to_be_bytes())),
         Err(_) => Some((0xd3, i64::try_from(n).ok()?.to_be_bytes())),
@@ -273,14 +278,20 @@ impl<'a> PackReader<'a> {
             0x00..=0x7f => Integer(first),
             0x80..=0x8f => Map(marker - 0x80),
             0x90..=0x9f => Array(marker - 0x90),
-            0xa0..=0xbf => self.take(marker - 0xa0).map(|_| Other)?,
+            0xa0..=0xbf => {
+                self.take(marker - 0xa0)?;
+                Other
+            }
             0xc4..=0xc6 => Binary(self.take_prefixed(1 << (marker - 0xc4), 0)?),
             0xc7..=0xc9 => Extension(self.take_prefixed(1 << (marker - 0xc7), 1)?),
             0xca => Float(f32::from_be_bytes(self.take_array()?).into()),
             0xcb => Float(f64::from_be_bytes(self.take_array()?)),
             0xcc..=0xd3 => Integer(self.take(1 << (marker % 4))?),
             0xd4..=0xd8 => Extension(self.take(1 + (1 << (marker - 0xd4)))?),
-            0xd9..=0xdb => self.take_prefixed(1 << (marker - 0xd9), 0).map(|_| Other)?,
+            0xd9..=0xdb => {
+                self.take_prefixed(1 << (marker - 0xd9), 0)?;
+                Other
+            }
             0xdc..=0xdd => Array(big_endian(self.take(2 << (marker - 0xdc))?)),
             0xde..=0xdf => Map(big_endian(self.take(2 << (marker - 0xde))?)),
             _ => Other,
@@ -322,10 +333,10 @@ impl<'a> PackReader<'a> {
     }
 
     fn finish(self) -> Result<(), &'static str> {
-        self.0
-            .is_empty()
-            .then_some(())
-            .ok_or("trailing bytes after the MessagePack value")
+        if !self.0.is_empty() {
+            return Err("trailing bytes after the MessagePack value");
+        }
+        Ok(())
     }
 
     /// Reads a length of `width` bytes, and takes that many bytes plus `extra`.

@@ -30,11 +30,7 @@ pub(crate) fn check(data: &[u8]) {
     let at = usize::from(at) % block.len().max(1);
     match mode >> 3 & 3 {
         1 => block.truncate(at),
-        2 => block
-            .iter_mut()
-            .skip(at)
-            .take(1)
-            .for_each(|byte| *byte ^= xor),
+        2 if at < block.len() => block[at] ^= xor,
         3 => count = xor.into(),
         _ => {}
     }

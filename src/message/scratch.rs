@@ -78,9 +78,11 @@ impl Json {
 
         // The SIMD parser reads past the end of the input.
         text.resize(json.len() + simd_json::INPUT_PADDING, 0);
+
         let mut tape = mem::replace(&mut self.tape, Tape(Vec::new())).reset();
         let filled = fill_tape_padded(text, json.len(), &mut self.buffers, &mut tape);
         let filled = filled.is_ok() && correct_floats(&mut tape, json);
+
         let inexact = &Cell::new(false);
         let value = match (filled, &tape.0[..]) {
             (true, [node, rest @ ..]) => seed
@@ -140,8 +142,11 @@ thread_local! {
 impl Scratch {
     /// Lends the thread's buffers to `call`. Nested calls and exiting threads get new ones.
     pub(super) fn with_local<R>(call: impl FnOnce(&mut Self) -> R) -> R {
-        let scratch = LOCAL_SCRATCH.try_with(Cell::take);
-        let mut scratch = scratch.ok().flatten().unwrap_or_default();
+        let mut scratch = LOCAL_SCRATCH
+            .try_with(Cell::take)
+            .ok()
+            .flatten()
+            .unwrap_or_default();
         let result = call(&mut scratch);
         if scratch.text.capacity() <= MAX_RETAINED_CAPACITY {
             let _ = LOCAL_SCRATCH.try_with(|cell| cell.set(Some(scratch)));
@@ -193,7 +198,8 @@ impl Scratch {
     /// # fn main() -> Result<(), streamlane::Error> {
     /// # let publisher = streamlane::Streams::connect("redis://127.0.0.1:6379")?.publisher("ticks")?;
     /// # use streamlane::{Record, message::{Json, Scratch}};
-    /// let (json, mut scratch) = (Json::default(), Scratch::default());
+    /// let json = Json::default();
+    /// let mut scratch = Scratch::default();
     /// let bodies = scratch.encode_batch(&json, &[101.5, 101.7])?;
     /// let records: Vec<_> = bodies.map(|body| Record::new("Tick", body).key("EURUSD")).collect();
     /// let results = publisher.send_batch(&records);

@@ -45,11 +45,16 @@ fn parse_floats_again(tape: &mut Tape<'_>, json: &[u8]) -> Option<()> {
     // Each word outside the strings is a number, a boolean or null, in the order of the tape.
     let mut words = words.filter(|word| !word.is_empty());
     for node in &mut tape.0 {
-        if let Node::Static(value) = node
-            && let (StaticNode::F64(_), Some(word)) = (*value, words.next())
+        let Node::Static(value) = node else { continue };
+        let word = words.next();
+        if matches!(value, StaticNode::F64(_))
+            && let Some(word) = word
         {
             let exact: f64 = str::from_utf8(word).ok()?.parse().ok()?;
-            *value = exact.is_finite().then_some(exact)?.into();
+            if !exact.is_finite() {
+                return None;
+            }
+            *value = exact.into();
         }
     }
 
@@ -177,7 +182,8 @@ impl<'de> Deserializer<'de> for TapeValue<'_, 'de> {
         [deserialize_i128] => visitor.visit_i128(self.integer()?);
         [deserialize_f32] => match *self.node {
             Node::Static(StaticNode::F64(n)) => {
-                let (bits, rounded) = (float(n).to_bits(), f64::from(float(n) as f32));
+                let bits = float(n).to_bits();
+                let rounded = f64::from(float(n) as f32);
                 // Halfway between two f32 values, only the original digits decide how to round.
                 if bits.trailing_zeros() >= 28 && bits != rounded.to_bits() {
                     self.inexact.set(true);
@@ -277,7 +283,8 @@ impl<'de> MapAccess<'de> for Children<'_, 'de> {
         let [Node::String(key), rest @ ..] = self.rest else {
             return Err(Mismatch);
         };
-        (self.rest, self.len) = (rest, self.len - 1);
+        self.rest = rest;
+        self.len -= 1;
         seed.deserialize(Key(key)).map(Some)
     }
 
@@ -290,12 +297,11 @@ impl<'de> MapAccess<'de> for Children<'_, 'de> {
             }
             _ => rest,
         };
-        let inexact = self.inexact;
 
         seed.deserialize(TapeValue {
             node,
             rest,
-            inexact,
+            inexact: self.inexact,
         })
     }
 

@@ -534,8 +534,10 @@ impl<'a> Message<'a> {
     ///
     /// Returns [`ErrorKind::Malformed`] if the type matches and the body is not valid JSON for `T`.
     pub fn typed<T: MessageType + DeserializeOwned>(&self) -> Result<Option<T>> {
-        let is_match = self.message_type() == T::MESSAGE_TYPE;
-        is_match.then(|| self.json()).transpose()
+        if self.message_type() != T::MESSAGE_TYPE {
+            return Ok(None);
+        }
+        self.json().map(Some)
     }
 
     /// Decodes the body as JSON into an owned value, whatever the message type is.

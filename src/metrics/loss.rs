@@ -52,10 +52,11 @@ pub(crate) fn report_loss(loss: Loss<'_>, lane: Option<&LaneStats>, context: imp
     }
 
     let permit = |throttle: fn(&LaneStats) -> &Mutex<LogThrottle>| {
-        let permit = lane.map_or(Some(0), |lane| {
-            throttle(lane).lock().permit_weighted(count.unwrap_or(1))
-        });
-        permit.map(SuppressedLosses)
+        let suppressed = match lane {
+            Some(lane) => throttle(lane).lock().permit_weighted(count.unwrap_or(1)),
+            None => Some(0),
+        };
+        suppressed.map(SuppressedLosses)
     };
     match loss {
         Loss::Gap(gap) if !is_certain => log::info!("{gap} ({context})"),

@@ -46,7 +46,9 @@ pub(super) fn encode(
         let mut family = encoder.encode_descriptor(&name, metric.instrument.help, None, kind)?;
         let mut result = Ok(());
         metric.read(snapshot, &mut |sample| {
-            result = result.and_then(|()| encode_sample(sample, &mut family));
+            if result.is_ok() {
+                result = encode_sample(sample, &mut family);
+            }
         });
         result?;
     }
@@ -55,8 +57,11 @@ pub(super) fn encode(
 }
 
 fn encode_sample(sample: &Sample<'_>, family: &mut MetricEncoder<'_>) -> fmt::Result {
-    let labels = sample.labels.iter();
-    let labels: Vec<_> = labels.map(|(k, v)| (k.replace('.', "_"), *v)).collect();
+    let labels: Vec<_> = sample
+        .labels
+        .iter()
+        .map(|(k, v)| (k.replace('.', "_"), *v))
+        .collect();
     let mut series = family.encode_family(&labels)?;
     let to_base_unit = |n: f64| match sample.instrument.unit {
         // Whole nanoseconds keep rounding errors out of the `le` labels.
@@ -72,8 +77,12 @@ fn encode_sample(sample: &Sample<'_>, family: &mut MetricEncoder<'_>) -> fmt::Re
             sum,
             count,
         } => {
-            let bounds = bounds.iter().chain(&[f64::INFINITY]).zip(counts);
-            let buckets: Vec<_> = bounds.map(|(le, n)| (to_base_unit(*le), *n)).collect();
+            let buckets: Vec<_> = bounds
+                .iter()
+                .chain(&[f64::INFINITY])
+                .zip(counts)
+                .map(|(le, n)| (to_base_unit(*le), *n))
+                .collect();
             series.encode_histogram::<NoLabelSet>(to_base_unit(sum), count, &buckets, None)
         }
     }

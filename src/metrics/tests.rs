@@ -252,7 +252,8 @@ fn unknown_values_and_released_lanes_are_omitted() {
 
     // A lane that was stopped on request exports no series.
     let status = &mut snapshot.consumers[0].lanes[0].status;
-    (status.state, status.reason) = (LaneState::Stopped, String::new());
+    status.state = LaneState::Stopped;
+    status.reason = String::new();
     let left = series(&snapshot);
     let partitions = left.iter().filter(|(name, _)| *name == "streams.consumed");
     assert_eq!(partitions.count(), 0);
@@ -292,8 +293,10 @@ fn queue_metrics_are_omitted_for_ordered_consumers() {
         of.iter().map(|(name, _)| name.clone()).collect()
     };
     let removed = &names(&all) - &names(&rest);
-    let queues = INSTRUMENTS.iter().map(|row| row.instrument);
-    let queues = queues.filter(|i| i.help.starts_with("Queues: "));
+    let queues = INSTRUMENTS
+        .iter()
+        .map(|row| row.instrument)
+        .filter(|i| i.help.starts_with("Queues: "));
     assert_eq!(removed, queues.map(|i| i.name.to_owned()).collect());
 
     let added = &names(&rest) - &names(&all);

@@ -132,12 +132,13 @@ impl TrimCounters {
     /// Returns all counters, sorted by topic and partition.
     pub(crate) fn snapshot(&self) -> Vec<TrimStats> {
         let all = self.0.lock();
-        let each = all.iter().map(|((topic, partition), trims)| TrimStats {
-            topic: topic.clone(),
-            partition: *partition,
-            ..trims.0.lock().clone()
-        });
-        each.collect()
+        all.iter()
+            .map(|((topic, partition), trims)| TrimStats {
+                topic: topic.clone(),
+                partition: *partition,
+                ..trims.0.lock().clone()
+            })
+            .collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Connections to Redis. Independent of topics and streams.
+//! Connections to Redis, and the scripts and commands that run on them.
 //!
 //! Every blocking operation has a deadline and can be aborted by an [`Interrupt`].
 //!

@@ -75,7 +75,8 @@ impl Pool {
     }
 
     fn take_surplus(&self, age: Duration) -> Option<IdleConnection> {
-        let (mut idle, now_ms) = (self.idle.lock(), clock::coarse_ms());
+        let mut idle = self.idle.lock();
+        let now_ms = clock::coarse_ms();
         let at = idle.iter().enumerate().position(|(i, c)| {
             let is_substitute =
                 |other: &IdleConnection| other.connection.address() == c.connection.address();
@@ -134,8 +135,11 @@ impl PooledConnection {
     /// Checking it costs one system call, and keeps a connection that was closed while idle from
     /// causing an unknown outcome.
     pub(crate) fn get(&mut self) -> Option<&mut Connection> {
-        self.borrowed
-            .take_if(|c| !self.target.can_reuse(c) || c.check_idle().is_err());
+        if let Some(connection) = &mut self.borrowed
+            && (!self.target.can_reuse(connection) || connection.check_idle().is_err())
+        {
+            self.borrowed = None;
+        }
 
         // An aborted interrupt would shut down a connection that others can still use.
         while self.borrowed.is_none() && !self.interrupt.is_aborted() {

@@ -55,14 +55,15 @@ impl PublisherConnections {
     fn node(&self, address: Option<Address>) -> Arc<MultiplexedNode> {
         let mut nodes = self.nodes.lock();
         nodes.retain(|(_, node)| node.strong_count() > 0);
-        let known = nodes.iter().find(|(known, _)| *known == address);
-        known
-            .and_then(|(_, node)| node.upgrade())
-            .unwrap_or_else(|| {
-                let node = Arc::default();
-                nodes.push((address, Arc::downgrade(&node)));
-                node
-            })
+        if let Some((_, known)) = nodes.iter().find(|(known, _)| *known == address)
+            && let Some(node) = known.upgrade()
+        {
+            return node;
+        }
+
+        let node = Arc::default();
+        nodes.push((address, Arc::downgrade(&node)));
+        node
     }
 
     /// Returns the node's multiplexer, connecting to `target` unless another caller just did.

@@ -124,10 +124,11 @@ impl PublishContext {
         error: impl FnOnce(&R) -> Option<Error>,
     ) -> R {
         let first = messages.first();
-        let first = first.map_or((&[][..], None), |m| (&*m.message_type, m.partition));
-        let span = self
-            .trace
-            .start_publish(&self.topic.name, messages.len(), first);
+        let message_type = first.map_or(&[][..], |m| &*m.message_type);
+        let partition = first.and_then(|m| m.partition);
+        let span =
+            self.trace
+                .start_publish(&self.topic.name, messages.len(), message_type, partition);
         let done = publish();
         if let Some(span) = span {
             span.end(error(&done).as_ref().map(|e| e as _));
@@ -139,11 +140,11 @@ impl PublishContext {
     #[inline(always)]
     pub(crate) fn entry<'a>(
         &self,
-        m: &'a Record<'_>,
+        record: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<Entry<'a>> {
-        if m.dedupe_marker().is_none() {
-            return self.build_entry(m, encode_buffers);
+        if record.dedupe_marker().is_none() {
+            return self.build_entry(record, encode_buffers);
         }
         let reason =
             "a dedupe id is not supported here; publish the message directly or in a batch";
@@ -154,36 +155,39 @@ impl PublishContext {
     #[inline(always)]
     pub(super) fn entry_with_dedupe<'a>(
         &self,
-        m: &'a Record<'_>,
+        record: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<(Entry<'a>, Option<Dedupe<'a>>)> {
-        if let Some(Dedupe { id, ttl }) = m.dedupe_marker() {
+        if let Some(Dedupe { id, ttl }) = record.dedupe_marker() {
             check_marker("publish", id, ttl).map_err(|e| self.add_context(e))?;
         }
-        Ok((self.build_entry(m, encode_buffers)?, m.dedupe_marker()))
+        Ok((
+            self.build_entry(record, encode_buffers)?,
+            record.dedupe_marker(),
+        ))
     }
 
     /// Builds the entry and runs every check that needs no server.
     #[inline(always)]
     fn build_entry<'a>(
         &self,
-        m: &'a Record<'_>,
+        record: &'a Record<'_>,
         encode_buffers: &'a mut EncodeBuffers,
     ) -> Result<Entry<'a>> {
         self.target.process().check()?;
-        encode_buffers.trace = match m.traceparent {
+        encode_buffers.trace = match record.traceparent {
             Some(_) => None,
             None => self.trace.current(),
         };
 
         let current = encode_buffers.trace.as_ref().map(Traceparent::as_bytes);
-        let entry = m
+        let entry = record
             .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
             .map_err(|e| self.add_context(e))?;
 
-        match (m.partition, self.topic.settings.partitions) {
+        match (record.partition, self.topic.settings.partitions) {
             (Some(p), Some(set)) => self.check_partition(p, set.max(self.topic.count()))?,
-            (None, _) if !m.key.is_empty() => {
+            (None, _) if !record.key.is_empty() => {
                 check_routing(&self.topic.settings).map_err(|e| self.add_context(e))?;
             }
             _ => {}

@@ -36,9 +36,17 @@ pub enum DeliveryTime {
 /// Ten years. The schedule script enforces the same limit.
 const MAX_DELAY: Duration = Duration::from_hours(87_660);
 
+/// The script arguments for a [`DeliveryTime`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EncodedTime {
+    /// `after` or `at`.
+    mode: &'static [u8],
+    ms: u64,
+}
+
 impl DeliveryTime {
-    /// Returns the script arguments: `after` or `at`, and milliseconds.
-    pub(super) fn encode(self) -> Result<(&'static [u8], u64)> {
+    /// Fails if the time is out of range.
+    pub(super) fn encode(self) -> Result<EncodedTime> {
         let (mode, time) = match self {
             Self::After(delay) if delay > MAX_DELAY => return Err(delay_too_long()),
             Self::After(delay) => (&b"after"[..], delay),
@@ -53,7 +61,10 @@ impl DeliveryTime {
             },
         };
 
-        Ok((mode, clock::ceil_ms(time)))
+        Ok(EncodedTime {
+            mode,
+            ms: clock::ceil_ms(time),
+        })
     }
 }
 
@@ -100,7 +111,7 @@ impl ScheduledMessage {
     /// Creates the handle of the `nth` message that an in-memory publisher schedules.
     #[cfg(feature = "testing")]
     pub(crate) fn in_memory(partition: u32, when: DeliveryTime, nth: u64) -> Result<Self> {
-        let (_, ms) = when.encode()?;
+        let ms = when.encode()?.ms;
         let due_ms = match when {
             DeliveryTime::After(_) => clock::unix_ms(clock::wall()) + ms,
             DeliveryTime::At(_) => ms,
@@ -147,8 +158,10 @@ impl ScheduledMessage {
 }
 
 fn parse_hex(text: &str) -> Option<u64> {
-    let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    u64::from_str_radix(text, 16).ok().filter(|_| digits)
+    if text.len() != 16 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
 }
 
 /// Formats the partition, the due time in Unix milliseconds and the item ID: `3 1764507600000 …`.
@@ -193,14 +206,14 @@ pub(super) fn encode_item(encoder: &Encoder, out: &mut Vec<u8>, entry: &Entry<'_
     });
 }
 
-/// Encodes the schedule command. The time is the result of [`DeliveryTime::encode`].
+/// Encodes the schedule command.
 pub(super) fn encode_schedule(
     encoder: &Encoder,
     out: &mut Vec<u8>,
     item: &[u8],
     marker: Dedupe<'_>,
     partition: u32,
-    (time_base, ms): (&[u8], u64),
+    when: EncodedTime,
     mode: EvalMode,
 ) {
     let keys = delay_queue_keys(encoder, partition);
@@ -209,8 +222,8 @@ pub(super) fn encode_schedule(
     resp::arg(out, keys.items.as_bytes());
     resp::arg(out, keys.lock.as_bytes());
     encoder.encode_marker_key(out, marker.id, partition);
-    resp::arg(out, time_base);
-    resp::arg_number(out, ms);
+    resp::arg(out, when.mode);
+    resp::arg_number(out, when.ms);
     resp::arg(out, item);
     resp::arg(out, encoder.context().scheduler_token.as_bytes());
     resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
@@ -320,7 +333,8 @@ mod tests {
             (at(Duration::from_micros(1001)), "at", 2),
             (at(30_000 * day), "at", 30_000 * 86_400_000),
         ] {
-            assert_eq!(when.encode().unwrap(), (mode.as_bytes(), expected));
+            let encoded = when.encode().unwrap();
+            assert_eq!((encoded.mode, encoded.ms), (mode.as_bytes(), expected));
         }
 
         for (when, named) in [

@@ -125,7 +125,8 @@ impl<'a> DurableWait<'a> {
         let encode =
             |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
         let timeout = deadline.remaining() + REPLY_MARGIN;
-        self.connection.request(timeout, encode).map(drop)
+        self.connection.request(timeout, encode)?;
+        Ok(())
     }
 
     /// Waits until the deadline. The connection remains usable only after [`ErrorKind::NotDurable`].
@@ -178,6 +179,8 @@ impl<'a> DurableWait<'a> {
             resp::arg_number(out, replicas);
             resp::arg_number(out, wait_ms);
         })?;
+
+        // `WAIT` reports only the replicas, so the primary counts as confirmed.
         let mut counts = [u64::from(!fsync), 0];
         let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
         if fsync {

@@ -109,6 +109,7 @@ impl Encoder {
         // Read first, so that a concurrent change causes another rebuild.
         let limits_generation = context.topic.limits.generation();
         let limits = context.topic.limits.current();
+
         let mut trim = Vec::new();
         let mut trim_args = 1;
         if limits.append_trim() != Trim::None {
@@ -120,8 +121,8 @@ impl Encoder {
             resp::arg_number(&mut trim, limits.max_len);
             trim_args += 2;
         }
-
         resp::arg(&mut trim, b"*");
+
         let head = |key: &[u8], trim: &[u8]| {
             let mut head = Vec::new();
             resp::arg(&mut head, b"XADD");
@@ -340,7 +341,8 @@ impl Encoder {
     #[inline(never)]
     pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         if !self.claim_check.is_external(entry.body.len()) {
-            return self.append_inline(out, entry, partition, None);
+            self.append_inline(out, entry, partition, None);
+            return;
         }
         let ScriptCall { script, keys, args } = self.external_call(entry);
         script.begin(out, EvalMode::Eval, keys.into(), args.into());
@@ -405,7 +407,8 @@ impl Encoder {
 
     #[inline]
     pub(super) fn tail(&self, partition: u32) -> &PartitionTail {
-        &self.stored[partition as usize].1
+        let (_, tail) = &self.stored[partition as usize];
+        tail
     }
 
     #[inline]

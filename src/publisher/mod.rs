@@ -13,13 +13,14 @@
 //! Code that takes a [`Publish`] or [`Enqueue`] implementation can be [tested without
 //! Redis](crate::guide::testing).
 
-// Publishers: `publisher` (shared, over the `multiplexer`), `dedicated` and `buffered`. All topics share
+// Publishers: `shared` (over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
 // `packer` and `durability`.
+// `traits` lets tests replace a publisher.
 
 mod body;
 mod buffered;

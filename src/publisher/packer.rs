@@ -47,12 +47,13 @@ struct PackedEntry {
 impl Packer {
     /// Starts a chunk.
     pub(super) fn begin(&mut self, encoder: &Encoder) {
-        for entry in &mut self.entries[..mem::take(&mut self.len)] {
+        for entry in &mut self.entries[..self.len] {
             self.latest[entry.partition as usize] = None;
             entry.count = 0;
             entry.block.clear();
         }
         self.latest.resize(encoder.partitions() as usize, None);
+        self.len = 0;
         self.bytes = 0;
     }
 
@@ -75,7 +76,8 @@ impl Packer {
         let latest = &mut self.latest[partition as usize];
         let size = MAX_HEADER_BYTES + fields.len();
         let open = latest.filter(|i| self.entries[*i].block.len() + size <= MAX_BLOCK_BYTES);
-        let index = *latest.insert(open.unwrap_or(self.len));
+        let index = open.unwrap_or(self.len);
+        *latest = Some(index);
         self.len = self.len.max(index + 1);
         if self.entries.len() < self.len {
             self.entries.push(PackedEntry::default());
@@ -84,7 +86,8 @@ impl Packer {
         let entry = &mut self.entries[index];
         resp::command(&mut entry.block, 2 * pairs);
         entry.block.extend_from_slice(fields);
-        (entry.partition, entry.count) = (partition, entry.count + 1);
+        entry.partition = partition;
+        entry.count += 1;
         self.bytes += size;
 
         Slot {
@@ -101,7 +104,8 @@ impl Packer {
         mut each: impl FnMut(u32, u32, Range<usize>),
     ) {
         for entry in &mut self.entries[..self.len] {
-            let mut field = (MESSAGES, &entry.block[..]);
+            let mut name = MESSAGES;
+            let mut block = &entry.block[..];
             if entry.block.len() <= MAX_BLOCK_BYTES {
                 self.scratch
                     .resize(get_maximum_output_size(entry.block.len()), 0);
@@ -109,13 +113,14 @@ impl Packer {
                 if let Ok(len) = compress_into_with_table(&entry.block, &mut self.scratch, table)
                     && len < entry.block.len()
                 {
-                    field = (LZ4, &self.scratch[..len]);
+                    name = LZ4;
+                    block = &self.scratch[..len];
                 }
             }
 
             let start = out.len();
-            encoder.packed_args(out, entry.partition, entry.count, field.0);
-            resp::arg(out, field.1);
+            encoder.packed_args(out, entry.partition, entry.count, name);
+            resp::arg(out, block);
             each(entry.partition, entry.count, start..out.len());
 
             // Release the memory of a large message.
@@ -130,7 +135,8 @@ impl Packer {
 
 impl fmt::Debug for Packer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut f = f.debug_struct("Packer");
-        f.field("entries", &self.len).finish_non_exhaustive()
+        f.debug_struct("Packer")
+            .field("entries", &self.len)
+            .finish_non_exhaustive()
     }
 }

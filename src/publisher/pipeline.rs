@@ -7,14 +7,14 @@
 //!
 //! Nothing here resends a command that may have been executed; see [`recovery`](super::recovery).
 
-use std::{mem, ops::Range, ptr, time::Duration};
+use std::{ops::Range, ptr, time::Duration};
 
 use super::{
     dedupe::{self, PublishAck},
     encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
-    recovery::{Doubt, SendResult},
+    recovery::{Doubt, RoutedResult, SendResult},
     topic_connection::{Timeouts, TopicConnection, release_if_large, requires_reconnect},
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(super) struct Pipeline {
     args: Vec<u8>,
     packer: Packer,
     /// The transaction and index of each command, in the order of sending.
-    order: Vec<(usize, usize)>,
+    order: Vec<PlannedCommand>,
     stamps: Vec<Stamp>,
     /// By partition, the place of the next command. Only used while assigning stamps.
     later_places: Vec<Option<Place>>,
@@ -81,6 +81,14 @@ enum CommandKind {
     Xadd(usize),
     /// The arguments end with the fields.
     Script(ScriptCall),
+}
+
+/// A command in the order of sending, which is by transaction and then by index.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct PlannedCommand {
+    transaction: usize,
+    /// The index in [`Pipeline::commands`].
+    index: usize,
 }
 
 /// The place of an entry relative to the next one that has a token.
@@ -129,7 +137,9 @@ impl Pipeline {
     /// Checks the partitions that were not admitted again.
     pub(super) fn begin_retry(&mut self) {
         for admission in &mut self.admissions {
-            admission.take_if(|admitted| admitted.is_err());
+            if matches!(admission, Some(Err(_))) {
+                *admission = None;
+            }
         }
     }
 
@@ -138,7 +148,7 @@ impl Pipeline {
     #[inline]
     pub(super) fn admit(
         &mut self,
-        c: &mut TopicConnection,
+        connection: &mut TopicConnection,
         encoder: &Encoder,
         partition: u32,
         deadline: Deadline,
@@ -150,7 +160,7 @@ impl Pipeline {
         self.admissions.resize(len, None);
         let admission = &mut self.admissions[partition as usize];
         admission
-            .get_or_insert_with(|| c.admit(encoder, partition, deadline))
+            .get_or_insert_with(|| connection.admit(encoder, partition, deadline))
             .clone()
     }
 
@@ -193,7 +203,8 @@ impl Pipeline {
     ) {
         if encoder.format().is_packed() {
             let slot = self.packer.push(partition, entry);
-            return self.messages.push((partition, Ok(slot)));
+            self.messages.push((partition, Ok(slot)));
+            return;
         }
 
         let start = self.args.len();
@@ -221,7 +232,8 @@ impl Pipeline {
     ) {
         if encoder.format().is_packed() {
             let slot = self.packer.push_encoded(partition, pairs, fields);
-            return self.messages.push((partition, Ok(slot)));
+            self.messages.push((partition, Ok(slot)));
+            return;
         }
         let start = self.args.len();
         self.args.extend_from_slice(fields);
@@ -246,10 +258,10 @@ impl Pipeline {
     /// Sends the chunk, and appends the partition and result of each message.
     pub(super) fn run(
         &mut self,
-        c: &mut TopicConnection,
+        connection: &mut TopicConnection,
         encoder: &Encoder,
         mut timeouts: Timeouts,
-        results: &mut Vec<(u32, SendResult)>,
+        results: &mut Vec<RoutedResult>,
     ) {
         self.packer
             .finish(encoder, &mut self.args, |partition, messages, args| {
@@ -267,9 +279,11 @@ impl Pipeline {
         // A rejection that changes the mode leaves its commands without a result. Each change happens once.
         while self.plan(encoder, mode) {
             self.encode(encoder, mode);
+            let failure = self.send(connection, encoder, timeouts.reply);
+
             let mut replies = Replies {
-                failure: self.send(c, encoder, timeouts.reply),
-                c,
+                failure,
+                connection,
                 encoder,
                 deadline: &mut timeouts.reply,
                 mode,
@@ -277,13 +291,14 @@ impl Pipeline {
                 must_reconnect: &mut must_reconnect,
                 has_transactions: &mut self.has_transactions,
             };
-            for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
+            for transaction in self.order.chunk_by(|a, b| a.transaction == b.transaction) {
                 replies.read_transaction(transaction, &mut self.commands);
             }
 
-            if mem::replace(&mut mode, replies.next_mode) == mode {
+            if replies.next_mode == mode {
                 break;
             }
+            mode = replies.next_mode;
         }
 
         for run in self.commands.chunk_by(|a, b| a.partition == b.partition) {
@@ -293,10 +308,10 @@ impl Pipeline {
         }
 
         if encoder.context().topic.settings.is_durable() {
-            self.confirm(c, timeouts);
+            self.confirm(connection, timeouts);
         }
         if must_reconnect {
-            c.disconnect();
+            connection.disconnect();
         }
 
         self.collect(results);
@@ -336,12 +351,14 @@ impl Pipeline {
             };
 
             *later = can_share.then_some(command.place);
-            let transaction = match (mode.is_atomic, encoder.is_spread()) {
-                (false, _) => index,
-                (true, true) => command.partition as usize,
-                (true, false) => 0,
+            let transaction = if !mode.is_atomic {
+                index
+            } else if encoder.is_spread() {
+                command.partition as usize
+            } else {
+                0
             };
-            self.order.push((transaction, index));
+            self.order.push(PlannedCommand { transaction, index });
         }
 
         for stamp in &self.stamps[first_stamp..] {
@@ -355,7 +372,7 @@ impl Pipeline {
     fn encode(&mut self, encoder: &Encoder, mode: SendMode) {
         let out = &mut self.out;
         out.clear();
-        for transaction in self.order.chunk_by(|a, b| a.0 == b.0) {
+        for transaction in self.order.chunk_by(|a, b| a.transaction == b.transaction) {
             let is_single = transaction.len() == 1;
             if !is_single {
                 resp::encode_command(out, &[b"MULTI"]);
@@ -364,7 +381,10 @@ impl Pipeline {
             // A retry after `NOSCRIPT` would reorder a command that is not the only one of its partition.
             let may_fail = is_single && mode.is_atomic;
             let mut loaded: Option<&Script> = None;
-            for command in transaction.iter().map(|(_, i)| &self.commands[*i]) {
+            for command in transaction
+                .iter()
+                .map(|planned| &self.commands[planned.index])
+            {
                 let has_token = command.place.distance == 0;
                 match command.kind {
                     CommandKind::Xadd(pairs) if has_token => {
@@ -374,7 +394,8 @@ impl Pipeline {
                         encoder.untrimmed_head(out, pairs, command.partition);
                     }
                     CommandKind::Script(ScriptCall { script, keys, args }) => {
-                        let is_loaded = loaded.replace(script).is_some_and(|s| ptr::eq(s, script));
+                        let is_loaded = loaded.is_some_and(|s| ptr::eq(s, script));
+                        loaded = Some(script);
                         let eval = if mode.has_scripts && (may_fail || is_loaded) {
                             EvalMode::EvalSha
                         } else {
@@ -398,33 +419,40 @@ impl Pipeline {
     }
 
     /// Writes the encoded commands. On failure, closes the connection and returns the error.
-    fn send(&self, c: &mut TopicConnection, encoder: &Encoder, by: Deadline) -> Option<Error> {
-        let e = c.send(&self.out, by).err()?;
-        c.disconnect();
+    fn send(
+        &self,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+        by: Deadline,
+    ) -> Option<Error> {
+        let e = connection.send(&self.out, by).err()?;
+        connection.disconnect();
         // Redis never executes a partially written command or transaction.
-        let is_one = self.order.iter().all(|(n, _)| *n == self.order[0].0);
+        let is_one = self
+            .order
+            .iter()
+            .all(|planned| planned.transaction == self.order[0].transaction);
         let is_cut_off = is_one && !encoder.is_spread();
         Some(if is_cut_off { cut_off(e) } else { e })
     }
 
     /// Waits until the stored messages are durable, and otherwise sets their errors.
     #[cold]
-    fn confirm(&mut self, c: &mut TopicConnection, timeouts: Timeouts) {
+    fn confirm(&mut self, connection: &mut TopicConnection, timeouts: Timeouts) {
         if self.commands.iter().all(|command| command.ack.is_none()) {
             return;
         }
 
         // The wait must also cover the messages that an earlier call has stored.
         let mut barrier: Option<(u32, Result<WriteSocket>)> = None;
-        let is_in_cluster = c.context().target.is_in_cluster();
+        let is_in_cluster = connection.context().target.is_in_cluster();
         for command in &mut self.commands {
             if command.ack.is_some_and(|ack| ack.repeated) {
                 let p = command.partition;
                 barrier.take_if(|(partition, _)| is_in_cluster && *partition != p);
-                match &barrier
-                    .get_or_insert_with(|| (p, c.write_barrier(p, timeouts.call)))
-                    .1
-                {
+                let (_, written) =
+                    barrier.get_or_insert_with(|| (p, connection.write_barrier(p, timeouts.call)));
+                match written {
                     Ok(socket) => command.socket = Some(*socket),
                     Err(e) => {
                         command.socket = None;
@@ -434,33 +462,33 @@ impl Pipeline {
             }
         }
 
-        let waited = c.wait_until_durable(timeouts);
+        let waited = connection.wait_until_durable(timeouts);
         for command in &mut self.commands {
             let Some(socket) = command.ack.and(command.socket) else {
                 continue;
             };
 
             // Each cluster node confirms its own messages.
-            let is_confirmed = c
+            let is_confirmed = connection
                 .connection()
-                .and_then(|c| c.is_confirmed(socket, waited.is_ok()));
+                .and_then(|connection| connection.is_confirmed(socket, waited.is_ok()));
             command.error = match is_confirmed {
                 Ok(true) => None,
                 Ok(false) => waited.clone().err(),
-                Err(e) => Some(c.context().add_context(e)),
+                Err(e) => Some(connection.context().add_context(e)),
             };
         }
 
         if let Err(e) = waited {
-            c.on_wait_error(&e);
+            connection.on_wait_error(&e);
         }
     }
 
-    fn collect(&mut self, results: &mut Vec<(u32, SendResult)>) {
+    fn collect(&mut self, results: &mut Vec<RoutedResult>) {
         results.extend(self.messages.iter().map(|(partition, slot)| {
             let slot = match slot {
                 Ok(slot) => slot,
-                Err(e) => return (*partition, SendResult::Unsent(e.clone())),
+                Err(e) => return RoutedResult::new(*partition, SendResult::Unsent(e.clone())),
             };
             let command = &self.commands[slot.entry];
 
@@ -485,7 +513,7 @@ impl Pipeline {
                 (None, None) => unreachable!("`run` gives each command a result"),
             };
 
-            (*partition, result)
+            RoutedResult::new(*partition, result)
         }));
     }
 
@@ -493,19 +521,21 @@ impl Pipeline {
     #[inline(always)]
     pub(super) fn run_one<T>(
         &mut self,
-        c: &mut TopicConnection,
+        connection: &mut TopicConnection,
         deadline: Deadline,
         encode: impl FnOnce(&mut Vec<u8>),
         parse: impl FnOnce(Reply<'_>) -> Result<T>,
     ) -> Result<T> {
         self.out.clear();
         encode(&mut self.out);
-        let reply = match c.send(&self.out, deadline) {
-            Ok(()) => c.read_reply(deadline).map_err(unanswered),
+        let reply = match connection.send(&self.out, deadline) {
+            Ok(()) => connection.read_reply(deadline).map_err(unanswered),
             Err(e) => Err(cut_off(e)),
         };
         release_if_large(&mut self.out);
-        reply.and_then(parse).inspect_err(|e| c.on_error(e))
+        reply
+            .and_then(parse)
+            .inspect_err(|e| connection.on_error(e))
     }
 }
 
@@ -525,7 +555,7 @@ fn command(partition: u32, kind: CommandKind, args: Range<usize>, messages: u32)
 
 /// Reads the replies to the commands of a chunk.
 struct Replies<'a> {
-    c: &'a mut TopicConnection,
+    connection: &'a mut TopicConnection,
     encoder: &'a Encoder,
     /// Extended after a cluster node has used it up.
     deadline: &'a mut Deadline,
@@ -540,26 +570,31 @@ struct Replies<'a> {
 }
 
 impl Replies<'_> {
-    fn read_transaction(&mut self, transaction: &[(usize, usize)], commands: &mut [Command]) {
-        if let [(_, index)] = transaction {
-            return self.read_command(&mut commands[*index]);
+    fn read_transaction(&mut self, transaction: &[PlannedCommand], commands: &mut [Command]) {
+        if let [planned] = transaction {
+            self.read_command(&mut commands[planned.index]);
+            return;
         }
 
         if let Err(e) = self.read(check)
             && e.kind() == ErrorKind::Server
         {
             // `MULTI` was refused, so the commands have run alone.
-            for (_, index) in transaction {
-                self.read_command(&mut commands[*index]);
+            for planned in transaction {
+                self.read_command(&mut commands[planned.index]);
             }
             let _ = self.read(|_| Ok(()));
-            return self.note_refusal(&e);
+            self.note_refusal(&e);
+            return;
         }
 
         let mut refusal = None;
         for _ in transaction {
-            if let Err(e) = self.read(check) {
-                refusal = refusal.or((e.kind() == ErrorKind::Server).then_some(e));
+            if let Err(e) = self.read(check)
+                && refusal.is_none()
+                && e.kind() == ErrorKind::Server
+            {
+                refusal = Some(e);
             }
         }
 
@@ -569,8 +604,8 @@ impl Replies<'_> {
                 *self.has_transactions = Some(true);
                 if encoder.context().topic.settings.is_durable() {
                     let socket = self.write_socket();
-                    for (_, index) in transaction {
-                        commands[*index].socket = socket;
+                    for planned in transaction {
+                        commands[planned.index].socket = socket;
                     }
                 }
             }
@@ -584,7 +619,7 @@ impl Replies<'_> {
         &mut self,
         refusal: Option<Error>,
         exec_error: Error,
-        transaction: &[(usize, usize)],
+        transaction: &[PlannedCommand],
         commands: &mut [Command],
     ) {
         if refusal.is_none() && exec_error.is_denied() {
@@ -595,14 +630,17 @@ impl Replies<'_> {
         let e = refusal.unwrap_or(exec_error);
 
         // Only single commands follow a migrating key. A script with several keys could be refused alone.
-        let has_one_key = |(_, i): &(usize, usize)| !matches!(commands[*i].kind, CommandKind::Script(call) if call.keys > 1);
+        let has_one_key = |planned: &PlannedCommand| match commands[planned.index].kind {
+            CommandKind::Xadd(_) => true,
+            CommandKind::Script(call) => call.keys <= 1,
+        };
         if e.server_code() == Some("ASK") && transaction.iter().all(has_one_key) {
             self.next_mode.is_atomic = false;
             return;
         }
 
-        for (_, index) in transaction {
-            let command = &mut commands[*index];
+        for planned in transaction {
+            let command = &mut commands[planned.index];
             command.ack = None;
             command.error = Some(self.encoder.add_context(e.clone(), command.partition));
         }
@@ -611,7 +649,8 @@ impl Replies<'_> {
     /// Stops using transactions if the server does not allow them.
     #[cold]
     fn note_refusal(&mut self, e: &Error) {
-        if e.is_permanent_rejection() && self.has_transactions.replace(false) != Some(false) {
+        if e.is_permanent_rejection() && *self.has_transactions != Some(false) {
+            *self.has_transactions = Some(false);
             let context = self.encoder.context();
             log::warn_throttled!(
                 context.counts.resend_log.lock(),
@@ -635,7 +674,7 @@ impl Replies<'_> {
     }
 
     fn write_socket(&self) -> Option<WriteSocket> {
-        Some(self.c.connection().ok()?.write_socket())
+        Some(self.connection.connection().ok()?.write_socket())
     }
 
     #[inline(always)]
@@ -643,7 +682,10 @@ impl Replies<'_> {
         if let Some(e) = &self.failure {
             return Err(e.clone());
         }
-        let reply = self.c.read_reply(*self.deadline).map_err(unanswered);
+        let reply = self
+            .connection
+            .read_reply(*self.deadline)
+            .map_err(unanswered);
         reply.and_then(parse).inspect_err(|e| self.on_error(e))
     }
 
@@ -651,7 +693,7 @@ impl Replies<'_> {
     fn on_error(&mut self, e: &Error) {
         use ErrorKind::{Argument, Config, Server};
         if !matches!(e.kind(), Server | Config | Argument) && !e.is_node_failure() {
-            self.c.disconnect();
+            self.connection.disconnect();
             self.failure = Some(e.clone());
             return;
         }
@@ -671,7 +713,7 @@ fn check(reply: Reply<'_>) -> Result<()> {
 fn parse_exec_reply(
     encoder: &Encoder,
     reply: Reply<'_>,
-    transaction: &[(usize, usize)],
+    transaction: &[PlannedCommand],
     commands: &mut [Command],
 ) -> Result<()> {
     if let Head::Error(_) = reply.head() {
@@ -684,11 +726,11 @@ fn parse_exec_reply(
         return Err(invalid());
     }
 
-    for (_, index) in transaction {
+    for planned in transaction {
         let Ok(head @ (Head::Text(text) | Head::Error(text))) = cursor.head() else {
             return Err(invalid());
         };
-        let command = &mut commands[*index];
+        let command = &mut commands[planned.index];
         if let Err(e) = command.set_reply(encoder, head, text.of(reply.bytes())) {
             command.error = Some(encoder.add_context(e, command.partition));
         }

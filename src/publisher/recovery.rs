@@ -91,7 +91,9 @@ impl SendResult {
         };
 
         let is_closed_by_peer = e.kind() == ErrorKind::Io && e.source().is_some();
-        *failed_sends += u32::from(is_closed_by_peer && size >= MIN_SERVER_LIMIT);
+        if is_closed_by_peer && size >= MIN_SERVER_LIMIT {
+            *failed_sends += 1;
+        }
         if *failed_sends >= MAX_FAILED_SENDS {
             let message = format!(
                 "the connection was closed each time that this message of {size} bytes was sent; raise the \
@@ -112,6 +114,21 @@ impl SendResult {
             Self::Unsent(e) | Self::Undecided(e) => Err(e),
             Self::InDoubt(doubt) => Err(doubt.to_error()),
         }
+    }
+}
+
+/// The result of a message, and the partition that it was routed to.
+#[derive(Debug)]
+pub(super) struct RoutedResult {
+    /// Zero if the attempt failed before the partition was known.
+    pub(super) partition: u32,
+    pub(super) result: SendResult,
+}
+
+impl RoutedResult {
+    #[inline]
+    pub(super) fn new(partition: u32, result: SendResult) -> Self {
+        Self { partition, result }
     }
 }
 
@@ -212,20 +229,20 @@ pub(super) fn is_outage(e: &Error) -> bool {
 /// Replaces each result that is in doubt, unless its server fails again. `timeouts` is called for each request.
 #[cold]
 pub(super) fn resolve(
-    c: &mut TopicConnection,
+    connection: &mut TopicConnection,
     encoder: &Encoder,
-    results: &mut [(u32, SendResult)],
+    results: &mut [RoutedResult],
     timeouts: &dyn Fn() -> Timeouts,
 ) {
     let mut partitions = BTreeMap::<_, Vec<_>>::new();
-    for (partition, result) in results {
+    for RoutedResult { partition, result } in results {
         if matches!(result, SendResult::InDoubt(_)) {
             partitions.entry(*partition).or_default().push(result);
         }
     }
 
     let mut recovery = Recovery {
-        c,
+        connection,
         encoder,
         timeouts,
         closed: Vec::new(),
@@ -239,7 +256,7 @@ pub(super) fn resolve(
             };
             let e = encoder.add_context(e, partition);
             if e.kind() != ErrorKind::NotDurable {
-                recovery.c.on_error(&e);
+                recovery.connection.on_error(&e);
             }
             failures.push((Arc::clone(&target), e));
         }
@@ -274,7 +291,7 @@ fn replace_doubts(
 }
 
 struct Recovery<'a> {
-    c: &'a mut TopicConnection,
+    connection: &'a mut TopicConnection,
     encoder: &'a Encoder,
     timeouts: &'a dyn Fn() -> Timeouts,
     /// The old connections that can send no more requests.
@@ -292,7 +309,7 @@ struct Found {
 }
 
 impl Recovery<'_> {
-    fn by(&self) -> Deadline {
+    fn reply_deadline(&self) -> Deadline {
         (self.timeouts)().reply
     }
 
@@ -305,20 +322,31 @@ impl Recovery<'_> {
 
         // The callers of a shared connection search the same range, although some of them have resumed publishing.
         let end = client.as_ref().and_then(|client| tail.last_id_of(client));
-        if let Some(doubt) = unanswered.filter(|_| end.is_none() && !self.closed.contains(&client))
+        if let Some(doubt) = unanswered
+            && end.is_none()
+            && !self.closed.contains(&client)
         {
-            if !self.kill(partition, client.as_ref())? {
-                Interrupt::default()
-                    .pause(doubt.late_until.remaining().min(self.by().remaining() / 2));
+            let is_gone = self.kill(partition, client.as_ref())?;
+            if !is_gone {
+                Interrupt::default().pause(
+                    doubt
+                        .late_until
+                        .remaining()
+                        .min(self.reply_deadline().remaining() / 2),
+                );
             }
             self.closed.push(client.clone());
         }
 
         // `WAIT` only covers the writes up to the last one of its connection.
         let is_durable = context.topic.settings.is_durable();
-        let by = self.by();
-        let socket = is_durable.then(|| self.c.write_barrier(partition, by));
-        let socket = socket.transpose()?;
+        let by = self.reply_deadline();
+        let socket = if is_durable {
+            Some(self.connection.write_barrier(partition, by)?)
+        } else {
+            None
+        };
+
         if doubts(results).any(|doubt| doubt.ack.is_none() || doubt.socket != socket) {
             let found = match self.search(partition, &doubts(results).collect::<Vec<_>>(), end) {
                 Err(e) if e.is_permanent_rejection() && !e.is_node_failure() => {
@@ -340,18 +368,18 @@ impl Recovery<'_> {
                 };
 
                 doubt.socket = socket;
-                doubt.ack.get_or_insert_with(|| {
+                if doubt.ack.is_none() {
                     let id = ids[doubt.distance as usize];
                     self.encoder.count_stored(partition, id);
                     context.trace.record_stored(partition, id);
-                    PublishAck::new(id)
-                });
+                    doubt.ack = Some(PublishAck::new(id));
+                }
                 None
             });
         }
 
         if is_durable && doubts(results).next().is_some() {
-            self.c.wait_until_durable((self.timeouts)())?;
+            self.connection.wait_until_durable((self.timeouts)())?;
         }
 
         replace_doubts(results, |doubt| doubt.ack.map(SendResult::Stored));
@@ -364,11 +392,11 @@ impl Recovery<'_> {
         partition: u32,
         run: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
-        let by = self.by();
-        let c = self.c.connection_mut()?;
-        self.encoder.target(partition).adopt(c);
-        let result = run(c, by);
-        self.encoder.context().target.adopt(c);
+        let by = self.reply_deadline();
+        let connection = self.connection.connection_mut()?;
+        self.encoder.target(partition).adopt(connection);
+        let result = run(connection, by);
+        self.encoder.context().target.adopt(connection);
         result
     }
 
@@ -378,11 +406,11 @@ impl Recovery<'_> {
             return Ok(false);
         };
 
-        let killed = self.on_server(partition, |c, by| {
+        let killed = self.on_server(partition, |connection, by| {
             // The ID can belong to another client after a restart, or behind a proxy. The name is unique.
-            let listed = commands::client_list_id(client.id).run(c, by)?;
+            let listed = commands::client_list_id(client.id).run(connection, by)?;
             if listed.contains(&format!(" name={} ", client.name)) {
-                commands::client_kill(client.id).run(c, by)?;
+                commands::client_kill(client.id).run(connection, by)?;
             }
             Ok(())
         });
@@ -402,8 +430,9 @@ impl Recovery<'_> {
             *distance = doubt.distance.max(*distance);
         }
 
-        let now_ms =
-            self.on_server(partition, |c, by| if_available(commands::time().run(c, by)))?;
+        let now_ms = self.on_server(partition, |connection, by| {
+            if_available(commands::time().run(connection, by))
+        })?;
         let bound = doubts[0].stamp.bound(now_ms);
         let stream = self.encoder.stream(partition);
 
@@ -413,9 +442,9 @@ impl Recovery<'_> {
         loop {
             let last = end.map(|id| id.to_string()).unwrap_or_default();
             let args = (bound.to_string(), from.to_string(), last, &tokens);
-            let by = self.by();
+            let by = self.reply_deadline();
             let (searched, last, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
-                FIND_TOKENS.invoke(self.c.connection_mut()?, stream, args, by)?;
+                FIND_TOKENS.invoke(self.connection.connection_mut()?, stream, args, by)?;
             for entry in entries {
                 if let [token, id] = &entry[..]
                     && let Some((token, distance)) =
@@ -426,11 +455,12 @@ impl Recovery<'_> {
             }
 
             from = searched.parse()?;
-            let end = *end.insert(last.parse()?);
-            if from >= end || ids.len() == distances.len() {
+            let last: StreamId = last.parse()?;
+            end = Some(last);
+            if from >= last || ids.len() == distances.len() {
                 return Ok(Found {
                     ids,
-                    end,
+                    end: last,
                     has_deletions,
                 });
             }
@@ -446,8 +476,8 @@ impl Recovery<'_> {
             // A transaction can span several milliseconds on Redis 7.0.
             if id.is_time_boundary() {
                 let request = commands::xrevrange(stream, id, StreamId::MIN, 1);
-                let by = self.by();
-                let entries = request.run(self.c.connection_mut()?, by)?;
+                let by = self.reply_deadline();
+                let entries = request.run(self.connection.connection_mut()?, by)?;
                 id = entries.first().map_or(id, |entry| entry.0);
             }
             ids.push(id);

@@ -22,7 +22,7 @@ use super::{
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
-    recovery::{SendResult, is_outage},
+    recovery::{RoutedResult, SendResult, is_outage},
     topic_connection::TopicConnection,
     topic_writer::{TopicWriter, error_of},
 };
@@ -159,8 +159,8 @@ impl Publisher {
         message_type: impl AsRef<[u8]>,
         body: impl AsRef<[u8]>,
     ) -> Result<StreamId> {
-        let m = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
-        Ok(self.send(&m)?.id)
+        let record = Record::new(message_type.as_ref(), body.as_ref()).key(key.as_ref());
+        Ok(self.send(&record)?.id)
     }
 
     /// Like [`publish`](Self::publish), for a [`Record`]: a [typed value](Record::typed), or a message with headers,
@@ -181,9 +181,16 @@ impl Publisher {
 
         let publish =
             || match CallState::with_local(|state| shared.try_publish(record, state, deadline)) {
-                Ok((_, SendResult::Stored(ack))) => Ok(ack),
+                Ok(RoutedResult {
+                    result: SendResult::Stored(ack),
+                    ..
+                }) => Ok(ack),
                 Ok(failed) => shared.recover(failed, record, deadline),
-                Err(e) => shared.recover((0, SendResult::Unsent(e)), record, deadline),
+                Err(e) => shared.recover(
+                    RoutedResult::new(0, SendResult::Unsent(e)),
+                    record,
+                    deadline,
+                ),
             };
         let ack = if shared.context.trace.has_spans() {
             let records = slice::from_ref(record);
@@ -217,10 +224,12 @@ impl Publisher {
         let deadline = Deadline::after(context.timeout);
         match self.shared.writer(deadline) {
             Ok(mut writer) => writer.publish_batch(records, deadline, results),
-            Err(e) => results.extend(records.iter().map(|_| {
-                context.counts.count_failure(&e);
-                Err(e.clone())
-            })),
+            Err(e) => {
+                for _ in records {
+                    context.counts.count_failure(&e);
+                    results.push(Err(e.clone()));
+                }
+            }
         }
     }
 
@@ -296,11 +305,11 @@ impl PublisherShared {
     /// Makes the first attempt, on the multiplexed connection. An error means that nothing was sent.
     fn try_publish(
         &self,
-        m: &Record<'_>,
+        record: &Record<'_>,
         state: &mut CallState,
         deadline: Deadline,
-    ) -> Result<(u32, SendResult)> {
-        let entry = self.context.entry(m, &mut state.encode_buffers)?;
+    ) -> Result<RoutedResult> {
+        let entry = self.context.entry(record, &mut state.encode_buffers)?;
         loop {
             let known = self.routes.lock().clone();
             let routes = match known {
@@ -308,24 +317,26 @@ impl PublisherShared {
                 _ => self.update_routes(deadline)?,
             };
             let encoder = routes.encoder();
-            let p = encoder.route(m, || encoder.next_partition())?;
-            if !encoder.has_credit(p) {
-                self.admit(encoder, p, deadline)?;
+            let partition = encoder.route(record, || encoder.next_partition())?;
+            if !encoder.has_credit(partition) {
+                self.admit(encoder, partition, deadline)?;
             }
 
-            let node = routes.node(p);
+            let node = routes.node(partition);
             let multiplexer = match node.multiplexer() {
                 Some(multiplexer) => multiplexer,
-                None => {
-                    self.connections
-                        .connect(node, &self.context, &encoder.target(p), deadline)?
-                }
+                None => self.connections.connect(
+                    node,
+                    &self.context,
+                    &encoder.target(partition),
+                    deadline,
+                )?,
             };
 
-            let stamp = encoder.tail(p).stamp();
+            let stamp = encoder.tail(partition).stamp();
             state.command.clear();
-            encoder.append_inline(&mut state.command, &entry, p, Some(stamp.token));
-            encoder.debit(p, state.command.len());
+            encoder.append_inline(&mut state.command, &entry, partition, Some(stamp.token));
+            encoder.debit(partition, state.command.len());
 
             let attempt = deadline.for_attempt();
             let mut id = multiplexer.call(&state.waiter, &state.command, attempt);
@@ -343,7 +354,10 @@ impl PublisherShared {
 
             // Without a result, the connection was closed before anything was sent.
             if let Some(id) = id {
-                return Ok((p, SendResult::of_write(encoder, stamp, id)));
+                return Ok(RoutedResult::new(
+                    partition,
+                    SendResult::of_write(encoder, stamp, id),
+                ));
             }
         }
     }
@@ -395,13 +409,17 @@ impl PublisherShared {
     #[cold]
     fn recover(
         &self,
-        failed: (u32, SendResult),
-        m: &Record<'_>,
+        failed: RoutedResult,
+        record: &Record<'_>,
         deadline: Deadline,
     ) -> Result<PublishAck> {
-        let is_in_doubt = matches!(failed.1, SendResult::InDoubt(_));
-        let Some(e) = failed.1.error().filter(|e| is_in_doubt || is_outage(e)) else {
-            return failed.1.into_result();
+        let is_in_doubt = matches!(failed.result, SendResult::InDoubt(_));
+        let Some(e) = failed
+            .result
+            .error()
+            .filter(|e| is_in_doubt || is_outage(e))
+        else {
+            return failed.result.into_result();
         };
 
         let is_connection_lost = e.kind() != ErrorKind::Server;
@@ -409,7 +427,7 @@ impl PublisherShared {
         let writer = self.side_writer(deadline);
         self.recovering.fetch_sub(1, Ordering::Relaxed);
         let Ok(mut writer) = writer else {
-            return failed.1.into_result();
+            return failed.result.into_result();
         };
 
         // The callers of a failed connection share a new one, because an older one has probably failed too.
@@ -419,7 +437,7 @@ impl PublisherShared {
                 .disconnect_if_idle_since(deadline.started_ms());
         }
 
-        let ack = writer.recover_one(failed, m, deadline);
+        let ack = writer.recover_one(failed, record, deadline);
         if is_connection_lost && self.recovering.load(Ordering::Relaxed) == 0 {
             // It replaces the failed connection, instead of sitting in the pool.
             if ack.is_ok()
@@ -450,9 +468,10 @@ impl PublisherShared {
             )))
         };
 
-        let mut all = self.writers.iter();
-        if let Some(idle) = all.find_map(|slot| slot.get_or_init(create).try_lock()) {
-            return Ok(self.check_out(idle));
+        for slot in &self.writers {
+            if let Some(idle) = slot.get_or_init(create).try_lock() {
+                return Ok(self.check_out(idle));
+            }
         }
 
         let next = self.next_writer.fetch_add(1, Ordering::Relaxed) % self.writers.len();

@@ -72,23 +72,24 @@ impl TopicConnection {
     pub(super) fn check_out(&mut self, pool: &Pool) {
         let target = &self.context.target;
         let is_spread = self.is_spread();
-        let is_suitable = |c: &Connection| is_spread || target.is_served_by(c.address());
+        let is_suitable =
+            |connection: &Connection| is_spread || target.is_served_by(connection.address());
         if self.connection.is_none()
             && let Some(IdleConnection {
-                connection: mut c,
+                mut connection,
                 used_ms,
             }) = pool.take(is_suitable)
         {
-            let was_unpinned = !c.needs_idle_home();
-            target.adopt(&mut c);
-            c.set_routing(if is_spread {
+            let was_unpinned = !connection.needs_idle_home();
+            target.adopt(&mut connection);
+            connection.set_routing(if is_spread {
                 Routing::Unpinned
             } else {
                 Routing::Pinned
             });
             // A spread topic may not have used the home socket, so force the idle check.
             self.used_ms = if was_unpinned { 0 } else { used_ms };
-            self.connection = Some(c);
+            self.connection = Some(connection);
         }
     }
 
@@ -103,8 +104,8 @@ impl TopicConnection {
                 .is_some_and(Connection::has_unread_data)
         {
             self.disconnect();
-        } else if !is_private && let Some(c) = self.connection.take() {
-            pool.put(c, self.used_ms);
+        } else if !is_private && let Some(connection) = self.connection.take() {
+            pool.put(connection, self.used_ms);
         }
     }
 
@@ -116,8 +117,8 @@ impl TopicConnection {
 
     pub(super) fn set_spin(&mut self, spin: Duration) {
         self.spin = spin;
-        if let Some(c) = &mut self.connection {
-            c.set_spin(spin);
+        if let Some(connection) = &mut self.connection {
+            connection.set_spin(spin);
         }
     }
 
@@ -138,7 +139,9 @@ impl TopicConnection {
 
     /// Closes the connection unless it is reusable after `e`.
     pub(super) fn on_error(&mut self, e: &Error) {
-        self.connection.take_if(|_| requires_reconnect(e));
+        if requires_reconnect(e) {
+            self.disconnect();
+        }
     }
 
     /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
@@ -155,10 +158,12 @@ impl TopicConnection {
             call: deadline,
             max_wait: Duration::MAX,
         };
-        let result = repeated_in
-            .map_or(Ok(()), |p| self.write_barrier(p, deadline).map(drop))
-            .and_then(|()| self.wait_until_durable(timeouts));
-        result.inspect_err(|e| self.on_wait_error(e))
+        if let Some(partition) = repeated_in {
+            self.write_barrier(partition, deadline)
+                .inspect_err(|e| self.on_wait_error(e))?;
+        }
+        self.wait_until_durable(timeouts)
+            .inspect_err(|e| self.on_wait_error(e))
     }
 
     /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.
@@ -187,9 +192,10 @@ impl TopicConnection {
         &mut self,
         f: impl FnOnce(&mut DurableWait<'_>, &Encoder) -> Result<T>,
     ) -> Result<T> {
-        let (Some(connection), Some(encoder)) = (&mut self.connection, &self.encoder) else {
-            return Err(self.context.add_context(not_connected()));
-        };
+        let disconnected = || self.context.add_context(not_connected());
+        let connection = self.connection.as_mut().ok_or_else(disconnected)?;
+        let encoder = self.encoder.as_ref().ok_or_else(disconnected)?;
+
         let mut wait = DurableWait::new(&self.context.topic.settings, connection);
         f(&mut wait, encoder).map_err(|e| {
             self.context
@@ -199,8 +205,9 @@ impl TopicConnection {
 
     /// Closes the connection, unless the wait has only timed out.
     pub(super) fn on_wait_error(&mut self, e: &Error) {
-        self.connection
-            .take_if(|_| e.kind() != ErrorKind::NotDurable);
+        if e.kind() != ErrorKind::NotDurable {
+            self.disconnect();
+        }
     }
 
     /// Records the end of a call.
@@ -215,17 +222,14 @@ impl TopicConnection {
 
     /// Closes the connection unless a call has used it after the coarse time `ms`.
     pub(super) fn disconnect_if_idle_since(&mut self, ms: u64) {
-        self.connection.take_if(|_| self.used_ms <= ms);
+        if self.used_ms <= ms {
+            self.disconnect();
+        }
     }
 
     /// Connects and creates the topic, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        if let Some(c) = &mut self.connection
-            && (c.has_unread_data()
-                || deadline.started_ms().saturating_sub(self.used_ms) > IDLE_CHECK_MS
-                    && (c.check_idle().is_err()
-                        || c.needs_idle_home() && !self.context.target.can_reuse(c)))
-        {
+        if self.is_unusable(deadline) {
             self.connection = None;
         }
 
@@ -244,21 +248,39 @@ impl TopicConnection {
         }
     }
 
+    /// Returns whether there is a connection that must be replaced. Probes it only if it has been idle.
+    #[inline]
+    fn is_unusable(&mut self, deadline: Deadline) -> bool {
+        let Some(connection) = &mut self.connection else {
+            return false;
+        };
+        if connection.has_unread_data() {
+            return true;
+        }
+
+        let idle_ms = deadline.started_ms().saturating_sub(self.used_ms);
+        if idle_ms <= IDLE_CHECK_MS {
+            return false;
+        }
+        connection.check_idle().is_err()
+            || (connection.needs_idle_home() && !self.context.target.can_reuse(connection))
+    }
+
     /// The steps of [`Self::ensure_ready`] that need round trips.
     #[cold]
     fn prepare(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        let c = if let Some(c) = &mut self.connection {
-            c
+        let connection = if let Some(connection) = &mut self.connection {
+            connection
         } else {
-            let mut c = self.dial(deadline)?;
+            let mut connection = self.dial(deadline)?;
             self.used_ms = clock::coarse_ms();
             if self.context.topic.settings.is_durable() {
-                DurableWait::new(&self.context.topic.settings, &mut c)
+                DurableWait::new(&self.context.topic.settings, &mut connection)
                     .check_supported(deadline)
                     .map_err(|e| self.context.add_context(e))?;
             }
-            c.set_spin(self.spin);
-            self.connection.insert(c)
+            connection.set_spin(self.spin);
+            self.connection.insert(connection)
         };
 
         if let Some(encoder) = &mut self.encoder {
@@ -267,9 +289,9 @@ impl TopicConnection {
         }
 
         // Errors are not cached, so the next call retries.
-        let loaded = Encoder::load(&self.context, c, deadline);
+        let loaded = Encoder::load(&self.context, connection, deadline);
         if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
-            c.set_routing(Routing::Unpinned);
+            connection.set_routing(Routing::Unpinned);
         }
 
         let encoder = loaded.inspect_err(|e| self.on_error(e))?;
@@ -290,14 +312,14 @@ impl TopicConnection {
             .nodes()
             .into_iter()
             .find(|node| node.outage().is_none());
-        let mut c = context.dial(
+        let mut connection = context.dial(
             reachable.as_ref().unwrap_or(&context.target),
             &self.client_name,
             interrupt,
             deadline,
         )?;
-        c.set_routing(Routing::Unpinned);
-        Ok(c)
+        connection.set_routing(Routing::Unpinned);
+        Ok(connection)
     }
 
     /// Fails unless the partition has room for a message, batch or transaction. Blocks only if this process has no
@@ -323,9 +345,14 @@ impl TopicConnection {
     #[cold]
     fn measure(&mut self, partition: u32, deadline: Deadline) -> Result<()> {
         self.ensure_ready(deadline)?;
-        let c = self.connection.as_mut().ok_or_else(not_connected)?;
-        retention::admit(c, &self.context.topic, partition, deadline.for_attempt())
-            .inspect_err(|e| self.on_error(e))
+        let connection = self.connection.as_mut().ok_or_else(not_connected)?;
+        retention::admit(
+            connection,
+            &self.context.topic,
+            partition,
+            deadline.for_attempt(),
+        )
+        .inspect_err(|e| self.on_error(e))
     }
 
     /// Fails unless the server has memory for a delayed message of `bytes`. Call [`Self::ensure_ready`] first.
@@ -335,8 +362,8 @@ impl TopicConnection {
         bytes: usize,
         by: Deadline,
     ) -> Result<()> {
-        let c = self.connection.as_mut().ok_or_else(not_connected)?;
-        retention::admit_delayed(c, &self.context.topic, partition, bytes, by)
+        let connection = self.connection.as_mut().ok_or_else(not_connected)?;
+        retention::admit_delayed(connection, &self.context.topic, partition, bytes, by)
             .inspect_err(|e| self.on_error(e))
     }
 
@@ -359,8 +386,8 @@ impl TopicConnection {
         self.connection.take().ok_or_else(not_connected)
     }
 
-    pub(crate) fn return_connection(&mut self, c: Connection) {
-        self.connection = Some(c);
+    pub(crate) fn return_connection(&mut self, connection: Connection) {
+        self.connection = Some(connection);
         self.used_ms = clock::coarse_ms();
     }
 

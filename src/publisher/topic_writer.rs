@@ -16,7 +16,7 @@ use super::{
     marker::Dedupe,
     pipeline::{CHUNK_BYTES, Pipeline},
     record::Record,
-    recovery::{SendResult, is_outage, resolve},
+    recovery::{RoutedResult, SendResult, is_outage, resolve},
     topic_connection::{Timeouts, TopicConnection, release_if_large},
 };
 use crate::{
@@ -31,7 +31,7 @@ pub(super) struct TopicWriter {
     pub(super) connection: TopicConnection,
     pipeline: Pipeline,
     /// The partition and result of each message of the current chunk.
-    results: Vec<(u32, SendResult)>,
+    results: Vec<RoutedResult>,
     /// The partitions in which a message of the current batch has failed, and the error for the later ones.
     blocked: BTreeMap<u32, Error>,
     encode_buffers: EncodeBuffers,
@@ -56,24 +56,35 @@ impl TopicWriter {
         self.connection.context()
     }
 
-    pub(super) fn publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+    pub(super) fn publish(
+        &mut self,
+        record: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
         if self.context().trace.has_spans() {
             let context = Arc::clone(self.context());
             return context.with_span(
-                slice::from_ref(m),
-                || self.publish_one(m, deadline),
+                slice::from_ref(record),
+                || self.publish_one(record, deadline),
                 error_of,
             );
         }
-        self.publish_one(m, deadline)
+        self.publish_one(record, deadline)
     }
 
     #[inline]
-    fn publish_one(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
-        let published = match self.try_publish(m, deadline) {
-            Ok((_, SendResult::Stored(ack))) => Ok(ack),
-            Ok(failed) => self.recover_one(failed, m, deadline),
-            Err(e) => self.recover_one((0, SendResult::Unsent(e)), m, deadline),
+    fn publish_one(&mut self, record: &Record<'_>, deadline: Deadline) -> Result<PublishAck> {
+        let published = match self.try_publish(record, deadline) {
+            Ok(RoutedResult {
+                result: SendResult::Stored(ack),
+                ..
+            }) => Ok(ack),
+            Ok(failed) => self.recover_one(failed, record, deadline),
+            Err(e) => self.recover_one(
+                RoutedResult::new(0, SendResult::Unsent(e)),
+                record,
+                deadline,
+            ),
         };
         self.connection.mark_idle();
         published.inspect_err(|e| self.context().counts.count_failure(e))
@@ -81,15 +92,17 @@ impl TopicWriter {
 
     /// Makes the first attempt. An error means that nothing was sent.
     #[inline]
-    fn try_publish(&mut self, m: &Record<'_>, deadline: Deadline) -> Result<(u32, SendResult)> {
-        let c = &mut self.connection;
+    fn try_publish(&mut self, record: &Record<'_>, deadline: Deadline) -> Result<RoutedResult> {
+        let connection = &mut self.connection;
         let pipeline = &mut self.pipeline;
-        let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
-        let encoder = c.ensure_ready(deadline)?;
-        let partition = encoder.route(m, || encoder.next_partition())?;
-        c.admit(&encoder, partition, deadline)?;
+        let (entry, dedupe) = connection
+            .context()
+            .entry_with_dedupe(record, &mut self.encode_buffers)?;
+        let encoder = connection.ensure_ready(deadline)?;
+        let partition = encoder.route(record, || encoder.next_partition())?;
+        connection.admit(&encoder, partition, deadline)?;
 
-        if dedupe.is_some() || m.size() >= encoder.context().min_writer_bytes {
+        if dedupe.is_some() || record.size() >= encoder.context().min_writer_bytes {
             pipeline.begin(&encoder);
             pipeline.push(&encoder, partition, &entry, dedupe);
             self.results.clear();
@@ -97,36 +110,39 @@ impl TopicWriter {
             return Ok(self.results.swap_remove(0));
         }
 
-        encoder.debit(partition, m.size());
+        encoder.debit(partition, record.size());
         let stamp = encoder.tail(partition).stamp();
         let id = pipeline.run_one(
-            c,
+            connection,
             deadline.for_attempt(),
             |out| encoder.append_inline(out, &entry, partition, Some(stamp.token)),
             |reply| parse_xadd_reply(reply.head(), reply.contents()),
         );
-        Ok((partition, SendResult::of_write(&encoder, stamp, id)))
+        Ok(RoutedResult::new(
+            partition,
+            SendResult::of_write(&encoder, stamp, id),
+        ))
     }
 
     /// Continues a call whose first attempt has `failed`.
     #[cold]
     pub(super) fn recover_one(
         &mut self,
-        failed: (u32, SendResult),
-        m: &Record<'_>,
+        failed: RoutedResult,
+        record: &Record<'_>,
         deadline: Deadline,
     ) -> Result<PublishAck> {
         self.begin_batch();
         self.results.push(failed);
-        self.recover(slice::from_ref(m), deadline);
+        self.recover(slice::from_ref(record), deadline);
         self.connection.mark_idle();
-        self.results.swap_remove(0).1.into_result()
+        self.results.swap_remove(0).result.into_result()
     }
 
     /// Adds a message to its delay queue.
     pub(super) fn schedule(
         &mut self,
-        m: &Record<'_>,
+        record: &Record<'_>,
         when: DeliveryTime,
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
@@ -141,40 +157,45 @@ impl TopicWriter {
 
         // A resend must go to the same partition.
         let mut partition = None;
-        let attempt = |w: &mut Self| w.try_schedule(m, when, marker, &mut partition, deadline);
+        let attempt = |w: &mut Self| w.try_schedule(record, when, marker, &mut partition, deadline);
         let schedule = || self.repeat(deadline, attempt);
-        let scheduled = context.with_span(slice::from_ref(m), schedule, error_of);
+        let scheduled = context.with_span(slice::from_ref(record), schedule, error_of);
         self.connection.mark_idle();
         scheduled.inspect_err(|e| context.counts.count_failure(e))
     }
 
     fn try_schedule(
         &mut self,
-        m: &Record<'_>,
+        record: &Record<'_>,
         when: DeliveryTime,
         marker: Dedupe<'_>,
         partition: &mut Option<u32>,
         deadline: Deadline,
     ) -> Result<ScheduledMessage> {
-        let c = &mut self.connection;
+        let connection = &mut self.connection;
         let pipeline = &mut self.pipeline;
         let item = &mut self.item;
-        let when = when.encode().map_err(|e| c.context().add_context(e))?;
-        let (entry, dedupe) = c.context().entry_with_dedupe(m, &mut self.encode_buffers)?;
-        let encoder = c.ensure_ready(deadline)?;
+        let when = when
+            .encode()
+            .map_err(|e| connection.context().add_context(e))?;
+        let (entry, dedupe) = connection
+            .context()
+            .entry_with_dedupe(record, &mut self.encode_buffers)?;
+        let encoder = connection.ensure_ready(deadline)?;
         encoder.require_plain("delayed messages")?;
 
-        let routed = encoder.route(m, || encoder.next_partition())?;
+        let routed = encoder.route(record, || encoder.next_partition())?;
         let partition = *partition.get_or_insert(routed);
-        c.admit_delayed(partition, m.size(), deadline)
+        connection
+            .admit_delayed(partition, record.size(), deadline)
             .map_err(|e| encoder.add_context(e, partition))?;
         delayed::encode_item(&encoder, item, &entry, partition);
 
         let marker = dedupe.unwrap_or(marker);
         let scheduled = with_eval_fallback(|mode| {
             pipeline.run_one(
-                c,
-                reply_deadline(m.size(), deadline),
+                connection,
+                reply_deadline(record.size(), deadline),
                 |out| delayed::encode_schedule(&encoder, out, item, marker, partition, when, mode),
                 |reply| delayed::parse_schedule_reply(&encoder, reply, partition),
             )
@@ -183,7 +204,8 @@ impl TopicWriter {
         release_if_large(item);
         let found = scheduled.map_err(|e| encoder.add_context(e, partition))?;
         let scheduled = delayed::count_scheduled(&encoder, found, dedupe.is_some());
-        c.confirm(found.repeated().then_some(partition), deadline)
+        connection
+            .confirm(found.repeated().then_some(partition), deadline)
             .map_err(|e| not_durable(&e, &[], Some(scheduled)))?;
         Ok(scheduled)
     }
@@ -204,20 +226,21 @@ impl TopicWriter {
     }
 
     fn try_cancel(&mut self, message: &ScheduledMessage, deadline: Deadline) -> Result<bool> {
-        let c = &mut self.connection;
+        let connection = &mut self.connection;
         let pipeline = &mut self.pipeline;
-        let encoder = c.ensure_ready(deadline)?;
+        let encoder = connection.ensure_ready(deadline)?;
         let partition = encoder.check_partition(message.partition())?;
         let cancelled = with_eval_fallback(|mode| {
             pipeline.run_one(
-                c,
+                connection,
                 deadline,
                 |out| delayed::encode_cancel(&encoder, out, message, mode),
                 |reply| delayed::parse_cancel_reply(&encoder, reply.head(), reply.contents()),
             )
         });
         let cancelled = cancelled.map_err(|e| encoder.add_context(e, partition))?;
-        c.confirm((!cancelled).then_some(partition), deadline)
+        connection
+            .confirm((!cancelled).then_some(partition), deadline)
             .map_err(|e| not_durable(&e, &[], None))?;
         Ok(cancelled)
     }
@@ -286,23 +309,31 @@ impl TopicWriter {
             };
 
             self.pipeline.begin(&encoder);
-            for m in rest {
-                if self.pipeline.is_full(m.size()) {
+            for record in rest {
+                if self.pipeline.is_full(record.size()) {
                     break;
                 }
-                self.push(&encoder, m, deadline);
+                self.push(&encoder, record, deadline);
             }
 
-            let chunk;
-            (chunk, rest) = rest.split_at(self.pipeline.len());
+            let (chunk, later) = rest.split_at(self.pipeline.len());
+            rest = later;
             self.run_pipeline(&encoder, deadline);
             let mut outage = None;
-            if self.results.iter().any(|(_, r)| r.error().is_some()) {
+            if self
+                .results
+                .iter()
+                .any(|routed| routed.result.error().is_some())
+            {
                 self.recover(chunk, deadline);
                 outage = self.block_failed_partitions(&encoder);
             }
 
-            results.extend(self.results.drain(..).map(|(_, r)| r.into_result()));
+            results.extend(
+                self.results
+                    .drain(..)
+                    .map(|routed| routed.result.into_result()),
+            );
             if let Some(e) = outage {
                 results.extend(rest.iter().map(|_| Err(e.clone())));
                 break;
@@ -324,25 +355,28 @@ impl TopicWriter {
 
     /// Adds a message to the chunk.
     #[inline(always)]
-    fn push(&mut self, encoder: &Encoder, m: &Record<'_>, deadline: Deadline) {
-        let p = match encoder.route(m, || encoder.next_partition()) {
-            Ok(p) => p,
-            Err(e) => return self.pipeline.push_rejected(0, e),
+    fn push(&mut self, encoder: &Encoder, record: &Record<'_>, deadline: Deadline) {
+        let partition = match encoder.route(record, || encoder.next_partition()) {
+            Ok(partition) => partition,
+            Err(e) => {
+                self.pipeline.push_rejected(0, e);
+                return;
+            }
         };
         let entry = encoder
             .context()
-            .entry_with_dedupe(m, &mut self.encode_buffers);
+            .entry_with_dedupe(record, &mut self.encode_buffers);
         let pushed = entry.and_then(|(entry, dedupe)| {
-            if let Some(e) = self.blocked.get(&p) {
+            if let Some(e) = self.blocked.get(&partition) {
                 return Err(e.clone());
             }
             self.pipeline
-                .admit(&mut self.connection, encoder, p, deadline)?;
-            self.pipeline.push(encoder, p, &entry, dedupe);
+                .admit(&mut self.connection, encoder, partition, deadline)?;
+            self.pipeline.push(encoder, partition, &entry, dedupe);
             Ok(())
         });
         if let Err(e) = pushed {
-            self.pipeline.push_rejected(p, e);
+            self.pipeline.push_rejected(partition, e);
         }
     }
 
@@ -360,55 +394,88 @@ impl TopicWriter {
         let mut retries = RedirectState::default();
         let mut failed_sends = vec![0; chunk.len()];
         let mut is_first = !deadline.remaining().is_zero();
-        while let Some(cause) = results.iter().find_map(|result| self.retry_cause(result))
-            && (mem::take(&mut is_first) && cause.kind() == ErrorKind::Io
-                || retries.back_off(cause, deadline))
-        {
+        while let Some(cause) = results.iter().find_map(|result| self.retry_cause(result)) {
+            // The first retry after a lost connection is immediate.
+            let is_immediate = is_first && cause.kind() == ErrorKind::Io;
+            is_first = false;
+            if !is_immediate {
+                let may_retry = retries.back_off(cause, deadline);
+                if !may_retry {
+                    break;
+                }
+            }
+
             let encoder = match self.connection.ensure_ready(deadline) {
                 Ok(encoder) => encoder,
                 Err(e) => {
-                    let waiting = results.iter_mut().filter(|r| self.retry_cause(r).is_some());
-                    waiting.for_each(|(_, result)| result.set_error(&e));
+                    for routed in &mut results {
+                        if self.retry_cause(routed).is_some() {
+                            routed.result.set_error(&e);
+                        }
+                    }
                     continue;
                 }
             };
 
             let timeouts = || timeouts(0, deadline);
             resolve(&mut self.connection, &encoder, &mut results, &timeouts);
-            self.pipeline.begin_retry();
-            self.pipeline.begin(&encoder);
-
-            let doubts = results
-                .iter()
-                .filter(|(_, r)| matches!(r, SendResult::InDoubt(_)));
-            let in_doubt: BTreeSet<_> = doubts.map(|(partition, _)| *partition).collect();
-            let mut resent = Vec::new();
-            for (i, (result, m)) in results.iter_mut().zip(chunk).enumerate() {
-                // A keyless message is routed again, and must not join a partition that is in doubt either.
-                let is_keyless = m.key.is_empty() && m.partition.is_none();
-                if in_doubt.contains(&result.0) || is_keyless && !in_doubt.is_empty() {
-                    continue;
-                }
-                result.1.limit_sends(m.size(), &mut failed_sends[i]);
-                if self.retry_cause(result).is_some() {
-                    self.push(&encoder, m, deadline);
-                    resent.push(i);
-                }
-            }
-
-            self.run_pipeline(&encoder, deadline);
-            for (i, (partition, mut result)) in resent.into_iter().zip(self.results.drain(..)) {
-                if let (SendResult::Unsent(e), Some(earlier)) = (&result, results[i].1.error()) {
-                    result = SendResult::Unsent(merge_errors(earlier.clone(), e.clone(), deadline));
-                }
-                results[i] = (partition, result);
-            }
+            self.resend(&encoder, chunk, &mut results, &mut failed_sends, deadline);
         }
         self.results = results;
     }
 
+    /// Resends the retryable messages whose partitions are not in doubt, and replaces their results.
+    fn resend(
+        &mut self,
+        encoder: &Encoder,
+        chunk: &[Record<'_>],
+        results: &mut [RoutedResult],
+        failed_sends: &mut [u32],
+        deadline: Deadline,
+    ) {
+        self.pipeline.begin_retry();
+        self.pipeline.begin(encoder);
+
+        let in_doubt: BTreeSet<_> = results
+            .iter()
+            .filter(|routed| matches!(routed.result, SendResult::InDoubt(_)))
+            .map(|routed| routed.partition)
+            .collect();
+        let mut resent = Vec::new();
+        for (i, (routed, record)) in results.iter_mut().zip(chunk).enumerate() {
+            // A keyless message is routed again, and must not join a partition that is in doubt either.
+            let is_keyless = record.key.is_empty() && record.partition.is_none();
+            if in_doubt.contains(&routed.partition) || is_keyless && !in_doubt.is_empty() {
+                continue;
+            }
+            routed
+                .result
+                .limit_sends(record.size(), &mut failed_sends[i]);
+            if self.retry_cause(routed).is_some() {
+                self.push(encoder, record, deadline);
+                resent.push(i);
+            }
+        }
+
+        self.run_pipeline(encoder, deadline);
+        for (
+            i,
+            RoutedResult {
+                partition,
+                mut result,
+            },
+        ) in resent.into_iter().zip(self.results.drain(..))
+        {
+            if let (SendResult::Unsent(e), Some(earlier)) = (&result, results[i].result.error()) {
+                result = SendResult::Unsent(merge_errors(earlier.clone(), e.clone(), deadline));
+            }
+            results[i] = RoutedResult::new(partition, result);
+        }
+    }
+
     /// Returns the error of a message if another attempt can end it.
-    fn retry_cause<'a>(&self, (partition, result): &'a (u32, SendResult)) -> Option<&'a Error> {
+    fn retry_cause<'a>(&self, routed: &'a RoutedResult) -> Option<&'a Error> {
+        let RoutedResult { partition, result } = routed;
         result.error().filter(|e| match result {
             SendResult::Unsent(_) => is_outage(e) && !self.blocked.contains_key(partition),
             SendResult::InDoubt(_) => e.is_retryable(),
@@ -421,7 +488,7 @@ impl TopicWriter {
     #[cold]
     fn block_failed_partitions(&mut self, encoder: &Encoder) -> Option<Error> {
         let mut outage = None;
-        for (partition, result) in &self.results {
+        for RoutedResult { partition, result } in &self.results {
             let Some(cause) = result.error().filter(|e| e.is_retryable()) else {
                 continue;
             };

@@ -155,10 +155,10 @@ impl ConsumerEnv {
             Delivery::LeasedQueue => (settings.lease_ttl / 3).max(MAX_BRIEF_BLOCK),
             _ => Duration::MAX,
         };
-        settings
-            .poll_interval
-            .is_none()
-            .then_some(settings.block_timeout.min(max))
+        match settings.poll_interval {
+            Some(_) => None,
+            None => Some(settings.block_timeout.min(max)),
+        }
     }
 
     /// Returns how long a lane waits for the reply to a commit or a brief read.

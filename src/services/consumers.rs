@@ -47,7 +47,7 @@ pub(crate) trait RunningConsumer: Send + Sync {
 
 /// Reports a consumer's state from memory, without I/O.
 pub(crate) trait ConsumerStatus {
-    /// Returns that server and, in a cluster, the servers of the lanes' streams. May repeat a server.
+    /// Returns the topic's server and, in a cluster, the servers of the lanes' streams. May repeat a server.
     fn servers(&self) -> Vec<Arc<Target>>;
     fn env(&self) -> &Arc<ConsumerEnv>;
     /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
@@ -118,7 +118,8 @@ impl ConsumerSet {
     /// Calls `start`, and records its progress and failure for health reports.
     pub(crate) fn track_start<T>(
         &self,
-        (topic, consumer): (&str, &str),
+        topic: &str,
+        consumer: &str,
         start: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
         let name = format!("{topic}/{consumer}");
@@ -169,7 +170,10 @@ impl ConsumerSet {
     /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
     pub(crate) fn fail(&self, error: Error) {
         log::error!("stopping all consumers: {error} (event=consumer_failed)");
-        self.all().iter().for_each(|c| c.signal_stop());
+        for consumer in &self.all() {
+            consumer.signal_stop();
+        }
+
         let mut shutdown = self.shutdown.lock();
         shutdown.stopped = true;
         shutdown.error.get_or_insert(error);
@@ -191,9 +195,13 @@ impl ConsumerSet {
     /// Sleeps for `time`. Returns `true` early if the client is stopped.
     pub(super) fn stopped_within(&self, time: Duration) -> bool {
         let until = clock::now() + time;
-        let changed = &self.shutdown_changed;
         let mut shutdown = self.shutdown.lock();
-        while !shutdown.stopped && !changed.wait_until(&mut shutdown, until).timed_out() {}
+        while !shutdown.stopped {
+            let wait = self.shutdown_changed.wait_until(&mut shutdown, until);
+            if wait.timed_out() {
+                break;
+            }
+        }
         shutdown.stopped
     }
 

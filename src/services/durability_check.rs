@@ -31,11 +31,9 @@ pub(super) fn check_server(connection: &mut Connection) {
         return;
     };
 
-    config.extend(
-        commands::config_get(&["save"])
-            .run(connection, TIMEOUT)
-            .unwrap_or_default(),
-    );
+    if let Ok(save) = commands::config_get(&["save"]).run(connection, TIMEOUT) {
+        config.extend(save);
+    }
 
     for line in durability_warnings(|key| config.get(key).map(String::as_str)) {
         log::warn!(
@@ -91,6 +89,7 @@ mod tests {
             warnings_for(&[("save", ""), ("aof_enabled", "0")])[0]
                 .contains("persistence is disabled")
         );
+
         assert!(
             warnings_for(&[("maxmemory", "0"), ("maxmemory_policy", "allkeys-lru")]).is_empty()
         );
@@ -103,6 +102,7 @@ mod tests {
             warnings_for(&[("maxmemory", "1"), ("maxmemory_policy", "volatile-ttl")])[0]
                 .contains("TTL")
         );
+
         assert!(
             warnings_for(&[]).is_empty(),
             "unknown settings must not cause warnings"

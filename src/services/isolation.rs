@@ -17,9 +17,17 @@ pub(crate) const ISOLATION_THRESHOLD: u32 = 2;
 /// How long other suspects wait for the call of a suspect, by the number of crashes above the threshold.
 const WAIT_SECONDS: [u64; 3] = [10, 80, 640];
 
-/// Holds the time at which the lock was taken, and the holder's unfinished deliveries.
+/// Contains the current holder, if any.
 #[derive(Debug, Default)]
-pub(crate) struct IsolationLock(Mutex<Option<(Instant, u32)>>);
+pub(crate) struct IsolationLock(Mutex<Option<IsolatedMessage>>);
+
+#[derive(Clone, Copy, Debug)]
+struct IsolatedMessage {
+    /// When the lock was taken.
+    since: Instant,
+    /// The number of deliveries without a result.
+    unfinished: u32,
+}
 
 /// Releases the lock when dropped.
 pub(crate) struct IsolationGuard(Arc<IsolationLock>);
@@ -39,11 +47,14 @@ impl IsolationLock {
     /// message can therefore finish before it reaches `max_deliveries`.
     pub(crate) fn poll(self: &Arc<Self>, unfinished: u32) -> Isolation {
         let mut held = self.0.lock();
-        let Some((since, of_holder)) = *held else {
-            *held = Some((clock::now(), unfinished));
+        let Some(holder) = *held else {
+            *held = Some(IsolatedMessage {
+                since: clock::now(),
+                unfinished,
+            });
             return Isolation::Acquired(IsolationGuard(Arc::clone(self)));
         };
-        if clock::now() < since + max_wait(unfinished.max(of_holder)) {
+        if clock::now() < holder.since + max_wait(unfinished.max(holder.unfinished)) {
             Isolation::Waiting
         } else {
             Isolation::TimedOut
@@ -58,7 +69,8 @@ fn max_wait(unfinished: u32) -> Duration {
 
 impl Drop for IsolationGuard {
     fn drop(&mut self) {
-        *self.0.0.lock() = None;
+        let IsolationLock(held) = &*self.0;
+        *held.lock() = None;
     }
 }
 
@@ -69,7 +81,8 @@ mod tests {
     #[test]
     fn wait_is_bounded_and_grows_with_each_crash_of_either_message() {
         let lock = Arc::<IsolationLock>::default();
-        let backdate = |seconds| lock.0.lock().as_mut().unwrap().0 -= Duration::from_secs(seconds);
+        let backdate =
+            |seconds| lock.0.lock().as_mut().unwrap().since -= Duration::from_secs(seconds);
         for (unfinished, limit) in [(0, 10), (2, 10), (3, 80), (4, 640), (u32::MAX, 640)] {
             for (holder, waiter) in [(unfinished, 2), (2, unfinished)] {
                 let guard = lock.poll(holder);

@@ -1,6 +1,7 @@
 //! The services that all publishers and consumers of one client share.
 //!
 //! - `consumers`: the started consumers and the shutdown signal.
+//! - `consumer_env`: the names, settings and keys of one running consumer.
 //! - `isolation`: the lock that suspected poison messages take.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
@@ -74,10 +75,10 @@ pub(crate) struct Context {
 impl Context {
     /// Validates the settings, without connecting.
     pub(crate) fn new(mut settings: Settings) -> Result<Self> {
-        let (warnings, target) = match (
-            settings.check(),
-            settings.connect_options().map(Target::new),
-        ) {
+        // Report invalid settings and an invalid address together.
+        let checked = settings.check();
+        let target = settings.connect_options().map(Target::new);
+        let (warnings, target) = match (checked, target) {
             (Ok(warnings), Ok(target)) => (warnings, target),
             (Err(e), Ok(_)) | (Ok(_), Err(e)) => return Err(e),
             (Err(e), Err(address)) => {
@@ -94,8 +95,11 @@ impl Context {
         settings.apply_connect_timeout(target.options().connect_timeout);
         let name = instance_name(&settings);
         let pod = pod_name(name.as_deref());
-        let topics = settings.topics.iter();
-        let existing = topics.map(|(name, t)| (name.clone(), t.stream_keys.clone()));
+
+        let existing = settings
+            .topics
+            .iter()
+            .map(|(name, t)| (name.clone(), t.stream_keys.clone()));
         let mut keys = Keys::with_prefix(&settings.key_prefix)?.with_existing(existing.collect());
         keys.commands = command_builder(&settings, None);
 
@@ -104,14 +108,18 @@ impl Context {
             ServiceHandle::new(name, &pod, target, settings.effective_connect_timeout())
         };
 
-        let with_acl = |rules: AclRules| target.with_acl(rules.any_topic(keys.prefix()));
-        let delays_target = with_acl(AclRules::of(AclRole::Publisher).with(AclRole::Delay, true));
+        let delay_rules = AclRules::of(AclRole::Publisher)
+            .with(AclRole::Delay, true)
+            .any_topic(keys.prefix());
+        let delays_target = target.with_acl(delay_rules);
         let watcher = service("topics", &target);
         let sampler = service("sampler", &target);
+
         let registry_client = client_name(&["streams-topics", &pod]);
         let counters = TopicCounters::default();
         let wake = watcher.interrupt();
         let topics = ActiveTopics::new(&keys, &target, registry_client, wake, &counters.trims);
+
         let context = Self {
             topics: Arc::new(topics),
             token: hex::encode(random::bytes::<8>()).into(),
@@ -132,8 +140,9 @@ impl Context {
             trace: Tracing::default(),
             settings,
         };
-        for w in warnings {
-            log::warn!("{w} (event=questionable_setting)");
+
+        for warning in warnings {
+            log::warn!("{warning} (event=questionable_setting)");
         }
 
         log::info!(
@@ -159,10 +168,10 @@ impl Context {
                 Err(e) => return Err(context.with_all_acl_rules(e)),
             }
         } else {
-            let dialled = context.retry_until_ready(|| context.dial_any("streams-admin"));
-            durability_check::check_server(
-                &mut dialled.map_err(|e| context.with_all_acl_rules(e))?,
-            );
+            let mut connection = context
+                .retry_until_ready(|| context.dial_any("streams-admin"))
+                .map_err(|e| context.with_all_acl_rules(e))?;
+            durability_check::check_server(&mut connection);
         }
 
         Ok(context)
@@ -317,7 +326,8 @@ impl Context {
                 return Err(e);
             }
 
-            if !std::mem::replace(&mut logged, true) {
+            if !logged {
+                logged = true;
                 log::warn!(
                     "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
                     settings.start_timeout

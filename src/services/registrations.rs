@@ -22,24 +22,36 @@ pub(super) fn restore_registrations(round: &mut Round, consumers: &ConsumerSet) 
                     .map(|value| CommitMode::parse(&value?))
             });
             for (env, entry) in envs.iter().zip(run_each(c, requests, timeout)?) {
-                let names = (&*env.topic, &*env.name);
                 let mode = env.commit_mode();
 
-                // An instance that does not commit may have registered the name first.
-                let is_untracked =
-                    |stored| stored == Some(CommitMode::Untracked) && stored != Some(mode);
-                if !errors
-                    .check(entry)?
-                    .is_some_and(|stored| stored.is_none() || is_untracked(stored))
-                {
+                let Some(stored) = errors.check(entry)? else {
+                    continue;
+                };
+                let is_registered = match stored {
+                    None => false,
+                    // An instance that does not commit may have registered the name first.
+                    Some(CommitMode::Untracked) => mode == CommitMode::Untracked,
+                    Some(_) => true,
+                };
+                if is_registered {
                     continue;
                 }
 
                 let streams = &env.topic_settings.stream_keys;
-                match register_consumer(c, &env.key_names, names, streams, mode, timeout) {
+                match register_consumer(
+                    c,
+                    &env.key_names,
+                    &env.topic,
+                    &env.name,
+                    streams,
+                    mode,
+                    timeout,
+                ) {
                     // A conflict with another consumer must not affect the remaining ones.
                     Err(e) if e.kind() == ErrorKind::Config => errors.add(e),
-                    result => errors.check(result)?.unwrap_or_default(),
+                    result => {
+                        errors.check(result)?;
+                    }
                 }
             }
 

@@ -86,7 +86,9 @@ impl StateExchange {
                 let timeout = servers.iter().map(|(_, timeout)| *timeout).min();
                 match commands::ping().run(c, timeout.unwrap_or_default()) {
                     Err(e) if e.is_connection_reusable() => {
-                        rejection = rejection.take().or(e.is_retryable().then(|| e.to_string()));
+                        if rejection.is_none() && e.is_retryable() {
+                            rejection = Some(e.to_string());
+                        }
                         Ok(())
                     }
                     result => result,
@@ -96,30 +98,32 @@ impl StateExchange {
         *self.consumers.ping_error.lock() = rejection;
     }
 
-    fn exchange(&mut self, round: &mut Round) {
+    /// Moves the reports to the consumers that take part in this round, and discards the others.
+    fn take_participants(&mut self) -> Vec<Participant> {
         let mut previous = mem::take(&mut self.reports);
-        let participant = |consumer: Arc<dyn RunningConsumer>| {
+        let mut participants = Vec::new();
+        for consumer in self.consumers.all() {
             let status = consumer.status();
-            let me = status
-                .ownership()
-                .me
-                .filter(|_| status.is_started() && !status.env().is_live())?;
+            let Some(me) = status.ownership().me else {
+                continue;
+            };
+            if !status.is_started() || status.env().is_live() {
+                continue;
+            }
+
             let id = (status.env().keys.states.clone(), me);
             let report = previous.remove(&id).unwrap_or_default();
-
-            Some(Participant {
+            participants.push(Participant {
                 consumer,
                 id,
                 report,
-            })
-        };
+            });
+        }
+        participants
+    }
 
-        let mut all: Vec<_> = self
-            .consumers
-            .all()
-            .into_iter()
-            .filter_map(participant)
-            .collect();
+    fn exchange(&mut self, round: &mut Round) {
+        let mut all = self.take_participants();
 
         let timeout = round.timeout();
         let is_refresh = clock::now() >= self.next_refresh;
@@ -151,10 +155,10 @@ impl StateExchange {
                     .iter()
                     .map(|p| Pauses::read(&p.consumer.status().env().keys.pauses));
                 for (p, pauses) in all.iter().zip(run_each(c, requests, timeout)?) {
-                    check(
-                        &*p.consumer,
-                        pauses.map(|pauses| p.consumer.set_stored_pauses(pauses)),
-                    )?;
+                    match pauses {
+                        Ok(pauses) => p.consumer.set_stored_pauses(pauses),
+                        Err(e) => check(&*p.consumer, Err(e))?,
+                    }
                 }
 
                 let mut server_ms = None;
@@ -189,7 +193,9 @@ impl Participant {
             let lane = history.update(&p);
             // Operators need the partition of a blocked retry to inspect or skip it.
             let partition = p.message_partition.unwrap_or(p.partition);
-            lanes.extend((!lane.is_empty()).then(|| (partition, lane.clone())));
+            if !lane.is_empty() {
+                lanes.push((partition, lane.clone()));
+            }
             report.histories.insert(p.partition, history);
         }
 
@@ -206,7 +212,10 @@ impl Participant {
         let field = format!("{}|{}#{}", me.instance, me.pod, me.epoch);
         let write = commands::hset(key, (field, encode_report(&lanes, now_ms))).into_cmd();
         write_despite_oom(c, key.as_bytes(), &[write], timeout)?;
-        if report.stored.replace(lanes).is_none() {
+
+        let is_first_write = report.stored.is_none();
+        report.stored = Some(lanes);
+        if is_first_write {
             let max_age = status.env().settings.lease_ttl + STALE_REPORT_LIFETIME;
             delete_old_reports(c, key, now_ms, max_age, timeout)?;
         }

@@ -66,19 +66,24 @@ impl Service for TopicWatcher {
     const IF_NOT_STARTED: &str = "new partitions will not be detected";
 
     fn idle_time(&self) -> Duration {
-        let next_step = self.janitor.next_step().into_iter();
-        clock::until(next_step.fold(self.next_refresh, Instant::min))
+        match self.janitor.next_step() {
+            Some(next_step) => clock::until(next_step.min(self.next_refresh)),
+            None => clock::until(self.next_refresh),
+        }
     }
 
     fn run_round(&mut self, round: &mut Round, _: bool) {
         let topics = self.topics.active().all();
         let mut read_only = self.topics.active().read_only();
-        let requests = topics
-            .into_iter()
-            .chain(read_only.clone())
-            .filter(|t| t.take_refresh_request());
-        if requests.count() == 0 && clock::now() < self.next_refresh {
-            return self.janitor.run_round(round, Check::Requested);
+
+        // One refresh serves all requests, so clear every one of them.
+        let mut is_requested = false;
+        for topic in topics.into_iter().chain(read_only.clone()) {
+            is_requested |= topic.take_refresh_request();
+        }
+        if !is_requested && clock::now() < self.next_refresh {
+            self.janitor.run_round(round, Check::Requested);
+            return;
         }
 
         let checks_idle = self.refreshes.is_multiple_of(IDLE_CHECK_PERIOD);
@@ -165,7 +170,8 @@ impl TopicWatcher {
             &mut streams.collect::<Vec<_>>(),
             |(consumer, _)| &consumer.status().env().target,
             |c, streams, errors| {
-                let lengths = run_each(c, streams.iter().map(|s| commands::xlen(s.1)), timeout)?;
+                let requests = streams.iter().map(|&(_, key)| commands::xlen(key));
+                let lengths = run_each(c, requests, timeout)?;
                 for ((consumer, key), length) in streams.iter().zip(lengths) {
                     let length = errors.check(length.map_err(|e| e.with_key(key)))?;
                     consumer.set_has_replays(length > Some(0));
@@ -226,7 +232,9 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
                         topic.set_mismatch(Some(e.message().to_owned()));
                         errors.add(e);
                     }
-                    Err(e) => errors.check(Err(e))?.unwrap_or(()),
+                    Err(e) => {
+                        errors.check::<()>(Err(e))?;
+                    }
                 }
             }
 
@@ -237,22 +245,25 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
 
 /// Reloads the retention limits.
 fn refresh_limits(
-    c: &mut Connection,
+    connection: &mut Connection,
     topics: &mut [WatchedTopic<'_>],
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
-    let replies = run_each(c, topics.iter().map(|t| t.topic.limits.request()), timeout)?;
+    let replies = run_each(
+        connection,
+        topics.iter().map(|watched| watched.topic.limits.request()),
+        timeout,
+    )?;
     for (ServedTopic { topic, state }, reply) in topics.iter_mut().zip(replies) {
         let reply = reply.map_err(|e| e.with_operation("read retention limits"));
         if let Some(reply) = errors.check(reply)? {
             let count = topic.count();
             state.is_count_confirmed = reply.partitions == Some(count);
-            errors.check(
-                topic
-                    .limits
-                    .apply(c, count, reply, Deadline::after(timeout)),
-            )?;
+            let applied = topic
+                .limits
+                .apply(connection, count, reply, Deadline::after(timeout));
+            errors.check(applied)?;
         }
     }
 
@@ -262,24 +273,30 @@ fn refresh_limits(
 /// Reads the partition counts that may have changed. Restores the metadata if a count is missing or
 /// has decreased.
 fn refresh_counts(
-    c: &mut Connection,
+    connection: &mut Connection,
     topics: &mut [WatchedTopic<'_>],
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
     let deadline = Deadline::after(timeout);
-    let changed = topics.iter_mut().filter(|t| !t.state.is_count_confirmed);
-    let changed: Vec<_> = changed.collect();
-    let requests = changed.iter().map(|t| read_partition_count(&t.topic));
-    let replies = run_each(c, requests, deadline)?;
-    for (t, reply) in changed.into_iter().zip(replies) {
+    let changed: Vec<_> = topics
+        .iter_mut()
+        .filter(|watched| !watched.state.is_count_confirmed)
+        .collect();
+    let requests = changed
+        .iter()
+        .map(|watched| read_partition_count(&watched.topic));
+    let replies = run_each(connection, requests, deadline)?;
+    for (watched, reply) in changed.into_iter().zip(replies) {
         let reply = reply.map_err(|e| e.with_operation("look up partitions"));
         match errors.check(reply)? {
             None => {}
-            Some(Some(count)) if count >= t.topic.count() => update_count(t, count),
-            Some(_) => match restore(c, t, deadline) {
+            Some(Some(count)) if count >= watched.topic.count() => update_count(watched, count),
+            Some(_) => match restore(connection, watched, deadline) {
                 Err(e) if e.kind() == ErrorKind::Config => errors.add(e),
-                restored => _ = errors.check(restored)?,
+                restored => {
+                    errors.check(restored)?;
+                }
             },
         }
     }
@@ -288,44 +305,58 @@ fn refresh_counts(
 }
 
 /// Restores metadata that is missing or has too few partitions.
-fn restore(c: &mut Connection, t: &mut WatchedTopic<'_>, deadline: Deadline) -> Result<()> {
+fn restore(
+    connection: &mut Connection,
+    watched: &mut WatchedTopic<'_>,
+    deadline: Deadline,
+) -> Result<()> {
     // Only the check distinguishes a deleted topic from a topic that a restart lost.
-    if t.state.are_tails_checked {
-        t.topic.tails.clear();
+    if watched.state.are_tails_checked {
+        watched.topic.tails.clear();
     }
-    let known = t.topic.count();
-    let has_consumer = t.topic.has_consumer();
-    let count = restore_metadata(c, t.topic.to_ref(), known, has_consumer, deadline)?;
-    update_count(t, count);
-    t.topic.register_again(c, deadline)
+    let known = watched.topic.count();
+    let has_consumer = watched.topic.has_consumer();
+    let count = restore_metadata(
+        connection,
+        watched.topic.to_ref(),
+        known,
+        has_consumer,
+        deadline,
+    )?;
+    update_count(watched, count);
+    watched.topic.register_again(connection, deadline)
 }
 
 /// Checks each topic for streams beyond its recorded partition count, and warns while there are any.
 fn find_unrecorded(
-    c: &mut Connection,
+    connection: &mut Connection,
     topics: &mut [WatchedTopic<'_>],
     checks_idle: bool,
     errors: &mut RoundErrors,
     timeout: Duration,
 ) -> Result<()> {
-    let is_in_cluster = c.is_in_cluster();
+    let is_in_cluster = connection.is_in_cluster();
     let can_have_more = |Topic { settings, .. }: &Topic| {
         !settings.has_existing_streams() && (settings.co_locate_partitions || !is_in_cluster)
     };
     let is_due = |topic: &Topic| (checks_idle || topic.has_consumer()) && can_have_more(topic);
-    let mut topics: Vec<_> = topics.iter_mut().filter(|t| is_due(&t.topic)).collect();
+    let mut topics: Vec<_> = topics
+        .iter_mut()
+        .filter(|watched| is_due(&watched.topic))
+        .collect();
     for chunk in topics.chunks_mut(MAX_PIPELINED_PROBES) {
         let probes = chunk
             .iter()
-            .map(|t| &t.topic)
+            .map(|watched| &watched.topic)
             .map(|topic| has_more_streams(|p| topic.stream(p), topic.readable()));
-        let replies = run_each(c, probes, timeout)?;
-        for (t, has_more) in chunk.iter_mut().zip(replies) {
-            let topic = &t.topic;
+        let replies = run_each(connection, probes, timeout)?;
+        for (watched, has_more) in chunk.iter_mut().zip(replies) {
+            let topic = &watched.topic;
             let deadline = Deadline::after(timeout);
             let has_more = has_more.map_err(|e| e.with_operation("look up partitions"));
             if errors.check(has_more)? == Some(true) {
-                let streams = count_streams(c, |p| topic.stream(p), topic.readable(), deadline);
+                let streams =
+                    count_streams(connection, |p| topic.stream(p), topic.readable(), deadline);
                 topic.note_streams(errors.check(streams)?.unwrap_or(0));
             }
 
@@ -333,7 +364,7 @@ fn find_unrecorded(
             let recorded = topic.count();
             if streams > recorded {
                 log::warn_throttled!(
-                    t.state.unrecorded_throttle,
+                    watched.state.unrecorded_throttle,
                     "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
                      on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \
                      streams={streams}); set `partitions` to the same value in every service, or run `streamlane topics grow`{suppressed}",
@@ -346,7 +377,8 @@ fn find_unrecorded(
     Ok(())
 }
 
-fn update_count(ServedTopic { topic, state }: &mut WatchedTopic<'_>, n: u32) {
+fn update_count(watched: &mut WatchedTopic<'_>, n: u32) {
+    let ServedTopic { topic, state } = watched;
     if topic.settings.has_existing_streams() {
         if n > topic.count() && state.unrecorded_throttle.permit().is_some() {
             log::warn!(

@@ -84,8 +84,17 @@ struct Effects {
 struct Origin {
     /// The consumed message.
     message: StreamId,
-    /// For an output: the index of its topic, its partition and its size.
-    output: Option<(usize, u32, usize)>,
+    /// Set if the command publishes a message.
+    output: Option<Output>,
+}
+
+/// A message that a handler publishes.
+#[derive(Clone, Copy)]
+struct Output {
+    /// The index in [`BatchTransaction::topics`].
+    topic: usize,
+    partition: u32,
+    bytes: usize,
 }
 
 impl Effects {
@@ -217,10 +226,10 @@ impl BatchTransaction {
             return Ok(());
         }
 
-        self.check_slot(key.split().0)?;
+        self.check_slot(key.prefix())?;
         let deadline = self.deadline();
         let state = &mut self.state;
-        let others = others.map(|other| state.index(&[key.split().0, other.as_ref()].concat()));
+        let others = others.map(|other| state.index(&[key.prefix(), other.as_ref()].concat()));
         let mut missing: Vec<_> = others.chain([index]).collect();
         missing.retain(|index| state.peek(*index).is_none());
         missing.sort_unstable();
@@ -249,7 +258,7 @@ impl BatchTransaction {
     }
 
     pub(crate) fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
-        self.check_slot(key.split().0)?;
+        self.check_slot(key.prefix())?;
         let index = self.state.index(&key.bytes);
         self.state.write(index, value);
         Ok(())
@@ -281,7 +290,10 @@ impl BatchTransaction {
             .topics
             .iter()
             .position(|t| t.context().topic.name == topic);
-        let index = known.map_or_else(|| self.open_topic(topic), Ok)?;
+        let index = match known {
+            Some(index) => index,
+            None => self.open_topic(topic)?,
+        };
         self.topics[index].refresh();
         let encoder = &self.topics[index];
         let current = &mut self.current;
@@ -304,7 +316,11 @@ impl BatchTransaction {
         let partition = add().inspect_err(|e| context.counts.count_failure(e))?;
         current.keys.push(hash_of(encoder.stream(partition)));
         current.origins.push(Origin {
-            output: Some((index, partition, record.size())),
+            output: Some(Output {
+                topic: index,
+                partition,
+                bytes: record.size(),
+            }),
             ..Origin::default()
         });
         Ok(())
@@ -385,8 +401,8 @@ impl BatchTransaction {
             self.accepted_bytes = self.accepted_bytes.max(bytes);
             self.execute(&writes, after)
         });
-        for (topic, partition, bytes) in self.completed.origins.iter().filter_map(|o| o.output) {
-            self.topics[topic].debit(partition, bytes);
+        for output in self.completed.origins.iter().filter_map(|o| o.output) {
+            self.topics[output.topic].debit(output.partition, output.bytes);
         }
 
         self.completed.reads.clear();
@@ -492,9 +508,9 @@ impl BatchTransaction {
                     let e = add_encoded_context(e, &effects.encoded, nth);
                     failure = Some(BatchResult::PartlyFailed(origin.message, e));
                 }
-                (Ok(Head::Text(text)), Some((topic, partition, _))) => {
+                (Ok(Head::Text(text)), Some(output)) => {
                     let id = StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
-                    self.topics[topic].count_stored(partition, id);
+                    self.topics[output.topic].count_stored(output.partition, id);
                 }
                 _ => {}
             }

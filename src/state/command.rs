@@ -146,10 +146,11 @@ impl Command {
     /// Rejects commands that would make the connection unusable afterwards.
     pub(crate) fn check_standalone(&self) -> Result<(), Error> {
         let name = self.name();
-        forbidden_reason(&name).map_or(Ok(()), |reason| {
-            let description = format!("command {name:?} cannot be called: {reason}");
-            Err(Error::new(ErrorKind::Argument, "call", description))
-        })
+        let Some(reason) = forbidden_reason(&name) else {
+            return Ok(());
+        };
+        let description = format!("command {name:?} cannot be called: {reason}");
+        Err(Error::new(ErrorKind::Argument, "call", description))
     }
 
     fn has_arg(&self, name: &[u8]) -> bool {

@@ -1,6 +1,11 @@
 //! An event store that keeps one stream per entity and also publishes the events to a topic.
 
-use super::{CommitResult, Outbox, Transaction, command::Command, condition::Condition};
+use super::{
+    command::Command,
+    commit_result::CommitResult,
+    condition::Condition,
+    outbox::{Outbox, Transaction},
+};
 use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::commands::{self, StreamEntry},
@@ -27,11 +32,13 @@ use crate::{
 /// # let streams = Streams::connect(server.url())?;
 /// let accounts = streams.event_store("accounts")?;
 /// # let _ = accounts.append("account-7", 0, &vec![Record::new("Deposited", b"1"); 501])?;
-/// let (mut version, mut after) = (0, StreamId::MIN);
+/// let mut version = 0;
+/// let mut after = StreamId::MIN;
 /// loop {
 ///     let page = accounts.read("account-7", after, 500)?;
 ///     let Some(last) = page.last() else { break };
-///     (version, after) = (version + page.len() as u64, last.id);
+///     version += page.len() as u64;
+///     after = last.id;
 ///     // apply the events of the page to the account
 /// }
 /// match accounts.append("account-7", version, &[Record::new("Deposited", b"100")])? {
@@ -110,8 +117,7 @@ impl EventStore {
         name: impl AsRef<str>,
         events: &[Record<'_>],
     ) -> Result<Vec<StreamId>> {
-        let appended = self.try_append(name.as_ref(), None, events);
-        appended
+        self.try_append(name.as_ref(), None, events)
             .and_then(|appended| match appended {
                 AppendResult::Appended(ids) => Ok(ids),
                 AppendResult::Conflict => Err(mismatched_replies()),
@@ -212,10 +218,11 @@ impl EventStore {
             }
         };
 
-        let append = Command::new("XADD").key(key).arg("*");
-        Ok(entry
-            .state_pairs()
-            .fold(append, |append, (name, value)| append.arg(name).arg(value)))
+        let mut append = Command::new("XADD").key(key).arg("*");
+        for (name, value) in entry.state_pairs() {
+            append = append.arg(name).arg(value);
+        }
+        Ok(append)
     }
 
     /// Reads up to `max` events of the named state with IDs greater than `after`.
@@ -304,7 +311,8 @@ type Header = (Box<[u8]>, Box<[u8]>);
 
 impl StoredEvent {
     /// Parses one entry of an `XRANGE` reply.
-    fn parse((id, fields): StreamEntry) -> Result<Self> {
+    fn parse(entry: StreamEntry) -> Result<Self> {
+        let (id, fields) = entry;
         Self::decode(id, &fields).map_err(|e| {
             let description = format!("the entry {id}: {e}");
             Error::new(ErrorKind::Malformed, "read state", description)

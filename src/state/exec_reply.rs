@@ -35,7 +35,10 @@ pub(super) fn parse_begin_replies(
         .map_err(|e| in_step(step, e))
     };
     let evaluate = || {
-        watch.map_or(Ok(()), |response| expect_ok("WATCH", response))?;
+        if let Some(response) = watch {
+            expect_ok("WATCH", response)?;
+        }
+
         let mut all = true;
         for (condition, response) in conditions.iter().zip(replies) {
             let read = condition.read();
@@ -43,7 +46,9 @@ pub(super) fn parse_begin_replies(
             let reply = response.map_err(|e| in_step(&read.name(), e).with_key(key))?;
             all = all && condition.holds(&Reply::from_value(reply));
         }
-        expect_ok("MULTI", multi).map(|()| all)
+
+        expect_ok("MULTI", multi)?;
+        Ok(all)
     };
 
     BeginResult {
@@ -76,8 +81,10 @@ pub(super) fn parse_exec_replies(mut replies: Vec<Result<Value>>) -> ExecResult 
     }
 
     let n = replies.len();
-    let mut rejections = replies.into_iter().enumerate();
-    let refused = rejections.find_map(|(i, a)| Some((i, a.err()?)));
+    let refused = replies
+        .into_iter()
+        .enumerate()
+        .find_map(|(i, reply)| Some((i, reply.err()?)));
     match (exec, refused) {
         // The command's error is more specific than `EXECABORT`.
         (Err(_), Some((i, e))) => ExecResult::Failed(Some(i), e),

@@ -52,8 +52,10 @@ impl<T> KeyedState<T> {
             !name.is_empty() && rest.is_empty(),
             "the name of a state must not be empty, or contain braces or control characters"
         );
-        let value = PhantomData;
-        Self { name, value }
+        Self {
+            name,
+            value: PhantomData,
+        }
     }
 
     pub(crate) fn key(self, keys: &Keys, key: &[u8]) -> Result<StateKey> {
@@ -88,9 +90,14 @@ pub(crate) struct StateKey {
 }
 
 impl StateKey {
-    /// Returns the part that all keys of the state share, and the application's key.
-    pub(crate) fn split(&self) -> (&[u8], &[u8]) {
-        self.bytes.split_at(self.prefix_len)
+    /// Returns the part that all keys of the state share.
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.bytes[..self.prefix_len]
+    }
+
+    /// Returns the application's key.
+    pub(crate) fn suffix(&self) -> &[u8] {
+        &self.bytes[self.prefix_len..]
     }
 
     /// An error names only the state, because the key can be part of a message.
@@ -98,7 +105,7 @@ impl StateKey {
         value.map(decode_owned).transpose().map_err(|e| {
             let reason = "cannot decode the stored value; repair or delete it";
             let error = Error::new(ErrorKind::Malformed, "read state", reason);
-            error.with_key(self.split().0).with_source(e)
+            error.with_key(self.prefix()).with_source(e)
         })
     }
 }
@@ -123,10 +130,10 @@ impl<T: DeserializeOwned> StateReader<T> {
     pub(crate) fn new(context: &Context, state: KeyedState<T>) -> Self {
         let keys = context.keys.clone();
         let prefix = String::from_utf8_lossy(&keys.keyed_state(state.name, b"")).into_owned();
-        let name = ["streams-state", state.name];
         let client = Arc::new(PrefixClient::new(
             context,
-            name,
+            "streams-state",
+            state.name,
             AclRole::StateReader,
             prefix,
         ));

@@ -27,7 +27,8 @@ pub(crate) struct PrefixClient {
 impl PrefixClient {
     pub(crate) fn new(
         context: &Context,
-        [kind, name]: [&str; 2],
+        kind: &str,
+        name: &str,
         role: AclRole,
         prefix: String,
     ) -> Self {

@@ -80,9 +80,15 @@ impl StateCache {
         for index in self.current_reads.drain(..) {
             self.entries[index].is_read = true;
         }
-        for (index, value) in self.current_writes.drain(..).filter(|_| succeeded) {
+        if !succeeded {
+            self.current_writes.clear();
+            return;
+        }
+
+        for (index, value) in self.current_writes.drain(..) {
             let bytes = value.as_ref().map_or(0, Vec::len);
-            if self.entries[index].written.replace(value).is_none() {
+            let previous = self.entries[index].written.replace(value);
+            if previous.is_none() {
                 self.written_bytes += bytes;
             }
         }
@@ -102,10 +108,14 @@ impl StateCache {
     /// Removes the completed messages, and returns the condition and the commands that commit them. The cache then
     /// assumes that the commit succeeds.
     pub(super) fn take_commit(&mut self) -> (Option<Condition>, Vec<Command>) {
-        let [mut get, mut set, mut delete] = ["MGET", "MSET", "DEL"].map(Command::new);
+        let mut get = Command::new("MGET");
+        let mut set = Command::new("MSET");
+        let mut delete = Command::new("DEL");
         let mut expected = Vec::new();
         for entry in &mut self.entries {
-            if let (true, Some(stored)) = (entry.is_read, &entry.stored) {
+            if entry.is_read
+                && let Some(stored) = &entry.stored
+            {
                 get = get.key(&entry.key);
                 expected.push(stored.clone().map_or(Reply::Nil, Reply::Text));
             }

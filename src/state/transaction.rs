@@ -6,8 +6,8 @@ use std::{borrow::Cow, sync::Arc};
 use redis::Value;
 
 use super::{
-    CommitResult, Committed, PartialFailure,
     command::{Command, Reply},
+    commit_result::{CommitResult, Committed, PartialFailure},
     condition::Condition,
     exec_reply::{
         BeginResult, ExecResult, in_step, parse_begin_replies, parse_exec_replies, protocol_error,
@@ -113,8 +113,8 @@ impl TransactionRoutes<'_> {
 #[derive(Debug)]
 pub(super) struct TransactionConnection {
     context: Arc<PublishContext>,
-    /// Its send buffer holds the second round trip.
     connection: TopicConnection,
+    /// The commands of the second round trip.
     out: Vec<u8>,
     encode_buffers: EncodeBuffers,
 }
@@ -209,10 +209,11 @@ impl TransactionConnection {
         };
 
         if !matches!(begun.holds, Ok(true)) {
-            if !begun.holds.as_ref().is_err_and(requires_reconnect)
-                && discard(&mut c, begun.in_multi, deadline).is_ok()
-            {
-                self.connection.return_connection(c);
+            if !begun.holds.as_ref().is_err_and(requires_reconnect) {
+                let discarded = discard(&mut c, begun.in_multi, deadline);
+                if discarded.is_ok() {
+                    self.connection.return_connection(c);
+                }
             }
             return begun.holds.map(|_| CommitResult::ConditionFailed);
         }
@@ -348,11 +349,13 @@ fn split_exec_reply(
     values: Vec<Value>,
 ) -> Result<CommitResult> {
     let mut replies: Vec<_> = values.into_iter().map(Reply::from_value).collect();
-    let mut numbered = replies.iter().enumerate();
-    let failed = numbered.find_map(|(i, reply)| match reply {
-        Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
-        _ => None,
-    });
+    let failed = replies
+        .iter()
+        .enumerate()
+        .find_map(|(i, reply)| match reply {
+            Reply::Failed(text) => Some((i, Error::server("outbox", text.as_bytes()))),
+            _ => None,
+        });
 
     let ids = replies.drain(parts.commands.len()..);
     let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;

@@ -143,7 +143,7 @@ impl Streams {
     /// sender thread cannot be spawned.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
-        let producer = self.settings().publisher_for(&topic);
+        let settings = self.settings().publisher_for(&topic);
         let mut open = self.publishers.buffered.lock();
         if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
@@ -151,7 +151,7 @@ impl Streams {
 
         let publish =
             PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
-        let publisher = BufferedPublisher::start(publish, producer)?;
+        let publisher = BufferedPublisher::start(publish, settings)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
     }
@@ -284,11 +284,15 @@ impl Streams {
     pub fn wait(&self) -> Result<()> {
         self.context.target.process().check()?;
         let stopped = self.context.consumers.wait();
-        stopped.and(self.flush_publishers())
+        let flushed = self.flush_publishers();
+        stopped.and(flushed)
     }
 
     fn downgrade(&self) -> WeakStreams {
-        WeakStreams(Arc::downgrade(&self.context), Arc::clone(&self.publishers))
+        WeakStreams {
+            context: Arc::downgrade(&self.context),
+            publishers: Arc::clone(&self.publishers),
+        }
     }
 }
 
@@ -302,13 +306,16 @@ impl fmt::Debug for Streams {
 }
 
 /// A reference that does not keep the client alive, for metrics and the HTTP endpoint.
-struct WeakStreams(Weak<Context>, Arc<OpenPublishers>);
+struct WeakStreams {
+    context: Weak<Context>,
+    publishers: Arc<OpenPublishers>,
+}
 
 impl WeakStreams {
     fn upgrade(&self) -> Option<Streams> {
         Some(Streams {
-            context: self.0.upgrade()?,
-            publishers: Arc::clone(&self.1),
+            context: self.context.upgrade()?,
+            publishers: Arc::clone(&self.publishers),
         })
     }
 }

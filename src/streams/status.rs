@@ -81,15 +81,14 @@ impl Streams {
 
         // A server that pauses writes accepts connections, and each of them ends its outage.
         let commit_timeout = || {
-            Some(
-                statuses()
-                    .find_map(ConsumerStatus::commit_timeout)?
-                    .to_string(),
-            )
+            let error = statuses().find_map(ConsumerStatus::commit_timeout)?;
+            Some(error.to_string())
         };
 
-        let outage = targets.iter().find_map(|target| target.outage());
-        let outage = outage.or_else(|| self.context.consumers.ping_error());
+        let outage = targets
+            .iter()
+            .find_map(|target| target.outage())
+            .or_else(|| self.context.consumers.ping_error());
         let context = HealthContext {
             primary_conflict,
             sentinel_error,
@@ -130,11 +129,14 @@ impl Streams {
     }
 
     fn snapshot(&self) -> MetricsSnapshot {
-        let buffered: Vec<String> = {
-            let open = self.publishers.buffered.lock();
-            let open = open.iter().filter(|(_, q)| Weak::strong_count(q) > 0);
-            open.map(|(topic, _)| topic.clone()).collect()
-        };
+        let buffered: Vec<String> = self
+            .publishers
+            .buffered
+            .lock()
+            .iter()
+            .filter(|(_, sender)| Weak::strong_count(sender) > 0)
+            .map(|(topic, _)| topic.clone())
+            .collect();
         let topics = self.publish_stats().into_iter();
 
         // If two consumers share a name, the earlier one has stopped, so keep the later.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    fmt, iter, mem,
+    fmt, iter,
     ops::Range,
     slice,
     sync::Arc,
@@ -218,7 +218,7 @@ impl TestConsumer {
         let mut queue: VecDeque<_> = messages
             .iter()
             .enumerate()
-            .map(TrackedMessage::new)
+            .map(|(index, message)| TrackedMessage::new(index, message))
             .collect();
         let mut reports = vec![DeliveryReport::default(); queue.len()];
         let mut stopped = BTreeSet::new();
@@ -229,8 +229,10 @@ impl TestConsumer {
         let mut blocked_keys = BTreeSet::new();
         while let Some(first) = queue.front() {
             let id = first.lane();
-            let key = (id, first.message.message().key().as_bytes().to_vec());
-            if stopped.contains(&id) || !key.1.is_empty() && blocked_keys.contains(&key) {
+            let key = first.message.message().key().as_bytes().to_vec();
+            let has_key = !key.is_empty();
+            let key = (id, key);
+            if stopped.contains(&id) || has_key && blocked_keys.contains(&key) {
                 queue.pop_front();
                 continue;
             }
@@ -247,19 +249,26 @@ impl TestConsumer {
                 &mut self.transactions,
             );
             let is_running = lane.deliver(&mut tracker);
-            let is_blocked = |m: &TrackedMessage| m.report.disposition == Disposition::Blocked;
-            match (&mut idle_workers, tracker.batch.iter().any(is_blocked)) {
-                _ if is_running => {}
-                (Some(idle), true) => *idle -= 1,
-                (None, true) if is_keyed => _ = blocked_keys.insert(key),
-                _ => _ = stopped.insert(id),
+            if !is_running {
+                let is_blocked = tracker
+                    .batch
+                    .iter()
+                    .any(|m| m.report.disposition == Disposition::Blocked);
+                if is_blocked && let Some(idle) = &mut idle_workers {
+                    *idle -= 1;
+                } else if is_blocked && is_keyed {
+                    blocked_keys.insert(key);
+                } else {
+                    stopped.insert(id);
+                }
             }
 
             let mut has_failed = false;
             for mut tracked in tracker.batch.drain(..) {
                 has_failed |= tracked.report.disposition == Disposition::ConsumerFailed;
                 reports[tracked.index].clone_from(&tracked.report);
-                if mem::take(&mut tracked.is_rescheduled) {
+                if tracked.is_rescheduled {
+                    tracked.is_rescheduled = false;
                     queue.push_back(tracked);
                 }
             }
@@ -304,7 +313,7 @@ struct TrackedMessage {
 }
 
 impl TrackedMessage {
-    fn new((index, message): (usize, &TestMessage)) -> Self {
+    fn new(index: usize, message: &TestMessage) -> Self {
         Self {
             index,
             deliveries: message.message().attempt().saturating_sub(1),

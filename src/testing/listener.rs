@@ -84,11 +84,11 @@ impl Listener {
         let listener = TcpListener::bind(port.addr())?;
         let socket = Arc::new(Socket::from(listener));
         let stopping = Arc::new(AtomicBool::new(false));
-        let s = Arc::clone(&socket);
+        let listening = Arc::clone(&socket);
         let stop = Arc::clone(&stopping);
         let thread = Builder::new().name(name.to_owned()).spawn(move || {
             loop {
-                let peer = s.accept();
+                let peer = listening.accept();
                 if stop.load(Ordering::Relaxed) {
                     return;
                 }
@@ -99,7 +99,9 @@ impl Listener {
                         accepted(peer);
                     }
                     // Avoid a busy loop, for example when out of file descriptors.
-                    Err(_) => _ = crossbeam_channel::after(Duration::from_millis(10)).recv(),
+                    Err(_) => {
+                        let _ = crossbeam_channel::after(Duration::from_millis(10)).recv();
+                    }
                 }
             }
         })?;

@@ -171,20 +171,22 @@ impl MemoryTopic {
     }
 
     /// Validates, routes and copies a record.
-    fn prepare(&self, m: &Record<'_>) -> Result<TestMessage> {
-        if let Some(dedupe) = m.dedupe_marker() {
+    fn prepare(&self, record: &Record<'_>) -> Result<TestMessage> {
+        if let Some(dedupe) = record.dedupe_marker() {
             check_marker("publish", dedupe.id, dedupe.ttl)?;
             self.require_plain("dedupe ids")?;
         }
 
         let mut headers = Vec::new();
-        let entry = m.to_entry(&mut headers, None, self.max_message_bytes)?;
-        if m.partition.is_none() && !m.key.is_empty() {
+        let entry = record.to_entry(&mut headers, None, self.max_message_bytes)?;
+        if record.partition.is_none() && !record.key.is_empty() {
             check_routing(&self.settings)?;
         }
 
         let count = self.settings.partitions.unwrap_or(DEFAULT_PARTITIONS);
-        let partition = route(m, &self.settings, count, || self.round_robin.next(count))?;
+        let partition = route(record, &self.settings, count, || {
+            self.round_robin.next(count)
+        })?;
         Ok(TestMessage::from_entry(&entry, partition).with_topic(&self.name))
     }
 
@@ -233,9 +235,9 @@ impl Publish for MemoryPublisher {
             }
             None => {
                 let id = topic.store(message);
-                topic
-                    .markers
-                    .extend(key.zip(Some(MemoryMarker::Stored(id))));
+                if let Some(key) = key {
+                    topic.markers.insert(key, MemoryMarker::Stored(id));
+                }
                 Ok(PublishAck::new(id))
             }
         })
@@ -260,9 +262,9 @@ impl Publish for MemoryPublisher {
                 topic.total_scheduled += 1;
                 topic.scheduled.push((handle, message));
                 topic.scheduled.sort_by_key(|(handle, _)| handle.due());
-                topic
-                    .markers
-                    .extend(key.zip(Some(MemoryMarker::Scheduled(handle))));
+                if let Some(key) = key {
+                    topic.markers.insert(key, MemoryMarker::Scheduled(handle));
+                }
                 Ok(handle)
             }
         })

@@ -312,9 +312,11 @@ impl RelayState {
                     break;
                 }
                 if self.write(id, to, &rest[..n]).is_err() || fault == Fault::CutAfter(0) {
-                    return self.cut(id);
+                    self.cut(id);
+                    return;
                 }
-                (rest, since) = (&rest[n..], clock::now());
+                rest = &rest[n..];
+                since = clock::now();
             }
         }
         self.end(id, direction);

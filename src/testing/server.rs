@@ -159,10 +159,10 @@ impl ServerBuilder {
     }
 
     fn config_file(&self, server: &PrivateServer) -> String {
-        let mut t = String::from("bind 127.0.0.1\ndaemonize no\nenable-debug-command yes\n");
+        let mut text = String::from("bind 127.0.0.1\ndaemonize no\nenable-debug-command yes\n");
         let mut line = |name: &str, value: &str| {
             let value = value.replace('\\', "\\\\").replace('"', "\\\"");
-            let _ = writeln!(t, "{name} \"{value}\"");
+            let _ = writeln!(text, "{name} \"{value}\"");
         };
 
         let port = server.port.as_ref().map_or(0, Port::number);
@@ -193,10 +193,10 @@ impl ServerBuilder {
         }
 
         for line in &self.lines {
-            t.push_str(line);
-            t.push('\n');
+            text.push_str(line);
+            text.push('\n');
         }
-        t
+        text
     }
 }
 
@@ -323,7 +323,10 @@ impl PrivateServer {
 
     /// Returns the process ID, or `None` while the server is down.
     pub fn pid(&self) -> Option<u32> {
-        self.running.lock().as_ref().map(|r| r.child.id())
+        self.running
+            .lock()
+            .as_ref()
+            .map(|process| process.child.id())
     }
 
     /// Simulates a crash with SIGKILL, between two writes to the AOF. Does nothing if the server is down.
@@ -331,9 +334,13 @@ impl PrivateServer {
         // Unlike SIGKILL, SIGSTOP lets a running write finish. After a partial one, the server would apply half of a
         // script at its second restart.
         let mut running = self.running.lock();
-        if let Some(r) = running.take().filter(|r| r.signal(Signal::STOP).is_ok()) {
+        let Some(process) = running.take() else {
+            return;
+        };
+        // Dropping the process then sends SIGKILL.
+        if process.signal(Signal::STOP).is_ok() {
             let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-            let _ = waitid(WaitId::Pid(Pid::from_child(&r.child)), until);
+            let _ = waitid(WaitId::Pid(Pid::from_child(&process.child)), until);
         }
     }
 
@@ -345,11 +352,11 @@ impl PrivateServer {
     /// Fails if the signal cannot be sent.
     pub fn stop(&self) -> io::Result<()> {
         let mut running = self.running.lock();
-        if let Some(r) = &mut *running {
-            r.signal(Signal::TERM)?;
-            r.signal(Signal::CONT)?;
+        if let Some(process) = &mut *running {
+            process.signal(Signal::TERM)?;
+            process.signal(Signal::CONT)?;
             let start = clock::now();
-            while r.child.try_wait()?.is_none() && start.elapsed() < TIMEOUT {
+            while process.child.try_wait()?.is_none() && start.elapsed() < TIMEOUT {
                 sleep(Duration::from_millis(2));
             }
         }
@@ -378,7 +385,7 @@ impl PrivateServer {
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
         match &*self.running.lock() {
-            Some(r) => r.signal(signal),
+            Some(process) => process.signal(signal),
             None => Err(io::Error::other("the server is down")),
         }
     }
@@ -467,15 +474,15 @@ impl PrivateServer {
             .process_group(0)
             .spawn()
             .map_err(|e| self.spawn_error(&e))?;
-        let mut r = ServerProcess::guarded(child, self.dir())?;
+        let mut process = ServerProcess::guarded(child, self.dir())?;
         let start = clock::now();
         loop {
             if self.client().and_then(|mut c| up(&mut c)).unwrap_or(false) {
-                *running = Some(r);
+                *running = Some(process);
                 return Ok(());
             }
 
-            let ended = r.child.try_wait()?;
+            let ended = process.child.try_wait()?;
             if ended.is_some() || start.elapsed() > TIMEOUT {
                 let log = self.log();
                 let log = log.get(logged_before..).unwrap_or(&log);

@@ -31,14 +31,16 @@ impl MemoryTransactions {
 
     /// Commits or discards the effects of the current message.
     pub(super) fn finish(&mut self, succeeded: bool) {
-        self.state.extend(
-            mem::take(&mut self.new_state)
-                .into_iter()
-                .filter(|_| succeeded),
-        );
-        self.commands
-            .extend(self.new_commands.drain(..).filter(|_| succeeded));
-        for (topic, message) in self.new_messages.drain(..).filter(|_| succeeded) {
+        if !succeeded {
+            self.new_state.clear();
+            self.new_commands.clear();
+            self.new_messages.clear();
+            return;
+        }
+
+        self.state.extend(mem::take(&mut self.new_state));
+        self.commands.append(&mut self.new_commands);
+        for (topic, message) in self.new_messages.drain(..) {
             topic.store(message);
         }
     }

@@ -57,22 +57,28 @@ impl CommitMode {
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|mode| mode.texts().0 == text)
+        Self::ALL.into_iter().find(|mode| mode.as_str() == text)
     }
 
-    /// Returns the stored value and a description for errors.
-    pub(super) fn texts(self) -> (&'static str, &'static str) {
+    /// Returns the value that is stored in Redis.
+    pub(super) fn as_str(self) -> &'static str {
         match self {
-            Self::Untracked => ("nothing", "no stored progress (commit never)"),
-            Self::Positions => ("positions", "positions (delivery ordered)"),
-            Self::Group => (
-                "group",
-                "a consumer group (delivery work_queue or leased_queue)",
-            ),
-            Self::DeletingGroup => (
-                "group, deleting",
-                "a consumer group that deletes acknowledged messages (ack_delete immediate)",
-            ),
+            Self::Untracked => "nothing",
+            Self::Positions => "positions",
+            Self::Group => "group",
+            Self::DeletingGroup => "group, deleting",
+        }
+    }
+
+    /// Returns a description for errors.
+    fn description(self) -> &'static str {
+        match self {
+            Self::Untracked => "no stored progress (commit never)",
+            Self::Positions => "positions (delivery ordered)",
+            Self::Group => "a consumer group (delivery work_queue or leased_queue)",
+            Self::DeletingGroup => {
+                "a consumer group that deletes acknowledged messages (ack_delete immediate)"
+            }
         }
     }
 }
@@ -87,14 +93,16 @@ impl CommitMode {
 pub(super) fn register(
     connection: &mut Connection,
     keys: &Keys,
-    (topic, consumer): (&str, &str),
-    (mode, has_group): (CommitMode, bool),
+    topic: &str,
+    consumer: &str,
+    mode: CommitMode,
+    has_group: bool,
     timeout: Duration,
 ) -> Result<()> {
     let key = keys.consumers(topic);
     let positions = keys.positions(topic, consumer);
-    let group = has_group.then(|| CommitMode::Group.texts().0);
-    let args = (consumer, mode.texts().0, group.unwrap_or_default());
+    let group = has_group.then(|| CommitMode::Group.as_str());
+    let args = (consumer, mode.as_str(), group.unwrap_or_default());
 
     let reply: String = REGISTER_CONSUMER
         .invoke(connection, (&key, &positions), args, timeout)
@@ -102,16 +110,17 @@ pub(super) fn register(
             e.with_operation("register consumer")
                 .with_key(key.as_bytes())
         })?;
-    let delete = "consumers delete {T} {C} --dry-run";
-    let delete = |consumer| keys.commands.build(delete, topic, consumer);
+
+    let template = "consumers delete {T} {C} --dry-run";
+    let delete = |consumer| keys.commands.build(template, topic, consumer);
     let description = match reply.split_at_checked(1) {
         None => return Ok(()),
         Some(("m", existing)) => format!(
             "consumer {consumer:?} is registered on topic {topic:?} with {} but is \
              configured with {}, and progress does not carry over; use another consumer name \
              or, if this one is no longer in use, preview `{}`",
-            CommitMode::parse(existing).map_or(existing, |k| k.texts().1),
-            mode.texts().1,
+            CommitMode::parse(existing).map_or(existing, |mode| mode.description()),
+            mode.description(),
             delete(consumer),
         ),
         Some((_, other)) => format!(
@@ -137,7 +146,8 @@ pub(crate) fn register_found(
     let now_ms = clock::unix_ms(clock::wall());
     let insert = |name| commands::hsetnx(&key, (name, now_ms)).into_cmd();
     let inserts: Vec<_> = names.iter().map(insert).collect();
-    write_despite_oom(connection, key.as_bytes(), &inserts, timeout).map(drop)
+    write_despite_oom(connection, key.as_bytes(), &inserts, timeout)?;
+    Ok(())
 }
 
 /// The consumers of a topic.
@@ -192,7 +202,7 @@ mod tests {
                 topic,
                 existing.first().unwrap_or(&"-"),
             ];
-            args.extend([name, mode.texts().0, ""]);
+            args.extend([name, mode.as_str(), ""]);
             server.command(&args).unwrap().text()
         };
 
@@ -222,7 +232,7 @@ mod tests {
         assert_eq!(register("v", "a", Positions, &["p"]), "");
 
         for mode in CommitMode::ALL {
-            assert_eq!(CommitMode::parse(mode.texts().0), Some(mode));
+            assert_eq!(CommitMode::parse(mode.as_str()), Some(mode));
         }
     }
 }

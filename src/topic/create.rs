@@ -74,71 +74,15 @@ pub(crate) fn ensure_topic(
     }
 
     if record.partitions.is_none() || record.version.is_none() {
-        let known = topic
-            .known
-            .partitions
-            .filter(|_| record.partitions.is_none());
-        let wanted = resolve_partitions(name, settings.partitions.or(known), &record)?;
-        let mut inferred = match record.partitions {
-            Some(_) => None,
-            None => infer_partition_count(connection, topic, role, deadline)?
-                .map(|n| n.max(known.unwrap_or(0))),
-        };
-        if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
-            inferred = None; // Another process created the topic concurrently.
-        }
-
-        let is_new = record.partitions.is_none();
-        let open = if inferred.is_some() {
-            OPEN_REBUILT
-        } else {
-            OPEN_NEW
-        };
-        let open = (is_new && matches!(role, ClientRole::Consumer(_))).then_some(open);
-        let configured = RetentionRecord::configured(settings);
-        let mut limits = topic
-            .known
-            .limits
-            .filter(|_| is_new)
-            .unwrap_or(RetentionRecord {
-                seconds: configured.seconds.filter(|_| is_new),
-                ..configured
-            });
-
-        // Metadata without this choice, which RedisEvents writes, means `drop_oldest`.
-        limits.when_full = limits.when_full.or(is_new.then_some(WhenFull::Reject));
-        let partitions = inferred.unwrap_or(wanted);
-        let format = infer_format(connection, topic, inferred.or(record.partitions), deadline)?;
-        record = create_metadata(
-            connection,
-            topic,
-            (partitions, format),
-            limits,
-            open,
-            deadline,
-        )?;
-
-        // `create_metadata` does not replace an invalid count.
-        if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
-            raise_partitions(connection, topic, n, deadline)?;
-            record.partitions = record.partitions.max(Some(n));
-        }
-
-        if let Some(n) = inferred {
-            log::error!(
-                "topic metadata was missing and was rebuilt from the existing partitions \
-                 (event=topic_metadata_restored topic={name} partitions={n} \
-                 partitioner={:?}); check for eviction (maxmemory-policy), TTLs or manual \
-                 deletion",
-                settings.partitioner_name
-            );
-        }
+        record = complete_metadata(connection, topic, role, record, deadline)?;
     }
 
     if role == ClientRole::Publisher {
-        if record.partitioner.is_none() && record_partitioner(connection, topic, &record, deadline)?
-        {
-            record.partitioner = metadata.run(connection, deadline)?.partitioner;
+        if record.partitioner.is_none() {
+            let was_open = record_partitioner(connection, topic, &record, deadline)?;
+            if was_open {
+                record.partitioner = metadata.run(connection, deadline)?.partitioner;
+            }
         }
         check_partitioner(name, &settings.partitioner_name, &record)?;
     }
@@ -162,6 +106,74 @@ pub(crate) fn ensure_topic(
     }
 
     Ok(streams)
+}
+
+/// Writes the fields that `record` lacks, for a new topic or one that has lost its metadata. Returns the stored record.
+fn complete_metadata(
+    connection: &mut Connection,
+    topic: TopicRef<'_>,
+    role: ClientRole<'_>,
+    mut record: TopicRecord,
+    deadline: Deadline,
+) -> Result<TopicRecord> {
+    let TopicRef { name, settings, .. } = topic;
+    let metadata = read_metadata(topic.keys, name);
+    let known = topic
+        .known
+        .partitions
+        .filter(|_| record.partitions.is_none());
+    let wanted = resolve_partitions(name, settings.partitions.or(known), &record)?;
+    let mut inferred = match record.partitions {
+        Some(_) => None,
+        None => infer_partition_count(connection, topic, role, deadline)?
+            .map(|n| n.max(known.unwrap_or(0))),
+    };
+    if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
+        inferred = None; // Another process created the topic concurrently.
+    }
+
+    let is_new = record.partitions.is_none();
+    let open = if inferred.is_some() {
+        OPEN_REBUILT
+    } else {
+        OPEN_NEW
+    };
+    let open = (is_new && matches!(role, ClientRole::Consumer(_))).then_some(open);
+    let configured = RetentionRecord::configured(settings);
+    let mut limits = topic
+        .known
+        .limits
+        .filter(|_| is_new)
+        .unwrap_or(RetentionRecord {
+            seconds: configured.seconds.filter(|_| is_new),
+            ..configured
+        });
+
+    // Metadata without this choice, which RedisEvents writes, means `drop_oldest`.
+    limits.when_full = limits.when_full.or(is_new.then_some(WhenFull::Reject));
+    let partitions = inferred.unwrap_or(wanted);
+    let format = infer_format(connection, topic, inferred.or(record.partitions), deadline)?;
+    record = create_metadata(
+        connection, topic, partitions, format, limits, open, deadline,
+    )?;
+
+    // `create_metadata` does not replace an invalid count.
+    if let Some(n) = inferred.or(record.partitions.is_none().then_some(wanted)) {
+        raise_partitions(connection, topic, n, deadline)?;
+        record.partitions = record.partitions.max(Some(n));
+    }
+
+    if let Some(n) = inferred {
+        log::error!(
+            "topic metadata was missing and was rebuilt from the existing partitions \
+                 (event=topic_metadata_restored topic={name} partitions={n} \
+                 partitioner={:?}); check for eviction (maxmemory-policy), TTLs or manual \
+                 deletion",
+            settings.partitioner_name
+        );
+    }
+
+    Ok(record)
 }
 
 /// Like [`ensure_topic`], but writes nothing. Returns the number of partitions to read, and whether the topic has
@@ -223,7 +235,7 @@ pub(crate) fn restore_metadata(
             when_full: topic.settings.when_full.or(Some(WhenFull::Reject)),
             ..RetentionRecord::configured(topic.settings)
         });
-        create_metadata(connection, topic, (n, topic.format), limits, open, deadline)?;
+        create_metadata(connection, topic, n, topic.format, limits, open, deadline)?;
         raise_partitions(connection, topic, n, deadline)?;
         n
     };
@@ -247,7 +259,8 @@ pub(crate) fn restore_metadata(
 fn create_metadata(
     connection: &mut Connection,
     topic: TopicRef<'_>,
-    (partitions, format): (u32, EntryFormat),
+    partitions: u32,
+    format: EntryFormat,
     limits: RetentionRecord,
     open: Option<&str>,
     deadline: Deadline,
@@ -327,11 +340,9 @@ fn record_partitioner(
     if open == OPEN_NEW.as_bytes() && name != XXH3 {
         // RedisEvents publishers use XXH3 without recording it.
         let streams = topic.streams(0..record.partitions.unwrap_or(0));
-        let lengths = streams.iter().map(|key| commands::xlen(&**key));
-        if commands::run_all(connection, lengths, deadline)?
-            .iter()
-            .any(|n| *n > 0)
-        {
+        let requests = streams.iter().map(|key| commands::xlen(&**key));
+        let lengths = commands::run_all(connection, requests, deadline)?;
+        if lengths.iter().any(|n| *n > 0) {
             return Ok(true);
         }
     }
@@ -348,9 +359,8 @@ fn raise_partitions(
     deadline: Deadline,
 ) -> Result<()> {
     let meta = topic.keys.topic_meta(topic.name);
-    RAISE_PARTITIONS
-        .invoke::<u8>(connection, &meta, n, deadline.remaining())
-        .map(drop)
+    RAISE_PARTITIONS.invoke::<u8>(connection, &meta, n, deadline.remaining())?;
+    Ok(())
 }
 
 /// Infers the partition count from existing streams and the consumer's positions and leases.
@@ -411,7 +421,8 @@ fn check_layout(
             "topic {name} was created by RedisEvents with hash tags turned off, which streamlane does not \
              support; use a topic that has them"
         )));
-    } else if !is_mismatch {
+    }
+    if !is_mismatch {
         return Ok(());
     }
 

@@ -138,7 +138,9 @@ impl PartitionCredit {
     /// Once half of the credit is used, the janitor renews it, so that publishers need not wait.
     #[inline]
     pub(crate) fn debit(&self, size: Size) {
-        if self.messages.debit(size.messages) | self.bytes.debit(size.bytes) {
+        let is_low_on_messages = self.messages.debit(size.messages);
+        let is_low_on_bytes = self.bytes.debit(size.bytes);
+        if is_low_on_messages || is_low_on_bytes {
             self.request_renewal();
         }
     }
@@ -201,7 +203,10 @@ impl TopicId {
     pub(crate) fn enter_handler(self) -> HandlerScope {
         let handled = HANDLED.try_with(Arc::clone).unwrap_or_default();
         handled.lock().push(self);
-        HandlerScope(self, handled)
+        HandlerScope {
+            topic: self,
+            handled,
+        }
     }
 
     /// Returns whether this thread handles messages of any topic.
@@ -216,12 +221,15 @@ impl TopicId {
 
 /// See [`TopicId::enter_handler`].
 #[must_use]
-pub(crate) struct HandlerScope(TopicId, HandledTopics);
+pub(crate) struct HandlerScope {
+    topic: TopicId,
+    handled: HandledTopics,
+}
 
 impl Drop for HandlerScope {
     fn drop(&mut self) {
-        let mut all = self.1.lock();
-        if let Some(i) = all.iter().position(|id| *id == self.0) {
+        let mut all = self.handled.lock();
+        if let Some(i) = all.iter().position(|id| *id == self.topic) {
             all.swap_remove(i);
         }
     }

@@ -53,19 +53,22 @@ const FULL_MODES: [(WhenFull, &str); 2] = [
 ];
 
 fn parse_mode<T: Copy>(modes: &[(T, &str)], text: &str) -> Option<T> {
-    modes.iter().find(|m| m.1 == text).map(|m| m.0)
+    modes
+        .iter()
+        .find(|(_, name)| *name == text)
+        .map(|(mode, _)| *mode)
 }
 
 fn mode_name<T: Copy + PartialEq>(modes: &[(T, &str)], mode: Option<T>) -> Option<String> {
-    let found = modes.iter().find(|m| Some(m.0) == mode);
-    found.map(|m| m.1.to_owned())
+    let &(_, name) = modes.iter().find(|(known, _)| Some(*known) == mode)?;
+    Some(name.to_owned())
 }
 
 /// Returns the mode that keeps more messages.
 fn max_mode<T: Copy + PartialEq>(modes: &[(T, &str)], pair: [Option<T>; 2]) -> Option<T> {
     modes
         .iter()
-        .map(|m| m.0)
+        .map(|(mode, _)| *mode)
         .rfind(|m| pair.contains(&Some(*m)))
 }
 
@@ -178,10 +181,10 @@ impl RetentionRecord {
 
     /// Reads the record in one round trip. Invalid values count as unset.
     pub(crate) fn read(c: &mut Connection, meta: &str, by: Deadline) -> Result<Self> {
-        let read = Self::request(meta).run(c, by);
-        Ok(read
-            .map_err(|e| e.with_operation("read retention limits"))?
-            .0)
+        let (record, _) = Self::request(meta)
+            .run(c, by)
+            .map_err(|e| e.with_operation("read retention limits"))?;
+        Ok(record)
     }
 
     /// Returns the request for the record, and for the topic's partition count and format.
@@ -243,9 +246,10 @@ impl RetentionRecord {
             self.max_backlog_bytes.map(|n| n.to_string()),
             self.version.map(|n| n.to_string()),
         ];
-        let fields = FIELDS.into_iter().zip(values);
 
-        fields
+        FIELDS
+            .into_iter()
+            .zip(values)
             .filter_map(|(name, value)| Some((name, value?)))
             .collect()
     }
@@ -482,15 +486,12 @@ impl LimitsCache {
         &self,
         c: &mut Connection,
         partitions: u32,
-        LimitsReply {
-            stored,
-            known,
-            format,
-            partitions: recorded,
-        }: LimitsReply,
+        reply: LimitsReply,
         by: Deadline,
     ) -> Result<()> {
-        self.set_layout(format, recorded);
+        let LimitsReply { stored, known, .. } = reply;
+        self.set_layout(reply.format, reply.partitions);
+
         let known_version = known.map(|r| r.version);
         let mut configured = self.configured;
         let checks_length = self.checks_length(stored);
@@ -534,12 +535,17 @@ impl LimitsCache {
             self.generation.fetch_add(1, Relaxed);
         }
 
-        let too_long =
-            too_long.filter(|_| state.suspended && state.suspended_log.permit().is_some());
+        let log_permit = if too_long.is_some() && state.suspended {
+            state.suspended_log.permit()
+        } else {
+            None
+        };
         drop(state);
 
         let topic = &self.topic;
-        if let Some(length) = too_long {
+        if log_permit.is_some()
+            && let Some(length) = too_long
+        {
             log::warn!(
                 "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
                  (event=trimming_suspended topic={topic} length={length} max_len={}); set the intended max_len",
@@ -549,24 +555,29 @@ impl LimitsCache {
 
         let configured = self.configured.or(record).limits();
         if configured != limits && previous.map(RetentionRecord::limits) != Some(limits) {
-            let age = configured
-                .retention
-                .filter(|age| Some(*age) != limits.retention);
-            let option = age.map_or_else(String::new, |age| {
-                format!(" --retention {}s", age.as_secs())
-            });
-            let alter = format!("topics alter {{T}}{option} --dry-run");
-            log::warn!(
-                "using the topic's recorded retention instead of the configured [{configured}] \
-                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or preview `{}`",
-                self.keys.commands.build(&alter, topic, "")
-            );
+            self.warn_of_ignored_settings(&configured, &limits);
         }
 
         if record != stored && !self.read_only {
             self.raise(c, record, by)?;
         }
         Ok(())
+    }
+
+    fn warn_of_ignored_settings(&self, configured: &RetentionLimits, limits: &RetentionLimits) {
+        let topic = &self.topic;
+        let age = configured
+            .retention
+            .filter(|age| Some(*age) != limits.retention);
+        let option = age.map_or_else(String::new, |age| {
+            format!(" --retention {}s", age.as_secs())
+        });
+        let alter = format!("topics alter {{T}}{option} --dry-run");
+        log::warn!(
+            "using the topic's recorded retention instead of the configured [{configured}] \
+                 (event=retention_setting_ignored topic={topic} {limits}); update or remove the settings, or preview `{}`",
+            self.keys.commands.build(&alter, topic, "")
+        );
     }
 
     fn set_layout(&self, format: Option<EntryFormat>, partitions: Option<u32>) {
@@ -596,16 +607,16 @@ impl LimitsCache {
         by: Deadline,
     ) -> Result<Option<u64>> {
         let mut state = self.state.lock();
-
         state.partitions = state.partitions.max(partitions);
         let partitions = state.partitions;
         drop(state);
+
         let co_located = self.settings.co_locate_partitions;
         let streams = (0..partitions).map(|p| self.keys.stream(&self.topic, p, co_located));
-        let mut longest = None;
-
         let is_packed = self.format().is_packed();
         let lengths = streams.map(|key| commands::length(key, is_packed));
+
+        let mut longest = None;
         let read = commands::run_each(c, lengths, by).and_then(|all| {
             longest = all.iter().flatten().max().copied();
             all.into_iter().try_for_each(|length| length.map(drop))

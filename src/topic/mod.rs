@@ -1,4 +1,4 @@
-//! Topic metadata: creation, partition counts, and the topic and consumer registries.
+//! Topics: their metadata, registries, retention and delayed messages.
 //!
 //! - `metadata` reads a topic's record; `create` writes and repairs it.
 //! - `state` has `Topic`, the cached state of a topic in use, and `active` lists those topics.
@@ -9,6 +9,8 @@
 //! - `credit` limits appends to a partition. `cleanup` has the deletions that a consumer requests.
 //! - `registry` lists topics. `consumer_registry` lists a topic's consumers, and `consumer_scan`
 //!   finds the unregistered ones.
+//! - `ownership` has the owners of a consumer's partitions, and `pauses` its pauses and skip requests.
+//! - `retention` deletes old messages and limits backlogs. `delay` publishes delayed messages.
 
 mod active;
 mod cleanup;

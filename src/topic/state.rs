@@ -143,9 +143,12 @@ impl Topic {
     ///
     /// Fails only if the connection has become unusable.
     pub(crate) fn register(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
-        if !self.registered.load(Ordering::Relaxed)
-            && self.shared.registry.register(c, &self.name, deadline)?
-        {
+        if self.registered.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let is_done = self.shared.registry.register(c, &self.name, deadline)?;
+        if is_done {
             self.registered.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -248,10 +251,13 @@ impl Topic {
     /// Returns the partitions that have become low on credit since the last call.
     pub(crate) fn take_renewal_requests(&self) -> Vec<u32> {
         let credits = self.credits.lock();
-        let low = (0..)
-            .zip(&*credits)
-            .filter(|(_, c)| c.take_renewal_request());
-        low.map(|(partition, _)| partition).collect()
+        let mut low = Vec::new();
+        for (partition, credit) in (0..).zip(&*credits) {
+            if credit.take_renewal_request() {
+                low.push(partition);
+            }
+        }
+        low
     }
 
     /// Returns the latest measurement of each partition, if the topic limits its backlog.

@@ -56,7 +56,7 @@ impl StreamUser {
 
     fn encode(&self) -> String {
         let names = [&self.stream, &self.prefix, &self.topic, &self.consumer];
-        json!((names, self.partition, self.mode.texts().0)).to_string()
+        json!((names, self.partition, self.mode.as_str())).to_string()
     }
 
     fn parse(value: &[u8]) -> Option<Self> {
@@ -123,7 +123,8 @@ pub(crate) fn stream_users(
 pub(crate) fn register_consumer(
     connection: &mut Connection,
     keys: &Keys,
-    (topic, consumer): (&str, &str),
+    topic: &str,
+    consumer: &str,
     streams: &[impl AsRef<[u8]>],
     mode: CommitMode,
     timeout: Duration,
@@ -146,9 +147,9 @@ pub(crate) fn register_consumer(
 
     // On an existing stream, a group of this name can belong to another application.
     let mut has_group = false;
-    if let Some(first) = streams
-        .first()
-        .filter(|_| users.is_empty() && !mode.is_group())
+    if users.is_empty()
+        && !mode.is_group()
+        && let Some(first) = streams.first()
     {
         let groups = match commands::xinfo_groups(first).run(connection, timeout) {
             Err(e) if e.is_connection_reusable() => Vec::new(), // The lane reports the stream.
@@ -157,13 +158,7 @@ pub(crate) fn register_consumer(
         has_group = groups.iter().any(|g| g.name == consumer.as_bytes());
     }
 
-    register(
-        connection,
-        keys,
-        (topic, consumer),
-        (mode, has_group),
-        timeout,
-    )?;
+    register(connection, keys, topic, consumer, mode, has_group, timeout)?;
 
     for user in &users {
         let key = Keys::stream_users(user.stream.as_bytes());
@@ -183,7 +178,8 @@ pub(crate) fn register_consumer(
 pub(crate) fn leave_streams(
     connection: &mut Connection,
     keys: &Keys,
-    (topic, consumer): (&str, Option<&str>),
+    topic: &str,
+    consumer: Option<&str>,
     streams: &[String],
     timeout: Duration,
 ) -> Result<()> {

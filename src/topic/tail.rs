@@ -200,10 +200,12 @@ impl TopicTails {
         watched.retain(|tail| tail.strong_count() > 0);
         let tails: Vec<_> = watched.iter().filter_map(Weak::upgrade).collect();
         drop(watched);
+
         let (mut reachable, skipped): (Vec<_>, Vec<_>) = tails
             .into_iter()
             .filter(|tail| tail.ids.lock().last != StreamId::MIN)
             .partition(|tail| tail.target.outage().is_none());
+
         let mut first = None;
         let timeout = round.timeout();
         let failed = round.for_each_server(
@@ -313,7 +315,7 @@ impl PartitionTail {
 
         let mut lost = None;
         for id in samples.into_iter().filter(|id| *id != StreamId::MIN) {
-            if find_entry(c, &self.key, (id, None), changed, timeout)? == Presence::Missing {
+            if find_entry(c, &self.key, id, None, changed, timeout)? == Presence::Missing {
                 lost = Some(id);
                 self.clear();
                 break;

@@ -4,6 +4,8 @@
 //! published messages. [`SpanHooks`] receive a [`Span`] for each publish and handler call. Without
 //! hooks, no span data is collected and no clock is read. See [tracing](crate::guide::tracing).
 
+// `tracing_hooks` implements the hooks for the `tracing` crate.
+
 #[cfg(feature = "tracing")]
 mod tracing_hooks;
 
@@ -297,7 +299,8 @@ impl Tracing {
         &self,
         topic: &str,
         messages: usize,
-        (message_type, partition): (&[u8], Option<u32>),
+        message_type: &[u8],
+        partition: Option<u32>,
     ) -> Option<OpenSpan> {
         let hooks = &**self.0.spans.get()?;
         let trace = self.current();
@@ -461,9 +464,10 @@ fn parent_and_links<'a>(
     });
 
     let alone = traces.clone().nth(1).is_none();
-    let linked = traces.take(if alone { 0 } else { MAX_LINKS });
-    let others = linked.filter_map(parse);
-    let links = others.filter(|t| parent.is_none_or(|p| p.span_id() != t.span_id()));
+    let links = traces
+        .take(if alone { 0 } else { MAX_LINKS })
+        .filter_map(parse)
+        .filter(|t| parent.is_none_or(|p| p.span_id() != t.span_id()));
     (parent, links.collect())
 }
 
@@ -545,14 +549,14 @@ mod tests {
         }
 
         let tracing = Tracing::default();
-        assert!(tracing.start_publish("t", 1, (b"", None)).is_none());
+        assert!(tracing.start_publish("t", 1, b"", None).is_none());
         assert!(tracing.set_spans(Box::new(Panics)));
         assert!(
             !tracing.set_spans(Box::new(Panics)),
             "hooks must not be replaced"
         );
 
-        let span = tracing.start_publish("t", 1, (b"", None)).unwrap();
+        let span = tracing.start_publish("t", 1, b"", None).unwrap();
         assert!(PUBLISHING.get().is_some());
         span.end(None);
         assert!(PUBLISHING.get().is_none());
@@ -585,11 +589,11 @@ mod tests {
         let tracing = Tracing::default();
         assert!(tracing.set_current(Box::new(now)) && tracing.set_spans(Box::new(Current)));
         let before = now();
-        let outer = tracing.start_publish("t", 1, (b"", None)).unwrap();
+        let outer = tracing.start_publish("t", 1, b"", None).unwrap();
         assert_eq!(tracing.current(), before);
 
         let within = now();
-        let inner = tracing.start_publish("t", 1, (b"", None)).unwrap();
+        let inner = tracing.start_publish("t", 1, b"", None).unwrap();
         assert_eq!(
             tracing.current(),
             before,

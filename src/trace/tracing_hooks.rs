@@ -104,7 +104,8 @@ impl SpanHooks for TracingHooks {
             }
         }
 
-        let (entered, context) = (created.entered(), ContextGuard::set(span.parent));
+        let entered = created.entered();
+        let context = ContextGuard::set(span.parent);
         ENTERED.with_borrow_mut(|open| {
             let token = open.last().map_or(0, |last| last.token + 1);
             open.push(OpenSpan {

@@ -318,7 +318,8 @@ mod tests {
     proptest! {
         #[test]
         fn ids_round_trip_and_keep_their_order(a in any::<(u64, u64)>(), b in any::<(u64, u64)>()) {
-            let (x, y) = (StreamId::new(a.0, a.1), StreamId::new(b.0, b.1));
+            let x = StreamId::new(a.0, a.1);
+            let y = StreamId::new(b.0, b.1);
             let mut buf = [0; MAX_ID_BYTES];
             prop_assert_eq!(StreamId::parse(x.encode(&mut buf)), Some(x));
             prop_assert_eq!(x.to_string().parse::<StreamId>().unwrap(), x);

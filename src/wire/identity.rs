@@ -223,7 +223,8 @@ mod tests {
     proptest! {
         #[test]
         fn ids_round_trip_and_compare_like_their_text(a: [u8; 16], b: [u8; 16]) {
-            let (a, b) = (InstanceId(a), InstanceId(b));
+            let a = InstanceId(a);
+            let b = InstanceId(b);
             prop_assert_eq!(InstanceId::parse(a.to_string().as_bytes()), Some(a));
             prop_assert_eq!(a.cmp(&b), a.to_string().cmp(&b.to_string()));
         }

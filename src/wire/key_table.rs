@@ -172,21 +172,27 @@ impl KeyRow {
         let mut rest = key;
         if let Some((head, after_tag)) = pattern.split_once("{TAG}:") {
             let tagged = key.strip_prefix(head)?.strip_prefix('{')?;
-            (pattern, rest) = (after_tag, tagged.split_once("}:")?.1);
+            let (_, key_after_tag) = tagged.split_once("}:")?;
+            pattern = after_tag;
+            rest = key_after_tag;
         }
 
         if let Some((head, tagged)) = pattern.split_once('{') {
             pattern = tagged.split_once('}')?.1;
-            (name.topic, rest) = rest
+            let (topic, after_topic) = rest
                 .strip_prefix(head)?
                 .strip_prefix('{')?
                 .split_once('}')?;
+            name.topic = topic;
+            rest = after_topic;
 
             if tagged.starts_with("T*")
                 && let Some(stream) = name.topic.strip_prefix(prefix)
-                && let Some(parts) = stream.strip_prefix("s:").and_then(name_and_partition)
+                && let Some((topic, partition)) =
+                    stream.strip_prefix("s:").and_then(name_and_partition)
             {
-                (name.topic, name.partition) = parts;
+                name.topic = topic;
+                name.partition = Some(partition);
             }
         }
 
@@ -198,11 +204,15 @@ impl KeyRow {
             _ if rest.contains(['{', '}']) => return None,
             ":p" => name.partition = Some(partition(rest.strip_prefix(':')?)?),
             "s:T:p" => {
-                (name.topic, name.partition) = name_and_partition(rest.strip_prefix("s:")?)?;
+                let (topic, partition) = name_and_partition(rest.strip_prefix("s:")?)?;
+                name.topic = topic;
+                name.partition = Some(partition);
             }
             ":C" => name.consumer = rest.strip_prefix(':').filter(|c| !c.ends_with(":meta"))?,
             ":C:p" => {
-                (name.consumer, name.partition) = name_and_partition(rest.strip_prefix(':')?)?;
+                let (consumer, partition) = name_and_partition(rest.strip_prefix(':')?)?;
+                name.consumer = consumer;
+                name.partition = Some(partition);
             }
             ":C:meta" => name.consumer = rest.strip_prefix(':')?.strip_suffix(":meta")?,
             literal => return (rest == literal).then_some(name),
@@ -223,9 +233,12 @@ fn partition(digits: &str) -> Option<u32> {
 }
 
 /// Parses `<name>:<partition>`.
-fn name_and_partition(text: &str) -> Option<(&str, Option<u32>)> {
-    let (topic, p) = text.rsplit_once(':')?;
-    (!topic.is_empty()).then_some((topic, Some(partition(p)?)))
+fn name_and_partition(text: &str) -> Option<(&str, u32)> {
+    let (name, digits) = text.rsplit_once(':')?;
+    if name.is_empty() {
+        return None;
+    }
+    Some((name, partition(digits)?))
 }
 
 /// Parses a key name with every row that matches it.
@@ -300,14 +313,13 @@ mod tests {
     use super::*;
     use crate::wire::Keys;
 
-    fn read(key: &str) -> Option<(KeyKind, &str, &str, Option<u32>)> {
+    fn read(key: &str) -> Option<KeyName<'_>> {
         let keys = Keys::default();
         assert!(
             parse_key(keys.prefix(), key.as_bytes()).count() <= 1,
             "{key}"
         );
-        let name = keys.read(key.as_bytes())?;
-        Some((name.kind, name.topic, name.consumer, name.partition))
+        keys.read(key.as_bytes())
     }
 
     #[test]
@@ -394,7 +406,12 @@ mod tests {
             let topic = if kind == KeyKind::Topics { "" } else { "a:b" };
             assert_eq!(
                 read(&key),
-                Some((kind, topic, consumer, partition)),
+                Some(KeyName {
+                    kind,
+                    topic,
+                    consumer,
+                    partition
+                }),
                 "{key}"
             );
         }

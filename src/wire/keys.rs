@@ -338,9 +338,14 @@ pub(crate) fn position_owner<'k>(keys: &Keys, key: &'k str) -> Option<(&'k str, 
 
 /// Escapes glob characters for use in a `SCAN` pattern.
 pub(crate) fn escape_glob(text: &str) -> String {
-    let special = |c| matches!(c, '*' | '?' | '[' | ']' | '\\' | '^' | '-');
-    let escape = |c| [special(c).then_some('\\'), Some(c)].into_iter().flatten();
-    text.chars().flat_map(escape).collect()
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if matches!(c, '*' | '?' | '[' | ']' | '\\' | '^' | '-') {
+            escaped.push('\\');
+        }
+        escaped.push(c);
+    }
+    escaped
 }
 
 /// Returns the Redis Cluster hash tag: the text between the first `{` and the next `}`, or the
@@ -356,9 +361,14 @@ pub(crate) fn hash_tag(key: &[u8]) -> &[u8] {
 
 /// Returns a key's cluster slot: the CRC-16 (XMODEM) of its [hash tag](hash_tag), modulo 16384.
 pub(crate) fn slot_of(key: &[u8]) -> u16 {
-    let step = |crc: u16, _| (crc << 1) ^ (0x1021 * (crc >> 15));
-    let byte = |crc: u16, b: &u8| (0..8).fold(crc ^ (u16::from(*b) << 8), step);
-    hash_tag(key).iter().fold(0, byte) % 16_384
+    let mut crc = 0u16;
+    for byte in hash_tag(key) {
+        crc ^= u16::from(*byte) << 8;
+        for _ in 0..8 {
+            crc = (crc << 1) ^ (0x1021 * (crc >> 15));
+        }
+    }
+    crc % 16_384
 }
 
 /// Rejects names that are empty, contain braces or control characters, or have surrounding
@@ -443,6 +453,7 @@ mod tests {
             keys.dead_letters_meta("orders", "billing"),
             "re:d:{orders}:billing:meta"
         );
+
         assert_eq!(keys.consumers("orders"), "re:c:{orders}");
         assert_eq!(keys.retries("orders", "billing"), "re:rt:{orders}:billing");
         assert_eq!(
@@ -453,6 +464,7 @@ mod tests {
             keys.retry_items("orders", "billing"),
             "re:ri:{orders}:billing"
         );
+
         assert_eq!(keys.topic_meta("orders"), "re:m:{orders}");
         assert_eq!(keys.topics(), "re:topics");
         assert_eq!(keys.idempotency_prefix("bets"), "re:dedupe:{bets}:");

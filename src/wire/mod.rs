@@ -1,5 +1,13 @@
-//! The formats stored in Redis: IDs, key names, instance identities, partitioning, entries, headers
-//! and topic metadata. Independent of sockets.
+//! The Redis protocol, and the formats stored in Redis. Independent of sockets.
+//!
+//! - Protocol: `resp` encodes commands and parses replies, and `decimal` does the same for numbers.
+//! - Keys: `keys` builds their names, and `key_table` documents and parses them.
+//! - Messages: `id`, `entry`, `headers` and `trace`. `packed` stores several messages in one entry,
+//!   `payload` references an external body, and `dead_letter` adds the details of a failure.
+//! - Topics: `topic` is the metadata, `partitioner` maps keys to partitions, and `existing` describes
+//!   the streams of another application.
+//! - Consumers: `identity` names an instance, and `lease` is the value that marks its partitions.
+//!   `position` is a consumer's progress, and `position_value` its stored form.
 //!
 //! Parsers borrow from their input and validate all lengths. Encoders write to caller-provided
 //! buffers.

@@ -42,7 +42,8 @@ pub(crate) fn begin_message(c: &mut Cursor<'_>) -> Option<usize> {
 /// Returns the messages of an entry, oldest first. A plain or corrupt entry is returned unchanged.
 ///
 /// Allocates for each field. Lanes use the index instead.
-pub(crate) fn unpack((id, fields): (StreamId, Vec<Pair>)) -> Vec<(StreamId, Vec<Pair>)> {
+pub(crate) fn unpack(entry: (StreamId, Vec<Pair>)) -> Vec<(StreamId, Vec<Pair>)> {
+    let (id, fields) = entry;
     try_unpack(id, &fields).unwrap_or_else(|| vec![(id, fields)])
 }
 

@@ -103,8 +103,10 @@ impl ResetMarker {
 impl fmt::Display for ResetMarker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.target)?;
-        self.issued
-            .map_or(Ok(()), |t| write!(f, "|{}", IsoTimestamp(t)))
+        if let Some(issued) = self.issued {
+            write!(f, "|{}", IsoTimestamp(issued))?;
+        }
+        Ok(())
     }
 }
 

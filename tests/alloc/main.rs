@@ -154,8 +154,11 @@ fn main() -> ExitCode {
             println!("    {}: {} allocations, {} bytes", c.name, c.calls, c.bytes);
         }
 
-        passed += u32::from(clean);
-        failed += u32::from(!clean);
+        if clean {
+            passed += 1;
+        } else {
+            failed += 1;
+        }
     }
 
     println!(
@@ -697,8 +700,11 @@ impl<'a> Codec<'a, Order<'a>> for CopyingCodec {
     fn decode(&mut self, body: &'a [u8], buffer: &'a mut Vec<u8>) -> HandlerResult<Order<'a>> {
         buffer.extend_from_slice(body);
         let mut words = std::str::from_utf8(buffer)?.split('"');
-        let id = words.nth(2).ok_or("no id")?.trim_matches([':', ',']);
-        let id = id.parse()?;
+        let id = words
+            .nth(2)
+            .ok_or("no id")?
+            .trim_matches([':', ','])
+            .parse()?;
         let customer = words.nth(2).ok_or("no customer")?;
         Ok(Order { id, customer })
     }
@@ -755,8 +761,10 @@ fn group_batches(fixture: &Fixture) -> Vec<AllocCount> {
 fn external_read(fixture: &Fixture) -> Vec<AllocCount> {
     fixture.fill("apart", &Record::new("OrderPlaced", &EXTERNAL_BODY));
     measure_lanes(true, |pacer| {
-        let builder = fixture.streams.consumer("apart").name("c");
-        let builder = builder
+        let builder = fixture
+            .streams
+            .consumer("apart")
+            .name("c")
             .batch_size(BATCH as u32)
             .commit_interval(FLUSH_INTERVAL);
 
@@ -794,8 +802,9 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
     let shared_handle = Arc::clone(&window);
     let builder = fixture.streams.consumer("live").name("flushed");
     let pacer = move || Pacer::new(&shared_handle, WARM_UP, *MESSAGES / PARTITIONS);
-    let consumer = reading_messages(builder.commit_interval(FLUSH_INTERVAL), Box::new(pacer));
-    let consumer = consumer.start().unwrap();
+    let consumer = reading_messages(builder.commit_interval(FLUSH_INTERVAL), Box::new(pacer))
+        .start()
+        .unwrap();
     let mut publisher = fixture.streams.publisher("live").unwrap().dedicated();
     let shared_handle = Arc::clone(&window);
 
@@ -816,29 +825,32 @@ fn position_flush(fixture: &Fixture) -> Vec<AllocCount> {
         shared_handle.wait_for_sample();
     };
 
-    let thread = thread::Builder::new().name("publisher".into());
-    let thread = thread.spawn(publish).unwrap();
+    let thread = thread::Builder::new()
+        .name("publisher".into())
+        .spawn(publish)
+        .unwrap();
     let names = ["lane", "positions", "publisher"];
-    let before = (
-        window.sample(&names),
-        writes(fixture),
-        metadata_updated_at(fixture),
-    );
 
-    let after = (
-        window.sample(&names),
-        writes(fixture),
-        metadata_updated_at(fixture),
-    );
+    let counts_before = window.sample(&names);
+    let writes_before = writes(fixture);
+    let updated_before = metadata_updated_at(fixture);
+
+    let counts_after = window.sample(&names);
+    let writes_after = writes(fixture);
+    let updated_after = metadata_updated_at(fixture);
+
     thread.join().unwrap();
     assert!(consumer.partitions().iter().all(|p| p.failures == 0));
     assert!(consumer.stop().uncommitted.is_empty());
 
     // Each flush issues two HSETs: positions and ordinals.
-    let flushes = (after.1 - before.1) / 2;
+    let flushes = (writes_after - writes_before) / 2;
     assert!(flushes >= 200, "only {flushes} flushes");
-    assert_ne!(before.2, after.2, "no diagnostics were written meanwhile");
-    let counts = counting::between(&before.0, after.0);
+    assert_ne!(
+        updated_before, updated_after,
+        "no diagnostics were written meanwhile"
+    );
+    let counts = counting::between(&counts_before, counts_after);
     assert_eq!(counts.len(), PARTITIONS + 2, "{counts:?}");
     counts
 }

@@ -118,8 +118,8 @@ fn commands_are_routed_to_each_topics_node() {
             query(&key, &format!("EXISTS re:p:{key}:billing")).int(),
             Some(0)
         );
-        let left = || entries(&key) < 4;
-        assert!(eventually(TIMEOUT, left), "{}", entries(&key));
+        let is_trimmed = || entries(&key) < 4;
+        assert!(eventually(TIMEOUT, is_trimmed), "{}", entries(&key));
     }
 
     let found = run(&cluster, "doctor --json").objects(1);
@@ -143,10 +143,12 @@ fn commands_and_dashboard_work_with_a_hash_tag_in_the_prefix() {
     let prefix = "{bank}:";
     let run = |line: &str| run(&cluster, &format!("{line} --key-prefix {prefix}"));
     run("publish orders --create --type T --key k hello").stdout(0);
+
     let settings = Settings::default().url(cluster.url()).key_prefix(prefix);
     let consumer = Streams::open(settings).unwrap().consumer("orders");
     let consumer = consumer.name("billing").handler(|_| Err("no".into()));
     consumer.start().unwrap().drain(TIMEOUT).unwrap();
+
     let mut ui = program(&["ui", "--listen", "127.0.0.1:0", "--key-prefix", prefix]);
     Dashboard::spawn(ui.args(["--url", &cluster.url()])).wait_for("?topic=orders", "billing");
 

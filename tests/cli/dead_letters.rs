@@ -26,14 +26,10 @@ fn list_count_and_show_match_stored_dead_letters() {
         assert_eq!(letter["id"], **id);
         let fields = fields(&server, DEAD_LETTERS, id);
         let field = |name: &str| {
-            fields
-                .iter()
-                .rev()
-                .find(|(n, _)| n == name)
-                .unwrap()
-                .1
-                .clone()
+            let (_, value) = fields.iter().rev().find(|(n, _)| n == name).unwrap();
+            value.clone()
         };
+
         assert_eq!(letter["last_id"], field("!last"));
         assert_eq!(letter["error"], field("!error"));
         assert_eq!(
@@ -76,12 +72,14 @@ fn list_count_and_show_match_stored_dead_letters() {
         dead_letters(&server, "list", &["--count", "--json", "--type", "U"]).object(0)["count"],
         0
     );
+
     assert_eq!(
         dead_letters(&server, "list", &["--json", "--reason", "handler"])
             .objects(0)
             .len(),
         0
     );
+
     assert_eq!(
         dead_letters(&server, "list", &["--json", "--since", "1h"])
             .objects(0)
@@ -94,6 +92,7 @@ fn list_count_and_show_match_stored_dead_letters() {
             .len(),
         0
     );
+
     assert_eq!(
         dead_letters(&server, "list", &["--json", "--partition", "1"])
             .objects(0)

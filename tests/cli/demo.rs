@@ -24,9 +24,8 @@ fn command(args: &[&str]) -> Command {
 /// Asserts the exit status and an empty stderr, and returns stdout.
 #[track_caller]
 fn text(out: &Output, status: i32) -> &str {
-    let stdout = &out.stdout;
     let stderr = String::from_utf8_lossy(&out.stderr);
-    let stdout = str::from_utf8(stdout).unwrap();
+    let stdout = str::from_utf8(&out.stdout).unwrap();
     assert_eq!(out.status.code(), Some(status), "{stdout}{stderr}");
     assert_eq!(stderr, "", "{stdout}");
     stdout
@@ -74,8 +73,8 @@ fn demo_json_totals_are_consistent() {
             assert!(phase[rate].as_u64().unwrap() > 0, "{phase}");
         }
         for latency in ["publish", "end_to_end"] {
-            let of = |q: &str| phase[latency][q].as_u64().unwrap();
-            let [p50, p99, p99_9] = ["p50_ns", "p99_ns", "p99_9_ns"].map(of);
+            let quantile = |q: &str| phase[latency][q].as_u64().unwrap();
+            let [p50, p99, p99_9] = ["p50_ns", "p99_ns", "p99_9_ns"].map(quantile);
             assert!(0 < p50 && p50 <= p99 && p99 <= p99_9, "{phase}");
         }
     }
@@ -135,11 +134,11 @@ fn demo_deletes_its_topic_unless_keep_is_passed() {
 
     text(&demo(&["--url", &server.url(), "--keep"]), 0);
     let kept = server.command(&["KEYS", "re:s:{demo-*}:?"]).unwrap();
-    let kept = kept.items().iter().map(|key| {
+    let lengths = kept.items().iter().map(|key| {
         let length = server.command(&["XLEN", &key.text()]).unwrap();
         length.int().unwrap()
     });
-    assert_eq!(kept.sum::<i64>(), 3333);
+    assert_eq!(lengths.sum::<i64>(), 3333);
 }
 
 #[test]
@@ -166,7 +165,8 @@ fn demo_reports_server_crash_and_verifies_partial_results() {
 
     server.kill();
     let out = demo.wait_with_output().unwrap();
-    let [stdout, stderr] = [&out.stdout, &out.stderr].map(|b| String::from_utf8_lossy(b));
+    let stdout = String::from_utf8_lossy(&out.stdout);
+    let stderr = String::from_utf8_lossy(&out.stderr);
 
     // The status is 2 instead of 1 because deleting the topic also fails.
     assert_eq!(out.status.code(), Some(2), "{stdout}{stderr}");

@@ -77,15 +77,11 @@ fn every_command_obeys_the_timeout() {
     let children = SERVER_COMMANDS.iter().map(|args| {
         let mut command = program(args);
         command.args(["--url", &stub.url(), "--timeout", "300ms"]);
-        (
-            args,
-            command
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped())
-                .spawn()
-                .unwrap(),
-        )
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        (args, command.spawn().unwrap())
     });
+
+    // Collecting starts all commands before the first one is awaited.
     for (args, child) in children.collect::<Vec<_>>() {
         let output = CliOutput::of(&child.wait_with_output().unwrap());
         assert!(

@@ -373,17 +373,17 @@ fn sleep() -> HandlerResult {
 }
 
 /// A registered consumer never runs, so its backlog blocks the stage before it.
-fn abandon(s: &mut Scene) {
-    s.redis("HSET re:c:{orders} billing positions");
-    s.redis("HSET re:p:{orders}:billing 0 0-0");
-    s.cli("topics alter orders --max-backlog 10");
-    let streams = seed_topic(&s.server, "carts", 1, 1);
-    s.total += 1;
+fn abandon(scene: &mut Scene) {
+    scene.redis("HSET re:c:{orders} billing positions");
+    scene.redis("HSET re:p:{orders}:billing 0 0-0");
+    scene.cli("topics alter orders --max-backlog 10");
+    let streams = seed_topic(&scene.server, "carts", 1, 1);
+    scene.total += 1;
     let orders = streams.publisher("orders").unwrap();
-    let body = s.total.to_string();
+    let body = scene.total.to_string();
     let forward = move |_: &Message<'_>| Ok(orders.publish("k", "T", &body).map(drop)?);
     let checkout = streams.consumer("carts").name("checkout").handler(forward);
-    s.consumers.push(checkout.start().unwrap());
+    scene.consumers.push(checkout.start().unwrap());
 }
 
 struct Scene {
@@ -472,7 +472,11 @@ impl Scene {
                 },
             )
         } else {
-            builder.handler(move |m: &Message<'_>| attempt(m).map(|n: u32| applied.lock().push(n)))
+            builder.handler(move |m: &Message<'_>| {
+                let n: u32 = attempt(m)?;
+                applied.lock().push(n);
+                Ok(())
+            })
         };
         self.consumers.push(builder.start().unwrap());
     }
@@ -522,7 +526,11 @@ impl Scene {
     #[track_caller]
     fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
         let is_met = eventually(PATIENCE, || {
-            condition() || (thread::sleep(POLL_INTERVAL), false).1
+            if condition() {
+                return true;
+            }
+            thread::sleep(POLL_INTERVAL);
+            false
         });
         assert!(is_met, "{what}: {:?}", self.status());
     }
@@ -627,13 +635,19 @@ fn check(incident: Incident) {
         "{text}"
     );
 
-    commands.iter().copied().for_each(paste);
+    for command in &commands {
+        paste(command);
+    }
+
     scene.is_cleared.store(true, Relaxed);
     (incident.clear)(&mut scene);
     scene.wait("all messages", || {
         scene.accounted().len() >= scene.total as usize
     });
-    commands.iter().copied().for_each(paste);
+    for command in &commands {
+        paste(command);
+    }
+
     for consumer in std::mem::take(&mut scene.consumers) {
         consumer.drain(PATIENCE).unwrap();
     }
@@ -662,7 +676,7 @@ fn impatient_proxy(server: &PrivateServer, idle: Duration) -> String {
     let url = format!("redis://{}", listener.local_addr().unwrap());
     thread::spawn(move || -> io::Result<()> {
         loop {
-            let client = listener.accept()?.0;
+            let (client, _) = listener.accept()?;
             let server = TcpStream::connect(("127.0.0.1", port))?;
             server.set_read_timeout(Some(idle))?;
             let replies = (server.try_clone()?, client.try_clone()?);
@@ -745,8 +759,11 @@ fn commands_in_library_errors_and_logs_work_as_printed() {
     const CONSUMER: &str = "-it's; exit 3";
 
     logs::capture_logs();
-    let server = PrivateServer::builder().tcp().password("hunter2");
-    let server = server.start().unwrap();
+    let server = PrivateServer::builder()
+        .tcp()
+        .password("hunter2")
+        .start()
+        .unwrap();
     let address = format!("127.0.0.1:{}", server.port());
     for (index, base) in [
         Settings::default().url(server.tcp_url()),

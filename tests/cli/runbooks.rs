@@ -36,10 +36,16 @@ const SCENARIOS: &[(&str, Scenario)] = &[
 /// The placeholder cluster URL in the runbooks.
 const NODES: &str = "redis://10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000";
 
-/// The commands of one code block, each with a flag that records whether it ran.
+/// One command of a runbook.
+struct Line {
+    text: String,
+    has_run: bool,
+}
+
+/// The commands of one code block.
 struct Runbook {
     title: String,
-    lines: Vec<(String, bool)>,
+    lines: Vec<Line>,
     /// Placeholders other than the server URL, with their replacements.
     names: Vec<(&'static str, String)>,
 }
@@ -49,10 +55,10 @@ impl Runbook {
     /// confirmation.
     #[track_caller]
     fn run(&mut self, server: &PrivateServer, n: usize) -> (CliOutput, bool) {
-        let (line, ran) = &mut self.lines[n];
-        *ran = true;
+        self.lines[n].has_run = true;
+
         let url = server.url();
-        let mut line = line.replace(URL, &url);
+        let mut line = self.lines[n].text.replace(URL, &url);
         for (name, replacement) in &self.names {
             line = line.replace(name, replacement);
         }
@@ -110,7 +116,7 @@ impl Runbook {
     #[track_caller]
     fn preview_and_apply(&mut self, server: &PrivateServer, n: usize, flags: &str) {
         assert!(n > 0 && self.run_unconfirmed(server, n, 0).contains("Dry run"));
-        self.lines[n].0 = self.lines[n].0.replace("--dry-run", flags);
+        self.lines[n].text = self.lines[n].text.replace("--dry-run", flags);
         self.run_confirmed(server, n);
     }
 }
@@ -142,7 +148,10 @@ fn runbooks() -> Vec<Runbook> {
                 .iter()
                 .any(|flag| line.contains(flag));
             assert!(!is_harmful, "not safe to paste: {line}");
-            all.last_mut().unwrap().lines.push((line.to_owned(), false));
+            all.last_mut().unwrap().lines.push(Line {
+                text: line.to_owned(),
+                has_run: false,
+            });
         }
     }
 
@@ -154,7 +163,7 @@ fn runbook_commands_work_as_documented() {
     assert!(section().contains(&format!("`export {VARIABLE}={URL}`")));
     let mut all = runbooks();
     let titles: Vec<_> = all.iter().map(|r| &*r.title).collect();
-    let covered: Vec<_> = SCENARIOS.iter().map(|p| p.0).collect();
+    let covered: Vec<_> = SCENARIOS.iter().map(|(title, _)| *title).collect();
     assert_eq!(titles, covered, "every runbook needs a test scenario");
 
     for (runbook, (title, scenario)) in all.iter_mut().zip(SCENARIOS) {
@@ -162,7 +171,7 @@ fn runbook_commands_work_as_documented() {
         let needs_cli = runbook
             .lines
             .iter()
-            .any(|(l, _)| l.starts_with("redis-cli"));
+            .any(|line| line.text.starts_with("redis-cli"));
         if needs_cli && Command::new("redis-cli").arg("--version").output().is_err() {
             assert!(
                 std::env::var("CI").as_deref() != Ok("true"),
@@ -173,8 +182,8 @@ fn runbook_commands_work_as_documented() {
         }
 
         scenario(runbook);
-        for (line, ran) in &runbook.lines {
-            assert!(ran, "{title}: command was not run: {line:?}");
+        for Line { text, has_run } in &runbook.lines {
+            assert!(has_run, "{title}: command was not run: {text:?}");
         }
     }
 }
@@ -327,7 +336,7 @@ fn pause(runbook: &mut Runbook) {
     let (server, streams) = orders(1);
     let (_consumer, handled) = consume(&streams, "billing");
     runbook.run_unconfirmed(&server, 0, 0);
-    let resume = runbook.lines[2].0.replace("streamlane", "");
+    let resume = runbook.lines[2].text.replace("streamlane", "");
     let is_paused = |text: String| text.contains("0  paused") && text.contains(&resume);
     assert!(eventually(TIMEOUT, || is_paused(
         runbook.run_unconfirmed(&server, 1, 0)
@@ -439,12 +448,13 @@ fn stuck(runbook: &mut Runbook) {
         consumer.partitions()
     );
 
-    let skip = runbook.lines[2].0.replace("streamlane", "");
-    assert!(eventually(TIMEOUT, || runbook
-        .run(&server, 0)
-        .0
-        .out
-        .contains(&skip)));
+    let skip = runbook.lines[2].text.replace("streamlane", "");
+    let suggests_skip = || {
+        let (output, _) = runbook.run(&server, 0);
+        output.out.contains(&skip)
+    };
+    assert!(eventually(TIMEOUT, suggests_skip));
+
     let status = runbook.run_unconfirmed(&server, 0, 1);
     assert!(
         status.contains("message 1726000000005-0: no such customer"),
@@ -545,8 +555,10 @@ fn dead_letters(runbook: &mut Runbook) {
     drop(consumer);
 
     // Recreate the dead letters with the IDs that the runbook uses.
-    let stored = ids(&server, LETTERS).into_iter();
-    let stored: Vec<_> = stored.map(|id| fields(&server, LETTERS, &id)).collect();
+    let stored: Vec<_> = ids(&server, LETTERS)
+        .into_iter()
+        .map(|id| fields(&server, LETTERS, &id))
+        .collect();
     query(&server, &format!("DEL {LETTERS}"));
 
     let names = ["1726000000000-0", "1726000000001-0"];

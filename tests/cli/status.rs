@@ -27,8 +27,12 @@ fn states(lines: &[Value]) -> Vec<&str> {
 }
 
 fn causes(line: &Value) -> Vec<&str> {
-    let problems = line["problems"].as_array().unwrap().iter();
-    problems.map(|p| p["cause"].as_str().unwrap()).collect()
+    line["problems"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|p| p["cause"].as_str().unwrap())
+        .collect()
 }
 
 #[test]

@@ -64,8 +64,8 @@ fn tail_applies_range_and_filters_without_writing() {
     assert_eq!(tail(&["--from", "start", "-n", "7"]).len(), 7);
     let nowhere = run(&server, &["tail", "read", "--partition", "2"]);
     assert!(nowhere.stderr(1).contains("no partition 2"));
-    let key = ids(&server, "re:s:{read}:0")[3].clone();
-    let rest = tail(&["--from", &key, "--partition", "0"]);
+    let fourth_id = ids(&server, "re:s:{read}:0")[3].clone();
+    let rest = tail(&["--from", &fourth_id, "--partition", "0"]);
     assert_eq!(ids_of(&rest), ids(&server, "re:s:{read}:0")[4..]);
 
     // Filter by type, header and key.

@@ -11,6 +11,7 @@ fn stored_names_and_fields_cannot_control_the_terminal() {
     let owner = format!("{HOSTILE}#0123abcd");
     let header = format!("1:h{}:{HOSTILE}", HOSTILE.len());
     let id = "9999999999999-0";
+
     for command in [
         &["ZADD", "re:topics", "0", HOSTILE][..],
         &["HSET", "re:m:{lost}", "partitioner", HOSTILE],

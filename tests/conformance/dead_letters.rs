@@ -97,8 +97,8 @@ pub fn replayed_message_restarts_its_attempts_and_keeps_its_first_id(mode: Mode)
 fn replay_while_stopped(case: &Case, messages: &[(u32, &str)]) -> Vec<StreamId> {
     let ids = messages
         .iter()
-        .map(|(p, body)| case.publish(*p, &[body])[0]);
-    let ids = ids.collect();
+        .map(|(p, body)| case.publish(*p, &[body])[0])
+        .collect();
     let dead = |_: &Message<'_>| Err(LedgerDown).or_dead_letter();
     assert_eq!(case.consume(|b| b, dead), messages.len());
     let admin = dead_letter_admin(&case.streams, &case.topic);
@@ -236,19 +236,21 @@ pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
 
         let handler = move |m: &Message<'_>| {
             let _ = released.lock().recv();
-            (m.body() == b"ok")
-                .then_some(())
-                .ok_or(LedgerDown)
-                .or_dead_letter()
+            if m.body() == b"ok" {
+                return Ok(());
+            }
+            Err(LedgerDown).or_dead_letter()
         };
         let instance = case.start_as("a", |b| b, handler).unwrap();
         wait_until("the call", || !case.attempts(body).is_empty());
 
         let skip = case.streams.admin().skip(&case.topic, "c", 1, id);
-        let caller = caller_waits.then(|| std::thread::spawn(move || skip.apply().unwrap()));
-        if !caller_waits {
+        let caller = if caller_waits {
+            Some(std::thread::spawn(move || skip.apply().unwrap()))
+        } else {
             case.redis(&format!("HSET {key} skip:1:{id} 1"));
-        }
+            None
+        };
 
         let is_stored = || case.redis(&format!("HEXISTS {key} skip:1:{id}")).int() == Some(1);
         wait_until("the request", is_stored);

@@ -135,7 +135,7 @@ pub fn replays_that_fail_again_cost_no_wait(mode: Mode) {
 /// At 10 s for each message, the failing key takes minutes.
 #[test]
 fn other_keys_pass_a_key_that_keeps_failing() {
-    let case = Case::new(Mode::named("keyed"), 1);
+    let case = Case::new(Mode::KEYED, 1);
     case.publish(0, &["fail"; 50]);
     let _instance = case.start(|b| b.slow_down(SOON));
     case.calls.wait_for(10);
@@ -289,7 +289,7 @@ pub fn hung_call_is_reported_and_only_a_pool_ignores_its_result(mode: Mode) {
 
 #[test]
 fn liveness_fails_while_a_pool_has_too_many_abandoned_calls() {
-    let case = Case::new(Mode::named("pool"), 1);
+    let case = Case::new(Mode::POOL, 1);
     let is_released = Switch::default();
     publish_with_own_keys(&case, 30);
     let handler = {
@@ -316,7 +316,7 @@ fn liveness_fails_while_a_pool_has_too_many_abandoned_calls() {
 
 #[test]
 fn abandoned_batch_fails_only_the_message_that_hangs() {
-    let case = Case::new(Mode::named("pool_batch"), 1);
+    let case = Case::new(Mode::POOL_BATCH, 1);
     case.publish(0, &["a", "hold", "b"]);
     let configure = |b: ConsumerBuilder| b.retries(0).handler_timeout(SECOND);
     case.expect(configure, &[Processed, DeadLettered, Processed]);

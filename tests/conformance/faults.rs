@@ -81,8 +81,10 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
         let settings = Settings::default().url(url).instance_name("a");
         let streams = Streams::open(settings).unwrap();
         let start = |mode: Mode, topic| {
-            let builder = mode.configure(streams.consumer(topic));
-            let builder = builder.on_error(OnError::DeadLetter).retries(0);
+            let builder = mode
+                .configure(streams.consumer(topic))
+                .on_error(OnError::DeadLetter)
+                .retries(0);
             let handler = |m: &Message<'_>| {
                 if m.body() == b"poison" {
                     thread::sleep(ms(60));
@@ -94,8 +96,11 @@ pub fn only_the_message_that_crashes_the_process_fails(mode: Mode) {
             Instance::start(mode, streams.clone(), builder, handler).unwrap()
         };
 
-        let instances = [start(Mode::named("ordered"), OTHER), start(mode, topic)];
-        return instances.iter().for_each(|i| drop(i.finish()));
+        let instances = [start(Mode::ORDERED, OTHER), start(mode, topic)];
+        for instance in &instances {
+            instance.finish();
+        }
+        return;
     }
 
     let case = Case::new(mode, 2);
@@ -122,8 +127,11 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
     if let Ok(job) = env::var(CHILD) {
         let (url, topic) = job.split_once(' ').unwrap();
         let streams = Streams::open(Settings::default().url(url)).unwrap();
-        let builder = mode.configure(streams.consumer(topic)).lease_ttl(HOUR);
-        let builder = builder.commit_interval(NEVER).shutdown_timeout(2 * SECOND);
+        let builder = mode
+            .configure(streams.consumer(topic))
+            .lease_ttl(HOUR)
+            .commit_interval(NEVER)
+            .shutdown_timeout(2 * SECOND);
         let calls = Seen::default();
         let record = calls.clone();
 
@@ -140,6 +148,7 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
         let _ = streams.stop();
         process::exit(0);
     }
+
     let case = Case::new(mode, 1);
 
     // Workers also process the messages after the hung one.
@@ -229,7 +238,11 @@ pub fn only_the_owner_calls_the_handler_one_call_at_a_time(mode: Mode) {
         case.start_as(pod, configure, handler).unwrap()
     };
 
-    let publish = || (0..4).for_each(|p| drop(case.publish(p, &["later 1"; 10])));
+    let publish = || {
+        for partition in 0..4 {
+            case.publish(partition, &["later 1"; 10]);
+        }
+    };
     let a = start("a");
     publish();
     let b = start("b");

@@ -184,7 +184,9 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
 
     // Repeated stops share one timeout.
     assert_prompt("stop", || {
-        (0..30).for_each(|_| instance.streams.stop().unwrap());
+        for _ in 0..30 {
+            instance.streams.stop().unwrap();
+        }
     });
 
     case.only_line(&[

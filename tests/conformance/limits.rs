@@ -108,8 +108,12 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
     let mut case = Case::new(mode, 1);
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
     let configure = |b: ConsumerBuilder| {
-        let b = b.rate_limit(1, HOUR).degraded_stalled(SECOND);
-        let b = b.max_deliveries(3).batch_size(1).lease_renew(SHORT);
+        let b = b
+            .rate_limit(1, HOUR)
+            .degraded_stalled(SECOND)
+            .max_deliveries(3)
+            .batch_size(1)
+            .lease_renew(SHORT);
         if mode.is_queue() {
             b.claim_idle(SECOND)
         } else {

@@ -71,7 +71,7 @@ macro_rules! exceptions {
             ($d module:ident::$d row:ident $d mode:ident []) => {
                 #[test]
                 fn $d mode() {
-                    crate::$d module::$d row(crate::support::Mode::named(stringify!($d mode)));
+                    crate::$d module::$d row(crate::support::mode!($d mode));
                 }
             };
         }
@@ -286,7 +286,7 @@ mod live {
         ($($module:ident::$row:ident;)+) => {$(
             #[test]
             fn $row() {
-                $module::$row(Mode::named("live"));
+                $module::$row(Mode::LIVE);
             }
         )+};
     }

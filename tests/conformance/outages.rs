@@ -17,7 +17,10 @@ fn check_recovery(mode: Mode, fault: &str, fix: &str) {
     for at_start in [false, true] {
         let case = Case::new(mode, 1);
         let start = || case.start(|b| b.max_deliveries(1));
-        let earlier = Some(start()).filter(|_| !at_start);
+        let mut earlier = Some(start());
+        if at_start {
+            earlier = None; // Stops the instance.
+        }
         if let Some(instance) = &earlier {
             instance.wait_for_all(LaneState::Running);
             instance.with(Consumer::pause);
@@ -155,8 +158,12 @@ pub fn closed_connections_repeat_no_message(mode: Mode) {
 pub fn backlog_is_handled_on_a_full_server(mode: Mode) {
     for history in ["new", "restarted", "running"] {
         let case = Case::new(mode, 1);
-        let earlier = Some(case.start(|b| b.name(if history == "new" { "other" } else { "c" })));
-        let earlier = earlier.filter(|_| history == "running");
+        let name = if history == "new" { "other" } else { "c" };
+        let mut earlier = Some(case.start(|b| b.name(name)));
+        if history != "running" {
+            earlier = None; // Stops the instance.
+        }
+
         case.redis("CONFIG SET maxmemory 1");
         for n in 0..40 {
             case.append(0, &format!("b {n} t T"));

@@ -194,7 +194,10 @@ pub fn redis_events_defaults_block_under_every_policy(mode: Mode) {
         let failures = if mode.is_double { delays.len() } else { 1 };
         let body = format!("block {failures}");
         case.publish(0, &[&body]);
-        let configure = |b| policy.into_iter().fold(b, ConsumerBuilder::on_error);
+        let configure = |b: ConsumerBuilder| match policy {
+            Some(policy) => b.on_error(policy),
+            None => b,
+        };
         case.expect(configure, &[Processed]);
         case.assert_retry_delays(&body, &delays[..failures]);
     }
@@ -411,13 +414,19 @@ pub fn fail_policy_stops_all_consumers_and_wait_returns_the_error(mode: Mode) {
     let case = Case::new(mode, 1);
     let ids = case.publish(0, &["hold"]);
     let instance = case.start(|b| b.on_error(OnError::Fail));
-    let other = instance.streams.consumer(unique_topic()).name("c");
-    let other = other.handler(|_| Ok(())).start().unwrap();
+    let other = instance
+        .streams
+        .consumer(unique_topic())
+        .name("c")
+        .handler(|_| Ok(()))
+        .start()
+        .unwrap();
     case.gate.open();
     case.processed.wait_for(1);
 
     let id = case.publish(0, &["fail"])[0].to_string();
-    let [e, again] = [(); 2].map(|()| instance.streams.wait().unwrap_err());
+    let e = instance.streams.wait().unwrap_err();
+    let again = instance.streams.wait().unwrap_err();
     assert_eq!(
         (e.kind(), e.to_string()),
         (ErrorKind::Handler, again.to_string())
@@ -483,7 +492,8 @@ pub fn panic_affects_only_its_message(mode: Mode) {
                 Ok(())
             },
         );
-        return assert_eq!((case.attempts("a"), dead_letters), (vec![1, 1], 0));
+        assert_eq!((case.attempts("a"), dead_letters), (vec![1, 1], 0));
+        return;
     }
 
     case.publish(0, &["a", "panic", "b"]);

@@ -101,7 +101,8 @@ fn environment_overrides_the_file() {
             .envs(VARIABLES)
             .output();
         let report = String::from_utf8(output.unwrap().stdout).unwrap();
-        return assert!(report.contains("ok. 1 passed"), "{report}");
+        assert!(report.contains("ok. 1 passed"), "{report}");
+        return;
     }
 
     for load in [with_config as Load, with_figment] {

@@ -1,4 +1,5 @@
-//! Checks the guide against the library: log events, the names of settings, and the page for other languages.
+//! Checks the guide against the library: log events, the names of settings, the architecture page, the tutorial and
+//! the page for other languages.
 
 use std::{
     collections::BTreeSet,
@@ -11,6 +12,7 @@ use std::{
 
 use streamlane::{Record, Settings, Streams, config::TopicSettings, testing::PrivateServer};
 
+const ARCHITECTURE: &str = include_str!("../../src/docs/architecture.md");
 const LOG_EVENTS: &str = include_str!("../../src/docs/log-events.md");
 const OTHER_LANGUAGES: &str = include_str!("../../src/docs/other-languages.md");
 
@@ -159,6 +161,68 @@ fn only_the_importer_has_the_setting_names_of_redis_events() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
+/// Returns the inline code of a Markdown page.
+fn code_spans(page: &str) -> impl Iterator<Item = &str> {
+    let prose = page.split("```").step_by(2);
+    prose.flat_map(|text| text.split('`').skip(1).step_by(2))
+}
+
+#[test]
+fn architecture_page_names_only_existing_files() {
+    let files = [sources("rs"), sources("lua")].concat();
+    let mentioned: Vec<_> = code_spans(ARCHITECTURE)
+        .filter(|span| span.contains(['/', '.']) && !span.contains("::"))
+        .collect();
+    assert!(mentioned.len() > 50, "{mentioned:?}");
+
+    for name in mentioned {
+        // The page omits leading folders.
+        let is_in_src = files
+            .iter()
+            .flat_map(|(path, _)| path.ancestors())
+            .any(|path| path.ends_with(name));
+        assert!(
+            is_in_src || Path::new(name).exists(),
+            "{name} does not exist"
+        );
+    }
+}
+
+/// Returns whether an `impl` or `trait` block for `owner` declares `method`. Relies on rustfmt's indentation.
+fn declares_method(code: &str, owner: &str, method: &str) -> bool {
+    let mut is_in_block = false;
+    for line in code.lines() {
+        let words: Vec<_> = line
+            .split(|c: char| !c.is_alphanumeric() && c != '_')
+            .collect();
+        if line.starts_with("impl") || (line.starts_with("pub") && words.contains(&"trait")) {
+            is_in_block = words.contains(&owner);
+        } else if line == "}" {
+            is_in_block = false;
+        } else if is_in_block && words.windows(2).any(|pair| pair == ["fn", method]) {
+            return true;
+        }
+    }
+    false
+}
+
+#[test]
+fn architecture_page_names_only_existing_methods() {
+    let files = sources("rs");
+    let mentioned: Vec<_> = code_spans(ARCHITECTURE)
+        .filter(|span| span.starts_with(char::is_uppercase))
+        .filter_map(|span| span.split_once("::"))
+        .collect();
+    assert!(mentioned.len() > 15, "{mentioned:?}");
+
+    for (owner, method) in mentioned {
+        let exists = files
+            .iter()
+            .any(|(_, code)| code.contains(owner) && declares_method(code, owner, method));
+        assert!(exists, "{owner}::{method} does not exist");
+    }
+}
+
 /// Copies `requests` to `replies`. It fails on one message and starts again, so it must repeat that message.
 const PYTHON_ECHO: &str = r#"
 import sys
@@ -177,13 +241,24 @@ except KeyError:
     consume("requests", "echo", echo)
 "#;
 
-/// Returns the key, hash and partition of each test vector in the guide.
-fn partition_vectors() -> Vec<(&'static str, u64, u32)> {
+struct PartitionVector {
+    key: &'static str,
+    hash: u64,
+    partition: u32,
+}
+
+/// Returns the test vectors in the guide.
+fn partition_vectors() -> Vec<PartitionVector> {
     let row = |line: &'static str| {
         let mut cells = line.split('|').map(|cell| cell.trim().trim_matches('`'));
         let key = cells.nth(1)?;
         let hash = u64::from_str_radix(cells.next()?, 16).ok()?;
-        Some((key, hash, cells.next()?.parse().ok()?))
+        let partition = cells.next()?.parse().ok()?;
+        Some(PartitionVector {
+            key,
+            hash,
+            partition,
+        })
     };
     OTHER_LANGUAGES.lines().filter_map(row).collect()
 }
@@ -208,8 +283,8 @@ fn python() -> Option<&'static str> {
 fn vectors_and_python_client_of_the_guide_match_the_library() {
     let server = PrivateServer::start().unwrap();
     let topic = || TopicSettings::default().partitions(12);
-    let settings = Settings::default().url(server.url());
-    let settings = settings
+    let settings = Settings::default()
+        .url(server.url())
         .with_topic("requests", topic())
         .with_topic("replies", topic());
     let streams = Streams::open(settings).unwrap();
@@ -231,7 +306,12 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
     assert_eq!(vectors.len(), 5);
 
     let publisher = streams.publisher("requests").unwrap();
-    for &(key, hash, partition) in &vectors {
+    for &PartitionVector {
+        key,
+        hash,
+        partition,
+    } in &vectors
+    {
         assert_eq!(xxhash_rust::xxh3::xxh3_64(key.as_bytes()), hash, "{key}");
         let record = Record::new("Echo", vec![0, 255]).key(key);
         publisher
@@ -243,7 +323,8 @@ fn vectors_and_python_client_of_the_guide_match_the_library() {
     }
 
     let Some(python) = python() else {
-        return eprintln!("SKIPPED: python3 with redis and xxhash is not installed");
+        eprintln!("SKIPPED: python3 with redis and xxhash is not installed");
+        return;
     };
 
     let client = OTHER_LANGUAGES.split("```python").nth(1).unwrap();

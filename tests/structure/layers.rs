@@ -58,6 +58,21 @@ fn modules_import_only_lower_layers() {
 }
 
 #[test]
+fn architecture_page_lists_the_layers_in_order() {
+    let page = include_str!("../../src/docs/architecture.md");
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with("Module map"))
+        .unwrap();
+    let mut modules: Vec<_> = section
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+        .collect();
+    modules.extend(["guide", "__private"]);
+    assert_eq!(modules, LAYERS);
+}
+
+#[test]
 fn sibling_modules_have_no_import_cycles() {
     assert_none(&check_all_crates(cyclic_imports));
 }

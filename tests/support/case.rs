@@ -82,7 +82,8 @@ pub const LATER: Duration = ms(50);
 fn obey(gate: &HandlerGate, m: &Message<'_>) -> HandlerResult {
     let body = body_text(m);
     let mut words = body.split(' ');
-    let [word, failures] = [(); 2].map(|()| words.next().unwrap_or_default());
+    let word = words.next().unwrap_or_default();
+    let failures = words.next().unwrap_or_default();
     match word {
         _ if failures.parse().is_ok_and(|n| m.attempt() > n) => Ok(()),
         "fail" => Err(LedgerDown)?,
@@ -116,8 +117,9 @@ impl Case {
 
         let server = server();
         let topic = unique_topic();
-        let settings = Settings::default().url(server.url());
-        let settings = settings.with_topic(&topic, of_topic.clone());
+        let settings = Settings::default()
+            .url(server.url())
+            .with_topic(&topic, of_topic.clone());
         let streams = Streams::open(settings.clone()).unwrap();
         streams.admin().create(&topic, of_topic).unwrap();
 
@@ -138,10 +140,11 @@ impl Case {
 
     /// Publishes one message for each body, with the body as its type.
     pub fn publish(&self, partition: u32, bodies: &[impl AsRef<str>]) -> Vec<StreamId> {
-        let records = bodies
+        let records: Vec<_> = bodies
             .iter()
-            .map(|body| Record::new(body.as_ref(), body.as_ref()));
-        let records: Vec<_> = records.map(|r| r.key("k").partition(partition)).collect();
+            .map(|body| Record::new(body.as_ref(), body.as_ref()))
+            .map(|r| r.key("k").partition(partition))
+            .collect();
         if !self.mode.is_packed {
             return records.iter().map(|record| self.send(record)).collect();
         }
@@ -198,8 +201,8 @@ impl Case {
             local id = math.max(ms, redis.call('TIME')[1] * 1000) .. '-' .. offset + 1
             return redis.call('XADD', KEYS[1], id, 'packed', 1, 'messages', block)";
 
-        let message = TestMessage::from_fields(fields.chunks(2).map(|pair| (pair[0], pair[1])));
-        let message = message.with_partition(partition);
+        let message = TestMessage::from_fields(fields.chunks(2).map(|pair| (pair[0], pair[1])))
+            .with_partition(partition);
         if self.mode.is_retry || self.mode.is_double {
             return self.add(message);
         }
@@ -293,7 +296,9 @@ impl Case {
         move |m| {
             let call = Call::new(&pod, m);
             calls.push(call.clone());
-            handler(m).map(|()| processed.push(call))
+            handler(m)?;
+            processed.push(call);
+            Ok(())
         }
     }
 
@@ -311,10 +316,13 @@ impl Case {
 
         let mut consumer =
             TestConsumer::with_settings(&self.settings, &self.topic, configure).unwrap();
-        let reports = consumer.deliver_all(&self.published.all()).into_iter();
-        let reports = reports.inspect(|report| self.reports.push(report.clone()));
+        let reports = consumer.deliver_all(&self.published.all());
+        for report in &reports {
+            self.reports.push(report.clone());
+        }
 
         reports
+            .iter()
             .filter(|r| r.disposition == Disposition::DeadLettered)
             .count()
     }
@@ -359,7 +367,7 @@ impl Case {
             return reports.iter().map(|r| r.errors.len() as u64).sum();
         }
 
-        let with = |wanted: &[Disposition]| {
+        let ids_with = |wanted: &[Disposition]| {
             let matching = published
                 .iter()
                 .zip(expected)
@@ -372,10 +380,11 @@ impl Case {
         };
 
         let instance = self.start(configure);
-        let counts = [Processed, Filtered, Skipped, DeadLettered].map(|d| with(&[d]).len() as u64);
+        let counts =
+            [Processed, Filtered, Skipped, DeadLettered].map(|d| ids_with(&[d]).len() as u64);
         let counters = || {
-            let lanes = instance.streams.partitions();
-            let lanes = lanes
+            let partitions = instance.streams.partitions();
+            let lanes = partitions
                 .iter()
                 .map(|p| [p.handled, p.filtered, p.skipped, p.dead_lettered]);
             lanes.fold([0; 4], |sum, lane| {
@@ -389,7 +398,7 @@ impl Case {
             (&[Blocked][..], LaneState::Blocked),
             (&[PartitionStopped, ConsumerFailed], LaneState::Stopped),
         ] {
-            for (_, id) in with(wanted) {
+            for (_, id) in ids_with(wanted) {
                 wait_until(&format!("a lane to be {state:?} at {id}"), || {
                     let mut lanes = instance.streams.partitions().into_iter();
                     lanes.any(|p| p.state == state && p.reason.contains(&id.to_string()))
@@ -401,34 +410,43 @@ impl Case {
         assert!(report.uncommitted.is_empty() && report.still_running.is_empty());
         assert_eq!(counters(), counts);
         let ids = |calls: Vec<Call>| sorted(calls.iter().map(|c| (c.partition, c.id)).collect());
-        assert_eq!(ids(self.processed.all()), with(&[Processed]));
+        assert_eq!(ids(self.processed.all()), ids_with(&[Processed]));
 
         if self.mode.is_transactional {
-            let counts = self.redis("HGETALL re:{effects}:state:counts");
-            let counts = counts.items().chunks(2);
-            let counts = counts.map(|pair| format!("{} {}", pair[0].text(), pair[1].text()));
-            let once = with(&[Processed]).into_iter();
-            let once = once.map(|(partition, id)| format!("{partition} {id} 1"));
-            assert_eq!(sorted(counts.collect()), sorted(once.collect()));
+            self.assert_one_effect_each(&ids_with(&[Processed]));
         }
 
         let letters = self
             .dead_letters()
             .into_iter()
             .map(|l| (l.partition, l.first_id));
-        assert_eq!(sorted(letters.collect()), with(&[DeadLettered]));
+        assert_eq!(sorted(letters.collect()), ids_with(&[DeadLettered]));
 
-        let unprocessed = with(&[Blocked, PartitionStopped, ConsumerFailed, Pending]);
+        let unprocessed = ids_with(&[Blocked, PartitionStopped, ConsumerFailed, Pending]);
         let mut redelivered = ids(self.restart());
 
         // A position cannot be between a filtered message and an unprocessed one.
-        redelivered.retain(|id| unprocessed.is_empty() || !with(&[Filtered]).contains(id));
+        redelivered.retain(|id| unprocessed.is_empty() || !ids_with(&[Filtered]).contains(id));
         if self.mode.is_keyed() {
             let is_held = |id: &(u32, _)| unprocessed.iter().any(|u| u.0 == id.0 && u < id);
             redelivered.retain(|id| unprocessed.contains(id) || !is_held(id));
         }
         assert_eq!(redelivered, unprocessed);
         instance.total(|p| p.failures)
+    }
+
+    /// Asserts that the transactional handler took effect once for each partition and ID, and for no others.
+    #[track_caller]
+    fn assert_one_effect_each(&self, processed: &[(u32, StreamId)]) {
+        let reply = self.redis("HGETALL re:{effects}:state:counts");
+        let counts = reply
+            .items()
+            .chunks(2)
+            .map(|pair| format!("{} {}", pair[0].text(), pair[1].text()));
+        let once = processed
+            .iter()
+            .map(|(partition, id)| format!("{partition} {id} 1"));
+        assert_eq!(sorted(counts.collect()), sorted(once.collect()));
     }
 
     /// Processes the backlog with a new instance, and returns its calls. They all succeed, and are not added to
@@ -439,7 +457,7 @@ impl Case {
         // A batch handler also receives malformed entries.
         let mode = Mode {
             delivery: self.mode.delivery,
-            ..Mode::named("batch")
+            ..Mode::BATCH
         };
         let builder = if self.mode.is_live {
             streams
@@ -474,12 +492,12 @@ impl Case {
     /// Asserts that the retries of the message with this body waited at least this long.
     #[track_caller]
     pub fn assert_retry_delays(&self, body: &str, minimums: &[Duration]) {
-        let calls = self
+        let calls: Vec<_> = self
             .calls
             .all()
             .into_iter()
-            .filter(|call| call.body == body);
-        let calls: Vec<_> = calls.collect();
+            .filter(|call| call.body == body)
+            .collect();
 
         // Redis measures the delay in whole milliseconds.
         let mut delays = calls
@@ -529,17 +547,16 @@ pub fn retrying_policies(mode: Mode) -> impl Iterator<Item = OnError> {
 
 /// Selects one of the [`retrying_policies`], with short delays.
 pub fn retrying(policy: OnError, retries: u32) -> impl Fn(ConsumerBuilder) -> ConsumerBuilder {
-    move |builder| match policy {
-        OnError::Retry => builder
-            .on_error(OnError::Retry)
+    let policy = match policy {
+        OnError::Retry => OnError::Retry,
+        _ => OnError::DeadLetter,
+    };
+    move |builder| {
+        builder
+            .on_error(policy)
             .retries(retries)
             .retry_backoff(ms(1))
-            .retry_backoff_max(ms(1)),
-        _ => builder
-            .on_error(OnError::DeadLetter)
-            .retries(retries)
-            .retry_backoff(ms(1))
-            .retry_backoff_max(ms(1)),
+            .retry_backoff_max(ms(1))
     }
 }
 

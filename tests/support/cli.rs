@@ -214,13 +214,16 @@ impl Terminal {
         };
         tcsetwinsize(&controller, size).unwrap();
         let name = ptsname(&controller, Vec::new()).unwrap();
-        let mut options = File::options();
 
         // Do not make it the controlling terminal of the test process.
-        let options = options.custom_flags(OFlags::NOCTTY.bits().cast_signed());
-        let device = options.read(true).write(true);
+        let device = File::options()
+            .custom_flags(OFlags::NOCTTY.bits().cast_signed())
+            .read(true)
+            .write(true)
+            .open(name.to_str().unwrap())
+            .unwrap();
         Self {
-            device: device.open(name.to_str().unwrap()).unwrap(),
+            device,
             controller: File::from(controller),
         }
     }
@@ -262,9 +265,10 @@ pub(crate) fn dead_letter_all(streams: &Streams, server: &PrivateServer, message
         .name("billing")
         .on_error(OnError::DeadLetter)
         .slow_down(Duration::ZERO)
-        .retries(0);
-    let consumer = consumer.messages(|_| |_: &Message<'_>| Err("no such\taccount".into()));
-    let consumer = consumer.start().unwrap();
+        .retries(0)
+        .messages(|_| |_: &Message<'_>| Err("no such\taccount".into()))
+        .start()
+        .unwrap();
     let all_stored = || number(server, &format!("XLEN {DEAD_LETTERS}")) == i64::from(messages);
     assert!(eventually(TIMEOUT, all_stored));
     drop(consumer);

@@ -39,12 +39,15 @@ pub fn publish_during(cluster: &PrivateCluster, disturb: impl FnOnce()) {
 
 /// Like [`publish_during`], with the given client.
 pub fn publish_with(streams: &Streams, disturb: impl FnOnce()) {
-    let [ordered, shared] = [Seen::default(), Seen::default()];
-    let billing = recording(streams.consumer("orders").name("billing"), &ordered);
-    let billing = billing.start().unwrap();
+    let ordered = Seen::default();
+    let shared = Seen::default();
+    let billing = recording(streams.consumer("orders").name("billing"), &ordered)
+        .start()
+        .unwrap();
     let queue = streams.consumer("orders").name("queue");
-    let queue = recording(queue.delivery(Delivery::WorkQueue), &shared);
-    let queue = queue.start().unwrap();
+    let queue = recording(queue.delivery(Delivery::WorkQueue), &shared)
+        .start()
+        .unwrap();
     let stop = AtomicBool::new(false);
     let apis = publish_apis(streams, "orders").len();
 
@@ -97,7 +100,7 @@ pub fn single_node_cluster() -> PrivateServer {
     single_node_cluster_with(&[])
 }
 
-/// Like `cluster_of_one`, with extra configuration lines.
+/// Like [`single_node_cluster`], with extra configuration lines.
 pub fn single_node_cluster_with(lines: &[&str]) -> PrivateServer {
     let builder = PrivateServer::builder().tcp().config("cluster-enabled yes");
     let builder = lines.iter().fold(builder, |b, line| b.config(*line));

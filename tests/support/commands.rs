@@ -62,8 +62,10 @@ pub fn entries(server: &PrivateServer, topic: &str, partition: u32) -> Vec<(Stri
 }
 
 pub fn stored_bodies(server: &PrivateServer, topic: &str, partition: u32) -> Vec<String> {
-    let all = entries(server, topic, partition).into_iter();
-    all.map(|(_, fields)| fields[1].clone()).collect()
+    entries(server, topic, partition)
+        .into_iter()
+        .map(|(_, fields)| fields[1].clone())
+        .collect()
 }
 
 /// How many messages of a stream are pending in group `c`.

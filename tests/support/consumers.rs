@@ -20,8 +20,11 @@ pub fn worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
 
 /// Returns a builder for a leased queue member of group `c`.
 pub fn leased_worker(streams: &Streams, topic: &str) -> ConsumerBuilder {
-    let builder = streams.consumer(topic).name("c");
-    let builder = builder.delivery(Delivery::LeasedQueue).block_timeout(SHORT);
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .delivery(Delivery::LeasedQueue)
+        .block_timeout(SHORT);
     builder.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT)
 }
 
@@ -34,8 +37,9 @@ pub fn idle_consumer(server: &PrivateServer, topic: &str) -> (Streams, Consumer,
     let consumer = recording(
         streams.consumer(topic).name("c").block_timeout(LONG_BLOCK),
         &seen,
-    );
-    let consumer = consumer.start().unwrap();
+    )
+    .start()
+    .unwrap();
     (streams, consumer, seen)
 }
 

@@ -31,8 +31,11 @@ pub fn wait_for_dead_letters(streams: &Streams, topic: &str, n: usize) -> Vec<De
 
 /// All dead letters of consumer `c`.
 pub fn read_dead_letters(streams: &Streams, topic: &str) -> Vec<DeadLetter> {
-    let page = streams.admin().dead_letters(topic, "c").page(None, 10_000);
-    let page = page.unwrap();
+    let page = streams
+        .admin()
+        .dead_letters(topic, "c")
+        .page(None, 10_000)
+        .unwrap();
     assert_eq!(page.next, None);
     page.items
 }

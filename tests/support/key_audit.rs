@@ -45,8 +45,13 @@ const KEY_PATTERNS: [(&str, Expiry); 15] = [
 #[track_caller]
 pub fn assert_only_documented_keys(server: &PrivateServer, topic: &str, consumers: &[&str]) {
     let int = |args: &[&str]| server.command(args).unwrap().int().unwrap();
-    let keys = server.command(&["KEYS", "*"]).unwrap();
-    let keys: Vec<_> = keys.items().iter().map(Reply::text).collect();
+    let keys: Vec<_> = server
+        .command(&["KEYS", "*"])
+        .unwrap()
+        .items()
+        .iter()
+        .map(Reply::text)
+        .collect();
     assert!(keys.len() > 3, "{keys:?}");
 
     for key in &keys {

@@ -44,8 +44,11 @@ impl Member {
 
 pub fn member_builder(url: &str, pod: &str, topic: &str) -> (Streams, ConsumerBuilder) {
     let streams = Streams::open(settings(url, topic, 8).instance_name(pod)).unwrap();
-    let builder = streams.consumer(topic).name("c");
-    let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .lease_ttl(TTL)
+        .lease_renew(RENEW);
     (
         streams,
         builder.commit_interval(ms(100)).block_timeout(ms(2000)),

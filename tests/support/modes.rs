@@ -30,7 +30,7 @@ macro_rules! in_modes {
     (@$_:ident $mode:ident, $test:expr) => {
         #[test]
         fn $mode() {
-            ($test)($crate::support::Mode::named(stringify!($mode)));
+            ($test)($crate::support::mode!($mode));
         }
     };
     ($name:ident: $($mode:ident),+) => {
@@ -45,6 +45,91 @@ macro_rules! in_modes {
 }
 #[allow(unused_imports)]
 pub(crate) use in_modes;
+
+/// Maps the name of a test to its [`Mode`], because a macro cannot change the case of an identifier.
+#[allow(unused_macros)]
+macro_rules! mode {
+    (batch) => {
+        $crate::support::Mode::BATCH
+    };
+    (batch_queue) => {
+        $crate::support::Mode::BATCH_QUEUE
+    };
+    (double) => {
+        $crate::support::Mode::DOUBLE
+    };
+    (double_keyed) => {
+        $crate::support::Mode::DOUBLE_KEYED
+    };
+    (double_leased_batch) => {
+        $crate::support::Mode::DOUBLE_LEASED_BATCH
+    };
+    (double_pool) => {
+        $crate::support::Mode::DOUBLE_POOL
+    };
+    (double_transactional) => {
+        $crate::support::Mode::DOUBLE_TRANSACTIONAL
+    };
+    (keyed) => {
+        $crate::support::Mode::KEYED
+    };
+    (leased_queue) => {
+        $crate::support::Mode::LEASED_QUEUE
+    };
+    (leased_retry_lane) => {
+        $crate::support::Mode::LEASED_RETRY_LANE
+    };
+    (ordered) => {
+        $crate::support::Mode::ORDERED
+    };
+    (ordered_batch) => {
+        $crate::support::Mode::BATCH
+    };
+    (packed) => {
+        $crate::support::Mode::PACKED
+    };
+    (packed_batch) => {
+        $crate::support::Mode::PACKED_BATCH
+    };
+    (packed_keyed) => {
+        $crate::support::Mode::PACKED_KEYED
+    };
+    (packed_live) => {
+        $crate::support::Mode::PACKED_LIVE
+    };
+    (packed_polling) => {
+        $crate::support::Mode::PACKED_POLLING
+    };
+    (packed_transactional) => {
+        $crate::support::Mode::PACKED_TRANSACTIONAL
+    };
+    (polling) => {
+        $crate::support::Mode::POLLING
+    };
+    (polling_queue) => {
+        $crate::support::Mode::POLLING_QUEUE
+    };
+    (pool) => {
+        $crate::support::Mode::POOL
+    };
+    (pool_retry_lane) => {
+        $crate::support::Mode::POOL_RETRY_LANE
+    };
+    (pool_timed) => {
+        $crate::support::Mode::POOL_TIMED
+    };
+    (retry_lane) => {
+        $crate::support::Mode::RETRY_LANE
+    };
+    (transactional) => {
+        $crate::support::Mode::TRANSACTIONAL
+    };
+    (work_queue) => {
+        $crate::support::Mode::WORK_QUEUE
+    };
+}
+#[allow(unused_imports)]
+pub(crate) use mode;
 
 /// A way to consume.
 #[derive(Clone, Copy, Debug)]
@@ -74,26 +159,135 @@ pub struct Mode {
 pub const WORKERS: u32 = 4;
 
 impl Mode {
-    /// Each word of the name selects one property.
-    pub fn named(name: &str) -> Self {
-        let has = |words: &[&str]| name.split('_').any(|word| words.contains(&word));
-        Self {
-            delivery: match () {
-                () if has(&["leased"]) => LeasedQueue,
-                () if has(&["queue", "pool", "retry"]) => WorkQueue,
-                () => Ordered,
-            },
-            has_pool: has(&["pool", "keyed"]),
-            has_batch_handler: has(&["batch"]),
-            is_transactional: has(&["transactional"]),
-            is_polled: has(&["polling"]),
-            is_retry: has(&["retry"]),
-            is_double: has(&["double"]),
-            is_live: has(&["live"]),
-            is_packed: has(&["packed"]),
-            has_timeout: has(&["timed"]),
-        }
-    }
+    pub const ORDERED: Self = Self {
+        delivery: Ordered,
+        has_pool: false,
+        has_batch_handler: false,
+        is_transactional: false,
+        is_polled: false,
+        is_retry: false,
+        is_double: false,
+        is_live: false,
+        is_packed: false,
+        has_timeout: false,
+    };
+    pub const LEASED_QUEUE: Self = Self {
+        delivery: LeasedQueue,
+        ..Self::ORDERED
+    };
+    pub const WORK_QUEUE: Self = Self {
+        delivery: WorkQueue,
+        ..Self::ORDERED
+    };
+    pub const BATCH: Self = Self {
+        has_batch_handler: true,
+        ..Self::ORDERED
+    };
+    pub const DOUBLE: Self = Self {
+        is_double: true,
+        ..Self::ORDERED
+    };
+    pub const KEYED: Self = Self {
+        has_pool: true,
+        ..Self::ORDERED
+    };
+    pub const LIVE: Self = Self {
+        is_live: true,
+        ..Self::ORDERED
+    };
+    pub const PACKED: Self = Self {
+        is_packed: true,
+        ..Self::ORDERED
+    };
+    pub const POLLING: Self = Self {
+        is_polled: true,
+        ..Self::ORDERED
+    };
+    pub const TRANSACTIONAL: Self = Self {
+        is_transactional: true,
+        ..Self::ORDERED
+    };
+    pub const BATCH_QUEUE: Self = Self {
+        has_batch_handler: true,
+        ..Self::WORK_QUEUE
+    };
+    pub const POLLING_QUEUE: Self = Self {
+        is_polled: true,
+        ..Self::WORK_QUEUE
+    };
+    pub const DOUBLE_KEYED: Self = Self {
+        has_pool: true,
+        ..Self::DOUBLE
+    };
+    pub const DOUBLE_TRANSACTIONAL: Self = Self {
+        is_transactional: true,
+        ..Self::DOUBLE
+    };
+    pub const KEYED_BATCH: Self = Self {
+        has_pool: true,
+        ..Self::BATCH
+    };
+    pub const LEASED_RETRY_LANE: Self = Self {
+        is_retry: true,
+        ..Self::LEASED_QUEUE
+    };
+    pub const LIVE_KEYED: Self = Self {
+        is_live: true,
+        ..Self::KEYED
+    };
+    pub const PACKED_BATCH: Self = Self {
+        is_packed: true,
+        ..Self::BATCH
+    };
+    pub const PACKED_KEYED: Self = Self {
+        is_packed: true,
+        ..Self::KEYED
+    };
+    pub const PACKED_LIVE: Self = Self {
+        is_packed: true,
+        ..Self::LIVE
+    };
+    pub const PACKED_POLLING: Self = Self {
+        is_polled: true,
+        ..Self::PACKED
+    };
+    pub const PACKED_TRANSACTIONAL: Self = Self {
+        is_transactional: true,
+        ..Self::PACKED
+    };
+    pub const POOL: Self = Self {
+        has_pool: true,
+        ..Self::WORK_QUEUE
+    };
+    pub const RETRY_LANE: Self = Self {
+        is_retry: true,
+        ..Self::WORK_QUEUE
+    };
+    pub const DOUBLE_KEYED_BATCH: Self = Self {
+        has_batch_handler: true,
+        ..Self::DOUBLE_KEYED
+    };
+    pub const DOUBLE_LEASED_BATCH: Self = Self {
+        has_batch_handler: true,
+        is_double: true,
+        ..Self::LEASED_QUEUE
+    };
+    pub const DOUBLE_POOL: Self = Self {
+        delivery: WorkQueue,
+        ..Self::DOUBLE_KEYED
+    };
+    pub const POOL_BATCH: Self = Self {
+        has_pool: true,
+        ..Self::BATCH_QUEUE
+    };
+    pub const POOL_RETRY_LANE: Self = Self {
+        is_retry: true,
+        ..Self::POOL
+    };
+    pub const POOL_TIMED: Self = Self {
+        has_timeout: true,
+        ..Self::POOL
+    };
 
     pub fn is_queue(self) -> bool {
         self.delivery != Ordered
@@ -102,10 +296,15 @@ impl Mode {
     /// Returns a builder for consumer `c` in this mode.
     pub fn builder(self, streams: &Streams, topic: &str) -> ConsumerBuilder {
         if self.is_live {
-            let reader = streams.reader(topic).name("c").block_timeout(SHORT);
-            let reader = reader.start_from(StartFrom::Beginning);
-            let workers = self.has_pool.then_some(WORKERS).into_iter();
-            return workers.fold(reader, ConsumerBuilder::concurrency);
+            let reader = streams
+                .reader(topic)
+                .name("c")
+                .block_timeout(SHORT)
+                .start_from(StartFrom::Beginning);
+            if self.has_pool {
+                return reader.concurrency(WORKERS);
+            }
+            return reader;
         }
         self.configure(streams.consumer(topic))
     }

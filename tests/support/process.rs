@@ -14,7 +14,8 @@ pub fn run_isolated(test: impl FnOnce()) {
     const MARKER: &str = "STREAMLANE_TEST_ISOLATED";
 
     if env::var_os(MARKER).is_some() {
-        return test();
+        test();
+        return;
     }
 
     // The test harness names each thread after its test.

@@ -18,9 +18,10 @@ pub fn promtool(args: &[&str], input: &str) {
     let mut child = match child {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             // The test harness would hide the output of `eprintln!`.
-            return io::stderr()
+            io::stderr()
                 .write_all(b"skipped: promtool is not installed\n")
                 .unwrap();
+            return;
         }
         child => child.expect("cannot run promtool"),
     };
@@ -33,8 +34,20 @@ pub fn promtool(args: &[&str], input: &str) {
 /// Labels, and the value.
 pub type Series = (BTreeMap<String, String>, f64);
 
-/// Buckets as `(upper bound, count)`, then the sum and the total count.
-type Histogram = (Vec<(f64, f64)>, Option<f64>, Option<f64>);
+/// One line with a value.
+struct Sample {
+    name: String,
+    labels: BTreeMap<String, String>,
+    value: f64,
+}
+
+#[derive(Default)]
+struct Histogram {
+    /// The upper bound and count of each bucket.
+    buckets: Vec<(f64, f64)>,
+    sum: Option<f64>,
+    count: Option<f64>,
+}
 
 /// A metric family.
 #[derive(Debug, Default)]
@@ -87,7 +100,11 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             }
             kind.clone_into(&mut family.kind);
         } else {
-            let (name, labels, value) = sample(line).map_err(|e| format!("{e}: {line}"))?;
+            let Sample {
+                name,
+                labels,
+                value,
+            } = sample(line).map_err(|e| format!("{e}: {line}"))?;
             let Some(family) = families.get_mut(&current) else {
                 return fail("sample before the first HELP line");
             };
@@ -132,7 +149,7 @@ fn check_name(name: &str, also: char) -> Result<(), String> {
     Ok(())
 }
 
-fn sample(line: &str) -> Result<(String, BTreeMap<String, String>, f64), String> {
+fn sample(line: &str) -> Result<Sample, String> {
     let end = line.find(['{', ' ']).ok_or("no value")?;
     let (name, mut rest) = line.split_at(end);
     check_name(name, ':')?;
@@ -174,7 +191,11 @@ fn sample(line: &str) -> Result<(String, BTreeMap<String, String>, f64), String>
     if !number.is_finite() || value.contains(char::is_whitespace) {
         return Err("invalid number".into());
     }
-    Ok((name.into(), labels, number))
+    Ok(Sample {
+        name: name.into(),
+        labels,
+        value: number,
+    })
 }
 
 fn unescape(text: &str, quotes: bool) -> Result<String, String> {
@@ -201,7 +222,7 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
     for (line, (labels, value)) in &family.series {
         let mut labels = labels.clone();
         let end = labels.remove("le");
-        let of = by_labels.entry(labels).or_default();
+        let histogram = by_labels.entry(labels).or_default();
         match (&line[name.len()..], end) {
             ("_bucket", Some(end)) => {
                 let end = if end == "+Inf" {
@@ -209,15 +230,23 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
                 } else {
                     end.parse().map_err(|e| format!("{e}"))?
                 };
-                of.0.push((end, *value));
+                histogram.buckets.push((end, *value));
             }
-            ("_sum", None) => of.1 = Some(*value),
-            ("_count", None) => of.2 = Some(*value),
+            ("_sum", None) => histogram.sum = Some(*value),
+            ("_count", None) => histogram.count = Some(*value),
             _ => return Err(format!("unexpected histogram sample {line}")),
         }
     }
 
-    for (labels, (buckets, sum, count)) in by_labels {
+    for (
+        labels,
+        Histogram {
+            buckets,
+            sum,
+            count,
+        },
+    ) in by_labels
+    {
         let grows = buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
         let last = buckets.last().copied();
         if !grows || last != count.map(|n| (f64::INFINITY, n)) || sum.is_none() {

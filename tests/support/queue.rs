@@ -67,14 +67,25 @@ pub fn xinfo_field(fields: &Reply, name: &str) -> Reply {
     pairs.find(|p| p[0].text() == name).unwrap()[1].clone()
 }
 
-/// Returns the ID, consumer and delivery count of each pending entry.
-pub fn pending_entries(server: &PrivateServer, key: &str) -> Vec<(String, String, i64)> {
+#[derive(PartialEq, Eq, Debug)]
+pub struct PendingEntry {
+    pub id: String,
+    pub owner: String,
+    pub deliveries: i64,
+}
+
+/// Returns the pending entries of group `c`.
+pub fn pending_entries(server: &PrivateServer, key: &str) -> Vec<PendingEntry> {
     let all = server
         .command(&["XPENDING", key, "c", "-", "+", "10000"])
         .unwrap();
     let entry = |e: &Reply| {
         let e = e.items();
-        (e[0].text(), e[1].text(), e[3].int().unwrap())
+        PendingEntry {
+            id: e[0].text(),
+            owner: e[1].text(),
+            deliveries: e[3].int().unwrap(),
+        }
     };
     all.items().iter().map(entry).collect()
 }

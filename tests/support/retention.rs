@@ -66,8 +66,11 @@ pub fn set_position(server: &PrivateServer, topic: &str, consumer: &str, at: u64
 }
 
 pub fn retention_settings(age: Duration) -> TopicSettings {
-    let topic = TopicSettings::default().partitions(1).trim(Trim::Exact);
-    let topic = topic.max_len(10_000).retention(age);
+    let topic = TopicSettings::default()
+        .partitions(1)
+        .trim(Trim::Exact)
+        .max_len(10_000)
+        .retention(age);
     // The interval is a tenth of the age, but at least a second.
     if age > 10 * SECOND {
         return topic.background_trim_interval(SECOND);

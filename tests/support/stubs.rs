@@ -27,9 +27,12 @@ pub fn owner_reply(args: &[Vec<u8>]) -> Reply {
     if !args[3].starts_with(b"re:o:") {
         return Reply::bulk("d"); // Committed.
     }
-    let Some([presence, token]) = args.get(8..10).filter(|_| args.len() > 12) else {
+    if args.len() <= 12 {
         return Reply::Int(1); // Released.
-    };
+    }
+
+    let presence = &args[8];
+    let token = &args[9];
     let fields = [&b"0"[..], token, presence, token].map(Reply::bulk);
     let mut renewal = ["0", "", "", "-1 1 1000"].map(Reply::bulk).to_vec();
     renewal.push(Reply::Array(fields.to_vec()));

@@ -72,35 +72,36 @@ impl Options {
 
     /// Parses the arguments. Returns `None` for `--help`.
     pub(crate) fn parse(args: &[String]) -> BenchResult<Option<Self>> {
-        let mut o = Self::new(args.iter().any(|a| a == "--smoke"));
+        let mut options = Self::new(args.iter().any(|a| a == "--smoke"));
         let mut args = args.iter();
         while let Some(arg) = args.next() {
             let mut value = || args.next().ok_or(format!("{arg} needs a value"));
             match arg.as_str() {
                 "--smoke" => {}
                 "--help" | "-h" => return Ok(None),
-                "--engine" => o.engines.push(program(value()?)?),
-                "--transports" => o.transports = list(value()?)?,
-                "--cores" => o.cores = value()?.parse()?,
-                "--rounds" => o.rounds = value()?.parse()?,
-                "--bodies" => o.bodies = list(value()?)?,
-                "--counts" => o.counts = list(value()?)?,
-                "--entries" => o.entries = value()?.parse()?,
-                "--only" => o.only = Some(value()?.clone()),
+                "--engine" => options.engines.push(program(value()?)?),
+                "--transports" => options.transports = list(value()?)?,
+                "--cores" => options.cores = value()?.parse()?,
+                "--rounds" => options.rounds = value()?.parse()?,
+                "--bodies" => options.bodies = list(value()?)?,
+                "--counts" => options.counts = list(value()?)?,
+                "--entries" => options.entries = value()?.parse()?,
+                "--only" => options.only = Some(value()?.clone()),
                 _ => return Err(format!("{arg}: no such option; see --help").into()),
             }
         }
 
-        if o.rounds == 0 {
+        if options.rounds == 0 {
             return Err("--rounds must be at least 1".into());
         }
 
-        if o.engines.is_empty() {
+        if options.engines.is_empty() {
             let named = env::var_os("STREAMLANE_TEST_SERVER");
-            o.engines
+            options
+                .engines
                 .push(named.unwrap_or_else(|| "redis-server".into()).into());
         }
-        Ok(Some(o))
+        Ok(Some(options))
     }
 
     /// Returns the stream length for this body size.

@@ -8,14 +8,14 @@ use crate::{
         client::TopicClient,
         consumer_state::ConsumerLoader,
         members::{Leases, active_foreign_members, require_own_group},
-        operation::{Operation, write_warnings},
+        operation::{Effects, Operation, write_warnings},
         unprocessed,
     },
     base::{Deadline, Escaped, log},
     error::Result,
     net::commands,
     topic::{CommitMode, leave_streams},
-    wire::StreamId,
+    wire::{Keys, StreamId},
 };
 
 /// Pending entries per `XACK`.
@@ -93,6 +93,14 @@ impl DeleteConsumerReport {
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.groups.is_empty() && !self.registered
     }
+
+    fn effects(&self) -> Effects<'_> {
+        Effects {
+            users: &self.alive,
+            discarded: &self.unprocessed,
+            repeated: &self.repeated,
+        }
+    }
 }
 
 impl fmt::Display for DeleteConsumerReport {
@@ -111,7 +119,7 @@ impl fmt::Display for DeleteConsumerReport {
             f,
             "groups in {groups} partitions, {dead_letters} dead letters"
         )?;
-        write_warnings(f, [&self.alive, &self.unprocessed, &self.repeated])
+        write_warnings(f, self.effects())
     }
 }
 
@@ -160,8 +168,7 @@ impl DeleteConsumer {
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
     /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
     pub fn check(&self, preview: &DeleteConsumerReport) -> Result<()> {
-        self.operation
-            .check([&preview.alive, &preview.unprocessed, &preview.repeated])
+        self.operation.check(preview.effects())
     }
 
     /// Deletes the consumer and reports the deleted state. Blocks for at most the timeout.
@@ -187,9 +194,15 @@ impl DeleteConsumer {
             }
 
             client.run_all(&found.keys, commands::unlink)?;
-            let names = (client.topic, Some(consumer));
             let timeout = client.timeout();
-            leave_streams(client.connection, client.keys, names, &streams, timeout)?;
+            leave_streams(
+                client.connection,
+                client.keys,
+                client.topic,
+                Some(consumer),
+                &streams,
+                timeout,
+            )?;
 
             // Unregister last, so that a partly deleted consumer is still listed.
             let registry = client.keys.consumers(client.topic);
@@ -230,13 +243,43 @@ impl DeleteConsumer {
             commands::zcard(keys.retry_queue(topic, name)),
         ];
         let sizes = commands::run_each(client.connection, sizes, client.deadline())?;
-        let [dead_letters, scheduled_retries] = [0, 1].map(|i| *sizes[i].as_ref().unwrap_or(&0));
+        let dead_letters = *sizes[0].as_ref().unwrap_or(&0);
+        let scheduled_retries = *sizes[1].as_ref().unwrap_or(&0);
+
         let admin = &self.operation.admin;
         let mut discarded = unprocessed::failed_messages(admin, client, name, self.dead_letters)?;
         if pending > 0 {
             discarded.insert(0, format!("{pending} pending messages"));
         }
 
+        let candidates = self.candidate_keys(keys, topic, streams);
+        let exists = client.run_all(&candidates, commands::exists)?;
+        let stored_keys = candidates
+            .into_iter()
+            .zip(exists)
+            .filter_map(|(key, exists)| exists.then_some(key))
+            .collect();
+
+        let mut report = DeleteConsumerReport {
+            alive,
+            keys: stored_keys,
+            groups,
+            pending,
+            scheduled_retries,
+            dead_letters,
+            unprocessed: discarded,
+            repeated: Vec::new(),
+            registered: mode.is_some(),
+        };
+        if !report.is_empty() && mode != Some(CommitMode::Untracked) {
+            add_progress(client, streams, name, &mut report)?;
+        }
+        Ok(report)
+    }
+
+    /// Returns the keys to delete, whether or not they exist.
+    fn candidate_keys(&self, keys: &Keys, topic: &str, streams: &[String]) -> Vec<String> {
+        let name = self.operation.consumer();
         let mut own = vec![
             keys.positions(topic, name),
             keys.positions_meta(topic, name),
@@ -263,24 +306,7 @@ impl DeleteConsumer {
             own.push(keys.dead_letters(topic, name));
             own.push(keys.dead_letters_meta(topic, name));
         }
-
-        let mut exists = client.run_all(&own, commands::exists)?.into_iter();
-        own.retain(|_| exists.next() == Some(true));
-        let mut report = DeleteConsumerReport {
-            alive,
-            keys: own,
-            groups,
-            pending,
-            scheduled_retries,
-            dead_letters,
-            unprocessed: discarded,
-            repeated: Vec::new(),
-            registered: mode.is_some(),
-        };
-        if !report.is_empty() && mode != Some(CommitMode::Untracked) {
-            add_progress(client, streams, name, &mut report)?;
-        }
-        Ok(report)
+        own
     }
 }
 
@@ -299,29 +325,38 @@ fn add_progress(
     for (stream, progress) in streams.iter().zip(state.partitions) {
         let info = client.stream_info(stream)?;
         let position = progress.position.filter(|id| info.is_valid_position(*id));
-        let range = (position.unwrap_or_default(), StreamId::MAX);
+        let after = position.unwrap_or_default();
         let (n, is_exact) = match position.and_then(|id| info.entries_after(id, progress.ordinal)) {
             Some(n) => (n.min(info.length()), true),
-            None => client.count(stream, range, &info, COUNT_LIMIT, until)?,
+            None => client.count(stream, after, StreamId::MAX, &info, COUNT_LIMIT, until)?,
         };
-        about = if is_exact { about } else { "about " };
-        unread += n.max((!is_exact).into());
+        if is_exact {
+            unread += n;
+        } else {
+            // Counting stopped early, so 0 does not prove that all messages were read.
+            unread += n.max(1);
+            about = "about ";
+        }
         processed += info
             .length()
             .saturating_sub(n + progress.pending.unwrap_or(0));
     }
 
-    let text = format!("{about}{unread} unread messages");
-    report.unprocessed.splice(..0, (unread > 0).then_some(text));
-    let text = format!("{about}{processed} processed messages if the consumer starts again");
-    report.repeated.extend((processed > 0).then_some(text));
+    if unread > 0 {
+        let text = format!("{about}{unread} unread messages");
+        report.unprocessed.insert(0, text);
+    }
+    if processed > 0 {
+        let text = format!("{about}{processed} processed messages if the consumer starts again");
+        report.repeated.push(text);
+    }
     Ok(())
 }
 
 /// Destroys a group. Acknowledges its pending entries in chunks first, because freeing them all at
 /// once could block the server.
 fn destroy_group(client: &mut TopicClient<'_>, stream: &str, group: &str) -> Result<()> {
-    let all = (StreamId::MIN, StreamId::MAX);
+    let all = StreamId::MIN..=StreamId::MAX;
     let pending = commands::xpending(stream, group, all, ACK_CHUNK, None).allow_missing();
     loop {
         let ids: Vec<_> = client.run(&pending)?.iter().map(|entry| entry.id).collect();

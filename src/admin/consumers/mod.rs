@@ -2,6 +2,8 @@
 //!
 //! Start with [`Admin::consumers`], [`Admin::progress`], [`Admin::pause`], [`Admin::skip`] or [`Admin::delete_consumer`].
 
+// `progress` and `ownership` read a consumer's state. `pause`, `skip` and `delete` change it.
+
 mod delete;
 mod ownership;
 mod pause;

@@ -276,8 +276,8 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         };
         let mut progress = progress_of(p, owner, stored, info.as_ref(), is_assigned);
         if let (None, Some(after), Some(info)) = (progress.lag, stored.position, info) {
-            let range = (after, info.newest.unwrap_or(after));
-            match client.count(stream, range, &info, COUNT_LIMIT, until)? {
+            let upto = info.newest.unwrap_or(after);
+            match client.count(stream, after, upto, &info, COUNT_LIMIT, until)? {
                 (n, true) => progress.lag = Some(n),
                 (n, false) => progress.lag_above = (n > 0).then_some(n),
             }
@@ -292,7 +292,9 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     if is_group && members.is_empty() && !is_recent(last_seen) {
         for p in partitions.iter_mut().filter(|p| p.position < p.tail) {
             let is_new = is_recent(p.oldest.and_then(StreamId::checked_timestamp));
-            p.causes.extend((!is_new).then_some(Cause::Unassigned));
+            if !is_new {
+                p.causes.push(Cause::Unassigned);
+            }
         }
     }
 
@@ -351,9 +353,12 @@ fn last_seen(
 
     if state.mode.is_group() {
         // A group with very many members would block the server.
-        let partitions = streams.iter().zip(&state.partitions);
-        let small = partitions.filter(|(_, stored)| stored.members <= MAX_LISTED_MEMBERS);
-        let streams: Vec<_> = small.map(|(key, _)| key).collect();
+        let streams: Vec<_> = streams
+            .iter()
+            .zip(&state.partitions)
+            .filter(|(_, stored)| stored.members <= MAX_LISTED_MEMBERS)
+            .map(|(key, _)| key)
+            .collect();
         let members = client.run_all(&streams, |key| commands::xinfo_consumers(key, name))?;
         let idle = members.iter().flatten().map(|member| member.idle).min();
         return Ok(idle.and_then(|idle| clock::wall().checked_sub(idle)));
@@ -376,10 +381,12 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
     for (holder, report) in reports {
         let member = Member::from(&LeaseHolder::read(&holder));
         let is_live = progress.members.contains(&member);
-        let report = parse_report(&member, &report);
-        let Some((at, lanes)) = report.filter(|_| is_live || progress.members.is_empty()) else {
+        let Some((at, lanes)) = parse_report(&member, &report) else {
             continue;
         };
+        if !is_live && !progress.members.is_empty() {
+            continue;
+        }
 
         let is_stale = !is_live
             || progress
@@ -396,10 +403,18 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
                 _ => {}
             }
         }
-        progress.silent.extend(is_stale.then_some((member, at)));
+        if is_stale {
+            progress.silent.push((member, at));
+        }
     }
-
     progress.silent.sort_by_key(|(_, at)| Reverse(*at));
+
+    complete_causes(progress, &pauses);
+    Ok(())
+}
+
+/// Adds the causes that follow from the lane reports, the pauses and the age of waiting messages.
+fn complete_causes(progress: &mut ConsumerProgress, pauses: &Pauses) {
     let is_silent = |member: &Member| progress.silent.iter().any(|(silent, _)| silent == member);
     let are_all_silent = progress.members.iter().all(is_silent);
     rank_lanes(&mut progress.retry_lanes, |_| false);
@@ -417,14 +432,15 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
         rank_lanes(&mut p.lanes, |lane| {
             is_late(wait) || wait >= Some(MIN_LAG) && lane.message_id.is_none()
         });
-        let lanes = p.lanes.iter().filter(|lane| !lane.is_stale);
-        p.causes.extend(
-            lanes
-                .map(|lane| lane.cause)
-                .filter(|cause| *cause != Cause::Healthy),
-        );
+        for lane in &p.lanes {
+            if !lane.is_stale && lane.cause != Cause::Healthy {
+                p.causes.push(lane.cause);
+            }
+        }
 
-        p.causes.extend(p.paused.map(|_| Cause::Paused));
+        if p.paused.is_some() {
+            p.causes.push(Cause::Paused);
+        }
         if !progress.members.is_empty() && p.owner.as_ref().map_or(are_all_silent, is_silent) {
             p.causes.push(Cause::Unassigned);
         }
@@ -438,17 +454,16 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
         p.causes.sort();
         p.causes.dedup();
     }
-
-    Ok(())
 }
 
 /// Sorts the reports of one stream by cause. A busy or rate-limited lane is healthy unless it `is_lagging`.
 fn rank_lanes(lanes: &mut [LaneReport], is_lagging: impl Fn(&LaneReport) -> bool) {
-    for lane in lanes
-        .iter_mut()
-        .filter(|lane| lane.cause == Cause::Lagging && !is_lagging(lane))
-    {
-        (lane.cause, lane.reason, lane.message_id) = Default::default();
+    for lane in lanes.iter_mut() {
+        if lane.cause == Cause::Lagging && !is_lagging(lane) {
+            lane.cause = Cause::Healthy;
+            lane.reason = String::new();
+            lane.message_id = None;
+        }
     }
     lanes.sort_by_key(|lane| (lane.is_stale, lane.cause));
 }
@@ -469,7 +484,7 @@ fn find_oldest(
         let replies = client.run_each(chunk, |p| {
             let stream = &streams[p.partition as usize];
             if p.pending > Some(0) {
-                commands::xpending(stream, consumer, (StreamId::MIN, StreamId::MAX), 1, None)
+                commands::xpending(stream, consumer, StreamId::MIN..=StreamId::MAX, 1, None)
                     .map(|pending| Some(pending.first()?.id))
             } else {
                 commands::first_id(stream, p.position.unwrap_or_default().next(), StreamId::MAX)
@@ -495,11 +510,17 @@ fn progress_of(
         .zip(stored.position)
         .is_some_and(|(stream, id)| !stream.is_valid_position(id));
     let has_gap = stored.position < info.first && stored.ordinal.is_some_and(|n| n < info.removed);
-    let causes = [
-        (stream.is_some() && !is_assigned).then_some(Cause::Unassigned),
-        is_ahead.then_some(Cause::Stopped),
-        has_gap.then_some(Cause::Lost),
-    ];
+
+    let mut causes = Vec::new();
+    if stream.is_some() && !is_assigned {
+        causes.push(Cause::Unassigned);
+    }
+    if is_ahead {
+        causes.push(Cause::Stopped);
+    }
+    if has_gap {
+        causes.push(Cause::Lost);
+    }
 
     PartitionProgress {
         partition,
@@ -510,7 +531,7 @@ fn progress_of(
         added: info.added,
         lag: stored.position.and_then(|id| lag(&info, id, &stored)),
         pending: stored.pending,
-        causes: causes.into_iter().flatten().collect(),
+        causes,
         is_ahead,
         ..PartitionProgress::default()
     }

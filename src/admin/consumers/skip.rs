@@ -133,8 +133,12 @@ impl Skip {
                     is_stored = client.run(&self.request.is_stored(&key))?;
                 }
 
-                let location = is_stored.then(|| self.locate(client)).transpose()?;
-                match location.flatten() {
+                let location = if is_stored {
+                    self.locate(client)?
+                } else {
+                    None
+                };
+                match location {
                     Some(Location::Stream) => {}
                     Some(Location::Schedule(item)) => {
                         let queue = keys.retry_queue(topic, consumer);
@@ -160,7 +164,6 @@ impl Skip {
 
     /// Returns `None` if the message has passed. Searches in the order in which a failing message moves.
     fn locate(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
-        let keys = client.keys;
         let topic = client.topic;
         let consumer = self.operation.consumer();
         let SkipRequest { partition, id } = self.request;
@@ -177,23 +180,32 @@ impl Skip {
         if is_unread && !client.processed(consumer, partition)?.contains(id) {
             // A lane can still hold a message that was trimmed.
             let was_trimmed = id <= info.last && info.first.is_none_or(|first| id < first);
-            if was_trimmed || client.has_entry_between(stream, (id.before(), id.next()))? {
+            if was_trimmed || client.has_entry_between(stream, id.before(), id.next())? {
                 return Ok(Some(Location::Stream));
             }
             let message = format!("no such message (topic={topic} partition={partition} id={id})");
             return Err(Error::new(ErrorKind::NotFound, "skip", message));
         }
 
-        let pending = commands::xpending(stream, consumer, (id, id), 1, None).allow_missing();
+        let pending = commands::xpending(stream, consumer, id..=id, 1, None).allow_missing();
         if state.mode.is_group() && !client.run(&pending)?.is_empty() {
             return Ok(Some(Location::Stream));
         }
+
+        self.locate_retry(client)
+    }
+
+    /// Searches the scheduled retries, and then the retry stream, for a copy of the message.
+    fn locate_retry(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
+        let keys = client.keys;
+        let topic = client.topic;
+        let consumer = self.operation.consumer();
+        let SkipRequest { partition, id } = self.request;
 
         let origin = [
             ("!partition", partition.to_string()),
             ("!first", id.to_string()),
         ];
-
         let is_copy = move |fields: &[(Vec<u8>, Vec<u8>)]| {
             let get = |name: &str| FieldMap::find(None, fields, name.as_bytes());
             origin
@@ -217,13 +229,13 @@ impl Skip {
         let mut from = StreamId::MIN;
         loop {
             let page = client.run(&commands::xrange(&retries, from, StreamId::MAX, PAGE_LEN))?;
-            match page.last() {
-                None => return Ok(None),
-                _ if page.iter().any(|(_, fields)| is_copy(fields)) => {
-                    return Ok(Some(Location::Stream));
-                }
-                Some((last, _)) => from = last.next(),
+            let Some((last, _)) = page.last() else {
+                return Ok(None);
+            };
+            if page.iter().any(|(_, fields)| is_copy(fields)) {
+                return Ok(Some(Location::Stream));
             }
+            from = last.next();
         }
     }
 }

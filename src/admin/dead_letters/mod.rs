@@ -2,6 +2,8 @@
 //!
 //! [`Admin::dead_letters`] returns a [`DeadLetters`] handle for one consumer.
 
+// This file has the filters and the queries. `replay` republishes one dead letter.
+
 mod replay;
 
 use std::{
@@ -285,12 +287,12 @@ impl ReplaySummary {
     }
 
     fn add(&mut self, result: ReplayResult) {
-        *match result {
-            ReplayResult::Replayed => &mut self.replayed,
-            ReplayResult::AlreadyReplayed => &mut self.already_replayed,
-            ReplayResult::Malformed => &mut self.malformed,
-            ReplayResult::PayloadMissing => &mut self.payload_missing,
-        } += 1;
+        match result {
+            ReplayResult::Replayed => self.replayed += 1,
+            ReplayResult::AlreadyReplayed => self.already_replayed += 1,
+            ReplayResult::Malformed => self.malformed += 1,
+            ReplayResult::PayloadMissing => self.payload_missing += 1,
+        }
     }
 }
 
@@ -350,7 +352,7 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error.
     pub fn until_now(mut self) -> Result<Self> {
-        let request = commands::last_id(self.keys().0);
+        let request = commands::last_id(self.stream_key());
         let last = self
             .operation
             .run("list dead letters", |client| client.run(&request))?;
@@ -396,7 +398,7 @@ impl DeadLetters {
     /// Same as [`page`](Self::page).
     pub fn get(&self, id: StreamId) -> Result<Option<DeadLetter>> {
         self.operation.run("show a dead letter", |client| {
-            Ok(self.read(client, (id, id), 1)?.pop())
+            Ok(self.read(client, id, id, 1)?.pop())
         })
     }
 
@@ -410,14 +412,13 @@ impl DeadLetters {
     /// Same as [`page`](Self::page).
     pub fn count(&self) -> Result<u64> {
         self.operation.run("count dead letters", |client| {
-            let key = self.keys().0;
+            let key = self.stream_key();
             let last = self.filter.last;
-            if self.filter
-                == (DeadLetterFilter {
-                    last,
-                    ..DeadLetterFilter::default()
-                })
-            {
+            let unfiltered = DeadLetterFilter {
+                last,
+                ..DeadLetterFilter::default()
+            };
+            if self.filter == unfiltered {
                 let n = client.run(&commands::xlen(&key))?;
                 if last.is_none() || client.run(&commands::last_id(key))? <= last {
                     return Ok(n);
@@ -442,8 +443,11 @@ impl DeadLetters {
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn delete(&self, ids: &[StreamId]) -> Result<u64> {
         self.operation.run("delete dead letters", |client| {
-            let chunks = ids.chunks(MAX_COUNT);
-            chunks.map(|ids| self.delete_chunk(client, ids)).sum()
+            let mut deleted = 0;
+            for chunk in ids.chunks(MAX_COUNT) {
+                deleted += self.delete_chunk(client, chunk)?;
+            }
+            Ok(deleted)
         })
     }
 
@@ -515,7 +519,7 @@ impl DeadLetters {
                 if !client.context.report_progress(done.total()) {
                     break;
                 }
-                match self.read(client, (*id, *id), 1)?.pop() {
+                match self.read(client, *id, *id, 1)?.pop() {
                     Some(letter) => done.add(self.replay_counted(client, &letter, &mut budget)?),
                     None => done.not_found.push(*id),
                 }
@@ -575,6 +579,11 @@ impl DeadLetters {
         })
     }
 
+    fn stream_key(&self) -> String {
+        let (stream, _) = self.keys();
+        stream
+    }
+
     /// Returns the keys of the dead-letter stream and of its replay records.
     fn keys(&self) -> (String, String) {
         let keys = &self.operation.admin.context.keys;
@@ -600,7 +609,7 @@ impl DeadLetters {
     /// Like [`cursor`](Self::cursor), but stops at the current end of the stream.
     fn bounded_cursor(&self, client: &mut TopicClient<'_>) -> Result<DeadLetterCursor<'_>> {
         let mut cursor = self.cursor(None);
-        let last = client.run(&commands::last_id(self.keys().0))?;
+        let last = client.run(&commands::last_id(self.stream_key()))?;
         cursor.end = cursor.end.min(last);
         Ok(cursor)
     }
@@ -609,7 +618,8 @@ impl DeadLetters {
     fn read(
         &self,
         client: &mut TopicClient<'_>,
-        (min, max): (StreamId, StreamId),
+        min: StreamId,
+        max: StreamId,
         count: usize,
     ) -> Result<Vec<DeadLetter>> {
         let (stream, records) = self.keys();
@@ -673,11 +683,12 @@ impl DeadLetterCursor<'_> {
             if let Some(letter) = self.buffered.find(|l| self.query.filter.matches(l)) {
                 return Ok(Some(letter));
             }
-            let Some(range) = self.from.zip(self.end).filter(|(from, end)| from <= end) else {
+            let Some((from, end)) = self.from.zip(self.end).filter(|(from, end)| from <= end)
+            else {
                 return Ok(None);
             };
 
-            let letters = self.query.read(client, range, self.count)?;
+            let letters = self.query.read(client, from, end, self.count)?;
             self.from = letters.get(self.count - 1).map(|last| last.id.next());
             let sizes = letters
                 .iter()

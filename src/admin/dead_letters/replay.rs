@@ -135,7 +135,8 @@ impl DeadLetters {
         id: StreamId,
         stream: &str,
         payload: Option<&ReplayPayload<'_>>,
-        entry: (&str, &[BorrowedField<'_>]),
+        id_mode: &str,
+        fields: &[BorrowedField<'_>],
     ) -> Result<Vec<u8>> {
         let id = id.to_string();
         let timeout = client.timeout();
@@ -157,7 +158,8 @@ impl DeadLetters {
         let args = (
             REPLAY_MARKER_TTL_MS,
             payload.map(|p| (p.ttl_ms, &*p.body)),
-            entry,
+            id_mode,
+            fields,
         );
         let new_id: String = PUBLISH_DEDUPED.invoke(client.connection, keys, args, timeout)?;
 
@@ -230,17 +232,18 @@ impl DeadLetters {
         }
 
         if to == ReplayTo::AllConsumers && budget.is_packed(client)? {
-            (new_id, fields) = ("packed", pack_fields(&fields));
+            new_id = "packed";
+            fields = pack_fields(&fields);
         }
-        let tag = if is_spread { &stream } else { client.topic };
 
         // A lane of a spread topic fetches payloads only from the slot of its partition.
+        let tag = if is_spread { &stream } else { client.topic };
         let payload = match to {
             ReplayTo::ThisConsumer if !client.is_co_located()? => None,
             _ => externalize_body(client, tag, letter, &mut fields),
         };
-        let (letters, records) = self.keys();
 
+        let (letters, records) = self.keys();
         let script_keys = (&letters, records, &stream, payload.as_ref().map(|p| &p.key));
         let body = payload.as_ref().map(|p| (p.ttl_ms, &*p.body));
         let fields: Vec<_> = fields
@@ -253,7 +256,8 @@ impl DeadLetters {
                 letter.id,
                 &stream,
                 payload.as_ref(),
-                (new_id, &fields),
+                new_id,
+                &fields,
             )
         } else {
             let args = (letter.id.to_string(), body, new_id, fields);
@@ -340,11 +344,11 @@ fn pack_fields(fields: &[Field<'_>]) -> Vec<Field<'static>> {
 
 /// Builds the fields of a retry stream entry. Returns `None` if the message is malformed.
 fn retry_fields(letter: &DeadLetter) -> Option<Vec<Field<'_>>> {
-    let own = RetryMetadata::new(letter.partition, letter.first_id).pairs();
-    let own = own
+    let metadata = RetryMetadata::new(letter.partition, letter.first_id)
+        .pairs()
         .into_iter()
         .map(|(name, value)| (name.as_bytes(), value.into_bytes().into()));
-    Some(own.chain(copy_fields(letter, Vec::new())?).collect())
+    Some(metadata.chain(copy_fields(letter, Vec::new())?).collect())
 }
 
 /// Builds the fields of the new message, adding the original ID as a header. Returns `None` if the

@@ -4,6 +4,9 @@
 //! [`Admin::tail`] to follow new entries. Each message of a [packed topic](crate::guide::packed_topics) appears as an
 //! entry of its own.
 
+// `stored` has the entry type, and `tail` follows new entries. `payloads` selects the external
+// payloads that fit in a page, and `payload_fetch` reads them in chunks.
+
 mod payload_fetch;
 mod payloads;
 mod stored;
@@ -156,13 +159,21 @@ impl Entries {
     ) -> Result<Page<StoredEntry>> {
         let layout = client.layout()?;
         client.select(layout.partitions, Some(self.partition))?;
-        let source = (&layout, self.partition);
-        let range = match from {
+
+        let (since, until) = match from {
             None => (self.since, self.until),
             Some(from) if self.newest_first => (self.since, self.until.min(from)),
             Some(from) => (self.since.max(from), self.until),
         };
-        let mut page = read_range(client, source, range, self.newest_first, limit)?;
+        let mut page = read_range(
+            client,
+            &layout,
+            self.partition,
+            since,
+            until,
+            self.newest_first,
+            limit,
+        )?;
         if client.context.fetch_payloads {
             let n = fetch_page(client.connection, &mut page.items, self.operation.timeout())?;
             page.next = page.items.get(n).map(|e| e.id).or(page.next);
@@ -187,8 +198,10 @@ fn next_cursor(last: StreamId, newest_first: bool) -> Option<StreamId> {
 /// Reads a page, adapting `COUNT` to the size of the entries.
 fn read_range(
     client: &mut TopicClient<'_>,
-    (layout, partition): (&StoredLayout, u32),
-    (mut since, mut until): (StreamId, StreamId),
+    layout: &StoredLayout,
+    partition: u32,
+    mut since: StreamId,
+    mut until: StreamId,
     newest_first: bool,
     limit: usize,
 ) -> Result<Page<StoredEntry>> {
@@ -200,15 +213,15 @@ fn read_range(
     loop {
         count = count.min(limit - entries.len());
         let reply = if layout.format.is_packed() {
-            let range = (since, until);
-            let by = client.deadline();
+            let range = since..=until;
+            let deadline = client.deadline();
             commands::read_packed(
                 client.connection,
                 key.as_bytes(),
                 range,
                 newest_first,
                 count,
-                by,
+                deadline,
             )?
         } else if newest_first {
             client.run(&commands::xrevrange(key, until, since, count))?
@@ -222,20 +235,14 @@ fn read_range(
         let reply_bytes: usize = reply.iter().map(|(_, fields)| fields_size(fields)).sum();
         bytes += reply_bytes;
 
-        let parse = |entry| {
-            parse_entry(
-                client.keys,
-                PartitionStream {
-                    topic: client.topic,
-                    partition,
-                    key: key.as_bytes(),
-                },
-                field_map,
-                entry,
-            )
+        let source = PartitionStream {
+            topic: client.topic,
+            partition,
+            key: key.as_bytes(),
         };
-
+        let parse = |entry| parse_entry(client.keys, source, field_map, entry);
         entries.extend(reply.into_iter().map(parse));
+
         match next.filter(|_| entries.len() < limit && bytes < MAX_PAGE_BYTES) {
             None => {
                 return Ok(Page {
@@ -253,11 +260,10 @@ fn read_range(
 fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredEntry>> {
     let layout = client.require_layout()?;
     // Get each partition's last ID first, to skip partitions that have only older entries.
-    let infos = client
+    let mut ends: Vec<_> = client
         .stream_infos(&layout.streams)?
         .into_iter()
-        .zip(0_u32..);
-    let mut ends: Vec<_> = infos
+        .zip(0_u32..)
         .filter_map(|(info, p)| Some((info?.newest?, p)))
         .collect();
     ends.sort_unstable_by_key(|end| Reverse(*end));
@@ -269,8 +275,8 @@ fn read_recent(client: &mut TopicClient<'_>, limit: usize) -> Result<Vec<StoredE
             break;
         }
 
-        let source = (&layout, p);
-        newest.extend(read_range(client, source, (min_id, StreamId::MAX), true, limit)?.items);
+        let page = read_range(client, &layout, p, min_id, StreamId::MAX, true, limit)?;
+        newest.extend(page.items);
         newest.sort_by_key(|e| Reverse((e.id, e.partition)));
         let n = page_len(&newest, client.context.fetch_payloads).min(limit);
         if n == limit || n < newest.len() {

@@ -113,25 +113,26 @@ impl PayloadFetch {
 
 /// Fetches the payloads, about 1 MiB per round trip.
 pub(super) fn fetch(
-    c: &mut Connection,
+    connection: &mut Connection,
     mut left: Vec<&mut PayloadFetch>,
     timeout: Duration,
 ) -> Result<()> {
     while !left.is_empty() {
-        let mut cmds = Vec::new();
+        let mut requests = Vec::new();
         let mut bytes = 0;
         for payload in &left {
             let (from, n) = payload.next_chunk();
             bytes += n;
-            if bytes > CHUNK_BYTES && !cmds.is_empty() {
+            if bytes > CHUNK_BYTES && !requests.is_empty() {
                 break;
             }
-            cmds.push(payload.range(from, n));
+            requests.push(payload.range(from, n));
         }
 
-        let replies = commands::run_each(c, cmds, timeout)?;
+        let replies = commands::run_each(connection, requests, timeout)?;
         for (payload, reply) in left.iter_mut().zip(replies) {
-            let chunk = payload.bytes_of(reply, payload.next_chunk().1)?;
+            let (_, expected_len) = payload.next_chunk();
+            let chunk = payload.bytes_of(reply, expected_len)?;
             match (chunk, &mut payload.fetched) {
                 (Some(chunk), Some(fetched)) => fetched.extend(chunk),
                 _ => payload.fetched = None,

@@ -15,26 +15,36 @@ use crate::{
 /// Returns how many leading entries fit in a page, optionally counting unfetched payloads.
 pub(super) fn page_len(entries: &[StoredEntry], with_payloads: bool) -> usize {
     let mut bytes = 0;
-    let fits = |entry: &&StoredEntry| {
-        let has_room = bytes < MAX_PAGE_BYTES;
-        let payload = entry.payload.as_ref().filter(|_| with_payloads);
-        bytes += entry.size() + payload.map_or(0, PayloadFetch::unfetched_len);
-        has_room
-    };
-    entries.iter().take_while(fits).count()
+    for (index, entry) in entries.iter().enumerate() {
+        if bytes >= MAX_PAGE_BYTES {
+            return index;
+        }
+
+        bytes += entry.size();
+        if with_payloads {
+            bytes += entry
+                .payload
+                .as_ref()
+                .map_or(0, PayloadFetch::unfetched_len);
+        }
+    }
+    entries.len()
 }
 
 /// Fetches the payloads of the leading entries that fit in a page, and returns the number of those
 /// entries.
 pub(in crate::admin) fn fetch_page(
-    c: &mut Connection,
+    connection: &mut Connection,
     entries: &mut [StoredEntry],
     timeout: Duration,
 ) -> Result<usize> {
     let n = page_len(entries, true);
-    let page = entries[..n].iter_mut();
-    let payloads = page.filter_map(|entry| entry.payload.as_mut());
-    payload_fetch::fetch(c, payloads.filter(|p| p.is_unfetched()).collect(), timeout)?;
+    let unfetched = entries[..n]
+        .iter_mut()
+        .filter_map(|entry| entry.payload.as_mut())
+        .filter(|payload| payload.is_unfetched())
+        .collect();
+    payload_fetch::fetch(connection, unfetched, timeout)?;
     Ok(n)
 }
 
@@ -83,8 +93,8 @@ impl Admin {
         let key = first.key().to_vec();
         let mut fetch = || {
             let deadline = self.context.deadline();
-            let mut c = self.context.connect_for_key(&key, deadline)?;
-            fetch_page(&mut c, entries, self.context.timeout)
+            let mut connection = self.context.connect_for_key(&key, deadline)?;
+            fetch_page(&mut connection, entries, self.context.timeout)
         };
         fetch().map_err(|e| e.with_operation("fetch external payloads"))
     }

@@ -35,14 +35,16 @@ pub struct StoredEntry {
 
 pub(in crate::admin) fn parse_entry(
     keys: &Keys,
-    PartitionStream {
+    source: PartitionStream<'_>,
+    field_map: Option<&FieldMap>,
+    raw: StreamEntry,
+) -> StoredEntry {
+    let PartitionStream {
         topic,
         partition,
         key,
-    }: PartitionStream<'_>,
-    field_map: Option<&FieldMap>,
-    (id, fields): StreamEntry,
-) -> StoredEntry {
+    } = source;
+    let (id, fields) = raw;
     let mut entry = StoredEntry {
         topic: topic.into(),
         partition,

@@ -54,8 +54,9 @@ impl Admin {
         check_topic(&topic)?;
         let begin = || -> Result<Tail> {
             let deadline = self.context.deadline();
-            let mut c = self.context.connect(&topic, deadline)?;
-            let mut client = TopicClient::new(&self.context, &topic, &mut c, deadline, false);
+            let mut connection = self.context.connect(&topic, deadline)?;
+            let mut client =
+                TopicClient::new(&self.context, &topic, &mut connection, deadline, false);
             let StoredLayout {
                 streams, field_map, ..
             } = client.require_layout()?;
@@ -78,7 +79,7 @@ impl Admin {
                 field_map,
                 positions,
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
-                connection: Some(c),
+                connection: Some(connection),
                 count: INITIAL_COUNT,
             })
         };
@@ -152,19 +153,21 @@ impl Tail {
 
         let mut entries = Vec::new();
         let mut read = 0;
-        for (key, mut reply) in read_streams(
+        let replies = read_streams(
             connection,
-            (&self.streams, &self.positions),
+            &self.streams,
+            &self.positions,
             self.count,
             wait,
             self.context.timeout,
-        )? {
+        )?;
+        for (key, mut reply) in replies {
             if let Some(partition) = self.streams.iter().position(|stream| *stream == key) {
                 read += reply.len();
                 if self.field_map.is_none() {
                     let messages = reply.into_iter().flat_map(packed::unpack);
                     reply = messages
-                        .filter(|m| m.0 > self.positions[partition])
+                        .filter(|(id, _)| *id > self.positions[partition])
                         .collect();
                 }
 
@@ -207,15 +210,16 @@ impl fmt::Debug for Tail {
 
 /// Runs one `XREAD`, or polls each stream if they are in different or migrating cluster slots.
 fn read_streams(
-    c: &mut Connection,
-    (streams, after): (&[String], &[StreamId]),
+    connection: &mut Connection,
+    streams: &[String],
+    after: &[StreamId],
     count: usize,
     wait: Duration,
     timeout: Duration,
 ) -> Result<Vec<(String, Vec<commands::StreamEntry>)>> {
     let slot = |key: &String| slot_of(key.as_bytes());
-    if !c.is_in_cluster() || streams.iter().all(|key| slot(key) == slot(&streams[0])) {
-        match commands::xread(streams, after, count, wait).run(c, wait + timeout) {
+    if !connection.is_in_cluster() || streams.iter().all(|key| slot(key) == slot(&streams[0])) {
+        match commands::xread(streams, after, count, wait).run(connection, wait + timeout) {
             Err(e) if e.server_code() == Some("TRYAGAIN") => {}
             entries => return entries,
         }
@@ -225,7 +229,7 @@ fn read_streams(
         .chunks(1)
         .zip(after.chunks(1))
         .map(|(key, id)| commands::xread(key, id, count, Duration::ZERO));
-    let entries: Vec<_> = commands::run_all(c, requests, timeout)?
+    let entries: Vec<_> = commands::run_all(connection, requests, timeout)?
         .into_iter()
         .flatten()
         .collect();

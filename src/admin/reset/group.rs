@@ -39,10 +39,11 @@ pub(super) fn reset_group(
 
     // Without the ordinal, trimming of the next unread entries cannot be detected.
     let half = Deadline::after(client.timeout() / 2);
-    let (unread, exact) = client.count(key, (id, stream.last), stream, COUNT_LIMIT, half)?;
+    let (unread, exact) = client.count(key, id, stream.last, stream, COUNT_LIMIT, half)?;
     let ordinal = exact.then(|| stream.added - unread);
     let entries_read = ordinal.map_or(-1, u64::cast_signed);
     let set_id = commands::xgroup_setid(key, group, id, entries_read);
+
     let moved = if pending == Some(PendingPolicy::Drop) {
         let args = (group, ACK_CHUNK, id.to_string(), entries_read);
         loop {
@@ -70,10 +71,13 @@ pub(super) fn reset_group(
 
     // Store the checkpoint now, in case the group is lost before a member stores one.
     let kept = client.run(&commands::xpending_summary(key, group))?;
-    let [checkpoint, count] = checkpoint_fields(LaneId::Partition(reset.partition));
-    let checkpoint = (checkpoint, GroupCheckpoint::new(kept.first, id).encode());
+    let [checkpoint_field, ordinal_field] = checkpoint_fields(LaneId::Partition(reset.partition));
+    let checkpoint = (
+        checkpoint_field,
+        GroupCheckpoint::new(kept.first, id).encode(),
+    );
     let ordinal = ordinal.map_or("?".into(), |n| n.to_string());
-    let count = (count, format!("{id} {ordinal}"));
+    let count = (ordinal_field, format!("{id} {ordinal}"));
     let meta = client.keys.checkpoints(client.topic, group, key.as_bytes());
     client.run(&commands::hset(meta, (checkpoint, count)))
 }

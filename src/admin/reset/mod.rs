@@ -3,6 +3,9 @@
 //! [`Admin::reset`] returns a [`Reset`] builder. Call [`Reset::preview`] to see its effect before
 //! you apply it.
 
+// This file plans a reset and writes positions. `group` moves a consumer group, and `preview` has
+// the result of a dry run.
+
 mod group;
 mod preview;
 
@@ -15,7 +18,7 @@ use super::{
     client::TopicClient,
     consumer_state::{ConsumerLoader, ConsumerState},
     members::require_own_group,
-    operation::Operation,
+    operation::{Effects, Operation},
 };
 use crate::{
     base::{
@@ -126,6 +129,12 @@ pub struct Reset {
     limits: BTreeMap<u32, StreamId>,
 }
 
+struct ResetPlan {
+    resets: Vec<PartitionReset>,
+    /// Whether the consumer has to be created.
+    is_new: bool,
+}
+
 struct PartitionReset {
     partition: u32,
     key: String,
@@ -227,7 +236,7 @@ impl Reset {
     pub fn preview(&self) -> Result<ResetPreview> {
         self.run("preview a reset", |client| {
             let half = Deadline::after(self.operation.timeout() / 2);
-            let (resets, _) = self.plan(client)?;
+            let resets = self.plan(client)?.resets;
             let partitions = resets
                 .into_iter()
                 .map(|reset| self.preview_of(client, reset, half));
@@ -262,18 +271,25 @@ impl Reset {
     pub fn apply(&self) -> Result<Vec<(u32, StreamId)>> {
         let operation = &self.operation;
         self.run("reset", |client| {
-            let (mut resets, is_new) = self.plan_checked(client)?;
+            let ResetPlan { mut resets, is_new } = self.plan_checked(client)?;
             if resets.iter().any(|p| p.pending.is_some()) {
                 let moved = self.reset_groups(client, &resets)?;
                 resets.truncate(moved);
             } else if client.context.report_progress(0) {
                 if is_new {
-                    let names = (client.topic, operation.consumer());
                     let streams = client.layout()?.streams;
                     let keys = client.keys;
                     let mode = CommitMode::Positions;
                     let timeout = client.timeout();
-                    register_consumer(client.connection, keys, names, &streams, mode, timeout)?;
+                    register_consumer(
+                        client.connection,
+                        keys,
+                        client.topic,
+                        operation.consumer(),
+                        &streams,
+                        mode,
+                        timeout,
+                    )?;
                 }
                 self.write(client, &resets)?;
             } else {
@@ -301,8 +317,7 @@ impl Reset {
     }
 
     /// Reads the current state and computes the target of each selected partition.
-    /// Also returns whether the consumer has to be created.
-    fn plan(&self, client: &mut TopicClient<'_>) -> Result<(Vec<PartitionReset>, bool)> {
+    fn plan(&self, client: &mut TopicClient<'_>) -> Result<ResetPlan> {
         let keys = client.keys;
         let settings = &client.context.settings;
         let consumer = self.operation.consumer();
@@ -363,7 +378,7 @@ impl Reset {
             });
         }
 
-        Ok((resets, is_new))
+        Ok(ResetPlan { resets, is_new })
     }
 
     /// Fails if the consumer cannot be reset, and returns whether it has to be created. Consumers of other
@@ -396,8 +411,8 @@ impl Reset {
     }
 
     /// Like [`plan`](Self::plan), but fails if the reset has an effect that was not allowed.
-    fn plan_checked(&self, client: &mut TopicClient<'_>) -> Result<(Vec<PartitionReset>, bool)> {
-        let (resets, is_new) = self.plan(client)?;
+    fn plan_checked(&self, client: &mut TopicClient<'_>) -> Result<ResetPlan> {
+        let ResetPlan { resets, is_new } = self.plan(client)?;
         let mut owners = Vec::new();
         let mut discarded = Vec::new();
         let mut repeated = Vec::new();
@@ -409,9 +424,15 @@ impl Reset {
                 require_own_group(client, &self.operation, key)?;
             }
 
-            owners.extend(reset.owner.clone().filter(|owner| !owners.contains(owner)));
-            let between = (current.min(target), current.max(target).next());
-            let has_entries = current != target && client.has_entry_between(key, between)?;
+            if let Some(owner) = &reset.owner
+                && !owners.contains(owner)
+            {
+                owners.push(owner.clone());
+            }
+
+            let after = current.min(target);
+            let before = current.max(target).next();
+            let has_entries = current != target && client.has_entry_between(key, after, before)?;
             let summary = commands::xpending_summary(key, self.operation.consumer());
             let drops = self.pending == Some(PendingPolicy::Drop)
                 && reset.pending > Some(0)
@@ -433,10 +454,13 @@ impl Reset {
         };
         let discarded = describe("unprocessed", discarded);
         let repeated = describe("processed", repeated);
-        self.operation
-            .check([&owners, discarded.as_slice(), repeated.as_slice()])?;
+        self.operation.check(Effects {
+            users: &owners,
+            discarded: discarded.as_slice(),
+            repeated: repeated.as_slice(),
+        })?;
         self.require_pending_policy(&resets)?;
-        Ok((resets, is_new))
+        Ok(ResetPlan { resets, is_new })
     }
 
     fn preview_of(
@@ -448,9 +472,10 @@ impl Reset {
         let stream = reset.stream;
         let baseline = reset.baseline;
         let target = reset.target;
-        let between = (baseline.min(target), baseline.max(target));
+        let after = baseline.min(target);
+        let upto = baseline.max(target);
         let (entries, exact) =
-            client.count(&reset.key, between, &stream, self.count_limit, until)?;
+            client.count(&reset.key, after, upto, &stream, self.count_limit, until)?;
 
         Ok(PartitionPreview {
             partition: reset.partition,

@@ -191,6 +191,7 @@ mod tests {
             to: ResetTo::Date(parse_timestamp("2026-01-31T08:00:00Z").unwrap()),
             partitions: vec![first, second, third],
         };
+
         assert_eq!(
             preview.to_string(),
             "reset orders / billing  from 2026-01-31T08:00:00.000Z\n\

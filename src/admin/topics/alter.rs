@@ -3,7 +3,12 @@
 use std::{fmt, time::Duration};
 
 use crate::{
-    admin::{Admin, client::TopicClient, operation::Operation, trim::TrimTo},
+    admin::{
+        Admin,
+        client::TopicClient,
+        operation::{Effects, Operation},
+        trim::TrimTo,
+    },
     base::{Deadline, log},
     config::{Settings, TopicSettings, Trim, WhenFull},
     error::{Error, ErrorKind, Result},
@@ -133,7 +138,7 @@ impl AlterTopic {
     /// [`ErrorKind::Argument`] if a partition is far longer than the recorded limit and no
     /// [`max_len`](Self::max_len) is given. Also fails if Redis is unreachable or rejects a command.
     pub fn preview(&self) -> Result<AlterPreview> {
-        self.run(|client, records| self.count(client, records))
+        self.run(|client, stored, changes| self.count(client, stored, changes))
     }
 
     /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
@@ -144,7 +149,10 @@ impl AlterTopic {
     pub fn check(&self, preview: &AlterPreview) -> Result<()> {
         let n = preview.unprocessed;
         let discarded = (n > 0).then(|| format!("{n} unprocessed messages"));
-        self.operation.check([&[], discarded.as_slice(), &[]])
+        self.operation.check(Effects {
+            discarded: discarded.as_slice(),
+            ..Effects::default()
+        })
     }
 
     /// Records the new limits and trims the partitions to a new length limit. Returns the number of messages
@@ -155,9 +163,9 @@ impl AlterTopic {
     /// As for [`preview`](Self::preview), and [`ErrorKind::Argument`] if unprocessed messages would be deleted
     /// without [`discard`](Self::discard). The call is safe to repeat.
     pub fn apply(&self) -> Result<u64> {
-        self.run(|client, [stored, changes]| {
+        self.run(|client, stored, changes| {
             let topic = client.topic;
-            let preview = self.count(client, [stored, changes])?;
+            let preview = self.count(client, stored, changes)?;
             self.check(&preview)?;
 
             // A timestamp keeps increasing even if the metadata was lost in between.
@@ -212,10 +220,20 @@ impl AlterTopic {
         let mut deleted = 0;
         for plan in trim.plan(client)? {
             let low = plan.low_watermark.map_or(StreamId::MIN, StreamId::next);
-            let stream = (plan.stream.as_bytes(), plan.info.is_packed);
+            let stream = plan.stream.as_bytes();
             let timeout = client.timeout();
-            let bounds = (low, limits.max_len);
-            deleted += trim_processed(client.connection, stream, bounds, true, timeout)?;
+            let options = commands::TrimOptions {
+                exact: true,
+                timeout,
+            };
+            deleted += trim_processed(
+                client.connection,
+                stream,
+                plan.info.is_packed,
+                low,
+                limits.max_len,
+                options,
+            )?;
         }
 
         Ok(deleted)
@@ -224,7 +242,7 @@ impl AlterTopic {
     /// Validates the change and calls `f` with the stored record and the fields to write.
     fn run<T>(
         &self,
-        f: impl FnOnce(&mut TopicClient<'_>, [RetentionRecord; 2]) -> Result<T>,
+        f: impl FnOnce(&mut TopicClient<'_>, RetentionRecord, RetentionRecord) -> Result<T>,
     ) -> Result<T> {
         let topic = &self.operation.topic;
         let mut changes = self.changes;
@@ -259,14 +277,15 @@ impl AlterTopic {
                 )));
             }
 
-            f(client, [stored, changes])
+            f(client, stored, changes)
         })
     }
 
     fn count(
         &self,
         client: &mut TopicClient<'_>,
-        [stored, changes]: [RetentionRecord; 2],
+        stored: RetentionRecord,
+        changes: RetentionRecord,
     ) -> Result<AlterPreview> {
         let before = stored.limits();
         let after = changes.or(stored).limits();
@@ -293,9 +312,9 @@ impl AlterTopic {
             }
 
             let mut count_up_to = |id, cap| -> Result<u64> {
-                let range = (StreamId::MIN, id);
-                let (n, all) = client.count(&plan.stream, range, &plan.info, cap, until)?;
-                exact &= all || n >= cap;
+                let (n, is_complete) =
+                    client.count(&plan.stream, StreamId::MIN, id, &plan.info, cap, until)?;
+                exact &= is_complete || n >= cap;
                 Ok(n)
             };
 

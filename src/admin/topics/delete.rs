@@ -10,7 +10,7 @@ use crate::{
         Admin,
         client::{StoredLayout, TopicClient},
         members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
-        operation::{Operation, write_warnings},
+        operation::{Effects, Operation, write_warnings},
         unprocessed,
     },
     base::{Escaped, log},
@@ -99,6 +99,14 @@ impl DeletePreview {
     pub fn keys(&self) -> u64 {
         self.deleted.iter().map(|(_, n)| n).sum()
     }
+
+    fn effects(&self) -> Effects<'_> {
+        Effects {
+            users: &self.alive,
+            discarded: &self.unprocessed,
+            repeated: &self.repeated,
+        }
+    }
 }
 
 impl fmt::Display for DeletePreview {
@@ -119,7 +127,7 @@ impl fmt::Display for DeletePreview {
         for (kind, n) in &self.kept {
             write!(f, "\n  kept: {}  {n}", Escaped(kind))?;
         }
-        write_warnings(f, [&self.alive, &self.unprocessed, &self.repeated])
+        write_warnings(f, self.effects())
     }
 }
 
@@ -169,8 +177,7 @@ impl DeleteTopic {
     /// Returns [`ErrorKind::Argument`](crate::ErrorKind::Argument) if the deletion needs [`force`](Self::force),
     /// [`discard`](Self::discard) or [`repeat`](Self::repeat).
     pub fn check(&self, preview: &DeletePreview) -> Result<()> {
-        self.operation
-            .check([&preview.alive, &preview.unprocessed, &preview.repeated])
+        self.operation.check(preview.effects())
     }
 
     /// Deletes the topic and returns the number of deleted keys.
@@ -265,7 +272,7 @@ impl DeleteTopic {
             preview.repeated.push(text.into());
         }
 
-        match self.find_usage(client, layout, [&with_leases, &with_failures], &mut preview) {
+        match self.find_usage(client, layout, &with_leases, &with_failures, &mut preview) {
             // A corrupt key must not prevent the deletion.
             Err(e) if e.server_error_kind() == Some(ServerErrorKind::WrongType) => {
                 preview
@@ -285,7 +292,8 @@ impl DeleteTopic {
         &self,
         client: &mut TopicClient<'_>,
         layout: &StoredLayout,
-        [with_leases, with_failures]: [&BTreeSet<String>; 2],
+        with_leases: &BTreeSet<String>,
+        with_failures: &BTreeSet<String>,
         preview: &mut DeletePreview,
     ) -> Result<()> {
         for consumer in with_leases {
@@ -348,20 +356,20 @@ impl DeleteTopic {
         let keys = client.keys;
         let timeout = self.operation.timeout();
         let mut n = 0;
-        let completed = scan_keys(client, layout, |c, ours| {
-            let should_delete = |kind| self.deletes(kind) && !matches!(kind, KeyKind::TopicMeta);
-            let ours = ours.iter().filter(|(name, _)| should_delete(name.kind));
-
-            // Partition 0 is deleted last, because a retry detects a spread topic by that key.
-            let ours = ours.filter(|(name, _)| {
-                (name.kind, name.partition) != (KeyKind::SpreadStream, Some(0))
-            });
-            let ours: Vec<_> = ours.map(|(_, key)| *key).collect();
+        let completed = scan_keys(client, layout, |connection, found| {
+            let ours: Vec<_> = found
+                .iter()
+                .filter(|(name, _)| self.deletes(name.kind) && name.kind != KeyKind::TopicMeta)
+                // Partition 0 is deleted last, because a retry detects a spread topic by that key.
+                .filter(|(name, _)| name.kind != KeyKind::SpreadStream || name.partition != Some(0))
+                .map(|(_, key)| *key)
+                .collect();
             for chunk in ours.chunks(UNLINK_CHUNK) {
                 if !context.report_progress(n) {
                     return Ok(false);
                 }
-                let deleted = commands::run_all(c, chunk.iter().map(commands::unlink), timeout)?;
+                let deleted =
+                    commands::run_all(connection, chunk.iter().map(commands::unlink), timeout)?;
                 n += deleted.iter().sum::<u64>();
             }
 
@@ -374,8 +382,14 @@ impl DeleteTopic {
             n += client.run(&commands::unlink(keys.stream(client.topic, 0, false)))?;
         }
 
-        let names = (client.topic, None);
-        leave_streams(client.connection, keys, names, &layout.streams, timeout)?;
+        leave_streams(
+            client.connection,
+            keys,
+            client.topic,
+            None,
+            &layout.streams,
+            timeout,
+        )?;
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
         client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
         Ok(n)
@@ -419,10 +433,9 @@ fn scan_keys(
         let is_existing = layout.has_existing_streams();
         let pattern = if is_existing { &co_located } else { &spread };
         for node in client.context.target.nodes() {
-            if !scan(
-                &mut client.context.connect_to(&node, client.deadline())?,
-                pattern,
-            )? {
+            let mut connection = client.context.connect_to(&node, client.deadline())?;
+            let completed = scan(&mut connection, pattern)?;
+            if !completed {
                 return Ok(false);
             }
         }

@@ -12,9 +12,7 @@ pub use self::{
     alter::{AlterPreview, AlterTopic},
     delete::{DeletePreview, DeleteTopic},
 };
-use super::{
-    Admin, Page, client::TopicClient, context::AdminContext, operation::Operation, unprocessed,
-};
+use super::{Admin, Page, client::TopicClient, operation::Operation, unprocessed};
 pub use crate::topic::RetentionLimits;
 use crate::{
     base::log,
@@ -131,11 +129,11 @@ impl Admin {
     pub fn topics(&self, after: Option<&str>, limit: usize) -> Result<Page<String, String>> {
         let deadline = self.context.deadline();
         let limit = limit.clamp(1, MAX_PAGE_LEN);
-        let mut c = self.context.connect_to_registry(deadline)?;
+        let mut connection = self.context.connect_to_registry(deadline)?;
         let found = commands::zrange_by_lex(&self.context.keys.topics(), after, limit + 1)
-            .run(&mut c, deadline)
+            .run(&mut connection, deadline)
             .map_err(|e| e.with_operation("list topics"))?;
-        self.context.release(c);
+        self.context.release(connection);
 
         let names = found.iter().map(|n| String::from_utf8_lossy(n).into());
         let mut topics: Vec<String> = names.collect();
@@ -264,8 +262,9 @@ impl Admin {
             Ok(previous)
         })?;
 
-        let members = self.foreign_members(topic);
-        let members = members.map_or_else(|_| "unknown".into(), |all| all.join(","));
+        let members = self
+            .foreign_members(topic)
+            .map_or_else(|_| "unknown".into(), |all| all.join(","));
         if !members.is_empty() {
             log::warn!(
                 "RedisEvents services do not read new partitions until they restart \
@@ -288,7 +287,7 @@ impl Admin {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     pub fn adopt(&self) -> Result<Vec<String>> {
-        let AdminContext { keys, .. } = &*self.context;
+        let keys = &self.context.keys;
         let deadline = || self.context.deadline();
         let mut registry = self.context.connect_to_registry(deadline())?;
         let mut adopted = BTreeSet::new();
@@ -310,8 +309,8 @@ impl Admin {
 
         let mut scan_nodes = || -> Result<()> {
             for node in self.context.target.nodes() {
-                let mut c = self.context.connect_to(&node, deadline())?;
-                commands::scan(&mut c, &pattern, self.context.timeout, &mut adopt)?;
+                let mut connection = self.context.connect_to(&node, deadline())?;
+                commands::scan(&mut connection, &pattern, self.context.timeout, &mut adopt)?;
             }
             Ok(())
         };

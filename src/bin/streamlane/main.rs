@@ -2,6 +2,8 @@
 //!
 //! `commands` has one module per subcommand. They share the options in `args`, the formatting in
 //! `output` and the exit statuses in `exit`. `overview` gathers the state of all consumers.
+//! `suggestion` builds suggested commands, `topic_keys` reads a topic's metadata with a publisher's
+//! permissions, and `clock` has the clocks.
 #![allow(
     clippy::doc_markdown,
     reason = "doc comments are rendered as terminal help"

@@ -1,4 +1,6 @@
 //! Imports the settings files and environment variables of RedisEvents. No other module knows their names.
+//!
+//! `source` reads the JSON and the variables, and `names` maps their keys and values to settings.
 
 mod names;
 mod source;
@@ -100,9 +102,10 @@ impl Import {
 
     /// Adds the environment. Its topic names are often upper case, so they are matched with those already known.
     fn add_variables(&mut self) {
-        let pairs = self.variables.iter();
-        let pairs =
-            pairs.filter_map(|(name, value)| Some((source::variable_path(name)?, value.clone())));
+        let pairs = self
+            .variables
+            .iter()
+            .filter_map(|(name, value)| Some((source::variable_path(name)?, value.clone())));
         let is_topic =
             |(path, _): &source::Pair| path.len() > 1 && path[0].eq_ignore_ascii_case("Topics");
         let (topics, others): (Vec<_>, Vec<_>) = pairs.partition(is_topic);
@@ -112,8 +115,10 @@ impl Import {
 
         for (mut path, value) in topics {
             let used = self.consumers.values().chain(self.producers.values());
-            let known = self.topics.keys().map(String::as_str);
-            let mut known: Vec<_> = known
+            let mut known: Vec<_> = self
+                .topics
+                .keys()
+                .map(String::as_str)
                 .chain(used.filter_map(|entry| entry.get("Topic")))
                 .collect();
             known.sort_unstable();
@@ -134,6 +139,11 @@ impl Import {
             self.add(&path, value);
         }
 
+        self.add_instance_variables();
+    }
+
+    /// Fills in the instance count and index of the static consumers that lack them.
+    fn add_instance_variables(&mut self) {
         for (name, variable) in [
             ("Instances:Count", "STREAMS_INSTANCE_COUNT"),
             ("Instances:Index", "STREAMS_INSTANCE_INDEX"),
@@ -184,12 +194,10 @@ impl Import {
                 Conversion::List => key.rsplit_once(':')?,
                 _ => (&*key, "0"),
             };
-            Some((
-                *name,
-                item.parse()
-                    .ok()
-                    .filter(|_| key.eq_ignore_ascii_case(name))?,
-            ))
+            if !key.eq_ignore_ascii_case(name) {
+                return None;
+            }
+            Some((*name, item.parse().ok()?))
         });
         if let Some((name, item)) = found {
             entry.0.entry(name).or_default().insert(item, value);
@@ -198,7 +206,7 @@ impl Import {
                 at + &printable(part) + ":"
             });
             self.problems
-                .reject_unknown(&at, &key, rows.iter().map(|row| row.0));
+                .reject_unknown(&at, &key, rows.iter().map(|(name, ..)| *name));
         }
     }
 
@@ -214,22 +222,23 @@ impl Import {
             self.problems.reject("STREAMS_HASH_TAG".into(), text);
         }
 
-        let mut s = Settings::default();
-        s.has_redis_events_defaults = true;
-        s.key_prefix = self.variable("STREAMS_KEY_PREFIX").unwrap_or(s.key_prefix);
-        if let (None, Some(index)) = (
-            self.variable("POD_NAME"),
-            self.variable("STREAMS_INSTANCE_INDEX"),
-        ) {
+        let mut settings = Settings::default();
+        settings.has_redis_events_defaults = true;
+        settings.key_prefix = self
+            .variable("STREAMS_KEY_PREFIX")
+            .unwrap_or(settings.key_prefix);
+        if self.variable("POD_NAME").is_none()
+            && let Some(index) = self.variable("STREAMS_INSTANCE_INDEX")
+        {
             // RedisEvents derives the same instance ID.
-            s.instance_name = Some(format!("{}#{index}", host_name()));
+            settings.instance_name = Some(format!("{}#{index}", host_name()));
         }
 
         let mut converter = Converter {
             problems: &mut self.problems,
             warnings: Vec::new(),
         };
-        let mut s = converter.convert(s, "Streams:", &self.root, names::ROOT);
+        let mut settings = converter.convert(settings, "Streams:", &self.root, names::ROOT);
         for (name, entry) in &self.topics {
             let at = format!("Streams:Topics:{}:", printable(name));
             if entry.is("Trim", "None") && !is_development {
@@ -246,7 +255,7 @@ impl Import {
                     .warnings
                     .push(format!("{at}RetentionSeconds {text}"));
             }
-            s.topics.insert(name.clone(), topic);
+            settings.topics.insert(name.clone(), topic);
         }
 
         for (i, entry) in &self.consumers {
@@ -260,19 +269,22 @@ impl Import {
                 ));
             }
 
-            s.consumers
+            settings
+                .consumers
                 .push(converter.convert(consumer, &at, entry, names::CONSUMERS));
         }
 
         for (i, entry) in &self.producers {
             let at = format!("Streams:Producers:{i}:");
             let publisher = PublisherSettings::new(converter.require_topic(&at, entry));
-            s.publishers
+            settings
+                .publishers
                 .push(converter.convert(publisher, &at, entry, names::PRODUCERS));
         }
 
-        s.import_warnings = converter.warnings;
-        self.problems.into_result().map(|()| s)
+        settings.import_warnings = converter.warnings;
+        self.problems.into_result()?;
+        Ok(settings)
     }
 }
 
@@ -293,9 +305,10 @@ impl Converter<'_> {
     /// Applies the values of `entry`, whose keys have the path prefix `at`. Blank values count as unset.
     fn convert<S: Section>(&mut self, mut section: S, at: &str, entry: &Entry, rows: &[Row]) -> S {
         for (name, setting, conversion) in rows {
-            let (Some(items), path) = (entry.0.get(name), format!("{at}{name}")) else {
+            let Some(items) = entry.0.get(name) else {
                 continue;
             };
+            let path = format!("{at}{name}");
 
             let converted = match (conversion, entry.get(name)) {
                 _ if names::is_ignored_by_work_queue(entry, setting) => {
@@ -329,8 +342,11 @@ impl Converter<'_> {
                         Conversion::List => items.values().cloned().collect(),
                         _ => vec![value],
                     };
-                    let key = S::all_keys().find(|key| key.name == *setting);
-                    if let Some(key) = key.filter(|key| !(key.put)(&mut section, &values)) {
+                    let Some(key) = S::all_keys().find(|key| key.name == *setting) else {
+                        continue;
+                    };
+                    let is_valid = (key.put)(&mut section, &values);
+                    if !is_valid {
                         self.problems.reject_value(path, key, &values.concat());
                     }
                 }

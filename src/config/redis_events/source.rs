@@ -42,12 +42,16 @@ fn flatten(node: &Node, path: &[String], pairs: &mut Vec<Pair>) {
     let mut below = |name: String, node| flatten(node, &[path, &[name]].concat(), pairs);
     match node {
         Node::Null => {}
-        Node::List(items) => (0..)
-            .zip(items)
-            .for_each(|(i, node): (u32, _)| below(i.to_string(), node)),
-        Node::Table(table) => table
-            .iter()
-            .for_each(|(name, node)| below(name.clone(), node)),
+        Node::List(items) => {
+            for (i, item) in items.iter().enumerate() {
+                below(i.to_string(), item);
+            }
+        }
+        Node::Table(table) => {
+            for (name, value) in table {
+                below(name.clone(), value);
+            }
+        }
         Node::Text(text) => pairs.push((path.to_vec(), text.clone())),
     }
 }
@@ -67,10 +71,13 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
     if out.starts_with(b"\xef\xbb\xbf") {
         out[..3].fill(b' ');
     }
-    let mut i = 0;
 
     // The last two significant bytes, and the offset of the last.
-    let mut last = (b' ', b' ', 0);
+    let mut before_last = b' ';
+    let mut last = b' ';
+    let mut last_at = 0;
+
+    let mut i = 0;
     while i < out.len() {
         let start = i;
         match (out[i], out.get(i + 1)) {
@@ -104,9 +111,8 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
                 continue;
             }
             (b']' | b'}', _) => {
-                let (before, comma, at) = last;
-                if comma == b',' && !matches!(before, b'[' | b'{' | b',' | b' ') {
-                    out[at] = b' ';
+                if last == b',' && !matches!(before_last, b'[' | b'{' | b',' | b' ') {
+                    out[last_at] = b' ';
                 }
                 i += 1;
             }
@@ -114,7 +120,9 @@ fn without_comments(text: &[u8]) -> Vec<u8> {
         }
 
         if !out[start].is_ascii_whitespace() {
-            last = (last.1, out[start], start);
+            before_last = last;
+            last = out[start];
+            last_at = start;
         }
     }
 

@@ -56,11 +56,11 @@ fn file_is_converted() {
     let topic = TopicSettings::default()
         .partitions(8)
         .max_len(9)
-        .trim(Trim::Exact);
-    let topic = topic
+        .trim(Trim::Exact)
         .retention(seconds(60))
-        .background_trim_interval(seconds(5));
-    let topic = topic.co_locate_partitions(false).state_metadata(true);
+        .background_trim_interval(seconds(5))
+        .co_locate_partitions(false)
+        .state_metadata(true);
     assert_eq!(s.topics["t"], topic.clamp_release_threshold(0.5));
 
     let consumer = ConsumerSettings::new("t")
@@ -179,6 +179,7 @@ fn environment_overrides_the_file() {
         ("STREAMS_PORT", "x"),
         ("STREAMS_INSTANCE_INDEX", "2"),
     ];
+
     let s = import(json, &variables).unwrap();
     assert_eq!(s.topic("orders").max_len, Some(5_000_000));
     assert_eq!(

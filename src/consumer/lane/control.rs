@@ -253,7 +253,12 @@ impl Control {
     pub(super) fn wait_for_lease(&self) {
         let fence = &self.resources.fence;
         let interrupt = &self.spec.interrupt;
-        while !fence.is_valid_strict() && !interrupt.sleep(LEASE_POLL_INTERVAL, STOP) {}
+        while !fence.is_valid_strict() {
+            let is_stopped = interrupt.sleep(LEASE_POLL_INTERVAL, STOP);
+            if is_stopped {
+                break;
+            }
+        }
     }
 
     /// Connects if needed. Returns `true` if the connection is new.
@@ -316,7 +321,7 @@ impl Control {
     pub(crate) fn report_history_change(&self, lost: Option<StreamId>, resumes_after: StreamId) {
         let spec = &self.spec;
         // A lost retry is not a lost message, because its acknowledgement was lost with it.
-        let (Some(position), Some(partition)) = (lost, spec.id.partition()) else {
+        let Some((position, partition)) = lost.zip(spec.id.partition()) else {
             log::info!("the server changed, messages may be redelivered ({self})");
             return;
         };
@@ -422,8 +427,11 @@ impl Control {
         // immediately.
         let at_once = match e.kind() {
             _ if e.is_node_failure() => false,
-            ErrorKind::Connect => true,
-            ErrorKind::Io | ErrorKind::Timeout => !(short && self.short_lived.replace(true)),
+            ErrorKind::Io | ErrorKind::Timeout if short => {
+                let is_repeated = self.short_lived.replace(true);
+                !is_repeated
+            }
+            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => true,
             _ => false,
         };
 

@@ -2,19 +2,17 @@
 //!
 //! Start with `run_loop`. Messages pass through these parts in order:
 //!
-//! - `io`: the connection.
-//! - `fetcher`: `XREAD` or `XREADGROUP`. The `reader` trait decides what it reads. Uses `fetch_size`.
-//! - `batch`: the reply in the arena, with its index. Uses `payloads`.
-//! - `dispatcher`: handler calls and the error policy. Uses `handlers`, `handler_timer`, `semaphore`,
-//!   `tokens`, `partition_lock` and `failure_log`. `crashes` has the rule for `max_deliveries`, `failure_run` slows
-//!   the lane down during an outage, and `call_thread` lets a worker abandon a call.
-//! - `tracker`: the trait for committing progress. `ordered` and `group` implement both traits.
+//! - `fetcher`: sends `XREAD` or `XREADGROUP`. The trait in `reader` decides what it reads.
+//! - `read`: the connection, and the batch that receives the reply.
+//! - `workers`: under `concurrency`, runs the following parts on other threads.
+//! - `deliver`: the dispatcher, which applies the error policy and commits through a [`Tracker`].
+//! - `gates`: the conditions that the dispatcher checks before each call.
+//! - `handlers`: the user code that it calls.
 //!
-//! `control` checks the `signals` and the fence, backs off and reports the state. It uses `history` after a failover.
-//! `spec` identifies a lane, and `resources` has what all lanes share. `backoff` computes retry delays, `dead_letter` builds
-//! dead letters and `span` adds tracing to handlers. `loan` replaces the handler call when the application polls, and
-//! `rebalance_hooks` reports assignments. `pool` and `worker` run the dispatcher on other threads. `offline` serves the
-//! test consumer. `retry_metadata` parses the entries of the retry stream.
+//! `control` checks the `signals` and the fence, backs off and reports the lane's state. `spec` identifies a lane, and
+//! `resources` has the objects that all lanes share.
+//!
+//! `consumer::ordered` and `consumer::queue` each implement [`Reader`] and [`Tracker`].
 
 mod control;
 mod deliver;

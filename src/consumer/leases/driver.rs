@@ -68,7 +68,8 @@ impl Task for Driver {
 
         if let Some(deadline) = self.release_deadline {
             self.renewer.mailbox().interrupt().clear(NOTIFY);
-            let is_waiting = self.renewer.release_late() && clock::now() < deadline;
+            let has_unreleased = self.renewer.release_late();
+            let is_waiting = has_unreleased && clock::now() < deadline;
             return is_waiting.then(|| NextStep::at(deadline, STOP | NOTIFY));
         }
 
@@ -84,7 +85,10 @@ impl Task for Driver {
 
 impl Driver {
     fn renewal_signals(&self) -> u32 {
-        RENEW_NOW | self.shutdown_deadline.map_or(CLOSE, |_| NOTIFY)
+        match self.shutdown_deadline {
+            Some(_) => RENEW_NOW | NOTIFY,
+            None => RENEW_NOW | CLOSE,
+        }
     }
 
     /// Returns whether a renewal is scheduled, requested, or needed for a mailbox event.
@@ -128,6 +132,10 @@ impl Driver {
         // Set first, so that a shutdown that panics is not repeated.
         self.release_deadline = Some(clock::now() + self.renewer.lease().ttl());
         let on_released = self.callbacks.on_released.take();
-        self.renewer.shut_down(|| on_released.map_or((), |f| f()));
+        self.renewer.shut_down(|| {
+            if let Some(on_released) = on_released {
+                on_released();
+            }
+        });
     }
 }

@@ -32,7 +32,8 @@ impl FaultTracker {
         self.since.retain(|p, _| faults.contains_key(p));
         let previous = std::mem::take(&mut self.unreadable);
         for (p, fault) in faults {
-            if now >= *self.since.entry(*p).or_insert(now) + fault.grace(ttl) {
+            let since = *self.since.entry(*p).or_insert(now);
+            if now >= since + fault.grace(ttl) {
                 self.unreadable.insert(*p);
             }
         }

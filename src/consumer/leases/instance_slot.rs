@@ -13,8 +13,11 @@ impl InstanceSlot {
     /// Takes the index from the numeric suffix of a `StatefulSet` pod name, such as `svc-3`.
     pub(crate) fn of_pod(pod: &str, count: u32) -> Option<Self> {
         let (stem, number) = pod.trim().rsplit_once('-')?;
-        let is_valid = !stem.is_empty() && number.bytes().all(|b| b.is_ascii_digit());
-        let index = number.parse().ok().filter(|_| is_valid)?;
+        if stem.is_empty() || !number.bytes().all(|b| b.is_ascii_digit()) {
+            return None;
+        }
+
+        let index = number.parse().ok()?;
         Some(Self { index, count })
     }
 

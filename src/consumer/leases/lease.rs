@@ -85,7 +85,7 @@ impl Lease {
         &self.mailbox
     }
 
-    /// Returns the expiry mode argument of the scripts; see `scripts/prelude/lease.lua`.
+    /// Returns the expiry mode argument of the scripts; see `net/scripts/prelude/lease.lua`.
     pub(crate) fn expiry_mode(&self) -> &'static str {
         if self.has_field_ttl() { "f" } else { "s" }
     }
@@ -144,8 +144,9 @@ impl Lease {
 
     /// Returns the server time in ms. Blocks for one round trip.
     pub(crate) fn time(&self, connection: &mut Connection, timeout: Duration) -> Result<u64> {
-        let time = commands::time().run(connection, timeout);
-        time.map_err(|e| self.with_context(e))
+        commands::time()
+            .run(connection, timeout)
+            .map_err(|e| self.with_context(e))
     }
 
     pub(crate) fn with_context(&self, e: Error) -> Error {

@@ -80,8 +80,8 @@ impl LocalMembers {
 
     /// Returns a member whose process has exited.
     pub(super) fn find_exited(&self) -> Option<LocalMember> {
-        let mut members = self.members.iter();
-        members
+        self.members
+            .iter()
             .find(|m| os::has_exited(m.pid, m.start_time))
             .cloned()
     }

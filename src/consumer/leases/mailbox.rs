@@ -77,8 +77,14 @@ pub(crate) struct Mailbox {
     releasable: Mutex<BTreeSet<u32>>,
     /// Partitions whose deferred lane start failed.
     start_failed: Mutex<BTreeSet<u32>>,
-    /// The latest ownership, and since when partitions have been unassigned.
-    ownership: Mutex<(Ownership, Option<Instant>)>,
+    ownership: Mutex<OwnershipState>,
+}
+
+#[derive(Clone, Debug)]
+struct OwnershipState {
+    latest: Ownership,
+    /// Since when partitions have been unassigned.
+    unowned_since: Option<Instant>,
 }
 
 impl Mailbox {
@@ -90,7 +96,10 @@ impl Mailbox {
             interrupt: Arc::default(),
             releasable: Mutex::default(),
             start_failed: Mutex::default(),
-            ownership: Mutex::new((ownership, None)),
+            ownership: Mutex::new(OwnershipState {
+                latest: ownership,
+                unowned_since: None,
+            }),
         }
     }
 
@@ -132,14 +141,15 @@ impl Mailbox {
 
     /// Returns the ownership as of the last renewal.
     pub(crate) fn ownership(&self) -> Ownership {
-        let (mut ownership, unowned_since) = self.ownership.lock().clone();
-        ownership.unowned_for = unowned_since.map(|since| since.elapsed());
+        let state = self.ownership.lock().clone();
+        let mut ownership = state.latest;
+        ownership.unowned_for = state.unowned_since.map(|since| since.elapsed());
         ownership
     }
 
     /// Returns whether the last renewal found no other instance.
     pub(crate) fn is_only_member(&self) -> bool {
-        self.ownership.lock().0.members.len() == 1
+        self.ownership.lock().latest.members.len() == 1
     }
 
     /// Modifies the ownership, and returns it if it changed.
@@ -147,16 +157,24 @@ impl Mailbox {
         &self,
         update: impl FnOnce(&mut Ownership),
     ) -> Option<Ownership> {
-        let (ownership, unowned_since) = &mut *self.ownership.lock();
-        let previous = ownership.clone();
-        update(ownership);
-        let has_unowned = ownership.owners.contains(&None);
-        *unowned_since = has_unowned.then(|| unowned_since.unwrap_or_else(clock::now));
-        (*ownership != previous).then(|| ownership.clone())
+        let mut state = self.ownership.lock();
+        let previous = state.latest.clone();
+        update(&mut state.latest);
+
+        if state.latest.owners.contains(&None) {
+            state.unowned_since.get_or_insert_with(clock::now);
+        } else {
+            state.unowned_since = None;
+        }
+
+        (state.latest != previous).then(|| state.latest.clone())
     }
 
     pub(super) fn set_state(&self, state: LeaseState, owned: Vec<u32>) {
-        self.update_ownership(|o| (o.lease_state, o.owned) = (state, owned));
+        self.update_ownership(|ownership| {
+            ownership.lease_state = state;
+            ownership.owned = owned;
+        });
     }
 
     /// Drops the release events that are not `is_current`, and returns the others.

@@ -179,41 +179,8 @@ impl Rebalancer {
         now: Instant,
         timing: LeaseTiming,
     ) -> RebalanceActions {
-        let owned = |p: &u32| view.owners.contains_key(p);
-        if view.presence_gone || !view.restored.is_empty() {
-            let mut missing = std::mem::take(&mut self.others);
-            missing.extend(self.deleted.take().into_iter().flat_map(|d| d.missing));
-            self.deleted = Some(Deleted { at: now, missing });
-        }
-
-        if let Some(deleted) = &mut self.deleted {
-            deleted.missing.retain(|p| !owned(p));
-        }
-
-        let others = view.owners.keys().filter(|p| !view.held.contains(p));
-        self.others = others.copied().collect();
-        let adoptable = self.adoptable(now, timing);
-        if self.members == view.members {
-            self.adopted.retain(|p, kept| {
-                kept.since.take_if(|_| !view.held.contains(p));
-                view.held.contains(p) || !owned(p) // Otherwise another member acquired it.
-            });
-
-            let acquired = adoptable.intersection(&view.held);
-            for p in acquired.filter(|p| !self.held.contains(p)) {
-                let failed_offers = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
-                let since = Some(now);
-                self.adopted.insert(
-                    *p,
-                    Adoption {
-                        since,
-                        failed_offers,
-                    },
-                );
-            }
-        } else {
-            self.adopted.clear();
-        }
+        self.track_deletion(view, now);
+        self.update_adoptions(view, now, timing);
         self.members.clone_from(&view.members);
 
         let free: BTreeSet<u32> = (0..partitions)
@@ -231,14 +198,66 @@ impl Rebalancer {
         self.releasing.extend(&revoked);
         self.held.clone_from(&view.held);
 
-        let unowned = (!free.is_empty()).then_some(UNOWNED_INTERVAL);
-        let end = view.next_expiry.map(|end| end + EXPIRY_MARGIN);
-        let next = [unowned, end].into_iter().flatten().min();
+        let mut next = timing.renew;
+        if !free.is_empty() {
+            next = next.min(UNOWNED_INTERVAL);
+        }
+        if let Some(expiry) = view.next_expiry {
+            next = next.min(expiry + EXPIRY_MARGIN);
+        }
+
         RebalanceActions {
             assigned,
             lost,
             revoked,
-            next: next.unwrap_or(timing.renew).min(timing.renew),
+            next,
+        }
+    }
+
+    /// Detects deleted leases, and tracks those that other members have not restored yet.
+    fn track_deletion(&mut self, view: &RenewalView, now: Instant) {
+        if view.presence_gone || !view.restored.is_empty() {
+            let mut missing = std::mem::take(&mut self.others);
+            if let Some(earlier) = self.deleted.take() {
+                missing.extend(earlier.missing);
+            }
+            self.deleted = Some(Deleted { at: now, missing });
+        }
+
+        if let Some(deleted) = &mut self.deleted {
+            deleted.missing.retain(|p| !view.owners.contains_key(p));
+        }
+
+        let others = view.owners.keys().filter(|p| !view.held.contains(p));
+        self.others = others.copied().collect();
+    }
+
+    /// Records adopted and released partitions. A change of the members ends all adoptions.
+    fn update_adoptions(&mut self, view: &RenewalView, now: Instant, timing: LeaseTiming) {
+        if self.members != view.members {
+            self.adopted.clear();
+            return;
+        }
+
+        let adoptable = self.adoptable(now, timing);
+        self.adopted.retain(|p, adoption| {
+            if view.held.contains(p) {
+                return true;
+            }
+            adoption.since = None;
+            !view.owners.contains_key(p) // Otherwise another member acquired it.
+        });
+
+        for p in adoptable.intersection(&view.held) {
+            if self.held.contains(p) {
+                continue;
+            }
+            let failed_offers = self.adopted.get(p).map_or(0, |kept| kept.failed_offers + 1);
+            let adoption = Adoption {
+                since: Some(now),
+                failed_offers,
+            };
+            self.adopted.insert(*p, adoption);
         }
     }
 
@@ -608,6 +627,7 @@ mod tests {
                 for age in free_for.values_mut() {
                     *age += seconds;
                 }
+
                 match event {
                     Event::Renewed { held, surplus, others, members } => {
                         let others: Vec<u32> = others.difference(&held).copied().collect();
@@ -615,6 +635,7 @@ mod tests {
                         let members = ["a", "b", "c"][usize::from(members)];
                         let mut view = view(&held, &others, &[members]);
                         view.surplus = surplus.intersection(&view.held).copied().collect();
+
                         let may_hold: BTreeSet<u32> = rebalancer.adoptable(now, TIMING);
                         let step = rebalancer.on_renewed(&view, 8, now, TIMING);
                         for p in step.assigned {
@@ -626,13 +647,16 @@ mod tests {
                         for p in step.revoked {
                             prop_assert_eq!(lanes.insert(p, true), Some(false));
                         }
-                        let revoking: BTreeSet<u32> = lanes.iter().filter(|l| *l.1).map(|l| *l.0).collect();
+
+                        let revoking: BTreeSet<u32> = lanes.keys().copied().filter(|p| lanes[p]).collect();
                         prop_assert!(revoking.is_superset(&view.surplus));
                         prop_assert!(step.next <= RENEW);
+
                         free_for.retain(|p, _| !view.owners.contains_key(p));
                         for p in (0..8).filter(|p| !view.owners.contains_key(p)) {
                             free_for.entry(p).or_insert(0);
                         }
+
                         let kept = rebalancer.adoptable(now, TIMING);
                         let kept: BTreeSet<u32> = kept.intersection(&view.held).copied().collect();
                         prop_assert!(kept.is_subset(&may_hold), "{kept:?} of {may_hold:?}");
@@ -651,6 +675,7 @@ mod tests {
                         free_for.clear();
                     }
                 }
+
                 let held: Vec<u32> = rebalancer.held().iter().copied().collect();
                 prop_assert_eq!(held, lanes.keys().copied().collect::<Vec<_>>());
                 for p in rebalancer.adoptable(now, TIMING) {

@@ -15,7 +15,7 @@ use super::{
     faults::FaultTracker,
     lease::Lease,
     local_members::LocalMembers,
-    rebalance::{LeaseTiming, Rebalancer, RenewalView},
+    rebalance::{LeaseTiming, RebalanceActions, Rebalancer, RenewalView},
     renewal_reply::{Renewal, parse_renewal},
     takeover_delay::TakeoverDelay,
 };
@@ -131,12 +131,13 @@ impl Renewer {
         self.connect()?;
         self.release()?;
         self.release_exited()?;
-        let (mut sent, mut renewal) = self.send_renewal()?;
+        let mut reply = self.send_renewal()?;
 
         // The first reply lists the previous process. Take over before the consumer reports its start.
         if self.first && self.release_exited()? {
-            (sent, renewal) = self.send_renewal()?;
+            reply = self.send_renewal()?;
         }
+        let (sent, renewal) = reply;
 
         // If the fence expired during the request, the lanes have already abandoned their
         // partitions.
@@ -145,8 +146,8 @@ impl Renewer {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
             Renewal::Renewed(view) => view,
         };
-        self.lease.fence().extend(sent, self.lease.ttl());
 
+        self.lease.fence().extend(sent, self.lease.ttl());
         if !self.lease.fence().is_valid_strict() {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
@@ -193,8 +194,7 @@ impl Renewer {
         let running = self.lanes.running();
         let held = self.rebalancer.held();
         let free = held - &running;
-        let stuck = held & &running;
-        self.unreleased = stuck;
+        self.unreleased = held & &running;
 
         let result = self
             .connect()
@@ -221,12 +221,17 @@ impl Renewer {
     pub(crate) fn release_late(&mut self) -> bool {
         let exited = &self.unreleased - &self.lanes.running();
         self.unreleased.retain(|p| !exited.contains(p));
-        let is_released = exited.is_empty()
-            || self
+
+        if !exited.is_empty() {
+            let released = self
                 .connect()
-                .and_then(|()| self.delete_leases(&exited, true))
-                .is_ok();
-        is_released && !self.unreleased.is_empty()
+                .and_then(|()| self.delete_leases(&exited, true));
+            if released.is_err() {
+                return false;
+            }
+        }
+
+        !self.unreleased.is_empty()
     }
 
     /// Runs before each sleep between renewals, and returns its maximum duration.
@@ -244,8 +249,8 @@ impl Renewer {
         self.release_stalled();
         let faults = self.lanes.faults();
         let now = clock::now();
-        self.faults.update(&faults, now, self.lease.ttl())
-            || now >= self.next_poll && self.has_changed()
+        let faults_changed = self.faults.update(&faults, now, self.lease.ttl());
+        faults_changed || (now >= self.next_poll && self.has_changed())
     }
 
     fn timing(&self) -> LeaseTiming {
@@ -270,6 +275,7 @@ impl Renewer {
         let lanes = Arc::clone(&self.lanes);
         let partitions = lanes.partitions();
         let now = clock::now();
+
         self.length = Some(view.length);
         self.takeover_delay.update(view, partitions, now);
         self.next_poll = clock::now() + self.timing().poll_interval();
@@ -277,7 +283,9 @@ impl Renewer {
         let actions = self.rebalancer.on_renewed(view, partitions, now, timing);
 
         // Act before logging, because the logger is user code and may block.
-        actions.lost.iter().for_each(|p| lanes.on_lost(*p));
+        for p in &actions.lost {
+            lanes.on_lost(*p);
+        }
         for p in &actions.revoked {
             if !lanes.on_revoked(*p) {
                 self.mailbox().mark_releasable(*p);
@@ -300,6 +308,20 @@ impl Renewer {
             ownership.lease_state = LeaseState::Held;
         });
 
+        self.log_rebalance(view, &actions);
+        if let Some(ownership) = changed {
+            log::info!("{ownership} ({lease})");
+        }
+
+        self.record_fault_handover(&actions.revoked);
+        self.warn_of_orphans(view);
+        self.warn_of_missing_instances();
+        actions.next
+    }
+
+    /// Logs the leases that were restored, lost or revoked.
+    fn log_rebalance(&self, view: &RenewalView, actions: &RebalanceActions) {
+        let lease = &self.lease;
         if !view.restored.is_empty() || view.presence_gone {
             log::error!(
                 "leases were deleted on the server and restored from memory \
@@ -319,21 +341,9 @@ impl Renewer {
         }
 
         if !actions.revoked.is_empty() {
-            let to = ranges(&actions.revoked);
-            log::info!(
-                "revoking partitions to rebalance ({lease} \
-             partitions={to})"
-            );
+            let revoked = ranges(&actions.revoked);
+            log::info!("revoking partitions to rebalance ({lease} partitions={revoked})");
         }
-
-        if let Some(ownership) = changed {
-            log::info!("{ownership} ({lease})");
-        }
-
-        self.record_fault_handover(&actions.revoked);
-        self.warn_of_orphans(view);
-        self.warn_of_missing_instances();
-        actions.next
     }
 
     /// The partitions to leave to other instances because of read faults: all but those that are read here.
@@ -436,7 +446,8 @@ impl Renewer {
         let successor = Member::from(successor);
         self.mailbox().set_state(LeaseState::Superseded, Vec::new());
 
-        if !std::mem::replace(&mut self.superseded, true) {
+        if !self.superseded {
+            self.superseded = true;
             log::error!(
                 "a newer process has the same instance ID, so this one stops consuming \
                  (event=instance_superseded {lease} other={successor} other_epoch={} epoch={}); \
@@ -459,9 +470,11 @@ impl Renewer {
         if self.connection.get().is_none() {
             return true; // The renewal connects.
         }
+
         let length = self.query(&commands::hlen(&self.lease.env.keys.ownership));
-        std::mem::replace(&mut self.length, length) != length
-            || self.local_members.find_exited().is_some()
+        let length_changed = self.length != length;
+        self.length = length;
+        length_changed || self.local_members.find_exited().is_some()
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.
@@ -553,7 +566,8 @@ impl Renewer {
             let token = member.token;
             let partitions: Vec<_> = (0..self.lanes.partitions()).collect();
             let args = (token.as_str(), partitions, token.presence(), member.field);
-            if self.call(&RELEASE_LEASES, args, "release leases")? != Value::Int(0) {
+            let released = self.call(&RELEASE_LEASES, args, "release leases")?;
+            if released != Value::Int(0) {
                 log::info!(
                     "released the leases of a process that has exited ({} \
                      owner={} pid={})",
@@ -598,7 +612,9 @@ impl Renewer {
         if open.is_some() && self.probed == open {
             return Ok(());
         }
-        if self.probed.take().is_none() || open.is_none() {
+
+        let previous = self.probed.take();
+        if previous.is_none() || open.is_none() {
             self.faults.reset();
         }
 
@@ -607,6 +623,7 @@ impl Renewer {
         let connection = self.connection.get_or_connect(timeout)?;
         let id = connection.id();
         let has_field_ttl = lease.probe_field_ttl(connection, timeout)?;
+
         let requested_ms = clock::boot_ms();
         let ms = lease
             .time(connection, timeout)
@@ -627,21 +644,24 @@ impl Renewer {
         let me = lease.token();
         let now = clock::now();
         let timing = self.timing();
-        let n = lanes.partitions();
+        let partitions = lanes.partitions();
         let is_valid = lease.fence().is_valid_strict();
         self.start_failures
             .retain(|_, then| now.duration_since(*then) < lease.renew());
-        let mut excluded: BTreeSet<u32> = (0..n).filter(|p| !lease.is_eligible(*p, n)).collect();
+
+        let mut excluded: BTreeSet<u32> = (0..partitions)
+            .filter(|p| !lease.is_eligible(*p, partitions))
+            .collect();
         excluded.extend(lanes.lost_but_running());
         excluded.extend(self.start_failures.keys());
 
         // A static instance does not wait for the plan or for foreign members, which ignore its range.
         let (adoptable, deferred) = match lease.slot {
-            Some(slot) => (slot.range(n).collect(), BTreeSet::new()),
+            Some(slot) => (slot.range(partitions).collect(), BTreeSet::new()),
             None => (
                 self.rebalancer.adoptable(now, timing),
                 self.takeover_delay
-                    .deferred(n, now, lease.env.settings.shutdown_timeout),
+                    .deferred(partitions, now, lease.env.settings.shutdown_timeout),
             ),
         };
 
@@ -659,11 +679,11 @@ impl Renewer {
         let args = (
             lease.expiry_mode(),
             clock::ceil_ms(lease.ttl()),
-            n,
+            partitions,
             me.presence(),
             me.as_str(),
             phase,
-            lease.env.settings.max_partitions.unwrap_or(n),
+            lease.env.settings.max_partitions.unwrap_or(partitions),
             may_acquire,
             valid,
             space_separated(&adoptable),
@@ -671,9 +691,9 @@ impl Renewer {
             space_separated(&deferred),
         );
         let args = (args, self.local_members.own_field().to_owned());
+
         let sent = RenewalTime::now();
         let requested_ms = clock::boot_ms();
-
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
         let invalid = || lease.with_context(Error::script_reply("renew leases"));
         let renewal = parse_renewal(reply).ok_or_else(invalid)?;

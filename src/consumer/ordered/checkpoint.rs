@@ -49,7 +49,7 @@ impl PositionCheckpoint {
         if earlier.is_none() || !is_entry || !changed && current != UNKNOWN_HISTORY {
             return Ok(None);
         }
-        let presence = find_entry(c, control.key(), (stored.id, None), changed, timeout)?;
+        let presence = find_entry(c, control.key(), stored.id, None, changed, timeout)?;
 
         // A position without an ordinal may come from a reset, and need not be the ID of an entry.
         let is_lost = presence == Presence::Missing && stored.ordinal.is_some();

@@ -306,7 +306,8 @@ impl Committer {
         let result = self.store.store_as_owner(
             c,
             control.partition(),
-            (MARK_FIELD, if has_mark { "1" } else { "0" }),
+            MARK_FIELD,
+            if has_mark { "1" } else { "0" },
             timeout,
         )?;
         self.check_result(control, result)?;
@@ -366,7 +367,8 @@ impl Committer {
         // Update memory first, or the flusher could overwrite the move with the old position.
         self.writer.store_committed(to.id, to.ordinal);
         control.spec().history.truncate(to.id);
-        self.force_commit(io, control, None, to.id).map(drop)
+        self.force_commit(io, control, None, to.id)?;
+        Ok(())
     }
 
     /// Overwrites the stored position and deletes `marker`. Returns `false` if a different marker

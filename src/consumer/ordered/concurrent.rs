@@ -16,7 +16,7 @@ use super::{
     committer::{Committer, commit_error, wait_for_dead_letter},
     crash_counts::CrashCounts,
     gap_check::ReadPosition,
-    processed::ProcessedRanges,
+    processed::{ProcessedRanges, RangeAnchor},
     store::{PositionCommit, PositionStore},
     window::Window,
 };
@@ -147,11 +147,22 @@ impl WindowSender {
     ) -> Result<()> {
         let c = io.connection("load position")?;
         let timeout = control.env().timeout;
-        let anchor = (earlier.anchor.0, Some(earlier.anchor.1));
+        let anchor = &earlier.anchor;
         if !earlier.ranges.is_empty()
-            && find_entry(c, control.key(), anchor, true, timeout)? == Presence::Identical
+            && find_entry(
+                c,
+                control.key(),
+                anchor.id,
+                Some(anchor.fingerprint),
+                true,
+                timeout,
+            )? == Presence::Identical
         {
-            control.spec().history.record_entry(anchor); // A failover that loses it invalidates the ranges.
+            // A failover that loses it invalidates the ranges.
+            control
+                .spec()
+                .history
+                .record_entry(earlier.anchor.id, Some(earlier.anchor.fingerprint));
         } else {
             earlier = ProcessedRanges::default();
         }
@@ -206,7 +217,10 @@ impl WindowSender {
                     .last()
                     .map(|r| (r.id, r.extract(batch.bytes()).1))
             };
-            let anchor = last.or_else(unfiltered).map(|(id, f)| (id, fingerprint(f)));
+            let anchor = last.or_else(unfiltered).map(|(id, fields)| RangeAnchor {
+                id,
+                fingerprint: fingerprint(fields),
+            });
             window.end_read(ReadPosition { id, ordinal }, anchor);
         }
     }
@@ -323,7 +337,8 @@ impl Task for KeyedTask {
             _ => {}
         }
 
-        let (mut shared, stats) = (self.shared.lock(), control.stats());
+        let stats = control.stats();
+        let mut shared = self.shared.lock();
         self.taken = None;
         shared.has_expired |= has_expired;
         if self.is_processed {
@@ -337,7 +352,11 @@ impl Task for KeyedTask {
             shared.set_blocked(sequence, is_blocked.then_some(stats));
         } else {
             // A worker abandons its message if the lane's server is unreachable.
-            let delay = RETRY_DELAY * u32::from(control.has_stale_ids());
+            let delay = if control.has_stale_ids() {
+                RETRY_DELAY
+            } else {
+                Duration::ZERO
+            };
             shared.window.put_back(sequence, retry, clock::after(delay));
         }
 
@@ -455,6 +474,8 @@ impl Tracker for KeyedTask {
                 PositionCommit::Stored => Ok(stored),
                 _ => Err(commit_error(result)),
             });
+
+            // The inner error ends the retries, so that a full stream does not occupy the worker.
             let key = store.dead_letters_key();
             match stored.map_err(|e| control.error_at(key, e.with_operation(OPERATION))) {
                 Err(e) if e.server_code() == Some("DEADLETTERSFULL") => Ok(Err(e)),
@@ -462,12 +483,19 @@ impl Tracker for KeyedTask {
                 stored => wait_for_dead_letter(io, control).map(|()| stored),
             }
         })?;
-        let stored = stored.map_err(|e| {
-            control.report_failure(&e, None);
-            let spread = DEAD_LETTER_SPACING_MS * self.shared.lock().blocked.len() as u64;
-            Interruption::RetryAfter(RETRY_DELAY + Duration::from_millis(fastrand::u64(..=spread)))
-        })?;
-        control.mark_recovered();
-        Ok(stored)
+
+        match stored {
+            Ok(stored) => {
+                control.mark_recovered();
+                Ok(stored)
+            }
+            Err(e) => {
+                control.report_failure(&e, None);
+                let spread = DEAD_LETTER_SPACING_MS * self.shared.lock().blocked.len() as u64;
+                Err(Interruption::RetryAfter(
+                    RETRY_DELAY + Duration::from_millis(fastrand::u64(..=spread)),
+                ))
+            }
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Stores the unfinished deliveries of a partition, for the rule in `lane/crashes.rs`.
+//! Stores the unfinished deliveries of a partition, for the rule in `lane/deliver/crashes.rs`.
 //!
 //! A position has no count per message, so one record per partition counts a range of IDs, and lists the suspects that
 //! have crashed alone. It is obsolete once the position has passed the range.
@@ -139,8 +139,10 @@ struct State {
     counts_calls: bool,
     /// The messages whose calls are running and counted.
     running: BTreeSet<StreamId>,
-    /// The last record that this lane has stored, and the last that it has sent.
-    written: [Option<CrashRecord>; 2],
+    /// The last record that this lane has stored.
+    stored: Option<CrashRecord>,
+    /// A later record that it has sent, and that may have been stored.
+    sent: Option<CrashRecord>,
 }
 
 impl CrashCounts {
@@ -177,7 +179,8 @@ impl CrashCounts {
         let state = &mut *self.state.lock();
 
         // This lane's own deliveries did not crash.
-        if is_reset || stored.is_none() || !state.written.contains(&stored) {
+        let is_own = stored.is_some() && (stored == state.stored || stored == state.sent);
+        if is_reset || !is_own {
             *state = State::default();
             state.earlier = stored.filter(|_| !is_reset).unwrap_or_default();
         }
@@ -210,7 +213,8 @@ impl CrashCounts {
         c: &mut Connection,
         control: &Control,
         probation: &mut Probation,
-        (position, last): (StreamId, StreamId),
+        position: StreamId,
+        last: StreamId,
     ) -> Result<()> {
         let state = &mut *self.state.lock();
         state.earlier.advance(position);
@@ -234,8 +238,11 @@ impl CrashCounts {
     ) -> Result<()> {
         let c = io.connection("count a delivery")?;
         let state = &mut *self.state.lock();
-        state.running.retain(|other| *other != id);
-        state.running.extend(is_counted.then_some(id));
+        if is_counted {
+            state.running.insert(id);
+        } else {
+            state.running.remove(&id);
+        }
         self.write(state, c, control, control.settings().read_timeout)
     }
 
@@ -281,8 +288,8 @@ impl CrashCounts {
     ) -> Result<()> {
         let mut record = state.earlier.clone();
         if let Some(last) = state.read {
-            (record.through, record.count) =
-                (record.through.max(last), record.count.saturating_add(1));
+            record.through = record.through.max(last);
+            record.count = record.count.saturating_add(1);
         }
 
         for &id in &state.running {
@@ -291,12 +298,12 @@ impl CrashCounts {
         }
 
         let text = record.to_string();
-        state.written[1] = Some(record);
+        state.sent = Some(record);
         let result =
             self.store
-                .store_as_owner(c, control.partition(), (CRASH_FIELD, &text), timeout)?;
+                .store_as_owner(c, control.partition(), CRASH_FIELD, &text, timeout)?;
         if result == PositionCommit::Stored {
-            state.written[0] = state.written[1].take();
+            state.stored = state.sent.take();
         }
         Ok(())
     }

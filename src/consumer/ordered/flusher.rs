@@ -148,8 +148,9 @@ impl Flusher {
     fn flush_group(&mut self, group: usize) -> bool {
         self.dirty.clear();
         for p in self.partitions_of(group) {
-            let now = self.uncommitted(p);
-            self.dirty.extend(now.map(|now| (p, now)));
+            if let Some(position) = self.uncommitted(p) {
+                self.dirty.push((p, position));
+            }
         }
 
         if self.dirty.is_empty() {
@@ -193,7 +194,7 @@ impl Flusher {
     fn retain_valid(&mut self, connection: &mut Connection) -> Result<bool> {
         let mut all_valid = true;
         for i in (0..self.dirty.len()).rev() {
-            let p = self.dirty[i].0;
+            let (p, Position { version, .. }) = self.dirty[i];
             let history = self.histories.get(p);
             let Some(history) =
                 history.filter(|h| self.store.shares_history(self.connection.target(), h.key()))
@@ -208,11 +209,11 @@ impl Flusher {
             }
             if loaded.is_none() && self.was_invalid && !self.resets.has_lane(p) {
                 // No lane will rebuild this position, and the partition's release waits for it.
-                self.table.mark_committed(p, self.dirty[i].1.version);
+                self.table.mark_committed(p, version);
             }
 
             if let Some(position) = loaded.flatten() {
-                self.dirty[i].1 = position;
+                self.dirty[i] = (p, position);
             } else {
                 self.dirty.remove(i);
             }

@@ -96,7 +96,8 @@ impl GapDetector {
     /// Records the first entry of a previously empty stream, which helps to detect recreation.
     pub(super) fn record_first_id(&mut self, id: StreamId) {
         if let Some(last_info) = self.last_info.as_mut().filter(|s| s.first.is_none()) {
-            (last_info.first, last_info.added) = (Some(id), last_info.added + 1);
+            last_info.first = Some(id);
+            last_info.added += 1;
             self.due_ms = 0;
             self.checks_until_save = 0;
         }
@@ -376,7 +377,9 @@ impl GapDetector {
 
     fn check_ttl(&mut self, control: &Control, ttl: Option<u64>) {
         let logged = std::mem::replace(&mut self.expires, ttl.is_some());
-        if let Some(ms) = ttl.filter(|_| !logged) {
+        if let Some(ms) = ttl
+            && !logged
+        {
             let left = Duration::from_millis(ms);
             log::warn!(
                 "stream has a TTL and will be deleted with any unread messages \

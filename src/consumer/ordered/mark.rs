@@ -178,7 +178,9 @@ impl MarkStore {
             return Ok(());
         };
 
-        if let Some(error) = error.filter(|_| stored.unwrap_or_default().reset == mark.reset) {
+        if let Some(error) = error
+            && stored.unwrap_or_default().reset == mark.reset
+        {
             committer.resume_at(fetcher, control, mark.position())?;
             self.mark = mark;
             self.stop(control, error);
@@ -248,7 +250,7 @@ impl MarkStore {
 
         // Since another lane wrote the mark, a handler without transactions has owned the partition.
         let is_outdated = !committer.has_mark() && mark.owner != self.mark.owner && mark.id < id;
-        Ok(Some(mark.at(match mark.failing {
+        let start = match mark.failing {
             _ if is_outdated || mark.id == id && ordinal.is_some() => position,
             // The script that stores a dead letter also commits the position.
             Some(failing) if failing <= id => ReadPosition {
@@ -256,7 +258,8 @@ impl MarkStore {
                 ordinal: ordinal.filter(|_| failing == id),
             },
             _ => mark.position(),
-        })))
+        };
+        Ok(Some(mark.at(start)))
     }
 
     /// Moves the mark to a position that has passed only messages without effects, and periodically checks it. The
@@ -328,7 +331,8 @@ impl MarkStore {
         control: &Control,
         mark: Mark,
         condition: Condition,
-        (first, last): (StreamId, StreamId),
+        first: StreamId,
+        last: StreamId,
     ) -> Result<bool> {
         let detect = Command::new("EVAL").arg(DETECT_ERRORS.text).arg(1);
         let detect = detect.key(&self.key);
@@ -380,7 +384,8 @@ impl MarkStore {
         let result = self.transaction()?.commit(conditions, before, &after)?;
         if !matches!(result, BatchResult::Conflict) {
             self.expected = Reply::Array(vec![Reply::Text(value.into()), Reply::Nil]);
-            (self.mark, self.checked_ms) = (mark, clock::coarse_ms());
+            self.mark = mark;
+            self.checked_ms = clock::coarse_ms();
         }
         Ok(result)
     }

@@ -10,11 +10,18 @@ use std::fmt;
 
 use crate::wire::StreamId;
 
+/// An entry that identifies the stream in which the ranges were processed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(super) struct RangeAnchor {
+    pub(super) id: StreamId,
+    pub(super) fingerprint: u64,
+}
+
 /// Stored as the ID and fingerprint of the anchor, followed by the two IDs of each range.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct ProcessedRanges {
     /// The last entry that was read. Ranges do not apply after it.
-    pub(super) anchor: (StreamId, u64),
+    pub(super) anchor: RangeAnchor,
     /// Ascending. Each excludes its first ID and includes its second.
     pub(super) ranges: Vec<(StreamId, StreamId)>,
 }
@@ -25,7 +32,10 @@ impl ProcessedRanges {
         let text = str::from_utf8(stored.strip_prefix(position)?).ok()?;
         let words: Vec<_> = text.strip_prefix(' ')?.split(' ').collect();
         let id = |word: &str| StreamId::parse(word.as_bytes());
-        let anchor = (id(words[0])?, words.get(1)?.parse().ok()?);
+        let anchor = RangeAnchor {
+            id: id(words[0])?,
+            fingerprint: words.get(1)?.parse().ok()?,
+        };
         let range = |pair: &[&str]| Some((id(pair[0])?, id(pair.get(1)?)?));
         let ranges = words[2..].chunks(2).map(range).collect::<Option<_>>()?;
         Some(Self { anchor, ranges })
@@ -38,13 +48,13 @@ impl ProcessedRanges {
 
     pub(crate) fn contains(&self, id: StreamId) -> bool {
         let at = self.ranges.partition_point(|(_, through)| *through < id);
-        id <= self.anchor.0 && self.ranges.get(at).is_some_and(|(after, _)| *after < id)
+        id <= self.anchor.id && self.ranges.get(at).is_some_and(|(after, _)| *after < id)
     }
 }
 
 impl fmt::Display for ProcessedRanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.anchor.0, self.anchor.1)?;
+        write!(f, "{} {}", self.anchor.id, self.anchor.fingerprint)?;
         self.ranges
             .iter()
             .try_for_each(|(after, through)| write!(f, " {after} {through}"))

@@ -137,7 +137,7 @@ pub(crate) fn has_replay(c: &mut Connection, env: &ConsumerEnv, partition: u32) 
 
         let mut fields = page
             .iter()
-            .filter_map(|(_, all)| all.iter().find(|f| f.0 == b"!partition"));
+            .filter_map(|(_, all)| all.iter().find(|(name, _)| name == b"!partition"));
         if fields.any(|(_, value)| parse_partition(value) == Some(partition)) {
             return Ok(true);
         }
@@ -150,14 +150,16 @@ impl Replay {
     pub(super) fn deliver(
         mut self,
         lane: &mut impl ReplayLane,
-        lease_args: (&str, &str),
+        lease_token: &str,
+        expiry_mode: &str,
         dispatcher: &mut Dispatcher,
         io: &mut LaneIo,
         control: &Control,
     ) -> Step {
         let mut tracker = ReplayTracker {
             lane,
-            lease_args,
+            lease_token,
+            expiry_mode,
             entry: self.entry,
             unfinished: 0,
             is_processed: false,
@@ -167,7 +169,8 @@ impl Replay {
             .transactions()
             .is_some_and(|t| self.entry <= t.marks.mark().replay)
         {
-            return tracker.update(io, control, "remove").map(drop); // It has taken effect.
+            tracker.update(io, control, "remove")?; // It has taken effect.
+            return Ok(());
         }
 
         let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
@@ -211,8 +214,8 @@ pub(super) trait ReplayLane: Tracker {
 struct ReplayTracker<'a, T> {
     /// Manages the connection.
     lane: &'a mut T,
-    /// The lease token and the expiry mode.
-    lease_args: (&'a str, &'a str),
+    lease_token: &'a str,
+    expiry_mode: &'a str,
     entry: StreamId,
     /// Earlier deliveries that ended without a result.
     unfinished: u32,
@@ -256,13 +259,21 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
         args: &[Vec<u8>],
         timeout: Duration,
     ) -> Result<Vec<u8>> {
-        if let ("remove", Some(transactions)) = (operation, self.lane.transactions()) {
+        if operation == "remove"
+            && let Some(transactions) = self.lane.transactions()
+        {
             transactions.marks.confirm(control, None)?;
         }
         let k = &control.env().keys;
         let leases = (&k.ownership, &k.expiries);
         let keys = (&k.retries, leases, &k.dead_letters, &k.dead_letters_meta);
-        let args = (self.lease_args, control.partition(), operation, args);
+        let args = (
+            self.lease_token,
+            self.expiry_mode,
+            control.partition(),
+            operation,
+            args,
+        );
         UPDATE_REPLAY
             .invoke(connection, keys, args, timeout)
             .map_err(|e| control.error_at(k.retries.as_bytes(), e.with_operation(OPERATION)))

@@ -87,10 +87,9 @@ impl Resets {
 
     /// Ends the idle read of a partition's lane.
     pub(crate) fn wake(&self, partition: u32) {
-        self.slot(partition)
-            .lane
-            .iter()
-            .for_each(|lane| lane.set(WAKE));
+        if let Some(lane) = &self.slot(partition).lane {
+            lane.set(WAKE);
+        }
     }
 
     pub(crate) fn has_lane(&self, partition: u32) -> bool {

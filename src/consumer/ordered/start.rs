@@ -68,7 +68,9 @@ impl Positions {
             self.store
                 .store_partition_count(connection, added.end, timeout)?;
         }
-        self.starts.lock().extend(starts.iter().map(|s| s.1));
+        self.starts
+            .lock()
+            .extend(starts.iter().map(|(_, start)| *start));
         Ok(())
     }
 
@@ -172,7 +174,9 @@ fn store_initial(
             }
         }
 
-        if let Some(entries) = start.ordinal.filter(|_| is_new) {
+        if let Some(entries) = start.ordinal
+            && is_new
+        {
             let id = start.id;
             let mut buf = [0; MAX_ORDINAL_BYTES];
             let ordinal = Ordinal { id, entries }.encode(&mut buf);
@@ -209,8 +213,9 @@ fn initial_positions(
         return Ok(given.chain(iter::repeat(ADDED)).take(count).collect());
     }
 
-    let each = (0..).zip(streams);
-    each.map(|(p, key)| initial_position(connection, env, p, key))
+    (0..)
+        .zip(streams)
+        .map(|(p, key)| initial_position(connection, env, p, key))
         .collect()
 }
 
@@ -224,7 +229,9 @@ fn initial_position(
     Ok(match env.settings.start_from {
         StartFrom::Beginning => {
             let ordinal = removed_baseline(connection, key, env.timeout)?;
-            if let Some(count @ 1..) = ordinal.filter(|_| !env.is_live()) {
+            if let Some(count @ 1..) = ordinal
+                && !env.is_live()
+            {
                 env.trims
                     .report_trimmed_before_start(&env.topic, partition, &env.name, count);
             }
@@ -263,11 +270,11 @@ fn removed_baseline(
     key: &[u8],
     timeout: Duration,
 ) -> Result<Option<u64>> {
-    let length = commands::xlen(key).run(connection, timeout);
-    let gone = length.and_then(|length| {
-        let empty = (length == 0).then(|| StreamInfo::fetch(connection, key, timeout));
-        Ok(empty.transpose()?.map(|now| now.removed))
-    });
+    let gone = match commands::xlen(key).run(connection, timeout) {
+        Ok(0) => StreamInfo::fetch(connection, key, timeout).map(|info| Some(info.removed)),
+        Ok(_) => Ok(None),
+        Err(e) => Err(e),
+    };
     match gone {
         // Reading still works if these commands are denied.
         Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(None),

@@ -216,19 +216,20 @@ impl PositionTracker {
     /// Counts a read whose `last` entry has this ID.
     #[cold]
     fn count_read(&mut self, io: &mut LaneIo, control: &Control, last: StreamId) {
-        let range = (self.committer.position().id, last);
+        let position = self.committer.position().id;
         self.write_count(io, control, |this, c| match &mut this.session.probation {
-            Some(probation) => this.crashes.count_read(c, control, probation, range),
+            Some(probation) => this
+                .crashes
+                .count_read(c, control, probation, position, last),
             None => Ok(()),
         });
     }
 
     /// Call when the lane has nothing more to read, or no room for it.
     fn end_backlog(&mut self) {
-        self.session
-            .probation
-            .iter_mut()
-            .for_each(Probation::end_backlog);
+        if let Some(probation) = &mut self.session.probation {
+            probation.end_backlog();
+        }
     }
 
     /// Ends the probation if each message of the backlog is processed or waits for a retry.
@@ -303,7 +304,9 @@ impl PositionTracker {
         keeps_waiting: impl Fn() -> bool,
         f: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        self.window.iter().for_each(|w| w.set_suspended(true));
+        if let Some(window) = &self.window {
+            window.set_suspended(true);
+        }
         loop {
             let is_idle = self.window.as_ref().is_none_or(WindowSender::poll_idle);
             self.follow_workers(control);
@@ -313,7 +316,9 @@ impl PositionTracker {
         }
 
         let result = f(self);
-        self.window.iter().for_each(|w| w.set_suspended(false));
+        if let Some(window) = &self.window {
+            window.set_suspended(false);
+        }
         result
     }
 }
@@ -414,7 +419,7 @@ impl Reader for PositionTracker {
         // A worker may have a message with the same key.
         let deliver = |this: &mut Self| match &this.window {
             Some(window) if !window.poll_idle() => Ok(()), // The next scan finds the replay again.
-            _ => replay.deliver(this, (&token, mode), dispatcher, io, control),
+            _ => replay.deliver(this, &token, mode, dispatcher, io, control),
         };
         self.without_workers(control, || control.may_deliver(), deliver)
     }
@@ -435,9 +440,9 @@ impl Reader for PositionTracker {
         batch: &FetchedBatch,
         _: &Control,
     ) -> Step<bool> {
-        self.window
-            .iter()
-            .for_each(|w| w.push(batch, &self.committer));
+        if let Some(window) = &self.window {
+            window.push(batch, &self.committer);
+        }
         Ok(self.window.is_some())
     }
 
@@ -454,7 +459,11 @@ impl Reader for PositionTracker {
         control: &Control,
         cause: &Interruption,
     ) {
-        let clear = |this: &mut Self| this.window.iter().for_each(|w| w.clear(control));
+        let clear = |this: &mut Self| {
+            if let Some(window) = &this.window {
+                window.clear(control);
+            }
+        };
         self.without_workers(control, || true, clear);
         match cause {
             Interruption::Exit(_) if control.has_signal(LOST) => {
@@ -484,7 +493,9 @@ impl Reader for PositionTracker {
             ..Session::default()
         };
         self.is_loaded.set(false);
-        self.marks().into_iter().for_each(MarkStore::release);
+        if let Some(marks) = self.marks() {
+            marks.release();
+        }
     }
 
     fn fetch_error_state(&self) -> Option<LaneState> {

@@ -103,7 +103,8 @@ impl Transactions {
             control,
             committed: 0,
             pending: 0,
-            pending_ids: (StreamId::MIN, StreamId::MIN),
+            first_pending: StreamId::MIN,
+            last_pending: StreamId::MIN,
             end: None,
         };
         let result = attempt.run(source, call);
@@ -116,7 +117,8 @@ impl Transactions {
         self.conflicts = if is_stuck { self.conflicts + 1 } else { 0 };
         if self.conflicts == MAX_CONFLICTS {
             let e = conflict("another client keeps changing a value that the handler reads");
-            (self.conflicts, end) = (0, Some(End::Failed(block(control, e))));
+            self.conflicts = 0;
+            end = Some(End::Failed(block(control, e)));
         }
 
         if let Ok(transaction) = self.marks.transaction() {
@@ -187,7 +189,8 @@ struct Attempt<'a> {
     committed: usize,
     /// The number of messages that have succeeded and are not committed.
     pending: usize,
-    pending_ids: (StreamId, StreamId),
+    first_pending: StreamId,
+    last_pending: StreamId,
     end: Option<End>,
 }
 
@@ -200,7 +203,11 @@ impl Attempt<'_> {
             self.remaining.start = index;
             let record = &self.batch.records()[index];
             result = call(record, self);
-            let (None, Ok(transaction)) = (&self.end, self.lane.marks.transaction()) else {
+            let transaction = self.lane.marks.transaction();
+            if self.end.is_some() {
+                return result;
+            }
+            let Ok(transaction) = transaction else {
                 return result;
             };
 
@@ -224,11 +231,11 @@ impl Attempt<'_> {
         let batch = self.batch;
         let record = &self.batch.records()[index];
         if self.pending == 0 {
-            self.pending_ids.0 = record.id;
+            self.first_pending = record.id;
         }
 
-        self.pending = self.pending + 1;
-        self.pending_ids.1 = record.id;
+        self.pending += 1;
+        self.last_pending = record.id;
         match source {
             Source::Replay(entry) => self.next.replay = entry,
             Source::Stream(base) => {
@@ -252,9 +259,13 @@ impl Attempt<'_> {
         let is_unlocked = Condition::check(Command::new("GET").key(&lane.lock_key), move |reply| {
             reply.text().is_none_or(|holder| holder == token.as_bytes())
         });
-        let result = lane
-            .marks
-            .commit(self.control, self.next, is_unlocked, self.pending_ids);
+        let result = lane.marks.commit(
+            self.control,
+            self.next,
+            is_unlocked,
+            self.first_pending,
+            self.last_pending,
+        );
         if matches!(result, Ok(true)) {
             self.committed += std::mem::take(&mut self.pending);
         }
@@ -273,15 +284,21 @@ impl Attempt<'_> {
         Err(conflict(ENDED))
     }
 
+    /// Commits the earlier messages. If that succeeds, blocks the current message because of `e`.
+    fn block_message(&mut self, e: &Error) {
+        if self.commit().is_ok() {
+            self.end = Some(End::Failed(block(self.control, e.clone())));
+        }
+    }
+
     /// Blocks the message if the server would close the connection because of the size of `read`.
     fn check_read(&mut self, read: &Command) -> Result<()> {
         let bytes = read.args().map(<[u8]>::len).sum();
         let result = self.with_transaction(|t| t.check_size(bytes, slice::from_ref(read)));
         if let Err(e) = &result
             && e.kind() == ErrorKind::TooLarge
-            && self.commit().is_ok()
         {
-            self.end = Some(End::Failed(block(self.control, e.clone())));
+            self.block_message(e);
         }
         result
     }
@@ -301,9 +318,7 @@ impl Attempt<'_> {
                 self.lane.marks.interrupt(self.control, e);
                 self.end = Some(End::Interrupted);
             }
-            Err(e) if (e.is_retryable() || e.is_setup_fault()) && self.commit().is_ok() => {
-                self.end = Some(End::Failed(block(self.control, e.clone())));
-            }
+            Err(e) if e.is_retryable() || e.is_setup_fault() => self.block_message(e),
             _ => {}
         }
 
@@ -324,7 +339,7 @@ impl TransactionBackend for Attempt<'_> {
             .map(|r| r.key.of(batch.bytes()));
 
         // The following messages probably read this state for their own keys too.
-        let is_own = keys.next() == Some(key.split().1);
+        let is_own = keys.next() == Some(key.suffix());
         self.with_transaction(|t| t.load_state(key, keys.take_while(|_| is_own)))?;
         Ok(self.lane.marks.transaction()?.read_state(key))
     }

@@ -12,7 +12,10 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{gap_check::ReadPosition, processed::ProcessedRanges};
+use super::{
+    gap_check::ReadPosition,
+    processed::{ProcessedRanges, RangeAnchor},
+};
 use crate::{base::clock, consumer::lane::RetryState, message::IndexEntry, wire::StreamId};
 
 #[derive(Default)]
@@ -22,8 +25,8 @@ pub(super) struct Window {
     next_sequence: u64,
     /// The fields of the messages.
     bytes: Vec<u8>,
-    /// The number of unprocessed messages and their size in bytes.
-    size: (usize, usize),
+    unprocessed_messages: usize,
+    unprocessed_bytes: usize,
     /// The position once all messages are processed.
     end: ReadPosition,
     /// The ranges of the previous owner, and the latest anchor.
@@ -74,7 +77,7 @@ impl Window {
 
     /// Returns the number of unprocessed messages and their size in bytes.
     pub(super) fn size(&self) -> (usize, usize) {
-        self.size
+        (self.unprocessed_messages, self.unprocessed_bytes)
     }
 
     /// Returns `true` if the last [`advance`](Self::advance) has moved the position past all entries.
@@ -117,12 +120,13 @@ impl Window {
             before,
         });
         self.bytes.extend_from_slice(bytes);
-        self.size = (self.size.0 + 1, self.size.1 + bytes.len());
+        self.unprocessed_messages += 1;
+        self.unprocessed_bytes += bytes.len();
         self.next_sequence += 1;
     }
 
     /// Call after the messages of a read were pushed. `anchor` is its last entry that has a fingerprint.
-    pub(super) fn end_read(&mut self, end: ReadPosition, anchor: Option<(StreamId, u64)>) {
+    pub(super) fn end_read(&mut self, end: ReadPosition, anchor: Option<RangeAnchor>) {
         self.earlier.anchor = self.earlier.anchor.max(anchor.unwrap_or_default());
         self.end = end;
         self.has_changed = true;
@@ -130,7 +134,8 @@ impl Window {
 
     /// Records that the cursor has moved without a read.
     pub(super) fn set_end(&mut self, end: ReadPosition) {
-        if mem::replace(&mut self.end, end).id > end.id {
+        let previous = mem::replace(&mut self.end, end);
+        if previous.id > end.id {
             self.earlier = ProcessedRanges::default(); // The stream was replaced.
         }
     }
@@ -142,7 +147,9 @@ impl Window {
             .slots
             .get(len)
             .map_or(self.next_sequence, |slot| slot.sequence);
-        self.ready.peek().is_none_or(|oldest| oldest.0 >= next)
+        self.ready
+            .peek()
+            .is_none_or(|Reverse(oldest)| *oldest >= next)
             && !self.slots.range(..len).any(|slot| slot.is_taken)
     }
 
@@ -158,11 +165,16 @@ impl Window {
     /// Takes a due retry, or the oldest message whose key has no earlier unprocessed message.
     pub(super) fn take(&mut self, now: Instant) -> Option<Taken<'_>> {
         self.prefers_retry = !self.prefers_retry;
-        let has_retry = self.delayed.peek().is_some_and(|next| next.0.0 <= now);
+        let has_retry = self
+            .delayed
+            .peek()
+            .is_some_and(|Reverse((due, _))| *due <= now);
         let sequence = if has_retry && (self.prefers_retry || self.ready.is_empty()) {
-            self.delayed.pop()?.0.1
+            let Reverse((_, sequence)) = self.delayed.pop()?;
+            sequence
         } else {
-            self.ready.pop()?.0
+            let Reverse(sequence) = self.ready.pop()?;
+            sequence
         };
         let slot = self.slot(sequence)?;
         slot.is_taken = true;
@@ -190,7 +202,9 @@ impl Window {
         self.delayed.retain(|Reverse((_, sequence))| {
             let found = self.slots.binary_search_by_key(sequence, |s| s.sequence);
             let is_selected = found.is_ok_and(|at| is_selected(self.slots[at].record));
-            self.ready.extend(is_selected.then_some(Reverse(*sequence)));
+            if is_selected {
+                self.ready.push(Reverse(*sequence));
+            }
             !is_selected
         });
     }
@@ -208,11 +222,14 @@ impl Window {
         match (slot.next, slot.key) {
             (Some(next), _) if is_failing => self.delayed.push(Reverse((clock::now(), next))),
             (Some(next), _) => self.ready.push(Reverse(next)),
-            (None, Some(key)) => _ = self.newest.remove(&key),
+            (None, Some(key)) => {
+                self.newest.remove(&key);
+            }
             (None, None) => {}
         }
 
-        self.size = (self.size.0 - 1, self.size.1 - len);
+        self.unprocessed_messages -= 1;
+        self.unprocessed_bytes -= len;
         self.has_changed = true;
     }
 
@@ -223,13 +240,16 @@ impl Window {
             self.slots.pop_front();
         }
 
-        if self.slots.len() > 2 * self.size.0 || self.bytes.len() > 2 * self.size.1 {
+        if self.slots.len() > 2 * self.unprocessed_messages
+            || self.bytes.len() > 2 * self.unprocessed_bytes
+        {
             self.slots.retain(|slot| !slot.is_processed);
             let mut end = 0;
             for slot in &mut self.slots {
                 self.bytes
                     .copy_within(slot.start..slot.start + slot.len, end);
-                (slot.start, end) = (end, end + slot.len);
+                slot.start = end;
+                end += slot.len;
             }
             self.bytes.truncate(end);
             self.bytes.shrink_to(keep_bytes.max(4 * end));
@@ -254,10 +274,14 @@ impl Window {
             .earlier
             .ranges
             .iter()
-            .map(|r| (r.0.max(self.end.id), r.1));
+            .map(|&(after, through)| (after.max(self.end.id), through));
+
         out.anchor = self.earlier.anchor;
         out.ranges.clear();
-        out.ranges.extend(own.chain(earlier).filter(|r| r.0 < r.1));
+        out.ranges.extend(
+            own.chain(earlier)
+                .filter(|(after, through)| after < through),
+        );
     }
 
     /// Discards all messages.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::context::{GroupContext, UnackedIds};
+use super::context::{GroupContext, LaneStream, UnackedIds};
 use crate::{
     base::{LogThrottle, clock, log},
     consumer::lane::{Control, LaneId, LaneIo},
@@ -110,8 +110,13 @@ impl AckBuffer {
         self.due_ms = clock::coarse_ms() + self.group.ack_ms();
         self.ids.lock().sort_unstable(); // The script requires ascending IDs.
         self.in_flight = self.ids.lock().len().min(MAX_ACKS_PER_REQUEST);
+
+        let source = LaneStream {
+            lane: self.lane,
+            stream,
+        };
         self.group
-            .begin_script((&ACK, eval), out, (self.lane, stream), &[], self.in_flight);
+            .begin_script(&ACK, eval, out, source, &[], self.in_flight);
         let buf = &mut [0; MAX_ID_BYTES];
         for id in &self.ids.lock()[..self.in_flight] {
             resp::arg(out, id.encode(buf));
@@ -132,7 +137,8 @@ impl AckBuffer {
             late,
             first_late: first_late.map(|at| self.ids.lock()[at]),
         };
-        if std::mem::take(&mut self.maybe_applied) || self.group.has_reclaimer_acked.load(SeqCst) {
+        let maybe_applied = std::mem::take(&mut self.maybe_applied);
+        if maybe_applied || self.group.has_reclaimer_acked.load(SeqCst) {
             // Another request of this member may have acknowledged them, so do not count them as late.
             found = AckResult {
                 acked: self.in_flight as u64,
@@ -173,11 +179,14 @@ impl AckBuffer {
     pub(super) fn flush_on_stop(&mut self, io: &LaneIo, control: &Control) {
         // The stop may have interrupted the read that carried an acknowledgement.
         self.abort_request(Outcome::Unknown);
-        let (unacked, timeout) = (self.ids.lock().len(), control.env().timeout);
+        let unacked = self.ids.lock().len();
+        if unacked == 0 {
+            return;
+        }
+
+        let timeout = control.env().timeout;
         let send = |mut connection| self.send(&mut connection, control, timeout);
-        if unacked > 0
-            && let Err(e) = control.dial_separate(io, timeout).and_then(send)
-        {
+        if let Err(e) = control.dial_separate(io, timeout).and_then(send) {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
                  (event=final_commit_failed {control} count={unacked})"

@@ -29,8 +29,26 @@ use crate::{
     wire::{StreamId, resp, slot_of},
 };
 
+/// A lane and the key of its stream.
+#[derive(Clone, Copy)]
+pub(super) struct LaneStream<'a> {
+    pub(super) lane: LaneId,
+    pub(super) stream: &'a [u8],
+}
+
+/// The script arguments for the lease check.
+struct LeaseArgs<'a> {
+    token: &'a str,
+    expiry_mode: &'static str,
+    partition: u32,
+}
+
 /// The script arguments that skip the lease check.
-const NO_LEASE: (&str, &str, u32) = ("", "s", 0);
+const NO_LEASE: LeaseArgs<'static> = LeaseArgs {
+    token: "",
+    expiry_mode: "s",
+    partition: 0,
+};
 
 /// The IDs of processed entries. During a stop, the reclaimer reads them, because their thread may hang in a later call.
 pub(super) type UnackedIds = Mutex<Vec<StreamId>>;
@@ -276,9 +294,10 @@ impl GroupContext {
     #[inline]
     fn script_scope<'a>(
         &'a self,
-        (lane, stream): (LaneId, &'a [u8]),
+        source: LaneStream<'a>,
         stores_copy: bool,
-    ) -> ([&'a [u8]; 3], (&'a str, &'static str, u32)) {
+    ) -> ([&'a [u8]; 3], LeaseArgs<'a>) {
+        let LaneStream { lane, stream } = source;
         let ownership = self.env.keys.ownership.as_bytes();
         let expiries = self.env.keys.expiries.as_bytes();
         match (self.is_spread(lane), stores_copy) {
@@ -291,14 +310,15 @@ impl GroupContext {
     /// Encodes a lane script call with the common arguments. The caller appends `more_args` more.
     pub(super) fn begin_script(
         &self,
-        (script, eval): (&Script, EvalMode),
+        script: &Script,
+        eval: EvalMode,
         out: &mut Vec<u8>,
-        (lane, stream): (LaneId, &[u8]),
+        source: LaneStream<'_>,
         more_keys: &[&str],
         more_args: usize,
     ) {
         script.begin(out, eval, 3 + more_keys.len(), 6 + more_args);
-        let (keys, (token, mode, p)) = self.script_scope((lane, stream), !more_keys.is_empty());
+        let (keys, lease) = self.script_scope(source, !more_keys.is_empty());
         for key in keys {
             resp::arg(out, key);
         }
@@ -309,29 +329,35 @@ impl GroupContext {
 
         resp::arg(out, self.env.name.as_bytes());
         resp::arg(out, self.env.member.as_bytes());
-        resp::arg(out, token.as_bytes());
-        resp::arg(out, mode.as_bytes());
-        resp::arg_number(out, u64::from(p));
-        resp::arg(out, self.deletes(lane).as_bytes());
+        resp::arg(out, lease.token.as_bytes());
+        resp::arg(out, lease.expiry_mode.as_bytes());
+        resp::arg_number(out, u64::from(lease.partition));
+        resp::arg(out, self.deletes(source.lane).as_bytes());
     }
 
     /// Builds a lane script call. Allocates, so avoid it on the hot path.
     pub(super) fn command(
         &self,
-        (script, eval): (&Script, EvalMode),
-        (lane, stream): (LaneId, &[u8]),
+        script: &Script,
+        eval: EvalMode,
+        source: LaneStream<'_>,
         more_args: &[&str],
     ) -> Cmd {
-        let (keys, lease) = self.script_scope((lane, stream), false);
+        let (keys, lease) = self.script_scope(source, false);
         let member = (&*self.env.name, &*self.env.member);
-        let args = (member, lease, self.deletes(lane));
+        let lease = (lease.token, lease.expiry_mode, lease.partition);
+        let args = (member, lease, self.deletes(source.lane));
         script.command(eval, &keys[..], (args, more_args))
     }
 
     /// Returns the lease token, expiry mode and partition, as script arguments.
-    fn lease_args(&self, lane: LaneId) -> (&str, &'static str, u32) {
+    fn lease_args(&self, lane: LaneId) -> LeaseArgs<'_> {
         match (&self.lease, lane) {
-            (Some(lease), LaneId::Partition(p)) => (lease.token().as_str(), lease.expiry_mode(), p),
+            (Some(lease), LaneId::Partition(partition)) => LeaseArgs {
+                token: lease.token().as_str(),
+                expiry_mode: lease.expiry_mode(),
+                partition,
+            },
             // Shared streams are not fenced.
             _ => NO_LEASE,
         }

@@ -129,7 +129,8 @@ impl Deliveries {
             return false;
         };
 
-        batch.records_mut().1.retain(|record| record.id < first);
+        let (_, records) = batch.records_mut();
+        records.retain(|record| record.id < first);
         let restored = io
             .connection("set delivery counts")
             .and_then(|c| self.restore_counts(c, control, first, &unknown));
@@ -149,9 +150,12 @@ impl Deliveries {
         unknown: &[StreamId],
     ) -> Result<()> {
         let env = control.env();
-        let loaded = self.pending_counts.iter();
-        let mut counts: Vec<_> = loaded.map(|&(id, n)| PendingUpdate::new(id, n)).collect();
-        let range = (first, StreamId::MAX);
+        let mut counts: Vec<_> = self
+            .pending_counts
+            .iter()
+            .map(|&(id, n)| PendingUpdate::new(id, n))
+            .collect();
+        let range = first..=StreamId::MAX;
         let pending = commands::xpending(
             control.key(),
             &env.name,
@@ -206,8 +210,10 @@ impl Deliveries {
     /// Returns the earlier deliveries of the entry at `index`, unless it is new. Redis counts the read of a new entry.
     #[inline]
     pub(super) fn unfinished(&self, index: usize) -> Option<u32> {
-        let info = self.is_reread.then(|| self.info.get(index))?;
-        info.map(|info| info.prior_deliveries)
+        if !self.is_reread {
+            return None;
+        }
+        self.info.get(index).map(|info| info.prior_deliveries)
     }
 
     /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned).
@@ -294,13 +300,12 @@ impl Deliveries {
     ) -> Result<()> {
         let env = control.env();
         let settings = control.settings();
-        let range = (fetcher.cursor().next(), StreamId::MAX);
+        let range = fetcher.cursor().next()..=StreamId::MAX;
         let max = settings.batch_size as usize + checked_out.len();
-        let pending = commands::xpending(control.key(), &env.name, range, max, Some(&env.member))
-            .run(
-            fetcher.io.connection("list pending entries")?,
-            settings.read_timeout,
-        )?;
+        let request = commands::xpending(control.key(), &env.name, range, max, Some(&env.member));
+        let connection = fetcher.io.connection("list pending entries")?;
+        let pending = request.run(connection, settings.read_timeout)?;
+
         let is_taken = |entry: &commands::PendingEntry| checked_out.contains(&entry.id);
         let (taken, rest) = pending.split_at(pending.iter().take_while(|e| is_taken(e)).count());
         if let Some(last) = taken.last() {

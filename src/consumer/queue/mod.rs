@@ -14,6 +14,7 @@
 //! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
 //! - `pool`: passes batches to worker threads. `read_limit` sizes reads by the speed of the handler.
+//! - `waiting`: the failed jobs of a pool whose dead letters do not fit.
 //! - `gap_check`: detects entries trimmed before delivery.
 
 mod acks;

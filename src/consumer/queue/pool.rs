@@ -6,7 +6,7 @@
 //! A lane with a backlog reserves the worker and reads without `BLOCK`. A blocking read reserves nothing, because an
 //! empty partition must not keep a worker idle.
 
-use std::{mem, sync::Arc};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -138,7 +138,8 @@ impl JobSender {
         wait_until(control, || !self.jobs.batch.lock().is_offered);
 
         let mut batch = self.jobs.batch.lock();
-        if mem::take(&mut batch.is_offered) {
+        if batch.is_offered {
+            batch.is_offered = false;
             self.jobs.offer_waiting(&self.workers.lane, &batch);
         }
         batch.next
@@ -208,7 +209,8 @@ impl JobTask {
             lane.stop(exit);
         }
 
-        let is_processed = self.tracker.flush_until_stopped(io, control) && is_delivered;
+        let is_flushed = self.tracker.flush_until_stopped(io, control);
+        let is_processed = is_flushed && is_delivered;
         if is_processed {
             control.mark_recovered();
         } else {
@@ -270,7 +272,8 @@ impl JobTask {
         fetched: &mut FetchedBatch,
         control: &Control,
     ) -> bool {
-        let (mut batch, deliveries) = (self.jobs.batch.lock(), &mut self.tracker.deliveries);
+        let mut batch = self.jobs.batch.lock();
+        let deliveries = &mut self.tracker.deliveries;
         if !batch.is_offered || self.sequence.is_some_and(|held| held != batch.sequence) {
             return false;
         }

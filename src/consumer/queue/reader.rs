@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     acks::AckResult,
-    context::GroupContext,
+    context::{GroupContext, LaneStream},
     gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
     in_flight::InFlight,
     pool::JobSender,
@@ -326,10 +326,13 @@ impl GroupReader {
 
     /// After acquiring a partition's lease, claims all other members' pending entries in it.
     fn claim_partition_pending(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        let source = (self.lane, control.key());
+        let source = LaneStream {
+            lane: self.lane,
+            stream: control.key(),
+        };
         let connection = io.connection("claim pending messages")?;
         let mut all = ClaimedEntries::default();
-        let taken = claim_pending(connection, &self.group, source, ("", usize::MAX), &mut all);
+        let taken = claim_pending(connection, &self.group, source, "", usize::MAX, &mut all);
 
         if all.entries > 0 {
             log::info!(
@@ -400,9 +403,12 @@ impl GroupReader {
         batch: &FetchedBatch,
         control: &Control,
     ) -> bool {
-        let (Some(first), false) = (batch.records().first(), fetcher.is_reading_pending()) else {
+        let Some(first) = batch.records().first() else {
             return true;
         };
+        if fetcher.is_reading_pending() {
+            return true;
+        }
 
         let env = control.env();
         let io = &mut fetcher.io;
@@ -414,6 +420,18 @@ impl GroupReader {
         self.session.has_claimed &= is_oldest;
         self.session.must_check_order = self.lost_read_end.is_some();
         is_oldest
+    }
+
+    /// Returns `true` if the batch has a retry whose partition is not available on this instance.
+    fn has_retries_to_forward(&self, control: &Control) -> bool {
+        let Some(locks) = &control.resources().partition_locks else {
+            return false;
+        };
+        let deliveries = self.tracker.deliveries.batch_info();
+        self.lane == LaneId::Retry
+            && deliveries
+                .iter()
+                .any(|info| !locks.is_available(info.origin.partition))
     }
 
     fn release_batch(&mut self, batch: &FetchedBatch, control: &Control) {
@@ -504,17 +522,20 @@ impl Reader for GroupReader {
             }
         }
 
+        let (_, records) = batch.records_mut();
         self.processed
             .borrow_mut()
-            .filter(batch.records_mut().1, |id| self.tracker.acks.add(id));
-        if fetcher.is_reading_pending()
-            && self
-                .tracker
-                .deliveries
-                .truncate_at_unknown_count(&mut fetcher.io, batch, control)
-        {
-            self.session.must_read_pending = true; // Flushes the acknowledgements before the next read.
-            fetcher.reread_pending();
+            .filter(records, |id| self.tracker.acks.add(id));
+
+        if fetcher.is_reading_pending() {
+            let is_truncated =
+                self.tracker
+                    .deliveries
+                    .truncate_at_unknown_count(&mut fetcher.io, batch, control);
+            if is_truncated {
+                self.session.must_read_pending = true; // Flushes the acknowledgements before the next read.
+                fetcher.reread_pending();
+            }
         }
 
         self.tracker
@@ -522,24 +543,14 @@ impl Reader for GroupReader {
             .start_batch(batch, self.lane, fetcher.is_reading_pending());
 
         // Forward the whole batch, so that the other instances do not wait for this one's handler.
-        let must_forward = self.lane == LaneId::Retry
-            && control
-                .resources()
-                .partition_locks
-                .as_ref()
-                .is_some_and(|locks| {
-                    !self
-                        .tracker
-                        .deliveries
-                        .batch_info()
-                        .iter()
-                        .all(|i| locks.is_available(i.origin.partition))
-                });
-        if must_forward
-            || self.session.must_check_order && !self.check_order(fetcher, batch, control)
-        {
+        let mut must_abandon = self.has_retries_to_forward(control);
+        if !must_abandon && self.session.must_check_order {
+            must_abandon = !self.check_order(fetcher, batch, control);
+        }
+        if must_abandon {
             self.tracker.deliveries.end_batch(batch.records(), control);
-            batch.records_mut().1.clear();
+            let (_, records) = batch.records_mut();
+            records.clear();
         }
 
         let records = batch.records();

@@ -114,7 +114,8 @@ fn defer_group(
     lane: LaneId,
     stream: &[u8],
 ) -> Result<()> {
-    let (key, [field, _]) = (group.checkpoints_key(stream), checkpoint_fields(lane));
+    let key = group.checkpoints_key(stream);
+    let [field, _] = checkpoint_fields(lane);
     let checkpoint = GroupCheckpoint::new(None, StreamId::MIN);
     let start = commands::hset(&key, (field, checkpoint.encode()));
     write_despite_oom(
@@ -170,9 +171,10 @@ pub(crate) fn create_groups_for_added(
     for partition in added {
         let stream = group.env.stream_key(partition).into_bytes();
         let lane = LaneId::Partition(partition);
-        match create_lane_group(group, connection, (lane, &stream), GroupStart::Beginning) {
+        match create_lane_group(group, connection, lane, &stream, GroupStart::Beginning) {
             Err(e) if e.is_wrong_type() => defer_group(group, connection, lane, &stream)?,
-            created => drop(created?),
+            Err(e) => return Err(e),
+            Ok(_) => {}
         }
     }
     Ok(())
@@ -182,7 +184,8 @@ pub(crate) fn create_groups_for_added(
 fn create_lane_group(
     group: &GroupContext,
     connection: &mut Connection,
-    (lane, stream): (LaneId, &[u8]),
+    lane: LaneId,
+    stream: &[u8],
     start: GroupStart,
 ) -> Result<bool> {
     let created = create_group(
@@ -206,6 +209,7 @@ fn create_lane_group(
 
     Ok(created)
 }
+
 struct RecreatedGroup {
     /// Delivery resumes after this ID.
     after: String,
@@ -265,7 +269,7 @@ fn recreate_group(
         reason = "at the beginning, because the stream was recreated";
     }
 
-    let created = create_lane_group(group, connection, (lane, stream), start)?;
+    let created = create_lane_group(group, connection, lane, stream, start)?;
     if let Some(position) = last_read.max(checkpoint.map(|c| c.delivered))
         && let Some(partition) = lane.partition()
         && created
@@ -321,18 +325,19 @@ pub(super) fn recover_group(
         "{control} group={name:?} key={} code={code}",
         key.escape_ascii()
     );
+
+    if let Err(error) = &recreated
+        && error.outcome() != Outcome::NotApplied
+    {
+        // Report now: if the group was created, the retry will not notice the loss.
+        let how = format!("and may have been recreated: {error}");
+        report_loss(Loss::Group(&how), Some(control.stats()), &context);
+    }
     let Some(RecreatedGroup {
         after,
         reason,
         checkpoint,
-    }) = recreated.inspect_err(|error| {
-        if error.outcome() == Outcome::NotApplied {
-            return; // The caller retries.
-        }
-        // Report now: if the group was created, the retry will not notice the loss.
-        let how = format!("and may have been recreated: {error}");
-        report_loss(Loss::Group(&how), Some(control.stats()), &context);
-    })?
+    }) = recreated?
     else {
         return Ok(()); // Another member recreated the group and logged it.
     };

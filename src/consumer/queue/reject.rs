@@ -6,7 +6,10 @@
 
 use std::time::Duration;
 
-use super::{context::GroupContext, deliveries::DeliveryInfo};
+use super::{
+    context::{GroupContext, LaneStream},
+    deliveries::DeliveryInfo,
+};
 use crate::{
     base::{Deadline, clock},
     config::TopicSettings,
@@ -46,12 +49,13 @@ pub(super) fn send_reject(
     }
 
     let env = &group.env;
-    let range = (info.entry, info.entry);
+    let range = info.entry..=info.entry;
     let pending = xpending(control.key(), &env.name, range, 1, Some(&env.member));
     match pending.run(io.connection(OPERATION)?, group.env.timeout) {
         Ok(entries) if entries.is_empty() => return Ok(RejectResult::NotOwner),
         Err(e) if is_group_missing(&e) => return Ok(RejectResult::GroupMissing),
-        entries => drop(entries?),
+        Err(e) => return Err(e),
+        Ok(_) => {}
     }
     let settings = required_durability(group, io.connection(OPERATION)?)?;
 
@@ -122,7 +126,14 @@ fn run_script(
     let connection = io.connection(OPERATION)?;
     let timeout = control.settings().read_timeout;
     let reply = eval(connection, timeout, |out, mode| {
-        group.begin_script((script, mode), out, (lane, stream), &keys, args.len());
+        group.begin_script(
+            script,
+            mode,
+            out,
+            LaneStream { lane, stream },
+            &keys,
+            args.len(),
+        );
         for arg in &args {
             resp::arg(out, arg);
         }
@@ -158,7 +169,7 @@ fn dead_letter_args(
     letter.metadata.attempts = info.origin.attempts.saturating_add(failures.attempts);
     letter.metadata.deliveries = info.deliveries(failures);
     let since_ms = clock::unix_ms(clock::wall()).saturating_sub(info.failed_since_ms(failures));
-    letter.ago[0] = Duration::from_millis(since_ms);
+    letter.since_first_failure = Duration::from_millis(since_ms);
     letter.script_args()
 }
 

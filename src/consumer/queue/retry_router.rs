@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    context::GroupContext,
+    context::{GroupContext, LaneStream},
     xclaim::{ClaimedEntries, claim_pending},
 };
 use crate::{
@@ -51,7 +51,8 @@ impl RetryRouter {
         locks: &PartitionLocks,
         claimed: &mut ClaimedEntries,
     ) -> Result<Duration> {
-        if std::mem::take(&mut self.has_claimed) {
+        if self.has_claimed {
+            self.has_claimed = false;
             return Ok(Duration::ZERO);
         }
 
@@ -63,9 +64,12 @@ impl RetryRouter {
         if let Some(partition) = available.min_by_key(|p| (*p <= self.last, *p)) {
             self.last = partition;
             self.has_claimed = true;
-            let source = (LaneId::Retry, control.key());
+            let source = LaneStream {
+                lane: LaneId::Retry,
+                stream: control.key(),
+            };
             let from = holding_member(partition);
-            claim_pending(connection, group, source, (&from, 1), claimed)?;
+            claim_pending(connection, group, source, &from, 1, claimed)?;
             return Ok(Duration::ZERO);
         }
 

@@ -77,7 +77,9 @@ impl AckTracker {
             match connected.and_then(|()| self.acks.flush(io, control)) {
                 Ok(()) => {}
                 // The lane recreates the group, which redelivers the entries.
-                Err(e) if is_group_missing(&e) => drop(self.acks.take_all()),
+                Err(e) if is_group_missing(&e) => {
+                    self.acks.take_all();
+                }
                 Err(e) => control.back_off(io, &e, None),
             }
         }

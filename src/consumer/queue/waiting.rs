@@ -74,11 +74,13 @@ impl WaitingJobs {
 
     /// Takes the next job, if it is due. The caller must [`push`](Self::push) it again or call [`finish`](Self::finish).
     pub(super) fn take(&mut self) -> Option<WaitingJob> {
-        self.next_try().filter(|at| *at <= clock::now())?;
+        if self.next_try()? > clock::now() {
+            return None;
+        }
         self.next_try = clock::after(RETRY_DELAY);
-        self.jobs
-            .pop_front()
-            .inspect(|job| self.bytes -= job.bytes.len())
+        let job = self.jobs.pop_front()?;
+        self.bytes -= job.bytes.len();
+        Some(job)
     }
 
     /// Records that a taken job no longer waits.
@@ -90,7 +92,8 @@ impl WaitingJobs {
     }
 
     pub(super) fn clear(&mut self) {
-        (self.jobs, self.bytes) = Default::default();
+        self.jobs = VecDeque::new();
+        self.bytes = 0;
         self.finish();
     }
 }

@@ -1,8 +1,7 @@
 //! Claims the pending entries of other members.
 
-use super::context::GroupContext;
+use super::context::{GroupContext, LaneStream};
 use crate::{
-    consumer::lane::LaneId,
     error::{Error, Result},
     net::{
         Connection,
@@ -33,8 +32,9 @@ pub(super) struct ClaimedEntries {
 pub(super) fn claim_pending(
     connection: &mut Connection,
     group: &GroupContext,
-    (lane, stream): (LaneId, &[u8]),
-    (other, rounds): (&str, usize),
+    source: LaneStream<'_>,
+    other: &str,
+    rounds: usize,
     claimed: &mut ClaimedEntries,
 ) -> Result<()> {
     const OPERATION: &str = "claim pending messages";
@@ -42,10 +42,11 @@ pub(super) fn claim_pending(
     let args = [other, &MAX_CLAIMS_PER_REQUEST.to_string()];
     for _ in 0..rounds {
         let reply: Vec<String> = with_eval_fallback(|eval| {
-            let cmd = group.command((&CLAIM, eval), (lane, stream), &args);
+            let cmd = group.command(&CLAIM, eval, source, &args);
             connection.query(&cmd, group.env.timeout)
         })
-        .map_err(|e| e.with_operation(OPERATION).with_key(stream))?;
+        .map_err(|e| e.with_operation(OPERATION).with_key(source.stream))?;
+
         let found = reply.first().and_then(|n| n.parse::<u64>().ok());
         let found = found.ok_or_else(|| Error::script_reply(OPERATION))?;
         let deleted = reply[1..].iter().map(String::as_bytes);

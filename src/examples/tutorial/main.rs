@@ -157,8 +157,8 @@ mod tests {
         for _ in 0..101 {
             record_request(&usage, "ann")?;
         }
-
         usage.flush(Duration::ZERO).into_result()?;
+
         let mut messages = usage.take_messages();
         messages.push(TestMessage::new("ann", "UnknownType", "?"));
 

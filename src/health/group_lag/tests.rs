@@ -125,11 +125,7 @@ fn group_lag_is_tracked_from_last_anchor() {
 
 #[test]
 fn trimmed_unread_entries_invalidate_anchor() {
-    let (_, last) = {
-        let s = stream(1, 10, 10, 10);
-        let a = anchor(&s, &group(5, 5), None);
-        (s, a.unwrap())
-    };
+    let last = anchor(&stream(1, 10, 10, 10), &group(5, 5), None).unwrap();
 
     // Entries 1 to 4 are trimmed, all of which were read.
     let s = stream(5, 20, 20, 16);

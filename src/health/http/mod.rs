@@ -88,7 +88,8 @@ impl HttpServer {
 impl Drop for HttpServer {
     fn drop(&mut self) {
         if self.process.is_forked() {
-            return fork::leak(self.thread.take());
+            fork::leak(self.thread.take());
+            return;
         }
         // Closing is not enough while a forked child has a copy of the descriptor.
         let _ = self.stop.shutdown(Shutdown::Both);
@@ -127,8 +128,15 @@ impl HttpLoop {
             let mut ready = ready.into_iter();
             self.clients.retain_mut(|client| {
                 let is_ready = ready.next().unwrap_or(false);
-                now < client.deadline() && (!is_ready || client.step(|path| route(routes, path)))
+                if now >= client.deadline() {
+                    return false;
+                }
+                if !is_ready {
+                    return true;
+                }
+                client.step(|path| route(routes, path))
             });
+
             backoff_until = match self.accept(now) {
                 Ok(()) => None,
                 Err(_) => Some(now + ACCEPT_BACKOFF),

@@ -92,8 +92,7 @@ impl Fixture {
         };
 
         let state = self.tracker.state.lock();
-        let now = (now_ms, WALL + now_ms);
-        state.fill_status(&self.tracker, self.lane, &mut status, now);
+        state.fill_status(&self.tracker, self.lane, &mut status, now_ms, WALL + now_ms);
         status
     }
 }
@@ -105,206 +104,217 @@ fn seconds(n: u64) -> Option<Duration> {
 
 #[test]
 fn sampled_fields_are_unknown_before_first_sample() {
-    let mut w = Fixture::new(false);
-    w.record_progress(0);
-    let s = w.status(7 * S);
-    assert_eq!((s.lag_entries, s.tail, s.stream_length), (None, None, None));
-    assert_eq!(s.sample_age, None);
-    assert_eq!((s.stream_exists, s.behind_for), (None, None));
-    assert!(!s.caught_up && !s.sample_is_fresh);
-    assert_eq!(s.position_unchanged, seconds(7));
+    let mut fixture = Fixture::new(false);
+    fixture.record_progress(0);
+    let status = fixture.status(7 * S);
+    assert_eq!(
+        (status.lag_entries, status.tail, status.stream_length),
+        (None, None, None)
+    );
+    assert_eq!(status.sample_age, None);
+    assert_eq!((status.stream_exists, status.behind_for), (None, None));
+    assert!(!status.caught_up && !status.sample_is_fresh);
+    assert_eq!(status.position_unchanged, seconds(7));
 
     // Without a position, the lag is unknown too.
-    w = Fixture::new(false);
-    w.position = Position::default();
-    let s = w.status(7 * S);
-    assert_eq!((s.position_unchanged, s.lag), (None, None));
+    fixture = Fixture::new(false);
+    fixture.position = Position::default();
+    let status = fixture.status(7 * S);
+    assert_eq!((status.position_unchanged, status.lag), (None, None));
 }
 
 #[test]
 fn starting_lane_has_lag_only_after_a_sample_shows_unread_entries() {
-    let mut w = Fixture::new(false);
-    w.running = LaneState::Starting;
-    w.lane.is_reading = false;
-    w.position = at(5 * S, 1);
-    w.position.ordinal = None;
-    w.record_progress(6 * S);
-    assert_eq!(w.status(6 * S).lag, None);
-    w.sample(stream(S, 7 * S, 9), 8 * S);
-    let s = w.status(9 * S);
-    assert_eq!((s.lag_entries, s.lag), (None, seconds(4)));
+    let mut fixture = Fixture::new(false);
+    fixture.running = LaneState::Starting;
+    fixture.lane.is_reading = false;
+    fixture.position = at(5 * S, 1);
+    fixture.position.ordinal = None;
+    fixture.record_progress(6 * S);
+    assert_eq!(fixture.status(6 * S).lag, None);
+    fixture.sample(stream(S, 7 * S, 9), 8 * S);
+    let status = fixture.status(9 * S);
+    assert_eq!((status.lag_entries, status.lag), (None, seconds(4)));
 }
 
 #[test]
 fn behind_timer_runs_while_position_is_stuck() {
-    let mut w = Fixture::new(false);
-    w.position = at(5 * S, 1);
-    w.record_progress(5 * S);
-    w.sample(stream(5 * S, 5 * S, 1), 6 * S);
-    assert_eq!(w.status(90 * S / 10).behind_for, None);
+    let mut fixture = Fixture::new(false);
+    fixture.position = at(5 * S, 1);
+    fixture.record_progress(5 * S);
+    fixture.sample(stream(5 * S, 5 * S, 1), 6 * S);
+    assert_eq!(fixture.status(90 * S / 10).behind_for, None);
 
     // The timer starts when a new entry is seen, not when the idle period began.
-    w.sample(stream(5 * S, 100 * S, 2), 105 * S);
-    assert_eq!(w.status(105 * S).behind_for, seconds(0));
-    assert_eq!(w.status(120 * S).behind_for, seconds(15));
+    fixture.sample(stream(5 * S, 100 * S, 2), 105 * S);
+    assert_eq!(fixture.status(105 * S).behind_for, seconds(0));
+    assert_eq!(fixture.status(120 * S).behind_for, seconds(15));
 
     // Further entries do not restart the timer.
-    w.sample(stream(5 * S, 119 * S, 3), 120 * S);
-    assert_eq!(w.status(130 * S).behind_for, seconds(25));
-    assert_eq!(w.status(130 * S).lag_entries, Some(2));
+    fixture.sample(stream(5 * S, 119 * S, 3), 120 * S);
+    assert_eq!(fixture.status(130 * S).behind_for, seconds(25));
+    assert_eq!(fixture.status(130 * S).lag_entries, Some(2));
 
     // Any position change restarts the timer.
-    w.position = at(100 * S, 2);
-    w.record_progress(131 * S);
-    assert_eq!(w.status(132 * S).behind_for, seconds(1));
-    assert_eq!(w.status(132 * S).position_unchanged, seconds(1));
+    fixture.position = at(100 * S, 2);
+    fixture.record_progress(131 * S);
+    assert_eq!(fixture.status(132 * S).behind_for, seconds(1));
+    assert_eq!(fixture.status(132 * S).position_unchanged, seconds(1));
 
-    w.position = at(5 * S, 1);
-    w.record_progress(140 * S);
-    assert_eq!(w.status(142 * S).behind_for, seconds(2));
+    fixture.position = at(5 * S, 1);
+    fixture.record_progress(140 * S);
+    assert_eq!(fixture.status(142 * S).behind_for, seconds(2));
 
     // Reaching the tail clears the timer.
-    w.position = at(119 * S, 3);
-    w.record_progress(143 * S);
-    assert_eq!(w.status(150 * S).behind_for, None);
+    fixture.position = at(119 * S, 3);
+    fixture.record_progress(143 * S);
+    assert_eq!(fixture.status(150 * S).behind_for, None);
 
-    w.position = at(500 * S, 3);
-    w.record_progress(151 * S);
-    assert_eq!(w.status(152 * S).behind_for, None, "past the end");
+    fixture.position = at(500 * S, 3);
+    fixture.record_progress(151 * S);
+    assert_eq!(fixture.status(152 * S).behind_for, None, "past the end");
 }
 
 #[test]
 fn stale_sample_is_ignored_without_resetting_timers() {
-    let mut w = Fixture::new(false);
-    w.record_progress(0);
-    w.sample(stream(S, 2 * S, 2), 10 * S);
-    assert_eq!(w.status(70 * S).behind_for, seconds(60));
-    assert!(w.status(70 * S).sample_is_fresh);
-    let s = w.status(70 * S + 1);
-    assert_eq!((s.behind_for, s.sample_is_fresh), (None, false));
-    assert_eq!(s.sample_age, Some(Duration::from_millis(60_001)));
+    let mut fixture = Fixture::new(false);
+    fixture.record_progress(0);
+    fixture.sample(stream(S, 2 * S, 2), 10 * S);
+    assert_eq!(fixture.status(70 * S).behind_for, seconds(60));
+    assert!(fixture.status(70 * S).sample_is_fresh);
+    let status = fixture.status(70 * S + 1);
+    assert_eq!((status.behind_for, status.sample_is_fresh), (None, false));
+    assert_eq!(status.sample_age, Some(Duration::from_millis(60_001)));
 
-    w.sample(stream(S, 2 * S, 2), 100 * S);
-    assert_eq!(w.status(100 * S).behind_for, seconds(90));
+    fixture.sample(stream(S, 2 * S, 2), 100 * S);
+    assert_eq!(fixture.status(100 * S).behind_for, seconds(90));
 
     // A longer interval keeps samples fresh for longer.
-    w.tracker.fresh_ms = LagTracker::new(false, Duration::from_mins(10)).fresh_ms;
-    assert!(w.status(100 * S + 40 * 60 * S).sample_is_fresh);
-    assert!(!w.status(100 * S + 40 * 60 * S + 1).sample_is_fresh);
+    fixture.tracker.fresh_ms = LagTracker::new(false, Duration::from_mins(10)).fresh_ms;
+    assert!(fixture.status(100 * S + 40 * 60 * S).sample_is_fresh);
+    assert!(!fixture.status(100 * S + 40 * 60 * S + 1).sample_is_fresh);
 }
 
 #[test]
 fn empty_or_missing_stream_has_no_lag() {
-    let w = Fixture::new(false);
-    w.record_progress(0);
-    w.sample(stream(S, 2 * S, 2), 10 * S);
-    assert_eq!(w.status(11 * S).behind_for, seconds(1));
+    let fixture = Fixture::new(false);
+    fixture.record_progress(0);
+    fixture.sample(stream(S, 2 * S, 2), 10 * S);
+    assert_eq!(fixture.status(11 * S).behind_for, seconds(1));
 
-    w.sample(stream(0, 2 * S, 0), 20 * S);
-    let s = w.status(30 * S);
-    assert_eq!((s.behind_for, s.lag_entries), (None, Some(0)));
-    assert_eq!(s.tail, Some(StreamId::MIN));
+    fixture.sample(stream(0, 2 * S, 0), 20 * S);
+    let status = fixture.status(30 * S);
+    assert_eq!((status.behind_for, status.lag_entries), (None, Some(0)));
+    assert_eq!(status.tail, Some(StreamId::MIN));
 
     let reply = ServerSample::default();
     let position = Some((StreamId::MIN, None));
-    w.tracker
+    fixture
+        .tracker
         .state
         .lock()
         .apply_sample(position, &reply, 40 * S, WALL);
-    let s = w.status(41 * S);
-    assert_eq!(s.stream_exists, Some(false));
-    assert_eq!((s.lag_entries, s.stream_length), (Some(0), Some(0)));
+    let status = fixture.status(41 * S);
+    assert_eq!(status.stream_exists, Some(false));
+    assert_eq!(
+        (status.lag_entries, status.stream_length),
+        (Some(0), Some(0))
+    );
 }
 
 #[test]
 fn rejected_sample_clears_lag_and_is_logged_once() {
-    let w = Fixture::new(false);
-    w.record_progress(0);
-    w.sample(stream(S, 2 * S, 2), 10 * S);
-    assert!(w.tracker.record_rejection(20 * S));
-    assert!(!w.tracker.record_rejection(30 * S));
-    let s = w.status(31 * S);
-    assert_eq!((s.lag_entries, s.tail, s.stream_length), (None, None, None));
-    assert_eq!((s.behind_for, s.sample_age), (None, None));
-    assert!(!w.tracker.is_due(29 * S) && w.tracker.is_due(30 * S));
+    let fixture = Fixture::new(false);
+    fixture.record_progress(0);
+    fixture.sample(stream(S, 2 * S, 2), 10 * S);
+    assert!(fixture.tracker.record_rejection(20 * S));
+    assert!(!fixture.tracker.record_rejection(30 * S));
+    let status = fixture.status(31 * S);
+    assert_eq!(
+        (status.lag_entries, status.tail, status.stream_length),
+        (None, None, None)
+    );
+    assert_eq!((status.behind_for, status.sample_age), (None, None));
+    assert!(!fixture.tracker.is_due(29 * S) && fixture.tracker.is_due(30 * S));
 
-    w.tracker
-        .record_sample(w.position, &ServerSample::default(), 0);
+    fixture
+        .tracker
+        .record_sample(fixture.position, &ServerSample::default(), 0);
     assert!(
-        w.tracker.record_rejection(40 * S),
+        fixture.tracker.record_rejection(40 * S),
         "a successful sample re-enables logging"
     );
 }
 
 #[test]
 fn caught_up_uses_last_read_or_sample_when_paused() {
-    let mut w = Fixture::new(false);
-    w.position = at(2 * S, 2);
-    w.record_progress(0);
-    w.sample(stream(S, 9 * S, 3), 10 * S);
-    w.lane.last_read_empty = true;
-    w.lane.last_empty_read_ms = Some(11 * S);
-    let s = w.status(12 * S);
-    assert!(s.caught_up, "the empty read is newer than the sample");
-    assert_eq!((s.lag_entries, s.lag), (Some(0), seconds(0)));
+    let mut fixture = Fixture::new(false);
+    fixture.position = at(2 * S, 2);
+    fixture.record_progress(0);
+    fixture.sample(stream(S, 9 * S, 3), 10 * S);
+    fixture.lane.last_read_empty = true;
+    fixture.lane.last_empty_read_ms = Some(11 * S);
+    let status = fixture.status(12 * S);
+    assert!(status.caught_up, "the empty read is newer than the sample");
+    assert_eq!((status.lag_entries, status.lag), (Some(0), seconds(0)));
 
     // The empty read one second ago bounds the lag.
-    w.lane.last_read_empty = false;
-    let s = w.status(12 * S);
-    assert_eq!((s.caught_up, s.lag), (false, seconds(1)));
-    assert_eq!(s.lag_entries, Some(1), "as of the sample");
+    fixture.lane.last_read_empty = false;
+    let status = fixture.status(12 * S);
+    assert_eq!((status.caught_up, status.lag), (false, seconds(1)));
+    assert_eq!(status.lag_entries, Some(1), "as of the sample");
 
     // Without an empty read, the position's timestamp bounds the lag.
-    w.lane.last_empty_read_ms = None;
-    assert_eq!(w.status(12 * S).lag, seconds(10));
+    fixture.lane.last_empty_read_ms = None;
+    assert_eq!(fixture.status(12 * S).lag, seconds(10));
 
     // The sampled tail is processed, so the sample's age bounds the lag.
-    w.position = at(9 * S, 3);
-    assert_eq!(w.status(600 * S).lag, seconds(590));
-    w.sample(stream(S, 9 * S, 3), 598 * S);
-    assert_eq!(w.status(600 * S).lag, seconds(2));
+    fixture.position = at(9 * S, 3);
+    assert_eq!(fixture.status(600 * S).lag, seconds(590));
+    fixture.sample(stream(S, 9 * S, 3), 598 * S);
+    assert_eq!(fixture.status(600 * S).lag, seconds(2));
 
-    w.sample(stream(S, 9 * S, 3), 12 * S);
-    w.position = at(2 * S, 2);
+    fixture.sample(stream(S, 9 * S, 3), 12 * S);
+    fixture.position = at(2 * S, 2);
 
     // The last read of a paused lane is ignored.
-    w.running = LaneState::Paused;
-    w.lane.is_reading = false;
-    w.lane.last_read_empty = true;
-    assert!(!w.status(13 * S).caught_up);
+    fixture.running = LaneState::Paused;
+    fixture.lane.is_reading = false;
+    fixture.lane.last_read_empty = true;
+    assert!(!fixture.status(13 * S).caught_up);
 
-    w.position = at(9 * S, 3);
-    assert!(w.status(13 * S).caught_up);
-    assert!(!w.status(200 * S).caught_up, "the sample is stale");
+    fixture.position = at(9 * S, 3);
+    assert!(fixture.status(13 * S).caught_up);
+    assert!(!fixture.status(200 * S).caught_up, "the sample is stale");
 }
 
 #[test]
 fn lag_is_measured_from_position_or_first_entry() {
-    let mut w = Fixture::new(false);
-    w.position = at(2 * S, 2);
-    w.record_progress(0);
-    assert_eq!(w.status(20 * S).lag, seconds(18));
+    let mut fixture = Fixture::new(false);
+    fixture.position = at(2 * S, 2);
+    fixture.record_progress(0);
+    assert_eq!(fixture.status(20 * S).lag, seconds(18));
 
-    w.sample(stream(15 * S, 19 * S, 3), 20 * S);
+    fixture.sample(stream(15 * S, 19 * S, 3), 20 * S);
     assert_eq!(
-        w.status(20 * S).lag,
+        fixture.status(20 * S).lag,
         seconds(5),
         "older entries were trimmed"
     );
 
     // No entry has been processed yet.
-    w.position = Position {
+    fixture.position = Position {
         id: StreamId::MIN,
         ordinal: Some(0),
         version: 1,
     };
-    assert_eq!(w.status(20 * S).lag, seconds(5));
+    assert_eq!(fixture.status(20 * S).lag, seconds(5));
     assert_eq!(Fixture::new(false).status(S).lag, seconds(1));
 }
 
 #[test]
 fn group_reports_undelivered_and_pending_separately() {
-    let w = Fixture::new(true);
+    let fixture = Fixture::new(true);
     let group = |delivered, pending, read: u64| GroupSample {
         delivered: id(delivered),
         pending,
@@ -312,75 +322,79 @@ fn group_reports_undelivered_and_pending_separately() {
     };
 
     // One entry is undelivered, then becomes pending.
-    w.sample_group(stream(S, S, 1), group(0, 0, 0), 10 * S);
-    let s = w.status(11 * S);
+    fixture.sample_group(stream(S, S, 1), group(0, 0, 0), 10 * S);
+    let status = fixture.status(11 * S);
     assert_eq!(
-        (s.unread, s.pending, s.lag_entries),
+        (status.unread, status.pending, status.lag_entries),
         (Some(1), Some(0), Some(1))
     );
-    assert_eq!((s.lag, s.caught_up), (seconds(9), false));
-    assert_eq!(s.behind_for, seconds(1));
+    assert_eq!((status.lag, status.caught_up), (seconds(9), false));
+    assert_eq!(status.behind_for, seconds(1));
 
-    w.sample_group(stream(S, S, 1), group(S, 1, 1), 20 * S);
-    let s = w.status(21 * S);
+    fixture.sample_group(stream(S, S, 1), group(S, 1, 1), 20 * S);
+    let status = fixture.status(21 * S);
     assert_eq!(
-        (s.unread, s.pending, s.lag_entries),
+        (status.unread, status.pending, status.lag_entries),
         (Some(0), Some(1), Some(0))
     );
-    assert_eq!((s.lag, s.behind_for), (seconds(0), None));
-    assert_eq!(s.position_unchanged, seconds(1));
+    assert_eq!((status.lag, status.behind_for), (seconds(0), None));
+    assert_eq!(status.position_unchanged, seconds(1));
 
     // An empty read means caught up, even with pending entries.
-    let mut w = w;
-    w.sample_group(stream(S, 9 * S, 3), group(S, 1, 1), 30 * S);
-    assert_eq!(w.status(30 * S).unread, Some(2));
+    let mut fixture = fixture;
+    fixture.sample_group(stream(S, 9 * S, 3), group(S, 1, 1), 30 * S);
+    assert_eq!(fixture.status(30 * S).unread, Some(2));
 
-    w.lane.last_read_empty = true;
-    let s = w.status(31 * S);
-    assert_eq!((s.caught_up, s.unread, s.pending), (true, Some(0), Some(1)));
+    fixture.lane.last_read_empty = true;
+    let status = fixture.status(31 * S);
+    assert_eq!(
+        (status.caught_up, status.unread, status.pending),
+        (true, Some(0), Some(1))
+    );
 
     // The counts of a deleted group are unknown.
-    w.lane.last_read_empty = false;
+    fixture.lane.last_read_empty = false;
     let reply = ServerSample {
         stream: Some(stream(S, 9 * S, 3)),
         ..ServerSample::default()
     };
-    w.tracker
+    fixture
+        .tracker
         .state
         .lock()
         .apply_sample(None, &reply, 40 * S, WALL);
 
-    let s = w.status(41 * S);
+    let status = fixture.status(41 * S);
     assert_eq!(
-        (s.unread, s.pending, s.stream_length),
+        (status.unread, status.pending, status.stream_length),
         (None, None, Some(3))
     );
 }
 
 #[test]
 fn dead_letters_count_for_ten_minutes() {
-    let mut r = WindowCounter::default();
+    let mut counter = WindowCounter::default();
     let minute = |n: u64| n * MINUTE_MS;
-    r.update(0, minute(100));
-    r.update(3, minute(100) + 1);
-    r.update(5, minute(104));
-    assert_eq!(r.sum(minute(104)), 5);
-    assert_eq!(r.sum(minute(109)), 5);
-    assert_eq!(r.sum(minute(110)), 2);
+    counter.update(0, minute(100));
+    counter.update(3, minute(100) + 1);
+    counter.update(5, minute(104));
+    assert_eq!(counter.sum(minute(104)), 5);
+    assert_eq!(counter.sum(minute(109)), 5);
+    assert_eq!(counter.sum(minute(110)), 2);
 
-    r.update(5, minute(110));
-    assert_eq!(r.sum(minute(110)), 2);
-    r.update(6, minute(113));
-    assert_eq!((r.sum(minute(113)), r.sum(minute(114))), (3, 1));
-    assert_eq!(r.sum(minute(123)), 0);
+    counter.update(5, minute(110));
+    assert_eq!(counter.sum(minute(110)), 2);
+    counter.update(6, minute(113));
+    assert_eq!((counter.sum(minute(113)), counter.sum(minute(114))), (3, 1));
+    assert_eq!(counter.sum(minute(123)), 0);
 
-    r.update(7, minute(1000));
-    assert_eq!(r.sum(minute(1000)), 1);
+    counter.update(7, minute(1000));
+    assert_eq!(counter.sum(minute(1000)), 1);
 
     // The first update may have a nonzero time and total.
-    let mut r = WindowCounter::default();
-    r.update(4, 5);
-    assert_eq!(r.sum(6), 4);
+    let mut counter = WindowCounter::default();
+    counter.update(4, 5);
+    assert_eq!(counter.sum(6), 4);
 }
 
 #[test]

@@ -411,7 +411,7 @@ prop_compose! {
             (maybe_time(), maybe_time(), any::<bool>(), prop::option::of(0..3u64), any::<bool>()),
         (idle, deliveries, letters) in (maybe_time(), prop::option::of(0..20u64), 0..200u64),
         limits in prop::array::uniform6(any_time()),
-        counts in (0..12u64, 0..120u64),
+        (degraded_deliveries, degraded_dead_letters) in (0..12u64, 0..120u64),
         consumer in 0..2u8,
     ) -> PartitionStatus {
         let mut p = crate::health::PartitionStatus {
@@ -440,7 +440,8 @@ prop_compose! {
             p.thresholds.degraded_stalled, p.thresholds.degraded_silence,
             p.thresholds.degraded_pending,
         ] = limits;
-        (p.thresholds.degraded_deliveries, p.thresholds.degraded_dead_letters) = counts;
+        p.thresholds.degraded_deliveries = degraded_deliveries;
+        p.thresholds.degraded_dead_letters = degraded_dead_letters;
         p
     }
 }

@@ -31,7 +31,8 @@ pub(super) struct Unpacker<'a> {
 impl Unpacker<'_> {
     /// See [`Index::unpack`].
     pub(super) fn run(mut self, arena: &mut Arena) -> u32 {
-        let entries = mem::replace(&mut self.index.records, mem::take(&mut self.index.spare));
+        let spare = mem::take(&mut self.index.spare);
+        let entries = mem::replace(&mut self.index.records, spare);
         let total = self.index.read;
         let last = self.index.last.take();
         self.index.read = 0;
@@ -44,7 +45,8 @@ impl Unpacker<'_> {
         for entry in &entries {
             self.add_filtered(entry.nth - 1 - used);
             used = entry.nth;
-            let len = entry.extract(arena.received()).1.len() as u32;
+            let (_, fields) = entry.extract(arena.received());
+            let len = fields.len() as u32;
             self.index.last_fields = Some(ByteRange {
                 at: entry.fields,
                 len,
@@ -93,13 +95,18 @@ impl Unpacker<'_> {
         let bytes = arena.received();
         let mut c = Cursor::new(bytes, entry.fields as usize);
         let mut text = || c.text().ok().flatten().unwrap_or_default();
-        let Some(first) = packed::first_id(entry.id, text().of(bytes), text().of(bytes)) else {
-            return self.push_whole(entry, 1);
+        let count_name = text().of(bytes);
+        let count = text().of(bytes);
+        let Some(first) = packed::first_id(entry.id, count_name, count) else {
+            self.push_whole(entry, 1);
+            return;
         };
 
-        let block = match (entry.pairs, text().of(bytes), text()) {
-            (2.., MESSAGES, block) => Some(block),
-            (2.., LZ4, block) => arena.append_with(MAX_BLOCK_BYTES, |bytes, out| {
+        let block_name = text().of(bytes);
+        let block = text();
+        let block = match (entry.pairs, block_name) {
+            (2.., MESSAGES) => Some(block),
+            (2.., LZ4) => arena.append_with(MAX_BLOCK_BYTES, |bytes, out| {
                 lz4_flex::block::decompress_into(block.of(bytes), out).ok()
             }),
             _ => None,
@@ -107,14 +114,23 @@ impl Unpacker<'_> {
 
         let start = first.max(self.index.last.unwrap_or(self.options.cursor).next());
         let len = self.index.records.len();
-        let counts = (self.index.read, self.index.filtered, self.index.external);
-        let ids = [first, start, entry.id];
-        if block
-            .and_then(|block| self.index_block(arena.received(), block, ids))
-            .is_none()
-        {
+        let Index {
+            read,
+            filtered,
+            external,
+            ..
+        } = *self.index;
+
+        let indexed = match block {
+            Some(block) => self.index_block(arena.received(), block, first, start, entry.id),
+            None => None,
+        };
+        if indexed.is_none() {
+            // Replace the messages that were indexed so far with one malformed message.
             self.index.records.truncate(len);
-            (self.index.read, self.index.filtered, self.index.external) = counts;
+            self.index.read = read;
+            self.index.filtered = filtered;
+            self.index.external = external;
             self.push_whole(entry, (entry.id.seq() - start.seq()) as u32 + 1);
         }
     }
@@ -125,7 +141,9 @@ impl Unpacker<'_> {
         &mut self,
         bytes: &[u8],
         block: ByteRange,
-        [first, start, last]: [StreamId; 3],
+        first: StreamId,
+        start: StreamId,
+        last: StreamId,
     ) -> Option<()> {
         let bytes = &bytes[..(block.at + block.len) as usize];
         let mut c = Cursor::new(bytes, block.at as usize);
@@ -137,10 +155,12 @@ impl Unpacker<'_> {
             {
                 let id = StreamId::new(last.ms(), offset);
                 self.index
-                    .message(&mut c, bytes, id, (pairs, false), self.options.filter)
+                    .message(&mut c, bytes, id, pairs, false, self.options.filter)
                     .ok()?;
             } else {
-                (0..2 * pairs).try_for_each(|_| c.text().map(drop)).ok()?;
+                for _ in 0..2 * pairs {
+                    c.text().ok()?;
+                }
             }
         }
 

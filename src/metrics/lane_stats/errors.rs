@@ -64,11 +64,17 @@ impl ErrorCounters {
     /// Counts a failure. Can allocate only to add a counter after the first 32.
     #[cold]
     pub(crate) fn count(&self, action: ErrorAction, type_name: &'static str) {
+        // A new type takes the first free slot.
         let matches = |t: &OnceLock<&'static str>| *t.get_or_init(|| type_name) == type_name;
         let has_label = self.types.iter().any(matches);
-        let key @ (action, type_name) = (action.name(), if has_label { type_name } else { OTHER });
+        let type_name = if has_label { type_name } else { OTHER };
+        let action = action.name();
+
         let mut counts = self.counts.lock();
-        match counts.iter_mut().find(|c| (c.action, c.type_name) == key) {
+        match counts
+            .iter_mut()
+            .find(|c| c.action == action && c.type_name == type_name)
+        {
             Some(counter) => counter.count += 1,
             None => counts.push(ErrorCount {
                 action,

@@ -1,5 +1,10 @@
 //! Per-lane state and counters, readable from any thread. The per-message path neither locks nor
 //! allocates.
+//!
+//! - `dead_letters`: counts operations on dead letters.
+//! - `errors`: counts failures by action and error type.
+//! - `histogram`: histograms with fixed buckets.
+//! - `timed_call`: the deadline of a handler call.
 
 mod dead_letters;
 mod errors;
@@ -143,6 +148,14 @@ impl LaneCounter {
     const COUNT: usize = Self::UnsizedGaps as usize + 1;
 }
 
+/// A recent handler error. Sorts by time.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+struct LastError {
+    /// The time on the coarse clock; 0 if there was no error.
+    at_ms: u64,
+    text: String,
+}
+
 /// One lane's state and counters.
 #[derive(Debug, Default)]
 pub(crate) struct LaneStats {
@@ -153,8 +166,7 @@ pub(crate) struct LaneStats {
     fault: Mutex<Fault>,
     /// A problem of a running lane, and when it ends on the coarse clock.
     note: Mutex<Option<(Fault, u64)>>,
-    /// The time on the coarse clock and the text of a recent handler error.
-    last_error: Mutex<(u64, String)>,
+    last_error: Mutex<LastError>,
     counters: [AtomicU64; LaneCounter::COUNT],
     /// Set from the first connection attempt until an attempt succeeds.
     is_connecting: AtomicBool,
@@ -466,18 +478,23 @@ impl LaneStats {
     #[cold]
     pub(crate) fn record_error(&self, describe: impl FnOnce() -> String) {
         let now_ms = clock::coarse_ms();
-        let last_ms = self.last_error.lock().0;
+        let last_ms = self.last_error.lock().at_ms;
         if last_ms == 0 || now_ms >= last_ms + 100 {
             // `describe` runs user code, so the lock is not held.
             let text = Escaped(describe()).to_string();
-            *self.last_error.lock() = (now_ms.max(1), text);
+            *self.last_error.lock() = LastError {
+                at_ms: now_ms.max(1),
+                text,
+            };
         }
     }
 
     /// Returns the latest handler error of the lane or its workers.
     pub(crate) fn last_error(&self) -> String {
-        let latest = |latest: (u64, String), s: &Self| latest.max(s.last_error.lock().clone());
-        self.fold(<_>::default(), latest).1
+        let latest = self.fold(LastError::default(), |latest, stats| {
+            latest.max(stats.last_error.lock().clone())
+        });
+        latest.text
     }
 
     pub(crate) fn reason(&self) -> String {

@@ -46,7 +46,8 @@ impl CallTimer {
     /// Records that a batch handler has processed `done` messages, and continues with `next`.
     pub(crate) fn set_progress(&self, done: usize, next: Option<StreamId>) {
         if let Some(call) = &mut *self.call.lock() {
-            (call.done, call.id) = (Some(done), next.unwrap_or(call.id));
+            call.done = Some(done);
+            call.id = next.unwrap_or(call.id);
         }
     }
 
@@ -60,12 +61,19 @@ impl CallTimer {
     /// Logs and returns an overdue call, and forgets any call that `has_returned`. `lane` is the log context.
     pub(super) fn check(&self, has_returned: bool, lane: impl Display) -> Option<Fault> {
         let mut running = self.call.lock();
-        let overdue = running.as_mut().filter(|c| clock::now() >= c.deadline);
-        let overdue = overdue.map(|c| (c.id, std::mem::replace(&mut c.is_logged, true)));
-        running.take_if(|_| has_returned);
+        let mut overdue = None;
+        if let Some(call) = &mut *running
+            && clock::now() >= call.deadline
+        {
+            overdue = Some(*call);
+            call.is_logged = true;
+        }
+        if has_returned {
+            *running = None;
+        }
         drop(running);
 
-        let (id, is_logged) = overdue?;
+        let TimedCall { id, is_logged, .. } = overdue?;
         let reason = format!("the call for message {id} has exceeded handler_timeout");
         if !is_logged {
             log::error_throttled!(

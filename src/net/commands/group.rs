@@ -1,6 +1,6 @@
 //! Consumer group commands.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use redis::Value;
 
@@ -30,7 +30,7 @@ pub(crate) struct PendingSummary {
 pub(crate) fn xpending(
     key: impl AsRef<[u8]>,
     group: &str,
-    (min, max): (StreamId, StreamId),
+    range: RangeInclusive<StreamId>,
     count: usize,
     member: Option<&str>,
 ) -> Request<Vec<PendingEntry>> {
@@ -44,6 +44,7 @@ pub(crate) fn xpending(
         })
     };
 
+    let (min, max) = range.into_inner();
     let args = (key.as_ref(), group, bound(min), bound(max), count, member);
     request("XPENDING", args).try_map(move |all: Vec<_>| all.into_iter().map(parse).collect())
 }

@@ -102,7 +102,8 @@ pub(crate) enum Presence {
 pub(crate) fn find_entry(
     c: &mut Connection,
     key: &[u8],
-    (id, expected): (StreamId, Option<u64>),
+    id: StreamId,
+    expected_fingerprint: Option<u64>,
     server_changed: bool,
     timeout: Duration,
 ) -> Result<Presence> {
@@ -113,7 +114,7 @@ pub(crate) fn find_entry(
             resp::arg(&mut encoded, name);
             resp::arg(&mut encoded, value);
         }
-        return Ok(match expected {
+        return Ok(match expected_fingerprint {
             None => Presence::Exists,
             Some(expected) if expected == fingerprint(&encoded) => Presence::Identical,
             Some(_) => Presence::Missing,

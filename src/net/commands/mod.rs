@@ -2,12 +2,13 @@
 //!
 //! Each function is named after the command it builds, and returns a [`Request`] that knows how to
 //! parse the reply: `commands::xlen(key).run(connection, timeout)?`. Requests allocate, so the hot
-//! paths encode their commands with `resp` and call `Connection::request` instead.
+//! paths encode their commands with `wire::resp` and call `Connection::request` instead.
 //!
 //! - `request`: runs requests, alone or in a pipeline.
 //! - `keys`, `hash`, `sorted_set`, `stream`, `group`, `server`: the commands, grouped as in the
 //!   Redis command reference.
 //! - `xinfo`: `XINFO GROUPS` and `XINFO CONSUMERS`. `stream_info`: `XINFO STREAM`.
+//! - `packed`: reads, counts and trims the messages of a packed stream.
 //! - `history`: checks for entries that a failover lost.
 //! - `lock`: a single-key lock for background workers.
 //! - `scan`, `xtrim`: `SCAN` and `XTRIM`, in steps that do not block the server.

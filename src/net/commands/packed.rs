@@ -1,6 +1,6 @@
 //! Reads, counts and trims the messages of a stream with [packed entries](crate::wire::packed).
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use super::{
     request::{Request, request},
@@ -34,7 +34,8 @@ pub(crate) fn length(key: impl AsRef<[u8]>, is_packed: bool) -> Request<u64> {
 pub(crate) fn count_packed(
     c: &mut Connection,
     key: &[u8],
-    (after, upto): (StreamId, StreamId),
+    after: StreamId,
+    upto: StreamId,
     info: &StreamInfo,
     timeout: Duration,
 ) -> Result<Option<u64>> {
@@ -47,6 +48,7 @@ pub(crate) fn count_packed(
         };
         Ok(first_packed_id(&entry).map(|_| next.seq() - 1))
     };
+
     let offsets = offset_at(after)?.zip(offset_at(upto)?);
     Ok(offsets.map(|(after, upto)| upto.saturating_sub(after)))
 }
@@ -55,14 +57,17 @@ pub(crate) fn count_packed(
 pub(crate) fn read_packed(
     c: &mut Connection,
     key: &[u8],
-    (min, max): (StreamId, StreamId),
+    range: RangeInclusive<StreamId>,
     newest_first: bool,
     count: usize,
     by: Deadline,
 ) -> Result<Vec<StreamEntry>> {
+    let (min, max) = range.into_inner();
+    // The entry that contains `max` has the ID of its last message, which can be higher.
     let containing = first_entry(key, max, max).run(c, by)?;
     let mut from = min;
     let mut to = containing.map_or(max, |(_, (id, _))| id);
+
     let mut messages = Vec::new();
     let mut page_len = 1;
     while messages.len() < count && from <= to {
@@ -99,7 +104,8 @@ pub(crate) fn read_packed(
 pub(crate) fn trim_packed(
     c: &mut Connection,
     key: &[u8],
-    (before, keep): (StreamId, u64),
+    before: StreamId,
+    keep: u64,
     timeout: Duration,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {

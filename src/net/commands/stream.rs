@@ -45,7 +45,7 @@ pub(crate) fn first_id(
     min: StreamId,
     max: StreamId,
 ) -> Request<Option<StreamId>> {
-    first_entry(key, min, max).map(|found| Some(found?.0))
+    first_entry(key, min, max).map(|found| found.map(|(id, _)| id))
 }
 
 /// Like [`first_id`], and also returns the entry that contains the message.
@@ -63,7 +63,8 @@ pub(super) fn first_entry(
 }
 
 /// Returns the ID of the first message if the entry is packed.
-pub(super) fn first_packed_id((id, fields): &StreamEntry) -> Option<StreamId> {
+pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
+    let (id, fields) = entry;
     let (name, value) = fields.first()?;
     packed::first_id(*id, name, value)
 }
@@ -76,7 +77,8 @@ pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<(u64, StreamId)> 
 
 /// Returns the ID of the newest entry.
 pub(crate) fn last_id(key: impl AsRef<[u8]>) -> Request<Option<StreamId>> {
-    xrevrange(key, StreamId::MAX, StreamId::MIN, 1).map(|entries| Some(entries.first()?.0))
+    xrevrange(key, StreamId::MAX, StreamId::MIN, 1)
+        .map(|entries| entries.first().map(|(id, _)| *id))
 }
 
 /// Returns the key and entries of each stream that has entries after its ID. Does not block if

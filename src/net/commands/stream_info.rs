@@ -117,12 +117,12 @@ impl StreamInfo {
         let mut first_packed = None;
         let mut newest_packed = None;
         let mut last = None;
-
         let mut added = None;
         let mut length = None;
         let mut deleted = None;
+
         for _ in 0..pairs {
-            let mut value = |c: &mut Cursor<'_>| -> Result<(), ParseError> {
+            let mut parse_pair = |c: &mut Cursor<'_>| -> Result<(), ParseError> {
                 let name = c.text()?.map_or(&b""[..], |name| name.of(bytes));
                 let mut at_value = *c;
                 c.skip()?;
@@ -152,22 +152,21 @@ impl StreamInfo {
 
                 Ok(())
             };
-            value(&mut c).map_err(|_| invalid_reply("invalid field-value pairs"))?;
+            parse_pair(&mut c).map_err(|_| invalid_reply("invalid field-value pairs"))?;
         }
 
-        let (Some(last), Some(added), Some(length)) = (last, added, length) else {
-            return Err(invalid_reply(
-                "no entries-added, length or last-generated-id",
-            ));
-        };
+        let missing = || invalid_reply("no entries-added, length or last-generated-id");
+        let last = last.ok_or_else(missing)?;
+        let added = added.ok_or_else(missing)?;
+        let length = length.ok_or_else(missing)?;
 
         if (length > 0) != first.is_some() || length > added {
             return Err(invalid_reply(
                 "a length that is inconsistent with its other fields",
             ));
         }
-        let first_packed = first_packed.filter(|id| id.seq() - 1 <= added - length);
 
+        let first_packed = first_packed.filter(|id| id.seq() - 1 <= added - length);
         // A packed stream can start with a plain or corrupt entry, which counts as one message.
         let is_packed = first_packed.is_some() || newest_packed.is_some() && last.seq() == added;
         let first = first_packed.or(first);
@@ -299,7 +298,10 @@ impl fmt::Display for StreamInfo {
 
 /// Returns the ID of the first message if the entry `id`, whose fields follow at `c`, is packed.
 fn first_packed_id(id: StreamId, mut c: Cursor<'_>, bytes: &[u8]) -> Option<StreamId> {
-    c.head().ok().filter(|head| head.following_values() >= 2)?;
+    if c.head().ok()?.following_values() < 2 {
+        return None;
+    }
+
     let mut text = || Some(c.text().ok()??.of(bytes));
     packed::first_id(id, text()?, text()?)
 }

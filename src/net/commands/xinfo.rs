@@ -85,13 +85,15 @@ fn parse_list<T>(
     read: impl Fn(&InfoFields) -> Option<T>,
 ) -> Result<Vec<T>> {
     let items = reply.into_sequence().unwrap_or_default();
-    let each = items.into_iter().map(|item| {
-        read(&InfoFields::new(item)).ok_or_else(|| {
-            let description = format!("the reply lacks required fields of a {description}");
-            Error::new(ErrorKind::Protocol, "XINFO", description)
+    items
+        .into_iter()
+        .map(|item| {
+            read(&InfoFields::new(item)).ok_or_else(|| {
+                let description = format!("the reply lacks required fields of a {description}");
+                Error::new(ErrorKind::Protocol, "XINFO", description)
+            })
         })
-    });
-    each.collect()
+        .collect()
 }
 
 struct InfoFields(Vec<(Value, Value)>);
@@ -102,9 +104,11 @@ impl InfoFields {
     }
 
     fn get(&self, name: &str) -> Option<&Value> {
-        let mut pairs = self.0.iter();
-        let found = pairs.find(|(key, _)| text(key) == Some(name.as_bytes()));
-        found.map(|(_, value)| value)
+        let (_, value) = self
+            .0
+            .iter()
+            .find(|(key, _)| text(key) == Some(name.as_bytes()))?;
+        Some(value)
     }
 
     fn text(&self, name: &str) -> Option<&[u8]> {

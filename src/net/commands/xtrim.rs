@@ -102,7 +102,8 @@ pub(crate) fn trim(
 pub(crate) fn trim_oldest(
     connection: &mut Connection,
     stream: &[u8],
-    (id, max): (StreamId, u64),
+    id: StreamId,
+    max: u64,
     timeout: Duration,
     should_continue: &mut dyn FnMut(u64) -> bool,
 ) -> Result<u64> {

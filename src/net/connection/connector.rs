@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::{
@@ -63,45 +63,7 @@ impl Connector<'_> {
             return Err(e.with_endpoint(breaker.endpoint()));
         }
 
-        let demotions = breaker.demotions();
-        let result = dial::connect(address, interrupt, deadline, timeout).and_then(|socket| {
-            let socket = Arc::new(socket);
-            // Attach before the handshake, so that a silent server cannot delay shutdown.
-            interrupt.attach(&socket);
-            #[cfg(feature = "tls")]
-            if let Some(tls) = &self.options.tls {
-                dial::start_tls(&socket, address, tls, deadline, timeout)?;
-            }
-
-            let cache = self.credentials;
-            let login = cache.map(|c| c.login(interrupt, deadline)).transpose()?;
-            let provided = login
-                .as_ref()
-                .map(|l| self.options.with_credentials(l.credentials()));
-            let mut replies = ReplyReader::default();
-            let handshake = Handshake {
-                socket: &socket,
-                replies: &mut replies,
-                address,
-                options: provided.as_ref().unwrap_or(self.options),
-                required_role,
-                deadline,
-                timeout,
-            };
-            let node = NodeConnection {
-                server: handshake.run(self.client_name)?,
-                socket,
-                address: address.clone(),
-                breaker: Arc::clone(&breaker),
-                listener: Arc::clone(&self.listener),
-                process: Process::default(),
-                broken: AtomicBool::new(false),
-                demotions,
-                login: login.map(Box::new),
-            };
-            Ok(Connection::new(node, replies))
-        });
-        match result {
+        match self.open(address, required_role, &breaker, deadline, timeout) {
             Ok(connection) => {
                 permit.succeeded();
                 Ok(connection)
@@ -116,6 +78,60 @@ impl Connector<'_> {
                 Err(e)
             }
         }
+    }
+
+    /// Opens the socket and runs the handshake by `deadline`. `timeout` is only for error messages.
+    fn open(
+        &self,
+        address: &Address,
+        required_role: RequiredRole,
+        breaker: &Arc<CircuitBreaker>,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> Result<Connection> {
+        let interrupt = self.interrupt;
+        let demotions = breaker.demotions();
+
+        let socket = dial::connect(address, interrupt, deadline, timeout)?;
+        let socket = Arc::new(socket);
+        // Attach before the handshake, so that a silent server cannot delay shutdown.
+        interrupt.attach(&socket);
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.options.tls {
+            dial::start_tls(&socket, address, tls, deadline, timeout)?;
+        }
+
+        let login = match self.credentials {
+            Some(cache) => Some(cache.login(interrupt, deadline)?),
+            None => None,
+        };
+        let provided = login
+            .as_ref()
+            .map(|l| self.options.with_credentials(l.credentials()));
+
+        let mut replies = ReplyReader::default();
+        let handshake = Handshake {
+            socket: &socket,
+            replies: &mut replies,
+            address,
+            options: provided.as_ref().unwrap_or(self.options),
+            required_role,
+            deadline,
+            timeout,
+        };
+
+        let node = NodeConnection {
+            server: handshake.run(self.client_name)?,
+            socket,
+            address: address.clone(),
+            breaker: Arc::clone(breaker),
+            listener: Arc::clone(&self.listener),
+            process: Process::default(),
+            broken: AtomicBool::new(false),
+            demotions,
+            login: login.map(Box::new),
+        };
+        Ok(Connection::new(node, replies))
     }
 
     /// Adds the origin of the address to an error, unless the error is the reply of a server.

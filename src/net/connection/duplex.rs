@@ -60,15 +60,19 @@ impl Duplex {
     /// never be idle long enough for `AUTH`.
     #[inline]
     pub(crate) fn is_expiring(&self) -> bool {
-        let login = self.connection.login.as_ref();
-        login.is_some_and(|login| login.is_expiring())
+        self.connection
+            .login
+            .as_ref()
+            .is_some_and(|login| login.is_expiring())
     }
 
     /// See [`Connection::check_idle`].
     pub(crate) fn check_idle(&self) -> Result<()> {
         self.check_open()?;
-        let idle = self.connection.socket.check_idle();
-        idle.map_err(|e| self.fail(e, Duration::ZERO))
+        self.connection
+            .socket
+            .check_idle()
+            .map_err(|e| self.fail(e, Duration::ZERO))
     }
 
     /// Closes the connection after `timeout` without a reply, unblocking all I/O.
@@ -83,13 +87,15 @@ impl Duplex {
 
     #[inline]
     fn check_open(&self) -> Result<()> {
-        let refused = self.connection.check_open();
-        refused.map_err(|e| self.failure.get_or_init(|| e).clone())
+        self.connection
+            .check_open()
+            .map_err(|e| self.failure.get_or_init(|| e).clone())
     }
 
     #[cold]
     fn fail(&self, source: io::Error, timeout: Duration) -> Error {
-        let fail = || self.connection.fail(source, timeout);
-        self.failure.get_or_init(fail).clone()
+        self.failure
+            .get_or_init(|| self.connection.fail(source, timeout))
+            .clone()
     }
 }

@@ -58,7 +58,10 @@ const MAX_RETAINED_BYTES: usize = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WriteSocket {
     connection: u64,
-    link: (usize, u32),
+    /// The index of the cluster link, or 0 outside a cluster.
+    link: usize,
+    /// How often the socket of that link had been replaced.
+    connects: u32,
 }
 
 /// An authenticated connection with its database selected.
@@ -137,23 +140,30 @@ impl Connection {
 
     /// Returns the socket of the last write whose reply was read.
     pub(crate) fn write_socket(&self) -> WriteSocket {
-        let router = self.channel.router.as_ref();
+        let (link, connects) = match &self.channel.router {
+            Some(router) => router.last_written_link(),
+            None => (0, 0),
+        };
         WriteSocket {
             connection: self.id,
-            link: router.map_or((0, 0), |router| router.last_written_link()),
+            link,
+            connects,
         }
     }
 
     /// Returns whether the last `WAIT` has confirmed the writes of `socket`, given whether it
     /// succeeded as a whole. Fails if the socket was closed first.
     pub(crate) fn is_confirmed(&self, socket: WriteSocket, succeeded: bool) -> Result<bool> {
-        match &self.channel.router {
-            _ if socket.connection != self.id => Err(Error::new(
+        if socket.connection != self.id {
+            return Err(Error::new(
                 ErrorKind::Io,
                 "call",
                 "the connection was closed",
-            )),
-            Some(router) if !succeeded => router.needs_wait(socket.link.0).map(|needs| !needs),
+            ));
+        }
+
+        match &self.channel.router {
+            Some(router) if !succeeded => router.needs_wait(socket.link).map(|needs| !needs),
             _ => Ok(succeeded),
         }
     }
@@ -355,11 +365,12 @@ impl Connection {
         let sent = self.send(&out, deadline.io_timeout());
         self.out = out;
 
-        sent.map(|()| count).map_err(|e| match count {
+        match sent {
+            Ok(()) => Ok(count),
             // Redis never executes a partially written command.
-            1 => self.add_context(e.with_outcome(Outcome::NotApplied), 0),
-            _ => self.add_context(e, 0),
-        })
+            Err(e) if count == 1 => Err(self.add_context(e.with_outcome(Outcome::NotApplied), 0)),
+            Err(e) => Err(self.add_context(e, 0)),
+        }
     }
 
     /// The second half of [`Self::exchange`].
@@ -378,7 +389,11 @@ impl Connection {
             }
         }
         self.check_drained().map_err(|e| self.add_context(e, 0))?;
-        first_error.map_or(Ok(()), |(e, i)| Err(self.add_context(e, i)))
+
+        match first_error {
+            Some((e, i)) => Err(self.add_context(e, i)),
+            None => Ok(()),
+        }
     }
 
     /// Reads the next reply, which may be an error reply. A redirect updates the routing state.
@@ -395,9 +410,10 @@ impl Connection {
         let read = self.reader.read(|buf| {
             // A reply that has already arrived is read even after the deadline.
             let timeout = deadline.io_timeout();
-            if !mem::take(&mut is_first) && timeout.is_zero() {
+            if !is_first && timeout.is_zero() {
                 return Err(channel.time_out(deadline));
             }
+            is_first = false;
             channel.recv(buf, spin, timeout, deadline)
         });
         if let Err(e) = read {
@@ -489,7 +505,8 @@ impl Connection {
         cmds: &[Cmd],
         deadline: impl Into<Deadline>,
     ) -> Result<Vec<Result<Value>>> {
-        let (deadline, Some(first)) = (deadline.into(), cmds.first()) else {
+        let deadline = deadline.into();
+        let Some(first) = cmds.first() else {
             return Ok(Vec::new());
         };
 
@@ -501,11 +518,13 @@ impl Connection {
             cmds.len()
         })?;
 
-        let results = cmds.iter().map(|cmd| match self.read_value(deadline) {
-            Ok(reply) => Ok(reply.map_err(|e| add_context(e, cmd))),
-            Err(e) => Err(add_context(e.with_outcome(Outcome::Unknown), cmd)),
-        });
-        let results = results.collect::<Result<_>>()?;
+        let results = cmds
+            .iter()
+            .map(|cmd| match self.read_value(deadline) {
+                Ok(reply) => Ok(reply.map_err(|e| add_context(e, cmd))),
+                Err(e) => Err(add_context(e.with_outcome(Outcome::Unknown), cmd)),
+            })
+            .collect::<Result<_>>()?;
         self.check_drained().map_err(|e| add_context(e, first))?;
         Ok(results)
     }
@@ -518,8 +537,9 @@ impl Connection {
         deadline: impl Into<Deadline>,
     ) -> Result<Vec<Result<Value>>> {
         let deadline = deadline.into();
-        let results = (0..n).map(|_| self.read_value(deadline));
-        let results = results.collect::<Result<_>>()?;
+        let results = (0..n)
+            .map(|_| self.read_value(deadline))
+            .collect::<Result<_>>()?;
         self.check_drained()?;
         Ok(results)
     }
@@ -535,8 +555,10 @@ impl Connection {
         if let Err(e) = reply.check() {
             return Ok(Err(self.add_server_context(e)));
         }
-        let value = redis::parse_redis_value(reply.bytes()).map(Ok);
-        value.map_err(|e| self.channel.node.fail_invalid(&e.to_string()))
+        match redis::parse_redis_value(reply.bytes()) {
+            Ok(value) => Ok(Ok(value)),
+            Err(e) => Err(self.channel.node.fail_invalid(&e.to_string())),
+        }
     }
 }
 

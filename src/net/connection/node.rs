@@ -92,17 +92,22 @@ impl NodeConnection {
         resp::encode_command(&mut auth, &[b"AUTH", user, credentials.reveal()]);
         let deadline = clock::after(timeout);
         let mut reader = ReplyReader::default();
-        let sent = self.socket.send_all(&auth, timeout).map_err(|e| e.source);
-        let read =
-            sent.and_then(|()| Ok(reader.read(|buf| self.socket.recv_until(buf, deadline))?));
 
         // The caller's command has not been sent, so each failure is `NotApplied`.
-        read.map_err(|e| self.fail(e, timeout))?;
+        self.socket
+            .send_all(&auth, timeout)
+            .map_err(|e| self.fail(e.source, timeout))?;
+        reader
+            .read(|buf| self.socket.recv_until(buf, deadline))
+            .map_err(|e| self.fail(e.into(), timeout))?;
+
         match reader.reply() {
             reply if reader.is_empty() && reply.bytes() == b"+OK\r\n" => Ok(()),
             reply if reader.is_empty() && matches!(reply.head(), Head::Error(_)) => {
                 let e = Error::server("call", reply.contents()).with_endpoint(self.endpoint());
-                self.login.iter().for_each(|login| login.log_rejection(&e));
+                if let Some(login) = &self.login {
+                    login.log_rejection(&e);
+                }
                 Ok(())
             }
             _ => Err(self
@@ -122,9 +127,13 @@ impl NodeConnection {
         by: Deadline,
     ) -> Result<usize> {
         self.check_open()?;
-        let got = self.socket.recv_by(buf, spin, timeout, by);
-        got.inspect(|_| self.breaker.on_reply())
-            .map_err(|e| self.fail(e, by.timeout()).with_outcome(Outcome::Unknown))
+        match self.socket.recv_by(buf, spin, timeout, by) {
+            Ok(len) => {
+                self.breaker.on_reply();
+                Ok(len)
+            }
+            Err(e) => Err(self.fail(e, by.timeout()).with_outcome(Outcome::Unknown)),
+        }
     }
 
     /// Checks without blocking that the socket is open and has no unread data.
@@ -134,8 +143,9 @@ impl NodeConnection {
         if self.is_outdated() {
             return Err(self.error(ErrorKind::Io, "the server has become a replica"));
         }
-        let idle = self.socket.check_idle();
-        idle.map_err(|e| self.fail(e, Duration::ZERO))
+        self.socket
+            .check_idle()
+            .map_err(|e| self.fail(e, Duration::ZERO))
     }
 
     #[inline]

@@ -83,9 +83,10 @@ impl CredentialsCache {
         }
 
         let failure = self.refresher.request(interrupt, deadline).err();
-        let login = failure
-            .as_ref()
-            .map_or_else(|| self.latest(), |_| fallback());
+        let login = match failure {
+            None => self.latest(),
+            Some(_) => fallback(),
+        };
 
         login.ok_or_else(|| {
             let message = format!("the credentials provider {}", failure.unwrap_or_default());
@@ -168,15 +169,23 @@ impl CredentialsRefresher {
             let call = std::mem::take(&mut self.state.lock().next_call);
             let result = self.provider.call().inspect_err(|e| self.log_failure(e));
             let mut state = self.state.lock();
-            let _ = call.set(result.map(|credentials| {
-                if refresh_at.take_if(|at| *at <= clock::now()).is_some() {
-                    self.generation.fetch_add(1, Relaxed);
+
+            let outcome = match result {
+                Ok(credentials) => {
+                    if refresh_at.is_some_and(|at| at <= clock::now()) {
+                        refresh_at = None;
+                        self.generation.fetch_add(1, Relaxed);
+                    }
+                    let halfway =
+                        |left: Duration| clock::after((left / 2).max(MIN_REFRESH_INTERVAL));
+                    let own = credentials.remaining().map(halfway);
+                    refresh_at = refresh_at.into_iter().chain(own).min();
+                    state.latest = Some(credentials);
+                    Ok(())
                 }
-                let halfway = |left: Duration| clock::after((left / 2).max(MIN_REFRESH_INTERVAL));
-                let own = credentials.remaining().map(halfway);
-                refresh_at = refresh_at.into_iter().chain(own).min();
-                state.latest = Some(credentials);
-            }));
+                Err(reason) => Err(reason),
+            };
+            let _ = call.set(outcome);
 
             for waiter in &state.waiting {
                 waiter.wake();
@@ -219,7 +228,8 @@ impl Login {
 
     /// Returns newer credentials if the connection must authenticate again.
     pub(in crate::net) fn renew(&mut self) -> Option<&Credentials> {
-        if std::mem::take(&mut self.is_deferred) || !self.is_expiring() {
+        let was_deferred = std::mem::take(&mut self.is_deferred);
+        if was_deferred || !self.is_expiring() {
             return None;
         }
         *self = self.cache.latest()?;

@@ -81,7 +81,6 @@ impl Handshake<'_> {
             resp::encode_command(&mut common, &[b"SELECT", db.to_string().as_bytes()]);
         }
         resp::encode_command(&mut common, &[b"CLIENT", b"SETNAME", name.as_bytes()]);
-
         // Of these commands, only `PING` reports `LOADING`.
         resp::encode_command(&mut common, &[b"PING"]);
 
@@ -95,9 +94,21 @@ impl Handshake<'_> {
             Some(server) => server,
             None => self.without_hello(&common)?,
         };
+
         self.check_mode(&server)?;
         self.read_select()?;
+        self.check_version(&server)?;
+        self.check_role(&server)?;
 
+        if !self.check_setname()? {
+            server.client = None;
+        }
+
+        self.check_ping()?;
+        Ok(server)
+    }
+
+    fn check_version(&self, server: &HelloReply) -> Result<()> {
         if let Some(version) = server.version.as_deref()
             && self.required_role != RequiredRole::Sentinel
             && server_bugs::is_unsupported(version)
@@ -108,9 +119,15 @@ impl Handshake<'_> {
             return Err(Error::new(ErrorKind::Config, "connect", message));
         }
 
+        Ok(())
+    }
+
+    /// Rejects a replica, unless the required role allows one.
+    fn check_role(&self, server: &HelloReply) -> Result<()> {
         let replica_allowed = self.required_role == RequiredRole::PrimaryOrReplica
             || self.required_role == RequiredRole::AnyNode && server.is_in_cluster();
-        if let Some("replica" | "slave") = server.role.as_deref().filter(|_| !replica_allowed) {
+        let is_replica = matches!(server.role.as_deref(), Some("replica" | "slave"));
+        if is_replica && !replica_allowed {
             return Err(
                 Error::server("connect", b"READONLY the server is a replica")
                     .with_kind(ErrorKind::Connect)
@@ -118,12 +135,7 @@ impl Handshake<'_> {
             );
         }
 
-        if !self.check_setname()? {
-            server.client = None;
-        }
-
-        self.check_ping()?;
-        Ok(server)
+        Ok(())
     }
 
     /// Rejects a sentinel in place of a data server, and the reverse.

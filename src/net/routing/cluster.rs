@@ -50,8 +50,16 @@ struct ClusterState {
     redirected_by: String,
     connections: ConnectionSet,
     connecting: Vec<(Address, Weak<Interrupt>)>,
-    /// The nodes that failed verification, each with the end of its outage and the error.
-    rejected: Vec<(Address, Instant, String)>,
+    rejected: Vec<RejectedNode>,
+}
+
+/// A node that failed verification.
+#[derive(Debug)]
+struct RejectedNode {
+    address: Address,
+    /// The end of its outage.
+    until: Instant,
+    error: String,
 }
 
 impl ErrorListener for Cluster {
@@ -124,8 +132,10 @@ impl Cluster {
             self.update(|map| map.clone_from(&view.map));
         }
 
-        let previous = state.view.as_ref();
-        let replaced = previous.map_or_else(Vec::new, |old| old.map.replaced_in(&view.map));
+        let replaced = match &state.view {
+            Some(previous) => previous.map.replaced_in(&view.map),
+            None => Vec::new(),
+        };
         state.view = Some(view);
         self.detected.store(true, Relaxed);
 
@@ -146,10 +156,13 @@ impl Cluster {
 
     /// Returns the error of a node that recently failed verification.
     pub(super) fn rejection(&self, node: &Address) -> Option<String> {
-        let (state, now) = (self.state.lock(), clock::now());
-        let mut rejected = state.rejected.iter();
-        let (.., error) = rejected.find(|(to, until, _)| to == node && now < *until)?;
-        Some(error.clone())
+        let state = self.state.lock();
+        let now = clock::now();
+        state
+            .rejected
+            .iter()
+            .find(|rejected| rejected.address == *node && now < rejected.until)
+            .map(|rejected| rejected.error.clone())
     }
 
     /// Connects to the owner of `slot`. If that fails, checks whether another node has taken over.
@@ -201,9 +214,11 @@ impl Cluster {
             origin: (!is_configured).then_some(&origin),
             ..connector.clone()
         };
-        let result = own.connect(node, RequiredRole::Primary, timeout);
-        let result = result.and_then(|c| self.verify(c, &own, deadline));
+        let result = own
+            .connect(node, RequiredRole::Primary, timeout)
+            .and_then(|c| self.verify(c, &own, deadline));
         attempt.detach_all();
+
         if connector.interrupt.is_aborted() {
             return Err(circuit_breaker::stopped(&node.to_string()));
         }
@@ -273,19 +288,22 @@ impl Cluster {
             _ => None,
         };
 
-        let (mut state, now) = (self.state.lock(), clock::now());
+        let mut state = self.state.lock();
+        let now = clock::now();
         state
             .rejected
-            .retain(|(other, until, _)| *other != node && now < *until);
+            .retain(|rejected| rejected.address != node && now < rejected.until);
         let Some(e) = error else {
             state.connections.insert(&c);
             return Ok(c);
         };
 
         if !connector.interrupt.is_aborted() {
-            state
-                .rejected
-                .push((node, now + REJECTION_TIME, e.to_string()));
+            state.rejected.push(RejectedNode {
+                address: node,
+                until: now + REJECTION_TIME,
+                error: e.to_string(),
+            });
         }
         Err(e)
     }

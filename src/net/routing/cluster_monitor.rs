@@ -88,10 +88,19 @@ impl ClusterMonitor<'_> {
     fn poll(&mut self) -> Option<View> {
         let node = self.node.take()?;
         let connection = self.connection.take().filter(|c| *c.address() == node);
-        let connect = || self.connector.connect(&node, AnyNode, 2 * REPLY_TIMEOUT);
-        let mut connection = connection.or_else(|| connect().ok())?;
-        let view = View::read(&mut connection, REPLY_TIMEOUT).ok();
-        let view = view.filter(|view| self.cluster.includes(view))?;
+        let mut connection = match connection {
+            Some(connection) => connection,
+            None => self
+                .connector
+                .connect(&node, AnyNode, 2 * REPLY_TIMEOUT)
+                .ok()?,
+        };
+
+        let view = View::read(&mut connection, REPLY_TIMEOUT).ok()?;
+        if !self.cluster.includes(&view) {
+            return None;
+        }
+
         self.node = Some(node);
         self.connection = Some(connection);
         Some(view)
@@ -142,7 +151,10 @@ impl ClusterMonitor<'_> {
         let member = View::newest(members.iter()).cloned();
         let view = member.or_else(|| self.find_rebuilt_cluster(&others));
         self.node = view.as_ref().map(|view| view.source.clone());
-        self.unreachable_since.take_if(|_| view.is_some());
+        if view.is_some() {
+            self.unreachable_since = None;
+        }
+
         let view = view.filter(|view| !view.is_down);
         if view.is_none() {
             self.next_survey = clock::after(SURVEY_INTERVAL);
@@ -159,14 +171,16 @@ impl ClusterMonitor<'_> {
 
         let (view, votes) = View::elect(views).ok()?;
         let is_majority = 2 * votes > self.connector.options.addresses.len();
-        (is_majority || clock::now() >= since + MINORITY_DELAY).then(|| {
-            log::warn!(
-                "the known cluster is unreachable, using the deployment at a configured address \
+        if !is_majority && clock::now() < since + MINORITY_DELAY {
+            return None;
+        }
+
+        log::warn!(
+            "the known cluster is unreachable, using the deployment at a configured address \
                  (event=cluster_replaced server={})",
-                view.source
-            );
-            view.clone()
-        })
+            view.source
+        );
+        Some(view.clone())
     }
 
     /// Updates the slot map, and closes the connections to each replaced primary that is silent or outdated.

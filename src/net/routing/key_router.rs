@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    mem,
     ops::Range,
     sync::Arc,
     time::Duration,
@@ -80,7 +79,8 @@ pub(super) struct KeyRouter {
     reply: Vec<u8>,
     returned: usize,
     /// The last reply is read from this link without a copy.
-    last: (usize, Follow),
+    last_link: usize,
+    last_follow: Follow,
     /// The link of the last successful write.
     written: usize,
     /// The link of the open transaction.
@@ -96,7 +96,8 @@ pub(super) struct KeyRouter {
 impl KeyRouter {
     pub(super) fn new(
         router: Arc<Router>,
-        (home_slot, home): (u16, Address),
+        home_slot: u16,
+        home: Address,
         client_name: &str,
         interrupt: Arc<Interrupt>,
     ) -> Self {
@@ -113,7 +114,8 @@ impl KeyRouter {
             pending: VecDeque::new(),
             reply: Vec::new(),
             returned: 0,
-            last: (HOME, Follow::Ask),
+            last_link: HOME,
+            last_follow: Follow::Ask,
             written: HOME,
             transaction: None,
             has_waited: false,
@@ -136,13 +138,19 @@ impl KeyRouter {
             let mut first = SmallVec::new();
             let is_unpinned =
                 self.routing == Routing::Unpinned && parse_command(next, &mut first).is_some();
-            let link = is_unpinned.then(|| self.route(home, &first, b"", by).0);
-            self.transaction = link.flatten().or(Some(HOME));
+            let link = if is_unpinned {
+                let (link, _) = self.route(home, &first, b"", by);
+                link.unwrap_or(HOME)
+            } else {
+                HOME
+            };
+            self.transaction = Some(link);
         }
 
         if let Some(link) = self.transaction {
-            self.transaction
-                .take_if(|_| matches!(name, "EXEC" | "DISCARD" | "UNWATCH"));
+            if matches!(name, "EXEC" | "DISCARD" | "UNWATCH") {
+                self.transaction = None;
+            }
             return (Some(link), Follow::Nothing);
         }
 
@@ -201,10 +209,12 @@ impl KeyRouter {
             .links
             .iter()
             .position(|link| *link.address() == node && is_usable(link));
-        found.unwrap_or_else(|| {
-            self.links.push(Link::new(node));
-            self.links.len() - 1
-        })
+        if let Some(link) = found {
+            return link;
+        }
+
+        self.links.push(Link::new(node));
+        self.links.len() - 1
     }
 
     /// Connects a link if necessary. The link returns a failure in place of each reply.
@@ -233,7 +243,7 @@ impl KeyRouter {
     }
 
     #[cold]
-    fn fail(&mut self, e: Error, (link, follow): (usize, Follow)) -> Error {
+    fn fail(&mut self, e: Error, link: usize, follow: Follow) -> Error {
         self.has_failed = true;
         if follow != Follow::Ask && !self.is_pinned(link) {
             e.into_node_failure()
@@ -251,11 +261,15 @@ impl KeyRouter {
         by: Deadline,
     ) -> Result<()> {
         self.reply.clear();
-        let read = self.links[link]
-            .reply(home, by)
-            .map(|reply| self.reply.extend_from_slice(reply));
+        let result = match self.links[link].reply(home, by) {
+            Ok(reply) => {
+                self.reply.extend_from_slice(reply);
+                Ok(())
+            }
+            Err(e) => Err(self.fail(e, link, follow)),
+        };
         self.returned = self.reply.len();
-        read.map_err(|e| self.fail(e, (link, follow)))
+        result
     }
 
     /// Follows the redirect in `self.reply`, if there is one. Returns the link of the final reply.
@@ -300,8 +314,12 @@ impl KeyRouter {
 
             // `read` returns the failures. If `ASKING` is denied, the command is redirected again.
             let _ = target.flush(home, by.io_timeout());
-            let asking = is_ask.then(|| target.reply(home, by).ok()).flatten();
-            let is_denied = asking.is_some_and(|reply| reply.starts_with(b"-NOPERM"));
+            let is_denied = if is_ask {
+                let asking = target.reply(home, by);
+                asking.is_ok_and(|reply| reply.starts_with(b"-NOPERM"))
+            } else {
+                false
+            };
             self.read(home, link, command.follow, by)?;
 
             if is_denied && self.reply.starts_with(b"-MOVED") {
@@ -346,8 +364,9 @@ impl KeyRouter {
         let mut result = Ok(());
         for link in 0..self.links.len() {
             match self.links[link].needs_wait() {
-                Ok(has_writes) => waiting.extend(has_writes.then_some(link)),
-                Err(e) => result = Err(self.fail(e, (link, Follow::All))),
+                Ok(true) => waiting.push(link),
+                Ok(false) => {}
+                Err(e) => result = Err(self.fail(e, link, Follow::All)),
             }
         }
 
@@ -440,7 +459,8 @@ impl CommandRouter for KeyRouter {
 
     fn send(&mut self, home: &mut NodeConnection, bytes: &[u8], timeout: Duration) -> Result<()> {
         let by = Deadline::after(timeout);
-        if mem::take(&mut self.has_failed) {
+        if self.has_failed {
+            self.has_failed = false;
             self.discard_pending(home, by);
         }
 
@@ -461,7 +481,8 @@ impl CommandRouter for KeyRouter {
                 Error::new(ErrorKind::Protocol, "call", "the command cannot be routed")
             })?;
             let is_write = matches!(args[0], b"XADD" | b"EVAL" | b"EVALSHA" | b"EXEC" | b"SET");
-            if is_write && mem::take(&mut self.has_waited) {
+            if is_write && self.has_waited {
+                self.has_waited = false;
                 self.forget_writes();
             }
 
@@ -485,7 +506,7 @@ impl CommandRouter for KeyRouter {
             if let Err(e) = self.links[link].flush(home, by.io_timeout())
                 && self.is_pinned(link)
             {
-                return Err(self.fail(e, (link, Follow::Nothing)));
+                return Err(self.fail(e, link, Follow::Nothing));
             }
         }
 
@@ -501,18 +522,20 @@ impl CommandRouter for KeyRouter {
     ) -> Result<usize> {
         if self.returned == self.reply.len() {
             let Some(command) = self.pending.front() else {
-                let received = self.links[self.last.0].recv(home, buf, spin, by);
-                return received.map_err(|e| self.fail(e, self.last));
+                let received = self.links[self.last_link].recv(home, buf, spin, by);
+                return received.map_err(|e| self.fail(e, self.last_link, self.last_follow));
             };
 
-            if let (1, Some(link)) = (self.pending.len(), command.link)
+            if self.pending.len() == 1
+                && let Some(link) = command.link
                 && let Some(n) = self.links[link].start_last_reply(home, buf, spin, by)
             {
                 if command.is_write {
                     self.links[link].record_write();
                     self.written = link;
                 }
-                self.last = (link, command.follow);
+                self.last_link = link;
+                self.last_follow = command.follow;
                 self.pending.clear();
                 return Ok(n);
             }

@@ -1,6 +1,6 @@
 //! A cluster connection's socket to one node.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     base::{Deadline, clock},
@@ -99,7 +99,10 @@ impl Link {
     /// Returns whether the idle link can be written to.
     pub(super) fn check_open(&mut self, home: &mut NodeConnection) -> bool {
         let now = clock::coarse_ms();
-        if now.saturating_sub(mem::replace(&mut self.used_ms, now)) > IDLE_CHECK_MS
+        let idle_ms = now.saturating_sub(self.used_ms);
+        self.used_ms = now;
+
+        if idle_ms > IDLE_CHECK_MS
             && let Err(e) = self.state.connection(home).and_then(|c| c.check_idle())
         {
             self.close(&e);
@@ -111,18 +114,19 @@ impl Link {
     pub(super) fn reconnect(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
         let started_ms = clock::coarse_ms();
         self.connects = self.connects.wrapping_add(1);
-        (self.state, self.retry_ms) = match connect(&self.address) {
-            Ok(connection) => (LinkState::Open(Box::new(connection.into_node())), 0),
+
+        match connect(&self.address) {
+            Ok(connection) => {
+                self.state = LinkState::Open(Box::new(connection.into_node()));
+                self.retry_ms = 0;
+            }
             Err(e) => {
                 let now = clock::coarse_ms();
                 let backoff = now.saturating_sub(started_ms) * BACKOFF_FACTOR;
-                let retry_ms = now + backoff.clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
-                (
-                    LinkState::Closed(e.with_outcome(Outcome::NotApplied)),
-                    retry_ms,
-                )
+                self.retry_ms = now + backoff.clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
+                self.state = LinkState::Closed(e.with_outcome(Outcome::NotApplied));
             }
-        };
+        }
     }
 
     pub(super) fn push(&mut self, command: &[u8]) {
@@ -219,9 +223,10 @@ impl Link {
 
     /// Returns whether the next `WAIT` must include this link. Fails if it cannot cover all writes.
     pub(super) fn needs_wait(&self) -> Result<bool> {
-        self.wait_error
-            .as_ref()
-            .map_or(Ok(self.has_writes), |e| Err(e.clone()))
+        match &self.wait_error {
+            Some(e) => Err(e.clone()),
+            None => Ok(self.has_writes),
+        }
     }
 
     pub(super) fn clear_writes(&mut self) {
@@ -231,7 +236,8 @@ impl Link {
 
     #[cold]
     fn close(&mut self, e: &Error) {
-        if mem::take(&mut self.has_writes) {
+        if self.has_writes {
+            self.has_writes = false;
             self.wait_error = Some(e.clone());
         }
         self.state = LinkState::Closed(e.clone());

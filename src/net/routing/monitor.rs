@@ -100,9 +100,16 @@ struct MonitorState {
     primary: Primary,
     /// The last selected primary, even if none is selected now.
     last_primary: Mutex<Option<Address>>,
-    /// The current problem, its start, and whether every reachable host was polled since.
-    problem: Mutex<Option<(TopologyProblem, Instant, bool)>>,
+    problem: Mutex<Option<ObservedProblem>>,
     problem_log: Mutex<LogThrottle>,
+}
+
+#[derive(Clone, Debug)]
+struct ObservedProblem {
+    problem: TopologyProblem,
+    since: Instant,
+    /// Whether every reachable host was polled after the problem began.
+    is_confirmed: bool,
 }
 
 impl Monitor {
@@ -143,20 +150,28 @@ impl MonitorState {
     /// primary after a switch.
     fn apply(&self, selection: PrimarySelection, polled_at: Instant) -> Option<(Address, Address)> {
         self.primary.select(selection.primary, selection.origin);
+
         let mut problem = self.problem.lock();
         let since = problem
             .as_ref()
-            .map_or_else(clock::now, |(_, since, _)| *since);
-        *problem = selection
-            .problem
-            .map(|problem| (problem, since, polled_at >= since));
+            .map_or_else(clock::now, |observed| observed.since);
+        *problem = selection.problem.map(|problem| ObservedProblem {
+            problem,
+            since,
+            is_confirmed: polled_at >= since,
+        });
+
         let new = self.primary.address()?;
         let old = self.last_primary.lock().replace(new.clone())?;
         (old != new).then_some((old, new))
     }
 
     fn problem(&self) -> Option<TopologyProblem> {
-        let (problem, since, is_confirmed) = self.problem.lock().clone()?;
+        let ObservedProblem {
+            problem,
+            since,
+            is_confirmed,
+        } = self.problem.lock().clone()?;
         (is_confirmed && clock::now() >= since + PROBLEM_DELAY).then_some(problem)
     }
 
@@ -186,6 +201,13 @@ struct PollerShared<R> {
     hosts: Mutex<Vec<Host<R>>>,
     state: Arc<MonitorState>,
     grace_end: Instant,
+}
+
+/// The thread that polls one address of a name. Dropping it stops the thread.
+struct RunningPoller {
+    address: Address,
+    interrupt: Arc<Interrupt>,
+    _worker: Worker,
 }
 
 struct HostPoller<D: Discovery> {
@@ -221,20 +243,28 @@ impl<D: Discovery> HostPoller<D> {
 
     /// Replaces this host with one host for each address of its name, until the thread is stopped.
     fn follow_name(&self, mut found: Vec<Address>) {
-        let mut running: Vec<(Address, Arc<Interrupt>, Worker)> = Vec::new();
+        let mut running: Vec<RunningPoller> = Vec::new();
         loop {
             let mut removed = vec![Arc::clone(&self.interrupt)];
             // A failed lookup keeps the known addresses.
-            let gone = running.extract_if(.., |(a, ..)| !found.is_empty() && !found.contains(a));
-            removed.extend(gone.map(|(_, interrupt, _)| interrupt));
-            found.retain(|address| !running.iter().any(|(known, ..)| known == address));
+            let gone = running.extract_if(.., |poller| {
+                !found.is_empty() && !found.contains(&poller.address)
+            });
+            removed.extend(gone.map(|poller| poller.interrupt));
+            found.retain(|address| !running.iter().any(|poller| poller.address == *address));
 
             let add = |address| Self::add(&self.shared, &self.discovery, address);
             let added: Vec<_> = found.iter().map(add).collect();
             let is_removed = |h: &Host<_>| removed.iter().any(|i| Arc::ptr_eq(i, &h.interrupt));
             self.shared.hosts.lock().retain(|host| !is_removed(host));
-            let start = |p: Self| (p.address.clone(), Arc::clone(&p.interrupt), p.start());
-            running.extend(added.into_iter().map(start));
+            for poller in added {
+                running.push(RunningPoller {
+                    address: poller.address.clone(),
+                    interrupt: Arc::clone(&poller.interrupt),
+                    _worker: poller.start(),
+                });
+            }
+
             if self.interrupt.next_round(RESOLVE_INTERVAL, 0).is_none() {
                 return;
             }
@@ -245,11 +275,12 @@ impl<D: Discovery> HostPoller<D> {
     fn run(&mut self) {
         let mut has_failed = false;
         loop {
-            if self.connection.is_none()
-                && let found = self.resolve()
-                && resolver::are_several_servers(&found)
-            {
-                return self.follow_name(found);
+            if self.connection.is_none() {
+                let found = self.resolve();
+                if resolver::are_several_servers(&found) {
+                    self.follow_name(found);
+                    return;
+                }
             }
 
             let started = clock::now();
@@ -266,7 +297,9 @@ impl<D: Discovery> HostPoller<D> {
             // A primary that resumes after a pause may have been replaced since the last polls.
             if result.is_ok() && (has_failed || clock::now() > next_poll) {
                 let hosts = self.shared.hosts.lock();
-                hosts.iter().for_each(|host| host.interrupt.set(POLL_NOW));
+                for host in hosts.iter() {
+                    host.interrupt.set(POLL_NOW);
+                }
             }
 
             has_failed = result.is_err();
@@ -300,11 +333,16 @@ impl<D: Discovery> HostPoller<D> {
         };
 
         let address = &self.address;
-        self.connection.take_if(|c| c.check_idle().is_err());
+        if let Some(connection) = &mut self.connection
+            && connection.check_idle().is_err()
+        {
+            self.connection = None;
+        }
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(connector.connect(address, D::ROLE, POLL_TIMEOUT)?),
         };
+
         let result = self.discovery.poll(connection);
         if result.as_ref().is_err_and(|e| !e.is_connection_reusable()) {
             self.connection = None;
@@ -314,10 +352,18 @@ impl<D: Discovery> HostPoller<D> {
 
     /// Stores a result and selects the primary. Returns the old and the new primary after a switch.
     fn record(&self, result: Result<D::Report>, started: Instant) -> Option<(Address, Address)> {
-        let (mut hosts, state) = (self.shared.hosts.lock(), &self.shared.state);
+        let mut hosts = self.shared.hosts.lock();
+        let state = &self.shared.state;
+
         let is_own = |host: &&mut Host<_>| Arc::ptr_eq(&host.interrupt, &self.interrupt);
         let host = hosts.iter_mut().find(is_own)?;
-        host.error = result.map(|report| host.report = Some(report)).err();
+        match result {
+            Ok(report) => {
+                host.report = Some(report);
+                host.error = None;
+            }
+            Err(e) => host.error = Some(e),
+        }
         host.polled_at = started;
 
         let selection = D::select(&hosts, state.primary.address().as_ref());

@@ -79,17 +79,25 @@ impl Primary {
                 origin: origin.as_deref(),
                 ..connector.clone()
             };
+
             let is_discovering = selected.is_none();
-            let result = selected
-                .unwrap_or_else(|| Err(timeout_error(connector, deadline)))
-                .and_then(|to| connector.connect(&to, RequiredRole::Primary, deadline.remaining()));
+            let result = match selected {
+                Some(Ok(primary)) => {
+                    connector.connect(&primary, RequiredRole::Primary, deadline.remaining())
+                }
+                Some(Err(e)) => Err(e),
+                None => Err(timeout_error(connector, deadline)),
+            };
             if result.is_err() {
                 interrupt.pause(RETRY_DELAY.min(deadline.remaining()));
             }
 
             let mut state = self.0.lock();
-            let mut connecting = state.connecting.iter();
-            if let Some(at) = connecting.position(|i| Arc::ptr_eq(i, interrupt)) {
+            if let Some(at) = state
+                .connecting
+                .iter()
+                .position(|i| Arc::ptr_eq(i, interrupt))
+            {
                 state.connecting.swap_remove(at);
             }
 

@@ -94,8 +94,9 @@ impl Discovery for Replication {
 
         // An unreachable successor counts, so that the client never returns to a replaced primary.
         let has_successor = |id| {
-            let mut others = primaries.iter();
-            others.any(|(_, other)| other.promoted_from.as_ref() == Some(id))
+            primaries
+                .iter()
+                .any(|(_, other)| other.promoted_from.as_ref() == Some(id))
         };
 
         let mut candidates = primaries.clone();
@@ -136,8 +137,8 @@ impl Discovery for Replication {
                 let message = format!("no listed server is a primary: {}", states.join("; "));
 
                 // A replica may be promoted soon, so startup waits unless an error is permanent.
-                let replica = hosts.iter().any(Host::is_reachable);
-                let replica = replica.then(|| Error::server("connect", b"READONLY no primary"));
+                let has_replica = hosts.iter().any(Host::is_reachable);
+                let replica = has_replica.then(|| Error::server("connect", b"READONLY no primary"));
                 let errors = hosts.iter().filter_map(|h| h.error.as_ref());
                 let e = match most_specific(errors.chain(&replica)) {
                     Some(cause) => refusal(message).with_reply_of(cause),

@@ -105,6 +105,7 @@ impl Router {
                 *self.detection_error.lock() = None;
                 return Ok(connection);
             }
+
             let detected = self.detect(&connector, deadline);
             *self.detection_error.lock() = detected.as_ref().err().map(ToString::to_string);
             detected.map_err(|e| delay_error(e, &connector, deadline))?;
@@ -166,7 +167,9 @@ impl Router {
             }
         }
 
-        if let Some(e) = most_specific(errors.iter()).filter(|_| views.is_empty()) {
+        if views.is_empty()
+            && let Some(e) = most_specific(errors.iter())
+        {
             return Err(e.clone());
         }
 
@@ -236,9 +239,14 @@ impl Router {
         if let Some(node) = self.owner(slot) {
             return self.outage_of(&node);
         }
+
         // With several addresses, report an outage only if all are down.
-        let mut all = self.options.addresses.iter().map(|a| self.outage_of(a));
-        let all_down = all.next()?.filter(|_| all.all(|down| down.is_some()));
-        all_down.or_else(|| self.detection_error.lock().clone())
+        let mut outages = self.options.addresses.iter().map(|a| self.outage_of(a));
+        let first = outages.next()?;
+        if first.is_some() && outages.all(|outage| outage.is_some()) {
+            return first;
+        }
+
+        self.detection_error.lock().clone()
     }
 }

@@ -107,12 +107,16 @@ impl SlotMap {
             .ranges
             .iter()
             .position(|(slots, _)| slots.contains(&slot));
-        if let Some((slots, from)) = old.map(|i| self.ranges.swap_remove(i)) {
+        if let Some(index) = old {
+            // The previous owner keeps the rest of its range.
+            let (slots, from) = self.ranges.swap_remove(index);
             let (first, last) = slots.into_inner();
-            let before = (first < slot).then(|| first..=slot - 1);
-            let after = (slot < last).then(|| slot + 1..=last);
-            let rest = before.into_iter().chain(after);
-            self.ranges.extend(rest.map(|slots| (slots, from.clone())));
+            if first < slot {
+                self.ranges.push((first..=slot - 1, from.clone()));
+            }
+            if slot < last {
+                self.ranges.push((slot + 1..=last, from));
+            }
         }
 
         if !self.nodes.contains(&to) {

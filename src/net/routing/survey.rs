@@ -49,12 +49,15 @@ pub(super) fn survey<'a>(
                 let found =
                     resolver::addresses_of(host, clock::after(deadline.remaining() / 2), interrupt);
                 if !resolver::are_several_servers(&found) {
-                    return drop(results.send((host, query(host))));
+                    let _ = results.send((host, query(host)));
+                    return;
                 }
 
                 for address in found {
                     let own = results.clone();
-                    let run = move || drop(own.send((host, query(&address))));
+                    let run = move || {
+                        let _ = own.send((host, query(&address)));
+                    };
                     if let Err(e) = spawn_scoped(scope, "discovery", run) {
                         let _ = results.send((host, Err(no_thread(e))));
                     }
@@ -69,10 +72,14 @@ pub(super) fn survey<'a>(
         drop(sender);
         let mut results = Vec::new();
         let mut end = None;
-        while let Some((host, result)) = match end {
-            Some(end) => receiver.recv_deadline(end).ok(),
-            None => receiver.recv().ok(),
-        } {
+        loop {
+            let received = match end {
+                Some(end) => receiver.recv_deadline(end).ok(),
+                None => receiver.recv().ok(),
+            };
+            let Some((host, result)) = received else {
+                break;
+            };
             if result.as_ref().is_ok_and(&is_sufficient) {
                 end.get_or_insert(clock::after(GRACE));
             }

@@ -198,8 +198,14 @@ impl Target {
         connection.set_acl(self.acl.as_ref());
 
         if connection.is_in_cluster() {
-            let home = (self.slot, connection.address().clone());
-            let router = KeyRouter::new(Arc::clone(&self.router), home, client_name, interrupt);
+            let home = connection.address().clone();
+            let router = KeyRouter::new(
+                Arc::clone(&self.router),
+                self.slot,
+                home,
+                client_name,
+                interrupt,
+            );
             connection.set_router(Box::new(router));
         }
         Ok(connection)

@@ -63,7 +63,8 @@ fn supervise(interrupt: &Interrupt, mut work: impl FnMut()) {
 impl Drop for Worker {
     fn drop(&mut self) {
         if self.process.is_forked() {
-            return fork::leak(self.thread.take());
+            fork::leak(self.thread.take());
+            return;
         }
         self.interrupt.abort(STOP);
 

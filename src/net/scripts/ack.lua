@@ -4,7 +4,9 @@
 -- ARGV: 1-6 see prelude/group.lua, 7.. entry IDs in ascending order.
 -- Reply: one character per entry: `d` acknowledged, `x` not owned. If the entries were not checked
 --   individually, each `y` stands for an unspecified entry that was not owned.
-local count, first, last = #ARGV - 6, ARGV[7], ARGV[#ARGV]
+local count = #ARGV - 6
+local first = ARGV[7]
+local last = ARGV[#ARGV]
 local members = redis.call('XPENDING', stream, group)[4] or {}
 local owned_count = 0
 for _, other in ipairs(members) do
@@ -14,6 +16,7 @@ end
 local function list_owned(from, to, limit)
   return redis.call('XPENDING', stream, group, from, to, limit, member)
 end
+
 local function acknowledge(ids, from)
   local acked = 0
   for i = from, #ids, 1000 do
@@ -23,6 +26,7 @@ local function acknowledge(ids, from)
   end
   return acked
 end
+
 local function is_only_owner()
   -- Querying a member costs about as much as listing a few entries.
   if owned_count == 0 or (#members - 1) * 8 > count then return false end
@@ -33,14 +37,17 @@ local function is_only_owner()
   end
   return true
 end
+
 if is_only_owner() then
   local acked = acknowledge(ARGV, 7)
   return string.rep('d', acked) .. string.rep('y', count - acked)
 end
 
-local owned, pending = {}, list_owned(first, last, count)
+local owned = {}
+local pending = list_owned(first, last, count)
 for _, entry in ipairs(pending) do owned[entry[1]] = true end
-local acked, results = {}, {}
+local acked = {}
+local results = {}
 for i = 7, #ARGV do
   local id = ARGV[i]
   if owned[id] or #pending == count and #list_owned(id, id, 1) == 1 then
@@ -50,5 +57,6 @@ for i = 7, #ARGV do
     results[#results + 1] = 'x'
   end
 end
+
 acknowledge(acked, 1)
 return table.concat(results)

@@ -13,4 +13,5 @@ elseif holder then
 else
   redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
 end
+
 return 1

@@ -15,25 +15,32 @@
 local function store(field, value)
   if redis.call('HGET', KEYS[2], field) ~= value then redis.call('HSET', KEYS[2], field, value) end
 end
+
 local group
 for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   info = to_map(info)
   if info['name'] == ARGV[1] then group = info end
 end
+
 if not group then return redis.error_reply('NOGROUP the consumer group does not exist') end
+
 local has_delivered_entries = group['lag'] and group['lag'] < redis.call('XLEN', KEYS[1])
 if has_delivered_entries and ARGV[5] == 'q' then return '' end
 
 local pending = redis.call('XPENDING', KEYS[1], ARGV[1])
-local last, read = group['last-delivered-id'], group['entries-read']
+local last = group['last-delivered-id']
+local read = group['entries-read']
 
 local stored_id, ordinal = string.match(redis.call('HGET', KEYS[2], ARGV[3]) or '', '(%S+) (%d+)')
+
 -- A longer number is corrupt, and would reach ENTRIESREAD in exponent notation.
 ordinal = ordinal and #ordinal <= 15 and tonumber(ordinal)
 if stored_id and stored_id ~= last then
   ordinal = id_less(stored_id, last) and read and read > ordinal and read
 end
-local first, lost = nil, tonumber(redis.call('HGET', KEYS[2], ARGV[4]) or 0) or 0
+
+local first = nil
+local lost = tonumber(redis.call('HGET', KEYS[2], ARGV[4]) or 0) or 0
 if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'] > 0 then
   local stream = to_map(redis.call('XINFO', 'STREAM', KEYS[1]))
   if id_less(stream['last-generated-id'], last) and not string.find(last, '-18446744073709551615', 1, true) then
@@ -51,6 +58,7 @@ if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'
     ordinal = removed
   end
 end
+
 if ordinal and read ~= ordinal then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], last, 'ENTRIESREAD', ordinal) end
 store(ARGV[2], (pending[2] or '') .. ' ' .. last)
 store(ARGV[3], last .. ' ' .. (ordinal and string.format('%.0f', ordinal) or '?'))

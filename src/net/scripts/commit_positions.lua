@@ -6,8 +6,13 @@
 --   position value, ordinal (or empty) and processed ranges (or empty).
 -- Reply: one character per partition: `d` committed, `m` lease missing, `o` owned by another
 --   instance, `r` reset pending, `b` behind the stored position.
-local positions_key, meta_key, owners_key, expiries_key = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local token, has_field_ttl = ARGV[1], ARGV[2] == 'f'
+local positions_key = KEYS[1]
+local meta_key = KEYS[2]
+local owners_key = KEYS[3]
+local expiries_key = KEYS[4]
+local token = ARGV[1]
+local has_field_ttl = ARGV[2] == 'f'
+
 local function is_behind(value, stored)
   -- Fast path: IDs whose parts have equal lengths compare as strings.
   if value > stored
@@ -17,12 +22,15 @@ local function is_behind(value, stored)
   end
   return is_valid_position(stored) and id_less(value, stored)
 end
-local partitions, fields = {}, {}
+
+local partitions = {}
+local fields = {}
 for i = 3, #ARGV, 4 do
   partitions[#partitions + 1] = ARGV[i]
   fields[#fields + 1] = ARGV[i]
   fields[#fields + 1] = '__reset:' .. ARGV[i]
 end
+
 -- Like `check_lease`, but with one command for all partitions.
 local owners = redis.call('HMGET', owners_key, unpack(partitions))
 if not has_field_ttl then
@@ -31,11 +39,17 @@ if not has_field_ttl then
     if expiry and tonumber(expiry) <= now then owners[i] = false end
   end
 end
+
 local current = redis.call('HMGET', positions_key, unpack(fields))
-local results, new_positions, new_meta = {}, {}, {}
+local results = {}
+local new_positions = {}
+local new_meta = {}
 for i, partition in ipairs(partitions) do
-  local value, ordinal, processed = ARGV[4 * i], ARGV[4 * i + 1], ARGV[4 * i + 2]
-  local stored, reset = current[2 * i - 1], current[2 * i]
+  local value = ARGV[4 * i]
+  local ordinal = ARGV[4 * i + 1]
+  local processed = ARGV[4 * i + 2]
+  local stored = current[2 * i - 1]
+  local reset = current[2 * i]
   if not owners[i] then
     results[i] = 'm'
   elseif owners[i] ~= token then
@@ -60,6 +74,7 @@ for i, partition in ipairs(partitions) do
     end
   end
 end
+
 if #new_positions > 0 then redis.call('HSET', positions_key, unpack(new_positions)) end
 if #new_meta > 0 then redis.call('HSET', meta_key, unpack(new_meta)) end
 return table.concat(results)

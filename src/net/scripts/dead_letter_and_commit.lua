@@ -15,8 +15,10 @@ local positions_key, meta_key, owners_key, expiries_key, dead_letters_key, recor
 local partition, value, ordinal, own_field, id = unpack(ARGV, 3, 7)
 local lease_error = check_lease(owners_key, expiries_key, ARGV[1], ARGV[2], ARGV[3])
 if lease_error then return lease_error end
+
 local stored, reset = unpack(redis.call('HMGET', positions_key, partition, '__reset:' .. partition))
 if reset and value ~= '' then return 'r' end
+
 local record = redis.call('HGET', records_key, 'p' .. partition) or ''
 local last_id, dead_letter = string.match(record, '^(%d+%-%d+) (%d+%-%d+)$')
 local own_record = redis.call('HGET', records_key, own_field)
@@ -25,6 +27,7 @@ if value ~= '' and stored and is_valid_position(stored) and not id_less(stored, 
   if last_id == id then return 'd' .. dead_letter end
   return 'b'
 end
+
 local is_recorded = last_id == id and redis.call('HEXISTS', records_key, dead_letter) == 0
 if not is_recorded or #redis.call('XRANGE', dead_letters_key, dead_letter, dead_letter) == 0 then
   if value == '' then prune_records(dead_letters_key, records_key) end
@@ -34,8 +37,10 @@ if not is_recorded or #redis.call('XRANGE', dead_letters_key, dead_letter, dead_
   end)
   if type(dead_letter) == 'table' then return dead_letter end
 end
+
 if value ~= '' then
   redis.call('HSET', positions_key, partition, value)
   if ordinal ~= '' then redis.call('HSET', meta_key, partition .. ':ordinal', ordinal) end
 end
+
 return 'd' .. dead_letter

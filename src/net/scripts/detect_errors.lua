@@ -13,4 +13,5 @@ elseif redis.call('HGET', KEYS[1], 'errors') ~= count then
   redis.call('HSET', KEYS[1], 'error', ARGV[1])
   return 1
 end
+
 return 0

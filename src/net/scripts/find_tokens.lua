@@ -6,11 +6,18 @@
 --   empty for the end of the stream, 4.. the tokens.
 -- Reply: the last searched ID, the last ID of the range, 1 if an entry of the range may have been
 --   deleted, and the token and ID of each entry that was found.
-local stream, bound, from, last = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+local stream = KEYS[1]
+local bound = ARGV[1]
+local from = ARGV[2]
+local last = ARGV[3]
 if redis.call('EXISTS', stream) == 0 then return {'0-0', '0-0', 0, {}} end
+
 local info = to_map(redis.call('XINFO', 'STREAM', stream))
 if last == '' then last = info['last-generated-id'] end
-local wanted, found, bytes, page = {}, {}, 0, 1
+local wanted = {}
+local found = {}
+local bytes = 0
+local page = 1
 for i = 4, #ARGV do wanted[ARGV[i]] = true end
 while id_less(from, last) and bytes < 262144 do
   local entries = redis.call('XRANGE', stream, '(' .. from, last, 'COUNT', page)
@@ -21,10 +28,13 @@ while id_less(from, last) and bytes < 262144 do
     end
     for i = 2, #fields, 2 do bytes = bytes + 64 + #fields[i] end
   end
-  from, page = #entries < page and last or entries[page][1], math.min(page * 2, 32)
+  from = #entries < page and last or entries[page][1]
+  page = math.min(page * 2, 32)
 end
+
 -- XTRIM does not move max-deleted-entry-id.
-local first, removed = info['first-entry'], info['entries-added'] - info['length']
+local first = info['first-entry']
+local removed = info['entries-added'] - info['length']
 if first and first[2][1] == 'packed' then removed = offset_before(info, first) end
 local is_trimmed = removed > 0 and (not first or id_less(bound, first[1]))
 local is_deleted = is_trimmed or id_less(bound, info['max-deleted-entry-id'])

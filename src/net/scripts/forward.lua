@@ -11,6 +11,7 @@ if string.find(mark or '', '^%d+%-%d+$') and not id_less(mark, ARGV[2]) then
   if is_duplicate or not id_less(ARGV[2], mark) then return {'already'} end
   return {'behind', mark}
 end
+
 local payloads = tonumber(ARGV[4])
 if not is_duplicate then
   -- Run the undo commands as no-ops, to raise any permission error before publishing.
@@ -19,10 +20,13 @@ if not is_duplicate then
   if #KEYS > 3 + payloads then redis.call('XDEL', KEYS[3 + payloads], '0-0') end
   for k = 1, payloads do redis.call('SET', KEYS[2 + k], ARGV[5 + k], 'PX', ARGV[5]) end
 end
+
 redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
 if is_duplicate then return {'already'} end
+
 redis.call('SET', KEYS[2], '', 'PX', ARGV[3])
-local reply, i = {'forwarded'}, 6 + payloads
+local reply = {'forwarded'}
+local i = 6 + payloads
 for k = 3 + payloads, #KEYS do
   local arg_count = tonumber(ARGV[i])
   local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, i + 1, i + arg_count))
@@ -39,4 +43,5 @@ for k = 3 + payloads, #KEYS do
   reply[#reply + 1] = id
   i = i + arg_count + 1
 end
+
 return reply

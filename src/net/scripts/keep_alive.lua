@@ -4,21 +4,27 @@
 -- KEYS: 1 stream.
 -- ARGV: 1 group, 2 member, 3.. entry IDs in ascending order.
 -- Reply: the number of entries that this member no longer owns.
-local stream, group, member = KEYS[1], ARGV[1], ARGV[2]
-local count, owned = #ARGV - 2, {}
+local stream = KEYS[1]
+local group = ARGV[1]
+local member = ARGV[2]
+local count = #ARGV - 2
+local owned = {}
 local pending = redis.call('XPENDING', stream, group, ARGV[3], ARGV[#ARGV], count, member)
 for _, entry in ipairs(pending) do owned[entry[1]] = true end
 local first = to_map(redis.call('XINFO', 'STREAM', stream))['first-entry']
-local ids, trimmed = {}, 0
+local ids = {}
+local trimmed = 0
 for i = 3, #ARGV do
   local id = ARGV[i]
   if owned[id] or #pending == count and #redis.call('XPENDING', stream, group, id, id, 1, member) == 1 then
     if first and not id_less(id, first[1]) then ids[#ids + 1] = id else trimmed = trimmed + 1 end
   end
 end
+
 for i = 1, #ids, 1000 do
   local args = {unpack(ids, i, math.min(i + 999, #ids))}
   args[#args + 1] = 'JUSTID'
   redis.call('XCLAIM', stream, group, member, 0, unpack(args))
 end
+
 return count - #ids - trimmed

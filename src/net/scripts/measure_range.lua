@@ -3,7 +3,11 @@
 -- KEYS: 1 stream.
 -- ARGV: 1 XRANGE or XREVRANGE, 2 and 3 its bounds, 4 the maximum number of entries.
 -- Reply: the number of messages, the bytes of their values, and 1 if the whole range was measured, else 0.
-local from, count, messages, bytes, page = ARGV[2], 0, 0, 0, 1
+local from = ARGV[2]
+local count = 0
+local messages = 0
+local bytes = 0
+local page = 1
 while true do
   local entries = redis.call(ARGV[1], KEYS[1], from, ARGV[3], 'COUNT', page)
   for _, entry in ipairs(entries) do
@@ -14,5 +18,6 @@ while true do
   count = count + #entries
   if #entries < page or entries[page][1] == ARGV[3] then return {messages, bytes, 1} end
   if count >= tonumber(ARGV[4]) or bytes >= 262144 then return {messages, bytes, 0} end
-  from, page = '(' .. entries[page][1], math.min(page * 2, 32)
+  from = '(' .. entries[page][1]
+  page = math.min(page * 2, 32)
 end

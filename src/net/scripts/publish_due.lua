@@ -13,27 +13,35 @@
 --   then an ID and an error for each failed item.
 --   An empty ID marks an error that affects all items, such as READONLY, and ended the run.
 local now = now_ms()
-local reply, published, bytes = {0, -1, 0, ''}, 0, 0
+local reply = {0, -1, 0, ''}
+local published = 0
+local bytes = 0
+
 -- The number of items at the start of the queue that wait for a full target.
 local skipped = 0
 local rank = ARGV[5] ~= '' and redis.call('ZRANK', KEYS[1], ARGV[5])
 if rank then skipped, reply[4] = rank + 1, ARGV[5] end
+
 local function report(id, reason)
   reply[#reply + 1] = id
   reply[#reply + 1] = reason
 end
+
 local function postpone(id, ms, reason)
   redis.call('ZADD', KEYS[1], now + ms, id)
   report(id, reason .. '; retrying in ' .. (ms == 1000 and 'a second' or 'a minute'))
 end
+
 local function remove(id)
   redis.call('ZREM', KEYS[1], id)
   redis.call('HDEL', KEYS[2], id)
 end
+
 -- Rejects trailing data, which cmsgpack returns as extra values.
 local function single_result(...)
   if select('#', ...) == 2 then return ... end
 end
+
 local function decode(item)
   local ok, parts = single_result(pcall(cmsgpack.unpack, item))
   if not ok or type(parts) ~= 'table' then return end
@@ -43,16 +51,19 @@ local function decode(item)
   end
   return parts, tonumber(parts[1])
 end
+
 local function try(f)
   local ok, err = pcall(f)
   if not ok then return type(err) == 'table' and err.err or tostring(err) end
 end
+
 local function affects_all_items(reason)
   for _, text in ipairs({'READONLY ', 'MISCONF ', 'NOREPLICAS ', 'NOPERM', 'ACL failure',
     'user executing the script'}) do
     if string.find(reason, text, 1, true) then return true end
   end
 end
+
 local function dead_letter(id, item, reason)
   local err = 'no dead-letter stream'
   if KEYS[3] ~= KEYS[1] then
@@ -66,6 +77,7 @@ local function dead_letter(id, item, reason)
   remove(id)
   report(id, reason .. '; dead-lettered')
 end
+
 -- Fail now if ZREM is denied, because every retry would publish the same item again.
 if not redis.acl_check_cmd('ZREM', KEYS[1], '') then redis.call('ZREM', KEYS[1], '') end
 local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + ARGV[1] - 1, 'WITHSCORES')
@@ -84,7 +96,8 @@ for i = 1, #first, 2 do
     elseif target < 1 or not KEYS[3 + target] then
       postpone(id, 1000, 'unknown partition')
     elseif string.sub(ARGV[4], target, target) == '1' then
-      skipped, reply[4] = skipped + 1, id
+      skipped = skipped + 1
+      reply[4] = id
     else
       local err = try(function()
         if ARGV[2] == '' then
@@ -95,7 +108,8 @@ for i = 1, #first, 2 do
       end)
       if not err then
         remove(id)
-        published, reply[3] = published + 1, reply[3] + #item
+        published = published + 1
+        reply[3] = reply[3] + #item
       elseif affects_all_items(err) then
         report('', err)
         break
@@ -105,6 +119,7 @@ for i = 1, #first, 2 do
     end
   end
 end
+
 reply[1] = published
 local head = redis.call('ZRANGE', KEYS[1], skipped, skipped, 'WITHSCORES')
 if head[2] then reply[2] = math.max(0, math.ceil(tonumber(head[2]) - now)) end

@@ -7,10 +7,12 @@
 -- ARGV: 1 lease token, the fields, the deadline (see prelude/deadline.lua).
 -- Reply: the number of fields released.
 local released = 0
+
 local function delete(field)
   redis.call('HDEL', KEYS[1], field)
   redis.call('ZREM', KEYS[2], field)
 end
+
 for i = 2, #ARGV - 1 do
   local field = ARGV[i]
   if redis.call('HGET', KEYS[1], field) == ARGV[1] then
@@ -19,4 +21,5 @@ for i = 2, #ARGV - 1 do
     released = released + 1
   end
 end
+
 return released

@@ -31,28 +31,39 @@
 --    3 restored partitions, preceded by `p` if the presence field was restored
 --    4 ms until another member's field next expires (or -1), HLEN, and the server time
 --    5 the fields and values of the ownership hash
-local partitions, presence, token = tonumber(ARGV[3]), ARGV[4], ARGV[5]
-local phase, max = ARGV[6], math.min(tonumber(ARGV[7]), partitions)
-local may_acquire, process_field = ARGV[8] == '1', ARGV[13]
+local partitions = tonumber(ARGV[3])
+local presence = ARGV[4]
+local token = ARGV[5]
+local phase = ARGV[6]
+local max = math.min(tonumber(ARGV[7]), partitions)
+local may_acquire = ARGV[8] == '1'
+local process_field = ARGV[13]
+
 local function parse_set(text)
   local set = {}
   for p in string.gmatch(text, '%d+') do set[tonumber(p)] = true end
   return set
 end
+
 -- Only streamlane tokens end in an incarnation.
 local function is_native(value) return string.find(value, '#%x%x%x%x%x%x%x%x$') end
-local valid, adopted, excluded = parse_set(ARGV[9]), parse_set(ARGV[10]), ARGV[11]
+
+local valid = parse_set(ARGV[9])
+local adopted = parse_set(ARGV[10])
+local excluded = ARGV[11]
 if not has_field_ttl then
   for _, name in ipairs(redis.call('ZRANGEBYSCORE', expiries_key, '-inf', now)) do
     redis.call('HDEL', owners_key, name)
     redis.call('ZREM', expiries_key, name)
   end
 end
+
 local function extend(...) expire_in(ttl, ...) end
 
 local before = to_map(redis.call('HGETALL', owners_key))
 shorten_expiries(before)
 local presence_token = before[presence]
+
 -- A failover can restore the entries of an earlier process with this instance ID.
 local function is_predecessor(other)
   local pattern = '^process:%x+,%d+,(%d+)'
@@ -61,6 +72,7 @@ local function is_predecessor(other)
     if started then return tonumber(started) < tonumber(string.match(process_field, pattern)) end
   end
 end
+
 local replaces = phase == 'first' or presence_token and presence_token ~= token and is_predecessor(presence_token)
 if presence_token and presence_token ~= token and not replaces then
   -- Only add missing expiries, in case the newer process has died.
@@ -69,10 +81,12 @@ if presence_token and presence_token ~= token and not replaces then
   end
   return {'superseded', presence_token}
 end
+
 if has_field_ttl then redis.call('DEL', expiries_key) end
 if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
 if not before[process_field] then redis.call('HSETNX', owners_key, process_field, token) end
 extend(presence, process_field)
+
 -- Free the leases of an earlier process with this instance ID, which fences its commits. A foreign
 -- member keeps its leases, because its commits are not fenced.
 if replaces then
@@ -86,6 +100,7 @@ if replaces then
     end
   end
 end
+
 -- Restore leases that were deleted while valid. Such a renewal neither acquires nor releases,
 -- because other members' leases may have been deleted too. Nothing was deleted if a failover has
 -- restored the entries of an earlier process, so those leases are not reported.
@@ -99,7 +114,9 @@ if phase == 'again' then
     end
   end
 end
+
 may_acquire = may_acquire and not restored[1]
+
 -- Publish this member's maximum and excluded partitions.
 local limits_field = 'takes:' .. string.sub(presence, 3)
 if max < partitions or excluded ~= '' then
@@ -110,10 +127,15 @@ elseif (replaces or before[limits_field]) and redis.call('HDEL', owners_key, lim
 end
 
 -- Read the members and add missing expiries.
-local fields, members, by_token, has_foreign, next_expiry = {}, {}, {}, false, -1
+local fields = {}
+local members = {}
+local by_token = {}
+local has_foreign = false
+local next_expiry = -1
 local all = redis.call('HGETALL', owners_key)
 for i = 1, #all, 2 do
-  local name, value = all[i], all[i + 1]
+  local name = all[i]
+  local value = all[i + 1]
   fields[name] = value
   if value ~= token and name ~= limits_field and name ~= 'foreign-full' then
     local ttl_left = remaining(name)
@@ -130,6 +152,7 @@ for i = 1, #all, 2 do
     has_foreign = has_foreign or not member.is_native
   end
 end
+
 table.sort(members, function(a, b) return a.value < b.value end)
 local foreign_share = has_foreign and math.ceil(partitions / #members) or 0
 for _, member in ipairs(members) do
@@ -137,7 +160,8 @@ for _, member in ipairs(members) do
     member.max = foreign_share
   elseif fields['takes:' .. member.id] then
     local limit, rest = string.match(fields['takes:' .. member.id], '^(%d+)(.*)')
-    member.max, member.excluded = tonumber(limit or partitions), parse_set(rest or '')
+    member.max = tonumber(limit or partitions)
+    member.excluded = parse_set(rest or '')
   end
 end
 
@@ -158,12 +182,15 @@ if has_foreign or fields['foreign-full'] then
 end
 
 -- Compute the plan.
-local self, plan = by_token[token], {}
+local self = by_token[token]
+local plan = {}
+
 local function assign(p, member)
   plan[p] = member
   member.load = member.load + 1
   if member ~= self or not adopted[p] then member.movable[#member.movable + 1] = p end
 end
+
 local function least_loaded(p)
   local least
   for _, member in ipairs(members) do
@@ -171,6 +198,7 @@ local function least_loaded(p)
   end
   return least
 end
+
 local function move_one_from(member)
   for i = #member.movable, 1, -1 do
     local p = member.movable[i]
@@ -183,13 +211,16 @@ local function move_one_from(member)
     end
   end
 end
+
 for p = 0, partitions - 1 do
   local member = by_token[fields[tostring(p)]]
   if member then assign(p, member) end
 end
+
 for _, member in ipairs(members) do
   if is_foreign_full and not member.is_native then member.max = math.min(member.max, member.load) end
 end
+
 for p = 0, partitions - 1 do
   if not fields[tostring(p)] then
     local wanted = adopted[p] and self.load < self.max and not self.excluded[p]
@@ -197,6 +228,7 @@ for p = 0, partitions - 1 do
     if member then assign(p, member) end
   end
 end
+
 local balanced = {}
 while true do
   local most_loaded
@@ -208,7 +240,8 @@ while true do
 end
 
 -- Apply this member's part of the plan.
-local held, surplus = {}, {}
+local held = {}
+local surplus = {}
 local deferred = parse_set(has_foreign and ARGV[12] or '')
 for p = 0, partitions - 1 do
   local name = tostring(p)
@@ -222,6 +255,7 @@ for p = 0, partitions - 1 do
     if may_acquire and plan[p] ~= self then surplus[#surplus + 1] = p end
   end
 end
+
 for i = 1, #held, 1000 do extend(unpack(held, i, math.min(i + 999, #held))) end
 return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restored, ' '),
   string.format('%.0f %.0f %.0f', next_expiry, redis.call('HLEN', owners_key), now), all}

@@ -11,11 +11,14 @@ local id = ARGV[1]
 local record = redis.call('HGET', records_key, id)
 if record then return 'a' .. record end
 if #redis.call('XRANGE', dead_letters_key, id, id) == 0 then return 'g' end
-local first, payload = 2, KEYS[4]
+
+local first = 2
+local payload = KEYS[4]
 if payload then
   redis.call('SET', payload, ARGV[3], 'PX', ARGV[2])
   first = 4
 end
+
 -- Without KEYS[3], the caller publishes: ARGV[2] is the new ID, or is missing to only run the checks.
 local new_id = ARGV[2]
 if stream and ARGV[first] == 'create' then
@@ -23,10 +26,12 @@ if stream and ARGV[first] == 'create' then
 elseif stream then
   new_id = redis.pcall('XADD', stream, 'NOMKSTREAM', entry_id(stream, ARGV[first]), unpack(ARGV, first + 1))
 end
+
 local failed = type(new_id) == 'table'
 if payload and (failed or not new_id) then redis.call('DEL', payload) end
 if failed then return new_id end
 if not new_id then return 'n' end
+
 redis.call('HSET', records_key, id, string.format('%.0f', now_ms()) .. ' ' .. new_id)
 prune_records(dead_letters_key, records_key)
 return 'd' .. new_id

@@ -15,12 +15,15 @@ if KEYS[4] then
   if marker and marker ~= '' then return '=' .. marker end
   redis.call('SET', KEYS[4], '', 'PX', ARGV[6])
 end
+
 -- Items with the same due time must sort in insertion order.
 local last = redis.call('ZREVRANGEBYSCORE', KEYS[1], due, due, 'LIMIT', 0, 1)[1]
 last = last and tonumber(string.sub(last, 1, 16))
+
 -- From 2^53 on, adding 1 has no effect, and the loop below would not end.
 if last and last >= micros and last < 9.007e15 then micros = last + 1 end
 local next_due = redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')[2]
+
 -- The current lock holder would notice too late that a new first item is due soon.
 local takes_lock = due - now < 2000 and (not next_due or tonumber(next_due) > due)
 if takes_lock then redis.call('SET', KEYS[3], ARGV[4], 'PX', ARGV[5]) end

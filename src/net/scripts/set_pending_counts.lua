@@ -4,7 +4,10 @@
 -- KEYS: 1 stream.
 -- ARGV: 1 group, 2 member, 3.. the ID, count and new owner of each entry.
 -- Reply: the IDs that XCLAIM dropped because they were deleted with XDEL.
-local stream, group, member, deleted = KEYS[1], ARGV[1], ARGV[2], {}
+local stream = KEYS[1]
+local group = ARGV[1]
+local member = ARGV[2]
+local deleted = {}
 local first = to_map(redis.call('XINFO', 'STREAM', stream))['first-entry']
 for i = 3, #ARGV, 3 do
   local id = ARGV[i]
@@ -14,4 +17,5 @@ for i = 3, #ARGV, 3 do
     end
   end
 end
+
 return deleted

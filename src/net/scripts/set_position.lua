@@ -5,11 +5,16 @@
 -- ARGV: 1 lease token (or empty), 2 expiry mode, 3 partition, 4 position value, 5 expected reset
 --   marker (or empty).
 -- Reply: one character, as in commit_positions.lua.
-local positions_key, partition, value, expected_marker = KEYS[1], ARGV[3], ARGV[4], ARGV[5]
+local positions_key = KEYS[1]
+local partition = ARGV[3]
+local value = ARGV[4]
+local expected_marker = ARGV[5]
 local lease_error = check_lease(KEYS[2], KEYS[3], ARGV[1], ARGV[2], ARGV[3])
 if lease_error then return lease_error end
+
 local marker = redis.call('HGET', positions_key, '__reset:' .. partition)
 if marker and marker ~= expected_marker then return 'r' end
+
 redis.call('HDEL', KEYS[4], partition .. ':processed')
 redis.call('HSET', positions_key, partition, value)
 redis.call('HDEL', positions_key, '__reset:' .. partition)

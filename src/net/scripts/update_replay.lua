@@ -6,17 +6,23 @@
 -- Reply: `x` if the entry does not exist. Otherwise the number of deliveries without a result, an
 --   empty string after `remove`, or the result of `append_dead_letter`.
 local stream, owners_key, expiries_key, dead_letters_key, records_key = unpack(KEYS)
-local field, operation, id = 'r' .. ARGV[3], ARGV[4], ARGV[5]
+local field = 'r' .. ARGV[3]
+local operation = ARGV[4]
+local id = ARGV[5]
 if check_lease(owners_key, expiries_key, ARGV[1], ARGV[2], ARGV[3]) then
   return redis.error_reply('NOLEASE this instance does not own the partition')
 end
+
 if #redis.call('XRANGE', stream, id, id) == 0 then return 'x' end
+
 local function remove()
   redis.call('XDEL', stream, id)
   redis.call('HDEL', records_key, field)
   return ''
 end
+
 if operation == 'remove' then return remove() end
+
 -- A no-op, to raise a permission error before the message is delivered or dead-lettered.
 redis.call('XDEL', stream, '0-0')
 if operation == 'dead-letter' then return append_dead_letter(dead_letters_key, 6, remove) end

@@ -433,10 +433,11 @@ impl DialPermit<'_> {
         let now = clock::now();
         let permit = {
             let mut state = self.breaker.state.lock();
-            if !state
-                .limiter
-                .failed(self.started_at, now, jittered(RETRY_INTERVAL), reason)
-            {
+            let is_recorded =
+                state
+                    .limiter
+                    .failed(self.started_at, now, jittered(RETRY_INTERVAL), reason);
+            if !is_recorded {
                 return;
             }
             self.breaker.may_be_down.store(true, Ordering::Relaxed);
@@ -518,6 +519,7 @@ mod tests {
         let mut connected = vec![false; threads];
         let mut attempts = 0;
         let mut now = start;
+
         while connected.contains(&false) {
             for i in 0..threads {
                 match dialling[i] {
@@ -547,6 +549,7 @@ mod tests {
                     }
                 }
             }
+
             now += TICK;
         }
 
@@ -704,6 +707,7 @@ mod tests {
         ));
         assert!(!Arc::ptr_eq(&a, &breaker("redis://breaker.invalid:7001")));
     }
+
     #[test]
     fn request_timeout_marks_server_down_until_reconnect() {
         let breaker = CircuitBreaker::new("h:1", clock::now());

@@ -95,7 +95,8 @@ impl Resolver {
 
     /// Returns the running or recent lookup of a name, or starts one.
     fn join(&self, host: &str, port: u16) -> io::Result<Arc<LookupJob>> {
-        let (mut jobs, now) = (self.jobs.lock(), clock::now());
+        let mut jobs = self.jobs.lock();
+        let now = clock::now();
         jobs.retain(|job| {
             job.result
                 .get()

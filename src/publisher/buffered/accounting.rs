@@ -266,16 +266,17 @@ impl Accounting {
     }
 
     pub(super) fn is_flush_complete(&self, number: u64) -> bool {
-        let mut flushes = self.flushes.iter();
-        flushes.any(|f| f.number == number && f.result.is_some())
+        self.flushes
+            .iter()
+            .any(|f| f.number == number && f.result.is_some())
     }
 
     /// Removes a flush and returns its result, or the current state if it is incomplete.
     pub(super) fn finish_flush(&mut self, number: u64) -> FlushResult {
-        let at = self.flushes.iter().position(|f| f.number == number);
-        let Some(flush) = at.map(|at| self.flushes.swap_remove(at)) else {
+        let Some(index) = self.flushes.iter().position(|f| f.number == number) else {
             return self.snapshot(0);
         };
+        let flush = self.flushes.swap_remove(index);
         match flush.result {
             Some(result) => result,
             None => self.snapshot(self.in_flight + flush.offset.saturating_sub(self.taken)),
@@ -305,11 +306,11 @@ mod tests {
     }
 
     fn put(queue: &Sender<BoxedMessage>, n: usize) {
-        (0..n).for_each(|_| {
+        for _ in 0..n {
             queue
                 .try_send(BoxedMessage::default())
                 .expect("queue should have capacity");
-        });
+        }
     }
 
     fn stored(n: u64) -> Totals {

@@ -1,7 +1,8 @@
 //! A publisher that queues messages in memory and sends them from a background thread.
 //!
 //! Callers encode a `queued_message` and push it to the `queue`. The `notifier` wakes the `sender`,
-//! which records each outcome in `accounting` and in the message's `receipt`.
+//! which records each outcome in `accounting` and in the message's `receipt`. `deferred` holds the
+//! messages whose partitions are unavailable.
 
 mod accounting;
 mod deferred;
@@ -408,7 +409,7 @@ impl SenderHandle {
         drop(accounting);
 
         let thread = self.thread.lock().take();
-        if let Some(thread) = thread.filter(|_| sender_exited) {
+        if sender_exited && let Some(thread) = thread {
             // A panic has already been logged.
             let _ = thread.join();
         }
@@ -419,7 +420,8 @@ impl SenderHandle {
 impl Drop for SenderHandle {
     fn drop(&mut self) {
         if self.shared.context.target.process().is_forked() {
-            return fork::leak(self.thread.get_mut().take());
+            fork::leak(self.thread.get_mut().take());
+            return;
         }
 
         let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
@@ -504,7 +506,11 @@ mod tests {
                 .wait(LONG)
                 .expect("receipt should have a result")
                 .unwrap_err();
-            let outcome = [Outcome::NotApplied, Outcome::Unknown][usize::from(i < 2)];
+            let outcome = if i < 2 {
+                Outcome::Unknown
+            } else {
+                Outcome::NotApplied
+            };
             assert_eq!((e.kind(), e.outcome()), (ErrorKind::Stopped, outcome));
         }
 

@@ -43,7 +43,10 @@ impl Notifier {
         if threshold == BUSY {
             return false;
         }
-        threshold == EXITED || self.wake_at_threshold(threshold, len() as u64)
+        if threshold == EXITED {
+            return true;
+        }
+        self.wake_at_threshold(threshold, len() as u64)
     }
 
     #[cold]
@@ -52,17 +55,16 @@ impl Notifier {
             return false;
         }
 
-        let to = BUSY;
-        let ordering = Ordering::Relaxed;
         match self
             .threshold
-            .compare_exchange(threshold, to, ordering, ordering)
+            .compare_exchange(threshold, BUSY, Ordering::Relaxed, Ordering::Relaxed)
         {
-            Ok(_) => self.wake(),
-            Err(now) => return now == EXITED,
+            Ok(_) => {
+                self.wake();
+                false
+            }
+            Err(current) => current == EXITED,
         }
-
-        false
     }
 
     /// Wakes the sender regardless of the threshold.
@@ -163,8 +165,16 @@ mod model {
         }
     }
 
-    fn fixture() -> Arc<(Notifier, Queue)> {
-        Arc::new((Notifier::new(Arc::default()), Queue::default()))
+    struct Fixture {
+        notifier: Notifier,
+        queue: Queue,
+    }
+
+    fn fixture() -> Arc<Fixture> {
+        Arc::new(Fixture {
+            notifier: Notifier::new(Arc::default()),
+            queue: Queue::default(),
+        })
     }
 
     /// Waits never time out under loom, so a lost wakeup appears as a deadlock.
@@ -175,13 +185,13 @@ mod model {
             let other = Arc::clone(&shared);
             let t = thread::spawn(move || {
                 for _ in 0..2 {
-                    other.1.push();
-                    assert!(!other.0.on_enqueue(|| other.1.len()));
+                    other.queue.push();
+                    assert!(!other.notifier.on_enqueue(|| other.queue.len()));
                 }
             });
 
-            while shared.1.len() < 2 {
-                shared.0.wait(2, LONG, || shared.1.len());
+            while shared.queue.len() < 2 {
+                shared.notifier.wait(2, LONG, || shared.queue.len());
             }
             t.join().unwrap();
         });
@@ -195,13 +205,13 @@ mod model {
                 .map(|_| {
                     let shared = Arc::clone(&shared);
                     thread::spawn(move || {
-                        shared.1.push();
-                        assert!(!shared.0.on_enqueue(|| shared.1.len()));
+                        shared.queue.push();
+                        assert!(!shared.notifier.on_enqueue(|| shared.queue.len()));
                     })
                 })
                 .collect();
-            if shared.1.len() < 2 {
-                shared.0.wait(2, LONG, || shared.1.len());
+            if shared.queue.len() < 2 {
+                shared.notifier.wait(2, LONG, || shared.queue.len());
             }
 
             for other in others {
@@ -216,16 +226,16 @@ mod model {
             let shared = fixture();
             let other = Arc::clone(&shared);
             let t = thread::spawn(move || {
-                other.1.push();
-                if other.0.on_enqueue(|| other.1.len()) {
-                    other.1.take_all();
+                other.queue.push();
+                if other.notifier.on_enqueue(|| other.queue.len()) {
+                    other.queue.take_all();
                 }
             });
 
-            shared.0.mark_exited();
-            shared.1.take_all();
+            shared.notifier.mark_exited();
+            shared.queue.take_all();
             t.join().unwrap();
-            assert_eq!(shared.1.len(), 0);
+            assert_eq!(shared.queue.len(), 0);
         });
     }
 }

@@ -90,15 +90,15 @@ impl SharedQueue {
 
     pub(super) fn enqueue(
         &self,
-        m: &Record<'_>,
+        message: &Record<'_>,
         receipt: Option<Sender<Result<StreamId>>>,
         policy: OverflowPolicy,
     ) -> Result<()> {
         let mut queued = self.pool.take();
         let is_tracked = receipt.is_some();
         let filled = self
-            .validate(m)
-            .and_then(|()| queued.fill(&self.context, m, receipt));
+            .validate(message)
+            .and_then(|()| queued.fill(&self.context, message, receipt));
         if let Err(e) = filled {
             self.pool.put(queued);
             return Err(self.record_rejection(e));
@@ -116,7 +116,8 @@ impl SharedQueue {
             return Err(self.record_rejection(e));
         }
 
-        if self.notifier.on_enqueue(|| self.queue.len()) {
+        let sender_exited = self.notifier.on_enqueue(|| self.queue.len());
+        if sender_exited {
             return self.reject_if_late();
         }
         Ok(())
@@ -135,11 +136,11 @@ impl SharedQueue {
         Err(self.record_rejection(self.closed_error()))
     }
 
-    fn validate(&self, m: &Record<'_>) -> Result<()> {
+    fn validate(&self, message: &Record<'_>) -> Result<()> {
         if self.is_closing() {
             return Err(self.closed_error());
         }
-        if m.message_type.is_empty() {
+        if message.message_type.is_empty() {
             let description = "a buffered message needs a type";
             return Err(self.error(ErrorKind::Argument, description));
         }
@@ -229,14 +230,15 @@ impl SharedQueue {
     /// Counts messages that the application gets back, and fails their receipts.
     fn mark_returned(&self, messages: &mut [BoxedMessage]) -> Totals {
         let mut totals = Totals::default();
-        for m in messages {
-            let (count, outcome) = if m.may_be_stored {
-                (&mut totals.unknown, Outcome::Unknown)
+        for message in messages {
+            let outcome = if message.may_be_stored {
+                totals.unknown += 1;
+                Outcome::Unknown
             } else {
-                (&mut totals.returned, Outcome::NotApplied)
+                totals.returned += 1;
+                Outcome::NotApplied
             };
-            *count += 1;
-            m.complete(|| Err(self.returned_error().with_outcome(outcome)));
+            message.complete(|| Err(self.returned_error().with_outcome(outcome)));
         }
 
         let counts = &self.context.counts;
@@ -351,7 +353,12 @@ impl SharedQueue {
     ) -> MutexGuard<'_, Accounting> {
         let until = clock::after(timeout);
         let mut state = self.accounting.lock();
-        while !is_done(&state) && !self.completed.wait_until(&mut state, until).timed_out() {}
+        while !is_done(&state) {
+            let wait = self.completed.wait_until(&mut state, until);
+            if wait.timed_out() {
+                break;
+            }
+        }
         state
     }
 }

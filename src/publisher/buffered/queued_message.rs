@@ -68,21 +68,21 @@ impl QueuedMessage {
     pub(super) fn fill(
         &mut self,
         context: &PublishContext,
-        m: &Record<'_>,
+        record: &Record<'_>,
         receipt: Option<Sender<Result<StreamId>>>,
     ) -> Result<()> {
-        let entry = context.entry(m, &mut self.encode_buffers)?;
+        let entry = context.entry(record, &mut self.encode_buffers)?;
         self.fields.clear();
         let overhead = entry.pair_count() * FIELD_OVERHEAD;
         self.fields.reserve(entry.size() + overhead);
         encode_fields(&mut self.fields, &entry);
         self.pairs = entry.pair_count();
         self.body_len = entry.body.len();
-        self.route = match m.partition {
+        self.route = match record.partition {
             Some(p) => Route::Partition(p),
-            None if m.key.is_empty() => Route::RoundRobin,
+            None if record.key.is_empty() => Route::RoundRobin,
             None if context.topic.settings.custom_partitioner.is_some() => Route::Custom,
-            None => Route::Key(hash_of(&m.key)),
+            None => Route::Key(hash_of(&record.key)),
         };
 
         self.queued_ms = clock::coarse_ms();
@@ -125,9 +125,10 @@ impl QueuedMessage {
     #[inline]
     pub(super) fn push_to(&self, pipeline: &mut Pipeline, encoder: &Encoder, partition: u32) {
         if self.is_external(encoder) {
-            return self.push_external_to(pipeline, encoder, partition);
+            self.push_external_to(pipeline, encoder, partition);
+        } else {
+            pipeline.push_encoded(encoder, partition, self.pairs, &self.fields);
         }
-        pipeline.push_encoded(encoder, partition, self.pairs, &self.fields);
     }
 
     #[cold]
@@ -228,22 +229,32 @@ mod tests {
             queued.fields.reserve_exact(bytes);
             queued
         };
-        (0..50).for_each(|_| pool.put(of(1000)));
+        for _ in 0..50 {
+            pool.put(of(1000));
+        }
         assert_eq!(pool.put.len(), 50);
 
-        (0..50).for_each(|_| pool.put(of(1 << 20)));
+        for _ in 0..50 {
+            pool.put(of(1 << 20));
+        }
         assert_eq!(pool.put.len(), 50, "large buffers should be discarded");
-        (0..60).for_each(|_| pool.put(of(10)));
+        for _ in 0..60 {
+            pool.put(of(10));
+        }
         assert_eq!(pool.put.len(), 100);
 
-        (0..100).for_each(|_| assert!(pool.take().capacity() > 0));
+        for _ in 0..100 {
+            assert!(pool.take().capacity() > 0);
+        }
         assert_eq!(
             pool.take().capacity(),
             0,
             "an empty pool should create a new buffer"
         );
 
-        (0..50).for_each(|_| pool.put(of(1 << 20)));
+        for _ in 0..50 {
+            pool.put(of(1 << 20));
+        }
         assert!((10..=20).contains(&pool.put.len()), "{}", pool.put.len());
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     publisher::{
         encoder::Encoder,
         pipeline::Pipeline,
-        recovery::{SendResult, resolve},
+        recovery::{RoutedResult, SendResult, resolve},
         topic_connection::{Timeouts, TopicConnection},
     },
 };
@@ -47,7 +47,7 @@ pub(super) struct BatchSender {
     deferred: DeferredMessages,
     pipeline: Pipeline,
     /// The partition and result of each message that was attempted. They are the first of the batch.
-    results: Vec<(u32, SendResult)>,
+    results: Vec<RoutedResult>,
     /// Scratch buffer, reused between attempts.
     retries: Vec<BoxedMessage>,
     /// The number of chunks in a row that have timed out.
@@ -87,7 +87,9 @@ impl BatchSender {
                 "sender thread panicked with messages in flight (event=panicked topic={})",
                 self.shared.context.topic.name
             );
-            self.batch.iter_mut().for_each(|m| m.may_be_stored = true);
+            for message in &mut self.batch {
+                message.may_be_stored = true;
+            }
         }
 
         self.deferred.return_to(&mut self.batch);
@@ -188,25 +190,30 @@ impl BatchSender {
             }
             Err(e) if e.kind() == ErrorKind::Stopped => return,
             Err(e) => {
-                self.results.extend(self.batch.iter_mut().map(|message| {
-                    let unsent = || SendResult::Unsent(e.clone());
-                    let mut result = message
-                        .doubt
-                        .take()
-                        .map_or_else(unsent, SendResult::InDoubt);
-                    result.set_error(&e);
-                    (0, result)
-                }));
+                self.fail_batch(&e);
                 false
             }
         };
 
         self.connection.mark_idle();
-        if let Some(e) = self.complete(is_connected)
+        let retry_error = self.complete(is_connected);
+        if let Some(e) = retry_error
             && !self.is_stopped()
         {
             self.shared.context.counts.record_error(&e);
             self.back_off(&e);
+        }
+    }
+
+    /// Records for each message of the batch that the attempt failed before anything was sent.
+    fn fail_batch(&mut self, e: &Error) {
+        for message in &mut self.batch {
+            let mut result = match message.doubt.take() {
+                Some(doubt) => SendResult::InDoubt(doubt),
+                None => SendResult::Unsent(e.clone()),
+            };
+            result.set_error(e);
+            self.results.push(RoutedResult::new(0, result));
         }
     }
 
@@ -218,11 +225,16 @@ impl BatchSender {
             .batch
             .iter_mut()
             .map_while(|message| message.doubt.take());
-        self.results
-            .extend(doubts.map(|d| (d.stamp.partition, SendResult::InDoubt(d))));
+        self.results.extend(
+            doubts
+                .map(|doubt| RoutedResult::new(doubt.stamp.partition, SendResult::InDoubt(doubt))),
+        );
 
         // A node that cannot be connected to already has its own, shorter limit.
-        let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
+        let mut errors = self
+            .results
+            .iter()
+            .filter_map(|routed| routed.result.error());
         let timeout = if encoder.is_spread() && errors.all(|e| e.kind() != ErrorKind::Connect) {
             NODE_TIMEOUT
         } else {
@@ -248,18 +260,20 @@ impl BatchSender {
             } else {
                 message.partition(encoder)
             };
-            let admitted = routed.map_err(|e| (0, e)).and_then(|p| {
-                if message.queued_ms > exempt_until_ms {
-                    let c = &mut self.connection;
-                    self.pipeline
-                        .admit(c, encoder, p, deadline)
-                        .map_err(|e| (p, e))?;
+            match routed {
+                Ok(partition) => {
+                    let admitted = if message.queued_ms > exempt_until_ms {
+                        self.pipeline
+                            .admit(&mut self.connection, encoder, partition, deadline)
+                    } else {
+                        Ok(())
+                    };
+                    match admitted {
+                        Ok(()) => message.push_to(&mut self.pipeline, encoder, partition),
+                        Err(e) => self.pipeline.push_rejected(partition, e),
+                    }
                 }
-                Ok(p)
-            });
-            match admitted {
-                Ok(partition) => message.push_to(&mut self.pipeline, encoder, partition),
-                Err((partition, e)) => self.pipeline.push_rejected(partition, e),
+                Err(e) => self.pipeline.push_rejected(0, e),
             }
 
             if message.is_external(encoder) {
@@ -281,7 +295,7 @@ impl BatchSender {
         let span = trace.start_send(topic, message_type, &parents);
         exchange(self);
 
-        let failed = self.results.iter().find_map(|(_, result)| result.error());
+        let failed = self.results.iter().find_map(|routed| routed.result.error());
         if let Some(span) = span {
             span.end(failed.map(|e| e as _));
         }
@@ -293,7 +307,10 @@ impl BatchSender {
         let timeouts = timeouts(&self.shared, encoder, timeout);
         self.pipeline
             .run(&mut self.connection, encoder, timeouts, &mut self.results);
-        let mut errors = self.results.iter().filter_map(|(_, result)| result.error());
+        let mut errors = self
+            .results
+            .iter()
+            .filter_map(|routed| routed.result.error());
         self.timeouts = if errors.any(|e| e.kind() == ErrorKind::Timeout) {
             MAX_DOUBLINGS.min(self.timeouts + 1)
         } else {
@@ -304,10 +321,13 @@ impl BatchSender {
     /// Defers the partitions that accept no messages while others do. The attempt began at `started_ms`.
     fn defer_failed_partitions(&mut self, encoder: &Encoder, started_ms: u64) {
         let mut failed = BTreeSet::new();
-        for (partition, result) in &self.results {
-            let Some(e) = result.error().filter(|_| !failed.contains(partition)) else {
+        for RoutedResult { partition, result } in &self.results {
+            let Some(e) = result.error() else {
                 continue;
             };
+            if failed.contains(partition) {
+                continue;
+            }
 
             if e.kind() == ErrorKind::TopicFull || e.is_wrong_type() {
                 failed.insert(*partition);
@@ -335,12 +355,12 @@ impl BatchSender {
             .settings
             .delivery_timeout
             .map_or(u64::MAX, clock::ceil_ms);
-        let mut totals = Totals::default();
 
+        let mut totals = Totals::default();
         let mut lost = None;
         let mut retry_error = None;
         let tried = self.batch.drain(..self.results.len());
-        for (mut message, (_, mut result)) in tried.zip(self.results.drain(..)) {
+        for (mut message, RoutedResult { mut result, .. }) in tried.zip(self.results.drain(..)) {
             if let SendResult::Stored(ack) = result {
                 totals.stored += 1;
                 message.complete(|| Ok(ack.id));
@@ -398,10 +418,10 @@ impl BatchSender {
             .sub(PublishCounter::Queued, totals.sum());
 
         // An interruption must not replace the error that delayed the messages.
-        let tried = retry_error
+        let cause = retry_error
             .as_ref()
-            .filter(|e| e.kind() != ErrorKind::Stopped);
-        let cause = tried.cloned();
+            .filter(|e| e.kind() != ErrorKind::Stopped)
+            .cloned();
         shared.accounting.lock().complete(totals, lost, cause);
         shared.completed.notify_all();
         retry_error
@@ -430,13 +450,12 @@ impl BatchSender {
 }
 
 fn timeouts(shared: &SharedQueue, encoder: &Encoder, timeout: Duration) -> Timeouts {
-    let max_wait = match (
-        encoder.is_spread(),
-        shared.context.topic.settings.wait_for_fsync,
-    ) {
-        (false, _) => timeout,
-        (true, false) => REPLICA_WAIT,
-        (true, true) => FSYNC_WAIT,
+    let max_wait = if !encoder.is_spread() {
+        timeout
+    } else if shared.context.topic.settings.wait_for_fsync {
+        FSYNC_WAIT
+    } else {
+        REPLICA_WAIT
     };
 
     let reply = Deadline::after(timeout);

@@ -21,6 +21,8 @@
 //! - A caller that times out leaves its request in place, so that its reply is discarded. If
 //!   nothing was received for most of its timeout, the connection rejects new calls. Existing calls
 //!   keep their own deadlines.
+//!
+//! `state` has the data under the lock, and `waiter` the slot in which a caller parks.
 
 mod state;
 mod waiter;
@@ -117,9 +119,9 @@ impl<T: Transport> Multiplexer<T> {
     /// Closes the connection after a call has timed out at `deadline`, and fails the other calls. Returns the error.
     #[cold]
     pub(super) fn abort(&self, deadline: Deadline) -> Error {
-        let mut s = self.state.lock();
+        let mut state = self.state.lock();
         let e = self.transport.close_on_timeout(deadline.timeout());
-        self.fail(&mut s, e.clone());
+        self.fail(&mut state, e.clone());
         e
     }
 
@@ -135,37 +137,43 @@ impl<T: Transport> Multiplexer<T> {
         command: &[u8],
         deadline: Deadline,
     ) -> Option<Result<T::Reply>> {
-        let mut s = self.state.lock();
-        if !matches!(s.status, ConnectionStatus::Open) {
+        let mut state = self.state.lock();
+        if !matches!(state.status, ConnectionStatus::Open) {
             return None;
         }
 
         let call = Call { waiter, deadline };
-        let check_idle = s.pending.is_empty() && s.end_idle() > IDLE_CHECK_MS;
-        s.queued += command.len() as u64;
-        let end = s.queued;
-        s.pending.push_back(PendingRequest {
+        let check_idle = if state.pending.is_empty() {
+            let idle_ms = state.end_idle();
+            idle_ms > IDLE_CHECK_MS
+        } else {
+            false
+        };
+
+        state.queued += command.len() as u64;
+        let end = state.queued;
+        state.pending.push_back(PendingRequest {
             end,
             waiter: Some(Arc::clone(waiter)),
         });
 
-        if s.has_writer {
-            s.queue.extend_from_slice(command);
+        if state.has_writer {
+            state.queue.extend_from_slice(command);
         } else if self.returning.load(Ordering::Relaxed) > 0 {
             // Returning callers are likely to publish again. Yield so that their commands share
             // this write.
-            s.has_writer = true;
-            s.queue.extend_from_slice(command);
-            drop(s);
+            state.has_writer = true;
+            state.queue.extend_from_slice(command);
+            drop(state);
             sync::pause();
-            s = self.write_queue(self.state.lock(), &call);
+            state = self.write_queue(self.state.lock(), &call);
         } else {
-            s.has_writer = true;
-            s = self.write(s, command, deadline, check_idle);
-            s = self.write_queue(s, &call);
+            state.has_writer = true;
+            state = self.write(state, command, deadline, check_idle);
+            state = self.write_queue(state, &call);
         }
 
-        let result = self.wait_for_reply(s, &call);
+        let result = self.wait_for_reply(state, &call);
         self.returning.fetch_sub(1, Ordering::Relaxed);
         Some(result)
     }
@@ -174,70 +182,77 @@ impl<T: Transport> Multiplexer<T> {
     /// connection.
     fn write<'a>(
         &'a self,
-        mut s: Guard<'a, T::Reply>,
+        mut state: Guard<'a, T::Reply>,
         bytes: &[u8],
         deadline: Deadline,
         check_idle: bool,
     ) -> Guard<'a, T::Reply> {
-        s.submitted += bytes.len() as u64;
-        drop(s);
+        state.submitted += bytes.len() as u64;
+        drop(state);
+
         let alive = if check_idle {
             self.transport.check_idle()
         } else {
             Ok(())
         };
-        let alive = alive.map_err(|e| (0, e));
-        let sent = alive.and_then(|()| self.transport.send(bytes, deadline.io_timeout()));
-        let mut s = self.state.lock();
-        let taken = sent.as_ref().map_or_else(|(n, _)| *n, |()| bytes.len());
-        s.written += taken as u64;
+        let sent = match alive {
+            Ok(()) => self.transport.send(bytes, deadline.io_timeout()),
+            Err(e) => Err((0, e)),
+        };
+
+        let mut state = self.state.lock();
+        let taken = match &sent {
+            Ok(()) => bytes.len(),
+            Err((written, _)) => *written,
+        };
+        state.written += taken as u64;
 
         if let Err((_, e)) = sent {
             // The unwritten bytes are no longer in flight.
-            s.submitted = s.written;
-            self.fail(&mut s, e);
-        } else if s.is_dead() {
+            state.submitted = state.written;
+            self.fail(&mut state, e);
+        } else if state.is_dead() {
             // The reader saw a failure during this write and left these requests to the writer.
-            self.fail_pending(&mut s);
+            self.fail_pending(&mut state);
         }
 
-        s
+        state
     }
 
     /// Writes queued commands until none remain, or until this call is finished and another caller
     /// can take over.
     fn write_queue<'a>(
         &'a self,
-        mut s: Guard<'a, T::Reply>,
+        mut state: Guard<'a, T::Reply>,
         call: &Call<'_, T::Reply>,
     ) -> Guard<'a, T::Reply> {
-        while !s.queue.is_empty() {
+        while !state.queue.is_empty() {
             if (call.waiter.is_done() || call.deadline.remaining().is_zero())
-                && let Some(next) = s.parked_in_queue()
+                && let Some(next) = state.parked_in_queue()
             {
                 next.set(WaiterState::Write);
                 next.condvar.notify_one();
-                return s;
+                return state;
             }
 
-            let spare = mem::take(&mut s.spare);
-            let mut bytes = mem::replace(&mut s.queue, spare);
-            s = self.write(s, &bytes, call.deadline, false);
+            let spare = mem::take(&mut state.spare);
+            let mut bytes = mem::replace(&mut state.queue, spare);
+            state = self.write(state, &bytes, call.deadline, false);
             bytes.clear();
 
             if bytes.capacity() <= MAX_RETAINED_BYTES {
-                s.spare = bytes;
+                state.spare = bytes;
             }
         }
 
-        s.has_writer = false;
-        s
+        state.has_writer = false;
+        state
     }
 
     /// Waits for the reply, acting as reader or writer when required.
     fn wait_for_reply<'a>(
         &'a self,
-        mut s: Guard<'a, T::Reply>,
+        mut state: Guard<'a, T::Reply>,
         call: &Call<'_, T::Reply>,
     ) -> Result<T::Reply> {
         loop {
@@ -245,20 +260,20 @@ impl<T: Transport> Multiplexer<T> {
                 return result;
             }
 
-            if !s.has_reader && !s.has_writer {
-                s.has_reader = true;
-                drop(s);
+            if !state.has_reader && !state.has_writer {
+                state.has_reader = true;
+                drop(state);
                 return self.read(call);
             }
 
             call.waiter.set(WaiterState::Parked);
-            drop(s);
+            drop(state);
             let waiter_state = call.waiter.wait(call.deadline);
             match waiter_state {
                 WaiterState::Done(result) => return result,
                 WaiterState::Read => return self.read(call),
-                WaiterState::Write => s = self.write_queue(self.state.lock(), call),
-                WaiterState::Busy => s = self.state.lock(),
+                WaiterState::Write => state = self.write_queue(self.state.lock(), call),
+                WaiterState::Busy => state = self.state.lock(),
                 WaiterState::Parked => return self.on_wait_timeout(call),
             }
         }
@@ -266,20 +281,20 @@ impl<T: Transport> Multiplexer<T> {
 
     /// Handles a parked caller's timeout, which may race with a reply or a role assignment.
     fn on_wait_timeout(&self, call: &Call<'_, T::Reply>) -> Result<T::Reply> {
-        let mut s = self.state.lock();
+        let mut state = self.state.lock();
         let waiter_state = call.waiter.take();
         if let WaiterState::Done(result) = waiter_state {
             return result;
         }
 
-        let outcome = s.abandon(call.waiter, call.deadline);
+        let outcome = state.abandon(call.waiter, call.deadline);
         match waiter_state {
-            WaiterState::Write => s = self.write_queue(s, call),
-            WaiterState::Read => self.stop_reading(&mut s, call),
+            WaiterState::Write => state = self.write_queue(state, call),
+            WaiterState::Read => self.stop_reading(&mut state, call),
             WaiterState::Busy | WaiterState::Parked | WaiterState::Done(_) => {}
         }
 
-        drop(s);
+        drop(state);
         Err(self.timeout_error(call, outcome))
     }
 
@@ -289,51 +304,51 @@ impl<T: Transport> Multiplexer<T> {
         loop {
             let buf = reader_state.replies.spare();
             let received = self.transport.receive(buf, call.deadline.io_timeout());
-            let mut s = self.state.lock();
+            let mut state = self.state.lock();
             let mut own_reply = None;
             let failed = match received {
                 Ok(None) => None,
                 Ok(Some(n)) => {
                     reader_state.replies.advance(n);
-                    s.last_active_ms = clock::coarse_ms();
+                    state.last_active_ms = clock::coarse_ms();
                     let done = self.dispatch_replies(
-                        &mut s,
+                        &mut state,
                         &mut reader_state,
                         call.waiter,
                         &mut own_reply,
                     );
-                    s.has_partial_reply = !reader_state.replies.is_empty();
+                    state.has_partial_reply = !reader_state.replies.is_empty();
                     done.err()
                 }
                 Err(e) => Some(e),
             };
 
             if let Some(e) = failed {
-                self.fail(&mut s, e);
+                self.fail(&mut state, e);
             }
 
             let Some(result) = own_reply else {
-                if !s.is_dead() && !call.deadline.remaining().is_zero() {
-                    drop(s);
+                if !state.is_dead() && !call.deadline.remaining().is_zero() {
+                    drop(state);
                     reader_state.wake();
                     continue;
                 }
 
                 reader_state.wake();
                 drop(reader_state);
-                if s.is_dead() {
+                if state.is_dead() {
                     // The call has already failed, or its command is in the current write.
-                    return self.wait_for_reply(s, call);
+                    return self.wait_for_reply(state, call);
                 }
 
-                let outcome = s.abandon(call.waiter, call.deadline);
-                self.stop_reading(&mut s, call);
-                drop(s);
+                let outcome = state.abandon(call.waiter, call.deadline);
+                self.stop_reading(&mut state, call);
+                drop(state);
                 return Err(self.timeout_error(call, outcome));
             };
 
-            let next = s.pass_reader_role();
-            drop(s);
+            let next = state.pass_reader_role();
+            drop(state);
             reader_state.wake();
             drop(reader_state);
             if let Some(next) = next {
@@ -356,14 +371,17 @@ impl<T: Transport> Multiplexer<T> {
     /// last argument.
     fn dispatch_replies(
         &self,
-        s: &mut MultiplexerState<T::Reply>,
+        state: &mut MultiplexerState<T::Reply>,
         reader_state: &mut ReaderState<T::Reply>,
         reader: &Arc<Waiter<T::Reply>>,
         own_reply: &mut Option<Result<T::Reply>>,
     ) -> Result<()> {
         while reader_state.replies.try_read().map_err(invalid_reply)? {
-            let submitted = s.submitted;
-            let Some(request) = s.pending.pop_front_if(|t| t.end <= submitted) else {
+            let submitted = state.submitted;
+            let Some(request) = state
+                .pending
+                .pop_front_if(|request| request.end <= submitted)
+            else {
                 return Err(unsolicited_reply());
             };
             let Some(waiter) = request.waiter else {
@@ -375,10 +393,9 @@ impl<T: Transport> Multiplexer<T> {
             let error = result.as_ref().err();
 
             // After a protocol error, later replies cannot be matched to requests.
-            let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol);
-            let protocol_error = protocol_error.cloned();
+            let protocol_error = error.filter(|e| e.kind() == ErrorKind::Protocol).cloned();
             if should_close {
-                s.close();
+                state.close();
             }
 
             if Arc::ptr_eq(&waiter, reader) {
@@ -398,25 +415,25 @@ impl<T: Transport> Multiplexer<T> {
             }
         }
 
-        if s.pending.is_empty() && !reader_state.replies.is_empty() {
+        if state.pending.is_empty() && !reader_state.replies.is_empty() {
             return Err(unsolicited_reply());
         }
         Ok(())
     }
 
     /// Gives up the reader role after a timeout.
-    fn stop_reading(&self, s: &mut MultiplexerState<T::Reply>, call: &Call<'_, T::Reply>) {
-        if let Some(next) = s.pass_reader_role() {
+    fn stop_reading(&self, state: &mut MultiplexerState<T::Reply>, call: &Call<'_, T::Reply>) {
+        if let Some(next) = state.pass_reader_role() {
             next.condvar.notify_one();
         }
 
         // With no waiters left, close a silent connection or one stalled mid-reply. Keep one that
         // is only slow.
-        let is_silent = call.deadline.is_mostly_after(s.last_active_ms);
-        let is_empty = s.pending.iter().all(|t| t.waiter.is_none());
-        if is_empty && !s.is_dead() && (s.has_partial_reply || is_silent) {
+        let is_silent = call.deadline.is_mostly_after(state.last_active_ms);
+        let is_empty = state.pending.iter().all(|request| request.waiter.is_none());
+        if is_empty && !state.is_dead() && (state.has_partial_reply || is_silent) {
             let e = self.transport.close_on_timeout(call.deadline.timeout());
-            self.fail(s, e);
+            self.fail(state, e);
         }
     }
 
@@ -431,41 +448,41 @@ impl<T: Transport> Multiplexer<T> {
     }
 
     /// Marks the connection as failed, keeping the first error.
-    fn fail(&self, s: &mut MultiplexerState<T::Reply>, reason: Error) {
-        if !s.is_dead() {
-            s.status = ConnectionStatus::Dead(reason);
+    fn fail(&self, state: &mut MultiplexerState<T::Reply>, reason: Error) {
+        if !state.is_dead() {
+            state.status = ConnectionStatus::Dead(reason);
             // Unblock the reader and writer.
             self.transport.shutdown();
         }
-        self.fail_pending(s);
+        self.fail_pending(state);
     }
 
     /// Fails all pending requests except those in the current write, whose outcome only the writer
     /// knows.
-    fn fail_pending(&self, s: &mut MultiplexerState<T::Reply>) {
-        let in_flight = s.written..s.submitted;
-        let ConnectionStatus::Dead(reason) = &s.status else {
+    fn fail_pending(&self, state: &mut MultiplexerState<T::Reply>) {
+        let in_flight = state.written..state.submitted;
+        let ConnectionStatus::Dead(reason) = &state.status else {
             return;
         };
 
-        s.pending.retain_mut(|t| {
-            if in_flight.contains(&(t.end - 1)) {
+        state.pending.retain_mut(|request| {
+            if in_flight.contains(&(request.end - 1)) {
                 return true;
             }
 
-            let outcome = if t.end <= s.written {
+            let outcome = if request.end <= state.written {
                 Outcome::Unknown
             } else {
                 Outcome::NotApplied
             };
-            if let Some(waiter) = t.waiter.take() {
+            if let Some(waiter) = request.waiter.take() {
                 let e = reason.clone().with_outcome(outcome);
                 self.complete(&waiter, Err(e)); // May overwrite a role, which is no longer needed.
                 waiter.condvar.notify_one();
             }
             false
         });
-        s.queue.clear();
+        state.queue.clear();
     }
 }
 

@@ -87,8 +87,8 @@ impl<A> MultiplexerState<A> {
             .pending
             .iter()
             .rev()
-            .take_while(|t| t.end > self.submitted);
-        let mut waiters = queued.filter_map(|t| t.waiter.as_ref());
+            .take_while(|request| request.end > self.submitted);
+        let mut waiters = queued.filter_map(|request| request.waiter.as_ref());
         waiters.find(|waiter| waiter.is_parked()).cloned()
     }
 
@@ -99,8 +99,11 @@ impl<A> MultiplexerState<A> {
         if self.pending.is_empty() {
             return None;
         }
-        let sent = self.pending.iter().take_while(|t| t.end <= self.submitted);
-        let mut waiters = sent.filter_map(|t| t.waiter.as_ref());
+        let sent = self
+            .pending
+            .iter()
+            .take_while(|request| request.end <= self.submitted);
+        let mut waiters = sent.filter_map(|request| request.waiter.as_ref());
         let next = waiters.find(|waiter| waiter.is_parked()).cloned()?;
         next.set(WaiterState::Read);
         self.has_reader = true;
@@ -115,8 +118,12 @@ impl<A> MultiplexerState<A> {
             self.close();
         }
 
-        let is_own =
-            |t: &PendingRequest<A>| t.waiter.as_ref().is_some_and(|s| Arc::ptr_eq(s, waiter));
+        let is_own = |request: &PendingRequest<A>| {
+            request
+                .waiter
+                .as_ref()
+                .is_some_and(|s| Arc::ptr_eq(s, waiter))
+        };
         let Some(at) = self.pending.iter().position(is_own) else {
             return Outcome::Unknown;
         };

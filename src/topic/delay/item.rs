@@ -33,7 +33,12 @@ pub(crate) fn parse(mut bytes: &[u8]) -> Option<(u32, Vec<OwnedField>)> {
         let len = decode::read_str_len(&mut bytes).ok()? as usize;
         bytes.split_off(..len).map(<[u8]>::to_vec)
     };
-    let (target, _, _) = (read_string()?, read_string()?, read_string()?);
+
+    let target = read_string()?;
+    // Skip the two reserved strings.
+    read_string()?;
+    read_string()?;
+
     let target = u32::try_from(decimal::parse(&target)?)
         .ok()?
         .checked_sub(1)?;
@@ -48,7 +53,6 @@ mod tests {
 
     fn item(target: u32, fields: &[(&[u8], &[u8])]) -> Vec<u8> {
         let mut out = Vec::new();
-
         write_header(&mut out, target, fields.len());
         for (name, value) in fields {
             write_string(&mut out, name);

@@ -115,7 +115,10 @@ impl QueueState {
         by: Deadline,
     ) -> Result<()> {
         let mut is_full = Vec::new();
-        for partition in targets.filter(|_| topic.limits.current().rejects()) {
+        for partition in targets {
+            if !topic.limits.current().rejects() {
+                continue;
+            }
             is_full.push(match check_room(c, topic, partition, by) {
                 // Moving a message needs no memory.
                 Ok(full) => full.is_some_and(|backlog| backlog.is_at_limit()),
@@ -188,6 +191,7 @@ impl Service for DelayScheduler {
         if self.topics.is_empty() {
             round.disconnect();
         }
+
         if is_woken || clock::now() >= self.next_poll {
             self.next_poll = clock::now() + jittered(POLL_INTERVAL);
             self.poll(round, is_woken);
@@ -323,7 +327,8 @@ fn check_for_items(
             let e = e
                 .with_operation("poll delayed messages")
                 .with_key(&queue.keys.queue);
-            if !queue.suspend_if_denied(&e) {
+            let is_denied = queue.suspend_if_denied(&e);
+            if !is_denied {
                 errors.check::<()>(Err(e))?;
             } else if has_scheduled_messages(counts, topic) {
                 record_error(counts, topic, &e);
@@ -374,7 +379,8 @@ fn acquire_locks(
     let replies = run_each(c, requests, timeout)?;
     for ((topic, queue), reply) in due_soon.into_iter().zip(replies) {
         match queue.lock.on_reply(reply) {
-            Ok(is_held) => queue.next = queue.next.filter(|_| is_held),
+            Ok(true) => {}
+            Ok(false) => queue.next = None,
             Err(e) => on_error(topic, queue, e),
         }
     }
@@ -409,10 +415,11 @@ fn refresh_partitions(
 /// Publishes one batch from each due queue of a topic.
 fn publish_due_items(
     c: &mut Connection,
-    ServedTopic { topic, state }: &mut ScheduledTopic<'_>,
+    scheduled: &mut ScheduledTopic<'_>,
     counts: &PublishCountsByTopic,
     timeout: Duration,
 ) -> Result<()> {
+    let ServedTopic { topic, state } = scheduled;
     let streams = &state.streams;
     for (i, queue) in state.queues.iter_mut().enumerate() {
         if !queue.is_due() {
@@ -447,7 +454,9 @@ fn publish_due_items(
                     messages: result.published,
                     bytes: result.bytes,
                 };
-                targets.clone().for_each(|p| topic.credit(p).debit(size));
+                for partition in targets.clone() {
+                    topic.credit(partition).debit(size);
+                }
             }
 
             if result.next == Some(Duration::ZERO) && result.last_skipped != queue.skip.last {

@@ -123,14 +123,14 @@ impl Fixture {
 
 #[test]
 fn due_items_are_published_by_time_then_id() {
-    let mut w = fixture();
+    let mut fixture = fixture();
     assert_eq!(
-        w.run(2, None).unwrap().next,
+        fixture.run(2, None).unwrap().next,
         None,
         "the queue should be empty"
     );
 
-    let now = w.now_ms();
+    let now = fixture.now_ms();
     for (id, ms, target, body) in [
         ("2", -5, 1, "third"),
         ("1", -5, 1, "second"),
@@ -138,32 +138,35 @@ fn due_items_are_published_by_time_then_id() {
         ("3", -1, 0, "alone"),
         ("4", 60_000, 1, "later"),
     ] {
-        w.add_at(id, now + ms, &item(target, body.as_bytes()));
+        fixture.add_at(id, now + ms, &item(target, body.as_bytes()));
     }
 
-    let moved = w.run(2, None).unwrap();
+    let moved = fixture.run(2, None).unwrap();
     assert_eq!((moved.published, moved.postponed.len()), (4, 0));
     let next = moved.next.unwrap();
     assert!(
         next > Duration::from_secs(30) && next <= Duration::from_mins(1),
         "{next:?}"
     );
-    assert_eq!(w.texts(1), ["first", "second", "third"]);
-    assert_eq!(w.texts(0), ["alone"]);
-    let again = w.run(2, None).unwrap();
+    assert_eq!(fixture.texts(1), ["first", "second", "third"]);
+    assert_eq!(fixture.texts(0), ["alone"]);
+    let again = fixture.run(2, None).unwrap();
     assert_eq!(again.published, 0, "a retry must not publish duplicates");
-    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (1, 1));
+    assert_eq!(
+        (fixture.count("ZCARD", QUEUE), fixture.count("HLEN", ITEMS)),
+        (1, 1)
+    );
 }
 
 #[test]
 fn script_call_is_limited_by_count_and_bytes() {
-    let mut w = fixture();
-    let now = w.now_ms();
+    let mut fixture = fixture();
+    let now = fixture.now_ms();
     for n in 0..250 {
-        w.add_at(&format!("{n:03}"), now, &item(0, n.to_string().as_bytes()));
+        fixture.add_at(&format!("{n:03}"), now, &item(0, n.to_string().as_bytes()));
     }
 
-    let moved: Vec<_> = (0..3).map(|_| w.run(1, None).unwrap()).collect();
+    let moved: Vec<_> = (0..3).map(|_| fixture.run(1, None).unwrap()).collect();
     let counts: Vec<_> = moved.iter().map(|m| m.published).collect();
     assert_eq!(counts, [100, 100, 50]);
     assert_eq!(
@@ -173,39 +176,41 @@ fn script_call_is_limited_by_count_and_bytes() {
     );
     assert_eq!(moved[2].next, None);
     let all: Vec<_> = (0..250).map(|n| n.to_string()).collect();
-    assert_eq!(w.texts(0), all);
-    assert_eq!(w.command(&["EXISTS", QUEUE, ITEMS]).int(), Some(0));
+    assert_eq!(fixture.texts(0), all);
+    assert_eq!(fixture.command(&["EXISTS", QUEUE, ITEMS]).int(), Some(0));
 
     for n in 0..5 {
-        w.add(&n.to_string(), -1000, &item(0, &vec![b'x'; 600_000]));
+        fixture.add(&n.to_string(), -1000, &item(0, &vec![b'x'; 600_000]));
     }
 
-    let counts: Vec<_> = (0..3).map(|_| w.run(1, None).unwrap().published).collect();
+    let counts: Vec<_> = (0..3)
+        .map(|_| fixture.run(1, None).unwrap().published)
+        .collect();
     assert_eq!(counts, [2, 2, 1]);
 }
 
 #[test]
 fn binary_and_large_items_are_preserved() {
-    let mut w = fixture();
+    let mut fixture = fixture();
     let all: Vec<u8> = (0..=255).collect();
     let large = all.repeat(20_000_000 / all.len());
-    w.add("1", -3, &item(0, &all));
-    w.add("2", -2, &item(0, &large));
-    w.add("3", -1, &item(0, b""));
-    let mut many = Vec::new();
+    fixture.add("1", -3, &item(0, &all));
+    fixture.add("2", -2, &item(0, &large));
+    fixture.add("3", -1, &item(0, b""));
 
+    let mut many = Vec::new();
     item::write_header(&mut many, 0, 3000);
     for n in 0..3000 {
         item::write_string(&mut many, format!("field-{n}").as_bytes());
         item::write_string(&mut many, if n % 2 == 0 { b"" } else { &all });
     }
 
-    w.add("4", -1, &many);
-    while w.run(1, None).unwrap().next.is_some() {}
-    let bodies = w.bodies(0);
+    fixture.add("4", -1, &many);
+    while fixture.run(1, None).unwrap().next.is_some() {}
+    let bodies = fixture.bodies(0);
     assert_eq!(bodies.len(), 4);
     assert!(bodies[0] == all && bodies[1] == large && bodies[2].is_empty());
-    let last = w.command(&["XREVRANGE", "re:s:{t}:0", "+", "-", "COUNT", "1"]);
+    let last = fixture.command(&["XREVRANGE", "re:s:{t}:0", "+", "-", "COUNT", "1"]);
     let fields = last.items()[0].items()[1].items();
     assert_eq!(fields.len(), 6000);
 
@@ -218,21 +223,24 @@ fn binary_and_large_items_are_preserved() {
 
 #[test]
 fn a_move_ignores_the_limit_stored_in_an_item() {
-    let mut w = fixture();
+    let mut fixture = fixture();
     for n in 0..10 {
-        w.add(&format!("0{n}"), -5, b"\x95\xa11\xa13\xa1=\xa1b\xa1x");
-        w.add(&format!("1{n}"), -5, b"\x95\xa12\xa13\xa1~\xa1b\xa1x");
-        w.add(&format!("2{n}"), -5, &item(2, b"x"));
+        fixture.add(&format!("0{n}"), -5, b"\x95\xa11\xa13\xa1=\xa1b\xa1x");
+        fixture.add(&format!("1{n}"), -5, b"\x95\xa12\xa13\xa1~\xa1b\xa1x");
+        fixture.add(&format!("2{n}"), -5, &item(2, b"x"));
     }
-    w.run(3, None).unwrap();
-    let lengths: Vec<_> = streams(3).iter().map(|key| w.count("XLEN", key)).collect();
+    fixture.run(3, None).unwrap();
+    let lengths: Vec<_> = streams(3)
+        .iter()
+        .map(|key| fixture.count("XLEN", key))
+        .collect();
     assert_eq!(lengths, [10, 10, 10]);
 }
 
 #[test]
 fn corrupt_item_does_not_block_others() {
-    let mut w = fixture();
-    w.command(&["SET", "re:s:{t}:1", "no stream"]);
+    let mut fixture = fixture();
+    fixture.command(&["SET", "re:s:{t}:1", "no stream"]);
     let good = item(0, b"good");
     let mut cut = good.clone();
     cut.pop();
@@ -251,23 +259,23 @@ fn corrupt_item_does_not_block_others() {
         ("no number", b"\x95\xa1x\xa0\xa1~\xa1b\xa0"),
     ];
     for (i, (_, bytes)) in bad.iter().enumerate() {
-        w.add(&format!("0{i}"), -10, bytes);
+        fixture.add(&format!("0{i}"), -10, bytes);
     }
 
-    w.add("10", -9, &item(1, b"wrong type"));
-    w.add("11", -9, &item(7, b"unknown"));
-    w.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
-    w.add("13", -9, &item(1, b"wrong type"));
-    w.command(&["ZADD", QUEUE, "5", "20"]); // without an item
-    w.add("30", -1, &good);
+    fixture.add("10", -9, &item(1, b"wrong type"));
+    fixture.add("11", -9, &item(7, b"unknown"));
+    fixture.add("12", -9, b"\x95\xa21x\xa0\xa1~\xa1b\xa0");
+    fixture.add("13", -9, &item(1, b"wrong type"));
+    fixture.command(&["ZADD", QUEUE, "5", "20"]); // without an item
+    fixture.add("30", -1, &good);
 
-    let moved = w.run(2, None).unwrap();
+    let moved = fixture.run(2, None).unwrap();
     assert_eq!(
         (moved.published, moved.postponed.len()),
         (1, 14),
         "{moved:?}"
     );
-    assert_eq!(w.texts(0), ["good"]);
+    assert_eq!(fixture.texts(0), ["good"]);
 
     let reason = |id: &str| {
         let found = moved.postponed.iter().find(|(i, _)| i == id);
@@ -299,14 +307,17 @@ fn corrupt_item_does_not_block_others() {
     assert!(!reason("13").is_empty());
 
     // Failed items are postponed by a minute, or by a second for an unknown partition.
-    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (13, 13));
-    let now = w.now_ms();
+    assert_eq!(
+        (fixture.count("ZCARD", QUEUE), fixture.count("HLEN", ITEMS)),
+        (13, 13)
+    );
+    let now = fixture.now_ms();
     for (id, least, max) in [
         ("00", 30_000, 60_000),
         ("10", 30_000, 60_000),
         ("11", -20_000, 1000),
     ] {
-        let due = w.command(&["ZSCORE", QUEUE, id]).int().unwrap() - now;
+        let due = fixture.command(&["ZSCORE", QUEUE, id]).int().unwrap() - now;
         assert!(due > least && due <= max, "{id}: {due}");
     }
     assert!(moved.next.unwrap() <= Duration::from_secs(1));
@@ -314,10 +325,10 @@ fn corrupt_item_does_not_block_others() {
 
 #[test]
 fn corrupt_item_is_dead_lettered_if_configured() {
-    let mut w = fixture();
-    w.add("1", -2, b"\xc1\xff");
-    w.add("2", -1, &item(0, b"good"));
-    let moved = w.run(1, Some(DEAD_LETTERS)).unwrap();
+    let mut fixture = fixture();
+    fixture.add("1", -2, b"\xc1\xff");
+    fixture.add("2", -1, &item(0, b"good"));
+    let moved = fixture.run(1, Some(DEAD_LETTERS)).unwrap();
     assert_eq!(
         (moved.published, moved.postponed.len(), moved.next),
         (1, 1, None)
@@ -325,7 +336,7 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     let kept = "the item is corrupt; dead-lettered";
     assert_eq!(moved.postponed[0].1, kept);
 
-    let letters = w.command(&["XRANGE", DEAD_LETTERS, "-", "+"]);
+    let letters = fixture.command(&["XRANGE", DEAD_LETTERS, "-", "+"]);
     let fields = letters.items()[0].items()[1].items();
     let pairs = fields.chunks(2).map(|pair| match pair {
         [Reply::Bulk(name), Reply::Bulk(value)] => (name.clone(), value.clone()),
@@ -343,10 +354,10 @@ fn corrupt_item_is_dead_lettered_if_configured() {
     );
 
     // The item stays queued if dead-lettering fails.
-    w.command(&["SET", DEAD_LETTERS, "no stream"]);
-    w.add("3", -2, b"\xc1\xff");
-    let moved = w.run(1, Some(DEAD_LETTERS)).unwrap();
-    assert_eq!((moved.published, w.count("ZCARD", QUEUE)), (0, 1));
+    fixture.command(&["SET", DEAD_LETTERS, "no stream"]);
+    fixture.add("3", -2, b"\xc1\xff");
+    let moved = fixture.run(1, Some(DEAD_LETTERS)).unwrap();
+    assert_eq!((moved.published, fixture.count("ZCARD", QUEUE)), (0, 1));
     let reason = &moved.postponed[0].1;
     assert!(
         reason.contains("cannot dead-letter it: WRONGTYPE"),
@@ -357,37 +368,43 @@ fn corrupt_item_is_dead_lettered_if_configured() {
 
 #[test]
 fn items_stay_queued_when_server_rejects_writes() {
-    let mut w = fixture();
-    w.add("1", -2, &item(0, b"one"));
-    w.add("2", -1, &item(0, b"two"));
-    w.command(&["CONFIG", "SET", "maxmemory", "1"]); // Does not prevent the final run.
-    w.command(&["REPLICAOF", "127.0.0.1", "1"]);
+    let mut fixture = fixture();
+    fixture.add("1", -2, &item(0, b"one"));
+    fixture.add("2", -1, &item(0, b"two"));
+    fixture.command(&["CONFIG", "SET", "maxmemory", "1"]); // Does not prevent the final run.
+    fixture.command(&["REPLICAOF", "127.0.0.1", "1"]);
 
-    let e = w.run(1, None).unwrap_err();
+    let e = fixture.run(1, None).unwrap_err();
     assert_eq!(
         e.server_error_kind(),
         Some(ServerErrorKind::ReadOnly),
         "{e}"
     );
 
-    w.command(&["REPLICAOF", "NO", "ONE"]);
-    let mut w = fixture_with(w.server);
-    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (2, 2));
-    assert_eq!(w.run(1, None).unwrap().published, 2);
+    fixture.command(&["REPLICAOF", "NO", "ONE"]);
+    let mut fixture = fixture_with(fixture.server);
+    assert_eq!(
+        (fixture.count("ZCARD", QUEUE), fixture.count("HLEN", ITEMS)),
+        (2, 2)
+    );
+    assert_eq!(fixture.run(1, None).unwrap().published, 2);
 }
 
 /// Another process may have the permission, so the item must not be postponed.
 #[test]
 fn items_stay_queued_without_xadd_permission() {
-    let w = fixture();
-    w.add("1", -2, &item(0, b"one"));
-    w.command(&["ACL", "SETUSER", "poor", "on", ">x", "~*", "+@all", "-xadd"]);
-    let path = w.server.socket_path();
+    let fixture = fixture();
+    fixture.add("1", -2, &item(0, b"one"));
+    fixture.command(&["ACL", "SETUSER", "poor", "on", ">x", "~*", "+@all", "-xadd"]);
+    let path = fixture.server.socket_path();
     let target = Target::parse(&format!("unix://poor:x@{}", path.display())).unwrap();
 
     let connection = target.connect("test", None, LONG).unwrap();
-    let mut w = Fixture { connection, ..w };
-    let refused = match w.run(1, None) {
+    let mut fixture = Fixture {
+        connection,
+        ..fixture
+    };
+    let refused = match fixture.run(1, None) {
         Ok(moved) => {
             assert_eq!((moved.published, moved.postponed.len()), (0, 0));
             moved.error.unwrap()
@@ -396,13 +413,16 @@ fn items_stay_queued_without_xadd_permission() {
     };
 
     assert!(refused.is_connection_reusable(), "{refused}");
-    assert_eq!((w.count("ZCARD", QUEUE), w.count("HLEN", ITEMS)), (1, 1));
-    let due = w.command(&["ZSCORE", QUEUE, "1"]).int().unwrap();
-    assert!(due < w.now_ms(), "the due time should be unchanged");
+    assert_eq!(
+        (fixture.count("ZCARD", QUEUE), fixture.count("HLEN", ITEMS)),
+        (1, 1)
+    );
+    let due = fixture.command(&["ZSCORE", QUEUE, "1"]).int().unwrap();
+    assert!(due < fixture.now_ms(), "the due time should be unchanged");
 }
 
 /// Runs the schedule script and returns its raw reply.
-fn schedule(w: &Fixture, mode: &str, ms: &str, token: &str) -> String {
+fn schedule(fixture: &Fixture, mode: &str, ms: &str, token: &str) -> String {
     let item = item(0, b"x");
     let args: [&[u8]; 11] = [
         b"EVAL",
@@ -417,54 +437,57 @@ fn schedule(w: &Fixture, mode: &str, ms: &str, token: &str) -> String {
         token.as_bytes(),
         b"3000",
     ];
-    w.command(&args).text()
+    fixture.command(&args).text()
 }
 
 #[test]
 fn ids_with_equal_due_time_sort_in_insertion_order() {
-    let mut w = fixture();
-    let due = (w.now_ms() + 5).to_string();
+    let mut fixture = fixture();
+    let due = (fixture.now_ms() + 5).to_string();
     let token = |n: u32| format!("{:016x}", u64::MAX - u64::from(n));
     let ids: Vec<_> = (0..500)
-        .map(|n| schedule(&w, "at", &due, &token(n)))
+        .map(|n| schedule(&fixture, "at", &due, &token(n)))
         .collect();
     let ids: Vec<_> = ids.iter().map(|a| a.split(' ').nth(1).unwrap()).collect();
     assert!(
         ids.is_sorted() && ids.iter().all(|id| id.len() == 33),
         "{ids:?}"
     );
-    let members = w.command(&["ZRANGE", QUEUE, "0", "-1"]);
+    let members = fixture.command(&["ZRANGE", QUEUE, "0", "-1"]);
     let members: Vec<_> = members.items().iter().map(Reply::text).collect();
     assert_eq!(members, ids);
 
     // The order also holds after the clock has moved backwards.
     let ahead = "9000000000000000-00000000000000ff";
-    w.command(&["ZADD", QUEUE, &due, ahead]);
-    let next = schedule(&w, "at", &due, &token(0));
+    fixture.command(&["ZADD", QUEUE, &due, ahead]);
+    let next = schedule(&fixture, "at", &due, &token(0));
     assert!(next.contains("9000000000000001-"), "{next}");
 
-    w.command(&["ZREM", QUEUE, ahead]);
-    while w.run(1, None).unwrap().next.is_some() {}
-    assert_eq!(w.count("XLEN", "re:s:{t}:0"), 501);
+    fixture.command(&["ZREM", QUEUE, ahead]);
+    while fixture.run(1, None).unwrap().next.is_some() {}
+    assert_eq!(fixture.count("XLEN", "re:s:{t}:0"), 501);
 }
 
 #[test]
 fn scheduling_earliest_imminent_item_takes_the_lease() {
-    let w = fixture();
-    let holder = || w.command(&["GET", "re:dl:{t}:mover"]).text();
+    let fixture = fixture();
+    let holder = || fixture.command(&["GET", "re:dl:{t}:mover"]).text();
     let [one, two] = [1, 2].map(|n: u64| format!("{n:016x}"));
-    assert!(!schedule(&w, "after", "60000", &one).contains('!'));
+    assert!(!schedule(&fixture, "after", "60000", &one).contains('!'));
     assert_eq!(holder(), "", "no item is due soon");
-    assert!(schedule(&w, "after", "1500", &one).ends_with('!'));
+    assert!(schedule(&fixture, "after", "1500", &one).ends_with('!'));
     assert_eq!(holder(), one);
 
-    let ttl = w.count("PTTL", "re:dl:{t}:mover");
+    let ttl = fixture.count("PTTL", "re:dl:{t}:mover");
     assert!(ttl > 0 && ttl <= 3000, "{ttl}");
-    assert!(!schedule(&w, "after", "1900", &two).contains('!'));
+    assert!(!schedule(&fixture, "after", "1900", &two).contains('!'));
     assert_eq!(holder(), one, "a later item must not take the lease");
-    assert!(schedule(&w, "after", "10", &two).ends_with('!'));
+    assert!(schedule(&fixture, "after", "10", &two).ends_with('!'));
     assert_eq!(holder(), two);
-    assert!(schedule(&w, "at", "0", &one).ends_with('!'), "in the past");
-    assert_eq!(schedule(&w, "at", "99999999999999", &one), "far");
-    assert_eq!(w.count("ZCARD", QUEUE), 5);
+    assert!(
+        schedule(&fixture, "at", "0", &one).ends_with('!'),
+        "in the past"
+    );
+    assert_eq!(schedule(&fixture, "at", "99999999999999", &one), "far");
+    assert_eq!(fixture.count("ZCARD", QUEUE), 5);
 }

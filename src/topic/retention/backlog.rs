@@ -16,7 +16,7 @@ use crate::{
     metrics::{Backlog, TrimReason},
     net::{
         Connection, Interrupt,
-        commands::{self, StreamInfo, if_available},
+        commands::{self, StreamInfo, TrimOptions, if_available},
         scripts::TRIM_PROCESSED,
     },
     topic::{PartitionCredit, RetentionLimits, Size, Topic, TopicId},
@@ -74,7 +74,8 @@ fn make_room(
     partition: u32,
     by: Deadline,
 ) -> Result<Option<Backlog>> {
-    if renew_small(c, topic, &[partition], by)?.is_empty() {
+    let remaining = renew_small(c, topic, &[partition], by)?;
+    if remaining.is_empty() {
         return Ok(None);
     }
 
@@ -98,7 +99,8 @@ fn make_room(
         limits.max_len = limits
             .max_len
             .max(usage.stored.messages.saturating_sub(limits.max_backlog));
-        if if_available(state.trim(c, topic, by.io_timeout()))? > Some(0) {
+        let deleted = if_available(state.trim(c, topic, by.io_timeout()))?;
+        if deleted.is_some_and(|count| count > 0) {
             state = Partition::renew(c, topic, partition, by)?;
         }
     }
@@ -171,10 +173,8 @@ pub(crate) fn renew_small(
         return Ok(rest);
     }
 
-    for (partition, usage) in partitions
-        .iter()
-        .zip(Usage::read(c, topic, partitions, by)?)
-    {
+    let usages = Usage::read(c, topic, partitions, by)?;
+    for (partition, usage) in partitions.iter().zip(usages) {
         match usage {
             Ok(usage) if usage.is_small(&limits) => {
                 let backlog = usage.describe(&topic.name, usage.stored, &[], &limits);
@@ -251,7 +251,9 @@ impl Partition {
             backlog = usage.describe(&topic.name, unprocessed, &readers, &limits);
         }
 
-        if let Some(e) = error.filter(|_| backlog.is_full()) {
+        if let Some(e) = error
+            && backlog.is_full()
+        {
             return Err(e);
         }
 
@@ -271,34 +273,46 @@ impl Partition {
 
     /// Deletes the processed messages that exceed `max_len` or the server's memory, and returns their number.
     pub(super) fn trim(&self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<u64> {
-        let (
-            Self {
-                usage, limits, low, ..
-            },
-            key,
-        ) = (self, topic.stream(self.usage.partition));
+        let Self {
+            usage, limits, low, ..
+        } = self;
+        let key = topic.stream(usage.partition);
         if *low == StreamId::MIN {
             return Ok(0);
         }
 
-        let stream = (key.as_bytes(), topic.is_packed());
+        let stream = key.as_bytes();
+        let is_packed = topic.is_packed();
         let stored = usage.stored;
         let mut deleted = 0;
         if limits.trim != Trim::None && stored.messages > limits.max_len {
             let exact = limits.trim == Trim::Exact;
-            deleted = trim_processed(c, stream, (*low, limits.max_len), exact, timeout)?;
+            deleted = trim_processed(
+                c,
+                stream,
+                is_packed,
+                *low,
+                limits.max_len,
+                TrimOptions { exact, timeout },
+            )?;
         }
 
         // A RedisEvents consumer that is not registered yet relies on `max_len`.
         let has_scanned = topic
             .scan_expiry()
             .is_some_and(|expiry| expiry > clock::now());
-        if let Some(memory) = usage.scarce_memory().filter(|_| has_scanned) {
+        if let Some(memory) = usage.scarce_memory()
+            && has_scanned
+        {
             let kept_bytes = stored
                 .bytes
                 .saturating_sub(memory.excess())
                 .max(memory.kept());
-            let mut trim = |keep| trim_processed(c, stream, (low.next(), keep), false, timeout);
+            let options = TrimOptions {
+                exact: false,
+                timeout,
+            };
+            let mut trim = |keep| trim_processed(c, stream, is_packed, low.next(), keep, options);
             let mut freed = trim(kept_bytes / stored.mean())?;
             if deleted + freed == 0 && self.backlog.exceeds_reserve && memory.is_full() {
                 freed = trim(0)?; // The kept messages are larger than the average, and would block the partition.
@@ -321,19 +335,23 @@ impl Partition {
     }
 }
 
-/// Deletes the messages before `low`, but keeps at least `keep`. Returns their number. `timeout` is for each round trip.
+/// Deletes the messages before `low`, but keeps at least `keep`. Returns their number. The timeout is for each round trip.
 pub(crate) fn trim_processed(
     c: &mut Connection,
-    (stream, is_packed): (&[u8], bool),
-    (low, keep): (StreamId, u64),
-    mut exact: bool,
-    timeout: Duration,
+    stream: &[u8],
+    is_packed: bool,
+    low: StreamId,
+    keep: u64,
+    options: TrimOptions,
 ) -> Result<u64> {
+    let TrimOptions { mut exact, timeout } = options;
     if low == StreamId::MIN {
         return Ok(0);
-    } else if is_packed {
-        return commands::trim_packed(c, stream, (low, keep), timeout, &mut |_| true);
-    } else if exact {
+    }
+    if is_packed {
+        return commands::trim_packed(c, stream, low, keep, timeout, &mut |_| true);
+    }
+    if exact {
         // Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
         let info = StreamInfo::without_bodies(c, stream, timeout)?;
         exact = info.deleted < info.first;

@@ -52,15 +52,13 @@ impl Discovery {
 
     /// Returns when the next step or scan may start.
     pub(super) fn next_step(&self, is_urgent: bool) -> Option<Instant> {
+        if let Some(running) = &self.running {
+            return Some(running.cursor.next);
+        }
+
+        let complete = self.complete.as_ref()?;
         let factor = if is_urgent { 1 } else { COOLDOWN_FACTOR };
-        let next_scan = self
-            .complete
-            .as_ref()
-            .map(|scan| scan.cursor.next + scan.interval(factor));
-        self.running
-            .as_ref()
-            .map(|scan| scan.cursor.next)
-            .or(next_scan)
+        Some(complete.cursor.next + complete.interval(factor))
     }
 
     /// Starts or continues a scan, if that is due. A scan that the ACL denies counts as complete.
@@ -82,7 +80,8 @@ impl Discovery {
         });
         match scan.cursor.step(c, keys, timeout) {
             Err(e) if e.is_permanent_rejection() => {
-                if !std::mem::replace(&mut self.was_denied, true) {
+                if !self.was_denied {
+                    self.was_denied = true;
                     log::warn!(
                         "cannot scan for RedisEvents consumers, so trimming does not wait for them: {e} \
                          (event=consumer_scan_failed); if any read these topics, grant +scan"

@@ -48,9 +48,10 @@ impl Baseline {
         } else {
             None
         };
-        let server_ms = policy
-            .map(|_| commands::time().run(c, timeout))
-            .transpose()?;
+        let server_ms = match policy {
+            Some(_) => Some(commands::time().run(c, timeout)?),
+            None => None,
+        };
         let cutoff = policy.zip(server_ms).map(|(policy, ms)| policy.cutoff(ms));
         let deletes_acked = deletes_acknowledged(topic);
 
@@ -61,11 +62,11 @@ impl Baseline {
             reachable.iter().map(|p| commands::xlen(topic.stream(*p))),
             timeout,
         )?;
-        for (partition, _) in reachable
-            .into_iter()
-            .zip(lengths)
-            .filter(|(_, n)| !matches!(n, Ok(0)))
-        {
+        for (partition, length) in reachable.into_iter().zip(lengths) {
+            if matches!(length, Ok(0)) {
+                continue;
+            }
+
             let key = topic.stream(partition);
             let info = StreamInfo::without_bodies(c, key.as_bytes(), timeout);
             let info = errors
@@ -82,7 +83,10 @@ impl Baseline {
             .iter()
             .any(|c| c.ack_delete == AckDelete::Immediate);
 
-        Ok((is_immediate || !partitions.is_empty()).then(|| Self {
+        if !is_immediate && partitions.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
             taken: clock::now(),
             server_ms,
             partitions,
@@ -99,8 +103,11 @@ impl Baseline {
         timeout: Duration,
     ) -> Result<()> {
         // The limits may have been raised since the baseline was taken.
-        let policy = self.server_ms.map(|_| load_policy(c, topic, timeout));
-        let policy = policy.transpose()?.flatten().zip(self.server_ms);
+        let policy = match self.server_ms {
+            Some(server_ms) => load_policy(c, topic, timeout)?.map(|policy| (policy, server_ms)),
+            None => None,
+        };
+
         for &(partition, last) in &self.partitions {
             let key = topic.stream(partition);
             let counts = topic.trims(partition);
@@ -128,8 +135,11 @@ impl Baseline {
                     should_continue: &mut |_| true,
                 };
                 let report = sweep(&mut job, &policy, policy.cutoff(server_ms).min(last.next()))?;
-                if report_log.log(&topic.name, &report) {
-                    report.held_by.iter().for_each(|c| counts.record_release(c));
+                let is_newly_released = report_log.log(&topic.name, &report);
+                if is_newly_released {
+                    for consumer in &report.held_by {
+                        counts.record_release(consumer);
+                    }
                 }
                 Ok(())
             };
@@ -186,7 +196,8 @@ pub(crate) fn start_deleting_on_ack(
     timeout: Duration,
 ) -> Result<()> {
     let mut errors = RoundErrors::default();
-    if errors.check(scan_now(c, topic, Duration::ZERO))? == Some(true) {
+    let is_complete = errors.check(scan_now(c, topic, Duration::ZERO))?;
+    if is_complete == Some(true) {
         let other = errors.check(find_other_consumer(c, topic, cleanup, timeout))?;
         cleanup.set_deletes_on_ack(other == Some(None));
     }
@@ -242,15 +253,12 @@ fn find_other_consumer(
 pub(super) fn expire_dead_letters(
     c: &mut Connection,
     topic: &Topic,
-    Cleanup {
-        consumer,
-        dead_letters_max_age,
-        ..
-    }: &Cleanup,
+    cleanup: &Cleanup,
     stats: &DeadLetterStats,
     timeout: Duration,
 ) -> Result<()> {
-    let Some(age) = *dead_letters_max_age else {
+    let consumer = &cleanup.consumer;
+    let Some(age) = cleanup.dead_letters_max_age else {
         return Ok(());
     };
 

@@ -146,11 +146,8 @@ impl Janitor {
     }
 
     pub(crate) fn run_round(&mut self, round: &mut Round, mut check: Check) {
-        if self
-            .next_memory_check
-            .take_if(|at| *at <= clock::now())
-            .is_some()
-        {
+        if is_due(self.next_memory_check) {
+            self.next_memory_check = None;
             check = Check::All;
         }
 
@@ -158,7 +155,8 @@ impl Janitor {
         let mut topics = self.topics.select(|_| true);
         let timeout = round.timeout();
         topics.retain_mut(|t| {
-            t.state.select_partitions(&t.topic, check) || is_due(t.state.next_step(&t.topic))
+            let has_work = t.state.select_partitions(&t.topic, check);
+            has_work || is_due(t.state.next_step(&t.topic))
         });
 
         let mut is_any_low = false;
@@ -182,13 +180,16 @@ impl Janitor {
             Ok(())
         });
         for ServedTopic { topic, state } in failed {
-            (state.last, state.baseline, state.scan_due) = Default::default();
-            state.settled.clear();
+            state.restart();
             stop_deleting_on_ack(topic);
         }
 
         if is_any_low {
-            let delay = SHORT_INTERVAL * u32::from(check == Check::All);
+            let delay = if check == Check::All {
+                SHORT_INTERVAL
+            } else {
+                Duration::ZERO
+            };
             self.next_memory_check.get_or_insert(clock::after(delay));
         }
 
@@ -221,6 +222,14 @@ fn stop_deleting_on_ack(topic: &Topic) {
 }
 
 impl TopicState {
+    /// Discards the work in progress and restarts the timers, after the topic's server has failed.
+    fn restart(&mut self) {
+        self.last = LastRuns::default();
+        self.baseline = None;
+        self.scan_due = None;
+        self.settled.clear();
+    }
+
     fn next_step(&self, topic: &Topic) -> Option<Instant> {
         let last = &self.last;
         let baselines = [last.age_due(topic), last.acknowledged_due(topic)];
@@ -243,15 +252,17 @@ impl TopicState {
     fn select_partitions(&mut self, topic: &Topic, check: Check) -> bool {
         let limits = Some(topic.limits.current());
         let limits = limits.filter(|l| l.rejects() && !topic.settings.has_existing_streams());
-        if mem::replace(&mut self.limits, limits) != limits {
+        if self.limits != limits {
             self.settled.clear();
         }
+        self.limits = limits;
 
         self.due = topic.take_renewal_requests();
         if limits.is_none() {
             self.due.clear();
             return false;
-        } else if check == Check::Requested {
+        }
+        if check == Check::Requested {
             return !self.due.is_empty();
         }
 
@@ -303,7 +314,8 @@ impl TopicState {
         is_low_on_memory: bool,
         timeout: Duration,
     ) -> Result<()> {
-        let (Some(limits), partitions) = (self.limits, mem::take(&mut self.due)) else {
+        let partitions = mem::take(&mut self.due);
+        let Some(limits) = self.limits else {
             return Ok(());
         };
 
@@ -321,7 +333,8 @@ impl TopicState {
                 debited,
                 is_low_on_memory,
             };
-            if self.settled.insert(partition, state) == Some(state) {
+            let previous = self.settled.insert(partition, state);
+            if previous == Some(state) {
                 continue;
             }
 
@@ -333,7 +346,10 @@ impl TopicState {
         }
 
         let rest = renew_small(c, topic, &short, timeout.into());
-        self.due.extend(rest.inspect_err(|_| self.settled.clear())?);
+        if rest.is_err() {
+            self.settled.clear();
+        }
+        self.due.extend(rest?);
         Ok(())
     }
 
@@ -363,7 +379,9 @@ impl TopicState {
                 Ok(settled.filter(|_| is_registered && state.is_settled() && deleted == 0))
             };
             let settled = self.errors.check(serve())?.flatten();
-            self.settled.extend(settled.map(|state| (partition, state)));
+            if let Some(settled) = settled {
+                self.settled.insert(partition, settled);
+            }
         }
 
         if !is_registered {
@@ -373,14 +391,18 @@ impl TopicState {
 
         if let Some(baseline) = self.baseline.take_if(|b| Some(b.taken) <= self.scanned) {
             let updated = update_deleting_on_ack(c, topic, &mut self.deferred_log, timeout);
-            self.errors
-                .check(updated.inspect_err(|_| stop_deleting_on_ack(topic)))?;
+            if updated.is_err() {
+                stop_deleting_on_ack(topic);
+            }
+            self.errors.check(updated)?;
+
             let trimmed = baseline.trim(c, topic, &mut self.report_log, &mut self.errors, timeout);
             self.errors.check(trimmed)?;
         }
 
         let waits = self.baseline.is_some() || discovery.is_running();
         self.scan_due = discovery.next_step(self.is_urgent(topic)).filter(|_| waits);
+
         if is_due(self.last.dead_letters_due(topic)) {
             self.last.dead_letters = clock::now();
             for cleanup in topic.cleanups() {
@@ -398,9 +420,9 @@ impl TopicState {
     }
 
     fn log(&mut self, topic: &Topic) {
-        if let Some(e) = mem::take(&mut self.errors)
-            .into_error()
-            .filter(|e| !e.is_retryable())
+        let errors = mem::take(&mut self.errors);
+        if let Some(e) = errors.into_error()
+            && !e.is_retryable()
         {
             let rules = AclRules::of(AclRole::Trimming).any_topic(topic.keys.prefix());
             log::warn_throttled!(

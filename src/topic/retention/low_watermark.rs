@@ -33,20 +33,30 @@ pub(crate) struct PartitionReader {
     pub(crate) progress: ReaderProgress,
 }
 
+/// A consumer whose stored position must be read.
+struct PositionLookup<'a> {
+    name: &'a str,
+    /// Whether it has registered itself. Otherwise a scan has found it.
+    has_registered: bool,
+    /// Whether a scan has found it so recently that it may still store its first position.
+    is_new: bool,
+}
+
 /// Returns the readers of a partition: the groups on its stream or on partition 0, the topic's
 /// registered consumers, and the consumers of other topics that list the stream. A caller that has
 /// scanned without registering the result passes it as `unregistered`.
 pub(crate) fn readers(
     connection: &mut Connection,
     keys: &Keys,
-    PartitionStream {
-        topic,
-        partition,
-        key: stream,
-    }: PartitionStream<'_>,
+    location: PartitionStream<'_>,
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
+    let PartitionStream {
+        topic,
+        partition,
+        key: stream,
+    } = location;
     commands::require_stable_slot(connection, &keys.topic_meta(topic), timeout)?;
     let Registry { modes, mut found } = Registry::read(connection, keys, topic, timeout)?;
     let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
@@ -60,7 +70,11 @@ pub(crate) fn readers(
     for (name, mode) in &modes {
         match mode {
             CommitMode::Untracked => add(name, ReaderProgress::Untracked),
-            CommitMode::Positions => positions.push((name, true, false)),
+            CommitMode::Positions => positions.push(PositionLookup {
+                name,
+                has_registered: true,
+                is_new: false,
+            }),
             CommitMode::Group | CommitMode::DeletingGroup => {
                 if !groups.iter().any(|g| g.name == name.as_bytes()) {
                     add(name, ReaderProgress::Missing);
@@ -72,11 +86,18 @@ pub(crate) fn readers(
     for name in unregistered.iter().filter(|n| !modes.contains_key(*n)) {
         found.entry(name.clone()).or_insert(true);
     }
+    for (name, &is_new) in &found {
+        positions.push(PositionLookup {
+            name,
+            has_registered: false,
+            is_new,
+        });
+    }
 
-    positions.extend(found.iter().map(|(name, is_new)| (name, false, *is_new)));
+    // Read all positions in one round trip.
     let requests: Vec<_> = positions
         .iter()
-        .flat_map(|(name, _, is_new)| {
+        .flat_map(|PositionLookup { name, is_new, .. }| {
             let key = keys.positions(topic, name);
             let meta = keys.positions_meta(topic, name);
             // A consumer holds leases before it stores its first position.
@@ -90,11 +111,17 @@ pub(crate) fn readers(
         })
         .collect();
     let mut replies = connection.pipeline(&requests, timeout)?.into_iter();
-    for (name, has_registered, _) in positions {
+    for PositionLookup {
+        name,
+        has_registered,
+        ..
+    } in positions
+    {
         let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
         let exists = reply()?;
         let position = reply()?;
-        match parse_progress(&position, reply().ok().as_ref()) {
+        let ordinal = reply().ok();
+        match parse_progress(&position, ordinal.as_ref()) {
             Some(progress) => add(name, progress),
             None if has_registered || matches!(exists, Value::Int(1..)) => {
                 add(name, ReaderProgress::Missing);
@@ -116,6 +143,7 @@ pub(crate) fn readers(
             .and_then(|e| e.keys.into_iter().next())
             .unwrap_or(first);
 
+        // Other topics can list the same stream.
         for user in stream_users(connection, stream, timeout)? {
             let progress = match user.mode {
                 _ if user.is_of_topic(keys, topic) => continue,

@@ -107,15 +107,15 @@ pub(crate) fn sweep(
     };
     let readers = readers(c, job.keys, location, job.unregistered, timeout)?;
     let length = commands::length(stream, info.is_packed);
-    let mut trimmed = 0;
 
+    let mut trimmed = 0;
     let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
         let n = if info.is_packed {
-            let bounds = match strategy {
+            let (before, keep) = match strategy {
                 TrimStrategy::MinId(id) => (id, 0),
                 TrimStrategy::MaxLen(n) => (StreamId::MAX, n),
             };
-            commands::trim_packed(c, stream, bounds, timeout, job.should_continue)?
+            commands::trim_packed(c, stream, before, keep, timeout, job.should_continue)?
         } else {
             let options = TrimOptions { exact, timeout };
             trim(c, stream, strategy, options, job.should_continue)?
@@ -162,8 +162,10 @@ pub(crate) fn sweep(
         }
     }
 
-    let holders = lowest.filter(|_| decision != TrimDecision::TrimExpired);
-    let holders = holders.map_or(Vec::new(), |(_, names)| names);
+    let holders = match lowest {
+        Some((_, names)) if decision != TrimDecision::TrimExpired => names,
+        _ => Vec::new(),
+    };
     Ok(RetentionReport {
         partition: job.partition,
         length: length.run(c, timeout)?,

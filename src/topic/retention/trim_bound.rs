@@ -141,6 +141,7 @@ mod tests {
             let stream: Vec<u64> = gaps.iter().map(|gap| { at += gap; at }).collect();
             let low = readers.iter().min().copied();
             let finished = |e: &&u64| low.is_none_or(|low| **e <= low);
+
             // Remove the expired entries that all readers have processed.
             let rest: Vec<u64> =
                 stream.iter().filter(|e| !(finished(e) && **e < cutoff)).copied().collect();
@@ -148,6 +149,7 @@ mod tests {
             let is_held = rest.iter().any(|e| *e < cutoff && !finished(&e));
             let limits = TrimLimits { max_len, threshold: Some(threshold) };
             let decision = if is_held { limits.decide(length) } else { TrimDecision::TrimExpired };
+
             let young = rest.iter().filter(|e| **e >= cutoff).count() as u64;
             let left: Vec<u64> = match decision {
                 TrimDecision::KeepUnread => rest.clone(),
@@ -157,6 +159,7 @@ mod tests {
                     rest[rest.len() - max as usize..].to_vec()
                 }
             };
+
             let unread_gone = stream.iter().filter(|e| !finished(e) && !left.contains(e)).count();
             match decision {
                 TrimDecision::TrimExpired => {

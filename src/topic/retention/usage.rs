@@ -56,18 +56,19 @@ impl Usage {
             .zip(&lengths)
             .filter(|(_, n)| matches!(n, Ok(1..)));
         let requests = used.map(|(p, _)| commands::measure_stream(topic.stream(*p)));
-
         let mut sizes = run_each(c, requests, by)?.into_iter();
+
         let mut servers = Vec::<(Arc<Target>, _)>::new();
         let mut all = Vec::new();
         for ((&partition, debited), length) in partitions.iter().zip(debits).zip(lengths) {
             let measured = length.and_then(|messages| {
-                let size = (messages > 0).then(|| sizes.next()).flatten();
+                let size = if messages > 0 { sizes.next() } else { None };
                 let key = topic.stream(partition).into_bytes();
                 let (bytes, newest) = match if_available(size.transpose())? {
-                    Some(size) => {
-                        size.map_or((0, Some(StreamId::MIN)), |(bytes, id)| (bytes, Some(id)))
-                    }
+                    Some(Some((bytes, id))) => (bytes, Some(id)),
+                    // The partition is empty.
+                    Some(None) => (0, Some(StreamId::MIN)),
+                    // The script is unavailable.
                     None => (commands::sampled_memory_usage(&key).run(c, by)?, None),
                 };
 
@@ -125,7 +126,8 @@ impl Usage {
         let low = slowest(readers).map_or(StreamId::MIN, |(low, _)| low);
         if self.is_processed(low) {
             return Ok(Size::default());
-        } else if low == StreamId::MIN {
+        }
+        if low == StreamId::MIN {
             return Ok(self.stored);
         }
 
@@ -188,16 +190,17 @@ impl Usage {
 /// Measures the backlog that `readers` have in one of a topic's `partitions`.
 pub(crate) fn measure(
     c: &mut Connection,
-    PartitionStream {
-        topic,
-        partition,
-        key,
-    }: PartitionStream<'_>,
+    location: PartitionStream<'_>,
     readers: &[PartitionReader],
     limits: &RetentionLimits,
     partitions: u64,
     by: Deadline,
 ) -> Result<Backlog> {
+    let PartitionStream {
+        topic,
+        partition,
+        key,
+    } = location;
     let messages = StreamInfo::without_bodies(c, key, by.remaining())?.length();
     let (bytes, newest) = commands::measure_stream(key).run(c, by)?;
     let usage = Usage {

@@ -205,7 +205,8 @@ impl ReplyReader {
     fn make_room(&mut self) {
         if self.at > 0 {
             self.buffer.copy_within(self.at..self.filled, 0);
-            (self.at, self.filled) = (0, self.filled - self.at);
+            self.filled -= self.at;
+            self.at = 0;
         }
         if self.is_empty() && self.buffer.len() > MAX_RETAINED_BYTES {
             self.buffer = Vec::new();
@@ -240,7 +241,7 @@ impl ReplyReader {
         debug_assert_eq!(self.partial.len, 0);
         let n = self.unread().len().min(buf.len());
         buf[..n].copy_from_slice(&self.unread()[..n]);
-        self.at = self.at + n;
+        self.at += n;
         self.current = None;
         n
     }

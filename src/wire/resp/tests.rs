@@ -62,7 +62,8 @@ fn fast_paths_match_general_parser() {
 
 #[test]
 fn joined_argument_equals_concatenation() {
-    let [mut joined, mut single] = [Vec::new(), Vec::new()];
+    let mut joined = Vec::new();
+    let mut single = Vec::new();
     for (first, then) in [("re:once:{t}:", "id"), ("", "x"), ("x", ""), ("", "")] {
         arg_joined(&mut joined, first.as_bytes(), then.as_bytes());
         arg(&mut single, format!("{first}{then}").as_bytes());

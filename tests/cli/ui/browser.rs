@@ -35,6 +35,7 @@ impl Browser {
             eprintln!("skipped: chromium is not installed");
             return None;
         }
+
         let profile = tempfile::tempdir().unwrap();
 
         // Chromium reads commands from descriptor 3 and replies on 4. Its sandbox cannot run as root.
@@ -50,11 +51,17 @@ impl Browser {
             .spawn()
             .unwrap();
         let (sender, messages) = unbounded();
-        let mut replies = BufReader::new(child.stdout.take().unwrap())
+        let replies = BufReader::new(child.stdout.take().unwrap())
             .split(0)
             .map_while(Result::ok);
-        let forward =
-            move || replies.all(|m| sender.send(serde_json::from_slice(&m).unwrap()).is_ok());
+        let forward = move || {
+            for reply in replies {
+                let sent = sender.send(serde_json::from_slice(&reply).unwrap());
+                if sent.is_err() {
+                    break;
+                }
+            }
+        };
         thread::Builder::new().spawn(forward).unwrap();
 
         let mut browser = Self {

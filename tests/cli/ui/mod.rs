@@ -1,4 +1,4 @@
-//! The web dashboard. `incidents` checks the problems that it shows.
+//! The web dashboard. `incidents` checks the problems that it shows, and `browser` controls Chromium.
 
 mod browser;
 
@@ -326,9 +326,11 @@ fn search(ui: &Dashboard, list: &str, find: &str) -> Vec<Vec<String>> {
     while let Some(query) = next {
         let page = ui.wait_for(&query, " found ");
         next = links(&page, "rel=\"next\" ").pop();
-        let extent = next
-            .as_ref()
-            .map_or("Searched to the end", |_| "Searched as far as");
+        let extent = if next.is_some() {
+            "Searched as far as"
+        } else {
+            "Searched to the end"
+        };
         assert!(page.contains(extent), "{page}");
 
         let rows = page.split("ID </small><code>").skip(1);

@@ -31,7 +31,7 @@ fn kill_redelivers_only_messages_since_last_commit() {
     let _serial = serial_guard();
     let report = run_kill_loop(&Scenario {
         name: "within an interval",
-        keeps: CommitPolicy::Within(INTERVAL),
+        commit_policy: CommitPolicy::Within(INTERVAL),
         pause: Duration::from_millis(20),
         work: Duration::ZERO,
     });
@@ -47,7 +47,7 @@ fn kill_with_sync_message_redelivers_at_most_one_message() {
     // Keep the lanes busy about half of the time.
     let report = run_kill_loop(&Scenario {
         name: "each message",
-        keeps: CommitPolicy::EachMessage,
+        commit_policy: CommitPolicy::EachMessage,
         pause: Duration::from_millis(20),
         work: Duration::from_micros(500),
     });
@@ -69,8 +69,8 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
     let _serial = serial_guard();
     let server = PrivateServer::start().unwrap();
     let streams = open(&server.url(), PARTITIONS);
-    let start = |name: &str, persist| {
-        let consumer = streams.consumer(TOPIC).name(name).commit(persist);
+    let start = |name: &str, commit| {
+        let consumer = streams.consumer(TOPIC).name(name).commit(commit);
         consumer.handler(|_: &Message<'_>| Ok(())).start().unwrap()
     };
     let _sync_consumer = start("careful", Commit::Message);
@@ -93,7 +93,7 @@ fn each_consumer_has_one_connection_for_positions_and_resets() {
 
 struct Scenario {
     name: &'static str,
-    keeps: CommitPolicy,
+    commit_policy: CommitPolicy,
     /// Interval between published batches.
     pause: Duration,
     /// Processing time per message.
@@ -115,7 +115,7 @@ fn run_kill_loop(scenario: &Scenario) -> Report {
     );
 
     let worker_config = |n: u64| WorkerConfig {
-        commit_policy: scenario.keeps,
+        commit_policy: scenario.commit_policy,
         work: scenario.work,
         batches: n % 2 == 1,
         ..WorkerConfig::new(&server, &logs, format!("life-{n}"), PARTITIONS)

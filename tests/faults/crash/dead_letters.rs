@@ -46,10 +46,13 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
     };
 
     let mut before = 0;
-    let mut n = 0;
-    while n < kills || before <= kills as usize {
-        assert!(n < kills + 50, "the kills should interrupt dead-lettering");
-        let worker = Worker::start(worker_config(n));
+    let mut run = 0;
+    while run < kills || before <= kills as usize {
+        assert!(
+            run < kills + 50,
+            "the kills should interrupt dead-lettering"
+        );
+        let worker = Worker::start(worker_config(run));
         worker.await_ready();
 
         // Each check reads all entries, so the load must not run during the checks.
@@ -69,11 +72,11 @@ fn dead_letter_and_commit_are_atomic_under_kills() {
         assert!(letters >= before);
 
         before = letters;
-        n += 1;
+        run += 1;
     }
 
     eprintln!("dead-lettering: {}; {before} dead letters", load.finish());
-    Worker::start(worker_config(n)).drain();
+    Worker::start(worker_config(run)).drain();
     let letters = assert_consistent(&server);
     let failing: usize = (0..PARTITIONS).map(|p| failing(&server, p).len()).sum();
     assert_eq!(letters, failing, "one dead letter per failed message");
@@ -108,8 +111,11 @@ fn assert_consistent(server: &PrivateServer) -> usize {
         );
     }
 
-    let positions = snapshot.items()[0].items().chunks(2);
-    let positions: Vec<_> = positions.map(|p| (p[0].text(), p[1].text())).collect();
+    let positions: Vec<_> = snapshot.items()[0]
+        .items()
+        .chunks(2)
+        .map(|p| (p[0].text(), p[1].text()))
+        .collect();
     for (partition, dead_lettered) in (0..PARTITIONS).zip(&dead_lettered) {
         let stored = positions.iter().find(|(p, _)| *p == partition.to_string());
         let position = stored.map_or(StreamId::MIN, |(_, value)| {

@@ -115,9 +115,8 @@ fn delayed_messages_are_published_once_despite_kills() {
 /// Entry point of the child process.
 #[test]
 fn entry() {
-    let (Ok(url), Ok(log)) = (env::var(URL), env::var(LOG)) else {
-        return;
-    };
+    let Ok(url) = env::var(URL) else { return };
+    let Ok(log) = env::var(LOG) else { return };
 
     // Exit when the parent closes stdin.
     thread::spawn(|| {

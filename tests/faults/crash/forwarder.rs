@@ -97,8 +97,11 @@ fn forwarders_produce_one_copy_despite_kills() {
     let content = |topic: &str, p: u32| -> Vec<String> {
         let key = format!("re:s:{{{topic}}}:{p}");
         let range = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
-        let entries = range.items().iter();
-        entries.map(|e| e.items()[1].items()[1].text()).collect()
+        range
+            .items()
+            .iter()
+            .map(|e| e.items()[1].items()[1].text())
+            .collect()
     };
     let all: Vec<_> = (0..PARTITIONS).map(|p| content(TOPIC, p)).collect();
     let total = length(TOPIC);
@@ -124,9 +127,8 @@ fn open(url: &str) -> Streams {
 /// Entry point of the child process.
 #[test]
 fn entry() {
-    let (Ok(url), Ok(name)) = (env::var(URL), env::var(NAME)) else {
-        return;
-    };
+    let Ok(url) = env::var(URL) else { return };
+    let Ok(name) = env::var(NAME) else { return };
 
     let streams = open(&url);
     let to = streams.forwarder(TARGET).unwrap();

@@ -80,9 +80,8 @@ fn idempotency_guarantees_hold_when_workers_are_killed() {
 /// Entry point of the child process.
 #[test]
 fn entry() {
-    let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
-        return;
-    };
+    let Ok(url) = env::var(URL) else { return };
+    let Ok(dir) = env::var(DIR) else { return };
 
     let begun = highest_started(dir.as_ref());
     let worker = Worker::new(&url, dir.as_ref());
@@ -106,12 +105,12 @@ fn idempotency_guarantees_hold_when_server_is_killed() {
     let failed: u64 = thread::scope(|s| {
         let work = || {
             let worker = Worker::new(&server.url(), server.dir());
-            let numbers = (0..).take_while(|_| !stop_flag.load(Relaxed));
-            let failed = numbers.map(|n| {
-                let all = [worker.begin(n), worker.claim(n)];
-                all.iter().filter(|done| done.is_err()).count() as u64
-            });
-            failed.sum::<u64>()
+            let mut failed = 0;
+            for n in (0..).take_while(|_| !stop_flag.load(Relaxed)) {
+                let results = [worker.begin(n), worker.claim(n)];
+                failed += results.iter().filter(|result| result.is_err()).count() as u64;
+            }
+            failed
         };
         let workers = [s.spawn(work), s.spawn(work)];
 
@@ -198,11 +197,12 @@ fn highest_started(dir: &Path) -> u64 {
     let logs = TOPICS.map(|topic| Logs::named(dir, topic).published);
     let logs = logs.map(|log| std::fs::read(log).unwrap_or_default());
     let lines = logs.iter().flat_map(|log| log.split(|b| *b == b'\n'));
-    let numbers = lines.flat_map(Line::parse);
-    let numbers = numbers.filter_map(|line| match line.unwrap() {
-        Line::Event(e) => Some(e.id.0),
-        Line::Torn => None,
-    });
+    let numbers = lines
+        .flat_map(Line::parse)
+        .filter_map(|line| match line.unwrap() {
+            Line::Event(e) => Some(e.id.0),
+            Line::Torn => None,
+        });
     numbers.max().unwrap_or(0)
 }
 
@@ -214,14 +214,16 @@ fn check(server: &PrivateServer, lost: u64) {
     let worker = Worker::new(&server.url(), server.dir());
     let numbers = || -> [Vec<u64>; 2] {
         array::from_fn(|mode| {
-            let entries = numbered_entries(server, &stream(TOPICS[mode])).into_iter();
-            entries.map(|(_, n)| n).collect()
+            numbered_entries(server, &stream(TOPICS[mode]))
+                .into_iter()
+                .map(|(_, n)| n)
+                .collect()
         })
     };
     let all_completed = || {
         let [_, claimed] = numbers();
-        let there: BTreeSet<_> = claimed.into_iter().collect();
-        let missing: Vec<_> = all.clone().filter(|n| !there.contains(n)).collect();
+        let completed: BTreeSet<_> = claimed.into_iter().collect();
+        let missing: Vec<_> = all.clone().filter(|n| !completed.contains(n)).collect();
         for n in &missing {
             worker.claim(*n).unwrap();
         }
@@ -236,8 +238,8 @@ fn check(server: &PrivateServer, lost: u64) {
         let logs = Logs::named(server.dir(), topic);
         let handled = Logs::recorder(&logs.handled);
         for n in numbers {
-            let there = numbered(Kind::Handled, topic, n);
-            handled.record(&there).unwrap();
+            let event = numbered(Kind::Handled, topic, n);
+            handled.record(&event).unwrap();
         }
 
         logs.check(Rules {

@@ -66,10 +66,10 @@ fn pipeline_processes_or_dead_letters_every_message() {
         )
     };
     let mut stages = [0, 1, 2].map(|stage| Some(start(stage)));
-    let (acknowledged, full, out_of_memory) = Default::default();
+    let counts = PublishCounts::default();
 
     thread::scope(|scope| {
-        scope.spawn(|| publish_all(&streams, [&acknowledged, &full, &out_of_memory]));
+        scope.spawn(|| publish_all(&streams, &counts));
         let wait_for = |counter: &AtomicUsize, n: usize| {
             wait_up_to(PIPELINE_TIMEOUT, "the publisher", || {
                 counter.load(Relaxed) >= n
@@ -77,7 +77,7 @@ fn pipeline_processes_or_dead_letters_every_message() {
         };
 
         // Stopping a stage fills every topic before it.
-        wait_for(&acknowledged, 20_000 + rng.below(20_000) as usize);
+        wait_for(&counts.acknowledged, 20_000 + rng.below(20_000) as usize);
         let stopped = rng.below(3) as usize;
         let mut process = stages[stopped].take().unwrap();
         drop(process.0.stdin.take());
@@ -87,23 +87,23 @@ fn pipeline_processes_or_dead_letters_every_message() {
         wait_up_to(PIPELINE_TIMEOUT, "back pressure", || {
             TOPICS[..=stopped].iter().all(is_full)
         });
-        wait_for(&full, 1);
+        wait_for(&counts.full, 1);
 
         // The stage resumes with a full backlog, but cannot publish.
         run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
         stages[stopped] = Some(start(stopped));
         rng.wait_ms(2000..3000);
         run_command(&server, &["CONFIG", "SET", "maxmemory", "0"]);
-        wait_for(&acknowledged, 250_000);
+        wait_for(&counts.acknowledged, 250_000);
 
         run_command(&server, &["CONFIG", "SET", "maxmemory", "1"]);
-        wait_for(&out_of_memory, 1);
+        wait_for(&counts.out_of_memory, 1);
         rng.wait_ms(500..1500);
         run_command(&server, &["CONFIG", "SET", "maxmemory", "0"]);
 
         for (stage, process) in stages.iter_mut().enumerate() {
             wait_for(
-                &acknowledged,
+                &counts.acknowledged,
                 270_000 + 60_000 * stage + rng.below(50_000) as usize,
             );
             process.take().unwrap().kill();
@@ -143,8 +143,16 @@ fn pipeline_processes_or_dead_letters_every_message() {
     });
 }
 
-/// Retries each message until it is stored. Counts the stored messages, and those rejected for either reason.
-fn publish_all(streams: &Streams, [acknowledged, full, out_of_memory]: [&AtomicUsize; 3]) {
+/// The numbers of stored messages, and of rejections for each reason.
+#[derive(Default)]
+struct PublishCounts {
+    acknowledged: AtomicUsize,
+    full: AtomicUsize,
+    out_of_memory: AtomicUsize,
+}
+
+/// Retries each message until it is stored.
+fn publish_all(streams: &Streams, counts: &PublishCounts) {
     let publisher = streams.publisher(TOPICS[0]).unwrap();
     for chunk in numbers(0..MESSAGES).chunks(1000) {
         let mut batch: Vec<_> = chunk.iter().map(|n| Record::new("N", n).key(n)).collect();
@@ -153,9 +161,9 @@ fn publish_all(streams: &Streams, [acknowledged, full, out_of_memory]: [&AtomicU
             batch.retain(|_| {
                 let result = results.next().unwrap();
                 let counter = match &result {
-                    Ok(_) => acknowledged,
-                    Err(e) if e.to_string().contains("maxmemory") => out_of_memory,
-                    Err(e) if e.kind() == ErrorKind::TopicFull => full,
+                    Ok(_) => &counts.acknowledged,
+                    Err(e) if e.to_string().contains("maxmemory") => &counts.out_of_memory,
+                    Err(e) if e.kind() == ErrorKind::TopicFull => &counts.full,
                     Err(e) => panic!("{e}"),
                 };
                 counter.fetch_add(1, Relaxed);
@@ -183,10 +191,9 @@ fn processed(output: &Path) -> Vec<u32> {
 /// Entry point of a stage's process.
 #[test]
 fn stage() {
-    let (Ok(url), Ok(stage), Ok(output)) = (env::var(URL), env::var(STAGE), env::var(OUTPUT))
-    else {
-        return;
-    };
+    let Ok(url) = env::var(URL) else { return };
+    let Ok(stage) = env::var(STAGE) else { return };
+    let Ok(output) = env::var(OUTPUT) else { return };
 
     let stage: usize = stage.parse().unwrap();
     let streams = Streams::connect(url).unwrap();
@@ -273,12 +280,10 @@ fn publisher() {
     let publisher = Streams::connect(url).unwrap().publisher(TOPICS[0]).unwrap();
     let batch = vec![Record::new("N", "0"); 10];
     loop {
-        if let Some(e) = publisher
-            .send_batch(&batch)
-            .into_iter()
-            .find_map(Result::err)
-        {
-            return assert_eq!(e.kind(), ErrorKind::TopicFull, "{e}");
+        let results = publisher.send_batch(&batch);
+        if let Some(e) = results.into_iter().find_map(Result::err) {
+            assert_eq!(e.kind(), ErrorKind::TopicFull, "{e}");
+            return;
         }
     }
 }

@@ -4,6 +4,13 @@
 //! Each test starts its own servers (`STREAMLANE_TEST_SERVER` selects the binary) and prints its
 //! random seed.
 //!
+//! - `consumer_kills`, `shutdown`, `dead_letters`, `poison_messages`: killed ordered consumers.
+//! - `queues`, `soak`: killed and frozen members of a queue.
+//! - `publishers`: publish outcomes, for each API in `publish_apis`.
+//! - `delays`, `forwarder`, `idempotency`: killed processes that use these features.
+//! - `server_kills`: a consumer that outlives its server.
+//! - `lossless`: back pressure in a pipeline.
+//!
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `STREAMLANE_CRASH_KILLS` | process kills per test | 8 to 20 |

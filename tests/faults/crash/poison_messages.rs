@@ -27,7 +27,7 @@ const POISON_KEY: &str = "killer";
 #[test]
 fn only_the_crashing_message_is_dead_lettered() {
     let _serial = serial_guard();
-    for (batches, keeps, at, delivery_limit) in [
+    for (batches, commit_policy, at, delivery_limit) in [
         (false, CommitPolicy::Within(INTERVAL), 20, 5),
         (true, CommitPolicy::Within(INTERVAL), 20, 4),
         (false, CommitPolicy::EachMessage, 20, 4),
@@ -40,13 +40,15 @@ fn only_the_crashing_message_is_dead_lettered() {
 
         // A lower limit does not protect other partitions from the crashes before the message is counted.
         if delivery_limit == 5 {
-            (1..PARTITIONS).for_each(|p| drop(fixture.publish(p, 100 * p..100 * p + 30)));
+            for p in 1..PARTITIONS {
+                fixture.publish(p, 100 * p..100 * p + 30);
+            }
         }
 
         let crashes = fixture.restart_until_done(|run| WorkerConfig {
             dead_letters: true,
             batches,
-            commit_policy: keeps,
+            commit_policy,
             max_deliveries: (delivery_limit != 5).then_some(delivery_limit),
             aborts_at: Some((at.to_string(), Duration::ZERO)),
             ..WorkerConfig::new(

@@ -77,16 +77,20 @@ fn killed_publisher_leaves_acknowledged_messages_stored_once() {
 /// Entry point of the child process, which publishes through every API until it is killed.
 #[test]
 fn entry() {
-    let (Ok(url), Ok(dir)) = (env::var(URL), env::var(DIR)) else {
-        return;
-    };
+    let Ok(url) = env::var(URL) else { return };
+    let Ok(dir) = env::var(DIR) else { return };
 
     let publish_logs = PublishLogs::of(dir.as_ref());
     let resume_points = publish_logs.resume_points();
     let streams = open(&url);
-    for (api, i, publish_fn) in publish_fns(&streams) {
+    for PublishPath {
+        api,
+        index,
+        publish_fn,
+    } in publish_fns(&streams)
+    {
         let outcome_recorder = publish_logs.outcome_recorder(api);
-        let next = resume_points.get(&(api.topic(), i)).copied();
+        let next = resume_points.get(&(api.topic(), index)).copied();
         thread::spawn(move || {
             let forever = AtomicBool::new(false);
             SequencePublisher {
@@ -95,7 +99,7 @@ fn entry() {
                     api,
                     publish_fn,
                     outcome_recorder,
-                    next.unwrap_or(PublishApi::first_of(i)),
+                    next.unwrap_or(PublishApi::first_of(index)),
                 )
             }
             .run(&forever);
@@ -190,12 +194,16 @@ fn publish_while(
     let stop_flag = AtomicBool::new(false);
     let streams = open(url);
     let all_counts = thread::scope(|s| {
-        let run = |(api, i, publish_fn)| {
+        let run = |PublishPath {
+                       api,
+                       index,
+                       publish_fn,
+                   }| {
             let publisher = SequencePublisher::new(
                 api,
                 publish_fn,
                 publish_logs.outcome_recorder(api),
-                PublishApi::first_of(i),
+                PublishApi::first_of(index),
             );
             (api, s.spawn(|| publisher.run(&stop_flag)))
         };
@@ -210,10 +218,10 @@ fn publish_while(
 
         stop_flag.store(true, Relaxed);
         result.unwrap();
-        let join = |(api, s): (PublishApi, thread::ScopedJoinHandle<'_, OutcomeCounts>)| {
-            (api, s.join().unwrap())
-        };
-        threads.into_iter().map(join).collect::<Vec<_>>()
+        threads
+            .into_iter()
+            .map(|(api, thread)| (api, thread.join().unwrap()))
+            .collect::<Vec<_>>()
     });
 
     drop(streams);
@@ -232,12 +240,26 @@ fn open(url: &str) -> Streams {
     Streams::open(PublishApi::ALL.iter().fold(settings, topic)).unwrap()
 }
 
-/// Returns all publish functions, each with its API and its index within that API.
-fn publish_fns(streams: &Streams) -> impl Iterator<Item = (PublishApi, usize, PublishFn)> {
-    let of = |api: PublishApi| api.publish_fns(streams).into_iter().enumerate();
-    PublishApi::ALL
-        .into_iter()
-        .flat_map(move |api| of(api).map(move |(i, publish_fn)| (api, i, publish_fn)))
+/// The publish function of one thread.
+struct PublishPath {
+    api: PublishApi,
+    /// The index among the threads of `api`.
+    index: usize,
+    publish_fn: PublishFn,
+}
+
+/// Returns the publish functions of all APIs.
+fn publish_fns(streams: &Streams) -> impl Iterator<Item = PublishPath> {
+    PublishApi::ALL.into_iter().flat_map(move |api| {
+        api.publish_fns(streams)
+            .into_iter()
+            .enumerate()
+            .map(move |(index, publish_fn)| PublishPath {
+                api,
+                index,
+                publish_fn,
+            })
+    })
 }
 
 /// Publish counts by outcome.
@@ -305,10 +327,13 @@ impl SequencePublisher {
                 process::abort(); // The parent detects the early exit.
             }
 
-            let outcomes = numbers.iter().zip(&results);
-            let outcomes: Vec<_> = outcomes
-                .filter_map(|(n, result)| Some((*n, self.classify(*n, result, &mut counts)?)))
-                .collect();
+            let mut outcomes = Vec::new();
+            for (&n, result) in numbers.iter().zip(&results) {
+                let outcome = self.classify(n, result, &mut counts);
+                if let Some(outcome) = outcome {
+                    outcomes.push((n, outcome));
+                }
+            }
             self.outcome_recorder.write(outcomes.into_iter());
 
             let certain = results.iter().take_while(|r| r.is_ok()).count() as u64;
@@ -442,19 +467,24 @@ impl PublishLogs {
         // A request on a closed connection can still be in the server's socket buffer, and be executed
         // after the next request on another connection. Its outcome is unknown.
         let mut may_be_late = HashSet::new();
-        self.numbers.each_published(|e| match e.kind {
-            _ if e.topic != topic || api.is_idempotent() => {}
-            Kind::Unknown => _ = may_be_late.insert(e.id.0),
-            _ => _ = may_be_late.remove(&e.id.0),
+        self.numbers.each_published(|e| {
+            if e.topic != topic || api.is_idempotent() {
+                return;
+            }
+            if e.kind == Kind::Unknown {
+                may_be_late.insert(e.id.0);
+            } else {
+                may_be_late.remove(&e.id.0);
+            }
         });
 
         let mut numbers = vec![];
         let mut ids = vec![];
         let mut by_number = vec![];
         for p in 0..PARTITIONS {
-            let here = numbered_entries(server, &api.stream(p));
+            let entries = numbered_entries(server, &api.stream(p));
             let mut highest = None;
-            for (id, n) in &here {
+            for (id, n) in &entries {
                 assert!(
                     highest < Some(n) || may_be_late.contains(n),
                     "{api:?} in partition {p}: {n} ({id}) follows {highest:?}"
@@ -462,8 +492,8 @@ impl PublishLogs {
                 highest = highest.max(Some(n));
             }
 
-            numbers.extend(here.iter().map(|(_, n)| *n));
-            for (id, n) in here {
+            numbers.extend(entries.iter().map(|(_, n)| *n));
+            for (id, n) in entries {
                 ids.push(by_id(Kind::Handled, &topic, id, n));
                 by_number.push(numbered(Kind::Handled, &topic, n));
             }
@@ -490,8 +520,8 @@ impl OutcomeRecorder {
     fn write(&self, outcomes: impl Iterator<Item = (u64, RecordedOutcome)>) {
         let mut by_number = vec![];
         let mut ids = vec![];
-        for (n, outcomes) in outcomes {
-            let (kind, id) = match outcomes {
+        for (n, outcome) in outcomes {
+            let (kind, id) = match outcome {
                 RecordedOutcome::Stored(stored) => (Kind::Published, stored.id),
                 RecordedOutcome::Unknown => (Kind::Unknown, None),
             };

@@ -52,21 +52,21 @@ fn killed_workers_lose_nothing_and_respect_retry_limit() {
         pod: format!("pod-{at}-{}", n / 3),
         ..fixture.job(format!("life-{n}"))
     };
-    let mut all: Vec<_> = (0..members)
+    let mut workers: Vec<_> = (0..members)
         .map(|at| Worker::start(worker_config(1_000_000 + at as u64, at)))
         .collect();
-    all.iter().for_each(Worker::await_ready);
+    workers.iter().for_each(Worker::await_ready);
 
     // A kill can hit an idle member, so continue until one has caused a redelivery.
     for n in (0..).take_while(|n| *n < kills || !fixture.has_repeated_call()) {
         assert!(n < kills + 100, "the kills should interrupt busy lanes");
         rng.wait_ms(100..500);
         let at = rng.below(members as u64) as usize;
-        mem::replace(&mut all[at], Worker::start(worker_config(n, at))).kill();
+        mem::replace(&mut workers[at], Worker::start(worker_config(n, at))).kill();
         fixture.assert_no_failure_lost();
     }
 
-    fixture.settle(all);
+    fixture.settle(workers);
     fixture.check("workers");
 }
 
@@ -76,14 +76,14 @@ fn expired_workers_have_no_effect_after_resuming() {
     let freezes = number_from_env("STREAMLANE_CRASH_KILLS").map_or(2, |kills| kills.div_ceil(10));
     let mut rng = Rng::new("frozen workers");
     let fixture = Fixture::new(&PrivateServer::start().unwrap().into());
-    let all: Vec<_> = (0..3)
+    let workers: Vec<_> = (0..3)
         .map(|n| Worker::start(fixture.job(format!("worker-{n}"))))
         .collect();
-    all.iter().for_each(Worker::await_ready);
+    workers.iter().for_each(Worker::await_ready);
 
     for n in 0..freezes {
         rng.wait_ms(100..400);
-        let zombie = &all[n as usize % 3];
+        let zombie = &workers[n as usize % 3];
         zombie.freeze();
         rng.wait_ms(2900..3400);
         fixture.assert_no_failure_lost();
@@ -92,7 +92,7 @@ fn expired_workers_have_no_effect_after_resuming() {
         fixture.assert_no_failure_lost();
     }
 
-    fixture.settle(all);
+    fixture.settle(workers);
     fixture.check("frozen workers");
 }
 
@@ -112,8 +112,8 @@ fn outages_lose_nothing_and_respect_retry_limit() {
         lease: (Duration::from_secs(20), RENEW),
         ..fixture.job(format!("worker-{n}"))
     };
-    let all: Vec<_> = (0..3).map(|n| Worker::start(member(n))).collect();
-    all.iter().for_each(Worker::await_ready);
+    let workers: Vec<_> = (0..3).map(|n| Worker::start(member(n))).collect();
+    workers.iter().for_each(Worker::await_ready);
 
     for n in 0..outages {
         rng.wait_ms(200..500);
@@ -136,7 +136,7 @@ fn outages_lose_nothing_and_respect_retry_limit() {
         fixture.assert_no_failure_lost();
     }
 
-    fixture.settle(all);
+    fixture.settle(workers);
     let report = fixture.check("workers through outages");
 
     // No worker was killed, so no duplicates are allowed.
@@ -169,20 +169,20 @@ fn leased_queue_keeps_key_order_under_kills() {
         ..WorkerConfig::new(&server, &logs, format!("life-{n}"), PARTITIONS)
     };
 
-    let mut all = [0, 1].map(|n| Worker::start(worker_config(1_000_000 + n)));
-    all.iter().for_each(Worker::await_ready);
+    let mut workers = [0, 1].map(|n| Worker::start(worker_config(1_000_000 + n)));
+    workers.iter().for_each(Worker::await_ready);
     for n in 0..kills {
         rng.wait_ms(100..700);
         let at = rng.below(2) as usize;
         let next = Worker::start(worker_config(n));
         if rng.one_in(3) {
             // Stop gracefully.
-            let mut leaves = mem::replace(&mut all[at], next);
+            let mut leaves = mem::replace(&mut workers[at], next);
             leaves.await_ready();
             leaves.send_command("stop");
             leaves.await_exit();
         } else {
-            mem::replace(&mut all[at], next).kill();
+            mem::replace(&mut workers[at], next).kill();
         }
     }
 
@@ -194,7 +194,7 @@ fn leased_queue_keeps_key_order_under_kills() {
     assert_eq!(letters.len(), failing, "one dead letter per failed message");
     groups.wait_until_dead_members_removed(2, &[CONSUMER]);
 
-    for mut worker in all {
+    for mut worker in workers {
         worker.await_ready();
         worker.send_command("stop");
         worker.await_exit();
@@ -205,6 +205,14 @@ fn leased_queue_keeps_key_order_under_kills() {
         duplicate_window: INTERVAL + SLACK,
         ..Rules::default()
     });
+}
+
+/// Identifies the handler calls of one instance for one message.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CallKey {
+    instance: String,
+    partition: u32,
+    id: (u64, u64),
 }
 
 /// A topic under load, with one group subject to faults and one control group.
@@ -225,8 +233,9 @@ impl Fixture {
             handled: Logs::named(server.dir(), "others-").handled,
         };
         let log = Logs::recorder(&control_logs.handled);
-        let control = streams.consumer(TOPIC).name(CONTROL_GROUP);
-        let control = control
+        let control = streams
+            .consumer(TOPIC)
+            .name(CONTROL_GROUP)
             .delivery(Delivery::WorkQueue)
             .commit_interval(INTERVAL);
         let control = control.handler(move |m: &Message<'_>| -> HandlerResult {
@@ -288,33 +297,37 @@ impl Fixture {
     #[track_caller]
     pub fn assert_no_failure_lost(&self) {
         const CHECK_SCRIPT: &str = r"
-local there, missing = {}, {}
+-- KEYS: the retry stream, the scheduled retries, the dead letters, then the partitions.
+local accounted = {}
+local missing = {}
 local function note(fields, from)
   local p, first
   for i = from, #fields - 1, 2 do
     if fields[i] == '!partition' then p = p or fields[i + 1] end
     if fields[i] == '!first' then first = first or fields[i + 1] end
   end
-  there[p .. ' ' .. first] = true
+  accounted[p .. ' ' .. first] = true
 end
 for _, entry in ipairs(redis.call('XRANGE', KEYS[1], '-', '+')) do note(entry[2], 1) end
 for _, item in ipairs(redis.call('HVALS', KEYS[2])) do note(cmsgpack.unpack(item), 4) end
 for _, letter in ipairs(redis.call('XRANGE', KEYS[3], '-', '+')) do note(letter[2], 1) end
+
 local n = 0
 for at = 4, #KEYS do
-  local p, last = at - 4, nil
+  local p = at - 4
+  local last
   for _, group in ipairs(redis.call('XINFO', 'GROUPS', KEYS[at])) do
     if group[2] == ARGV[1] then last = group[8] end
   end
   for _, entry in ipairs(redis.call('XPENDING', KEYS[at], ARGV[1], '-', '+', 1000000)) do
-    there[p .. ' ' .. entry[1]] = true
+    accounted[p .. ' ' .. entry[1]] = true
   end
   for _, entry in ipairs(last and redis.call('XRANGE', KEYS[at], '-', last) or {}) do
     local fields = entry[2]
     for i = 1, #fields - 1, 2 do
       if fields[i] == 'k' and string.sub(fields[i + 1], -2) == '-0' then
         n = n + 1
-        if not there[p .. ' ' .. entry[1]] then missing[#missing + 1] = p .. ' ' .. entry[1] end
+        if not accounted[p .. ' ' .. entry[1]] then missing[#missing + 1] = p .. ' ' .. entry[1] end
       end
     end
   end
@@ -395,11 +408,11 @@ return {n, missing}";
             // A worker frozen at the end of a call cannot detect the takeover. It may finish
             // before or after the new owner.
             let was_resumed = ended.contains(&*duplicate.again_by.instance)
-                || frozen.contains(&(
-                    duplicate.first_by.instance.to_string(),
-                    duplicate.message.partition,
-                    duplicate.message.id,
-                ));
+                || frozen.contains(&CallKey {
+                    instance: duplicate.first_by.instance.to_string(),
+                    partition: duplicate.message.partition,
+                    id: duplicate.message.id,
+                });
             assert!(!late || was_resumed, "{description}: {duplicate}");
         }
 
@@ -410,7 +423,7 @@ return {n, missing}";
             exclusive: false,
             ..Rules::default()
         });
-        drop(self.control.stop());
+        self.control.stop();
         key_audit::assert_only_documented_keys(&self.server, TOPIC, &[CONSUMER, CONTROL_GROUP]);
         report
     }
@@ -427,13 +440,17 @@ return {n, missing}";
     }
 
     /// Returns the instance and message of each call that started before a freeze and finished after it.
-    fn calls_spanning_a_freeze(&self) -> BTreeSet<(String, u32, (u64, u64))> {
+    fn calls_spanning_a_freeze(&self) -> BTreeSet<CallKey> {
         let mut freezes = BTreeMap::new();
         let mut at_start = BTreeMap::new();
         let mut spanning = BTreeSet::new();
         self.logs.each_handled(|e| {
             let count = freezes.entry(e.instance.to_string()).or_insert(0);
-            let call = (e.instance.to_string(), e.partition, e.id);
+            let call = CallKey {
+                instance: e.instance.to_string(),
+                partition: e.partition,
+                id: e.id,
+            };
             if e.kind == Kind::Killed {
                 *count += 1;
             } else if e.kind == Kind::Started {
@@ -466,8 +483,10 @@ return {n, missing}";
             if e.kind == Kind::Started && HandlerOutcome::of(&e.key) == HandlerOutcome::AlwaysFails
             {
                 let id = StreamId::new(e.id.0, e.id.1);
-                let of = calls.entry((e.partition, id)).or_default();
-                of.push(e.instance.to_string());
+                calls
+                    .entry((e.partition, id))
+                    .or_default()
+                    .push(e.instance.to_string());
             }
         });
         let bad = self.messages(|key| HandlerOutcome::of(key) == HandlerOutcome::AlwaysFails);
@@ -478,9 +497,9 @@ return {n, missing}";
             let by = calls.get(entry_key).map_or(&[][..], |by| by);
             let interrupted: BTreeSet<_> = by.iter().filter(|by| ended.contains(*by)).collect();
             let fewest = 1 + RETRIES as usize;
-            let right = fewest..=fewest + interrupted.len();
+            let allowed = fewest..=fewest + interrupted.len();
             assert!(
-                right.contains(&by.len()),
+                allowed.contains(&by.len()),
                 "{description}: {entry_key:?} was tried by {by:?}"
             );
             more += by.len() - fewest;
@@ -513,22 +532,19 @@ return {n, missing}";
         let done = admin.replay_all(100_000).unwrap();
         assert_eq!(done.replayed, letters.len() as u64);
 
-        let there = || seen.lock().len() >= letters.len();
+        let all_received = || seen.lock().len() >= letters.len();
         assert!(
-            eventually(WAIT_TIMEOUT, there),
+            eventually(WAIT_TIMEOUT, all_received),
             "received {}",
             seen.lock().len()
         );
         groups.wait_until_drained(CONSUMER);
 
-        drop(consumer.stop());
+        consumer.stop();
         let seen = mem::take(&mut *seen.lock());
         assert_eq!(seen.len(), letters.len(), "each replay is delivered once");
         assert!(seen.iter().all(|(_, body)| body == b"body"));
-        let received: BTreeMap<_, _> = seen
-            .into_iter()
-            .map(|(description, _)| description)
-            .collect();
+        let received: BTreeMap<_, _> = seen.into_iter().map(|(identity, _)| identity).collect();
         assert_eq!(received, *letters);
         assert_eq!(
             groups.lengths(),

@@ -65,11 +65,11 @@ fn kill_server_repeatedly() {
 
     // These threads connect lazily, so wait for them before taking the baseline.
     for late in ["streams-delays", "streams-sampler"] {
-        let there = || {
+        let is_connected = || {
             let clients = fixture.server.command(&["CLIENT", "LIST"]).unwrap().text();
             clients.contains(&format!("name={late}"))
         };
-        assert!(eventually(WAIT_TIMEOUT, there), "{late}");
+        assert!(eventually(WAIT_TIMEOUT, is_connected), "{late}");
     }
 
     let before = ResourceUsage::settled(|_| true);
@@ -116,8 +116,9 @@ impl Fixture {
 
         // Refresh often so that this connection exists before the baseline is taken.
         let refresh = Duration::from_millis(20);
-        let settings = settings(&server.url(), PARTITIONS).topic_refresh(refresh);
-        let settings = settings.sample_interval(Duration::from_secs(1));
+        let settings = settings(&server.url(), PARTITIONS)
+            .topic_refresh(refresh)
+            .sample_interval(Duration::from_secs(1));
         let streams = Streams::open(settings).unwrap();
         let gate = Arc::new(HandlerGate::default());
         let held = Arc::clone(&gate);
@@ -250,16 +251,22 @@ impl Fixture {
 /// Blocks handlers on demand.
 #[derive(Default)]
 struct HandlerGate {
-    state: Mutex<(bool, bool)>,
+    state: Mutex<GateState>,
     changed: Condvar,
+}
+
+#[derive(Default)]
+struct GateState {
+    is_closed: bool,
+    has_waiter: bool,
 }
 
 impl HandlerGate {
     /// Called by handlers.
     fn pass(&self) {
         let mut state = self.state.lock();
-        while state.0 {
-            state.1 = true;
+        while state.is_closed {
+            state.has_waiter = true;
             self.changed.notify_all();
             self.changed.wait_for(&mut state, WAIT_TIMEOUT);
         }
@@ -269,15 +276,16 @@ impl HandlerGate {
     #[track_caller]
     fn block_handler(&self) {
         let mut state = self.state.lock();
-        *state = (true, false);
-        while !state.1 {
+        state.is_closed = true;
+        state.has_waiter = false;
+        while !state.has_waiter {
             let late = self.changed.wait_for(&mut state, WAIT_TIMEOUT).timed_out();
             assert!(!late, "a handler is called");
         }
     }
 
     fn release(&self) {
-        *self.state.lock() = (false, false);
+        *self.state.lock() = GateState::default();
         self.changed.notify_all();
     }
 }
@@ -316,7 +324,8 @@ impl ResourceUsage {
         eventually(RECOVERY_LIMIT, || {
             let now = Self::now();
             if now != last {
-                (last, since) = (now, Instant::now());
+                last = now;
+                since = Instant::now();
             }
             wanted(&last) && since.elapsed() > Duration::from_millis(50)
         });

@@ -96,8 +96,11 @@ fn stopped_consumer_can_restart_immediately() {
     let streams = open(&fixture.server.url(), PARTITIONS);
     let mut stopped = Vec::new();
     for round in 0..50 {
-        let consumer = streams.consumer(TOPIC).name(CONSUMER);
-        let consumer = consumer.handler(|_: &Message<'_>| Ok(())).start();
+        let consumer = streams
+            .consumer(TOPIC)
+            .name(CONSUMER)
+            .handler(|_: &Message<'_>| Ok(()))
+            .start();
         let consumer = consumer.unwrap_or_else(|e| panic!("round {round}: {e}"));
         consumer.stop();
         stopped.push(consumer); // A stopped handle must not block the next start.

@@ -31,13 +31,13 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
         pod: format!("pod-{at}-{}", n / 3),
         ..fixture.job(format!("life-{n}"))
     };
-    let mut all: Vec<_> = (0..3)
+    let mut workers: Vec<_> = (0..3)
         .map(|at| Worker::start(worker_config(1_000_000 + at as u64, at)))
         .collect();
-    all.iter().for_each(Worker::await_ready);
+    workers.iter().for_each(Worker::await_ready);
+
     let begun = Instant::now();
     let mut kills = 0;
-
     let mut removed = 0;
     let mut reloads = 0;
     let duration = Duration::from_secs(seconds);
@@ -49,17 +49,20 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
         rng.wait_ms(50..250);
 
         // After the planned duration, inject only the faults that are still missing.
-        let fault = match (begun.elapsed() < duration, kills, reloads) {
-            (true, ..) => rng.below(8),
-            (_, 0, _) => 0,
-            (_, _, 0) => 1,
-            _ => 2,
+        let fault = if begun.elapsed() < duration {
+            rng.below(8)
+        } else if kills == 0 {
+            0
+        } else if reloads == 0 {
+            1
+        } else {
+            2
         };
 
         match fault {
             0 => {
-                let at = rng.below(all.len() as u64) as usize;
-                mem::replace(&mut all[at], Worker::start(worker_config(kills, at))).kill();
+                let at = rng.below(workers.len() as u64) as usize;
+                mem::replace(&mut workers[at], Worker::start(worker_config(kills, at))).kill();
                 kills += 1;
             }
             1 => {
@@ -72,7 +75,7 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
     }
 
     eprintln!("soak: {kills} kills, {reloads} reloads, {removed} entries removed");
-    fixture.settle(all);
+    fixture.settle(workers);
     fixture.check("soak");
     let before = state(&fixture.server);
     reload(&fixture.server);
@@ -137,11 +140,15 @@ fn state(server: &PrivateServer) -> Vec<String> {
         let facts = facts.items().chunks(2);
         let counted = facts.filter(|pair| !pair[0].text().starts_with("radix"));
         all.extend(counted.map(|pair| format!("{key} {} {:?}", pair[0].text(), pair[1])));
-        let of = groups.xinfo_fields(&["XINFO", "GROUPS", &key], ["name", "last-delivered-id"]);
+        let cursors =
+            groups.xinfo_fields(&["XINFO", "GROUPS", &key], ["name", "last-delivered-id"]);
         for group in [CONSUMER, CONTROL_GROUP] {
-            assert!(of.iter().any(|[name, _]| name == group), "{key}: {of:?}");
+            assert!(
+                cursors.iter().any(|[name, _]| name == group),
+                "{key}: {cursors:?}"
+            );
         }
-        all.push(format!("{key} {of:?}"));
+        all.push(format!("{key} {cursors:?}"));
     }
 
     all

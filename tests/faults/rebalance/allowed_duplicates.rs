@@ -11,10 +11,28 @@ use crate::support::{
     harness::{Duplicate, Kind, Overlap, Owner, Report, Rules},
 };
 
-/// Instance, epoch, partition and entry ID.
-type DeliveryKey = (String, u64, u32, (u64, u64));
-/// Instance, epoch and partition.
-type LaneKey = (String, u64, u32);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct LaneKey {
+    instance: String,
+    epoch: u64,
+    partition: u32,
+}
+
+impl LaneKey {
+    fn new(owner: &Owner, partition: u32) -> Self {
+        Self {
+            instance: owner.instance.to_string(),
+            epoch: owner.epoch,
+            partition,
+        }
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct DeliveryKey {
+    lane: LaneKey,
+    id: (u64, u64),
+}
 
 pub struct AllowedDuplicates {
     /// Kill and freeze timestamps by instance.
@@ -32,10 +50,20 @@ impl AllowedDuplicates {
         let mut begins = HashMap::<DeliveryKey, u64>::new();
         let mut finished = Vec::new();
         logs.each_handled(|e| {
-            let delivery = (e.instance.to_string(), e.epoch, e.partition, e.id);
+            let lane = LaneKey {
+                instance: e.instance.to_string(),
+                epoch: e.epoch,
+                partition: e.partition,
+            };
+            let delivery = DeliveryKey { lane, id: e.id };
             match e.kind {
-                Kind::Killed => ends.entry(delivery.0).or_default().push(e.time_ns),
-                Kind::Started => drop(begins.insert(delivery, e.time_ns)),
+                Kind::Killed => ends
+                    .entry(delivery.lane.instance)
+                    .or_default()
+                    .push(e.time_ns),
+                Kind::Started => {
+                    begins.insert(delivery, e.time_ns);
+                }
                 _ => finished.push((e.time_ns, delivery)),
             }
         });
@@ -51,10 +79,10 @@ impl AllowedDuplicates {
         let mut before: HashMap<LaneKey, u64> = HashMap::new();
         for (end, delivery) in finished {
             let begin = begins[&delivery];
-            let lane = (delivery.0.clone(), delivery.1, delivery.2);
+            let lane = delivery.lane.clone();
             this.begun.entry(lane.clone()).or_default().push(begin);
             let idle_since = before.insert(lane, end).unwrap_or(begin);
-            if this.ended_within(&delivery.0, idle_since, end) {
+            if this.ended_within(&delivery.lane.instance, idle_since, end) {
                 this.in_flight.insert(delivery, begin);
             }
         }
@@ -69,35 +97,39 @@ impl AllowedDuplicates {
 
     /// Returns whether the old owner started exactly one call after the takeover, and was frozen
     /// around that call.
-    fn explains(&self, o: &Overlap) -> bool {
-        let lane = |by: &Owner| (by.instance.to_string(), by.epoch, o.partition);
+    fn explains(&self, overlap: &Overlap) -> bool {
+        let lane = |by: &Owner| LaneKey::new(by, overlap.partition);
         let begun = |by: &Owner| self.begun.get(&lane(by)).map_or(&[][..], Vec::as_slice);
-        let (older, Some(takeover)) = (begun(&o.older), begun(&o.newer).first()) else {
+        let older = begun(&overlap.older);
+        let Some(takeover) = begun(&overlap.newer).first() else {
             return false;
         };
         let late: Vec<_> = older.iter().filter(|ns| *ns > takeover).collect();
         let [late] = late[..] else { return false };
         self.in_flight
             .iter()
-            .any(|((i, e, p, _), begin)| (i.clone(), *e, *p) == lane(&o.older) && begin == late)
+            .any(|(delivery, begin)| delivery.lane == lane(&overlap.older) && begin == late)
     }
 
-    fn covers(&self, d: &Duplicate, window: Duration) -> bool {
+    fn covers(&self, duplicate: &Duplicate, window: Duration) -> bool {
         let in_flight = |by: &Owner| {
-            let delivery = (
-                by.instance.to_string(),
-                by.epoch,
-                d.message.partition,
-                d.message.id,
-            );
+            let delivery = DeliveryKey {
+                lane: LaneKey::new(by, duplicate.message.partition),
+                id: duplicate.message.id,
+            };
             self.in_flight.contains_key(&delivery)
         };
 
         let ended = self
             .ends
-            .get(&*d.first_by.instance)
-            .is_some_and(|ends| ends.iter().any(|at| (d.first_ns..=d.again_ns).contains(at)));
-        (ended && d.exposure <= window) || in_flight(&d.first_by) || in_flight(&d.again_by)
+            .get(&*duplicate.first_by.instance)
+            .is_some_and(|ends| {
+                ends.iter()
+                    .any(|at| (duplicate.first_ns..=duplicate.again_ns).contains(at))
+            });
+        (ended && duplicate.exposure <= window)
+            || in_flight(&duplicate.first_by)
+            || in_flight(&duplicate.again_by)
     }
 
     /// Asserts that the logs contain only allowed anomalies. `window` is the maximum commit delay.
@@ -114,8 +146,11 @@ impl AllowedDuplicates {
             assert!(allowed.explains(overlap), "{overlap}");
         }
 
-        let duplicates = report.duplicates.iter();
-        let unexplained: Vec<_> = duplicates.filter(|d| !allowed.covers(d, window)).collect();
+        let unexplained: Vec<_> = report
+            .duplicates
+            .iter()
+            .filter(|d| !allowed.covers(d, window))
+            .collect();
         let shown = unexplained.iter().take(10).map(ToString::to_string);
         assert!(
             unexplained.is_empty(),

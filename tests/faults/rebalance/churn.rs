@@ -112,7 +112,9 @@ impl Churn {
         eprintln!("step {n}: {step:?} {pod}, of {}", all.len());
         match step {
             Step::Join => self.fleet.join(&pod),
-            Step::Leave => drop(self.fleet.leave(&pod)),
+            Step::Leave => {
+                self.fleet.leave(&pod);
+            }
             Step::Kill => {
                 assert!(!last_awake);
                 self.frozen.remove(&pod);
@@ -130,8 +132,10 @@ impl Churn {
     }
 
     fn awake(&self) -> Vec<String> {
-        let up = self.fleet.workers.keys();
-        up.filter(|pod| !self.frozen.contains_key(*pod))
+        self.fleet
+            .workers
+            .keys()
+            .filter(|pod| !self.frozen.contains_key(*pod))
             .cloned()
             .collect()
     }

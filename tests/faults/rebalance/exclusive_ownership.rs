@@ -7,7 +7,11 @@ use super::{aof, fleet::Fleet};
 use crate::support::harness::Kind;
 
 /// Identifies a lane by its instance and the creation time of its handler.
-type LaneId = (String, u64);
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+struct LaneId {
+    instance: String,
+    created_ns: u64,
+}
 
 /// The start of a handler call.
 #[derive(Debug)]
@@ -32,34 +36,38 @@ pub fn assert_exclusive(fleet: &Fleet) {
         epochs: fleet.epochs(),
     };
     let leases = aof::lease_owners(&fleet.server);
+
     let mut changes = 0;
     let mut under_way = 0;
     for (p, starts) in starts(fleet) {
         let leases = &leases[&p];
         changes += leases.len() - 1;
-        let mut at = 0;
-        let mut of: HashMap<&LaneId, usize> = HashMap::new();
+
+        let mut current = 0;
+        let mut lease_of_lane: HashMap<&LaneId, usize> = HashMap::new();
         for (n, start) in starts.iter().enumerate() {
-            let lease_index = of.get(&start.lane).copied().or_else(|| {
-                let mut later = (at..).zip(&leases[at..]);
-                let found = later.find(|(_, lease)| names.belongs_to(lease, &start.lane.0));
+            let lease_index = lease_of_lane.get(&start.lane).copied().or_else(|| {
+                let mut later = (current..).zip(&leases[current..]);
+                let found = later.find(|(_, lease)| names.belongs_to(lease, &start.lane.instance));
                 found.map(|(i, _)| i)
             });
+
             match lease_index {
-                Some(i) if i >= at => {
-                    of.insert(&start.lane, i);
-                    at = i;
+                Some(i) if i >= current => {
+                    lease_of_lane.insert(&start.lane, i);
+                    current = i;
                 }
                 _ if start.was_frozen => under_way += 1,
                 _ => panic!(
                     "stale owner of partition {p} started a call: {start:?} after {:?}, \
                      leases {:?}",
                     &starts[n.saturating_sub(3)..n],
-                    &leases[at.saturating_sub(3)..(at + 3).min(leases.len())]
+                    &leases[current.saturating_sub(3)..(current + 3).min(leases.len())]
                 ),
             }
         }
     }
+
     eprintln!("{changes} ownership changes; {under_way} calls were frozen as they started");
 }
 
@@ -74,7 +82,10 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
         }
         Kind::Started => all.entry(e.partition).or_default().push(Start {
             ns: e.time_ns,
-            lane: (e.instance.to_string(), e.epoch),
+            lane: LaneId {
+                instance: e.instance.to_string(),
+                created_ns: e.epoch,
+            },
             was_frozen: false,
         }),
         _ => {}
@@ -85,8 +96,8 @@ fn starts(fleet: &Fleet) -> BTreeMap<u32, Vec<Start>> {
         let mut latest: HashMap<LaneId, u64> = HashMap::new();
         for start in starts {
             let before = latest.insert(start.lane.clone(), start.ns);
-            let before = before.unwrap_or(start.lane.1);
-            let ends = ends.get(&start.lane.0).into_iter().flatten();
+            let before = before.unwrap_or(start.lane.created_ns);
+            let ends = ends.get(&start.lane.instance).into_iter().flatten();
             // A freeze is recorded twice, and the first record can predate the previous call.
             start.was_frozen = ends.clone().any(|end| (before..start.ns).contains(end));
         }

@@ -85,9 +85,9 @@ impl Fleet {
         self.join_as(pod, None);
     }
 
-    /// Starts a worker with static assignment, given as `(index, count)`.
-    pub fn join_static(&mut self, pod: &str, static_slot: (u32, u32)) {
-        self.join_as(pod, Some(static_slot));
+    /// Starts a worker with static assignment, as instance `index` of `count`.
+    pub fn join_static(&mut self, pod: &str, index: u32, count: u32) {
+        self.join_as(pod, Some((index, count)));
     }
 
     fn join_as(&mut self, pod: &str, static_slot: Option<(u32, u32)>) {
@@ -168,13 +168,13 @@ impl Fleet {
 
     /// Returns the epoch of each instance that has logged one.
     pub fn epochs(&self) -> HashMap<String, String> {
-        let of = |(instance, text): (String, String)| {
+        let logged_epoch = |(instance, text): (String, String)| {
             let line = text.lines().find(|l| l.contains(" owns partitions "))?;
             let (_, epoch) = line.split_once(", epoch ")?;
             let epoch = epoch.split(' ').next()?.to_owned();
             Some((instance, epoch))
         };
-        self.lines().into_iter().filter_map(of).collect()
+        self.lines().into_iter().filter_map(logged_epoch).collect()
     }
 
     /// Returns the log of every worker, including those that have exited.

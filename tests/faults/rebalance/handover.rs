@@ -29,8 +29,8 @@ fn position_is_committed_before_partition_is_released() {
     rolling_restart(CommitPolicy::Within(Duration::from_mins(1)));
 }
 
-fn rolling_restart(keeps: CommitPolicy) {
-    let mut fleet = Fleet::under_load(keeps);
+fn rolling_restart(commit_policy: CommitPolicy) {
+    let mut fleet = Fleet::under_load(commit_policy);
     let pods = ["a", "b", "c"];
     for pod in pods {
         fleet.join(pod);

@@ -5,6 +5,10 @@
 //! random seed. The interoperability test needs
 //! python3 and a server with `HEXPIRE`.
 //!
+//! - Tests: `handover`, `churn`, `races`, `static_assignment` and `interop`.
+//! - Fixture: `fleet` runs the processes, `leases` reads their leases and `aof` their past writes.
+//! - Checks: `exclusive_ownership` and `allowed_duplicates`.
+//!
 //! | variable | meaning | default |
 //! |---|---|---|
 //! | `STREAMLANE_CLUSTER_STEPS` | number of random membership changes | 16 |

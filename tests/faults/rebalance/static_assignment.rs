@@ -32,7 +32,7 @@ const DETECTION_LIMIT: Duration = RENEW
 const PODS: [&str; 2] = ["svc-0", "svc-1"];
 
 fn join(fleet: &mut Fleet, n: u32) {
-    fleet.join_static(PODS[n as usize], (n, 2));
+    fleet.join_static(PODS[n as usize], n, 2);
 }
 
 /// Waits until exactly the instances in `present` are registered with their partitions.
@@ -45,8 +45,11 @@ fn await_assignment(fleet: &Fleet, present: &[u32]) -> Duration {
 
     let is_expected = |claims: &LeaseTable| {
         let pod = |value: &str| PODS.into_iter().find(|p| value.contains(&format!("|{p}#")));
-        let owned = claims.owners.iter();
-        let owned: BTreeSet<_> = owned.filter_map(|(p, v)| Some((*p, pod(v)?))).collect();
+        let owned: BTreeSet<_> = claims
+            .owners
+            .iter()
+            .filter_map(|(p, v)| Some((*p, pod(v)?)))
+            .collect();
         owned == expected
             && claims.owners.len() == expected.len()
             && claims.members.len() == present.len()

@@ -107,8 +107,9 @@ fn clients_recover_after_primary_is_killed() {
     let cluster = PrivateCluster::start(3, 1).unwrap();
     let streams = open_all(&cluster);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("orders").name("billing"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("orders").name("billing"), &seen)
+        .start()
+        .unwrap();
     let publisher = streams.publisher("orders").unwrap();
     publisher.publish("k", "T", "before").unwrap();
     seen.wait_for(1);

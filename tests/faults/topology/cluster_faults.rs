@@ -66,8 +66,9 @@ fn batch_publish_waits_for_slot_migration() {
     });
 
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("orders").name("c"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("orders").name("c"), &seen)
+        .start()
+        .unwrap();
     assert_eq!(seen.wait_for(20), ids);
     consumer.drain(WAIT_TIMEOUT).unwrap();
 }
@@ -122,8 +123,9 @@ fn lanes_back_off_while_slot_is_unassigned() {
     let slot = slot.unwrap().int().unwrap().to_string();
     let streams = open(&cluster.url(), "noslot", 2);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("noslot").name("c"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("noslot").name("c"), &seen)
+        .start()
+        .unwrap();
     publish(&streams, "noslot", 0..1);
     seen.wait_for(1);
 
@@ -228,8 +230,9 @@ fn lane_follows_moved_redirect_without_warning() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
     let streams = open(&cluster.url(), "follows", 1);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("follows").name("c"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("follows").name("c"), &seen)
+        .start()
+        .unwrap();
     let mut n = 0;
 
     // Retry, because a read during the migration can legitimately log a warning.
@@ -268,8 +271,9 @@ fn delayed_messages_are_published_while_another_node_hangs() {
     let (cluster, [hangs, healthy]) = topics_on_different_nodes();
     let streams = open(&cluster.url(), healthy, 1);
     let seen = Seen::default();
-    let consumer = recording(streams.consumer(healthy).name("c"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer(healthy).name("c"), &seen)
+        .start()
+        .unwrap();
 
     let delay = |topic: &str, time| {
         let publisher = streams.publisher(topic).unwrap();
@@ -296,8 +300,9 @@ fn topics_are_trimmed_by_age_while_another_node_hangs() {
     let _serial = serial_guard();
     let (cluster, [hangs, healthy]) = topics_on_different_nodes();
     let node = |topic: &str| cluster.owner(&format!("{{{topic}}}")).unwrap();
-    let settings = Settings::default().url(cluster.url());
-    let settings = settings.with_topic(hangs, retention_settings(HOUR));
+    let settings = Settings::default()
+        .url(cluster.url())
+        .with_topic(hangs, retention_settings(HOUR));
     let streams = Streams::open(settings.with_topic(healthy, retention_settings(HOUR))).unwrap();
     let [first, second] = [hangs, healthy].map(|topic| streams.publisher(topic).unwrap());
     first.publish("k", "T", "x").unwrap();

@@ -156,8 +156,11 @@ fn order_of_the_seeds_does_not_matter() {
         unreachable!()
     };
 
-    let reset = PrivateServer::builder().tcp().config("cluster-enabled yes");
-    let reset = reset.start().unwrap();
+    let reset = PrivateServer::builder()
+        .tcp()
+        .config("cluster-enabled yes")
+        .start()
+        .unwrap();
     let frozen = server();
     let foreign = single_node_cluster();
     let standalone = server();

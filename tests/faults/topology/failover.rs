@@ -32,15 +32,16 @@ impl Pair {
         Self([0, 1].map(|n| start(n).unwrap()))
     }
 
-    /// Makes one server a replica of the other, or promotes it if `other` is false.
-    fn set_replica(&self, index: usize, other: bool) {
-        let (host, port) = if other {
-            ("127.0.0.1", self.0[1 - index].port().to_string())
-        } else {
-            ("NO", "ONE".to_owned())
-        };
-        let role = ["REPLICAOF", host, &port];
-        self.0[index].command(&role).unwrap();
+    /// Makes one server a replica of the other.
+    fn demote(&self, index: usize) {
+        let port = self.0[1 - index].port().to_string();
+        self.0[index]
+            .command(&["REPLICAOF", "127.0.0.1", &port])
+            .unwrap();
+    }
+
+    fn promote(&self, index: usize) {
+        self.0[index].command(&["REPLICAOF", "NO", "ONE"]).unwrap();
     }
 
     #[track_caller]
@@ -66,12 +67,12 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .
         |b| b.delivery(delivery),
         || thread::sleep(ms(20)),
     );
-    pair.set_replica(1, true);
+    pair.demote(1);
     pair.wait_for_link(1);
     a.wait_for_call();
 
-    pair.set_replica(1, false);
-    pair.set_replica(0, true);
+    pair.promote(1);
+    pair.demote(0);
     let demoted = Instant::now();
     let publisher = a.streams.publisher(topic).unwrap();
     wait_until("a rejected publish", || {
@@ -103,7 +104,7 @@ fn owner_on_demoted_server_stops_at_lease_expiry_and_recovers(Mode { delivery, .
         assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
     }
 
-    pair.set_replica(0, false);
+    pair.promote(0);
     let took = a.wait_for_call();
     println!("resumed after {took:?}");
     assert!(took < RECOVERY_LIMIT, "{took:?}");
@@ -136,7 +137,7 @@ fn run_failover(
 ) {
     let pair = Pair::start();
     let [one, other] = &pair.0;
-    pair.set_replica(1, true);
+    pair.demote(1);
     pair.wait_for_link(1);
 
     let relay = Relay::to(one).unwrap();
@@ -172,7 +173,7 @@ fn run_failover(
     });
 
     relay.redirect_to(other).unwrap();
-    pair.set_replica(1, false);
+    pair.promote(1);
     one.command(&["REPLICAOF", "127.0.0.1", "1"]).unwrap();
     let moved = Instant::now();
     fill(other, topic, &["early"]);
@@ -215,5 +216,6 @@ fn run_failover(
     wait_until("the positions to be committed", || {
         (0..8).all(|p| is_committed(other, mode, topic, p, last[p as usize].unwrap()))
     });
-    drop((a, streams));
+    drop(a);
+    drop(streams);
 }

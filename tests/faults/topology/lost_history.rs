@@ -49,7 +49,7 @@ fn for_each(name: &str, consumers: &[(&str, Configure)], test: impl Fn(&Deployme
             let run = move || {
                 let pair = Replicated::start();
                 let address = Relay::to(&pair.primary).unwrap();
-                let d = Deployment {
+                let deployment = Deployment {
                     pair,
                     address,
                     topic,
@@ -57,8 +57,8 @@ fn for_each(name: &str, consumers: &[(&str, Configure)], test: impl Fn(&Deployme
                     seen: Seen::default(),
                     gaps: Seen::default(),
                 };
-                d.add(&d.pair.primary, 0..5, 0);
-                test(&d);
+                deployment.add(&deployment.pair.primary, 0..5, 0);
+                test(&deployment);
             };
             thread.spawn_scoped(s, run).unwrap();
         }
@@ -151,43 +151,46 @@ fn reports_loss(streams: &Streams) -> bool {
 #[test]
 fn entries_below_a_cursor_from_the_old_primary_are_delivered() {
     let _serial = serial_guard();
-    for_each("diverged", &CONSUMERS, |d| {
-        let first = d.consume();
-        d.wait_for(0..5);
+    for_each("diverged", &CONSUMERS, |deployment| {
+        let first = deployment.consume();
+        deployment.wait_for(0..5);
         drop(first);
-        d.pair.catch_up();
-        run_command(&d.pair.primary, &["SAVE"]);
-        d.pair.primary.kill();
-        d.pair.promote();
-        d.add(&d.pair.replica, 100..130, 5);
-        d.pair.primary.restart().unwrap();
-        let (streams, _consumer) = d.consume();
-        d.add(&d.pair.primary, 5..10, 20);
-        d.wait_for(5..10);
+        deployment.pair.catch_up();
+        run_command(&deployment.pair.primary, &["SAVE"]);
+        deployment.pair.primary.kill();
+        deployment.pair.promote();
+        deployment.add(&deployment.pair.replica, 100..130, 5);
+        deployment.pair.primary.restart().unwrap();
+        let (streams, _consumer) = deployment.consume();
+        deployment.add(&deployment.pair.primary, 5..10, 20);
+        deployment.wait_for(5..10);
 
-        d.address.redirect_to(&d.pair.replica).unwrap();
-        d.pair.demote();
-        d.wait_for(100..130);
-        d.assert_reported(&streams);
+        deployment
+            .address
+            .redirect_to(&deployment.pair.replica)
+            .unwrap();
+        deployment.pair.demote();
+        deployment.wait_for(100..130);
+        deployment.assert_reported(&streams);
     });
 }
 
 #[test]
 fn lost_tail_is_reported_although_the_new_primary_has_grown_past_it() {
     let _serial = serial_guard();
-    for_each("overtaken", &CONSUMERS, |d| {
-        if d.topic.ends_with("sync") {
-            for server in [&d.pair.primary, &d.pair.replica] {
+    for_each("overtaken", &CONSUMERS, |deployment| {
+        if deployment.topic.ends_with("sync") {
+            for server in [&deployment.pair.primary, &deployment.pair.replica] {
                 run_command(server, &["ACL", "SETUSER", "default", "-info"]);
             }
         }
 
-        let (streams, _consumer) = d.consume();
-        d.lose_tail();
-        d.add(&d.pair.replica, 100..110, 100);
-        d.switch_address();
-        d.wait_for(100..110);
-        d.assert_reported(&streams);
+        let (streams, _consumer) = deployment.consume();
+        deployment.lose_tail();
+        deployment.add(&deployment.pair.replica, 100..110, 100);
+        deployment.switch_address();
+        deployment.wait_for(100..110);
+        deployment.assert_reported(&streams);
     });
 }
 
@@ -196,9 +199,9 @@ fn lost_tail_is_reported_after_the_lease_expired() {
     let _serial = serial_guard();
     thread::scope(|s| {
         for (name, has_successor) in [("lapsed", false), ("succeeded", true)] {
-            let test = move |d: &Deployment| {
-                let (streams, consumer) = d.consume();
-                d.lose_tail();
+            let test = move |deployment: &Deployment| {
+                let (streams, consumer) = deployment.consume();
+                deployment.lose_tail();
                 wait_until("the lease to expire", || {
                     consumer
                         .partitions()
@@ -206,16 +209,18 @@ fn lost_tail_is_reported_after_the_lease_expired() {
                         .all(|p| p.state == LaneState::LeaseExpired)
                 });
 
-                let _successor = has_successor.then(|| {
-                    let (_, builder) = d.builder(&d.pair.replica.url(), "0");
-                    let successor = recording(builder, &d.seen).start().unwrap();
-                    d.add(&d.pair.replica, 100..110, 100);
-                    d.wait_for(100..110);
-                    successor
-                });
+                let _successor = if has_successor {
+                    let (_, builder) = deployment.builder(&deployment.pair.replica.url(), "0");
+                    let successor = recording(builder, &deployment.seen).start().unwrap();
+                    deployment.add(&deployment.pair.replica, 100..110, 100);
+                    deployment.wait_for(100..110);
+                    Some(successor)
+                } else {
+                    None
+                };
 
-                d.switch_address();
-                let line = ["ERROR", "failover", "event=tail_lost", &d.topic];
+                deployment.switch_address();
+                let line = ["ERROR", "failover", "event=tail_lost", &deployment.topic];
                 wait_until("the report", || !logged(&line).is_empty());
                 assert!(reports_loss(&streams));
             };
@@ -231,39 +236,46 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
         b.assignment(Assignment::Static { index: 0, count: 1 })
             .commit_interval(NEVER)
     });
-    for_each("unflushed", &[unflushed, CONSUMERS[0], CONSUMERS[1]], |d| {
-        let (_streams, builder) = d.builder(&d.address.url(), "a");
-        let seen = d.seen.clone();
-        let consumer = builder.handler(move |m: &Message<'_>| {
-            seen.push(body_text(m));
-            wait_until("the stop", || m.body() != b"5" || m.is_cancelled());
-            Ok(())
-        });
-        let consumer = consumer.start().unwrap();
-        d.wait_for(0..5);
+    for_each(
+        "unflushed",
+        &[unflushed, CONSUMERS[0], CONSUMERS[1]],
+        |deployment| {
+            let (_streams, builder) = deployment.builder(&deployment.address.url(), "a");
+            let seen = deployment.seen.clone();
+            let consumer = builder.handler(move |m: &Message<'_>| {
+                seen.push(body_text(m));
+                wait_until("the stop", || m.body() != b"5" || m.is_cancelled());
+                Ok(())
+            });
+            let consumer = consumer.start().unwrap();
+            deployment.wait_for(0..5);
 
-        d.pair.catch_up();
-        d.pair.promote();
-        d.add(&d.pair.replica, 100..110, 5);
-        d.add(&d.pair.primary, 5..6, 10);
-        d.wait_for(5..6);
+            deployment.pair.catch_up();
+            deployment.pair.promote();
+            deployment.add(&deployment.pair.replica, 100..110, 5);
+            deployment.add(&deployment.pair.primary, 5..6, 10);
+            deployment.wait_for(5..6);
 
-        if d.topic.ends_with("work") {
-            // The member owns the same ID on both servers, as it can after claiming entries.
-            let key = stream_key(&d.topic, 0);
-            let pending = run_command(&d.pair.primary, &["XPENDING", &key, "c", "-", "+", "1"]);
-            let member = pending.items()[0].items()[1].text();
-            run_command(
-                &d.pair.replica,
-                &["XREADGROUP", "GROUP", "c", &member, "STREAMS", &key, ">"],
-            );
-        }
+            if deployment.topic.ends_with("work") {
+                // The member owns the same ID on both servers, as it can after claiming entries.
+                let key = stream_key(&deployment.topic, 0);
+                let pending = run_command(
+                    &deployment.pair.primary,
+                    &["XPENDING", &key, "c", "-", "+", "1"],
+                );
+                let member = pending.items()[0].items()[1].text();
+                run_command(
+                    &deployment.pair.replica,
+                    &["XREADGROUP", "GROUP", "c", &member, "STREAMS", &key, ">"],
+                );
+            }
 
-        d.switch_address();
-        drop(consumer);
-        let _next = d.consume();
-        d.wait_for(100..110);
-    });
+            deployment.switch_address();
+            drop(consumer);
+            let _next = deployment.consume();
+            deployment.wait_for(100..110);
+        },
+    );
 }
 
 /// The lane is in a call during the failover, and exits without connecting to the new primary.
@@ -314,21 +326,24 @@ fn entries_read_from_a_demoted_primary_do_not_validate_the_cursor() {
             .commit_interval(NEVER)
             .poll_interval(std::time::Duration::from_millis(50))
     });
-    for_each("resynced", &[polling], |d| {
-        let (streams, _consumer) = d.consume();
-        d.wait_for(0..5);
-        d.pair.catch_up();
-        d.pair.promote();
-        d.add(&d.pair.replica, 100..130, 5);
-        d.add(&d.pair.primary, 5..10, 20);
-        d.wait_for(5..10);
+    for_each("resynced", &[polling], |deployment| {
+        let (streams, _consumer) = deployment.consume();
+        deployment.wait_for(0..5);
+        deployment.pair.catch_up();
+        deployment.pair.promote();
+        deployment.add(&deployment.pair.replica, 100..130, 5);
+        deployment.add(&deployment.pair.primary, 5..10, 20);
+        deployment.wait_for(5..10);
 
-        d.address.redirect_to(&d.pair.replica).unwrap();
-        d.pair.demote();
-        d.wait_for(129..130);
+        deployment
+            .address
+            .redirect_to(&deployment.pair.replica)
+            .unwrap();
+        deployment.pair.demote();
+        deployment.wait_for(129..130);
 
-        d.switch_address();
-        d.wait_for(100..130);
+        deployment.switch_address();
+        deployment.wait_for(100..130);
         assert!(reports_loss(&streams));
     });
 }
@@ -340,20 +355,27 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
         b.assignment(Assignment::Static { index: 0, count: 1 })
             .commit_interval(NEVER)
     });
-    for_each("lossless", &[unflushed, CONSUMERS[2], CONSUMERS[3]], |d| {
-        let (streams, _consumer) = d.consume();
-        d.wait_for(0..5);
-        d.pair.catch_up();
-        d.pair.promote();
-        d.switch_address();
-        d.add(&d.pair.replica, 5..10, 5);
-        d.wait_for(5..10);
-        assert_eq!((d.gaps.all(), reports_loss(&streams)), (vec![], false));
+    for_each(
+        "lossless",
+        &[unflushed, CONSUMERS[2], CONSUMERS[3]],
+        |deployment| {
+            let (streams, _consumer) = deployment.consume();
+            deployment.wait_for(0..5);
+            deployment.pair.catch_up();
+            deployment.pair.promote();
+            deployment.switch_address();
+            deployment.add(&deployment.pair.replica, 5..10, 5);
+            deployment.wait_for(5..10);
+            assert_eq!(
+                (deployment.gaps.all(), reports_loss(&streams)),
+                (vec![], false)
+            );
 
-        if d.topic.ends_with("static") {
-            assert_eq!(d.seen.all(), numbers(0..10));
-        }
-    });
+            if deployment.topic.ends_with("static") {
+                assert_eq!(deployment.seen.all(), numbers(0..10));
+            }
+        },
+    );
 }
 
 /// The old primary keeps the lane's connection open, and only the flusher notices the failover.
@@ -365,25 +387,28 @@ fn idle_lane_follows_the_flusher_to_the_new_primary() {
             .commit_interval(SHORT)
             .block_timeout(NEVER)
     });
-    for_each("idle", &[idle], |d| {
-        let old = &d.pair.primary;
+    for_each("idle", &[idle], |deployment| {
+        let old = &deployment.pair.primary;
         let gate = HandlerGate::default();
-        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let (streams, builder) = deployment.builder(&deployment.address.url(), "a");
         let _consumer = gate.on(builder).start().unwrap();
         gate.wait_for(0);
 
-        d.pair.catch_up();
-        d.pair.promote();
+        deployment.pair.catch_up();
+        deployment.pair.promote();
         run_command(old, &["CONFIG", "SET", "min-replicas-to-write", "2"]);
         gate.open();
         wait_until_idle(&streams);
 
-        d.address.redirect_to(&d.pair.replica).unwrap();
+        deployment
+            .address
+            .redirect_to(&deployment.pair.replica)
+            .unwrap();
         for flusher in connections(old, "streams-positions:") {
             run_command(old, &["CLIENT", "KILL", "ID", &flusher.to_string()]);
         }
 
-        d.add(&d.pair.replica, 5..6, 5);
+        deployment.add(&deployment.pair.replica, 5..6, 5);
         gate.wait_for(5);
     });
 }
@@ -393,10 +418,10 @@ fn idle_lane_follows_the_flusher_to_the_new_primary() {
 fn message_whose_dead_letter_was_lost_is_redelivered() {
     let _serial = serial_guard();
     let consumers = [CONSUMERS[0], CONSUMERS[4], CONSUMERS[6]];
-    for_each("lost-letter", &consumers, |d| {
+    for_each("lost-letter", &consumers, |deployment| {
         let gate = HandlerGate::default();
         let held = gate.clone();
-        let (_streams, builder) = d.builder(&d.address.url(), "a");
+        let (_streams, builder) = deployment.builder(&deployment.address.url(), "a");
         let handler = move |m: &Message<'_>| {
             if m.body() != b"4" {
                 return Ok(());
@@ -407,42 +432,51 @@ fn message_whose_dead_letter_was_lost_is_redelivered() {
         let _consumer = builder.handler(handler).start().unwrap();
         gate.wait_for(0);
 
-        d.pair.catch_up();
-        d.pair.stall();
+        deployment.pair.catch_up();
+        deployment.pair.stall();
         gate.open();
-        let key = format!("re:d:{{{}}}:c", d.topic);
-        wait_until("the dead letter", || exists(&d.pair.primary, &key));
+        let key = format!("re:d:{{{}}}:c", deployment.topic);
+        wait_until("the dead letter", || exists(&deployment.pair.primary, &key));
 
         thread::sleep(3 * SHORT); // The position passes the message.
-        d.pair.primary.kill();
-        d.pair.promote();
-        d.switch_address();
-        d.add(&d.pair.replica, 5..6, 5);
-        wait_until("a new dead letter", || exists(&d.pair.replica, &key));
+        deployment.pair.primary.kill();
+        deployment.pair.promote();
+        deployment.switch_address();
+        deployment.add(&deployment.pair.replica, 5..6, 5);
+        wait_until("a new dead letter", || {
+            exists(&deployment.pair.replica, &key)
+        });
     });
 }
 
 #[test]
 fn publisher_reports_a_lost_tail() {
     let _serial = serial_guard();
-    for_each("published", &CONSUMERS[..1], |d| {
-        let settings = settings(&d.address.url(), &d.topic, 1).topic_refresh(SECOND);
+    for_each("published", &CONSUMERS[..1], |deployment| {
+        let settings =
+            settings(&deployment.address.url(), &deployment.topic, 1).topic_refresh(SECOND);
         let streams = Streams::open(settings).unwrap();
-        let publisher = streams.publisher(&d.topic).unwrap();
+        let publisher = streams.publisher(&deployment.topic).unwrap();
 
         // IDs ahead of the clock put the lost message and the next one in the same sampling period.
-        let key = stream_key(&d.topic, 0);
-        run_command(&d.pair.primary, &["XSETID", &key, "4000000000000-0"]);
-        d.pair.catch_up();
-        d.pair.stall();
+        let key = stream_key(&deployment.topic, 0);
+        run_command(
+            &deployment.pair.primary,
+            &["XSETID", &key, "4000000000000-0"],
+        );
+        deployment.pair.catch_up();
+        deployment.pair.stall();
 
         let lost = publisher.publish("k", "T", "lost").unwrap();
-        d.pair.primary.kill();
-        d.pair.promote();
-        run_command(&d.pair.replica, &["XSETID", &key, "4000000000001-0"]);
-        d.switch_address();
+        deployment.pair.primary.kill();
+        deployment.pair.promote();
+        run_command(
+            &deployment.pair.replica,
+            &["XSETID", &key, "4000000000001-0"],
+        );
+        deployment.switch_address();
         wait_until("a publish", || publisher.publish("k", "T", "kept").is_ok());
-        let line = ["event=tail_lost", &d.topic, &lost.to_string()];
+        let line = ["event=tail_lost", &deployment.topic, &lost.to_string()];
         wait_until("the report", || !logged(&line).is_empty());
         assert!(reports_loss(&streams));
     });
@@ -491,10 +525,10 @@ fn publisher_reports_the_loss_of_a_whole_topic() {
 fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
     let _serial = serial_guard();
     let pool: Configure = |b| b.delivery(Delivery::WorkQueue).concurrency(4);
-    for_each("reused", &[("pool", pool)], |d| {
+    for_each("reused", &[("pool", pool)], |deployment| {
         let gate = HandlerGate::default();
-        let seen = d.seen.clone();
-        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let seen = deployment.seen.clone();
+        let (streams, builder) = deployment.builder(&deployment.address.url(), "a");
         let entry = gate.clone();
         let builder = builder.handler(move |m| {
             if m.body() == b"5" {
@@ -507,24 +541,27 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
             Ok(())
         });
         let consumer = builder.start().unwrap();
-        d.wait_for(0..5);
+        deployment.wait_for(0..5);
 
-        d.pair.catch_up();
-        d.pair.stall();
-        d.add(&d.pair.primary, 5..6, 5);
+        deployment.pair.catch_up();
+        deployment.pair.stall();
+        deployment.add(&deployment.pair.primary, 5..6, 5);
         gate.wait_for(0);
 
-        d.pair.primary.kill();
-        d.pair.promote();
-        d.add(&d.pair.replica, 100..102, 5);
-        d.switch_address();
-        d.wait_for(101..102);
-        d.assert_reported(&streams);
+        deployment.pair.primary.kill();
+        deployment.pair.promote();
+        deployment.add(&deployment.pair.replica, 100..102, 5);
+        deployment.switch_address();
+        deployment.wait_for(101..102);
+        deployment.assert_reported(&streams);
 
         gate.open();
         wait_until("the old job to end", || consumer.in_flight() == 0);
         consumer.stop();
-        assert_eq!(pending_count(&d.pair.replica, &stream_key(&d.topic, 0)), 1);
+        assert_eq!(
+            pending_count(&deployment.pair.replica, &stream_key(&deployment.topic, 0)),
+            1
+        );
     });
 }
 
@@ -582,7 +619,12 @@ fn roll_back_spread_stream(has_new_owner: bool) {
     });
 
     owner.0.pause();
-    let survivor = (!has_new_owner).then_some(owner);
+    let survivor = if has_new_owner {
+        drop(owner);
+        None
+    } else {
+        Some(owner)
+    };
     node.kill();
     node.restart().unwrap();
     cluster.wait_healthy().unwrap();
@@ -609,10 +651,10 @@ fn demotion_and_promotion_during_one_handler_call_is_detected() {
                 .commit(Commit::Message)
         }),
     ];
-    for_each("returned", &consumers, |d| {
+    for_each("returned", &consumers, |deployment| {
         let gate = HandlerGate::default();
-        let seen = d.seen.clone();
-        let (streams, builder) = d.builder(&d.address.url(), "a");
+        let seen = deployment.seen.clone();
+        let (streams, builder) = deployment.builder(&deployment.address.url(), "a");
         let entry = gate.clone();
         let builder = builder.block_timeout(SHORT).handler(move |m| {
             seen.push(body_text(m));
@@ -625,41 +667,43 @@ fn demotion_and_promotion_during_one_handler_call_is_detected() {
         let _consumer = builder.start().unwrap();
 
         wait_until("the commit", || {
-            stored_position(&d.pair.replica, &d.topic, "c", 0)
+            stored_position(&deployment.pair.replica, &deployment.topic, "c", 0)
                 == Some(StreamId::new(PAST_MS + 4000, 0))
         });
 
-        d.pair.promote();
-        d.add(&d.pair.replica, 100..130, 5);
-        d.add(&d.pair.primary, 5..6, 20);
+        deployment.pair.promote();
+        deployment.add(&deployment.pair.replica, 100..130, 5);
+        deployment.add(&deployment.pair.primary, 5..6, 20);
         gate.wait_for(0);
 
-        d.pair.demote();
-        wait_until("the full sync", || replication::is_linked(&d.pair.primary));
-        replication::promote(&d.pair.primary);
+        deployment.pair.demote();
+        wait_until("the full sync", || {
+            replication::is_linked(&deployment.pair.primary)
+        });
+        replication::promote(&deployment.pair.primary);
         gate.open();
-        d.wait_for(100..130);
-        d.assert_reported(&streams);
+        deployment.wait_for(100..130);
+        deployment.assert_reported(&streams);
     });
 }
 
 #[test]
 fn group_is_not_recreated_at_a_checkpoint_from_the_old_primary() {
     let _serial = serial_guard();
-    for_each("regrouped", &CONSUMERS[1..3], |d| {
-        d.pair.catch_up();
-        d.pair.promote();
-        d.add(&d.pair.replica, 100..130, 5);
-        d.add(&d.pair.primary, 5..10, 20);
-        let _consumer = d.consume();
-        let hash = positions_key(&d.topic) + ":meta";
+    for_each("regrouped", &CONSUMERS[1..3], |deployment| {
+        deployment.pair.catch_up();
+        deployment.pair.promote();
+        deployment.add(&deployment.pair.replica, 100..130, 5);
+        deployment.add(&deployment.pair.primary, 5..10, 20);
+        let _consumer = deployment.consume();
+        let hash = positions_key(&deployment.topic) + ":meta";
         let last = format!(" {}-0", PAST_MS + 24_000);
         wait_until("the checkpoint", || {
-            let values = run_command(&d.pair.primary, &["HVALS", &hash]);
+            let values = run_command(&deployment.pair.primary, &["HVALS", &hash]);
             values.items().iter().any(|value| value.text() == last)
         });
 
-        d.switch_address();
-        d.wait_for(100..130);
+        deployment.switch_address();
+        deployment.wait_for(100..130);
     });
 }

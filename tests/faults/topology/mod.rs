@@ -1,4 +1,10 @@
 //! Clusters, Sentinel and failovers.
+//!
+//! - `cluster`, `cluster_faults`, `spread`: Redis Cluster.
+//! - `discovery`, `primary_switch`: finding and following the primary.
+//! - `failover`, `planned_failover`: failovers that keep all writes.
+//! - `lost_history`, `unclean_failover`: failovers that lose writes.
+//! - `random_faults`: random faults in each kind of deployment.
 
 mod cluster;
 mod cluster_faults;

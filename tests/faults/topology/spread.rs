@@ -25,11 +25,16 @@ fn stream(topic: &str, partition: u32) -> String {
     format!("re:s:{topic}:{partition}")
 }
 
-/// Returns a node that does not have the topic's leases, its partitions, and the other partitions.
-fn partition_node<'a>(
-    cluster: &'a PrivateCluster,
-    topic: &str,
-) -> (&'a PrivateServer, Vec<u32>, Vec<u32>) {
+/// A node that has partitions of a topic, but not its leases.
+struct PartitionNode<'a> {
+    node: &'a PrivateServer,
+    /// The partitions on this node.
+    own: Vec<u32>,
+    /// The partitions on all other nodes.
+    others: Vec<u32>,
+}
+
+fn partition_node<'a>(cluster: &'a PrivateCluster, topic: &str) -> PartitionNode<'a> {
     let owner = |p| cluster.owner(&stream(topic, p)).unwrap();
     let leases = cluster.owner(topic).unwrap().port();
     let node = (0..PARTITIONS)
@@ -38,7 +43,7 @@ fn partition_node<'a>(
         .unwrap();
     let (own, others): (_, Vec<_>) = (0..PARTITIONS).partition(|p| owner(*p).port() == node.port());
     assert!(!others.is_empty());
-    (node, own, others)
+    PartitionNode { node, own, others }
 }
 
 fn to_each_partition(body: &str) -> Vec<Record<'_>> {
@@ -55,7 +60,7 @@ fn idle_consumer_reports_a_frozen_node_that_has_only_partitions() {
     let streams = open_with_topic(&cluster.url(), topic, spread());
     let builder = streams.consumer(topic).name("c");
     let _consumer = recording(builder, &Seen::default()).start().unwrap();
-    assert_frozen_server_is_reported(&streams, partition_node(&cluster, topic).0);
+    assert_frozen_server_is_reported(&streams, partition_node(&cluster, topic).node);
 }
 
 fn every_publisher_works_across_nodes(
@@ -141,15 +146,10 @@ fn every_publisher_works_across_nodes(
         publisher
             .schedule(&message("delayed"), DeliveryTime::After(SHORT))
             .unwrap();
-        assert!(
-            publisher
-                .cancel(
-                    &publisher
-                        .schedule(&message("never"), DeliveryTime::After(DAY))
-                        .unwrap()
-                )
-                .unwrap()
-        );
+        let never = publisher
+            .schedule(&message("never"), DeliveryTime::After(DAY))
+            .unwrap();
+        assert!(publisher.cancel(&never).unwrap());
         expected.extend(["deduped", "bad", "delayed"].map(|body| format!("{p} {body}")));
     }
 
@@ -176,7 +176,10 @@ fn every_publisher_works_across_nodes(
 
     consumer.drain(LONG).unwrap();
     assert_eq!(sorted(seen.all()), sorted(expected.clone()));
-    drop((consumer, apis, publisher, streams));
+    drop(consumer);
+    drop(apis);
+    drop(publisher);
+    drop(streams);
 
     // This client has no settings for the topic.
     let streams = Streams::connect(cluster.url()).unwrap();
@@ -281,7 +284,11 @@ fn check_isolation(
         );
     }
 
-    let (node, down, up) = partition_node(&cluster, "orders");
+    let PartitionNode {
+        node,
+        own: down,
+        others: up,
+    } = partition_node(&cluster, "orders");
     let settings = Settings::default()
         .url(cluster.url())
         .with_topic("orders", spread());
@@ -431,7 +438,11 @@ fn ordered_consumer_waits_until_a_replica_has_its_dead_letter() {
 fn durable_publish_waits_on_the_node_of_each_partition() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(2, 1).unwrap();
-    let (node, down, up) = partition_node(&cluster, "orders");
+    let PartitionNode {
+        node,
+        own: down,
+        others: up,
+    } = partition_node(&cluster, "orders");
     let settings = Settings::default()
         .url(cluster.url())
         .publish_timeout(2 * SECOND);
@@ -440,8 +451,7 @@ fn durable_publish_waits_on_the_node_of_each_partition() {
     let publisher = streams.publisher("orders").unwrap();
     let consumer = worker(&streams, "orders")
         .on_error(OnError::DeadLetter)
-        .retries(0);
-    let consumer = consumer
+        .retries(0)
         .handler(|_: &Message<'_>| Err("bad".into()))
         .start()
         .unwrap();
@@ -516,7 +526,9 @@ fn migrating_partitions_loses_no_messages() {
 fn partitions_follow_the_failover_of_their_node() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(3, 1).unwrap();
-    let (node, down, _) = partition_node(&cluster, "orders");
+    let PartitionNode {
+        node, own: down, ..
+    } = partition_node(&cluster, "orders");
     let streams = open_with_topic(&cluster.url(), "orders", spread());
     let seen = Seen::default();
     let _consumer = recording(streams.consumer("orders").name("c"), &seen)
@@ -553,7 +565,7 @@ fn lanes_follow_the_failover_of_the_lease_node() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(2, 1).unwrap();
     disable_failure_detection(&cluster);
-    let (node, own, _) = partition_node(&cluster, "orders");
+    let PartitionNode { node, own, .. } = partition_node(&cluster, "orders");
     let streams = open_with_topic(&cluster.url(), "orders", spread());
     let consumer = streams.consumer("orders").name("c").block_timeout(SHORT);
     let _consumer = recording(consumer, &Seen::default()).start().unwrap();
@@ -592,7 +604,7 @@ fn failed_message_stays_pending_until_its_copy_is_replicated() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(2, 1).unwrap();
     disable_failure_detection(&cluster);
-    let (node, own, _) = partition_node(&cluster, "orders");
+    let PartitionNode { node, own, .. } = partition_node(&cluster, "orders");
     let index = usize::from(cluster.nodes()[1].port() == node.port());
     let lease_replica = &cluster.nodes()[3 - index];
     cluster.nodes()[2 + index].kill(); // The partition needs no replica.
@@ -627,19 +639,24 @@ fn dead_node_does_not_occupy_the_workers_of_a_pool() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(2, 0).unwrap();
     disable_failure_detection(&cluster);
-    let (node, down, up) = partition_node(&cluster, "orders");
+    let PartitionNode {
+        node,
+        own: down,
+        others: up,
+    } = partition_node(&cluster, "orders");
     let streams = open_with_topic(&cluster.url(), "orders", spread());
     let first = HandlerGate::default();
     let gate = HandlerGate::default();
-    let entries = (first.clone(), gate.clone());
+    let first_entry = first.clone();
+    let other_entry = gate.clone();
     let builder = worker(&streams, "orders")
         .concurrency(2)
         .on_error(OnError::DeadLetter)
         .retries(0);
     let builder = builder.handler(move |m| match m.body() {
-        b"good" => entries.0.enter(m),
-        b"bad" => entries.0.enter(m).and(Err("bad".into())),
-        _ => entries.1.enter(m),
+        b"good" => first_entry.enter(m),
+        b"bad" => first_entry.enter(m).and(Err("bad".into())),
+        _ => other_entry.enter(m),
     });
     let consumer = builder.start().unwrap();
     let publisher = streams.publisher("orders").unwrap();
@@ -676,7 +693,11 @@ fn buffered_messages_in_flight_wait_for_a_paused_node() {
     let _serial = serial_guard();
     let cluster = PrivateCluster::start(2, 0).unwrap();
     disable_failure_detection(&cluster);
-    let (node, down, up) = partition_node(&cluster, "paused");
+    let PartitionNode {
+        node,
+        own: down,
+        others: up,
+    } = partition_node(&cluster, "paused");
     let settings = Settings::default()
         .url(cluster.url())
         .publish_timeout(SECOND);

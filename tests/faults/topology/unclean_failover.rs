@@ -74,8 +74,10 @@ fn run(failure: Failure, replicas: u32) {
                 .consumer(topic)
                 .name(format!("{mode:?}"))
                 .delivery(mode);
-            let builder = builder.lease_ttl(leases::TTL).lease_renew(leases::RENEW);
-            let builder = builder.on_gap(move |gap| gaps.push((mode, gap.cause)));
+            let builder = builder
+                .lease_ttl(leases::TTL)
+                .lease_renew(leases::RENEW)
+                .on_gap(move |gap| gaps.push((mode, gap.cause)));
             recording(builder, &seen[i]).start().unwrap()
         })
     };

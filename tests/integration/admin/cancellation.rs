@@ -117,8 +117,9 @@ fn trim_and_topic_delete_stop_when_cancelled() {
         let done = admin
             .trim("off-topic", TrimTo::Length(1000))
             .discard()
-            .apply();
-        let done = done.unwrap().into_iter();
+            .apply()
+            .unwrap()
+            .into_iter();
         let done: Vec<_> = done.map(|p| (p.partition, p.trimmed)).collect();
         (progress.take(), done)
     };

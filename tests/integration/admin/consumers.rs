@@ -68,9 +68,9 @@ fn all_consumer_kinds_are_listed_with_progress() {
         .command(&["HSET", "re:p:{listed}:stranger", "0", &position])
         .unwrap();
     let admin = streams.admin();
-    let of = |name| admin.progress("listed", name).unwrap();
+    let progress = |name| admin.progress("listed", name).unwrap();
     wait_until("both consumers to catch up", || {
-        [of("through"), of("work")]
+        [progress("through"), progress("work")]
             .iter()
             .all(|c| c.lag() == Some(0) && c.pending() == 0)
     });
@@ -81,7 +81,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
         ("through", ConsumerKind::Positions),
         ("work", ConsumerKind::Group),
     ] {
-        let c = of(name);
+        let c = progress(name);
         assert_eq!(
             (c.kind, c.registered, c.members.len()),
             (kind, true, 1),
@@ -95,12 +95,12 @@ fn all_consumer_kinds_are_listed_with_progress() {
         assert!(c.last_seen.is_some() && c.committed().is_some(), "{c:?}");
     }
 
-    let c = of("nothing");
+    let c = progress("nothing");
     assert_eq!(
         (c.kind, c.time_lag(), c.lag()),
         (ConsumerKind::Ephemeral, None, None)
     );
-    let c = of("foreign");
+    let c = progress("foreign");
     assert_eq!(
         (c.kind, c.registered, c.pending()),
         (ConsumerKind::Group, false, 2)
@@ -110,7 +110,7 @@ fn all_consumer_kinds_are_listed_with_progress() {
 
     let all = admin.require_complete_scan().consumers("listed").unwrap();
     assert_eq!(all, names);
-    let c = of("stranger");
+    let c = progress("stranger");
     assert_eq!((c.kind, c.registered), (ConsumerKind::Positions, false));
     assert_eq!((c.committed(), c.lag(), c.last_seen), (None, None, None));
     let e = admin.consumers("unheard").unwrap_err();
@@ -146,15 +146,15 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
     let stays = stays.start().unwrap();
     let consumer = queue("leaves", OnError::Retry).start().unwrap();
     let admin = streams.admin();
-    let forget = || admin.delete_consumer("gone", "leaves");
+    let delete = || admin.delete_consumer("gone", "leaves");
     wait_until(
         "one dead letter, one scheduled retry and one pending entry",
         || {
-            let found = forget().preview().unwrap();
+            let found = delete().preview().unwrap();
             (found.dead_letters, found.scheduled_retries, found.pending) == (1, 1, 1)
         },
     );
-    let e = forget().apply().unwrap_err();
+    let e = delete().apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
 
     for part in ["affect the running ", "1 pending messages", "topic=gone"] {
@@ -164,13 +164,13 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
 
     // An instance that fails to deregister counts as live until its lease expires.
     wait_until("no live instances", || {
-        forget().preview().unwrap().alive.is_empty()
+        delete().preview().unwrap().alive.is_empty()
     });
-    let found = forget().preview().unwrap();
+    let found = delete().preview().unwrap();
     assert!(found.registered && found.groups == [0], "{found}");
-    assert_eq!(forget().apply().unwrap_err().kind(), ErrorKind::Argument);
+    assert_eq!(delete().apply().unwrap_err().kind(), ErrorKind::Argument);
 
-    let done = forget().discard().repeat().apply().unwrap();
+    let done = delete().discard().repeat().apply().unwrap();
     assert_eq!(done, found);
     let left: Vec<_> = keys(&server, "gone")
         .into_iter()
@@ -188,9 +188,9 @@ fn delete_rejects_live_consumer_and_removes_keys_of_stopped_one() {
         0
     );
 
-    let letters = forget().with_dead_letters().discard().apply().unwrap();
+    let letters = delete().with_dead_letters().discard().apply().unwrap();
     assert_eq!((letters.dead_letters, letters.registered), (1, false));
-    assert!(forget().preview().unwrap().is_empty());
+    assert!(delete().preview().unwrap().is_empty());
     assert_eq!(
         command_int(&server, &["XLEN", &stream_key("gone", 0)]),
         3,

@@ -25,9 +25,9 @@ fn with_dead_letters(topic: &str, n: u32) -> (PrivateServer, Streams) {
         let of_type = if i % 3 == 0 { "Third" } else { "Other" };
         let key = format!("k{i}");
         let body = i.to_string();
-        let draft = Record::new(of_type, &body).key(&key);
-        let draft = draft.header("n", "1").partition(i / 2 % 2);
-        publisher.send(&draft).unwrap();
+        let record = Record::new(of_type, &body).key(&key);
+        let record = record.header("n", "1").partition(i / 2 % 2);
+        publisher.send(&record).unwrap();
     }
 
     consume(&streams, topic);
@@ -93,7 +93,7 @@ fn dead_letters_are_paginated_and_filtered() {
     }
     assert_eq!(all.count().unwrap(), 200);
 
-    let of = |wanted: fn(u32) -> bool| -> Vec<u32> {
+    let odd_where = |wanted: fn(u32) -> bool| -> Vec<u32> {
         odd.iter().copied().filter(|n| wanted(*n)).collect()
     };
     let third = all.clone().message_type("Third");
@@ -102,10 +102,13 @@ fn dead_letters_are_paginated_and_filtered() {
     let second = all.clone().partition(1);
     let both = third.clone().partition(1).reason(DeadLetterReason::Retries);
     for (some, expected) in [
-        (third, of(|n| n % 3 == 0)),
-        (handler, of(|n| n % 4 == 1)),
-        (second, of(|n| n / 2 % 2 == 1)),
-        (both, of(|n| n % 3 == 0 && n / 2 % 2 == 1 && n % 4 == 3)),
+        (third, odd_where(|n| n % 3 == 0)),
+        (handler, odd_where(|n| n % 4 == 1)),
+        (second, odd_where(|n| n / 2 % 2 == 1)),
+        (
+            both,
+            odd_where(|n| n % 3 == 0 && n / 2 % 2 == 1 && n % 4 == 3),
+        ),
         (all.clone().message_type("Nobody's"), Vec::new()),
     ] {
         assert_eq!(bodies(&by_pages(&some, 13)), expected);
@@ -207,8 +210,9 @@ fn replay_keeps_partition_and_original_id() {
         });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
 
-    let copies = seen.all().into_iter();
-    let copies: Vec<_> = copies
+    let copies: Vec<_> = seen
+        .all()
+        .into_iter()
         .filter(|m| *m.body == *letter.body().unwrap())
         .collect();
     let [first, second] = &copies[..] else {

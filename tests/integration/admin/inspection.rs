@@ -27,14 +27,13 @@ fn id(n: u64) -> StreamId {
 /// Makes `n` entries pending for `member` with a plain `XREADGROUP`.
 fn deliver_to(server: &PrivateServer, key: &str, group: &str, member: &str, n: u64) {
     let n = n.to_string();
-    let count = "COUNT";
     server
         .command(&[
             "XREADGROUP",
             "GROUP",
             group,
             member,
-            count,
+            "COUNT",
             &n,
             "STREAMS",
             key,
@@ -257,12 +256,12 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let e = all.partition(7).page(None, 1).unwrap_err();
     assert!(e.to_string().contains("partition 7 does not exist"), "{e}");
 
-    let g = admin.progress("stuck", "g").unwrap();
-    assert_eq!((g.partitions.len(), g.pending()), (2, 1300));
-    let p = &g.partitions[0];
+    let progress = admin.progress("stuck", "g").unwrap();
+    assert_eq!((progress.partitions.len(), progress.pending()), (2, 1300));
+    let p = &progress.partitions[0];
     assert_eq!((p.position, p.oldest), (Some(id(1199)), Some(id(0))));
     assert_eq!((p.lag, p.pending), (Some(100), Some(1200)));
-    assert_eq!(g.partitions[1].lag, Some(1200));
+    assert_eq!(progress.partitions[1].lag, Some(1200));
 
     // The lag in XINFO GROUPS is unreliable after XDEL.
     let ids: Vec<_> = (1250..1300).map(|n| id(n).to_string()).collect();
@@ -270,8 +269,8 @@ fn pending_entries_are_filtered_by_partition_member_and_idle_time() {
     let mut delete = vec!["XDEL", &key];
     delete.extend(ids.iter().map(String::as_str));
     server.command(&delete).unwrap();
-    let g = admin.progress("stuck", "g").unwrap();
-    assert_eq!(g.partitions[0].lag, Some(50));
+    let progress = admin.progress("stuck", "g").unwrap();
+    assert_eq!(progress.partitions[0].lag, Some(50));
 }
 
 #[test]
@@ -284,6 +283,7 @@ fn group_inspection_includes_retries() {
     let leave = seen.clone();
     let gate = Arc::new(AtomicBool::new(false));
     let open = Arc::clone(&gate);
+
     let consumer = streams
         .consumer("retrying")
         .name("c")
@@ -311,6 +311,7 @@ fn group_inspection_includes_retries() {
         })
         .start()
         .unwrap();
+
     publish(&streams, "retrying", 0..2);
     entered.wait_for(3);
 
@@ -320,16 +321,16 @@ fn group_inspection_includes_retries() {
         group.scheduled_retries > 0
     });
     let page = admin.pending("retrying", "c").page(None, 10).unwrap();
-    let of: BTreeSet<_> = page.items.iter().map(|m| m.partition).collect();
-    assert!(of.contains(&PartitionStatus::RETRIES), "{page:?}");
+    let partitions: BTreeSet<_> = page.items.iter().map(|m| m.partition).collect();
+    assert!(partitions.contains(&PartitionStatus::RETRIES), "{page:?}");
     assert!(page.items.iter().all(|m| m.member.starts_with("svc-0#")));
 
-    let g = admin.progress("retrying", "c").unwrap();
+    let progress = admin.progress("retrying", "c").unwrap();
     let retries = admin
         .pending("retrying", "c")
         .partition(PartitionStatus::RETRIES);
     assert_eq!(retries.count().unwrap(), 1);
-    assert_eq!((g.scheduled_retries, g.dead_letters), (1, 0));
+    assert_eq!((progress.scheduled_retries, progress.dead_letters), (1, 0));
 
     gate.store(true, Relaxed);
     seen.wait_for(1);

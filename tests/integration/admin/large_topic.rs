@@ -201,8 +201,12 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
 
         let log = server.command(&["SLOWLOG", "GET", "100"]).unwrap();
         let command = |entry: &Reply| {
-            let args = entry.items()[3].items().iter();
-            args.map(Reply::text).collect::<Vec<_>>().join(" ")
+            entry.items()[3]
+                .items()
+                .iter()
+                .map(Reply::text)
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         let slow: BTreeSet<_> = log.items().iter().map(command).collect();
         let before = always.take().unwrap_or_else(|| slow.clone());

@@ -1,4 +1,8 @@
 //! Tests of the `admin` module.
+//!
+//! `topics`, `consumers`, `dead_letters`, `reset`, `tail` and `trim` test those operations.
+//! `inspection` and `payload_inspection` read entries. `cancellation`, `large_topic` and
+//! `server_load` test long operations and their cost.
 
 mod cancellation;
 mod consumers;

@@ -212,7 +212,9 @@ fn preview_counts_entries_up_to_limit() {
         let p = single_partition(&preview);
         (p.target.cmp(&p.from), p.entries, p.exact)
     };
-    let [none, rewind, skip] = [Ordering::Equal, Ordering::Less, Ordering::Greater];
+    let none = Ordering::Equal;
+    let rewind = Ordering::Less;
+    let skip = Ordering::Greater;
 
     // Every second entry in 100..1100 is deleted; 275 of those follow entry 549.
     assert_eq!(count(ResetTo::Id(id(549)), 0), (rewind, 1951 - 275, true));
@@ -226,8 +228,8 @@ fn preview_counts_entries_up_to_limit() {
         "exact when the count equals the limit"
     );
     assert_eq!(count(ResetTo::End, 498), (skip, 498, false));
-    let text = admin.reset("counted", "c", ResetTo::End).count_limit(498);
-    let text = text.preview().unwrap().to_string();
+    let limited = admin.reset("counted", "c", ResetTo::End).count_limit(498);
+    let text = limited.preview().unwrap().to_string();
     assert!(text.contains("skip ≥498 of 2500"), "{text}");
 
     // A target past the end is clamped to the last entry.
@@ -423,7 +425,7 @@ fn reset_of_owned_partition_requires_force() {
 #[test]
 fn forced_reset_is_not_overwritten_by_concurrent_commits() {
     let server = server();
-    for (topic, persist) in [
+    for (topic, commit) in [
         ("hurried", Commit::Interval),
         ("hurried-sync", Commit::Message),
     ] {
@@ -435,7 +437,7 @@ fn forced_reset_is_not_overwritten_by_concurrent_commits() {
         let record = seen.clone();
         let builder = streams.consumer(topic).name("c");
         let builder = builder
-            .commit(persist)
+            .commit(commit)
             .commit_interval(Duration::from_millis(2));
         let consumer = builder
             .messages(move |_| {

@@ -111,8 +111,10 @@ fn trim_and_delete_use_bounded_reads() {
         let args: Vec<String> = entry.items()[3].items().iter().map(Reply::text).collect();
         let at = args.iter().position(|a| a == "COUNT");
         // Background threads can send ZRANGE at any time.
-        matches!(&*args[0], "XRANGE" | "XREVRANGE")
-            .then(|| args[at.unwrap() + 1].parse::<u32>().unwrap())
+        match &*args[0] {
+            "XRANGE" | "XREVRANGE" => Some(args[at.unwrap() + 1].parse::<u32>().unwrap()),
+            _ => None,
+        }
     });
     let ranges: Vec<u32> = ranges.collect();
     assert!(ranges.len() > 4, "{ranges:?}");

@@ -147,7 +147,7 @@ fn tail_adapts_fetch_size_to_entry_size() {
     while left > 0 {
         let n = follow.next(Duration::from_secs(5)).unwrap().len();
         largest = largest.max(n);
-        left = left - n;
+        left -= n;
     }
     assert!(largest >= 500, "{largest}");
 }

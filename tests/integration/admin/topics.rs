@@ -166,28 +166,43 @@ fn describe_matches_server_state() {
         assert_eq!(command_text(&server, &make), "OK");
     }
 
-    let d = admin.describe("described").unwrap().unwrap();
-    assert_eq!((d.partitions.len(), d.entries()), (3, 3));
-    assert!(d.has_metadata && d.listed && d.co_located);
-    assert_eq!((d.delayed, d.max_len), (2, Some(1_000_000)));
-    assert_eq!(d.partitioner.as_deref(), Some("xxh3"));
+    let description = admin.describe("described").unwrap().unwrap();
+    assert_eq!(
+        (description.partitions.len(), description.entries()),
+        (3, 3)
+    );
+    assert!(description.has_metadata && description.listed && description.co_located);
+    assert_eq!(
+        (description.delayed, description.max_len),
+        (2, Some(1_000_000))
+    );
+    assert_eq!(description.partitioner.as_deref(), Some("xxh3"));
     let created_at = command_text(&server, &["HGET", "re:m:{described}", "createdUtc"]);
     let created_at = created_at.split('.').next().unwrap().to_owned();
-    let created = d.created.unwrap().elapsed().unwrap();
+    let created = description.created.unwrap().elapsed().unwrap();
     assert!(
         created < Duration::from_hours(1) && created_at.starts_with("20"),
         "{created_at}"
     );
 
-    let p = &d.partitions[0];
+    let p = &description.partitions[0];
     assert_eq!((p.partition, &*p.key), (0, "re:s:{described}:0"));
     assert_eq!((p.length, p.added, p.exists), (2, 3, true));
     assert_eq!((p.first, p.last), (Some(first[0]), Some(first[1])));
     assert_eq!((p.last_generated, p.groups), (first[2], 2));
     let memory = command_int(&server, &["MEMORY", "USAGE", "re:s:{described}:0"]);
     assert_eq!(p.memory, Some(memory.cast_unsigned()));
-    assert_eq!(d.memory(), d.partitions.iter().map(|p| p.memory).sum());
-    assert_eq!((d.partitions[1].length, d.partitions[1].first), (0, None));
+    assert_eq!(
+        description.memory(),
+        description.partitions.iter().map(|p| p.memory).sum()
+    );
+    assert_eq!(
+        (
+            description.partitions[1].length,
+            description.partitions[1].first
+        ),
+        (0, None)
+    );
 
     let names = admin.consumers("described").unwrap();
     let consumers = names.iter().map(|name| {
@@ -210,9 +225,13 @@ fn describe_matches_server_state() {
 
     // Without metadata, the partition count comes from the streams.
     server.command(&["DEL", "re:m:{described}"]).unwrap();
-    let d = admin.describe("described").unwrap().unwrap();
+    let description = admin.describe("described").unwrap().unwrap();
     assert_eq!(
-        (d.partitions.len(), d.has_metadata, d.created),
+        (
+            description.partitions.len(),
+            description.has_metadata,
+            description.created
+        ),
         (3, false, None)
     );
 }
@@ -268,8 +287,8 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     });
     wait_until("publishers to discover the new partitions", || {
         let to = streams.publisher("grown-up").unwrap();
-        let draft = Record::new("T", "x").key("k").partition(3);
-        to.send(&draft).is_ok()
+        let record = Record::new("T", "x").key("k").partition(3);
+        to.send(&record).is_ok()
     });
     seen.wait_for(1);
     consumer.drain(WAIT_TIMEOUT).unwrap();
@@ -350,9 +369,9 @@ fn populated_topic(server: &PrivateServer, topic: &str) -> Streams {
     publisher.publish("k", "Bad", "x").unwrap();
     publisher.publish("k", "Good", vec![b'y'; 4096]).unwrap();
 
-    let draft = Record::new("Good", "once").key("k");
+    let record = Record::new("Good", "once").key("k");
     publisher
-        .send(&draft.dedupe("one", Duration::from_hours(1)))
+        .send(&record.dedupe("one", Duration::from_hours(1)))
         .unwrap();
     let later = Record::new("Good", "later").key("k");
     publisher
@@ -403,7 +422,7 @@ fn delete_removes_only_keys_of_topic() {
     assert_eq!(preview.entries, 3);
     assert!(preview.alive.is_empty(), "{preview}");
 
-    let of = |kind: &str| {
+    let key_count = |kind: &str| {
         let all = preview.deleted.iter().chain(&preview.kept);
         let found = all.clone().find(|(k, _)| k == kind);
         found.map_or(0, |(_, n)| *n)
@@ -420,7 +439,7 @@ fn delete_removes_only_keys_of_topic() {
         ("d:{T}:C", 2),
         ("{T}:state:NAME", 1),
     ] {
-        assert_eq!(of(kind), n, "{kind} in\n{preview}");
+        assert_eq!(key_count(kind), n, "{kind} in\n{preview}");
     }
 
     let kept: Vec<_> = preview.kept.iter().map(|(kind, _)| &**kind).collect();

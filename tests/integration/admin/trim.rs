@@ -111,8 +111,11 @@ fn invalid_trim_requests_are_rejected() {
     assert!(e.to_string().contains("does not exist"), "{e}");
 
     add_old_topic(&server, "something", 1);
-    let e = admin.trim("something", TrimTo::Length(1)).partition(1);
-    let e = e.preview().unwrap_err();
+    let e = admin
+        .trim("something", TrimTo::Length(1))
+        .partition(1)
+        .preview()
+        .unwrap_err();
     assert!(e.to_string().contains("partition 1 does not exist"), "{e}");
     let e = admin.trim_now("something").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Config);

@@ -53,8 +53,10 @@ fn user_with(server: &PrivateServer, topic: &str, roles: &[AclRole]) -> Settings
 fn assert_nothing_denied(server: &PrivateServer) {
     let log = run_command(server, &["ACL", "LOG", "100"]);
     let describe = |entry: &Reply| ["username", "object"].map(|f| xinfo_field(entry, f).text());
-    let denied = log.items().iter().map(describe);
-    let denied: Vec<_> = denied
+    let denied: Vec<_> = log
+        .items()
+        .iter()
+        .map(describe)
         .filter(|[_, object]| object != "config|get")
         .collect();
     assert!(denied.is_empty(), "{denied:?}");
@@ -78,9 +80,9 @@ fn every_command_in_the_sources_belongs_to_a_role() {
     let table = acl_table().replace(['|', '`'], " ");
     let mut found = 0;
     for (dir, call) in [
-        ("commands", "request(\""),
-        ("scripts", "call('"),
-        ("scripts/prelude", "call('"),
+        ("net/commands", "request(\""),
+        ("net/scripts", "call('"),
+        ("net/scripts/prelude", "call('"),
     ] {
         for file in fs::read_dir(format!("{SOURCES}/{dir}")).unwrap() {
             let code = fs::read_to_string(file.unwrap().path()).unwrap_or_default();
@@ -282,6 +284,7 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
         .clone()
         .co_locate_partitions(false)
         .claim_check_above(64 << 10);
+
     for (server, database, rules, of_topic) in [
         (&standalone, 0, "", &plain),
         (&standalone, 1, "", &plain),
@@ -294,6 +297,7 @@ fn one_failed_start_lists_everything_to_grant(Mode { delivery, .. }: Mode) {
             .username("app")
             .password("pw");
         let open = || Streams::open(settings.clone().with_topic(topic, of_topic.clone()));
+
         start_twice(server, rules, || {
             open()?
                 .publisher(topic)?

@@ -40,28 +40,22 @@ fn builder_overrides_configured_consumer_entry() {
         publish(&streams, topic, 0..6);
     }
 
-    let named = |(name, sizes): (String, Vec<usize>), want: &str, want_sizes: &[usize]| {
-        assert_eq!((&*name, &*sizes), (want, want_sizes));
+    let assert_batches = |builder, want_name: &str, want_sizes: &[usize]| {
+        let (name, sizes) = batches(builder);
+        assert_eq!((&*name, &*sizes), (want_name, want_sizes));
     };
-    named(batches(streams.consumer("one")), "only", &[3, 3]);
-    named(batches(streams.consumer("one").name("else")), "else", &[6]);
-    named(
-        batches(streams.consumer("one").name("code").batch_size(5)),
+
+    assert_batches(streams.consumer("one"), "only", &[3, 3]);
+    assert_batches(streams.consumer("one").name("else"), "else", &[6]);
+    assert_batches(
+        streams.consumer("one").name("code").batch_size(5),
         "code",
         &[5, 1],
     );
 
-    named(
-        batches(streams.consumer("two").name("left")),
-        "left",
-        &[2, 2, 2],
-    );
-    named(
-        batches(streams.consumer("two").name("right")),
-        "right",
-        &[4, 2],
-    );
-    named(batches(streams.consumer("free")), "root", &[6]);
+    assert_batches(streams.consumer("two").name("left"), "left", &[2, 2, 2]);
+    assert_batches(streams.consumer("two").name("right"), "right", &[4, 2]);
+    assert_batches(streams.consumer("free"), "root", &[6]);
 
     let e = recording(streams.consumer("two"), &Seen::default())
         .start()
@@ -77,48 +71,51 @@ fn builder_overrides_configured_consumer_entry() {
 #[test]
 fn builder_overrides_configured_health_thresholds() {
     let server = server();
-    let s = std::time::Duration::from_secs;
+    let seconds = std::time::Duration::from_secs;
     let entry = ConsumerSettings::new("limits").name("c");
-    let entry = entry.degraded_lag(s(90)).unhealthy_blocked(s(91));
+    let entry = entry
+        .degraded_lag(seconds(90))
+        .unhealthy_blocked(seconds(91));
     let settings = settings(&server.url(), "limits", 1).with_consumer(entry);
     let streams = Streams::open(settings).unwrap();
     let consumer = streams
         .consumer("limits")
         .name("c")
         .delivery(Delivery::LeasedQueue)
-        .claim_idle(s(1))
-        .unhealthy_blocked(s(11))
-        .unhealthy_behind(s(13))
-        .degraded_lag(s(14))
-        .degraded_silence(s(15))
-        .degraded_pending(s(16))
+        .claim_idle(seconds(1))
+        .unhealthy_blocked(seconds(11))
+        .unhealthy_behind(seconds(13))
+        .degraded_lag(seconds(14))
+        .degraded_silence(seconds(15))
+        .degraded_pending(seconds(16))
         .degraded_deliveries(17)
         .degraded_dead_letters(18)
-        .degraded_stalled(s(19));
+        .degraded_stalled(seconds(19));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
     wait_until_running(&consumer);
 
-    let p = consumer.partitions().swap_remove(0);
+    let lane = consumer.partitions().swap_remove(0);
     let times = [
-        p.thresholds.unhealthy_blocked,
-        p.thresholds.unhealthy_behind,
-        p.thresholds.degraded_lag,
-        p.thresholds.degraded_silence,
-        p.thresholds.degraded_pending,
-        p.thresholds.degraded_stalled,
+        lane.thresholds.unhealthy_blocked,
+        lane.thresholds.unhealthy_behind,
+        lane.thresholds.degraded_lag,
+        lane.thresholds.degraded_silence,
+        lane.thresholds.degraded_pending,
+        lane.thresholds.degraded_stalled,
     ];
-    assert_eq!(times, [11, 13, 14, 15, 16, 19].map(s));
+    assert_eq!(times, [11, 13, 14, 15, 16, 19].map(seconds));
 
     let counts = (
-        p.thresholds.degraded_deliveries,
-        p.thresholds.degraded_dead_letters,
+        lane.thresholds.degraded_deliveries,
+        lane.thresholds.degraded_dead_letters,
     );
     assert_eq!(counts, (17, 18));
 }
 
 #[test]
 fn duplicate_consumer_name_in_one_process_is_rejected() {
-    let (server, elsewhere) = (server(), server());
+    let elsewhere = server();
+    let server = server();
     let streams = open(&server.url(), "once", 1);
     let start = |streams: &Streams, topic: &str, name: &str| {
         recording(streams.consumer(topic).name(name), &Seen::default()).start()
@@ -341,8 +338,9 @@ fn durability_warnings_are_logged_once() {
     capture_logs();
     let server = PrivateServer::builder()
         .config("maxmemory 100mb")
-        .config("maxmemory-policy allkeys-lru");
-    let server = server.start().unwrap();
+        .config("maxmemory-policy allkeys-lru")
+        .start()
+        .unwrap();
     let streams = Streams::connect(server.url()).unwrap();
     lane_count(&streams, "advice").unwrap();
 
@@ -353,8 +351,10 @@ fn durability_warnings_are_logged_once() {
         assert_eq!(lines.len(), 1, "{text}: {lines:?}");
     }
 
-    let durable = PrivateServer::builder().aof(testing::Aof::EverySecond);
-    let durable = durable.start().unwrap();
+    let durable = PrivateServer::builder()
+        .aof(testing::Aof::EverySecond)
+        .start()
+        .unwrap();
     Streams::connect(durable.url()).unwrap();
     let lines = logged(&["WARN", durable.socket_path().to_str().unwrap()]);
     assert!(lines.is_empty(), "{lines:?}");

@@ -64,7 +64,10 @@ fn stop_and_wait_flush_buffered_publishers_after_the_last_handler() {
             record.push(());
             wait_until("the stop", || is_failed || m.is_cancelled());
             output.enqueue(&Record::new("T", "last").partition(0))?;
-            Ok((!is_failed).then_some(()).ok_or("failed")?)
+            if is_failed {
+                return Err("failed".into());
+            }
+            Ok(())
         });
         let _consumer = builder.start().unwrap();
         publish_to(&streams, "in", 0, &["0"]);
@@ -145,7 +148,7 @@ fn handler_can_publish_query_health_and_control_other_consumers() {
 fn stop_respects_shutdown_timeout_when_server_hangs() {
     let server = server();
     let timeout = Duration::from_secs(2);
-    for (topic, persist) in [
+    for (topic, commit) in [
         ("frozen", Commit::Interval),
         ("frozen-sync", Commit::Message),
     ] {
@@ -154,14 +157,15 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
         let mut consumer = streams
             .consumer(topic)
             .name("c")
-            .commit(persist)
+            .commit(commit)
             .block_timeout(LONG_BLOCK);
-        if persist == Commit::Interval {
+        if commit == Commit::Interval {
             consumer = consumer.commit_interval(Duration::from_hours(1));
         }
 
-        let consumer = recording(consumer.shutdown_timeout(timeout), &seen);
-        let consumer = consumer.start().unwrap();
+        let consumer = recording(consumer.shutdown_timeout(timeout), &seen)
+            .start()
+            .unwrap();
         publish(&streams, topic, 0..3);
         seen.wait_for(3);
         wait_until("the messages to be processed", || {
@@ -180,7 +184,7 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
         );
         assert!(stopped.still_running.is_empty());
 
-        if persist == Commit::Interval {
+        if commit == Commit::Interval {
             assert_eq!(
                 stopped.uncommitted.len(),
                 1,
@@ -197,10 +201,14 @@ fn stop_interrupts_reconnect() {
     for (topic, hangs) in [("away-hangs", true), ("away-gone", false)] {
         let streams = open(&server.url(), topic, 3);
         let short = Duration::from_millis(200);
-        let consumer = streams.consumer(topic).name("c").read_timeout(short);
-        let consumer = consumer.commit_interval(ms(10)); // A reset poll is in flight at the stop.
-        let consumer = recording(consumer.block_timeout(short), &Seen::default());
-        let consumer = consumer.start().unwrap();
+        let consumer = streams
+            .consumer(topic)
+            .name("c")
+            .read_timeout(short)
+            .commit_interval(ms(10)); // A reset poll is in flight at the stop.
+        let consumer = recording(consumer.block_timeout(short), &Seen::default())
+            .start()
+            .unwrap();
         wait_until_running(&consumer);
 
         if hangs {
@@ -241,8 +249,9 @@ fn start_and_stop_consumers() {
     let _in_use = streams.publisher("leftovers").unwrap();
     let cycle = || {
         let seen = Seen::default();
-        let consumer = recording(streams.consumer("leftovers").name("c"), &seen);
-        let consumer = consumer.start().unwrap();
+        let consumer = recording(streams.consumer("leftovers").name("c"), &seen)
+            .start()
+            .unwrap();
         publish(&streams, "leftovers", 0..3);
         seen.wait_for(3);
         wait_until_running(&consumer);
@@ -301,8 +310,7 @@ fn stop_waits_for_a_consumer_that_was_dropped_on_its_own_thread() {
             }
         };
         let hook = at.clone();
-        let builder = streams.consumer(site).name("c");
-        let builder = builder.on_error(OnError::Fail);
+        let builder = streams.consumer(site).name("c").on_error(OnError::Fail);
 
         let handler = move |m: &Message<'_>| {
             if m.body() == b"0" {

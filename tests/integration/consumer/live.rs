@@ -17,17 +17,28 @@ const READ_ONLY: &str =
 fn open_read_only(server: &PrivateServer) -> Streams {
     capture_logs();
     run_command(server, &READ_ONLY.split(' ').collect::<Vec<_>>());
-    let settings = Settings::default().url(server.url()).username("viewer");
-    let settings = settings.password("any").topic_refresh(SHORT);
+    let settings = Settings::default()
+        .url(server.url())
+        .username("viewer")
+        .password("any")
+        .topic_refresh(SHORT);
     Streams::open(settings.sample_interval(SECOND)).unwrap()
 }
 
-fn start(builder: ConsumerBuilder) -> (Consumer, Seen<String>, Seen<Gap>) {
+/// A running reader, and the bodies and gaps that it has received.
+struct Recording {
+    reader: Consumer,
+    seen: Seen<String>,
+    gaps: Seen<Gap>,
+}
+
+fn start(builder: ConsumerBuilder) -> Recording {
     let seen = Seen::default();
     let gaps = Seen::default();
     let reported = gaps.clone();
     let builder = builder.on_gap(move |gap| reported.push(gap.clone()));
-    (recording(builder, &seen).start().unwrap(), seen, gaps)
+    let reader = recording(builder, &seen).start().unwrap();
+    Recording { reader, seen, gaps }
 }
 
 #[test]
@@ -53,14 +64,14 @@ fn each_reader_gets_all_new_messages_and_writes_nothing() {
     });
     assert_eq!(sort_numeric(bodies), numbers(10..41));
 
-    for (reader, seen, gaps) in &readers {
+    for Recording { reader, seen, gaps } in &readers {
         assert_eq!(sort_numeric(seen.wait_for(31)), numbers(10..41));
         assert_eq!((reader.owned(), gaps.len()), (vec![0, 1, 2, 3], 0));
     }
 
     fresh_sample(&viewer, "t", 0);
     wait_until("health", || viewer.health().status == Status::Healthy);
-    readers[0].0.drain(WAIT_TIMEOUT).unwrap();
+    readers[0].reader.drain(WAIT_TIMEOUT).unwrap();
     viewer.stop().unwrap();
     let denied = run_command(&server, &["ACL", "LOG"]);
     assert_eq!(denied.items(), [], "a command was denied");
@@ -72,7 +83,7 @@ fn reader_waits_for_a_missing_topic_without_creating_it() {
     let server = server();
     let topic = unique_topic();
     let viewer = open_read_only(&server);
-    let (reader, seen, gaps) = start(viewer.reader(&topic));
+    let Recording { reader, seen, gaps } = start(viewer.reader(&topic));
     wait_until_running(&reader);
     wait_for_log(&["event=topic_missing", &topic]);
     assert_eq!(command_int(&server, &["DBSIZE"]), 0);
@@ -86,8 +97,12 @@ fn reader_waits_for_a_missing_topic_without_creating_it() {
 fn reader_is_unhealthy_while_its_topic_has_the_other_layout() {
     let server = server();
     let viewer = open_read_only(&server);
-    let (reader, seen, _) = start(viewer.reader("t"));
-    let (other, seen_by_other, _) = start(viewer.reader("u"));
+    let Recording { reader, seen, .. } = start(viewer.reader("t"));
+    let Recording {
+        reader: other,
+        seen: seen_by_other,
+        ..
+    } = start(viewer.reader("u"));
     wait_until_running(&reader);
     wait_until_running(&other);
 
@@ -119,7 +134,8 @@ fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
     publish_to(&streams, "t", 2, &["7"]);
     run_command(&server, &["XTRIM", &stream_key("t", 1), "MAXLEN", "1"]);
 
-    let (reader, seen, gaps) = start(streams.reader("t").start_after([first[1], second[0]]));
+    let Recording { reader, seen, gaps } =
+        start(streams.reader("t").start_after([first[1], second[0]]));
     let positions = reader.drain(WAIT_TIMEOUT).unwrap().positions;
     assert_eq!(sorted(seen.all()), ["2", "6", "7"]);
     let gaps: Vec<_> = gaps.all().iter().map(|g| (g.partition, g.cause)).collect();
@@ -127,7 +143,7 @@ fn reader_resumes_after_given_ids_and_reports_trimmed_messages() {
 
     publish_to(&streams, "t", 2, &["8"]);
     let with_surplus = positions.into_iter().chain([StreamId::MIN]);
-    let (reader, seen, gaps) = start(streams.reader("t").start_after(with_surplus));
+    let Recording { reader, seen, gaps } = start(streams.reader("t").start_after(with_surplus));
     reader.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!((seen.all(), gaps.len()), (vec!["8".to_owned()], 0));
 }
@@ -139,7 +155,7 @@ fn paused_reader_does_not_hold_back_retention() {
     let topic = topic.when_full(WhenFull::Reject).max_backlog(1000);
     let streams = open_with_topic(&server.url(), "t", topic);
     let _consumer = start(streams.consumer("t").name("c").commit_interval(SOON));
-    let (reader, seen, gaps) = start(streams.reader("t"));
+    let Recording { reader, seen, gaps } = start(streams.reader("t"));
     wait_until_running(&reader);
 
     reader.pause();
@@ -162,7 +178,11 @@ fn reader_continues_after_the_server_loses_its_data() {
     let writer = open(&server.url(), "t", 1);
     let viewer = Streams::connect(server.url()).unwrap();
     publish(&writer, "t", 0..1);
-    let (_reader, seen, gaps) = start(viewer.reader("t"));
+    let Recording {
+        reader: _reader,
+        seen,
+        gaps,
+    } = start(viewer.reader("t"));
     publish(&writer, "t", 1..3);
     seen.wait_for(2);
 
@@ -182,7 +202,11 @@ fn reader_reports_messages_that_a_failover_lost() {
     let writer = open(&pair.primary.url(), "t", 1);
     publish(&writer, "t", 0..1);
     let viewer = Streams::connect(url).unwrap();
-    let (_reader, seen, gaps) = start(viewer.reader("t").start_from(StartFrom::Beginning));
+    let Recording {
+        reader: _reader,
+        seen,
+        gaps,
+    } = start(viewer.reader("t").start_from(StartFrom::Beginning));
 
     // A message that shares its read with lost ones is delivered again.
     seen.wait_for(1);

@@ -72,8 +72,9 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
             .name("c")
             .commit(Commit::Message),
         &seen,
-    );
-    let consumer = consumer.start().unwrap();
+    )
+    .start()
+    .unwrap();
     seen.wait_for(1);
 
     thread::sleep(Duration::from_secs(3));
@@ -96,8 +97,9 @@ fn drain_times_out_when_server_is_unresponsive(Mode { delivery, .. }: Mode) {
     let consumer = recording(
         streams.consumer(topic).delivery(delivery).name("c"),
         &Seen::default(),
-    );
-    let consumer = consumer.start().unwrap();
+    )
+    .start()
+    .unwrap();
     wait_until_running(&consumer);
 
     relay.fault(Direction::Replies, Fault::BlackHole);
@@ -108,16 +110,18 @@ fn drain_times_out_when_server_is_unresponsive(Mode { delivery, .. }: Mode) {
 in_modes!(drain_times_out_when_server_is_unresponsive: ordered, work_queue, leased_queue);
 
 fn drain_includes_partitions_added_since_the_last_refresh(mode: Mode) {
-    let assignments = [Assignment::Lease].into_iter();
-    for instances in
-        assignments.chain((!mode.is_queue()).then_some(Assignment::Static { index: 0, count: 1 }))
-    {
+    let mut assignments = vec![Assignment::Lease];
+    if !mode.is_queue() {
+        assignments.push(Assignment::Static { index: 0, count: 1 });
+    }
+
+    for assignment in assignments {
         let server = server();
         let seen = Seen::default();
         let topic = &*unique_topic();
         let streams = Streams::open(settings(&server.url(), topic, 1).topic_refresh(HOUR)).unwrap();
         let builder = streams.consumer(topic).delivery(mode.delivery).name("c");
-        let consumer = recording(builder.assignment(instances), &seen)
+        let consumer = recording(builder.assignment(assignment), &seen)
             .start()
             .unwrap();
         wait_until_running(&consumer);
@@ -332,12 +336,15 @@ fn wait_for_more_reads(server: &PrivateServer) {
 #[test]
 fn stop_does_not_rewrite_committed_positions() {
     let server = server();
-    for persist in [Commit::Batch, Commit::Message, Commit::Interval] {
-        let topic = format!("stored-{persist:?}");
+    for commit in [Commit::Batch, Commit::Message, Commit::Interval] {
+        let topic = format!("stored-{commit:?}");
         let streams = open(&server.url(), &topic, 1);
         let ids = publish_to(&streams, &topic, 0, &["0", "1", "2"]);
-        let consumer = streams.consumer(&*topic).name("c").commit(persist);
-        let consumer = consumer.block_timeout(Duration::from_millis(50));
+        let consumer = streams
+            .consumer(&*topic)
+            .name("c")
+            .commit(commit)
+            .block_timeout(Duration::from_millis(50));
         let consumer = recording(consumer, &Seen::default()).start().unwrap();
         let last = || stored_position(&server, &topic, "c", 0) == Some(ids[2]);
         wait_until("the last position", last);
@@ -348,7 +355,7 @@ fn stop_does_not_rewrite_committed_positions() {
         server.command(&["HSET", &key, "0", further]).unwrap();
         assert!(consumer.stop().uncommitted.is_empty());
         let now = stored_position(&server, &topic, "c", 0).unwrap();
-        assert_eq!(now.to_string(), further, "{persist:?}");
+        assert_eq!(now.to_string(), further, "{commit:?}");
     }
 }
 
@@ -376,7 +383,7 @@ fn stop_during_outage_reports_no_unsaved_sync_positions() {
 fn timed_out_position_connection_is_not_reused() {
     let late = |reply: Reply| {
         let after = Duration::from_millis(800);
-        Some(StubResponse::Delay(after, reply.to_bytes()))
+        StubResponse::Delay(after, reply.to_bytes())
     };
 
     let mut asked = 0;
@@ -387,12 +394,12 @@ fn timed_out_position_connection_is_not_reused() {
         match &args[0][..] {
             b"HMGET" if args[1].starts_with(b"re:p:") => {
                 asked += 1;
-                (asked == 1).then(|| late(Reply::Array(vec![Reply::bulk("9-9")])))?
+                (asked == 1).then(|| late(Reply::Array(vec![Reply::bulk("9-9")])))
             }
             // Only the final position is delayed: an earlier one may or may not be flushed.
             _ if started && uses_lease(args) && args.iter().any(|arg| arg.starts_with(b"2-0|")) => {
                 stores += 1;
-                (stores == 1).then(|| late(owner_reply(args)))?
+                (stores == 1).then(|| late(owner_reply(args)))
             }
             _ => None,
         }
@@ -419,8 +426,10 @@ fn timed_out_position_connection_is_not_reused() {
     let _consumer = consumer().start().unwrap();
     assert_eq!(seen.wait_for(2), ["1-0", "2-0"]);
     let stores = || {
-        let all = stub.received().into_iter();
-        let stores = all.filter(|s| s.text().contains(" 0 2-0|"));
+        let stores = stub
+            .received()
+            .into_iter()
+            .filter(|s| s.text().contains(" 0 2-0|"));
         stores.map(|s| s.connection).collect::<Vec<_>>()
     };
     wait_until("the position to be stored again", || stores().len() >= 2);

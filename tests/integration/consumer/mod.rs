@@ -1,4 +1,7 @@
 //! Tests of the `consumer` module.
+//!
+//! `ordered`, `queue` and `leases` test the modules with those names, and `live` tests live readers.
+//! The other files cover what consumers have in common, such as reading, polling and stopping.
 
 mod basics;
 mod faults;

@@ -34,17 +34,18 @@ fn three_processes_share_one_limit() {
         let log = File::options().create(true).append(true).open(log).unwrap();
         let streams = Streams::open(Settings::default().url(url).instance_name(name)).unwrap();
         let line = format!(" {name}\n");
-        let _consumer = Mode::named("pool")
+        let _consumer = Mode::POOL
             .configure(streams.consumer(topic))
             .rate_limit(20, SECOND)
             .handler(move |_| Ok((&log).write_all((now_ns().to_string() + &line).as_bytes())?))
             .start()
             .unwrap();
-        return drop(io::stdin().read_line(&mut String::new()));
+        let _ = io::stdin().read_line(&mut String::new());
+        return;
     }
 
     let seconds = number_from_env("STREAMLANE_RATE_SECONDS").unwrap_or(3);
-    let case = Case::new(Mode::named("pool"), 3);
+    let case = Case::new(Mode::POOL, 3);
     publish_batch(&case.streams, &case.topic, 0..40 * (seconds as u32 + 20));
     let path = case.server.dir().join("calls");
     let _children = ["a", "b", "c"].map(|name| {
@@ -91,8 +92,8 @@ fn invalid_limit_is_refused() {
 
 #[test]
 fn high_limit_holds_and_needs_few_requests() {
-    for mode in ["ordered", "keyed"] {
-        let case = Case::new(Mode::named(mode), 2);
+    for mode in [Mode::ORDERED, Mode::KEYED] {
+        let case = Case::new(mode, 2);
         publish_batch(&case.streams, &case.topic, 0..4000);
         let started = Instant::now();
         case.consume(|b| b.rate_limit(4000, SECOND), |_| Ok(()));
@@ -106,14 +107,14 @@ fn high_limit_holds_and_needs_few_requests() {
         assert!(last - started >= ms(990), "{:?}", last - started);
         assert_eq!(case.calls.len(), 4000);
         let requests = call_count(&case.server, "get");
-        assert!(mode == "keyed" || requests < 2000, "{requests}");
+        assert!(mode.is_keyed() || requests < 2000, "{requests}");
     }
 }
 
 #[test]
 fn paused_partition_releases_the_workers_that_wait_for_the_limit() {
-    for mode in ["pool", "keyed"] {
-        let case = Case::new(Mode::named(mode), 2);
+    for mode in [Mode::POOL, Mode::KEYED] {
+        let case = Case::new(mode, 2);
         for n in 0..3 * WORKERS {
             case.send(&Record::new("T", "a").key(n.to_string()).partition(0));
         }
@@ -124,9 +125,9 @@ fn paused_partition_releases_the_workers_that_wait_for_the_limit() {
         assert!(instance.with(|c| c.pause_partition(0)));
 
         case.publish(1, &["b"]);
-        let key = format!("DEL re:rl:{{{}}}:c", case.topic);
+        let reset_limit = format!("DEL re:rl:{{{}}}:c", case.topic);
         wait_until("the other partition", || {
-            case.redis(&key);
+            case.redis(&reset_limit);
             bodies(&case.processed.all()).contains(&"b")
         });
     }
@@ -134,7 +135,7 @@ fn paused_partition_releases_the_workers_that_wait_for_the_limit() {
 
 #[test]
 fn token_expires_during_a_pause() {
-    let case = Case::new(Mode::named("ordered"), 1);
+    let case = Case::new(Mode::ORDERED, 1);
     publish_batch(&case.streams, &case.topic, 0..200);
     let gate = Arc::new(Barrier::new(2));
     let handle = case.handler();
@@ -171,7 +172,7 @@ fn token_expires_during_a_pause() {
 /// The service replies with a 429 to 280 of the jobs, more often than they could be retried.
 #[test]
 fn no_deferred_job_is_dead_lettered() {
-    let case = Case::new(Mode::named("pool"), 2);
+    let case = Case::new(Mode::POOL, 2);
     publish_batch(&case.streams, &case.topic, 0..400);
     let call_service = |m: &Message<'_>| {
         if body_text(m).parse::<u32>()? % 10 < 7 && m.attempt() <= 2 {

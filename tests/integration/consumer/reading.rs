@@ -30,8 +30,10 @@ fn drain_finishes_with_empty_or_deleted_tail() {
     let (hold, held) = mpsc::channel::<()>();
     let enter = entered.clone();
     let held = Mutex::new(held);
-    let consumer = streams.consumer("deleted").name("c").batch_size(1);
-    let consumer = consumer
+    let consumer = streams
+        .consumer("deleted")
+        .name("c")
+        .batch_size(1)
         .block_timeout(Duration::from_millis(50))
         .read_ahead(false);
     let consumer = consumer.handler(move |m| {
@@ -151,8 +153,9 @@ fn spinning_lane_delivers_and_drains() {
         .consumer("spins")
         .name("c")
         .block_timeout(LONG_BLOCK);
-    let consumer = recording(consumer.spin(Duration::from_millis(2)), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(consumer.spin(Duration::from_millis(2)), &seen)
+        .start()
+        .unwrap();
     for n in 0..20 {
         publish(&streams, "spins", n..n + 1);
         seen.wait_for(n as usize + 1);

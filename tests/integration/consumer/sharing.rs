@@ -149,7 +149,9 @@ fn error_replies_leave_shared_connections_open() {
         let before = shared();
         run_command(&server, &["ACL", "SETUSER", "default", denied]);
         wait_until(event, || !logged(&[event, &topic]).is_empty());
-        closed.extend((shared() != before).then_some((task, denied)));
+        if shared() != before {
+            closed.push((task, denied));
+        }
     }
     assert_eq!(closed, []);
 }
@@ -201,7 +203,8 @@ fn stalled_node_does_not_delay_renewals_on_other_nodes() {
         run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
     }
 
-    let (streams, [slow, others @ ..]) = (cluster::open_all(&nodes), cluster::TOPICS);
+    let streams = cluster::open_all(&nodes);
+    let [slow, others @ ..] = cluster::TOPICS;
     let owner = |topic| nodes.owner(&stream_key(topic, 0)).unwrap();
     let stalled = owner(slow);
     let topic = others

@@ -74,11 +74,14 @@ fn order_next(cart: &mut Entity<Cart>) -> Result<usize, StoreError> {
     Ok(id)
 }
 
-fn setup() -> (PrivateServer, Streams, Repository<Cart>) {
+fn setup() -> (PrivateServer, Streams) {
     let server = server();
     let streams = open(&server.url(), "plain", 1);
-    let carts = Repository::new(streams.event_store("plain").unwrap());
-    (server, streams, carts)
+    (server, streams)
+}
+
+fn repository(streams: &Streams) -> Repository<Cart> {
+    Repository::new(streams.event_store("plain").unwrap())
 }
 
 fn views(streams: &Streams, name: &str) -> RedisViewStore<Item> {
@@ -87,7 +90,7 @@ fn views(streams: &Streams, name: &str) -> RedisViewStore<Item> {
 
 #[test]
 fn stored_events_and_views_match_redisevents_vectors() {
-    let (server, streams, _) = setup();
+    let (server, streams) = setup();
     for topic in ["plain", "meta"] {
         let settings = TopicSettings::default()
             .partitions(1)
@@ -130,7 +133,8 @@ fn stored_events_and_views_match_redisevents_vectors() {
 
 #[test]
 fn many_events_round_trip_and_stale_save_conflicts() {
-    let (server, _, carts) = setup();
+    let (server, streams) = setup();
+    let carts = repository(&streams);
     assert!(carts.load("42").unwrap().is_none());
     assert!(matches!(carts.load(" "), Err(StoreError::BlankId)));
     let mut saved = cart((0..1498).map(ordered));
@@ -159,7 +163,8 @@ fn many_events_round_trip_and_stale_save_conflicts() {
 fn unreadable_events_fail_the_save_and_the_load() {
     const KEY: &str = "re:{plain}:state:es:Cart:42";
 
-    let (server, _, carts) = setup();
+    let (server, streams) = setup();
+    let carts = repository(&streams);
     for event in [
         CartEvent::Unreadable,
         CartEvent::Discounted { rate: f64::NAN },
@@ -186,11 +191,16 @@ fn unreadable_events_fail_the_save_and_the_load() {
 
 #[test]
 fn concurrent_commands_each_see_all_earlier_events() {
-    let (_server, streams, carts) = setup();
+    let (_server, streams) = setup();
+    let carts = repository(&streams);
     thread::scope(|scope| {
         for _ in 0..4 {
-            let carts = Repository::new(streams.event_store("plain").unwrap());
-            scope.spawn(move || (0..10).for_each(|_| _ = carts.execute("42", order_next).unwrap()));
+            let carts = repository(&streams);
+            scope.spawn(move || {
+                for _ in 0..10 {
+                    carts.execute("42", order_next).unwrap();
+                }
+            });
         }
     });
     assert_eq!(
@@ -201,7 +211,8 @@ fn concurrent_commands_each_see_all_earlier_events() {
 
 #[test]
 fn cache_follows_other_writers_and_is_emptied_by_errors() {
-    let (_server, _, carts) = setup();
+    let (_server, streams) = setup();
+    let carts = repository(&streams);
     let carts = carts.max_retries(2);
     let mut cache = None;
     carts
@@ -230,7 +241,7 @@ fn cache_follows_other_writers_and_is_emptied_by_errors() {
 
 #[test]
 fn view_stores_behave_alike() {
-    let (_server, streams, _) = setup();
+    let (_server, streams) = setup();
     views(&streams, "other").set("0", &item(9)).unwrap();
     let stores: [&dyn ViewStore<Item>; 2] =
         [&views(&streams, "orders"), &MemoryViewStore::default()];
@@ -249,7 +260,7 @@ fn view_stores_behave_alike() {
 
 #[test]
 fn projector_ignores_unknown_types_and_blocks_when_the_store_fails() {
-    let (server, streams, _) = setup();
+    let (server, streams) = setup();
     let (first, calls) = mpsc::channel();
     let last = first.clone();
     let projector = Projector::<CartEvent>::new()
@@ -270,7 +281,8 @@ fn projector_ignores_unknown_types_and_blocks_when_the_store_fails() {
 
 #[test]
 fn default_policy_does_not_skip_a_failed_projection() {
-    let (_server, streams, carts) = setup();
+    let (_server, streams) = setup();
+    let carts = repository(&streams);
     carts.execute("42", order_next).unwrap();
     for projector in [
         Projector::<CartEvent>::new().projection(|_, _| Err("no table".into())),
@@ -288,7 +300,7 @@ fn default_policy_does_not_skip_a_failed_projection() {
 
 #[test]
 fn former_owner_cannot_overwrite_a_view() {
-    let (server, streams, _) = setup();
+    let (server, streams) = setup();
     let relay = Relay::to(&server).unwrap();
     let delayed =
         Streams::open(settings(&relay.url(), "plain", 1).publish_timeout(WAIT_TIMEOUT)).unwrap();
@@ -298,6 +310,7 @@ fn former_owner_cannot_overwrite_a_view() {
     let set =
         |store: &RedisViewStore<Item>, n| store.set_fenced(&event().message(), "42", &item(n));
     set(&old, 1).unwrap();
+
     run_command(&server, &["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
     run_command(&server, &["SLOWLOG", "RESET"]);
     relay.fault(Direction::Replies, Fault::BlackHole);

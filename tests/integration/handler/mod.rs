@@ -1,4 +1,5 @@
-//! Tests of the `handler` module.
+//! Tests of the `handler` module: the forms of handlers (`closures`, `typed`, `conversions`) and
+//! their failures (`batch_failures`, `panics`).
 
 mod batch_failures;
 mod closures;

@@ -62,9 +62,14 @@ impl Drop for PanicOnDrop {
 impl Fault {
     fn at(&self, site: &str) {
         // A panic during unwinding would abort the process.
-        if site != self.site || thread::panicking() || !self.armed.swap(false, SeqCst) {
+        if site != self.site || thread::panicking() {
             return;
         }
+        let was_armed = self.armed.swap(false, SeqCst);
+        if !was_armed {
+            return;
+        }
+
         if self.twice {
             panic_any(PanicOnDrop);
         }
@@ -143,7 +148,7 @@ impl Drop for Captured {
 }
 
 /// Injects one panic and asserts that the consumer still processes all messages and stops cleanly.
-fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static str, bool)) {
+fn panic_at(url: &str, topic: &str, delivery: Delivery, site: &'static str, twice: bool) {
     let fault = Arc::new(Fault {
         site,
         twice,
@@ -186,6 +191,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
             error.at("classify");
             None
         });
+
     let builder = match delivery {
         Delivery::Ordered => builder.on_error(OnError::DeadLetter).retries(1),
         _ => builder.on_error(OnError::Retry).retries(1),
@@ -194,6 +200,7 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, (site, twice): (&'static
         pause.at("the backoff");
         SHORT
     });
+
     let bodies = seen.clone();
     let builder = builder.messages(move |_| {
         made.at("the handler factory");
@@ -244,7 +251,7 @@ fn panic_everywhere(url: &str) {
         for site in CALL_SITES {
             // Only the ordered case sets up a gap.
             if site != "on_gap" || delivery == Delivery::Ordered {
-                cases.extend([false, true].map(|twice| (delivery, (site, twice))));
+                cases.extend([false, true].map(|twice| (delivery, site, twice)));
             }
         }
     }
@@ -253,8 +260,8 @@ fn panic_everywhere(url: &str) {
         for first in 0..THREADS {
             let share = cases.iter().enumerate().skip(first).step_by(THREADS);
             s.spawn(move || {
-                for (n, &(delivery, fault)) in share {
-                    panic_at(url, &format!("f{n}"), delivery, fault);
+                for (n, &(delivery, site, twice)) in share {
+                    panic_at(url, &format!("f{n}"), delivery, site, twice);
                 }
             });
         }

@@ -325,8 +325,10 @@ fn serde_codec_borrows_from_body() {
         })
     };
 
-    let consumer = skipping(&streams, "straight");
-    let consumer = consumer.messages(one_by_one).start().unwrap();
+    let consumer = skipping(&streams, "straight")
+        .messages(one_by_one)
+        .start()
+        .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(seen.all(), ["a", "b", "c"]);
     assert_eq!(consumer.partitions()[0].skipped, 1);
@@ -484,9 +486,9 @@ fn classify_hook_can_inspect_codec_error() {
     };
     let seen = Seen::default();
     let record = seen.clone();
-    let builder = skipping(&streams, "classified").classify(classify);
-
-    let builder = builder.batches(move |_| collect_batches(codec.clone(), record.clone()));
+    let builder = skipping(&streams, "classified")
+        .classify(classify)
+        .batches(move |_| collect_batches(codec.clone(), record.clone()));
     let consumer = builder.start().unwrap();
     let status = wait_for_state(&consumer, 0, LaneState::Stopped);
     assert_eq!(

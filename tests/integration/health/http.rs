@@ -14,6 +14,12 @@ use streamlane::{config::ConsumerSettings, consumer::LaneState, health::HttpServ
 
 use crate::support::*;
 
+/// A client and its HTTP endpoints.
+struct Service {
+    streams: Streams,
+    http: HttpServer,
+}
+
 /// Returns the status code and body.
 fn get(addr: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(addr).unwrap();
@@ -74,7 +80,8 @@ fn endpoints_are_served_until_dropped() {
     assert_eq!(status["ownership"][0]["owned"], serde_json::json!([0, 1]));
     assert_eq!(status["published"][0]["stored"], serde_json::json!([0, 2]));
 
-    drop((consumer, streams));
+    drop(consumer);
+    drop(streams);
     wait_until("503 after shutdown", || get(addr, "/healthz").0 == 503);
     drop(http);
     assert!(TcpStream::connect(addr).is_err());
@@ -105,8 +112,12 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
     };
 
     let stop_guard = StopOnDrop(&go);
-    let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
-    let builder = builder.degraded_stalled(ms(1000)).on_lane_start(begin);
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .block_timeout(SHORT)
+        .degraded_stalled(ms(1000))
+        .on_lane_start(begin);
     let consumer = builder.handler(handle).start().unwrap();
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);
@@ -152,17 +163,21 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
     let server = server();
     let second = ms(1000);
     let instance = |topic: &str, pod: &str| {
-        let of = ConsumerSettings::new(topic).name("c").block_timeout(SHORT);
-        let of = of.unhealthy_behind(second).degraded_lag(second);
-        let all = settings(&server.url(), topic, 1).instance_name(pod);
-        let all = all.with_consumer(of.degraded_stalled(Duration::ZERO));
-        let streams = Streams::open(all.sample_interval(second)).unwrap();
+        let consumer = ConsumerSettings::new(topic)
+            .name("c")
+            .block_timeout(SHORT)
+            .unhealthy_behind(second)
+            .degraded_lag(second);
+        let settings = settings(&server.url(), topic, 1)
+            .instance_name(pod)
+            .with_consumer(consumer.degraded_stalled(Duration::ZERO));
+        let streams = Streams::open(settings.sample_interval(second)).unwrap();
         let http = streams.serve_http("127.0.0.1:0").unwrap();
-        (streams, http)
+        Service { streams, http }
     };
 
-    let probes = |(_, http): &(Streams, HttpServer)| {
-        let [alive, ready] = ["/healthz", "/readyz"].map(|path| get(http.addr(), path));
+    let probes = |service: &Service| {
+        let [alive, ready] = ["/healthz", "/readyz"].map(|path| get(service.http.addr(), path));
         ((alive.0, ready.0), alive.1 + &ready.1)
     };
 
@@ -178,24 +193,25 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
         Ok(())
     };
 
-    let builder = idle.0.consumer("h-silent");
+    let builder = idle.streams.consumer("h-silent");
     let silent = builder.handler(handle).start().unwrap();
-    publish_to(&idle.0, "h-silent", 0, &["done"]);
+    publish_to(&idle.streams, "h-silent", 0, &["done"]);
     wait_until("the message to be processed", || {
         silent.partitions()[0].handled == 1
     });
+
     let held = instance("h-held", "h-held");
-    let builder = held.0.consumer("h-held");
+    let builder = held.streams.consumer("h-held");
     let paused = recording(builder, &Seen::default()).start().unwrap();
     wait_until_running(&paused);
 
     paused.pause();
     let without = instance("h-held", "h-without");
-    let builder = without.0.consumer("h-held").max_partitions(0);
+    let builder = without.streams.consumer("h-held").max_partitions(0);
     let none = recording(builder, &Seen::default()).start().unwrap();
-    publish_to(&held.0, "h-held", 0, &["waits"]);
+    publish_to(&held.streams, "h-held", 0, &["waits"]);
     wait_until("the lag to be sampled", || {
-        held.0.partitions()[0].behind_for > Some(second)
+        held.streams.partitions()[0].behind_for > Some(second)
     });
 
     let until = Instant::now() + 2 * second;
@@ -208,10 +224,11 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
     assert!(silent.partitions()[0].in_state > second && none.owned().is_empty());
 
     // Lag without progress fails both probes.
-    publish_to(&idle.0, "h-silent", 0, &["wait"]);
-    let (mut status, mut response) = probes(&idle);
+    publish_to(&idle.streams, "h-silent", 0, &["wait"]);
+    let (_, mut response) = probes(&idle);
     wait_until("both probes to fail", || {
-        (status, response) = probes(&idle);
+        let (status, latest) = probes(&idle);
+        response = latest;
         status == (503, 503)
     });
     assert_eq!(response.matches("behind the tail").count(), 2, "{response}");

@@ -99,8 +99,9 @@ fn unread_and_pending_counts_are_exact() {
     for (topic, is_queue) in [("lag-exact-queue", true), ("lag-exact-ordered", false)] {
         let streams = open_with_fast_sampling(&server, topic, 1);
         let gate = HandlerGate::default();
-        let builder = either(&streams, topic, is_queue);
-        let builder = builder.batch_size(1).block_timeout(2 * SECOND);
+        let builder = either(&streams, topic, is_queue)
+            .batch_size(1)
+            .block_timeout(2 * SECOND);
         let consumer = gate.on(builder).start().unwrap();
         wait_until_running(&consumer);
 
@@ -200,8 +201,9 @@ fn missing_stream_has_zero_lag() {
 fn wrong_type_key_warns_once_and_other_partitions_are_sampled() {
     let server = server();
     let streams = open_with_fast_sampling(&server, "no-stream", 2);
-    let consumer = recording(streams.consumer("no-stream").name("c"), &Seen::default());
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("no-stream").name("c"), &Seen::default())
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
 
     let key = stream_key("no-stream", 0);
@@ -243,8 +245,9 @@ fn denied_sampling_warns_once_and_consuming_continues() {
     let settings = settings(&url, "no-rights", 1).sample_interval(SAMPLE_INTERVAL);
     let streams = Streams::open(settings).unwrap();
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("no-rights").name("c"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("no-rights").name("c"), &seen)
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
 
     publish(&streams, "no-rights", 0..3);
@@ -279,14 +282,16 @@ fn denied_sampling_warns_once_and_consuming_continues() {
 fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
     let server = server();
     let pod = |name: &str| {
-        let settings = settings(&server.url(), "lag-stuck", 2).instance_name(name);
-        let settings = settings.sample_interval(SAMPLE_INTERVAL);
+        let settings = settings(&server.url(), "lag-stuck", 2)
+            .instance_name(name)
+            .sample_interval(SAMPLE_INTERVAL);
         Streams::open(settings).unwrap()
     };
     let streams = pod("a");
     let gate = HandlerGate::default();
-    let own_builder = streams.consumer("lag-stuck").name("c");
-    let own_builder = own_builder
+    let own_builder = streams
+        .consumer("lag-stuck")
+        .name("c")
         .lease_ttl(Duration::from_secs(1))
         .lease_renew(SHORT);
     let consumer = gate
@@ -329,8 +334,11 @@ fn lag_updates_while_handler_is_stuck_and_is_removed_with_partition() {
 
     // A reassigned partition is no longer reported here.
     let peer = pod("b");
-    let other = peer.consumer("lag-stuck").name("c");
-    let other = other.lease_ttl(Duration::from_secs(1)).lease_renew(SHORT);
+    let other = peer
+        .consumer("lag-stuck")
+        .name("c")
+        .lease_ttl(Duration::from_secs(1))
+        .lease_renew(SHORT);
     let other = recording(other, &Seen::default()).start().unwrap();
 
     let shown = |s: &Streams| {

@@ -1,4 +1,4 @@
-//! Tests of the `health` module.
+//! Tests of the `health` module: `lag` sampling, the health `rules` and the `http` endpoints.
 
 mod http;
 mod lag;

@@ -73,8 +73,8 @@ impl HealthPoller {
             let seen = self.seen.lock().unwrap();
             let last = seen.last().filter(|(at, _)| *at >= since);
             found = last
-                .filter(|(_, h)| h.cause == cause)
-                .map(|(_, h)| h.clone());
+                .filter(|(_, health)| health.cause == cause)
+                .map(|(_, health)| health.clone());
             found.is_some()
         });
         assert!(
@@ -91,9 +91,9 @@ impl HealthPoller {
         let mut all: Vec<Health> = seen
             .iter()
             .filter(|(at, _)| *at >= from)
-            .map(|(_, h)| h.clone())
+            .map(|(_, health)| health.clone())
             .collect();
-        all.dedup_by_key(|h| h.cause);
+        all.dedup_by_key(|health| health.cause);
         all
     }
 }
@@ -107,8 +107,8 @@ impl Drop for HealthPoller {
     }
 }
 
-fn is_unhealthy(h: &Health) -> bool {
-    h.status == Status::Unhealthy
+fn is_unhealthy(health: &Health) -> bool {
+    health.status == Status::Unhealthy
 }
 
 #[test]
@@ -129,20 +129,23 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     gate.wait_for(0);
 
     publish(&streams, "wedged", 1..4);
-    let h = poller.wait_for(Cause::Lagging);
-    assert!(h.description.contains("degraded_lag is 1500ms"), "{h}");
+    let health = poller.wait_for(Cause::Lagging);
+    assert!(
+        health.description.contains("degraded_lag is 1500ms"),
+        "{health}"
+    );
 
-    let h = poller.wait_for(Cause::Stalled);
+    let health = poller.wait_for(Cause::Stalled);
     assert!(began.elapsed() >= limit, "{:?}", began.elapsed());
     for part in ["behind the tail", "unhealthy_behind of 3", "wedged[0]/c"] {
-        assert!(h.description.contains(part), "{part}: {h}");
+        assert!(health.description.contains(part), "{part}: {health}");
     }
-    assert!(!h.is_live() && !h.is_ready());
+    assert!(!health.is_live() && !health.is_ready());
 
     // Processing one message resets the timer.
     gate.release(1);
-    let h = poller.wait_for(Cause::Lagging);
-    assert!(h.is_live(), "{h}");
+    let health = poller.wait_for(Cause::Lagging);
+    assert!(health.is_live(), "{health}");
 
     gate.open();
     poller.wait_for(Cause::Healthy);
@@ -203,25 +206,28 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
 fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     let server = server();
     let streams = streams(&server, "all-stop", 2, |c| c);
-    let builder = streams.consumer("all-stop");
-    let builder = builder.handler(|_: &Message<'_>| Err("it is over").or_stop());
+    let builder = streams
+        .consumer("all-stop")
+        .handler(|_: &Message<'_>| Err("it is over").or_stop());
     let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
 
     publish_to(&streams, "all-stop", 1, &["x"]);
-    let h = poller.wait_for(Cause::Stopped);
-    assert!(h.description.contains("all-stop[1]/c") && h.description.contains("it is over"));
+    let health = poller.wait_for(Cause::Stopped);
+    assert!(
+        health.description.contains("all-stop[1]/c") && health.description.contains("it is over")
+    );
     assert_eq!(
-        (h.status, h.is_live(), h.is_ready()),
+        (health.status, health.is_live(), health.is_ready()),
         (Status::Degraded, true, true)
     );
 
     publish_to(&streams, "all-stop", 0, &["x"]);
     wait_until("both partitions to stop", || !streams.health().is_ready());
-    let h = poller.wait_for(Cause::Stopped);
-    assert_eq!((h.is_live(), h.is_ready()), (true, false));
+    let health = poller.wait_for(Cause::Stopped);
+    assert_eq!((health.is_live(), health.is_ready()), (true, false));
     consumer.stop();
 
     // The rule stays, because the error policy stopped the lanes before `stop` did.
@@ -234,15 +240,16 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
 fn stopped_consumer_is_not_ready_until_dropped() {
     let server = server();
     let streams = streams(&server, "reported", 1, |c| c);
-    let consumer = recording(streams.consumer("reported"), &Seen::default());
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("reported"), &Seen::default())
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
 
     consumer.stop();
-    let h = poller.wait_for(Cause::Stopped);
-    assert!(h.is_live() && !h.is_ready());
+    let health = poller.wait_for(Cause::Stopped);
+    assert!(health.is_live() && !health.is_ready());
 
     drop(consumer);
     poller.wait_for(Cause::Healthy);
@@ -254,8 +261,9 @@ fn expired_leases_are_reported_until_reacquired() {
     let streams = streams(&server, "lapses", 2, |c| {
         c.lease_ttl(2 * SECOND).lease_renew(ms(200))
     });
-    let consumer = recording(streams.consumer("lapses"), &Seen::default());
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("lapses"), &Seen::default())
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
     let poller = HealthPoller::of(&streams);
     poller.wait_for(Cause::Healthy);
@@ -267,12 +275,16 @@ fn expired_leases_are_reported_until_reacquired() {
 
     let began = Instant::now();
     replicas("1");
-    let h = poller.wait_for(Cause::Unassigned);
-    assert!(h.is_live() && !h.is_ready(), "{h}");
+    let health = poller.wait_for(Cause::Unassigned);
+    assert!(health.is_live() && !health.is_ready(), "{health}");
 
     replicas("0");
     poller.wait_for(Cause::Healthy);
-    let causes: Vec<Cause> = poller.since(began).iter().map(|h| h.cause).collect();
+    let causes: Vec<Cause> = poller
+        .since(began)
+        .iter()
+        .map(|health| health.cause)
+        .collect();
     assert!(!causes.contains(&Cause::Stopped), "{causes:?}");
     assert!(
         poller.since(began).iter().all(Health::is_live),
@@ -309,10 +321,10 @@ fn outage_is_reported_promptly_without_failing_liveness() {
         }
 
         let began = Instant::now();
-        let h = poller.wait_for(Cause::Unreachable);
+        let health = poller.wait_for(Cause::Unreachable);
         let took = began.elapsed();
         assert!(took < block + slack + SECOND, "{kind}: {took:?}");
-        assert_eq!((h.status, h.is_live()), (Status::Unhealthy, true));
+        assert_eq!((health.status, health.is_live()), (Status::Unhealthy, true));
 
         thread::sleep(2 * SECOND);
         let after = poller.since(began + took);
@@ -343,8 +355,10 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     let gate = HandlerGate::default();
     let gaps = Seen::<Gap>::default();
     let gap_sink = gaps.clone();
-    let builder = streams.consumer("expired-stream").read_ahead(false);
-    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
+    let builder = streams
+        .consumer("expired-stream")
+        .read_ahead(false)
+        .on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     wait_until_running(&consumer);
 
@@ -354,8 +368,8 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     gate.release(2);
     gate.wait_for(2);
 
-    let key = ["PEXPIRE", "re:s:{expired-stream}:0", "3000"];
-    server.command(&key).unwrap();
+    let expire = ["PEXPIRE", "re:s:{expired-stream}:0", "3000"];
+    server.command(&expire).unwrap();
     wait_until("the stream to expire", || {
         streams.partitions()[0].stream_exists == Some(false)
     });
@@ -370,8 +384,8 @@ fn expired_stream_is_reported_as_gap_not_lag() {
     gate.open();
     let gap = gaps.wait_for(1)[0].clone();
     assert_eq!((gap.cause, gap.position), (GapCause::Recreated, ids[2]));
-    let h = poller.wait_for(Cause::Lost);
-    assert_eq!(h.status, Status::Degraded);
+    let health = poller.wait_for(Cause::Lost);
+    assert_eq!(health.status, Status::Degraded);
 
     publish_to(&streams, "expired-stream", 0, &["later"]);
     wait_until("the new message", || consumer.partitions()[0].handled == 4);
@@ -379,7 +393,12 @@ fn expired_stream_is_reported_as_gap_not_lag() {
         .command(&["PTTL", "re:s:{expired-stream}:0"])
         .unwrap();
     assert_eq!(left.int(), Some(-1));
-    assert!(poller.since(began).iter().all(|h| !is_unhealthy(h)));
+    assert!(
+        poller
+            .since(began)
+            .iter()
+            .all(|health| !is_unhealthy(health))
+    );
 }
 
 #[test]
@@ -392,10 +411,12 @@ fn trimmed_unread_messages_are_counted_in_health() {
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
     let ids = publish_to(&streams, "unread-trimmed", 0, &bodies);
     let gate = HandlerGate::default();
-    let consumer = gate.on(streams.consumer("unread-trimmed").read_ahead(false));
-    let consumer = consumer.start().unwrap();
-    gate.release(10);
+    let consumer = gate
+        .on(streams.consumer("unread-trimmed").read_ahead(false))
+        .start()
+        .unwrap();
 
+    gate.release(10);
     gate.wait_for(10);
     wait_until("ten messages to be committed", || {
         stored_position(&server, "unread-trimmed", "c", 0) == Some(ids[9])
@@ -412,8 +433,10 @@ fn trimmed_unread_messages_are_counted_in_health() {
     let gate = HandlerGate::default();
     let gaps = Seen::<Gap>::default();
     let gap_sink = gaps.clone();
-    let builder = streams.consumer("unread-trimmed").read_ahead(false);
-    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
+    let builder = streams
+        .consumer("unread-trimmed")
+        .read_ahead(false)
+        .on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = gate.on(builder).start().unwrap();
     let gap = gaps.wait_for(1)[0].clone();
 
@@ -423,8 +446,8 @@ fn trimmed_unread_messages_are_counted_in_health() {
         (gap.position, gap.first, gap.lost),
         (ids[9], first, Some(85))
     );
-    let h = HealthPoller::of(&streams).wait_for(Cause::Lost);
-    assert!(h.description.contains("85 messages"), "{h}");
+    let health = HealthPoller::of(&streams).wait_for(Cause::Lost);
+    assert!(health.description.contains("85 messages"), "{health}");
     let s = fresh_sample(&streams, "unread-trimmed", 0);
     assert_eq!((s.lag_entries, s.lost, s.gaps), (Some(5), 85, 1), "{s:?}");
 
@@ -450,8 +473,9 @@ fn flushall_degrades_health_without_failing_liveness() {
         c.unhealthy_behind(2 * SECOND).commit_interval(ms(20))
     });
     let seen = Seen::default();
-    let consumer = recording(streams.consumer("flushed"), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(streams.consumer("flushed"), &seen)
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
 
     for p in 0..2 {
@@ -475,7 +499,7 @@ fn flushall_degrades_health_without_failing_liveness() {
     let reports = poller.since(began);
     assert!(reports.iter().all(Health::is_live), "{reports:?}");
 
-    let causes: Vec<Cause> = reports.iter().map(|h| h.cause).collect();
+    let causes: Vec<Cause> = reports.iter().map(|health| health.cause).collect();
     for never in [Cause::Stalled, Cause::Stopped] {
         assert!(!causes.contains(&never), "{causes:?}");
     }
@@ -530,12 +554,15 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
     ];
     server.command(&take).unwrap();
 
-    let h = poller.wait_for(Cause::Stalled);
-    let causes: Vec<_> = h.reasons.iter().map(|r| r.cause).collect();
-    assert_eq!(causes, [Cause::Stalled, Cause::Failing], "{h}");
-    assert!(h.description.contains("delivered 12 times"), "{h}");
+    let health = poller.wait_for(Cause::Stalled);
+    let causes: Vec<_> = health.reasons.iter().map(|r| r.cause).collect();
+    assert_eq!(causes, [Cause::Stalled, Cause::Failing], "{health}");
+    assert!(
+        health.description.contains("delivered 12 times"),
+        "{health}"
+    );
     assert_eq!(
-        (h.status, h.is_live(), h.is_ready()),
+        (health.status, health.is_live(), health.is_ready()),
         (Status::Degraded, true, true)
     );
 
@@ -545,10 +572,12 @@ fn queue_health_reports_idle_redelivered_and_dead_lettered_messages() {
 
     gate.open();
     publish_to(&streams, "neglect", 0, &["hopeless", "hopeless"]);
-    let h = poller.wait_for(Cause::DeadLetters);
+    let health = poller.wait_for(Cause::DeadLetters);
     assert!(
-        h.description.contains("2 messages became dead letters"),
-        "{h}"
+        health
+            .description
+            .contains("2 messages became dead letters"),
+        "{health}"
     );
     drop(consumer);
 }
@@ -586,7 +615,10 @@ fn closing_idle_connections_does_not_affect_health() {
     publish_to(&streams, "quiet", 0, &["x"]);
     seen.wait_for(1);
     let reports = poller.since(began);
-    assert!(reports.iter().all(|h| h.reasons.is_empty()), "{reports:?}");
+    assert!(
+        reports.iter().all(|health| health.reasons.is_empty()),
+        "{reports:?}"
+    );
 }
 
 #[test]
@@ -600,10 +632,13 @@ fn silence_is_reported_until_next_message() {
     wait_until_running(&consumer);
 
     let poller = HealthPoller::of(&streams);
-    let h = poller.wait_for(Cause::Idle);
-    assert_eq!(h.status, Status::Degraded);
-    assert!(h.description.contains("degraded_silence is 3s"), "{h}");
-    assert_eq!(h.reasons[0].subject, "silence/c");
+    let health = poller.wait_for(Cause::Idle);
+    assert_eq!(health.status, Status::Degraded);
+    assert!(
+        health.description.contains("degraded_silence is 3s"),
+        "{health}"
+    );
+    assert_eq!(health.reasons[0].subject, "silence/c");
 
     publish_to(&streams, "silence", 1, &["x"]);
     seen.wait_for(1);

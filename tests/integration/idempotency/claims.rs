@@ -45,10 +45,13 @@ fn only_one_concurrent_caller_acquires_id() {
             s.spawn(move || {
                 let first = match t % 2 {
                     0 => bets.try_begin("id", HOUR).unwrap(),
-                    _ => bets.claim("id", HOUR).unwrap().acquired().is_some_and(|c| {
-                        assert!(c.remaining() > HOUR / 2 && c.remaining() <= HOUR);
-                        c.complete(HOUR).unwrap() == Completion::InTime
-                    }),
+                    _ => match bets.claim("id", HOUR).unwrap().acquired() {
+                        Some(claim) => {
+                            assert!(claim.remaining() > HOUR / 2 && claim.remaining() <= HOUR);
+                            claim.complete(HOUR).unwrap() == Completion::InTime
+                        }
+                        None => false,
+                    },
                 };
                 winners.fetch_add(first.into(), Relaxed);
             });

@@ -38,8 +38,10 @@ fn ship(body: &str) -> [Record<'_>; 1] {
 }
 
 fn bodies(server: &PrivateServer, partition: u32) -> Vec<String> {
-    let all = entries(server, "shipping", partition).into_iter();
-    all.map(|(_, fields)| fields[1].clone()).collect()
+    entries(server, "shipping", partition)
+        .into_iter()
+        .map(|(_, fields)| fields[1].clone())
+        .collect()
 }
 
 fn mark(server: &PrivateServer, source: &str) -> String {

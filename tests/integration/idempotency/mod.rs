@@ -1,4 +1,6 @@
 //! Tests of the `idempotency` module.
+//!
+//! `claims` tests idempotency markers, and `forwarder` exactly-once forwarding.
 
 mod claims;
 mod forwarder;

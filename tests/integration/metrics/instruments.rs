@@ -63,15 +63,13 @@ fn values(streams: &Streams, name: &str) -> BTreeMap<Vec<String>, f64> {
     streams.metrics().visit(&mut |sample| {
         if sample.instrument.name == name {
             let labels = sample.labels.iter().map(|(_, value)| (*value).to_owned());
-            let Value::Counter(n) = sample.value else {
-                let Value::Gauge(n) = sample.value else {
-                    return;
-                };
-                found.insert(labels.collect(), n);
-                return;
-            };
             #[allow(clippy::cast_precision_loss)]
-            found.insert(labels.collect(), n as f64);
+            let value = match sample.value {
+                Value::Counter(n) => n as f64,
+                Value::Gauge(n) => n,
+                _ => return,
+            };
+            found.insert(labels.collect(), value);
         }
     });
     found
@@ -118,9 +116,11 @@ fn buffered(peaks: &mut Peaks) {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let topic = "m-buffer";
-    let producer = PublisherSettings::new(topic).buffer_size(100);
-    let producer = producer.batch_size(10).drop_oldest(true);
-    let settings = settings(&relay.url(), topic, 1).with_publisher(producer);
+    let buffering = PublisherSettings::new(topic)
+        .buffer_size(100)
+        .batch_size(10)
+        .drop_oldest(true);
+    let settings = settings(&relay.url(), topic, 1).with_publisher(buffering);
     let streams = Streams::open(settings).unwrap();
     let publisher = streams.buffered(topic).unwrap();
     let message = Record::new("T", "x").key("k");
@@ -191,14 +191,16 @@ fn consuming(peaks: &mut Peaks) {
         let go = Arc::clone(&go);
         move |m: &Message<'_>| scripted_handler(m, &go)
     };
-    let builder = streams.consumer(topic).name("c").filter(["T"]);
-    let builder = builder
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .filter(["T"])
         .max_in_flight(1)
         .max_partitions(2)
-        .block_timeout(SHORT);
-
-    let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
-    let builder = builder.on_error(config::OnError::Skip);
+        .block_timeout(SHORT)
+        .lease_renew(ms(200))
+        .lease_ttl(ms(2000))
+        .on_error(config::OnError::Skip);
     let consumer = builder.handler(handle).start().unwrap();
     wait_until("two partitions", || consumer.owned().len() == 2);
 
@@ -323,8 +325,9 @@ fn dead_letters(peaks: &mut Peaks) {
             .consumer(topic)
             .name(name)
             .on_error(OnError::DeadLetter)
-            .retries(0);
-        let builder = builder.dead_letters_max_len(1000).dead_letters_max_age(age);
+            .retries(0)
+            .dead_letters_max_len(1000)
+            .dead_letters_max_age(age);
         let consumer = builder.handler(move |m: &Message<'_>| scripted_handler(m, &never));
         consumer.start().unwrap()
     };
@@ -387,14 +390,17 @@ fn queueing(peaks: &mut Peaks) {
         }
     };
 
-    let builder = worker(&streams, topic).commit_interval(SHORT);
-    let builder = builder
+    let builder = worker(&streams, topic)
+        .commit_interval(SHORT)
         .on_error(OnError::Retry)
         .retries(3)
         .retry_backoff(ms(20))
         .retry_backoff_max(ms(20));
-    let consumer = builder.claim_interval(ms(100)).handler(handle);
-    let _consumer = consumer.start().unwrap();
+    let _consumer = builder
+        .claim_interval(ms(100))
+        .handler(handle)
+        .start()
+        .unwrap();
     publish_to(&streams, topic, 0, &["fails"]);
     begun.wait_for(2);
     peaks.wait_for_nonzero(&streams, &["streams.retried", "streams.acked"]);
@@ -453,8 +459,11 @@ fn gaps(peaks: &mut Peaks) {
     let settings = settings(&server.url(), "m-missing", 1).sample_interval(ms(1000));
     let streams = Streams::open(settings).unwrap();
     publish_to(&streams, "m-missing", 0, &["0"]);
-    let builder = streams.consumer("m-missing").name("c").block_timeout(SHORT);
-    let builder = builder.handler(|_: &Message<'_>| Err(LedgerDown).or_block());
+    let builder = streams
+        .consumer("m-missing")
+        .name("c")
+        .block_timeout(SHORT)
+        .handler(|_: &Message<'_>| Err(LedgerDown).or_block());
     let consumer = builder.start().unwrap();
     wait_until("the lane to block", || {
         consumer.partitions()[0].state == LaneState::Blocked
@@ -471,9 +480,9 @@ fn trimming(peaks: &mut Peaks) {
     let topic = "m-trim";
     let of_topic = crate::support::retention::dropping()
         .partitions(1)
-        .trim(Trim::Exact);
-    let of_topic = of_topic.max_len(100).clamp_release_threshold(0.5);
-    let of_topic = of_topic
+        .trim(Trim::Exact)
+        .max_len(100)
+        .clamp_release_threshold(0.5)
         .retention(ms(1000))
         .background_trim_interval(ms(1000));
     let settings = Settings::default().url(server.url());
@@ -537,8 +546,13 @@ fn busy_gauge_grows_while_handler_is_stuck() {
         move |m: &Message<'_>| scripted_handler(m, &go)
     };
     let stop_guard = StopOnDrop(&go);
-    let consumer = streams.consumer(topic).name("c").block_timeout(SHORT);
-    let consumer = consumer.handler(handle).start().unwrap();
+    let consumer = streams
+        .consumer(topic)
+        .name("c")
+        .block_timeout(SHORT)
+        .handler(handle)
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
 
     publish_to(&streams, topic, 0, &["wait"]);
@@ -582,15 +596,21 @@ fn released_partition_has_no_series() {
     let join = |pod: &str| {
         let settings = settings(&server.url(), topic, 2).instance_name(pod);
         let streams = Streams::open(settings).unwrap();
-        let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
-        let builder = builder.lease_renew(ms(200)).lease_ttl(ms(2000));
+        let builder = streams
+            .consumer(topic)
+            .name("c")
+            .block_timeout(SHORT)
+            .lease_renew(ms(200))
+            .lease_ttl(ms(2000));
         let consumer = recording(builder, &Seen::default()).start().unwrap();
         (streams, consumer)
     };
 
     let partitions = |streams: &Streams| -> Vec<String> {
-        let all = values(streams, "streams.blocked").into_keys();
-        all.map(|labels| labels[1].clone()).collect()
+        values(streams, "streams.blocked")
+            .into_keys()
+            .map(|labels| labels[1].clone())
+            .collect()
     };
 
     let first = join("m-first");
@@ -602,11 +622,11 @@ fn released_partition_has_no_series() {
         let text = streams.metrics().to_prometheus();
         let families = prometheus::parse(&text).unwrap();
         let all = &families["streams_batch_size"].series;
-        all.iter()
+        let (_, (_, count)) = all
+            .iter()
             .find(|(name, _)| name.ends_with("_count"))
-            .unwrap()
-            .1
-            .1
+            .unwrap();
+        *count
     };
 
     publish_to(&first.0, topic, 0, &["a"]);
@@ -678,12 +698,14 @@ fn label_cardinality_is_bounded() {
 
     let publisher = streams.publisher(topic).unwrap();
     let publish = |range: std::ops::Range<u32>| {
-        let all = range.map(|n| [format!("key-{n}"), format!("T{n}"), n.to_string()]);
-        let all: Vec<_> = all.collect();
-        let all = all
+        let fields: Vec<_> = range
+            .map(|n| [format!("key-{n}"), format!("T{n}"), n.to_string()])
+            .collect();
+        let records: Vec<_> = fields
             .iter()
-            .map(|[key, of_type, body]| Record::new(of_type, body).key(key));
-        let stored = publisher.send_batch(&all.collect::<Vec<_>>());
+            .map(|[key, message_type, body]| Record::new(message_type, body).key(key))
+            .collect();
+        let stored = publisher.send_batch(&records);
         assert!(stored.iter().all(Result::is_ok));
     };
 
@@ -741,7 +763,8 @@ fn label_cardinality_is_bounded() {
         labels() == before
     });
 
-    drop((ordered, queue));
+    drop(ordered);
+    drop(queue);
     let left = streams.metrics().to_prometheus();
     assert!(!left.contains("consumer="), "{left}");
 }

@@ -91,8 +91,11 @@ fn password_with_special_characters_works_and_is_redacted() {
     const PASSWORD: &str = "p@s#s/%25+:=?&x";
     const ENCODED: &str = "p%40s%23s%2F%2525%2B%3A%3D%3F%26x";
 
-    let server = PrivateServer::builder().tcp().password(PASSWORD);
-    let server = server.start().unwrap();
+    let server = PrivateServer::builder()
+        .tcp()
+        .password(PASSWORD)
+        .start()
+        .unwrap();
     let address = format!("127.0.0.1:{}", server.port());
     let mut printed = Vec::new();
     let mut print = |value: &dyn Debug| printed.push(format!("{value:?} {value:#?}"));
@@ -269,7 +272,7 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
         let rules = [
             "ACL", "SETUSER", "reader", "on", ">pw", "~*", "&*", "+@all", more,
         ];
-        server.command(&rules).unwrap()
+        server.command(&rules).unwrap();
     };
 
     let read = if delivery == Delivery::Ordered {
@@ -321,18 +324,18 @@ fn rejected_reads_back_off_and_resume(Mode { delivery, .. }: Mode) {
 
         fix();
         let fixed_at = Instant::now();
-        let body = seen.len() as u32;
+        let handled = seen.len();
         for p in 0..4 {
             let publisher = streams.publisher(topic).unwrap();
             publisher.send(&Record::new("T", tag).partition(p)).unwrap();
         }
-        seen.wait_for(body as usize + 4);
+        seen.wait_for(handled + 4);
         assert!(fixed_at.elapsed() < 5 * SECOND, "{:?}", fixed_at.elapsed());
     };
 
     refuse(
-        &|| drop(user(&format!("-{read}"))),
-        &|| drop(user("+@all")),
+        &|| user(&format!("-{read}")),
+        &|| user("+@all"),
         "NOPERM",
         "permitted",
     );
@@ -367,14 +370,17 @@ in_modes!(rejected_reads_back_off_and_resume: ordered, work_queue, leased_queue)
 
 #[test]
 fn noreplicas_rejects_publishes_and_defers_commits() {
-    for persist in [Commit::Interval, Commit::Batch] {
-        let topic = format!("few{persist:?}");
-        let server = PrivateServer::builder().tcp().aof(Aof::EverySecond);
-        let server = server.start().unwrap();
+    for commit in [Commit::Interval, Commit::Batch] {
+        let topic = format!("few{commit:?}");
+        let server = PrivateServer::builder()
+            .tcp()
+            .aof(Aof::EverySecond)
+            .start()
+            .unwrap();
         let streams = open(&server.url(), &topic, 4);
         let seen = Seen::default();
-        let consumer = streams.consumer(&topic).name("c").commit(persist);
-        let consumer = match persist {
+        let consumer = streams.consumer(&topic).name("c").commit(commit);
+        let consumer = match commit {
             Commit::Interval => consumer.commit_interval(ms(20)),
             _ => consumer,
         };
@@ -384,8 +390,8 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
 
         let mut ids = Vec::new();
         for p in 0..4 {
-            let draft = Record::new("T", "kept").partition(p);
-            ids.push(publisher.send(&draft).unwrap().id);
+            let record = Record::new("T", "kept").partition(p);
+            ids.push(publisher.send(&record).unwrap().id);
         }
 
         let need = |n: &str| server.command(&["CONFIG", "SET", "min-replicas-to-write", n]);

@@ -1,4 +1,7 @@
 //! Tests of the `net` module.
+//!
+//! `credentials` and `tls` test connection setup, `error_replies` and `reply_formats` unusual
+//! replies, and `outages` and `sockets` failed servers and connections.
 
 mod credentials;
 mod error_replies;

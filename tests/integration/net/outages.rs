@@ -35,8 +35,8 @@ fn assert_resumes(
     for p in 0..partitions {
         let body = format!("{tag}-{p}");
         wait_until("a message to be stored", || {
-            let draft = Record::new("T", &body).partition(p);
-            publisher.send(&draft).is_ok()
+            let record = Record::new("T", &body).partition(p);
+            publisher.send(&record).is_ok()
         });
     }
 
@@ -228,11 +228,12 @@ fn cut_off_idle_lane(server: &PrivateServer, relay: &Relay, streams: &Streams, t
 
     // The relay knows connections only by number, so make the lane's the newest.
     wait_until("only the lane to reconnect", || {
-        let before = (relay.accepted(), connects());
+        let accepted_before = relay.accepted();
+        let connects_before = connects();
         let lane = connections(server, &format!("{topic}:c:p0"))[0];
         run_command(server, &["CLIENT", "KILL", "ID", &lane.to_string()]);
-        wait_until("the lane to reconnect", || connects() > before.1);
-        relay.accepted() == before.0 + 1
+        wait_until("the lane to reconnect", || connects() > connects_before);
+        relay.accepted() == accepted_before + 1
     });
 
     let newest = relay.accepted();
@@ -331,7 +332,7 @@ fn leased_queue_stays_in_order_if_a_lost_read_arrives_late() {
     publish_to(&streams, topic, 0, &["0"]);
     gate.wait_for(0);
     publish_to(&streams, topic, 0, &["1", "2"]);
-    let (_, member, _) = queue::pending_entries(&server, &key).remove(0);
+    let member = queue::pending_entries(&server, &key).remove(0).owner;
     let read = ["XREADGROUP", "GROUP", "c", &member, "COUNT", "1"];
     run_command(&server, &[&read[..], &["STREAMS", &key, ">"]].concat());
     gate.open();

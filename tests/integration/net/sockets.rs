@@ -601,12 +601,14 @@ fn blocking_reads_do_not_delay_other_commands() {
 
     // Retry, because a busy machine causes occasional outliers.
     wait_until("99 of 100 messages to take less than 50 ms each", || {
-        let quick = (0..100).filter(|_| {
+        let mut quick = 0;
+        for _ in 0..100 {
             let started = Instant::now();
             publisher.publish("k", "T", "quick").unwrap();
-            started.elapsed() < ms(50)
-        });
-        let quick = quick.count();
+            if started.elapsed() < ms(50) {
+                quick += 1;
+            }
+        }
         published += 100;
         quick >= 99
     });

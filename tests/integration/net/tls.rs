@@ -174,14 +174,15 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
             IsCa::Ca(_) => "add this exact certificate to tls_ca",
             _ => "set tls_ca",
         };
-        let other = (signed(&[], 2999).0, signed(&[], 2999).1);
+        let (unrelated_ca, _) = signed(&[], 2999);
+        let (_, untrusted_server) = signed(&[], 2999);
         cases.extend([
             (signed(local, 2999), None),
             (signed(&[], 2999), None),
             (signed(local, 2001), Some("has expired")),
             (signed(&[], 2001), Some("has expired")),
             (signed(&["db.test"], 2999), Some("different name")),
-            (other, Some(remedy)),
+            ((unrelated_ca, untrusted_server), Some(remedy)),
         ]);
     }
 

@@ -23,22 +23,22 @@ use crate::support::{process::run_isolated, *};
 /// Allowed overrun of a timeout. The documented limit is 0.5 s; this allows for slow machines.
 const MARGIN: Duration = Duration::from_secs(3);
 
-fn open_with_producer(
+fn open_with_publisher(
     url: &str,
     topic: &str,
     partitions: u32,
-    producer: PublisherSettings,
+    publisher: PublisherSettings,
 ) -> Streams {
-    Streams::open(settings(url, topic, partitions).with_publisher(producer)).unwrap()
+    Streams::open(settings(url, topic, partitions).with_publisher(publisher)).unwrap()
 }
 
-fn producer(topic: &str) -> PublisherSettings {
+fn publisher_settings(topic: &str) -> PublisherSettings {
     PublisherSettings::new(topic)
 }
 
 /// Sends only when a batch is full or flushed.
 fn lingering(topic: &str) -> PublisherSettings {
-    producer(topic).linger(HOUR)
+    publisher_settings(topic).linger(HOUR)
 }
 
 fn message(body: &str) -> Record<'_> {
@@ -64,7 +64,7 @@ fn report_counts(f: &FlushReport) -> [u64; 6] {
 #[test]
 fn enqueued_message_is_stored_unchanged() {
     let server = server();
-    let streams = open_with_producer(&server.url(), "orders", 4, producer("orders"));
+    let streams = open_with_publisher(&server.url(), "orders", 4, publisher_settings("orders"));
     let orders = streams.buffered("orders").unwrap();
     let key = "order-\u{e9}";
     let mut receipt = {
@@ -146,10 +146,10 @@ fn messages_do_not_linger_by_default() {
 #[test]
 fn full_batch_is_sent_and_partial_batch_waits() {
     let server = server();
-    let settings = producer("orders")
+    let settings = publisher_settings("orders")
         .batch_size(4)
         .linger(Duration::from_mins(1));
-    let orders = open_with_producer(&server.url(), "orders", 1, settings)
+    let orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     for n in 0..3 {
@@ -178,8 +178,8 @@ fn full_batch_is_sent_and_partial_batch_waits() {
 #[test]
 fn max_wait_is_measured_from_oldest_message() {
     let server = server();
-    let settings = producer("orders").linger(Duration::from_millis(150));
-    let orders = open_with_producer(&server.url(), "orders", 1, settings)
+    let settings = publisher_settings("orders").linger(Duration::from_millis(150));
+    let orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     let stop_flag = AtomicBool::new(false);
@@ -205,8 +205,8 @@ fn max_wait_is_measured_from_oldest_message() {
 #[test]
 fn concurrent_enqueues_are_stored_once_in_key_order() {
     let server = server();
-    let settings = producer("ticks").buffer_size(5000);
-    let streams = open_with_producer(&server.url(), "ticks", 4, settings);
+    let settings = publisher_settings("ticks").buffer_size(5000);
+    let streams = open_with_publisher(&server.url(), "ticks", 4, settings);
     let ticks = streams.buffered("ticks").unwrap();
     thread::scope(|s| {
         for t in 0..4u64 {
@@ -254,7 +254,7 @@ fn concurrent_enqueues_are_stored_once_in_key_order() {
 #[test]
 fn flush_reports_earlier_failures_once_per_handle() {
     let server = server();
-    let settings = producer("orders").linger(Duration::from_mins(1));
+    let settings = publisher_settings("orders").linger(Duration::from_mins(1));
 
     // Without a configured partition count, only the sender thread detects the invalid partition.
     let all = Settings::default()
@@ -308,7 +308,7 @@ fn overflow_the_queue() {
 
     // Send only full batches, so that the number in flight is predictable.
     let settings = |topic: &str| {
-        let p = producer(topic).buffer_size(200).batch_size(50);
+        let p = publisher_settings(topic).buffer_size(200).batch_size(50);
         p.linger(Duration::from_hours(1))
     };
     let all = two_topic_settings(&relay.url())
@@ -440,8 +440,8 @@ fn resident() -> u64 {
 fn flush_close_and_drop_time_out_during_outage() {
     let server = server();
     let url = server.url();
-    let settings = producer("alone").shutdown_timeout(Duration::from_millis(300));
-    let streams = open_with_producer(&url, "alone", 1, settings);
+    let settings = publisher_settings("alone").shutdown_timeout(Duration::from_millis(300));
+    let streams = open_with_publisher(&url, "alone", 1, settings);
     server.kill();
 
     for how in ["close", "drop"] {
@@ -517,7 +517,7 @@ fn flush_close_and_drop_time_out_during_outage() {
 fn close_aborts_unresponsive_connection() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let orders = open_with_producer(
+    let orders = open_with_publisher(
         &relay.url(),
         "orders",
         1,
@@ -561,7 +561,7 @@ fn close_aborts_unresponsive_connection() {
 #[test]
 fn transient_rejections_are_retried_in_order() {
     let server = server();
-    let streams = open_with_producer(&server.url(), "later", 2, lingering("later").batch_size(10));
+    let streams = open_with_publisher(&server.url(), "later", 2, lingering("later").batch_size(10));
     let orders = streams.buffered("later").unwrap();
     orders.enqueue(&message("0")).unwrap();
     assert!(orders.flush(WAIT_TIMEOUT).is_clean());
@@ -607,8 +607,8 @@ fn transient_rejections_are_retried_in_order() {
 #[test]
 fn retries_stop_after_retry_for() {
     let server = server();
-    let settings = producer("orders").delivery_timeout(Duration::from_millis(100));
-    let orders = open_with_producer(&server.url(), "orders", 1, settings)
+    let settings = publisher_settings("orders").delivery_timeout(Duration::from_millis(100));
+    let orders = open_with_publisher(&server.url(), "orders", 1, settings)
         .buffered("orders")
         .unwrap();
     server
@@ -626,7 +626,7 @@ fn retries_stop_after_retry_for() {
 #[test]
 fn handles_share_one_queue_per_topic_until_closed() {
     let server = server();
-    let streams = open_with_producer(&server.url(), "solo", 1, producer("solo"));
+    let streams = open_with_publisher(&server.url(), "solo", 1, publisher_settings("solo"));
     let a = streams.buffered("solo").unwrap();
     let b = streams.buffered("solo").unwrap();
     a.enqueue(&message("0")).unwrap();
@@ -656,7 +656,12 @@ fn handles_share_one_queue_per_topic_until_closed() {
 fn queued_messages_can_be_reclaimed_and_enqueued_again() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let streams = open_with_producer(&relay.url(), "orders", 4, producer("orders").batch_size(3));
+    let streams = open_with_publisher(
+        &relay.url(),
+        "orders",
+        4,
+        publisher_settings("orders").batch_size(3),
+    );
     let orders = streams.buffered("orders").unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
@@ -703,7 +708,7 @@ fn queued_messages_can_be_reclaimed_and_enqueued_again() {
 fn queued_and_returned_messages_are_reported_as_errors() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let all = settings(&relay.url(), "orders", 1).with_publisher(producer("orders"));
+    let all = settings(&relay.url(), "orders", 1).with_publisher(publisher_settings("orders"));
     let streams = Streams::open(all.publish_timeout(Duration::from_millis(100))).unwrap();
     relay.refuse_new(true).unwrap();
     relay.reset();
@@ -753,7 +758,8 @@ fn temporary_auth_failure_loses_no_messages() {
     let user = |words: &[&str]| server.command(&[&["ACL", "SETUSER", "app"], words].concat());
     user(&["on", ">old", "~*", "&*", "+@all"]).unwrap();
     let url = server.url().replacen("://", "://app:old@", 1);
-    let all = settings(&url, "orders", 1).with_publisher(producer("orders").batch_size(10));
+    let all =
+        settings(&url, "orders", 1).with_publisher(publisher_settings("orders").batch_size(10));
     let streams = Streams::open(all).unwrap();
     let orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("0")).unwrap();
@@ -790,7 +796,7 @@ fn temporary_auth_failure_loses_no_messages() {
 fn logger_can_enqueue_to_the_publisher_that_is_logging() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
-    let settings = producer("lines")
+    let settings = publisher_settings("lines")
         .buffer_size(10)
         .batch_size(2)
         .drop_oldest(true);
@@ -834,8 +840,8 @@ fn logger_can_enqueue_to_the_publisher_that_is_logging() {
 fn enqueues_racing_with_close_are_all_accounted_for() {
     let server = server();
     for round in 0..8 {
-        let settings = producer("orders").buffer_size(20).batch_size(7);
-        let streams = open_with_producer(
+        let settings = publisher_settings("orders").buffer_size(20).batch_size(7);
+        let streams = open_with_publisher(
             &server.url(),
             "orders",
             2,
@@ -844,6 +850,7 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
         let orders = streams.buffered("orders").unwrap();
         let watch = orders.clone();
         let accepted = AtomicU64::new(0);
+
         let undelivered = thread::scope(|s| {
             for _ in 0..4 {
                 let orders = orders.clone();
@@ -858,6 +865,7 @@ fn enqueues_racing_with_close_are_all_accounted_for() {
                     assert_eq!(e.kind(), ErrorKind::Stopped, "{e}");
                 });
             }
+
             wait_until("messages", || accepted.load(Relaxed) > 500);
             orders.close(Duration::ZERO).undelivered.len() as u64
         });

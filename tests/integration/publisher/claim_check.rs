@@ -78,9 +78,9 @@ fn read_by(streams: &Streams, topic: &str, kind: &str) -> Vec<(StreamId, Vec<u8>
         "batches" => builder.batches(move |_| {
             let to = to.clone();
             move |batch: &Batch<'_>| -> HandlerResult {
-                batch
-                    .iter()
-                    .for_each(|m| to.push((m.id(), m.body().to_vec())));
+                for m in batch {
+                    to.push((m.id(), m.body().to_vec()));
+                }
                 Ok(())
             }
         }),
@@ -443,14 +443,15 @@ fn forged_reference_cannot_read_other_keys() {
 #[test]
 fn payload_with_wrong_length_or_type_counts_as_missing() {
     let (server, streams) = inline_only_topic("other");
-    let of = |first: char, length: usize| format!("{first}{} {length}", &DANGLING_REFERENCE[1..32]);
+    let reference_to =
+        |first: char, length: usize| format!("{first}{} {length}", &DANGLING_REFERENCE[1..32]);
     let key = |reference: &str| format!("re:x:{{other}}:{}", &reference[..32]);
-    let short = of('a', 2000);
-    let long = of('b', 2000);
-    let list = of('c', 2000);
+    let short = reference_to('a', 2000);
+    let long = reference_to('b', 2000);
+    let list = reference_to('c', 2000);
 
-    let intact = of('d', 2000);
-    let huge = of('e', 500 << 20);
+    let intact = reference_to('d', 2000);
+    let huge = reference_to('e', 500 << 20);
     for (reference, bytes) in [
         (&short, 1999),
         (&long, 2001),
@@ -568,8 +569,10 @@ fn missing_payload_goes_to_error_policy() {
 
     // Best-effort policy.
     for kind in ["messages", "batches", "json"] {
-        let read = read_by(&streams, "lost", kind).into_iter();
-        let read: Vec<_> = read.map(|(_, b)| String::from_utf8(b).unwrap()).collect();
+        let read: Vec<_> = read_by(&streams, "lost", kind)
+            .into_iter()
+            .map(|(_, b)| String::from_utf8(b).unwrap())
+            .collect();
         assert_eq!(read, kept, "{kind}");
         assert!(
             !logged(&[
@@ -644,17 +647,12 @@ fn expired_payload_counts_as_missing() {
     assert_eq!(seen.len(), 0);
 }
 
-/// Dead-letters one message of each size, then deletes the payloads.
-fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
+/// Dead-letters one message with each body, then deletes the payloads.
+fn with_dead_letters(topic: &str, bodies: &[String]) -> (PrivateServer, Streams) {
     let server = server();
     let streams = open_claim_check(&server.url(), topic);
     let publisher = streams.publisher(topic).unwrap();
-    let bodies: Vec<_> = SIZES
-        .iter()
-        .enumerate()
-        .map(|(n, bytes)| json_document(n, *bytes))
-        .collect();
-    for body in &bodies {
+    for body in bodies {
         publisher
             .send(&Record::new("T", body).key("k").header("own", "1"))
             .unwrap();
@@ -678,15 +676,21 @@ fn with_dead_letters(topic: &str) -> (PrivateServer, Streams, Vec<String>) {
     for key in payloads(&server, topic) {
         server.command(&["DEL", &key]).unwrap();
     }
-    (server, streams, bodies)
+    (server, streams)
 }
 
 #[test]
 fn dead_letter_inlines_payload_and_replay_externalizes_it() {
-    let (server, streams, bodies) = with_dead_letters("letters");
+    let bodies: Vec<_> = SIZES
+        .iter()
+        .enumerate()
+        .map(|(n, bytes)| json_document(n, *bytes))
+        .collect();
+    let (server, streams) = with_dead_letters("letters", &bodies);
+
     let all = streams.admin().dead_letters("letters", "c");
-    for letter in read_dead_letters(&streams, "letters").iter().zip(&bodies) {
-        let (letter, body) = (all.get(letter.0.id).unwrap().unwrap(), letter.1);
+    for (listed, body) in read_dead_letters(&streams, "letters").iter().zip(&bodies) {
+        let letter = all.get(listed.id).unwrap().unwrap();
         assert!(letter.body() == Some(body.as_bytes()), "{letter}");
         assert_eq!(letter.reason, Some(DeadLetterReason::Retries));
         let names: Vec<_> = letter.fields.iter().map(|(n, _)| &n[..]).collect();
@@ -736,8 +740,8 @@ fn dead_letter_inlines_payload_and_replay_externalizes_it() {
         5
     );
 
-    let ttls = scan(&server, "re:x:*").into_iter();
-    let ttls: Vec<_> = ttls
+    let ttls: Vec<_> = scan(&server, "re:x:*")
+        .into_iter()
         .map(|key| server.command(&["TTL", &key]).unwrap().int().unwrap())
         .collect();
     assert_eq!(ttls.len(), 6);
@@ -872,7 +876,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         .collect();
     assert!(publisher.send_batch(&messages).iter().all(Result::is_ok));
 
-    for (i, persist) in [Commit::Interval, Commit::Batch, Commit::Message]
+    for (i, commit) in [Commit::Interval, Commit::Batch, Commit::Message]
         .into_iter()
         .enumerate()
     {
@@ -881,7 +885,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         let builder = streams
             .consumer("assorted")
             .name(&name)
-            .commit(persist)
+            .commit(commit)
             .batch_size(200);
         let consumer = recording(builder.batch_bytes(64 << 10), &seen)
             .start()
@@ -898,7 +902,7 @@ fn mixed_payloads_keep_order_across_disconnects() {
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert!(
             seen.all() == bodies,
-            "{persist:?}: all of them, once, in order"
+            "{commit:?}: all of them, once, in order"
         );
     }
 }
@@ -1061,8 +1065,8 @@ fn queue_keeps_payloads_through_retry_dead_letter_and_replay() {
             "the replay stores the payload externally"
         );
 
-        let replayed = seen.wait_for(12).pop().unwrap();
-        assert_eq!(replayed.0, json_document(2, 2000));
+        let (replayed, _) = seen.wait_for(12).pop().unwrap();
+        assert_eq!(replayed, json_document(2, 2000));
         let lost = lost.map(|l| all.replay(&[l.id]).unwrap());
         assert!(lost.into_iter().all(|r| r.payload_missing == 1));
         drop(consumer);
@@ -1075,9 +1079,9 @@ fn delayed_message_stays_inline() {
     let streams = open_claim_check(&server.url(), "later");
     let body = json_document(0, MB);
     let publisher = streams.publisher("later").unwrap();
-    let draft = Record::new("T", &body).key("k");
+    let record = Record::new("T", &body).key("k");
     publisher
-        .schedule(&draft, DeliveryTime::After(Duration::from_millis(50)))
+        .schedule(&record, DeliveryTime::After(Duration::from_millis(50)))
         .unwrap();
     wait_until("the message to be published", || {
         stream_len(&server, "later", 0) == 1

@@ -23,11 +23,10 @@ impl Encode<Letter> for Uppercase {
         out: &mut Vec<u8>,
     ) -> Result<(), Box<dyn StdError + Send + Sync>> {
         out.push(value.0.to_ascii_uppercase());
-        Ok(value
-            .0
-            .is_ascii_alphabetic()
-            .then_some(())
-            .ok_or("not a letter")?)
+        if !value.0.is_ascii_alphabetic() {
+            return Err("not a letter".into());
+        }
+        Ok(())
     }
 }
 
@@ -44,10 +43,12 @@ fn every_path_encodes_values_and_rejects_invalid_ones() {
     let streams = open(&server.url(), "t", 1);
     let shared = streams.publisher("t").unwrap();
     let mut scratch = Scratch::default();
+
     let rejected = Some(ErrorKind::Argument);
     for (price, letter, expected) in [(f64::NAN, b'?', rejected), (1.5, b'a', None)] {
         let price = Price(price);
         let letters = [b'b', letter].map(Letter);
+
         let errors = [
             Record::typed(&price).and_then(|r| shared.send(&r)).err(),
             scratch

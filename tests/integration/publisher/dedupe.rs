@@ -20,8 +20,13 @@ use crate::support::{
     *,
 };
 
+struct Calls {
+    total: u64,
+    failed: u64,
+}
+
 /// Returns a command's total and failed call counts.
-fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
+fn calls(server: &PrivateServer, name: &str) -> Calls {
     let stats = command_text(server, &["INFO", "commandstats"]);
     let line = stats
         .lines()
@@ -31,10 +36,10 @@ fn calls(server: &PrivateServer, name: &str) -> (u64, u64) {
         let at = line?.split(field).nth(1)?;
         at.split(',').next()?.parse().ok()
     };
-    (
-        number("calls=").unwrap_or(0),
-        number("failed_calls=").unwrap_or(0),
-    )
+    Calls {
+        total: number("calls=").unwrap_or(0),
+        failed: number("failed_calls=").unwrap_or(0),
+    }
 }
 
 #[test]
@@ -44,18 +49,18 @@ fn duplicate_publish_returns_first_id() {
     let publisher = streams.publisher("orders").unwrap();
     let mut dedicated = publisher.dedicated();
 
-    let draft = || {
+    let record = || {
         Record::new("T", "B")
             .key("k")
             .header("a", "b")
             .correlation_id("c")
     };
-    let first = publisher.send(&draft().dedupe("id", HOUR)).unwrap();
+    let first = publisher.send(&record().dedupe("id", HOUR)).unwrap();
     assert!(!first.repeated);
 
-    let plain = publisher.send(&draft()).unwrap().id;
+    let plain = publisher.send(&record()).unwrap().id;
     for again in [
-        publisher.send(&draft().dedupe("id", HOUR)).unwrap(),
+        publisher.send(&record().dedupe("id", HOUR)).unwrap(),
         publisher
             .send(&Record::new("other", "body").key("k").dedupe("id", HOUR))
             .unwrap(),
@@ -114,11 +119,14 @@ fn script_is_sent_only_after_noscript() {
     run_command(&server, &["CONFIG", "RESETSTAT"]);
     (0..5).for_each(publish);
     assert_eq!(
-        (calls(&server, "evalsha").0, calls(&server, "eval").0),
+        (
+            calls(&server, "evalsha").total,
+            calls(&server, "eval").total
+        ),
         (5, 1)
     );
     assert_eq!(
-        calls(&server, "evalsha").1,
+        calls(&server, "evalsha").failed,
         1,
         "only the first call gets NOSCRIPT"
     );
@@ -126,7 +134,10 @@ fn script_is_sent_only_after_noscript() {
     command_text(&server, &["SCRIPT", "FLUSH"]);
     (5..10).for_each(publish);
     assert_eq!(
-        (calls(&server, "evalsha").0, calls(&server, "eval").0),
+        (
+            calls(&server, "evalsha").total,
+            calls(&server, "eval").total
+        ),
         (10, 2)
     );
     let all: Vec<_> = (0..10).map(|n| n.to_string()).collect();
@@ -276,7 +287,8 @@ fn batch_reports_duplicates_per_message() {
         .map(|id| Record::new("T", id).dedupe(id, HOUR))
         .collect();
     let mut dedicated = publisher.dedicated();
-    let [mut once, mut twice] = [Vec::new(), Vec::new()];
+    let mut once = Vec::new();
+    let mut twice = Vec::new();
     dedicated.send_batch_into(&many, &mut once);
     dedicated.send_batch_into(&many, &mut twice);
 

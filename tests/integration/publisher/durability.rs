@@ -15,8 +15,8 @@ use crate::support::{replication::Replicated, *};
 
 fn open_durable(server: &PrivateServer, topic: TopicSettings, timeout: Duration) -> Streams {
     let settings = settings(&server.url(), "t", 1).with_topic("t", topic);
-    let producer = PublisherSettings::new("t").delivery_timeout(timeout);
-    Streams::open(settings.with_publisher(producer).publish_timeout(timeout)).unwrap()
+    let publisher = PublisherSettings::new("t").delivery_timeout(timeout);
+    Streams::open(settings.with_publisher(publisher).publish_timeout(timeout)).unwrap()
 }
 
 fn one_replica() -> TopicSettings {
@@ -67,9 +67,10 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
                 s.spawn(move || {
                     let own = Streams::open(streams.settings().clone()).unwrap();
                     let apis = publish_apis(&own, "t");
+                    let (name, publish) = &apis[api];
                     // The forwarders share a source, so one of them may be out of order.
-                    if apis[api].0 != "forwarder" || body.is_empty() {
-                        ids.push(unconfirmed(apis[api].1(message(body))).ids[0].to_string());
+                    if *name != "forwarder" || body.is_empty() {
+                        ids.push(unconfirmed(publish(message(body))).ids[0].to_string());
                     }
                 });
             }
@@ -83,7 +84,7 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
     });
 
     let tail = entries(&pair.primary, "t", 0).split_off(stored.try_into().unwrap());
-    let tail = tail.into_iter().map(|entry| entry.0).collect();
+    let tail = tail.into_iter().map(|(id, _)| id).collect();
     assert_eq!(sorted(ids.all()), sorted(tail));
     assert!(format!("{:?}", streams.health()).contains("not confirmed as durable"));
 }
@@ -99,6 +100,7 @@ fn retry_that_writes_nothing_waits_for_the_original() {
         publisher.schedule(&message, DeliveryTime::After(HOUR))
     };
     let scheduled = schedule("cancelled").unwrap();
+
     let record = || Record::new("T", "");
     let source = SourcePosition::in_order("s", StreamId::new(1, 0));
     let calls: [&(dyn Fn() -> Result<()> + Sync); 6] = [
@@ -135,7 +137,11 @@ fn retry_that_writes_nothing_waits_for_the_original() {
     pair.stall();
     thread::scope(|s| {
         for call in calls {
-            s.spawn(move || [unconfirmed(call()), unconfirmed(call())]);
+            s.spawn(move || {
+                unconfirmed(call());
+                // The retry writes nothing.
+                unconfirmed(call());
+            });
         }
     });
 

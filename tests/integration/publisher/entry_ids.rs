@@ -18,8 +18,10 @@ fn publish_with_each_api(streams: &Streams) -> Vec<(&'static str, Result<StreamI
         body: "B",
         partition: None,
     };
-    let apis = publish_apis(streams, "orders").into_iter();
-    apis.map(|(api, send)| (api, send(message))).collect()
+    publish_apis(streams, "orders")
+        .into_iter()
+        .map(|(api, send)| (api, send(message)))
+        .collect()
 }
 
 #[test]

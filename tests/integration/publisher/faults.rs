@@ -21,12 +21,12 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn open_with(url: &str, topic: &str, timeout: Duration, retry_for: Duration) -> Streams {
     // Lingering makes the first batch large enough to fill the socket buffer.
-    let producer = PublisherSettings::new(topic).linger(Duration::from_millis(20));
-    let producer = producer.delivery_timeout(retry_for);
+    let publisher = PublisherSettings::new(topic).linger(Duration::from_millis(20));
+    let publisher = publisher.delivery_timeout(retry_for);
     Streams::open(
         settings(url, topic, 1)
             .publish_timeout(timeout)
-            .with_publisher(producer),
+            .with_publisher(publisher),
     )
     .unwrap()
 }
@@ -44,8 +44,29 @@ fn is_failing(streams: &Streams) -> bool {
         .any(|r| r.cause == Cause::Failing)
 }
 
-/// Enqueues `count` messages of `size` bytes while the server is stopped (SIGSTOP) or has paused writes.
-fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], outage: Duration) {
+#[derive(Clone, Copy)]
+struct Stall {
+    /// Whether the publisher connects before the stall.
+    connected: bool,
+    /// Whether the server is stopped (SIGSTOP). Otherwise it only pauses writes.
+    stop: bool,
+    /// The number of messages to enqueue.
+    count: usize,
+    /// The size of each body in bytes.
+    size: usize,
+    outage: Duration,
+}
+
+/// Enqueues messages during a stall, and checks that they are stored after it.
+fn outlast(topic: &str, stall: Stall) {
+    let Stall {
+        connected,
+        stop,
+        count,
+        size,
+        outage,
+    } = stall;
+
     let server = server();
     let streams = open_with(&server.tcp_url(), topic, PUBLISH_TIMEOUT, 6 * WAIT_TIMEOUT);
     let buffered = streams.buffered(topic).unwrap();
@@ -87,23 +108,34 @@ fn outlast(topic: &str, connected: bool, stop: bool, [count, size]: [usize; 2], 
 
 #[test]
 fn buffered_messages_outlast_a_stall() {
-    outlast("paused", true, false, [2000, 10], 2 * PUBLISH_TIMEOUT);
-    outlast(
-        "paused-at-start",
-        false,
-        false,
-        [2000, 10],
-        2 * PUBLISH_TIMEOUT,
-    );
+    let paused = Stall {
+        connected: true,
+        stop: false,
+        count: 2000,
+        size: 10,
+        outage: 2 * PUBLISH_TIMEOUT,
+    };
+    outlast("paused", paused);
 
-    outlast("stopped", true, true, [2000, 10], 2 * PUBLISH_TIMEOUT);
-    outlast(
-        "stopped-in-send",
-        true,
-        true,
-        [1, 7 << 20],
-        4 * PUBLISH_TIMEOUT,
-    );
+    let paused_at_start = Stall {
+        connected: false,
+        ..paused
+    };
+    outlast("paused-at-start", paused_at_start);
+
+    let stopped = Stall {
+        stop: true,
+        ..paused
+    };
+    outlast("stopped", stopped);
+
+    let stopped_in_send = Stall {
+        count: 1,
+        size: 7 << 20,
+        outage: 4 * PUBLISH_TIMEOUT,
+        ..stopped
+    };
+    outlast("stopped-in-send", stopped_in_send);
 }
 
 #[test]
@@ -147,6 +179,7 @@ fn a_dead_connection_is_no_outage_while_others_get_replies() {
     dead.publish("k", "T", "x").unwrap();
     relay.fault_existing(Direction::Requests, Fault::Swallow);
     working.publish("k", "T", "x").unwrap();
+
     dead.publish("k", "T", "x").unwrap_err();
     working.publish("k", "T", "x").unwrap();
     let health = streams.health();
@@ -191,7 +224,9 @@ fn a_signal_does_not_extend_the_publish_timeout() {
         let thread = thread::spawn(move || {
             let (way, send) = publish_apis(&streams, "signals").swap_remove(i);
             send(TestMessage::default()).unwrap();
-            steps.iter().take(2).for_each(drop);
+            let _ = steps.recv(); // Report that the first publish is complete.
+            let _ = steps.recv(); // Wait until the server is paused.
+
             let start = Instant::now();
             send(TestMessage::default()).unwrap_err();
             let elapsed = start.elapsed();

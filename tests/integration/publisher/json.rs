@@ -30,12 +30,14 @@ fn placed(id: u32) -> Placed<'static> {
 
 /// The type and the body of every message of partition 0.
 fn messages(server: &PrivateServer, topic: &str) -> Vec<(String, String)> {
-    let of = |fields: &[String], name: &str| {
+    let field = |fields: &[String], name: &str| {
         let at = fields.iter().step_by(2).position(|f| f == name).unwrap();
         fields[2 * at + 1].clone()
     };
-    let entries = entries(server, topic, 0).into_iter();
-    entries.map(|(_, f)| (of(&f, "t"), of(&f, "b"))).collect()
+    entries(server, topic, 0)
+        .into_iter()
+        .map(|(_, f)| (field(&f, "t"), field(&f, "b")))
+        .collect()
 }
 
 fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {

@@ -1,6 +1,6 @@
 //! Shared connections, idle load and batch trimming.
 
-use std::{mem, thread};
+use std::thread;
 
 use streamlane::{
     config::{TopicSettings, Trim},
@@ -212,7 +212,8 @@ fn pool_grows_for_concurrent_batches_and_shrinks_afterwards() {
 fn new_topic_reconnects_if_the_pooled_connection_fails() {
     let mut has_failed = false;
     let stub = Stub::start(move |args, _| match &args[0][..] {
-        b"HMGET" if args[1] == b"re:m:{second}" && !mem::replace(&mut has_failed, true) => {
+        b"HMGET" if args[1] == b"re:m:{second}" && !has_failed => {
+            has_failed = true;
             StubResponse::Close
         }
         b"HMGET" => StubResponse::Reply(one_partition_metadata(args)),

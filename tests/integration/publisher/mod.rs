@@ -1,4 +1,9 @@
 //! Tests of the `publisher` module.
+//!
+//! - Basics: `publishing`, `publisher_contract`, `partitioning`, `entry_ids`, `many_topics`.
+//! - Features: `buffered`, `claim_check`, `dedupe`, `durability`.
+//! - Encoding: `codecs`, `json`, `msgpack`.
+//! - Failures: `faults`, `outcomes`, `resending`, `shared`.
 
 mod buffered;
 mod claim_check;

@@ -90,8 +90,11 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
         let e = send(m).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Argument, "{api}: {e}");
         assert!(e.to_string().contains("murmur2"), "{api}: {e}");
-        let to = Some(3);
-        send(TestMessage { partition: to, ..m }).unwrap();
+        send(TestMessage {
+            partition: Some(3),
+            ..m
+        })
+        .unwrap();
     }
     assert_eq!(stream_len(&server, "orders", 3), 8);
 
@@ -162,9 +165,10 @@ fn panicking_trace_hook_leaves_no_placeholder_results() {
         .trace_with(move || Some(hook().expect("no trace")))
         .unwrap();
 
-    let messages = ["a", "b"].map(|body| Record::new("T", body));
-    let first = messages[0].clone().traceparent("of its own");
-    let messages = [first, messages[1].clone()];
+    let messages = [
+        Record::new("T", "a").traceparent("of its own"),
+        Record::new("T", "b"),
+    ];
     let publisher = streams.publisher("orders").unwrap();
     let mut results = Vec::new();
     let mut publish = || publisher.send_batch_into(&messages, &mut results);

@@ -467,11 +467,14 @@ fn publish_uses_one_command_per_message() {
             .map(|rest| rest.split(',').next().unwrap().parse::<u64>().unwrap())
             .sum()
     };
-    let before = (all(), call_count(&server, "xadd"));
+
+    let all_before = all();
+    let xadds_before = call_count(&server, "xadd");
     publish(&streams, "one-command", 0..N);
 
-    let after = (all(), call_count(&server, "xadd"));
-    assert_eq!(after.1 - before.1, u64::from(N));
-    let others = after.0 - before.0 - u64::from(N);
+    let all_after = all();
+    let xadds_after = call_count(&server, "xadd");
+    assert_eq!(xadds_after - xadds_before, u64::from(N));
+    let others = all_after - all_before - u64::from(N);
     assert!(others < u64::from(N) / 4, "{others} in the background");
 }

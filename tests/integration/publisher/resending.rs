@@ -86,6 +86,45 @@ fn records(bodies: &[&'static str]) -> Vec<Record<'static>> {
     bodies.iter().map(|body| Record::new("T", *body)).collect()
 }
 
+/// Causes the outage with the number `fault`, from 0 to 7.
+fn inject_fault(server: &PrivateServer, relay: &Relay, rng: &mut Rng, fault: u32) {
+    let kill_clients = || run_command(server, &["CLIENT", "KILL", "TYPE", "normal"]);
+    match fault {
+        0 => {
+            server.stop().unwrap();
+            server.restart().unwrap();
+        }
+        1 => {
+            relay.fault_existing(Direction::Replies, Fault::Swallow);
+            rng.wait_ms(20..60);
+            server.kill();
+            server.restart().unwrap();
+        }
+        2 => {
+            kill_clients();
+        }
+        3 => {
+            server.pause().unwrap();
+            rng.wait_ms(50..300);
+            relay.reset(); // The requests are still in the server's socket buffers.
+            rng.wait_ms(50..300);
+            server.resume().unwrap();
+        }
+        4 => {
+            run_command(server, &["CLIENT", "PAUSE", "600", "WRITE"]);
+            rng.wait_ms(50..300);
+            kill_clients();
+        }
+        5 => relay.fault_existing(Direction::Requests, Fault::CutAfter(rng.below(600))),
+        6 => relay.fault_existing(Direction::Replies, Fault::CutAfter(rng.below(100))),
+        _ => {
+            relay.fault_existing(Direction::Replies, Fault::Swallow);
+            rng.wait_ms(50..300);
+            relay.reset();
+        }
+    }
+}
+
 /// Runs every publisher on each topic during random outages, and compares the returned IDs with the stored messages.
 fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSettings)]) {
     const PARTITIONS: u32 = 3;
@@ -128,8 +167,10 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
                 let mut sent = Vec::new();
                 while !stop.is_on() {
                     // All publishers send the same bodies. The last one is above the claim check threshold.
-                    let bodies = (0..8).map(|n| (n % 2, format!("{n}")));
-                    let bodies: Vec<_> = bodies.chain([(2, "x".repeat(2000))]).collect();
+                    let bodies: Vec<_> = (0..8)
+                        .map(|n| (n % 2, format!("{n}")))
+                        .chain([(2, "x".repeat(2000))])
+                        .collect();
                     let round = bodies
                         .iter()
                         .map(|(p, body)| Record::new("T", body).partition(*p));
@@ -167,36 +208,7 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
 
         let fault = remaining.swap_remove(rng.below(remaining.len() as u64) as usize);
         eprintln!("fault {fault}");
-        let kill_clients = || run_command(server, &["CLIENT", "KILL", "TYPE", "normal"]);
-        match fault {
-            0 => server.stop().and_then(|()| server.restart()).unwrap(),
-            1 => {
-                relay.fault_existing(Direction::Replies, Fault::Swallow);
-                rng.wait_ms(20..60);
-                server.kill();
-                server.restart().unwrap();
-            }
-            2 => drop(kill_clients()),
-            3 => {
-                server.pause().unwrap();
-                rng.wait_ms(50..300);
-                relay.reset(); // The requests are still in the server's socket buffers.
-                rng.wait_ms(50..300);
-                server.resume().unwrap();
-            }
-            4 => {
-                run_command(server, &["CLIENT", "PAUSE", "600", "WRITE"]);
-                rng.wait_ms(50..300);
-                kill_clients();
-            }
-            5 => relay.fault_existing(Direction::Requests, Fault::CutAfter(rng.below(600))),
-            6 => relay.fault_existing(Direction::Replies, Fault::CutAfter(rng.below(100))),
-            _ => {
-                relay.fault_existing(Direction::Replies, Fault::Swallow);
-                rng.wait_ms(50..300);
-                relay.reset();
-            }
-        }
+        inject_fault(server, relay, &mut rng, fault);
         announce();
     }
     wait_for_all();
@@ -324,7 +336,7 @@ impl Connected {
         let ids = entries(&self.server, "t", 0)
             .into_iter()
             .skip(2)
-            .map(|entry| entry.0);
+            .map(|(id, _)| id);
         let returned = results.into_iter().map(|id| id.expect(context).to_string());
         assert_eq!(
             returned.collect::<Vec<_>>(),
@@ -346,14 +358,15 @@ fn for_each_api(test: impl Fn(Api) + Sync) {
 #[test]
 fn request_that_arrives_after_its_resend_is_not_executed() {
     for_each_api(|api| {
-        let mut c = Connected::new(api, "", 8 * SECOND);
-        c.relay
+        let mut client = Connected::new(api, "", 8 * SECOND);
+        client
+            .relay
             .fault_existing(Direction::Requests, Fault::BlackHole);
-        let results = (c.send)(&records(&["c", "d"]));
-        assert_eq!(call_count(&c.server, "client|kill"), 1, "{api:?}");
-        c.relay.heal();
+        let results = (client.send)(&records(&["c", "d"]));
+        assert_eq!(call_count(&client.server, "client|kill"), 1, "{api:?}");
+        client.relay.heal();
         thread::sleep(ms(300));
-        c.assert_stored_once(results, &format!("{api:?}"));
+        client.assert_stored_once(results, &format!("{api:?}"));
     });
 }
 
@@ -361,9 +374,9 @@ fn request_that_arrives_after_its_resend_is_not_executed() {
 fn user_without_an_optional_permission_still_resends() {
     for rules in ["-client", "-client|kill -time", "-multi -exec", "-exec"] {
         for_each_api(|api| {
-            let mut c = Connected::new(api, rules, WAIT_TIMEOUT);
-            let results = c.lose_reply(|_| {});
-            c.assert_stored_once(results, &format!("{api:?} {rules}"));
+            let mut client = Connected::new(api, rules, WAIT_TIMEOUT);
+            let results = client.lose_reply(|_| {});
+            client.assert_stored_once(results, &format!("{api:?} {rules}"));
         });
     }
     assert!(!warned("event=transactions_denied topic=t)").is_empty());
@@ -371,15 +384,16 @@ fn user_without_an_optional_permission_still_resends() {
 
 #[test]
 fn first_batch_that_is_cut_without_transactions_is_stored_once() {
-    let mut c = Connected::new(Api::Shared, "-multi -exec", WAIT_TIMEOUT);
-    c.send = Api::Batch.open(&c.streams, "t");
-    (c.send)(&[Record::new("T", "x")]).remove(0).unwrap();
-    c.relay
+    let mut client = Connected::new(Api::Shared, "-multi -exec", WAIT_TIMEOUT);
+    client.send = Api::Batch.open(&client.streams, "t");
+    (client.send)(&[Record::new("T", "x")]).remove(0).unwrap();
+    client
+        .relay
         .fault_existing(Direction::Requests, Fault::CutAfter(1000));
     let bodies = numbers(0..50);
     let batch: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
-    assert!((c.send)(&batch).iter().all(Result::is_ok));
-    assert_eq!(stored_bodies(&c.server, "t", 0)[3..], bodies);
+    assert!((client.send)(&batch).iter().all(Result::is_ok));
+    assert_eq!(stored_bodies(&client.server, "t", 0)[3..], bodies);
 }
 
 #[test]
@@ -411,22 +425,26 @@ fn buffered_message_whose_payload_is_refused_is_not_overtaken() {
 
 #[test]
 fn client_with_the_same_id_after_a_restart_is_not_killed() {
-    let mut c = Connected::new(Api::Dedicated, "", WAIT_TIMEOUT);
-    let old_id = *connections(&c.server, "streams").last().unwrap();
-    c.relay.refuse_new(true).unwrap();
-    c.relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let mut client = Connected::new(Api::Dedicated, "", WAIT_TIMEOUT);
+    let old_id = *connections(&client.server, "streams").last().unwrap();
+    client.relay.refuse_new(true).unwrap();
+    client
+        .relay
+        .fault_existing(Direction::Replies, Fault::Swallow);
     let (results, others) = thread::scope(|s| {
-        let results = s.spawn(|| (c.send)(&records(&["c"])));
-        wait_until("the write", || stream_len(&c.server, "t", 0) > 2);
-        c.server.kill();
-        c.server.restart().unwrap();
-        let others: Vec<_> = (0..=old_id).map(|_| c.server.client().unwrap()).collect();
-        c.relay.reset();
-        c.relay.refuse_new(false).unwrap();
+        let results = s.spawn(|| (client.send)(&records(&["c"])));
+        wait_until("the write", || stream_len(&client.server, "t", 0) > 2);
+        client.server.kill();
+        client.server.restart().unwrap();
+        let others: Vec<_> = (0..=old_id)
+            .map(|_| client.server.client().unwrap())
+            .collect();
+        client.relay.reset();
+        client.relay.refuse_new(false).unwrap();
         (results.join().unwrap(), others)
     });
     assert!(results[0].is_ok(), "{results:?}");
-    assert_eq!(call_count(&c.server, "client|list"), 1);
+    assert_eq!(call_count(&client.server, "client|list"), 1);
 
     for mut other in others {
         other.command(&["PING"]).unwrap();
@@ -447,22 +465,22 @@ fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
     ];
     for delete in deletions {
         for_each_api(|api| {
-            let mut c = Connected::new(api, "", WAIT_TIMEOUT);
+            let mut client = Connected::new(api, "", WAIT_TIMEOUT);
             if api == Api::Deduplicated {
-                c.send = Box::new({
-                    let publisher = c.streams.publisher("t").unwrap();
+                client.send = Box::new({
+                    let publisher = client.streams.publisher("t").unwrap();
                     let send =
                         move |m: &Record<'_>| Ok(publisher.send(&m.clone().dedupe("id", HOUR))?.id);
                     move |all| vec![send(&all[0])]
                 });
             }
 
-            let first = c.lose_reply(delete).remove(0);
-            let copies = stored_bodies(&c.server, "t", 0)
+            let first = client.lose_reply(delete).remove(0);
+            let copies = stored_bodies(&client.server, "t", 0)
                 .iter()
                 .filter(|body| *body == "c")
                 .count();
-            let counted = publish_stats(&c.streams).possible_duplicates;
+            let counted = publish_stats(&client.streams).possible_duplicates;
             match api {
                 Api::Buffered => assert_eq!((first.is_ok(), copies, counted), (true, 1, 2)),
                 Api::Deduplicated => assert_eq!((first.is_ok(), copies), (true, 0)),
@@ -480,50 +498,53 @@ fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
 
 #[test]
 fn quiet_publisher_decides_although_its_last_message_was_trimmed() {
-    let mut c = Connected::new(Api::Dedicated, "", WAIT_TIMEOUT);
+    let mut client = Connected::new(Api::Dedicated, "", WAIT_TIMEOUT);
     let key = stream_key("t", 0);
     run_command(
-        &c.server,
+        &client.server,
         &["XADD", &key, "MAXLEN", "1", "*", "b", "other", "t", "T"],
     );
     thread::sleep(ms(1500));
-    c.relay
+    client
+        .relay
         .fault_existing(Direction::Requests, Fault::CutAfter(0));
-    (c.send)(&records(&["c"])).remove(0).unwrap();
-    assert_eq!(stored_bodies(&c.server, "t", 0), ["other", "c"]);
+    (client.send)(&records(&["c"])).remove(0).unwrap();
+    assert_eq!(stored_bodies(&client.server, "t", 0), ["other", "c"]);
 }
 
 #[test]
 fn search_passes_many_entries_of_other_publishers() {
-    let mut c = Connected::new(Api::Batch, "", WAIT_TIMEOUT);
-    let other = open(&c.server.url(), "t", 1).publisher("t").unwrap();
+    let mut client = Connected::new(Api::Batch, "", WAIT_TIMEOUT);
+    let other = open(&client.server.url(), "t", 1).publisher("t").unwrap();
     let noise = other.send_batch(&vec![Record::new("T", "c"); 5000]);
-    c.relay
+    client
+        .relay
         .fault_existing(Direction::Replies, Fault::CutAfter(0));
 
-    let ids: Vec<_> = (c.send)(&records(&["c", "d"]))
+    let ids: Vec<_> = (client.send)(&records(&["c", "d"]))
         .into_iter()
         .map(Result::unwrap)
         .collect();
     assert!(noise[4999].as_ref().unwrap().id < ids[0] && ids[0] < ids[1]);
-    assert_eq!(stream_len(&c.server, "t", 0), 5004);
+    assert_eq!(stream_len(&client.server, "t", 0), 5004);
 }
 
 #[test]
 fn message_that_closes_the_connection_fails_alone() {
     for_each_api(|api| {
-        let mut c = Connected::new(api, "", WAIT_TIMEOUT);
-        run_command(&c.server, &["CONFIG", "SET", "proto-max-bulk-len", "1mb"]);
+        let mut client = Connected::new(api, "", WAIT_TIMEOUT);
+        run_command(
+            &client.server,
+            &["CONFIG", "SET", "proto-max-bulk-len", "1mb"],
+        );
         let mut batch = records(&["c", "", "", "d"]);
 
         // The smaller one fits into the socket buffers.
-        (batch[1], batch[2]) = (
-            Record::new("T", vec![0; MB + 1]),
-            Record::new("T", vec![0; 20 * MB]),
-        );
-        let start = Instant::now();
+        batch[1] = Record::new("T", vec![0; MB + 1]);
+        batch[2] = Record::new("T", vec![0; 20 * MB]);
 
-        let mut results = (c.send)(&batch);
+        let start = Instant::now();
+        let mut results = (client.send)(&batch);
         for e in results.drain(1..3).map(Result::unwrap_err) {
             assert!(
                 e.outcome() == Outcome::NotApplied && !e.is_retryable(),
@@ -531,14 +552,14 @@ fn message_that_closes_the_connection_fails_alone() {
             );
         }
         assert!(start.elapsed() < WAIT_TIMEOUT, "{api:?}");
-        c.assert_stored_once(results, &format!("{api:?}"));
+        client.assert_stored_once(results, &format!("{api:?}"));
     });
 }
 
 #[test]
 fn delayed_message_is_scheduled_once() {
-    let c = Connected::new(Api::Batch, "", WAIT_TIMEOUT);
-    let publisher = c.streams.publisher("t").unwrap();
+    let client = Connected::new(Api::Batch, "", WAIT_TIMEOUT);
+    let publisher = client.streams.publisher("t").unwrap();
     let schedule = |delay| {
         publisher
             .schedule(&Record::new("T", "c"), DeliveryTime::After(delay))
@@ -547,29 +568,33 @@ fn delayed_message_is_scheduled_once() {
     assert!(publisher.cancel(&schedule(HOUR)).unwrap());
 
     for direction in [Direction::Requests, Direction::Replies] {
-        c.relay.fault_existing(direction, Fault::CutAfter(0));
+        client.relay.fault_existing(direction, Fault::CutAfter(0));
         let scheduled = schedule(HOUR);
         assert!(!scheduled.repeated() && publisher.cancel(&scheduled).unwrap());
         let queues = run_command(
-            &c.server,
+            &client.server,
             &["SCAN", "0", "MATCH", "*{t}*", "TYPE", "zset", "COUNT", "99"],
         );
         assert!(queues.items()[1].items().is_empty(), "{queues:?}");
     }
 
     // The message is published before the resend.
-    let _scheduler = open(&c.server.url(), "t", 1).publisher("t").unwrap();
-    c.relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let _scheduler = open(&client.server.url(), "t", 1).publisher("t").unwrap();
+    client
+        .relay
+        .fault_existing(Direction::Replies, Fault::Swallow);
     thread::scope(|s| {
         s.spawn(|| schedule(Duration::ZERO));
-        wait_until("the delivery", || stream_len(&c.server, "t", 0) == 3);
-        c.relay.reset();
+        wait_until("the delivery", || stream_len(&client.server, "t", 0) == 3);
+        client.relay.reset();
     });
 
     schedule(ms(100));
-    wait_until("the next delivery", || stream_len(&c.server, "t", 0) > 3);
-    assert!(!eventually(ms(300), || stream_len(&c.server, "t", 0) > 4));
-    assert_eq!(publish_stats(&c.streams).scheduled, 5);
+    wait_until("the next delivery", || {
+        stream_len(&client.server, "t", 0) > 3
+    });
+    assert!(!eventually(ms(300), || stream_len(&client.server, "t", 0) > 4));
+    assert_eq!(publish_stats(&client.streams).scheduled, 5);
 }
 
 #[test]

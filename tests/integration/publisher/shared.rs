@@ -155,8 +155,7 @@ fn run_with_timeout(
 
     publisher.publish("", "T", "last").unwrap();
     let stats = streams.publish_stats();
-    let stored = calls.iter().flatten();
-    let stored = stored.filter(|c| c.result.is_ok()).count() as u64;
+    let stored = calls.iter().flatten().filter(|c| c.result.is_ok()).count() as u64;
     let failures = check(server, &calls);
     let counted = &stats[0];
     assert_eq!(counted.stored.iter().sum::<u64>(), stored + 2);
@@ -250,8 +249,11 @@ fn publishing_resumes_after_server_pause() {
 
 #[test]
 fn acknowledged_messages_survive_server_kill() {
-    let server = PrivateServer::builder().tcp().aof(Aof::Always);
-    let server = server.start().unwrap();
+    let server = PrivateServer::builder()
+        .tcp()
+        .aof(Aof::Always)
+        .start()
+        .unwrap();
     run_with_fault(&server, |_| {
         for _ in 0..2 {
             server.kill();
@@ -328,8 +330,9 @@ fn panicking_caller_does_not_affect_others() {
 
     let result: Vec<_> = thread::scope(|scope| {
         let caller = &caller;
-        let callers = (0..CALLERS).map(|c| scope.spawn(move || caller(c)));
-        let callers: Vec<_> = callers.collect();
+        let callers: Vec<_> = (0..CALLERS)
+            .map(|c| scope.spawn(move || caller(c)))
+            .collect();
         let result = callers.into_iter().map(|c| c.join().unwrap());
         result.flatten().collect()
     });

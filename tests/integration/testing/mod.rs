@@ -1,4 +1,4 @@
-//! Tests of the tools for unit tests.
+//! Tests of the tools for unit tests: `TestConsumer` and `MemoryPublisher`.
 
 mod consumer;
 mod publisher;

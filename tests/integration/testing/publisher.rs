@@ -126,8 +126,9 @@ fn dedupe_ids_have_the_same_scope_as_in_redis() {
     let server = server();
     for (topic, is_co_located) in [("co-located", true), ("spread", false)] {
         let layout = TopicSettings::default().co_locate_partitions(is_co_located);
-        let settings = Settings::default().url(server.url());
-        let settings = settings.with_topic(topic, layout.partitions(2));
+        let settings = Settings::default()
+            .url(server.url())
+            .with_topic(topic, layout.partitions(2));
         let memory = MemoryPublisher::with_settings(&settings, topic).unwrap();
         let real = Streams::open(settings).unwrap().publisher(topic).unwrap();
         for publisher in [&real as &dyn Publish, &memory] {

@@ -55,24 +55,17 @@ fn check_consuming(url: &str, mode: Delivery, keys: [&str; 2], xadd: impl Fn(&st
             .delivery(mode)
             .block_timeout(SHORT)
     };
-    let (retrying, to_all) = match mode {
-        Delivery::WorkQueue => (
-            builder()
-                .on_error(OnError::Retry)
-                .retries(1)
-                .retry_backoff(SHORT)
-                .retry_backoff_max(SHORT),
-            false,
-        ),
-        _ => (
-            builder()
-                .on_error(OnError::DeadLetter)
-                .retries(1)
-                .retry_backoff(SHORT)
-                .retry_backoff_max(SHORT),
-            true,
-        ),
+    let to_all = mode != Delivery::WorkQueue;
+    let on_error = if to_all {
+        OnError::DeadLetter
+    } else {
+        OnError::Retry
     };
+    let retrying = builder()
+        .on_error(on_error)
+        .retries(1)
+        .retry_backoff(SHORT)
+        .retry_backoff_max(SHORT);
 
     let seen = Seen::default();
     let calls = seen.clone();
@@ -440,7 +433,9 @@ fn entries_are_kept_for_the_consumers_of_other_topics() {
         let second = open_on(&server, prefix, topic, &["own", "cdc"]);
         let deleting = |mode| drain(worker(&first, "a").ack_delete(mode));
         drain(second.consumer(topic)).unwrap();
-        (0..3).for_each(|_| xadd(&server, "cdc", "value 1"));
+        for _ in 0..3 {
+            xadd(&server, "cdc", "value 1");
+        }
         assert_refused(deleting(AckDelete::Immediate), "ack_delete immediate");
         assert_eq!(deleting(AckDelete::AllGroups).unwrap().len(), 3);
         let trim = first.admin().trim("a", TrimTo::Length(1));
@@ -533,7 +528,9 @@ in_modes!(entry_without_a_required_field_reaches_no_handler: ordered, work_queue
 #[test]
 fn entry_without_an_optional_field_is_delivered_with_a_warning() {
     let server = server();
-    (0..2).for_each(|_| xadd(&server, "cdc", "value 1 Key 1 Op c"));
+    for _ in 0..2 {
+        xadd(&server, "cdc", "value 1 Key 1 Op c");
+    }
     let streams = open_on(&server, "re:", "optional", &["cdc"]);
     assert_eq!(drain(streams.consumer("optional")).unwrap(), ["1", "1"]);
     for setting in ["key_field", "type_field"] {
@@ -599,7 +596,9 @@ fn calls_that_need_times_refuse_other_ids() {
 fn lag_is_not_derived_from_other_ids(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
-    (1..4).for_each(|n| xadd_with_id(&server, n));
+    for n in 1..4 {
+        xadd_with_id(&server, n);
+    }
     let settings = Settings::default().url(server.url());
     let settings = settings.sample_interval(SAMPLE_INTERVAL);
     let streams = Streams::open(settings.with_topic(topic, mapped(&["cdc"]))).unwrap();

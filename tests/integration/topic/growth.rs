@@ -127,7 +127,7 @@ fn publishers_and_consumers_discover_new_partitions() {
     assert_eq!(handled.len(), sent + 2, "nothing is handled twice");
 
     for (api, _) in &apis {
-        let of = |after: bool| {
+        let uses_new_partitions = |after: bool| {
             let ours = handled
                 .iter()
                 .filter(|(_, _, key, _)| key.starts_with(&format!("{api}-")));
@@ -135,7 +135,7 @@ fn publishers_and_consumers_discover_new_partitions() {
             late.any(|(p, ..)| *p >= 2)
         };
         assert!(
-            !of(false) && of(true),
+            !uses_new_partitions(false) && uses_new_partitions(true),
             "{api} does not go to the new partitions"
         );
     }
@@ -152,9 +152,11 @@ fn publishers_and_consumers_discover_new_partitions() {
     assert_eq!(seen.len(), sent + 2);
 
     // Explicit partitions are validated against the new count.
-    let draft = streams.publisher("grows").unwrap();
-    draft.send(&Record::new("T", "").partition(5)).unwrap();
-    draft.send(&Record::new("T", "").partition(6)).unwrap_err();
+    let publisher = streams.publisher("grows").unwrap();
+    publisher.send(&Record::new("T", "").partition(5)).unwrap();
+    publisher
+        .send(&Record::new("T", "").partition(6))
+        .unwrap_err();
 }
 
 /// There is no ordering between a key's old and new partition.

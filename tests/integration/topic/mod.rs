@@ -1,4 +1,7 @@
 //! Tests of the `topic` module.
+//!
+//! `existing_streams`, `growth` and `packed` test the layout of a topic, `limits` and `retention`
+//! its size, and `delay` delayed messages.
 
 mod delay;
 mod existing_streams;

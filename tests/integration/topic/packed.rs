@@ -109,7 +109,7 @@ impl Fixture {
 
 #[test]
 fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
-    let f = Fixture::new(of_format(Packed).partitions(2));
+    let fixture = Fixture::new(of_format(Packed).partitions(2));
     let mut bodies: Vec<_> = (0..1200).map(|n| json_document(n, 200)).collect();
     bodies[7].clear();
     bodies[40] = json_document(40, 40_000);
@@ -120,8 +120,8 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
         record.header("n", n.to_string()).partition(n % 2)
     };
     let records: Vec<_> = (0..).zip(&bodies).map(record).collect();
-    let publisher = f.streams.publisher(&f.topic).unwrap();
-    let buffered = f.streams.buffered(&f.topic).unwrap();
+    let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
+    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
     let mut acks = publisher.send_batch(&records[..800]);
     acks.push(publisher.send(&records[800]));
     acks.push(publisher.dedicated().send(&records[801]));
@@ -135,11 +135,14 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
             .map(|mut r| r.wait(WAIT_TIMEOUT).unwrap().unwrap()),
     );
     assert!(ids.iter().zip(0..).all(|(id, n)| id.seq() == n / 2 + 1));
-    assert_eq!(publish_stats(&f.streams).stored.iter().sum::<u64>(), 1200);
+    assert_eq!(
+        publish_stats(&fixture.streams).stored.iter().sum::<u64>(),
+        1200
+    );
 
     let seen = Seen::default();
     let record = seen.clone();
-    let consumer = f.consumer().batch_handler(move |batch| {
+    let consumer = fixture.consumer().batch_handler(move |batch| {
         assert!(batch.len() <= 100, "batch_size is exceeded");
         batch.messages().for_each(|m| record.push(m.to_owned()));
         Ok(())
@@ -151,7 +154,7 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
 
     for (n, m) in messages.iter().enumerate() {
         let text = |bytes: &[u8]| String::from_utf8(bytes.into()).unwrap();
-        let fields = [&m.message_type, &m.key, &m.headers[0].1, &m.body].map(|f| text(f));
+        let fields = [&m.message_type, &m.key, &m.headers[0].1, &m.body].map(|field| text(field));
         let expected = [
             format!("T{n}"),
             format!("k{n}"),
@@ -161,10 +164,15 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
         assert_eq!((m.id, fields), (ids[n], expected));
     }
 
-    let early = ["XRANGE", &f.key, "-", &ids[798].to_string()];
-    let early = run_command(&f.server, &early);
+    let early = ["XRANGE", &fixture.key, "-", &ids[798].to_string()];
+    let early = run_command(&fixture.server, &early);
     assert!(early.items().len() < 10, "the batch is not packed");
-    let described = f.streams.admin().describe(&f.topic).unwrap().unwrap();
+    let described = fixture
+        .streams
+        .admin()
+        .describe(&fixture.topic)
+        .unwrap()
+        .unwrap();
     assert_eq!((described.format, described.entries()), (Packed, 1200));
 
     // Only entries that become smaller are compressed.
@@ -172,32 +180,42 @@ fn every_publisher_stores_messages_with_their_own_ids_and_fields() {
     assert_eq!(block_field(&early.items()[0]), "lz4");
 
     publisher.send(&Record::new("T", "1").partition(0)).unwrap();
-    let newest = run_command(&f.server, &["XREVRANGE", &f.key, "+", "-", "COUNT", "1"]);
+    let newest = run_command(
+        &fixture.server,
+        &["XREVRANGE", &fixture.key, "+", "-", "COUNT", "1"],
+    );
     assert_eq!(block_field(&newest.items()[0]), "messages");
 }
 
 #[test]
 fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
     for commit in [Commit::Interval, Commit::Batch, Commit::Message] {
-        let f = Fixture::new(of_format(Packed));
-        let ids = f.publish(0..90, 30);
-        f.reset_after(ids[39]);
-        let progress = f.streams.admin().progress(&f.topic, "c").unwrap();
+        let fixture = Fixture::new(of_format(Packed));
+        let ids = fixture.publish(0..90, 30);
+        fixture.reset_after(ids[39]);
+        let progress = fixture
+            .streams
+            .admin()
+            .progress(&fixture.topic, "c")
+            .unwrap();
         let progress = &progress.partitions[0];
         assert_eq!((progress.lag, progress.oldest), (Some(50), Some(ids[40])));
 
         let builder = || {
-            f.streams
-                .consumer(&f.topic)
+            fixture
+                .streams
+                .consumer(&fixture.topic)
                 .name("c")
                 .commit(commit)
                 .batch_size(7)
         };
-        let blocked = builder().handler(|m| match &*body_text(m) {
-            "65" => Err(LedgerDown).or_block(),
-            _ => Ok(()),
-        });
-        let blocked = blocked.start().unwrap();
+        let blocked = builder()
+            .handler(|m| match &*body_text(m) {
+                "65" => Err(LedgerDown).or_block(),
+                _ => Ok(()),
+            })
+            .start()
+            .unwrap();
         wait_until("the lag to be sampled", || {
             let lane = blocked.partitions().remove(0);
             lane.position.id == ids[64]
@@ -207,68 +225,86 @@ fn consumer_resumes_within_an_entry_and_lag_counts_messages() {
 
         blocked.stop();
         assert_eq!(drain(builder()), numbers(65..90));
-        assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
+        assert_eq!(logged(&["gap_detected", &fixture.topic]), [""; 0]);
     }
 }
 
 #[test]
 fn synchronous_commit_covers_no_more_than_batch_size() {
-    let f = Fixture::new(of_format(Packed));
-    let ids = f.publish(0..90, 90);
-    let builder = f.streams.consumer(&f.topic).name("c").batch_size(10);
+    let fixture = Fixture::new(of_format(Packed));
+    let ids = fixture.publish(0..90, 90);
+    let builder = fixture
+        .streams
+        .consumer(&fixture.topic)
+        .name("c")
+        .batch_size(10);
     let gate = HandlerGate::default();
     let _consumer = gate.on(builder.commit(Commit::Batch)).start().unwrap();
     gate.release(25);
     gate.wait_for(25);
-    let position = stored_position(&f.server, &f.topic, "c", 0);
+    let position = stored_position(&fixture.server, &fixture.topic, "c", 0);
     gate.open();
     assert_eq!(position, Some(ids[19]));
 }
 
 #[test]
 fn read_that_decompresses_beyond_the_limit_skips_no_message() {
-    let f = Fixture::new(of_format(Packed));
+    let fixture = Fixture::new(of_format(Packed));
     // Small entries raise the number of entries per read. Then 3 MB follow in about 100 entries.
-    f.publish(0..200, 1);
+    fixture.publish(0..200, 1);
     let bodies: Vec<_> = (200..3200).map(|n| format!("{n:<1000}")).collect();
     let records: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
-    let acks = f.streams.publisher(&f.topic).unwrap().send_batch(&records);
+    let acks = fixture
+        .streams
+        .publisher(&fixture.topic)
+        .unwrap()
+        .send_batch(&records);
     assert!(acks.iter().all(Result::is_ok));
-    assert!(drain(f.consumer()) == [numbers(0..200), bodies].concat());
+    assert!(drain(fixture.consumer()) == [numbers(0..200), bodies].concat());
 }
 
 #[test]
 fn consumer_reads_every_entry_of_a_publisher_with_the_same_size_limit() {
     // Full entries that are far above the limit, and single messages that are above the size of a reply.
     for (limit, count) in [(100, 1000), (2 << 20, 2)] {
-        let f = Fixture::new(of_format(Packed));
-        let settings = Settings::default().url(f.server.url());
+        let fixture = Fixture::new(of_format(Packed));
+        let settings = Settings::default().url(fixture.server.url());
         let streams = Streams::open(settings.max_message_bytes(limit)).unwrap();
         let mut rng = fastrand::Rng::with_seed(1); // Random text is hardly compressed.
         let body = |_| (1..limit).map(|_| rng.alphanumeric()).collect();
         let bodies: Vec<String> = (0..count).map(body).collect();
         let records: Vec<_> = bodies.iter().map(|body| Record::new("T", body)).collect();
-        let publisher = streams.publisher(&f.topic).unwrap();
+        let publisher = streams.publisher(&fixture.topic).unwrap();
         assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
 
         let e = publisher.send(&Record::new("TT", &bodies[0])).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::TooLarge);
-        let consumer = streams.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
+        let consumer = streams
+            .consumer(&fixture.topic)
+            .name("c")
+            .batch_bytes(64 * 1024);
         assert!(drain(consumer) == bodies);
     }
 }
 
 #[test]
 fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
-    let f = Fixture::new(of_format(Packed));
+    let fixture = Fixture::new(of_format(Packed));
     let bodies = ["x".repeat(2 << 20), "next".into()];
     let records = bodies.each_ref().map(|body| Record::new("T", body));
-    let acks = f.streams.publisher(&f.topic).unwrap().send_batch(&records);
+    let acks = fixture
+        .streams
+        .publisher(&fixture.topic)
+        .unwrap()
+        .send_batch(&records);
     assert!(acks.iter().all(Result::is_ok));
 
-    let settings = Settings::default().url(f.server.url());
+    let settings = Settings::default().url(fixture.server.url());
     let limited = Streams::open(settings.max_message_bytes(1 << 20)).unwrap();
-    let builder = limited.consumer(&f.topic).name("c").batch_bytes(64 * 1024);
+    let builder = limited
+        .consumer(&fixture.topic)
+        .name("c")
+        .batch_bytes(64 * 1024);
     let consumer = builder.handler(|_| Ok(())).start().unwrap();
     wait_until("the lane to report the limit", || {
         consumer
@@ -278,19 +314,22 @@ fn entry_above_the_size_limit_blocks_until_the_limit_is_raised() {
     });
 
     consumer.stop();
-    assert!(drain(f.consumer()) == bodies);
+    assert!(drain(fixture.consumer()) == bodies);
 }
 
 #[test]
 fn admin_reads_and_resets_single_messages() {
-    let f = Fixture::new(of_format(Packed));
-    let ids = f.publish(0..100, 20);
-    let admin = f.streams.admin();
-    let entry = admin.entry(&f.topic, 0, ids[33]).unwrap().unwrap();
+    let fixture = Fixture::new(of_format(Packed));
+    let ids = fixture.publish(0..100, 20);
+    let admin = fixture.streams.admin();
+    let entry = admin.entry(&fixture.topic, 0, ids[33]).unwrap().unwrap();
     assert_eq!(entry.field("b").unwrap(), "33");
 
     for newest_first in [false, true] {
-        let query = admin.entries(&f.topic, 0).since(ids[5]).until(ids[70]);
+        let query = admin
+            .entries(&fixture.topic, 0)
+            .since(ids[5])
+            .until(ids[70]);
         let query = if newest_first {
             query.newest_first()
         } else {
@@ -310,7 +349,7 @@ fn admin_reads_and_resets_single_messages() {
         assert_eq!(found, ids[5..=70]);
     }
 
-    let recent = admin.recent(&f.topic, 3).unwrap();
+    let recent = admin.recent(&fixture.topic, 3).unwrap();
     assert!(
         recent
             .iter()
@@ -319,7 +358,7 @@ fn admin_reads_and_resets_single_messages() {
             .eq(ids[97..].to_vec())
     );
 
-    let mut tail = admin.tail(&f.topic, ResetTo::Id(ids[89])).unwrap();
+    let mut tail = admin.tail(&fixture.topic, ResetTo::Id(ids[89])).unwrap();
     assert!(
         tail.next(SECOND)
             .unwrap()
@@ -329,36 +368,37 @@ fn admin_reads_and_resets_single_messages() {
     );
 
     // Both IDs are in the same entry.
-    f.reset_after(ids[22]);
-    let reset = admin.reset(&f.topic, "c", ResetTo::Id(ids[25]));
+    fixture.reset_after(ids[22]);
+    let reset = admin.reset(&fixture.topic, "c", ResetTo::Id(ids[25]));
     assert_eq!(reset.preview().unwrap().partitions[0].entries, 3);
     assert!(reset.apply().unwrap_err().to_string().contains("discard"));
 }
 
 #[test]
 fn dropped_messages_are_counted_as_a_gap() {
-    let f = Fixture::new(
+    let fixture = Fixture::new(
         of_format(Packed)
             .when_full(WhenFull::DropOldest)
             .max_len(50),
     );
-    let mut ids = f.publish(0..20, 20);
-    assert_eq!(drain(f.consumer()), numbers(0..20));
+    let mut ids = fixture.publish(0..20, 20);
+    assert_eq!(drain(fixture.consumer()), numbers(0..20));
 
-    ids.extend(f.publish(20..200, 20));
-    assert_eq!(f.lengths(), (60, 3));
+    ids.extend(fixture.publish(20..200, 20));
+    assert_eq!(fixture.lengths(), (60, 3));
     let gaps = Seen::default();
     let consumer = || {
         let gaps = gaps.clone();
-        f.consumer()
+        fixture
+            .consumer()
             .on_gap(move |gap| gaps.push((gap.cause, gap.lost, gap.first)))
     };
     assert_eq!(drain(consumer()), numbers(140..200));
 
     // The offset survives in an empty stream.
-    f.publish(200..230, 30);
-    run_command(&f.server, &["XTRIM", &f.key, "MAXLEN", "0"]);
-    let id = f.publish(230..240, 10)[0];
+    fixture.publish(200..230, 30);
+    run_command(&fixture.server, &["XTRIM", &fixture.key, "MAXLEN", "0"]);
+    let id = fixture.publish(230..240, 10)[0];
     assert_eq!((id.seq(), drain(consumer())), (231, numbers(230..240)));
     let removed = |lost, first| (GapCause::Removed, Some(lost), Some(first));
     assert_eq!(gaps.all(), [removed(120, ids[140]), removed(30, id)]);
@@ -366,40 +406,57 @@ fn dropped_messages_are_counted_as_a_gap() {
 
 #[test]
 fn backlog_limit_and_trimming_count_messages() {
-    let f = Fixture::new(of_format(Packed).max_backlog(300).max_len(50));
-    let ids = f.publish(0..300, 20);
-    let publisher = f.streams.publisher(&f.topic).unwrap();
+    let fixture = Fixture::new(of_format(Packed).max_backlog(300).max_len(50));
+    let ids = fixture.publish(0..300, 20);
+    let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
     let e = publisher.publish("k", "T", "300").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::TopicFull, "{e}");
 
     // The entry that contains the position has unprocessed messages.
-    f.reset_after(ids[109]);
-    let admin = f.streams.admin();
-    assert_eq!(admin.backlogs(&f.topic).unwrap()[0].messages, 190);
+    fixture.reset_after(ids[109]);
+    let admin = fixture.streams.admin();
+    assert_eq!(admin.backlogs(&fixture.topic).unwrap()[0].messages, 190);
     wait_until("processed entries to be trimmed", || {
-        f.lengths() == (200, 10)
+        fixture.lengths() == (200, 10)
     });
-    assert_eq!(drain(f.consumer()), numbers(110..300));
+    assert_eq!(drain(fixture.consumer()), numbers(110..300));
     wait_until("the topic to be trimmed to max_len", || {
-        f.lengths() == (60, 3)
+        fixture.lengths() == (60, 3)
     });
 
     // An entry that was deleted must not stop the trim.
-    run_command(&f.server, &["XDEL", &f.key, &ids[279].to_string()]);
-    admin.trim(&f.topic, TrimTo::Length(20)).apply().unwrap();
-    assert_eq!(f.lengths(), (20, 1));
-    let trimmed = admin.trim(&f.topic, TrimTo::Length(0)).discard().apply();
-    assert_eq!((trimmed.unwrap()[0].trimmed, f.lengths()), (20, (0, 0)));
+    run_command(
+        &fixture.server,
+        &["XDEL", &fixture.key, &ids[279].to_string()],
+    );
+    admin
+        .trim(&fixture.topic, TrimTo::Length(20))
+        .apply()
+        .unwrap();
+    assert_eq!(fixture.lengths(), (20, 1));
+    let trimmed = admin
+        .trim(&fixture.topic, TrimTo::Length(0))
+        .discard()
+        .apply();
+    assert_eq!(
+        (trimmed.unwrap()[0].trimmed, fixture.lengths()),
+        (20, (0, 0))
+    );
 }
 
 #[test]
 fn age_limit_keeps_an_entry_with_unprocessed_messages() {
-    let f = Fixture::new(of_format(Packed).retention(SECOND).max_len(1000));
-    let ids = f.publish(0..60, 20);
-    f.reset_after(ids[29]);
+    let fixture = Fixture::new(of_format(Packed).retention(SECOND).max_len(1000));
+    let ids = fixture.publish(0..60, 20);
+    fixture.reset_after(ids[29]);
     thread::sleep(SECOND + SHORT);
-    let trimmed = f.streams.admin().trim_now(&f.topic).unwrap().remove(0);
-    assert_eq!((trimmed.trimmed, f.lengths()), (20, (40, 2)));
+    let trimmed = fixture
+        .streams
+        .admin()
+        .trim_now(&fixture.topic)
+        .unwrap()
+        .remove(0);
+    assert_eq!((trimmed.trimmed, fixture.lengths()), (20, (40, 2)));
 }
 
 #[test]
@@ -418,77 +475,91 @@ fn corrupt_entry_becomes_one_dead_letter_in_every_handler() {
         (2, &[b"packed", b"2"]),
         (1, &[b"packed", b"99999999999", b"messages", message]),
     ];
-    for mode in ["ordered", "batch", "keyed", "transactional"].map(Mode::named) {
-        let f = Fixture::new(of_format(Packed));
+    for mode in [Mode::ORDERED, Mode::BATCH, Mode::KEYED, Mode::TRANSACTIONAL] {
+        let fixture = Fixture::new(of_format(Packed));
         let seen = Seen::default();
-        f.publish(0..3, 3);
-        let ids = corrupt.map(|(messages, fields)| f.append(messages, fields));
-        f.publish(3..6, 3);
+        fixture.publish(0..3, 3);
+        let ids = corrupt.map(|(messages, fields)| fixture.append(messages, fields));
+        fixture.publish(3..6, 3);
 
         let record = seen.clone();
-        let builder = mode.set_handler(mode.configure(f.consumer()).filter(["T"]), move |m| {
-            record.push(body_text(m));
-            Ok(())
-        });
+        let builder =
+            mode.set_handler(mode.configure(fixture.consumer()).filter(["T"]), move |m| {
+                record.push(body_text(m));
+                Ok(())
+            });
         builder.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(sorted(seen.all()), numbers(0..6));
 
-        let mut letters = read_dead_letters(&f.streams, &f.topic);
+        let mut letters = read_dead_letters(&fixture.streams, &fixture.topic);
         letters.sort_by_key(|letter| letter.first_id);
         assert!(letters.iter().map(|letter| letter.first_id).eq(ids));
         assert_eq!(letters[4].fields[1].1, bomb);
 
         // A new lane compares the stored count of messages with that of the stream.
-        assert_eq!(drain(f.consumer()), [""; 0]);
-        assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
+        assert_eq!(drain(fixture.consumer()), [""; 0]);
+        assert_eq!(logged(&["gap_detected", &fixture.topic]), [""; 0]);
     }
 }
 
 #[test]
 fn plain_entries_of_another_client_are_delivered_and_counted() {
-    let f = Fixture::new(of_format(Packed));
+    let fixture = Fixture::new(of_format(Packed));
     for (n, id) in [(0, "*"), (10, "4000000000000-500")] {
-        f.publish(n..n + 9, 5);
+        fixture.publish(n..n + 9, 5);
         let body = (n + 9).to_string();
-        run_command(&f.server, &["XADD", &f.key, id, "b", &body, "t", "T"]);
+        run_command(
+            &fixture.server,
+            &["XADD", &fixture.key, id, "b", &body, "t", "T"],
+        );
     }
-    assert_eq!(f.publish(20..25, 5)[0].seq(), 21);
+    assert_eq!(fixture.publish(20..25, 5)[0].seq(), 21);
 
-    run_command(&f.server, &["XADD", &f.key, "*", "b", "x", "t", "Other"]);
-    let consumer = || f.consumer().filter(["T"]);
+    run_command(
+        &fixture.server,
+        &["XADD", &fixture.key, "*", "b", "x", "t", "Other"],
+    );
+    let consumer = || fixture.consumer().filter(["T"]);
     assert_eq!(drain(consumer()), numbers(0..25));
     assert_eq!(drain(consumer()), [""; 0]);
-    assert_eq!(logged(&["gap_detected", &f.topic]), [""; 0]);
+    assert_eq!(logged(&["gap_detected", &fixture.topic]), [""; 0]);
 }
 
 /// A running publisher appends plain entries until it notices that its topic was recreated as packed.
 #[test]
 fn plain_entry_at_the_start_causes_no_false_gap() {
-    let f = Fixture::new(of_format(Packed));
-    run_command(&f.server, &["XADD", &f.key, "*", "b", "0", "t", "T"]);
-    f.publish(1..41, 20);
-    assert_eq!(drain(f.consumer()), numbers(0..41));
+    let fixture = Fixture::new(of_format(Packed));
+    run_command(
+        &fixture.server,
+        &["XADD", &fixture.key, "*", "b", "0", "t", "T"],
+    );
+    fixture.publish(1..41, 20);
+    assert_eq!(drain(fixture.consumer()), numbers(0..41));
     let gaps = Seen::default();
     let report = gaps.clone();
-    f.publish(41..42, 1);
-    let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
+    fixture.publish(41..42, 1);
+    let consumer = fixture.consumer().on_gap(move |gap| report.push(gap.cause));
     assert_eq!((drain(consumer), gaps.all()), (numbers(41..42), vec![]));
-    assert_eq!(f.lengths(), (42, 4));
+    assert_eq!(fixture.lengths(), (42, 4));
 }
 
 #[test]
 fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
     for count in ["0", "-inf", "99999999999"] {
-        let f = Fixture::new(of_format(Packed));
+        let fixture = Fixture::new(of_format(Packed));
         let corrupt: [&[u8]; 4] = [b"packed", count.as_bytes(), b"messages", &vec![0; 100_000]];
-        let ids = [(); 4].map(|()| f.append(1, &corrupt));
-        f.reset_after(ids[1]);
-        let admin = f.streams.admin();
-        assert_eq!(admin.backlogs(&f.topic).unwrap()[0].messages, 2, "{count}");
+        let ids = [(); 4].map(|()| fixture.append(1, &corrupt));
+        fixture.reset_after(ids[1]);
+        let admin = fixture.streams.admin();
+        assert_eq!(
+            admin.backlogs(&fixture.topic).unwrap()[0].messages,
+            2,
+            "{count}"
+        );
 
-        f.publish(0..10, 10);
+        fixture.publish(0..10, 10);
         for (keep, trimmed) in [(12, 2), (10, 2)] {
-            let trim = admin.trim(&f.topic, TrimTo::Length(keep)).discard();
+            let trim = admin.trim(&fixture.topic, TrimTo::Length(keep)).discard();
             assert_eq!(trim.apply().unwrap()[0].trimmed, trimmed, "{count}");
         }
     }
@@ -501,51 +572,54 @@ fn every_entry_of_a_rejected_batch_reports_the_cause() {
         ("maxmemory", "OOM"),
         ("min-replicas-to-write", "NOREPLICAS"),
     ] {
-        let f = Fixture::new(of_format(Packed).partitions(2));
-        let publisher = f.streams.publisher(&f.topic).unwrap();
+        let fixture = Fixture::new(of_format(Packed).partitions(2));
+        let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
         let records = [0, 1].map(|p| Record::new("T", "body").partition(p));
         assert!(publisher.send_batch(&records).iter().all(Result::is_ok));
 
-        run_command(&f.server, &["SCRIPT", "FLUSH"]);
-        run_command(&f.server, &["CONFIG", "SET", setting, "1"]);
+        run_command(&fixture.server, &["SCRIPT", "FLUSH"]);
+        run_command(&fixture.server, &["CONFIG", "SET", setting, "1"]);
         for (result, p) in publisher.send_batch(&records).into_iter().zip(0..) {
             let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
             assert_eq!(e.server_code(), Some(code), "{e}");
-            assert!(e.to_string().contains(&stream_key(&f.topic, p)), "{e}");
+            assert!(
+                e.to_string().contains(&stream_key(&fixture.topic, p)),
+                "{e}"
+            );
         }
     }
 }
 
 #[test]
 fn replay_to_all_consumers_appends_a_packed_entry() {
-    let f = Fixture::new(of_format(Packed));
-    f.publish(0..10, 10);
-    let consumer = f.consumer().handler(|m| match m.body() {
+    let fixture = Fixture::new(of_format(Packed));
+    fixture.publish(0..10, 10);
+    let consumer = fixture.consumer().handler(|m| match m.body() {
         b"4" => Err(LedgerDown)?,
         _ => Ok(()),
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    run_command(&f.server, &["XTRIM", &f.key, "MAXLEN", "0"]);
+    run_command(&fixture.server, &["XTRIM", &fixture.key, "MAXLEN", "0"]);
 
-    let letters = dead_letter_admin(&f.streams, &f.topic).to_all_consumers();
+    let letters = dead_letter_admin(&fixture.streams, &fixture.topic).to_all_consumers();
     letters.replay_all(100).unwrap();
-    assert_eq!(f.publish(11..20, 9)[0].seq(), 12);
-    assert_eq!(f.lengths(), (10, 2));
-    assert_eq!(drain(f.consumer())[..2], ["4", "11"]);
+    assert_eq!(fixture.publish(11..20, 9)[0].seq(), 12);
+    assert_eq!(fixture.lengths(), (10, 2));
+    assert_eq!(drain(fixture.consumer())[..2], ["4", "11"]);
 }
 
 #[test]
 fn unsupported_features_are_refused_and_store_nothing() {
-    let f = Fixture::new(of_format(Packed));
-    let streams = &f.streams;
-    let topic = &*f.topic;
+    let fixture = Fixture::new(of_format(Packed));
+    let streams = &fixture.streams;
+    let topic = &*fixture.topic;
     let record = Record::new("T", "body");
     let once = record.clone().dedupe("id", HOUR);
     let later = DeliveryTime::After(HOUR);
 
     let configured = |of_topic| {
         Settings::default()
-            .url(f.server.url())
+            .url(fixture.server.url())
             .with_topic(topic, of_topic)
     };
     let publish_with = |of_topic| {
@@ -556,7 +630,13 @@ fn unsupported_features_are_refused_and_store_nothing() {
 
     let memory = MemoryPublisher::with_settings(&configured(of_format(Packed)), topic).unwrap();
     let publisher = streams.publisher(topic).unwrap();
-    let queue = |delivery| f.consumer().delivery(delivery).handler(|_| Ok(())).start();
+    let queue = |delivery| {
+        fixture
+            .consumer()
+            .delivery(delivery)
+            .handler(|_| Ok(()))
+            .start()
+    };
     let mut errors = vec![
         publisher.send(&once).err(),
         publisher
@@ -576,8 +656,8 @@ fn unsupported_features_are_refused_and_store_nothing() {
     let store = streams.event_store(topic);
 
     // The format is either recorded or configured.
-    let fresh = Streams::connect(f.server.url()).unwrap();
-    let unused = open_with_topic(&f.server.url(), "unused", of_format(Packed));
+    let fresh = Streams::connect(fixture.server.url()).unwrap();
+    let unused = open_with_topic(&fixture.server.url(), "unused", of_format(Packed));
     let early = fresh.forwarder("later").unwrap();
     fresh.admin().create("later", of_format(Packed)).unwrap();
 
@@ -592,7 +672,7 @@ fn unsupported_features_are_refused_and_store_nothing() {
     ]);
 
     let failures = Seen::default();
-    let output = f.topic.clone();
+    let output = fixture.topic.clone();
     let report = failures.clone();
     let source = streams
         .consumer("source")
@@ -622,24 +702,27 @@ fn unsupported_features_are_refused_and_store_nothing() {
         );
         assert!(e.to_string().contains("packed"), "{e}");
     }
-    assert_eq!(f.lengths(), (0, 0));
+    assert_eq!(fixture.lengths(), (0, 0));
     assert_eq!(streams.admin().consumers(topic).unwrap(), [""; 0]);
 }
 
 #[test]
 fn format_survives_the_loss_of_the_metadata() {
-    let f = Fixture::new(of_format(Packed));
-    let meta = format!("re:m:{{{}}}", f.topic);
-    let version = || f.server.command(&["HGET", &meta, "v"]).unwrap().int();
-    let publisher = f.streams.publisher(&f.topic).unwrap();
-    f.publish(0..10, 10);
-    run_command(&f.server, &["DEL", &meta]);
+    let fixture = Fixture::new(of_format(Packed));
+    let meta = format!("re:m:{{{}}}", fixture.topic);
+    let version = || fixture.server.command(&["HGET", &meta, "v"]).unwrap().int();
+    let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
+    fixture.publish(0..10, 10);
+    run_command(&fixture.server, &["DEL", &meta]);
     wait_until("the running client to restore it", || version() == Some(2));
 
-    drop((publisher, f.streams));
-    run_command(&f.server, &["DEL", &meta]);
-    let streams = Streams::connect(f.server.url()).unwrap();
-    let id = streams.publisher(&f.topic).unwrap().publish("k", "T", "10");
+    drop((publisher, fixture.streams));
+    run_command(&fixture.server, &["DEL", &meta]);
+    let streams = Streams::connect(fixture.server.url()).unwrap();
+    let id = streams
+        .publisher(&fixture.topic)
+        .unwrap()
+        .publish("k", "T", "10");
     assert_eq!(id.unwrap().seq(), 11);
     assert_eq!(version(), Some(2));
 }
@@ -656,7 +739,9 @@ fn running_client_keeps_the_format_after_the_server_loses_all_data() {
     publisher.publish("k", "T", "0").unwrap();
 
     let set_up: [&dyn Fn(); 2] = [
-        &|| _ = publisher.dedicated().publish("k", "T", "1").unwrap(),
+        &|| {
+            publisher.dedicated().publish("k", "T", "1").unwrap();
+        },
         &|| {
             let consumer = streams.consumer(&topic).name("c");
             consumer.handler(|_| Ok(())).start().unwrap().stop();
@@ -672,35 +757,42 @@ fn running_client_keeps_the_format_after_the_server_loses_all_data() {
 #[test]
 fn offsets_survive_a_restart_from_a_snapshot_or_append_only_file() {
     for aof in [false, true] {
-        let f = Fixture::new(of_format(Packed));
+        let fixture = Fixture::new(of_format(Packed));
         if aof {
-            f.server.stop().unwrap();
-            f.server.restart_with(&["--appendonly", "yes"]).unwrap();
-            let admin = f.streams.admin();
-            admin.create(&f.topic, of_format(Packed)).unwrap();
+            fixture.server.stop().unwrap();
+            fixture
+                .server
+                .restart_with(&["--appendonly", "yes"])
+                .unwrap();
+            let admin = fixture.streams.admin();
+            admin.create(&fixture.topic, of_format(Packed)).unwrap();
         }
 
-        f.publish(0..60, 20);
-        assert_eq!(drain(f.consumer()), numbers(0..60));
-        f.publish(60..80, 20);
-        let trim = f.streams.admin().trim(&f.topic, TrimTo::Length(40));
+        fixture.publish(0..60, 20);
+        assert_eq!(drain(fixture.consumer()), numbers(0..60));
+        fixture.publish(60..80, 20);
+        let trim = fixture
+            .streams
+            .admin()
+            .trim(&fixture.topic, TrimTo::Length(40));
         trim.apply().unwrap();
         if !aof {
-            run_command(&f.server, &["SAVE"]);
+            run_command(&fixture.server, &["SAVE"]);
         }
 
-        f.server.stop().unwrap();
+        fixture.server.stop().unwrap();
         let appendonly = if aof { "yes" } else { "no" };
-        f.server
+        fixture
+            .server
             .restart_with(&["--appendonly", appendonly])
             .unwrap();
-        let streams = Streams::connect(f.server.url()).unwrap();
-        let f = Fixture { streams, ..f };
-        assert_eq!(f.publish(80..90, 10)[0].seq(), 81);
+        let streams = Streams::connect(fixture.server.url()).unwrap();
+        let fixture = Fixture { streams, ..fixture };
+        assert_eq!(fixture.publish(80..90, 10)[0].seq(), 81);
 
         let gaps = Seen::default();
         let report = gaps.clone();
-        let consumer = f.consumer().on_gap(move |gap| report.push(gap.cause));
+        let consumer = fixture.consumer().on_gap(move |gap| report.push(gap.cause));
         assert_eq!((drain(consumer), gaps.all()), (numbers(60..90), vec![]));
     }
 }
@@ -756,23 +848,28 @@ fn spread_topic_keeps_its_order_while_a_slot_moves_and_a_node_is_paused() {
 
 #[test]
 fn publisher_without_xsetid_stores_nothing_until_it_is_granted() {
-    let f = Fixture::new(of_format(Packed));
-    run_command(&f.server, &["ACL", "SETUSER", "default", "-xsetid"]);
+    let fixture = Fixture::new(of_format(Packed));
+    run_command(&fixture.server, &["ACL", "SETUSER", "default", "-xsetid"]);
     let records = [Record::new("T", "0"), Record::new("T", "1")];
-    for result in f.streams.publisher(&f.topic).unwrap().send_batch(&records) {
+    for result in fixture
+        .streams
+        .publisher(&fixture.topic)
+        .unwrap()
+        .send_batch(&records)
+    {
         let e = assert_publish_fails(result, ErrorKind::Server, Outcome::NotApplied);
         assert!(e.to_string().contains(" +xsetid "), "{e}");
     }
 
-    let buffered = f.streams.buffered(&f.topic).unwrap();
+    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
     for record in &records {
         buffered.enqueue(record).unwrap();
     }
     assert!(!buffered.flush(SHORT).is_clean());
 
-    run_command(&f.server, &["ACL", "SETUSER", "default", "+xsetid"]);
+    run_command(&fixture.server, &["ACL", "SETUSER", "default", "+xsetid"]);
     assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
-    assert_eq!(drain(f.consumer()), ["0", "1"]);
+    assert_eq!(drain(fixture.consumer()), ["0", "1"]);
 }
 
 #[test]
@@ -838,7 +935,7 @@ fn failover_is_reported_only_if_it_loses_an_entry() {
                 .health()
                 .reasons
                 .iter()
-                .any(|f| f.cause == Cause::Lost)
+                .any(|reason| reason.cause == Cause::Lost)
         };
         if is_lost {
             wait_until("both clients to report the loss", || {

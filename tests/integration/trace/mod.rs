@@ -1,4 +1,4 @@
-//! Tests of the `trace` module.
+//! Tests of the `trace` module: the span hooks (`spans`) and their adapter (`tracing_hooks`).
 
 mod spans;
 #[cfg(feature = "tracing")]

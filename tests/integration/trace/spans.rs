@@ -273,8 +273,10 @@ fn batch_span_has_parent_for_one_trace_and_links_for_several() {
             };
         }
 
-        let consumer = streams.consumer(topic).name("c");
-        let consumer = consumer.batches(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
+        let consumer = streams
+            .consumer(topic)
+            .name("c")
+            .batches(|_| |_: &Batch<'_>| HandlerResult::Ok(()));
         consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
         let span = spans.only(&format!("streams.process {topic}"));
         let n = traces.len().to_string();

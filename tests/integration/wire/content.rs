@@ -56,6 +56,7 @@ fn edge_case_contents() -> Vec<Content> {
         "naïve 日本".as_bytes(),
         &all,
     ];
+
     let mut contents: Vec<_> = odd
         .iter()
         .map(|bytes| Content {
@@ -67,6 +68,7 @@ fn edge_case_contents() -> Vec<Content> {
             headers: odd.iter().map(|v| (bytes.to_vec(), v.to_vec())).collect(),
         })
         .collect();
+
     contents.push(Content::default());
     contents.push(Content {
         body: (0..20 << 20)
@@ -205,10 +207,10 @@ fn fill(server: &PrivateServer, topic: &str) -> Vec<StreamId> {
     ids
 }
 
-fn bodies(seen: &Seen<String>, of: &str) -> Vec<String> {
+fn bodies(seen: &Seen<String>, prefix: &str) -> Vec<String> {
     seen.all()
         .into_iter()
-        .filter(|b| b.starts_with(of))
+        .filter(|b| b.starts_with(prefix))
         .collect()
 }
 

@@ -199,11 +199,11 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     let state = format!("{PREFIX}{{used}}:state:mine");
     let set = Command::new("HSET").key(&state).arg("version").arg(1);
     let view = Command::new("HSET").key(outbox.view_key("svc", "totals").unwrap());
-    let draft = outbox
+    let transaction = outbox
         .transaction()
         .command(set)
         .command(view.arg("o1").arg("{}"));
-    let done = draft.send(&Record::new("T", "B").key("o1")).commit();
+    let done = transaction.send(&Record::new("T", "B").key("o1")).commit();
     assert!(done.unwrap().committed().is_some());
 
     let store = streams.event_store("used").unwrap();
@@ -297,9 +297,9 @@ fn documented_keys_match_created_keys() {
         });
         consume_existing_stream(&server);
         drop(ended);
-        let scanned = scanner.join().unwrap();
-        found.extend(scanned.0);
-        wrong.extend(scanned.1);
+        let (also_found, also_wrong) = scanner.join().unwrap();
+        found.extend(also_found);
+        wrong.extend(also_wrong);
     });
     scan_keys(&server, &mut found, &mut wrong);
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -316,6 +316,6 @@ fn documented_keys_match_created_keys() {
         assert!(rows.remove("e:{T}:C"), "{table}");
     }
 
-    let of: BTreeSet<_> = found.keys().map(|row| &**row).collect();
-    assert_eq!(of, rows, "found: {found:#?}");
+    let found_rows: BTreeSet<_> = found.keys().map(|row| &**row).collect();
+    assert_eq!(found_rows, rows, "found: {found:#?}");
 }

@@ -293,7 +293,7 @@ fn a_partition_released_by_a_live_foreign_member_is_taken_after_a_grace_period()
                 run(server, topic, "HDEL re:o:@:c 1");
                 now
             };
-            let released = before_start.then(release);
+            let released = if before_start { Some(release()) } else { None };
             let builder = streams.consumer(topic).name("c").delivery(delivery);
             let _consumer = recording(builder.shutdown_timeout(grace), &seen)
                 .start()

@@ -99,7 +99,9 @@ impl SourceTree {
         for (index, name) in path.iter().enumerate() {
             match name.as_str() {
                 "crate" => module.clear(),
-                "super" => drop(module.pop()),
+                "super" => {
+                    module.pop();
+                }
                 "self" | "*" => {}
                 _ => {
                     // A function can have the same name as a module.
@@ -303,7 +305,9 @@ impl<'a> Cursor<'a> {
 
     fn eat(&mut self, text: &str) -> bool {
         let found = self.peek() == text;
-        self.at += usize::from(found);
+        if found {
+            self.at += 1;
+        }
         found
     }
 
@@ -323,7 +327,11 @@ impl<'a> Cursor<'a> {
         let mut depth = 1;
         while depth > 0 {
             let text = self.advance();
-            depth += i32::from(open.contains(&text)) - i32::from(close.contains(&text));
+            if open.contains(&text) {
+                depth += 1;
+            } else if close.contains(&text) {
+                depth -= 1;
+            }
         }
     }
 
@@ -392,13 +400,15 @@ impl<'a> Cursor<'a> {
         if self.eat("<") {
             self.skip_nested(&["<"], &[">"]);
         }
-        self.eat("{") && {
-            let body = self.group();
-            let is_public = |colon: usize| colon >= 2 && body[colon - 2].text == "pub";
-            (0..body.len())
-                .filter(|&at| body[at].text == ":")
-                .all(is_public)
+        if !self.eat("{") {
+            return false;
         }
+
+        let body = self.group();
+        let is_public = |colon: usize| colon >= 2 && body[colon - 2].text == "pub";
+        (0..body.len())
+            .filter(|&at| body[at].text == ":")
+            .all(is_public)
     }
 
     /// After `impl`, returns the self type unless the block implements a trait.

@@ -96,33 +96,41 @@ impl Checker {
             return;
         }
 
-        let at = (topic, event.partition);
-        let events = self.partitions.entry(at).or_default();
-        (events.topic, events.partition) = at;
+        let events = self.partitions.entry((topic, event.partition)).or_default();
+        events.topic = topic;
+        events.partition = event.partition;
+
         let mut owner = || self.owners.intern(&[instance.into(), event.epoch]);
         let message = MessageKey { id: event.id, key };
         let ns = event.time_ns;
-        let (count, messages) = match event.kind {
-            Kind::Published => (&mut counts.published, Some(&mut events.published)),
-            Kind::Skipped => (&mut counts.skipped, Some(&mut events.settled)),
-            Kind::DeadLettered => (&mut counts.dead_lettered, Some(&mut events.settled)),
-            Kind::Lost => (&mut counts.lost, Some(&mut events.settled)),
+        match event.kind {
+            Kind::Published => {
+                counts.published += 1;
+                events.published.push(message);
+            }
+            Kind::Skipped => {
+                counts.skipped += 1;
+                events.settled.push(message);
+            }
+            Kind::DeadLettered => {
+                counts.dead_lettered += 1;
+                events.settled.push(message);
+            }
+            Kind::Lost => {
+                counts.lost += 1;
+                events.settled.push(message);
+            }
             Kind::Started => {
+                counts.started += 1;
                 extend_period(&mut events.started, owner(), ns);
-                (&mut counts.started, None)
             }
             Kind::Handled => {
+                counts.handled += 1;
                 let owner = owner();
                 extend_period(&mut events.periods, owner, ns);
                 events.handled.push(Handling { message, ns, owner });
-                (&mut counts.handled, None)
             }
-            Kind::Unknown | Kind::Killed => return,
-        };
-
-        *count += 1;
-        if let Some(messages) = messages {
-            messages.push(message);
+            Kind::Unknown | Kind::Killed => {}
         }
     }
 
@@ -223,13 +231,17 @@ impl Checker {
 
     fn duplicate(&self, events: &PartitionEvents, first: &Handling, again: &Handling) -> Duplicate {
         let first_by = self.owner(first.owner);
-        let kills = self.instances.get(&first_by.instance);
-        let kills = kills.and_then(|i| self.killed.get(&i));
+        let kills = self
+            .instances
+            .get(&first_by.instance)
+            .and_then(|i| self.killed.get(&i));
         let end = kills
             .into_iter()
             .flatten()
-            .filter(|ns| (first.ns..=again.ns).contains(ns));
-        let end = end.min().copied().unwrap_or(again.ns);
+            .filter(|ns| (first.ns..=again.ns).contains(ns))
+            .min()
+            .copied()
+            .unwrap_or(again.ns);
 
         Duplicate {
             message: self.message_ref(events, first.message),

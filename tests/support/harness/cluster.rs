@@ -58,9 +58,8 @@ impl PrivateCluster {
         for (i, node) in self.nodes.iter().enumerate() {
             node.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
             if i < primaries {
-                let [first, next] = [i, i + 1].map(|i| i * SLOTS / primaries);
-                let first = first.to_string();
-                let last = (next - 1).to_string();
+                let first = (i * SLOTS / primaries).to_string();
+                let last = ((i + 1) * SLOTS / primaries - 1).to_string();
                 node.command(&["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
             }
         }

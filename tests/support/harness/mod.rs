@@ -1,4 +1,7 @@
 //! Temporary clusters, a scripted server, and a checker for lost, duplicated and reordered messages.
+//!
+//! - `cluster` and `stub` start servers, and `engine` identifies one.
+//! - `event_log` records events, `checker` compares them, and `report` holds the findings.
 
 // Each binary uses a subset.
 #![allow(dead_code, unreachable_pub, unused_imports)]

@@ -227,20 +227,20 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let c = &self.counts;
+        let counts = &self.counts;
         writeln!(
             f,
             "published {} (and {} of {} unknown), handled {}, skipped {}, dead-lettered {}, \
              reported lost {}; started {}, kills {}, torn lines {}",
-            c.published,
-            c.unknown_handled,
-            c.unknown,
-            c.handled,
-            c.skipped,
-            c.dead_lettered,
-            c.lost,
-            c.started,
-            c.killed,
+            counts.published,
+            counts.unknown_handled,
+            counts.unknown,
+            counts.handled,
+            counts.skipped,
+            counts.dead_lettered,
+            counts.lost,
+            counts.started,
+            counts.killed,
             self.torn
         )?;
         let rules = &self.rules;

@@ -151,12 +151,12 @@ impl Drop for Stub {
     fn drop(&mut self) {
         self.listener = None;
         let threads = {
-            let mut c = self.shared.connections.lock();
-            c.stopping = true;
-            for socket in c.open.values() {
+            let mut connections = self.shared.connections.lock();
+            connections.stopping = true;
+            for socket in connections.open.values() {
                 let _ = socket.shutdown(Shutdown::Both);
             }
-            std::mem::take(&mut c.threads)
+            std::mem::take(&mut connections.threads)
         };
 
         self.shared.stopping.notify_all();
@@ -174,9 +174,9 @@ impl fmt::Debug for Stub {
 
 impl StubState {
     fn accept(self: &Arc<Self>, socket: Socket) -> io::Result<()> {
-        let mut c = self.connections.lock();
-        c.accepted += 1;
-        let n = c.accepted;
+        let mut connections = self.connections.lock();
+        connections.accepted += 1;
+        let n = connections.accepted;
         let socket = Arc::new(socket);
         let shared = Arc::clone(self);
         let s = Arc::clone(&socket);
@@ -187,9 +187,9 @@ impl StubState {
             shared.connections.lock().open.remove(&n);
         })?;
 
-        c.open.insert(n, socket);
-        c.threads.retain(|t| !t.is_finished());
-        c.threads.push(thread);
+        connections.open.insert(n, socket);
+        connections.threads.retain(|t| !t.is_finished());
+        connections.threads.push(thread);
         Ok(())
     }
 
@@ -223,9 +223,9 @@ impl StubState {
     }
 
     fn wait(&self, until: Instant) {
-        let mut c = self.connections.lock();
-        while !c.stopping && Instant::now() < until {
-            self.stopping.wait_until(&mut c, until);
+        let mut connections = self.connections.lock();
+        while !connections.stopping && Instant::now() < until {
+            self.stopping.wait_until(&mut connections, until);
         }
     }
 }

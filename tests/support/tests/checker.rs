@@ -4,26 +4,36 @@ use std::{fs, time::Duration};
 
 use crate::support::harness::{Checker, Event, Kind, Recorder, Report, Rules};
 
+#[derive(Clone, Copy)]
+struct Owner {
+    instance: &'static str,
+    epoch: u64,
+}
+
+const fn owner(instance: &'static str, epoch: u64) -> Owner {
+    Owner { instance, epoch }
+}
+
 /// Builds an event for partition 0 at `t` milliseconds.
-fn at(t: u64, kind: Kind, id: u64, key: &'static str, who: (&'static str, u64)) -> Event<'static> {
+fn at(t: u64, kind: Kind, id: u64, key: &'static str, who: Owner) -> Event<'static> {
     Event {
         time_ns: t * 1_000_000,
-        instance: who.0.into(),
-        epoch: who.1,
+        instance: who.instance.into(),
+        epoch: who.epoch,
         ..Event::now(kind, "orders", 0, (1000, id), key.as_bytes())
     }
 }
 
 fn published(t: u64, id: u64, key: &'static str) -> Event<'static> {
-    at(t, Kind::Published, id, key, ("p", 0))
+    at(t, Kind::Published, id, key, owner("p", 0))
 }
 
-fn handled(t: u64, id: u64, key: &'static str, who: (&'static str, u64)) -> Event<'static> {
+fn handled(t: u64, id: u64, key: &'static str, who: Owner) -> Event<'static> {
     at(t, Kind::Handled, id, key, who)
 }
 
-const A: (&str, u64) = ("a", 1);
-const B: (&str, u64) = ("b", 2);
+const A: Owner = owner("a", 1);
+const B: Owner = owner("b", 2);
 
 /// Checks the log in three different orders, which must give the same report.
 fn check(rules: &Rules, log: &[Event<'_>]) -> Report {
@@ -128,7 +138,7 @@ fn wrong_key_counts_as_loss_and_unexpected_message() {
 
 #[test]
 fn an_unknown_publish_may_or_may_not_appear() {
-    let unknown = || at(1, Kind::Unknown, 0, "x", ("p", 0));
+    let unknown = || at(1, Kind::Unknown, 0, "x", owner("p", 0));
     assert!(strict(&[unknown()]).is_clean());
     let r = strict(&[unknown(), handled(2, 1, "x", A)]);
     assert!(r.is_clean());
@@ -165,7 +175,7 @@ fn duplicate_exposure_ends_when_first_handler_is_killed() {
     assert_eq!(exposed(&r), [25, 25]);
 
     // Kills of other instances and earlier kills are ignored.
-    let killed = |t, who: &'static str| at(t, Kind::Killed, 0, "", (who, 0));
+    let killed = |t, who: &'static str| at(t, Kind::Killed, 0, "", owner(who, 0));
     let more = [
         killed(2, "a"),
         killed(8, "a"),
@@ -269,9 +279,9 @@ fn equal_epochs_are_ordered_by_start_time() {
             published(1, 1, "x"),
             published(1, 2, "x"),
             published(1, 3, "x"),
-            handled(2, 1, "x", ("a", 0)),
-            handled(3, 2, "x", ("b", 0)),
-            handled(4, 3, "x", (last, 0)),
+            handled(2, 1, "x", owner("a", 0)),
+            handled(3, 2, "x", owner("b", 0)),
+            handled(4, 3, "x", owner(last, 0)),
         ]
     };
 
@@ -281,7 +291,13 @@ fn equal_epochs_are_ordered_by_start_time() {
 
 #[test]
 fn overlap_is_reported_against_earliest_newer_owner() {
-    let owners = [("a", 1), ("c", 3), ("a", 1), ("b", 2), ("c", 3)];
+    let owners = [
+        owner("a", 1),
+        owner("c", 3),
+        owner("a", 1),
+        owner("b", 2),
+        owner("c", 3),
+    ];
     let log: Vec<_> = (1..)
         .zip(owners)
         .flat_map(|(n, who)| [published(n, n, "x"), handled(10 + n, n, "x", who)])

@@ -100,10 +100,12 @@ impl Load {
         let run = move || {
             let begun = Instant::now();
             let mut stats = LoadStats::default();
-            let resumes = mpsc::RecvTimeoutError::Timeout;
-            while stopped.recv_timeout(pause) == Err(resumes) {
-                if !state.paused.load(Relaxed) && stats.publish_batch(&publisher, &log, partitions)
-                {
+            while stopped.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
+                if state.paused.load(Relaxed) {
+                    continue;
+                }
+                let is_stored = stats.publish_batch(&publisher, &log, partitions);
+                if is_stored {
                     state.successful_batches.fetch_add(1, Relaxed);
                 }
             }

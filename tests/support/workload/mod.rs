@@ -1,4 +1,6 @@
 //! Fixtures shared by the multi-process tests.
+//!
+//! `load` publishes, `worker` consumes in a child process, and `slots` limits the number of parallel tests.
 #![allow(dead_code)]
 
 pub mod load;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use streamlane::{
     Batch, Consumer, HandlerResult, Message, OrAction, Streams,
     config::{Assignment, Commit, Delivery, OnError},
+    consumer::ConsumerBuilder,
     testing::{PrivateServer, eventually},
 };
 
@@ -162,53 +163,56 @@ impl WorkerConfig {
         }
     }
 
-    fn start(self) -> Consumer {
-        let streams =
-            Streams::open(settings(&self.url, self.partitions).instance_name(&*self.pod)).unwrap();
+    /// Applies everything except the handler.
+    fn configure(&self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let (ttl, renew) = self.lease;
-        let consumer = streams.consumer(TOPIC).name(CONSUMER);
-        let consumer = consumer.lease_ttl(ttl).lease_renew(renew);
+        let mut builder = builder
+            .name(CONSUMER)
+            .lease_ttl(ttl)
+            .lease_renew(renew)
+            .shutdown_timeout(self.shutdown_timeout);
+        if let Some((index, count)) = self.static_slot {
+            builder = builder.assignment(Assignment::Static { index, count });
+        }
+        builder = match self.commit_policy {
+            CommitPolicy::Default => builder,
+            CommitPolicy::Within(interval) => builder.commit_interval(interval),
+            CommitPolicy::EachMessage => builder.commit(Commit::Message),
+        };
 
-        let consumer = consumer.shutdown_timeout(self.shutdown_timeout);
-        let consumer = match self.static_slot {
-            None => consumer,
-            Some((index, count)) => consumer.assignment(Assignment::Static { index, count }),
-        };
-        let consumer = match self.commit_policy {
-            CommitPolicy::Default => consumer,
-            CommitPolicy::Within(interval) => consumer.commit_interval(interval),
-            CommitPolicy::EachMessage => consumer.commit(Commit::Message),
-        };
-        let consumer = if self.dead_letters {
-            consumer
+        if self.dead_letters {
+            builder = builder
                 .on_error(OnError::DeadLetter)
                 .retries(1)
                 .retry_backoff(Duration::ZERO)
-                .retry_backoff_max(Duration::ZERO)
-        } else {
-            consumer
-        };
+                .retry_backoff_max(Duration::ZERO);
+        }
+        if let Some(limit) = self.max_deliveries {
+            builder = builder.max_deliveries(limit);
+        }
+        if let Some(after) = self.release_degraded_stalled {
+            builder = builder.degraded_stalled(after).release_stalled(true);
+        }
 
-        let consumer = match self.max_deliveries {
-            None => consumer,
-            Some(limit) => consumer.max_deliveries(limit),
-        };
-        let consumer = match self.release_degraded_stalled {
-            None => consumer,
-            Some(after) => consumer.degraded_stalled(after).release_stalled(true),
-        };
-        let consumer = match self.queue {
-            None => consumer,
-            Some(QueueMode::Leased) => consumer.delivery(Delivery::LeasedQueue),
+        match self.queue {
+            None => builder,
+            Some(QueueMode::Leased) => builder.delivery(Delivery::LeasedQueue),
             Some(QueueMode::Work) => {
-                let pause = Duration::from_millis(30);
-                let consumer = consumer
+                let backoff = Duration::from_millis(30);
+                builder
                     .delivery(Delivery::WorkQueue)
                     .on_error(OnError::Retry)
-                    .retries(RETRIES);
-                consumer.retry_backoff(pause).retry_backoff_max(2 * pause)
+                    .retries(RETRIES)
+                    .retry_backoff(backoff)
+                    .retry_backoff_max(2 * backoff)
             }
-        };
+        }
+    }
+
+    fn start(self) -> Consumer {
+        let streams =
+            Streams::open(settings(&self.url, self.partitions).instance_name(&*self.pod)).unwrap();
+        let consumer = self.configure(streams.consumer(TOPIC));
 
         let batches = self.batches;
         let log = Recorder::append(&self.log).unwrap();
@@ -366,8 +370,12 @@ fn entry() {
     let mut command = String::new();
     io::stdin().read_line(&mut command).unwrap();
     match command.trim_end() {
-        "stop" => drop(consumer.stop()),
-        "drain" => drop(consumer.drain(WAIT_TIMEOUT).unwrap()),
+        "stop" => {
+            consumer.stop();
+        }
+        "drain" => {
+            consumer.drain(WAIT_TIMEOUT).unwrap();
+        }
         _ => process::exit(2), // The parent has exited.
     }
 }

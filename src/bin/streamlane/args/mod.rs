@@ -95,8 +95,11 @@ pub(crate) struct AllowArgs {
 /// Applies command-line options to a builder.
 pub(crate) trait BuilderExt: Sized {
     /// Calls `set` if the option was given.
-    fn option<T>(self, value: Option<T>, set: impl FnMut(Self, T) -> Self) -> Self {
-        value.into_iter().fold(self, set)
+    fn option<T>(self, value: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
+        match value {
+            Some(value) => set(self, value),
+            None => self,
+        }
     }
 
     /// Calls `set` if the flag was given.
@@ -122,11 +125,9 @@ impl GlobalArgs {
         // Other programs use REDIS_URL too, so it never replaces the server of a file.
         let fallback = variable("REDIS_URL").filter(|_| file.url.is_none());
         let url = self.url.clone().or(variable("STREAMLANE_URL")).or(fallback);
-        let known = ["STREAMLANE_URL", "REDIS_URL"]
+        let known: Vec<_> = ["STREAMLANE_URL", "REDIS_URL"]
             .into_iter()
-            .filter_map(variable);
-
-        let known: Vec<_> = known
+            .filter_map(variable)
             .map(ConnectionString::from)
             .chain(file.url.clone())
             .collect();

@@ -173,7 +173,8 @@ impl Delete {
 
         let action = format!("This permanently deletes consumer {consumer} of topic {topic}.");
         if out.confirm(global, &self.confirm, &action)? {
-            out.show(&report_json(&delete.apply()?, true), "deleted")?;
+            let report = delete.apply()?;
+            out.show(&report_json(&report, true), "deleted")?;
         } else {
             out.object(&report_json(&preview, false))?;
         }

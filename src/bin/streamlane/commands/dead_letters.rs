@@ -365,14 +365,16 @@ impl ReplayArgs {
             return Ok(Exit::Success);
         }
 
-        let done = job.run("replaying", (n, "dead letters"), || {
+        let done = job.run("replaying", n, "dead letters", || {
             if self.selection.all {
                 query.replay_all(self.rate)
             } else {
                 query.replay(&self.selection.ids)
             }
         })?;
-        done.not_found.iter().copied().for_each(report_not_found);
+        for id in &done.not_found {
+            report_not_found(*id);
+        }
 
         let not_found = done.not_found.len() as u64;
         let text = format!(
@@ -411,7 +413,7 @@ impl Delete {
         }
 
         let deleted = if self.selection.all {
-            job.run("deleting", (n, "dead letters"), || query.delete_all())?
+            job.run("deleting", n, "dead letters", || query.delete_all())?
         } else {
             self.delete_each(&query)?
         };
@@ -427,7 +429,12 @@ impl Delete {
             0
         };
         for id in &self.selection.ids {
-            count += u64::from(query.get(*id)?.is_some_and(|l| l.replayed.is_none()));
+            if query
+                .get(*id)?
+                .is_some_and(|letter| letter.replayed.is_none())
+            {
+                count += 1;
+            }
         }
 
         if count == 0 {

@@ -1,7 +1,6 @@
 //! `streamlane pause` and `streamlane resume`.
 
 use serde_json::json;
-use streamlane::admin::Admin;
 
 use crate::{
     args::GlobalArgs,
@@ -54,14 +53,19 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn run(&self, paused: bool, global: &GlobalArgs, out: &mut Output) -> Result {
-        let change = if paused { Admin::pause } else { Admin::resume };
-        change(
-            &global.admin()?,
-            &self.topic,
-            &self.consumer,
-            self.partition,
-        )?;
-        let object = json!({ "topic": self.topic, "consumer": self.consumer, "partition": self.partition, "paused": paused });
+        let admin = global.admin()?;
+        if paused {
+            admin.pause(&self.topic, &self.consumer, self.partition)?;
+        } else {
+            admin.resume(&self.topic, &self.consumer, self.partition)?;
+        }
+
+        let object = json!({
+            "topic": self.topic,
+            "consumer": self.consumer,
+            "partition": self.partition,
+            "paused": paused,
+        });
         out.show(&object, if paused { "paused" } else { "resumed" })?;
         Ok(Exit::Success)
     }

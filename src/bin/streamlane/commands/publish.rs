@@ -185,11 +185,14 @@ impl Publish {
                     ))
                 })
             };
-            let messages = (done + 1..).zip(lines.iter().map(Vec::as_slice)).map(parse);
+            let messages = (done + 1..)
+                .zip(lines.iter().map(Vec::as_slice))
+                .map(parse)
+                .collect::<Result<Vec<_>>>()?;
+
+            let results = publisher.send_batch(&messages);
             let mut failed = Vec::new();
-            for (n, result) in
-                (done + 1..).zip(publisher.send_batch(&messages.collect::<Result<Vec<_>>>()?))
-            {
+            for (n, result) in (done + 1..).zip(results) {
                 match result {
                     Ok(ack) => out.show(&json!({ "id": ack.id.to_string() }), ack.id)?,
                     Err(e) => failed.push((n, e)),
@@ -227,7 +230,8 @@ impl Publish {
 
 /// Lists exactly which of the first `sent` lines failed. `failed` is not empty.
 fn describe_failures(failed: &[(u64, streamlane::Error)], sent: u64) -> CliError {
-    let mut text = format!("line {}: {}", failed[0].0, escape(failed[0].1.to_string()));
+    let (first_line, first_error) = &failed[0];
+    let mut text = format!("line {first_line}: {}", escape(first_error.to_string()));
     for (is_unknown, outcome) in [(false, "not published"), (true, "possibly published")] {
         let matching = failed
             .iter()

@@ -122,7 +122,7 @@ impl Reset {
 
         if out.confirm(global, &self.confirm, &prompt(&preview))? {
             let all = preview.partitions.len() as u64;
-            moved = job.run("resetting", (all, "partitions"), || reset.apply())?;
+            moved = job.run("resetting", all, "partitions", || reset.apply())?;
             for (partition, target) in &moved {
                 out.line(format_args!("partition {partition} resumes after {target}"))?;
             }

@@ -1,5 +1,7 @@
 //! `streamlane delayed` and `streamlane retries`: list, show, run and cancel scheduled messages.
 
+use std::time::SystemTime;
+
 use serde_json::{Value, json};
 use streamlane::admin::{
     Admin,
@@ -212,6 +214,17 @@ enum Change {
     Cancel { discard: bool },
 }
 
+/// One line of the table that `list` prints.
+struct ListRow {
+    id: String,
+    due: SystemTime,
+    attempts: u32,
+    partition: u32,
+    message_type: String,
+    key: String,
+    body: String,
+}
+
 impl<S: Source> List<S> {
     fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let schedule = self.source.open(&global.admin()?)?;
@@ -223,33 +236,30 @@ impl<S: Source> List<S> {
                 out.object(&to_json(&entry))?;
                 // Bodies can be large, so only their start is kept.
                 let message = &entry.message;
-                let texts = [
-                    message.message_type().as_bytes(),
-                    message.key().as_bytes(),
-                    message.body(),
-                ];
-                let texts = texts.map(|bytes| truncate(&escape(bytes), 40));
-                rows.push((
-                    entry.id,
-                    entry.due,
-                    entry.attempts,
-                    message.partition(),
-                    texts,
-                ));
+                let shorten = |bytes: &[u8]| truncate(&escape(bytes), 40);
+                rows.push(ListRow {
+                    id: entry.id,
+                    due: entry.due,
+                    attempts: entry.attempts,
+                    partition: message.partition(),
+                    message_type: shorten(message.message_type().as_bytes()),
+                    key: shorten(message.key().as_bytes()),
+                    body: shorten(message.body()),
+                });
             }
             from = page.next;
         }
 
         let table = Table::new(&rows)
-            .left("id", |(id, ..)| id)
-            .left("due", |(_, due, ..)| format_time(*due))
-            .optional("retry", |(_, _, attempts, ..)| {
-                (*attempts > 0).then(|| attempts.to_string())
+            .left("id", |row| &row.id)
+            .left("due", |row| format_time(row.due))
+            .optional("retry", |row| {
+                (row.attempts > 0).then(|| row.attempts.to_string())
             })
-            .right("partition", |(.., partition, _)| partition)
-            .left("type", |(.., [message_type, _, _])| message_type)
-            .left("key", |(.., [_, key, _])| key)
-            .left("body", |(.., [_, _, body])| body);
+            .right("partition", |row| row.partition)
+            .left("type", |row| &row.message_type)
+            .left("key", |row| &row.key)
+            .left("body", |row| &row.body);
         out.lines(table)?;
         if from.is_some() {
             out.line("output truncated; raise --limit to see more")?;
@@ -293,7 +303,7 @@ impl<S: Source> Selection<S> {
             return Ok(Exit::Success);
         }
 
-        let (count, result) = job.run("changing", (selected, "messages"), || match change {
+        let (count, result) = job.run("changing", selected, "messages", || match change {
             Change::Run => Ok((schedule.run_now(&ids)?, "due now")),
             Change::Cancel { .. } => Ok((schedule.cancel(&ids)?, "cancelled")),
         })?;

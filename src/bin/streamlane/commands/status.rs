@@ -145,9 +145,10 @@ fn show(out: &mut Output, overview: &Overview) -> Result<()> {
         }
 
         for progress in &topic.consumers {
-            if !std::mem::take(&mut is_first) {
+            if !is_first {
                 out.line("")?;
             }
+            is_first = false;
             for p in &progress.partitions {
                 out.object(&to_json(&overview.problems, topic, progress, p))?;
             }

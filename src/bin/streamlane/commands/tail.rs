@@ -172,18 +172,18 @@ impl Tail {
     /// Prints the newest entries before the tail position.
     fn recent(&self, admin: &Admin, reader: &TailReader, out: &mut Output) -> Result<()> {
         let wanted = self.lines.unwrap_or(10);
-        let mut recent = admin.recent(
-            &self.topic,
-            if self.is_filtered() {
-                MAX_RECENT
-            } else {
-                wanted
-            },
-        )?;
+        let searched = if self.is_filtered() {
+            MAX_RECENT
+        } else {
+            wanted
+        };
+        let mut recent = admin.recent(&self.topic, searched)?;
         recent.retain(|e| Some(e.id()) <= reader.position(e.partition()) && self.matches(e));
         recent.truncate(wanted);
         recent.reverse();
-        self.show(admin, recent, &mut usize::MAX.clone(), out)
+
+        let mut unlimited = usize::MAX;
+        self.show(admin, recent, &mut unlimited, out)
     }
 
     /// Prints up to `left` matching entries, fetching their payloads page by page.

@@ -104,15 +104,16 @@ impl Trim {
             self.topic
         );
         if !out.confirm(global, &self.confirm, &action)? {
-            preview
-                .iter()
-                .try_for_each(|p| out.object(&to_json(p, false)))?;
+            for p in &preview {
+                out.object(&to_json(p, false))?;
+            }
             return Ok(Exit::Success);
         }
 
-        let done = job.run("deleting", (total, "messages"), || trim.apply())?;
-        done.iter()
-            .try_for_each(|p| out.object(&to_json(p, true)))?;
+        let done = job.run("deleting", total, "messages", || trim.apply())?;
+        for p in &done {
+            out.object(&to_json(p, true))?;
+        }
         let total = done.iter().map(|p| p.trimmed).sum();
         out.line(format_args!("{} messages were deleted", with_commas(total)))?;
         Ok(job.exit_status(Exit::Success))

@@ -94,14 +94,17 @@ impl Job {
     pub(crate) fn run<T>(
         &self,
         action: &str,
-        (total, unit): (u64, &str),
+        total: u64,
+        unit: &str,
         work: impl FnOnce() -> streamlane::Result<T>,
     ) -> Result<T> {
         let bar = show_bar(self.bar.clone(), action, total, unit);
         let result = work();
         let completed = bar.position();
         bar.finish_and_clear();
-        let [done, total] = [completed, total].map(with_commas);
+
+        let done = with_commas(completed);
+        let total = with_commas(total);
         result.map_err(|e| match completed {
             0 => e.into(),
             _ => CliError::failed(format!("{e}; completed {done} of {total} {unit}")),

@@ -53,8 +53,13 @@ impl Overview {
         topic: Option<&str>,
         consumer: Option<&str>,
     ) -> Result<Self> {
+        let names = match topic {
+            Some(name) => vec![name.into()],
+            None => topic_names(admin)?,
+        };
+
         let mut overview = Self::default();
-        for name in topic.map_or_else(|| topic_names(admin), |name| Ok(vec![name.into()]))? {
+        for name in names {
             let mut status = TopicStatus {
                 name,
                 ..TopicStatus::default()
@@ -125,7 +130,10 @@ impl TopicStatus {
 
         let description = admin.describe(topic)?;
         self.description = Some(description.ok_or_else(|| CliError::no_topic(topic))?);
-        let names = only.map_or_else(|| admin.consumers(topic), |name| Ok(vec![name.into()]))?;
+        let names = match only {
+            Some(name) => vec![name.into()],
+            None => admin.consumers(topic)?,
+        };
         for name in &names {
             match admin.progress(topic, name) {
                 Ok(progress) => self.consumers.push(progress),

@@ -66,8 +66,8 @@ impl Problem {
         }
     }
 
-    fn of(c: &ConsumerProgress, cause: Cause, summary: impl Display) -> Self {
-        Self::new(&c.topic, Some(&c.consumer), cause, summary)
+    fn of(progress: &ConsumerProgress, cause: Cause, summary: impl Display) -> Self {
+        Self::new(&progress.topic, Some(&progress.consumer), cause, summary)
     }
 
     pub(super) fn failed_query(topic: &str, consumer: Option<&str>, error: &dyn Display) -> Self {
@@ -116,7 +116,8 @@ impl Problem {
     fn add_effect(&mut self, mut effect: Self) {
         self.severity = self.severity.min(effect.severity);
         let indirect = std::mem::take(&mut effect.effects);
-        self.effects.extend([effect].into_iter().chain(indirect));
+        self.effects.push(effect);
+        self.effects.extend(indirect);
     }
 
     /// Returns whether the problem or one of its effects concerns a topic, and optionally a consumer and a partition.
@@ -169,7 +170,7 @@ pub(super) fn find(overview: &Overview) -> Vec<Problem> {
         .partition(|p| p.cause == Cause::Full && p.consumer.is_some());
 
     // A handler does not report which of its outputs is full, so only a single candidate is certain.
-    let rejects = |p: &Problem| (p.cause, p.severity) == (Cause::Full, Severity::Error);
+    let rejects = |p: &Problem| p.cause == Cause::Full && p.severity == Severity::Error;
     let mut full = problems
         .iter_mut()
         .filter(|p| p.with_effects().any(rejects));
@@ -208,9 +209,10 @@ fn memory_problem(overview: &Overview) -> Option<Problem> {
 }
 
 fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
-    let consumers = topic.consumers.iter();
-    let mut problems: Vec<_> = consumers
-        .flat_map(|c| consumer_problems(topic, c))
+    let mut problems: Vec<_> = topic
+        .consumers
+        .iter()
+        .flat_map(|progress| consumer_problems(topic, progress))
         .collect();
     problems.sort_by_key(|p| (p.severity, p.cause));
 
@@ -230,12 +232,15 @@ fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
         add(backlog_problem(topic, backlog), &is_cause);
     }
 
-    if let Some(late) = topic.consumers.iter().find_map(|c| c.overdue) {
+    if let Some(late) = topic.consumers.iter().find_map(|progress| progress.overdue) {
         let summary = format!(
             "delayed messages overdue by {}; they need a running client and room in the backlog",
             format_duration(late)
         );
-        let is_unused = topic.consumers.iter().all(|c| c.members.is_empty());
+        let is_unused = topic
+            .consumers
+            .iter()
+            .all(|progress| progress.members.is_empty());
         let is_full = |p: &Problem| p.cause == Cause::Full && p.consumer.is_none();
         let is_cause = |p: &Problem| {
             p.with_effects().any(is_full) || is_unused && p.cause == Cause::Unassigned
@@ -289,17 +294,21 @@ fn slowest(topic: &TopicStatus, backlog: &Backlog) -> String {
     let Some(name) = backlog.slowest.first() else {
         return "no consumer stores its progress".into();
     };
-    let consumer = topic.consumers.iter().find(|c| c.consumer == *name);
-    let partition = consumer.and_then(|c| c.partitions.get(backlog.partition as usize));
+    let consumer = topic
+        .consumers
+        .iter()
+        .find(|progress| progress.consumer == *name);
+    let partition =
+        consumer.and_then(|progress| progress.partitions.get(backlog.partition as usize));
     match partition.and_then(|p| p.oldest.filter(|_| p.pending > Some(0))) {
         Some(id) => format!("{name} has not acknowledged message {id}"),
         None => format!("the slowest consumer is {name}"),
     }
 }
 
-fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> {
+fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Problem> {
     let mut by_cause = BTreeMap::<_, Vec<_>>::new();
-    for p in &c.partitions {
+    for p in &progress.partitions {
         for cause in &p.causes {
             by_cause.entry(*cause).or_default().push(p);
         }
@@ -308,62 +317,64 @@ fn consumer_problems(topic: &TopicStatus, c: &ConsumerProgress) -> Vec<Problem> 
     let explain = |(cause, partitions): (&Cause, &Vec<&PartitionProgress>)| Problem {
         partitions: partitions.iter().map(|p| p.partition).collect(),
         ..match cause {
-            Cause::Unassigned => unassigned(c, partitions[0]),
-            Cause::Paused => paused(c, partitions),
-            Cause::Lost => lost(topic, c, "unread messages were"),
-            _ => lane_problem(c, partitions[0], *cause),
+            Cause::Unassigned => unassigned(progress, partitions[0]),
+            Cause::Paused => paused(progress, partitions),
+            Cause::Lost => lost(topic, progress, "unread messages were"),
+            _ => lane_problem(progress, partitions[0], *cause),
         }
     };
     let mut problems: Vec<_> = by_cause.iter().map(explain).collect();
     let lacks = |cause| !by_cause.contains_key(&cause);
-    if let Some(lane) = c.retry_lanes.first().filter(|lane| !lane.is_stale)
+    if let Some(lane) = progress.retry_lanes.first().filter(|lane| !lane.is_stale)
         && !matches!(lane.cause, Cause::Healthy | Cause::Paused)
         && lacks(lane.cause)
     {
-        let summary = format!("the retry lane: {}", describe(c, lane));
-        problems.push(Problem::of(c, lane.cause, summary).suggest("pending {T} {C}"));
+        let summary = format!("the retry lane: {}", describe(progress, lane));
+        problems.push(Problem::of(progress, lane.cause, summary).suggest("pending {T} {C}"));
     }
 
-    let warning = |cause, summary| Problem::of(c, cause, summary).warning_if(true);
-    for (member, at) in c.silent.iter().filter(|_| lacks(Cause::Unassigned)) {
-        let summary = format!("{member} has not reported for {}", age(c, *at));
-        problems.extend(
-            c.members
-                .contains(member)
-                .then(|| warning(Cause::Unassigned, summary)),
-        );
+    let warning = |cause, summary| Problem::of(progress, cause, summary).warning_if(true);
+    for (member, at) in &progress.silent {
+        if lacks(Cause::Unassigned) && progress.members.contains(member) {
+            let summary = format!("{member} has not reported for {}", age(progress, *at));
+            problems.push(warning(Cause::Unassigned, summary));
+        }
     }
 
     let lanes = || {
-        c.partitions
+        progress
+            .partitions
             .iter()
             .flat_map(|p| &p.lanes)
-            .chain(&c.retry_lanes)
+            .chain(&progress.retry_lanes)
     };
-    let error = last_error(c, super::last_error(lanes()));
-    if c.retries >= MANY_RETRIES && c.kind == ConsumerKind::Group && lacks(Cause::Failing) {
+    let error = last_error(progress, super::last_error(lanes()));
+    if progress.retries >= MANY_RETRIES
+        && progress.kind == ConsumerKind::Group
+        && lacks(Cause::Failing)
+    {
         let summary = format!(
             "{} waiting for a retry{error}",
-            count(c.retries, "message is", "messages are")
+            count(progress.retries, "message is", "messages are")
         );
         problems.push(warning(Cause::Failing, summary).suggest("retries list {T} {C}"));
     }
 
     let sum = |of: fn(&LaneReport) -> u64| lanes().map(of).fold(0, u64::saturating_add);
-    if let n @ 1.. = sum(|lane| lane.lost)
-        && lacks(Cause::Lost)
-    {
-        let messages = count(n, "unread message was", "unread messages were");
-        problems.push(lost(topic, c, &messages).warning_if(true));
+    let lost_count = sum(|lane| lane.lost);
+    if lost_count > 0 && lacks(Cause::Lost) {
+        let messages = count(lost_count, "unread message was", "unread messages were");
+        problems.push(lost(topic, progress, &messages).warning_if(true));
     }
 
-    if let n @ 1.. = sum(|lane| lane.skipped) {
-        let messages = count(n, "failed message was", "failed messages were");
+    let skipped = sum(|lane| lane.skipped);
+    if skipped > 0 {
+        let messages = count(skipped, "failed message was", "failed messages were");
         problems.push(warning(Cause::Lost, format!("{messages} skipped{error}")));
     }
 
-    if c.dead_letters > 0 && !c.is_fully_replayed && lacks(Cause::DeadLetters) {
-        let letters = count(c.dead_letters, "dead letter", "dead letters");
+    if progress.dead_letters > 0 && !progress.is_fully_replayed && lacks(Cause::DeadLetters) {
+        let letters = count(progress.dead_letters, "dead letter", "dead letters");
         let summary = format!("{letters}; fix the cause, then replay or delete them");
         problems.push(with_dead_letter_commands(warning(
             Cause::DeadLetters,
@@ -380,11 +391,11 @@ fn with_dead_letter_commands(problem: Problem) -> Problem {
         .preview("dead-letters replay {T} {C} --all --unreplayed")
 }
 
-fn unassigned(c: &ConsumerProgress, p: &PartitionProgress) -> Problem {
+fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
     let is_owner = |(member, _): &&(_, _)| p.owner.as_ref().is_none_or(|owner| owner == member);
-    let silent = c.silent.iter().find(is_owner);
+    let silent = progress.silent.iter().find(is_owner);
     let mut summary = String::from(match silent {
-        _ if c.members.is_empty() => "no instance is running; start one",
+        _ if progress.members.is_empty() => "no instance is running; start one",
         Some(_) => "the owner has crashed or cannot reach Redis",
         None => "no instance owns the partition; if this lasts, check the assignment settings",
     });
@@ -396,21 +407,24 @@ fn unassigned(c: &ConsumerProgress, p: &PartitionProgress) -> Problem {
         let reason = lane.map_or(String::new(), |lane| format!(": {}", lane.reason));
         summary = format!(
             "{summary} (last report from {member}, {} ago{reason})",
-            age(c, *at)
+            age(progress, *at)
         );
     }
 
-    let problem = Problem::of(c, Cause::Unassigned, summary).suggest("consumers list {T}");
-    let last_active = c.last_seen.max(silent.map(|(_, at)| *at));
-    let exists = c.registered || c.kind == ConsumerKind::Group;
-    if exists && c.members.is_empty() && last_active.is_none_or(|at| at + MIN_ABANDONED < c.at) {
+    let problem = Problem::of(progress, Cause::Unassigned, summary).suggest("consumers list {T}");
+    let last_active = progress.last_seen.max(silent.map(|(_, at)| *at));
+    let exists = progress.registered || progress.kind == ConsumerKind::Group;
+    if exists
+        && progress.members.is_empty()
+        && last_active.is_none_or(|at| at + MIN_ABANDONED < progress.at)
+    {
         return problem.preview("consumers delete {T} {C}");
     }
     problem
 }
 
-fn paused(c: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {
-    let problem = |summary| Problem::of(c, Cause::Paused, summary);
+fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {
+    let problem = |summary| Problem::of(progress, Cause::Paused, summary);
     let Some((p, at)) = partitions
         .iter()
         .find_map(|p| Some((p.partition, p.paused?)))
@@ -418,16 +432,22 @@ fn paused(c: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {
         return problem("the application has paused it".into()).warning_if(true);
     };
 
-    let problem = problem(format!("an operator paused it {} ago", age(c, at)));
+    let problem = problem(format!("an operator paused it {} ago", age(progress, at)));
     let problem = problem.warning_if(partitions.iter().all(|p| p.is_caught_up()));
-    if c.partitions.iter().all(|p| p.paused.is_some()) {
+    if progress.partitions.iter().all(|p| p.paused.is_some()) {
         return problem.suggest("resume {T} {C}");
     }
     problem.suggest(&format!("resume {{T}} {{C}} --partition {p}"))
 }
 
-fn lost(topic: &TopicStatus, c: &ConsumerProgress, messages: &str) -> Problem {
-    let problem = |remedy| Problem::of(c, Cause::Lost, format!("{messages} deleted; {remedy}"));
+fn lost(topic: &TopicStatus, progress: &ConsumerProgress, messages: &str) -> Problem {
+    let problem = |remedy| {
+        Problem::of(
+            progress,
+            Cause::Lost,
+            format!("{messages} deleted; {remedy}"),
+        )
+    };
     match topic.description.as_ref().map(|d| d.limits.when_full) {
         Some(WhenFull::DropOldest) => problem("the topic drops its oldest messages")
             .suggest("topics alter {T} --when-full reject"),
@@ -437,11 +457,11 @@ fn lost(topic: &TopicStatus, c: &ConsumerProgress, messages: &str) -> Problem {
 }
 
 /// Explains a cause that a lane has reported, or that follows from the position alone.
-fn lane_problem(c: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Problem {
+fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Problem {
     let partition = p.partition;
     if cause == Cause::Stopped && p.is_ahead {
         return Problem::of(
-            c,
+            progress,
             cause,
             "the position is beyond the end of the stream; reset it",
         )
@@ -456,22 +476,21 @@ fn lane_problem(c: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Pr
         .iter()
         .find(|lane| lane.cause == cause && !lane.is_stale);
     let id = lane.and_then(|lane| lane.message_id);
-    let summary = lane.map_or_else(
-        || {
-            let state = if p.pending > Some(0) {
-                "unacknowledged"
-            } else {
-                "unprocessed"
-            };
-            let age = format_duration(oldest_age(p, c.at).unwrap_or_default());
-            format!(
-                "message {} is {state} after {age}",
-                p.oldest.unwrap_or_default()
-            )
-        },
-        |lane| describe(c, lane),
-    );
-    let problem = Problem::of(c, cause, summary).warning_if(cause == Cause::Lagging);
+    let summary = if let Some(lane) = lane {
+        describe(progress, lane)
+    } else {
+        let state = if p.pending > Some(0) {
+            "unacknowledged"
+        } else {
+            "unprocessed"
+        };
+        let age = format_duration(oldest_age(p, progress.at).unwrap_or_default());
+        format!(
+            "message {} is {state} after {age}",
+            p.oldest.unwrap_or_default()
+        )
+    };
+    let problem = Problem::of(progress, cause, summary).warning_if(cause == Cause::Lagging);
 
     let show = |problem: Problem| match id.or(p.oldest) {
         Some(id) => problem.suggest(&format!("tail {{T}} --partition {partition} --id {id}")),
@@ -483,23 +502,25 @@ fn lane_problem(c: &ConsumerProgress, p: &PartitionProgress, cause: Cause) -> Pr
         }
         (Cause::Unreachable | Cause::Refused, _) => problem.suggest("doctor {T}"),
         (Cause::Full, _) => problem.suggest("topics list"),
-        (Cause::Failing, _) if c.retries > 0 && c.kind == ConsumerKind::Group => {
+        (Cause::Failing, _) if progress.retries > 0 && progress.kind == ConsumerKind::Group => {
             problem.suggest("retries list {T} {C}")
         }
-        (Cause::Failing, _) if c.dead_letters > 0 => problem.suggest("dead-letters list {T} {C}"),
+        (Cause::Failing, _) if progress.dead_letters > 0 => {
+            problem.suggest("dead-letters list {T} {C}")
+        }
         (Cause::DeadLetters, _) => with_dead_letter_commands(problem),
         (Cause::Lagging, _) if p.pending > Some(0) => problem.suggest("pending {T} {C}"),
         _ => show(problem),
     }
 }
 
-fn describe(c: &ConsumerProgress, lane: &LaneReport) -> String {
+fn describe(progress: &ConsumerProgress, lane: &LaneReport) -> String {
     let error = lane
         .last_error
         .as_ref()
         .filter(|_| lane.cause == Cause::Failing);
-    let since = age(c, lane.since);
-    let error = last_error(c, error);
+    let since = age(progress, lane.since);
+    let error = last_error(progress, error);
     format!("{} (for {since} on {}){error}", lane.reason, lane.member)
 }
 
@@ -507,13 +528,13 @@ fn count(n: u64, one: &str, many: &str) -> String {
     format!("{} {}", with_commas(n), if n == 1 { one } else { many })
 }
 
-fn age(c: &ConsumerProgress, time: SystemTime) -> String {
-    format_duration(c.at.duration_since(time).unwrap_or_default())
+fn age(progress: &ConsumerProgress, time: SystemTime) -> String {
+    format_duration(progress.at.duration_since(time).unwrap_or_default())
 }
 
 /// Describes a handler error as a suffix of a sentence.
-fn last_error(c: &ConsumerProgress, error: Option<&(SystemTime, String)>) -> String {
+fn last_error(progress: &ConsumerProgress, error: Option<&(SystemTime, String)>) -> String {
     error.map_or(String::new(), |(at, error)| {
-        format!("; last error, {} ago: {error}", age(c, *at))
+        format!("; last error, {} ago: {error}", age(progress, *at))
     })
 }

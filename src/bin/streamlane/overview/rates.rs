@@ -78,9 +78,14 @@ impl Totals {
                 .filter_map(|(then, now)| Some(rate((*then)?, (*now)?, seconds)))
                 .reduce(|a, b| a + b)
         });
-        let lanes = sample.partitions.iter().flat_map(|p| &p.lanes);
-        let failures = lanes.chain(&sample.retry_lanes).map(|lane| lane.failures);
-        let failures = failures.fold(0, u64::saturating_add);
+
+        let failures = sample
+            .partitions
+            .iter()
+            .flat_map(|p| &p.lanes)
+            .chain(&sample.retry_lanes)
+            .map(|lane| lane.failures)
+            .fold(0, u64::saturating_add);
 
         // Other libraries do not report failures.
         self.failures_per_second = seconds

@@ -1,5 +1,5 @@
-//! Builds dead letters. `ordered/store`, `ordered/replays` and `group/reject` write them, each with its own
-//! script. The `XADD` is in `scripts/prelude/dead_letter.lua`.
+//! Builds dead letters. `ordered/store`, `ordered/replays` and `queue/reject` write them, each with its own
+//! script. The `XADD` is in `net/scripts/prelude/dead_letter.lua`.
 
 use std::time::{Duration, Instant};
 
@@ -144,8 +144,10 @@ impl<'a> FailedMessage<'a> {
                 payload: self.payload.as_deref(),
             },
             fields: &self.fields,
-            ago: [failures.since, failures.until].map(|t| clock::now().duration_since(t)),
-            retention: (settings.dead_letters_max_len, settings.dead_letters_max_age),
+            since_first_failure: clock::now().duration_since(failures.since),
+            since_last_failure: clock::now().duration_since(failures.until),
+            max_len: settings.dead_letters_max_len,
+            max_age: settings.dead_letters_max_age,
             evicts: settings.dead_letters_evict,
         }
     }
@@ -155,10 +157,12 @@ impl<'a> FailedMessage<'a> {
 pub(crate) struct PendingDeadLetter<'a> {
     pub(crate) metadata: DeadLetterMetadata<'a>,
     pub(crate) fields: &'a [Field],
-    /// The time since the first and since the last failure.
-    pub(crate) ago: [Duration; 2],
-    /// Maximum number and age of dead letters. A zero age means no age limit.
-    pub(crate) retention: (u64, Duration),
+    pub(crate) since_first_failure: Duration,
+    pub(crate) since_last_failure: Duration,
+    /// The maximum number of dead letters.
+    pub(crate) max_len: u64,
+    /// The maximum age of dead letters. Zero means no limit.
+    pub(crate) max_age: Duration,
     /// Whether a full stream deletes its oldest dead letters instead of rejecting this one.
     pub(crate) evicts: bool,
 }
@@ -172,11 +176,15 @@ impl PendingDeadLetter<'_> {
 
     /// Returns the arguments with which each dead-letter script ends.
     pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
-        let (max_len, max_age) = self.retention;
-        let mut args = vec![self.metadata.last.to_string(), max_len.to_string()];
-        args.push(u8::from(self.evicts).to_string());
-        args.extend([max_age, self.ago[0], self.ago[1]].map(|d| d.as_millis().to_string()));
-        args.push(self.metadata.metadata_count().to_string());
+        let mut args = vec![
+            self.metadata.last.to_string(),
+            self.max_len.to_string(),
+            u8::from(self.evicts).to_string(),
+            self.max_age.as_millis().to_string(),
+            self.since_first_failure.as_millis().to_string(),
+            self.since_last_failure.as_millis().to_string(),
+            self.metadata.metadata_count().to_string(),
+        ];
         for (name, value) in self.metadata.pairs() {
             args.extend([name.into(), value]);
         }

@@ -63,14 +63,15 @@ pub(crate) struct RetryState {
 }
 
 impl RetryState {
-    /// Reports a message whose retries hold its partition for long, and returns `delay`. Workers hold only its key.
+    /// Reports a message whose retries hold its partition for long. Workers hold only its key.
     fn note_wait(
         &mut self,
         control: &Control,
-        (partition, id): (u32, StreamId),
+        partition: u32,
+        id: StreamId,
         failure: &Failure,
         delay: Duration,
-    ) -> Duration {
+    ) {
         const MIN_WAIT: Duration = Duration::from_secs(5);
         let waited = self.failed_since.map(|at| at.elapsed()).unwrap_or_default();
         if waited.saturating_add(delay) >= MIN_WAIT && !control.is_worker() {
@@ -80,7 +81,6 @@ impl RetryState {
             control.stats().note(fault, delay.saturating_add(MIN_WAIT));
             self.is_noted = true;
         }
-        delay
     }
 }
 
@@ -128,6 +128,15 @@ impl CallRange {
         let record = self.records(batch).get(nth);
         record.is_some_and(|r| r.malformed.is_some() || r.location == BodyLocation::Missing)
     }
+}
+
+/// Failed messages to store as dead letters or delayed retries.
+struct Rejection {
+    /// Their indexes in the fetched batch.
+    range: Range<usize>,
+    failures: FailureSummary,
+    /// `None` for dead letters.
+    retry_after: Option<Duration>,
 }
 
 /// Calls a lane's handler and acts on the results.
@@ -186,7 +195,9 @@ impl Dispatcher {
             },
             timer: HandlerTimer::default(),
             attempts: RetryState::default(),
-            tokens: resources.rate_limit.map(Tokens::new),
+            tokens: resources
+                .rate_limit
+                .map(|(calls, period)| Tokens::new(calls, period)),
             partition_lock: None,
             log,
         }
@@ -247,19 +258,35 @@ impl Dispatcher {
         self.attempts = mem::take(attempts);
         let result = match self.attempts.rejected.take() {
             None => self.deliver_each(tracker, io, batch, control),
-            Some(failures) => (|| {
-                if batch.needs_payload(0) {
-                    fetch_payloads(tracker, io, batch, control, 0)?;
-                }
-                let earlier = tracker.plan_call(control.settings(), 0).attempt_offset;
-                self.context
-                    .start_call(earlier.saturating_add(self.attempts.calls));
-                self.reject(tracker, io, batch, control, 0..1, (*failures, None))
-            })(),
+            Some(failures) => self.resume_rejection(tracker, io, batch, control, *failures),
         };
 
         *attempts = self.take_attempts();
         result
+    }
+
+    /// Tries again to store the dead letter of the first message, without calling the handler.
+    fn resume_rejection(
+        &mut self,
+        tracker: &mut impl Tracker,
+        io: &mut LaneIo,
+        batch: &mut FetchedBatch,
+        control: &Control,
+        failures: FailureSummary,
+    ) -> Step {
+        if batch.needs_payload(0) {
+            fetch_payloads(tracker, io, batch, control, 0)?;
+        }
+        let earlier = tracker.plan_call(control.settings(), 0).attempt_offset;
+        self.context
+            .start_call(earlier.saturating_add(self.attempts.calls));
+
+        let rejection = Rejection {
+            range: 0..1,
+            failures,
+            retry_after: None,
+        };
+        self.reject(tracker, io, batch, control, rejection)
     }
 
     /// Returns the attempts of an interrupted delivery, for [`resume`](Self::resume).
@@ -340,8 +367,8 @@ impl Dispatcher {
                 }
                 _ => self.call(tracker, batch, control, start, max_messages),
             };
-
             stats.end_call();
+
             start += call.delivered;
             if result.is_err() || start >= total || times_each_call {
                 self.timer.stop(stats, start);
@@ -370,12 +397,7 @@ impl Dispatcher {
 
             stats.add(LaneCounter::Handled, call.delivered as u64);
             if call.delivered > 0 {
-                control.spec().failure_run.end();
-                if let Some(partition) = plan.partition
-                    && let Some(run) = control.resources().failure_runs.lock().get(&partition)
-                {
-                    run.end();
-                }
+                end_failure_runs(control, plan);
             }
 
             if self.attempts.calls > 1 {
@@ -652,8 +674,8 @@ impl Dispatcher {
             }
             Handler::Polled(lender) => {
                 let len = batch_len(records, max_messages);
-                let lent = batch.arena_with_records(start..start + len);
-                match lender.lend(lent, context, INTERRUPTS | PAUSE) {
+                let (arena, records) = batch.arena_with_records(start..start + len);
+                match lender.lend(arena, records, context, INTERRUPTS | PAUSE) {
                     (processed, None) => (Ok(Ok(())), processed, None),
                     (processed, Some(failure)) => (Ok(Err(failure)), len, Some(processed)),
                 }
@@ -707,19 +729,21 @@ impl Dispatcher {
             .unfinished(batch, call.start)
             .map(|n| Admission::new(n, settings));
         let is_poison = matches!(admission, Some(Admission::Refused(_)));
-        let failed = (batch.bytes(), call.failed_records(batch));
+        let failed = call.failed_records(batch);
+
         let FailureDecision { finished, next } = decide(&FailedCall {
             policy: settings.on_error,
             action,
             delivered: call.delivered,
             done: call.done,
             attempts: plan.retries.saturating_add(policy_retries),
-            max_attempts: self.max_attempts(control, failed),
+            max_attempts: self.max_attempts(control, batch.bytes(), failed),
             is_permanent: is_poison || is_invalid,
             out_of_order: (control.env().is_work_queue() || settings.on_error == OnError::Retry)
-                && failed.1.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
+                && failed.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
         });
-        tracker.on_failure(failed.1, &failure, next);
+
+        tracker.on_failure(failed, &failure, next);
         stats.record_error(|| unwind::safe_to_string(&failure));
         count_failure(control, next.error_action(), &failure);
         stats.set_failed_calls(calls);
@@ -728,22 +752,20 @@ impl Dispatcher {
         let attempt = self.context.attempt.load(Relaxed);
         self.log
             .lock()
-            .report_failure(control, &failure, failed, next, attempt);
+            .report_failure(control, &failure, batch.bytes(), failed, next, attempt);
 
         let is_permanent = is_poison || is_invalid || action == Some(Action::DeadLetter);
         let may_be_outage =
             control.env().detects_outages && !is_permanent && !failure.is_invalid_message();
-        let is_first = policy_retries == 0;
-        let is_batch = failed.1.len() > 1;
-        if may_be_outage
-            && self.counts_in_run(control, plan)
-            && run.record(next, is_first, is_batch)
-        {
-            self.log.lock().report_slowed(control);
+        if may_be_outage && self.counts_in_run(control, plan) {
+            let starts_waits = run.record(next, policy_retries, failed.len());
+            if starts_waits {
+                self.log.lock().report_slowed(control);
+            }
         }
 
         if finished > done && control.env().is_live() {
-            let id = failed.1[0].id;
+            let id = failed[0].id;
             let reason = format!("skipped failed message {id}");
             let fault = Fault::new(Cause::Lost, Some(id), reason);
             stats.note(fault, Duration::from_mins(10));
@@ -766,7 +788,7 @@ impl Dispatcher {
                 let id = batch.records()[start.min(batch.records().len() - 1)].id;
                 if let Some(delay) = self.apply_in_place(control, next, failure, id)? {
                     tracker.commit(io, control)?; // No read will carry the commit of earlier messages.
-                    let is_skipped = || find_skipped(control, plan, failed.1).is_some();
+                    let is_skipped = || find_skipped(control, plan, failed).is_some();
                     tracker.wait_for_retry(control, delay, &is_skipped)?;
                 }
                 return Ok(start);
@@ -786,22 +808,32 @@ impl Dispatcher {
                 _ => DeadLetterReason::Retries,
             },
         };
-        let range = start..start + messages;
-        self.reject(tracker, io, batch, control, range, (failures, retry_after))?;
+        let rejection = Rejection {
+            range: start..start + messages,
+            failures,
+            retry_after,
+        };
+        self.reject(tracker, io, batch, control, rejection)?;
         Ok(start + messages)
     }
 
-    /// Stores the dead letters of the messages in `range`, or their retries if there is a delay.
+    /// Stores the dead letters of the failed messages, or their retries if there is a delay.
     fn reject(
         &mut self,
         tracker: &mut impl Tracker,
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
-        range: Range<usize>,
-        (failures, retry_after): (FailureSummary, Option<Duration>),
+        rejection: Rejection,
     ) -> Step {
+        let Rejection {
+            range,
+            failures,
+            retry_after,
+        } = rejection;
         let attempt = self.context.attempt.load(Relaxed);
+
+        // Kept in `attempts`, so that `resume` can continue after an interruption.
         let failures = &*self.attempts.rejected.insert(Box::new(failures));
         for index in range.clone() {
             let message =
@@ -846,8 +878,12 @@ impl Dispatcher {
                 error: "skipped by an operator".into(),
                 reason: DeadLetterReason::Operator,
             };
-            let range = index..index + 1;
-            self.reject(tracker, io, batch, control, range, (failures, None))?;
+            let rejection = Rejection {
+                range: index..index + 1,
+                failures,
+                retry_after: None,
+            };
+            self.reject(tracker, io, batch, control, rejection)?;
         } else {
             control.resources().skips.remove(request);
         }
@@ -898,27 +934,29 @@ impl Dispatcher {
         let settings = control.settings();
         let attempts = &mut self.attempts;
         let after = failure.type_name();
-        let at = (self.context.partition, id);
+        let partition = self.context.partition;
         match next {
             NextAction::Continue | NextAction::DeadLetter(_) | NextAction::ScheduleRetry(..) => {
                 control.stats().set_state(LaneState::Running, "");
                 self.reset_attempts(control);
                 Ok(None)
             }
-            NextAction::Defer(delay) => Ok(Some(attempts.note_wait(control, at, &failure, delay))),
+            NextAction::Defer(delay) => {
+                attempts.note_wait(control, partition, id, &failure, delay);
+                Ok(Some(delay))
+            }
             NextAction::RetryWithBackoff => {
                 attempts.policy_retries += 1;
                 let delay = retry_delay(control, attempts.policy_retries);
-                Ok(Some(attempts.note_wait(control, at, &failure, delay)))
+                attempts.note_wait(control, partition, id, &failure, delay);
+                Ok(Some(delay))
             }
             NextAction::Block => {
                 attempts.blocked_since.get_or_insert_with(clock::now);
                 let reason = format!("message {id}: {}", unwind::safe_to_string(&failure));
                 let cause = failure.blocking_error().map_or(Cause::Blocked, Cause::of);
                 let fault = Fault::new(cause, Some(id), reason);
-                control
-                    .stats()
-                    .block(fault.in_partition(self.context.partition));
+                control.stats().block(fault.in_partition(partition));
                 if attempts.skips_backoff {
                     return Ok(Some(RETRY_DELAY));
                 }
@@ -949,7 +987,7 @@ impl Dispatcher {
     }
 
     /// Returns the retry limit: the lowest of the consumer's and the failed messages' own limits.
-    fn max_attempts(&self, control: &Control, (bytes, records): (&[u8], &[IndexEntry])) -> u32 {
+    fn max_attempts(&self, control: &Control, bytes: &[u8], records: &[IndexEntry]) -> u32 {
         let limit = |record| Message::new(bytes, record, &self.context).max_attempts();
         let limits = records.iter().filter_map(limit);
         limits.fold(control.settings().retries, u32::min)
@@ -972,6 +1010,17 @@ impl Dispatcher {
             control.stats().clear_note();
         }
         mem::take(&mut self.attempts)
+    }
+}
+
+/// Records a success for the lane, and for the partition that a retried message came from.
+#[inline(always)]
+fn end_failure_runs(control: &Control, plan: CallPlan) {
+    control.spec().failure_run.end();
+    if let Some(partition) = plan.partition
+        && let Some(run) = control.resources().failure_runs.lock().get(&partition)
+    {
+        run.end();
     }
 }
 

@@ -34,7 +34,8 @@ impl FailureLog {
         &mut self,
         control: &Control,
         failure: &Failure,
-        (bytes, records): (&[u8], &[IndexEntry]),
+        bytes: &[u8],
+        records: &[IndexEntry],
         next: NextAction,
         attempt: u32,
     ) {

@@ -1,4 +1,13 @@
 //! Calls the handler, applies the error policy and records the result.
+//!
+//! - `dispatcher`: the loop over the messages of a batch. Start here.
+//! - `tracker`: the trait through which the dispatcher commits.
+//! - `tokens`: waits for `rate_limit` before a call.
+//! - `crashes`: isolates messages that may crash the process (`max_deliveries`).
+//! - `backoff`: the delay before a retry.
+//! - `dead_letter`: copies a failed message for its dead letter or delayed retry.
+//! - `failure_log` and `handler_timer`: the logs and metrics of handler calls.
+//! - `offline`: runs the dispatcher without Redis, for the test consumer.
 
 pub(super) mod backoff;
 pub(super) mod crashes;

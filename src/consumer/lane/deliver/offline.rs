@@ -23,7 +23,8 @@ pub(crate) struct OfflineLane {
 impl OfflineLane {
     /// Calls the hooks and the handler factory, as a starting lane does.
     pub(crate) fn new(resources: &Arc<LaneResources>, id: LaneId) -> Self {
-        if let (Some(on_start), Some(partition)) = (&resources.hooks.on_lane_start, id.partition())
+        if let Some(on_start) = &resources.hooks.on_lane_start
+            && let Some(partition) = id.partition()
         {
             on_start(partition);
         }

@@ -39,7 +39,7 @@ pub(crate) struct Tokens {
 }
 
 impl Tokens {
-    pub(crate) fn new((calls, period): (u32, Duration)) -> Self {
+    pub(crate) fn new(calls: u32, period: Duration) -> Self {
         Self {
             slot: period.as_secs_f64() / f64::from(calls),
             granted: 0,
@@ -98,6 +98,7 @@ impl Tokens {
         let count = count
             .min((MAX_GRANT.as_secs_f64() / self.slot) as u32)
             .max(1);
+
         let wait = retry(tracker, io, control, |_, io| {
             let key = control.env().keys.rate_limit.as_bytes();
             self.reserve(io, control, count)
@@ -114,7 +115,9 @@ impl Tokens {
             return Ok(excess.min(MAX_RESERVATION) + jitter);
         }
 
-        (self.granted, self.left, self.valid_from) = (count, count, clock::after(wait));
+        self.granted = count;
+        self.left = count;
+        self.valid_from = clock::after(wait);
         Ok(Duration::ZERO)
     }
 

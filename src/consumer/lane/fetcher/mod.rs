@@ -1,4 +1,6 @@
 //! Sends `XREAD` or `XREADGROUP`, and receives the reply into a batch.
+//!
+//! `request` encodes the commands.
 
 mod request;
 
@@ -205,6 +207,7 @@ impl Fetcher {
             // BLOCK 0 would wait forever.
             clock::ceil_ms(block.min(max)).max(1)
         });
+
         let prefix = self.prefix.get(&self.env, &self.key, count, block);
         self.out.clear();
         before(&mut self.out);
@@ -278,7 +281,8 @@ impl Fetcher {
                     return Err(self.with_context(Error::server("read", text.of(received))));
                 }
                 ParseProgress::Partial(need) => {
-                    if self.reserve_or_truncate(batch, need)? {
+                    let must_truncate = self.reserve_or_truncate(batch, need)?;
+                    if must_truncate {
                         return Ok(self.truncate_reply(batch, "is too large"));
                     }
                     if batch.index.read() > 0 && self.io.is_late(began) {
@@ -348,7 +352,8 @@ impl Fetcher {
                 // smaller reads. An idle read was more likely cancelled.
                 if e.kind() == ErrorKind::Io && !self.io.is_idle() {
                     let again = std::mem::replace(&mut self.lost_connection, true);
-                    if !self.fetch_size.halve() && (partial || again) {
+                    let is_reduced = self.fetch_size.halve();
+                    if !is_reduced && (partial || again) {
                         let reason = "the connection breaks whenever the next entry is read, \
                                    which may exceed the server's client-output-buffer-limit";
                         return Err(self.with_context(e.with_message(reason)));
@@ -408,7 +413,8 @@ impl Fetcher {
 
     /// Keeps the complete entries and closes the connection to discard the rest.
     fn truncate_reply(&mut self, batch: &mut FetchedBatch, reason: &str) -> FetchResult {
-        let (read, bytes) = (batch.index.read(), batch.index.at());
+        let read = batch.index.read();
+        let bytes = batch.index.at();
         log::debug!(
             "reply {reason}, keeping its first {read} entries and requesting the rest again \
              (key={} bytes={bytes})",

@@ -52,18 +52,24 @@ impl FailureRun {
         self.length.load(Relaxed) == 0
     }
 
-    /// Records a failure if it uses an attempt. Returns `true` if it starts the waits.
-    pub(crate) fn record(&self, next: NextAction, is_first: bool, is_batch: bool) -> bool {
+    /// Records a failure of `messages` messages after `retries` in-place retries, if it uses an attempt.
+    /// Returns `true` if it starts the waits.
+    pub(crate) fn record(&self, next: NextAction, retries: u32, messages: usize) -> bool {
         let mut state = self.state.lock();
         match next {
             NextAction::RetryWithBackoff => {} // The retry must have the same messages.
             NextAction::DeadLetter(_) | NextAction::ScheduleRetry(_, None) => {
-                state.has_failed_batch |= is_batch;
+                state.has_failed_batch |= messages > 1;
             }
             _ => return false,
         }
         state.failed_at = Some(clock::now());
-        is_first && self.length.fetch_add(1, Relaxed) + 1 == MIN_FAILURES && self.is_slowed()
+        if retries > 0 {
+            return false;
+        }
+
+        let length = self.length.fetch_add(1, Relaxed) + 1;
+        length == MIN_FAILURES && self.is_slowed()
     }
 
     /// Records a success.
@@ -92,7 +98,8 @@ impl FailureRun {
             return Ok(());
         }
 
-        let (mut state, now) = (self.state.lock(), clock::now());
+        let mut state = self.state.lock();
+        let now = clock::now();
         let nth = (self.length.load(Relaxed) + 1).saturating_sub(MIN_FAILURES);
         let since = state
             .failed_at
@@ -126,7 +133,7 @@ mod tests {
             let mut failures = 0;
             while elapsed < Duration::from_secs(seconds) {
                 failures += 1;
-                run.record(NextAction::DeadLetter(1), true, false);
+                run.record(NextAction::DeadLetter(1), 0, 1);
                 // In the future, so that the wait cannot have ended.
                 let failed_at = clock::after(Duration::from_hours(1));
                 run.state.lock().failed_at = Some(failed_at);

@@ -51,10 +51,11 @@ pub(crate) fn on_call_threads(factory: HandlerFactory, env: &Arc<ConsumerEnv>) -
         let mut idle = Some(handler);
 
         let mut handle = move |batch: &Batch<'_>| {
-            let handler = idle
-                .take()
-                .map_or_else(|| unwind::catch(|| factory(partition)), Ok);
-            let handler = handler.map_err(|cause| factory_failure(partition, &cause))?;
+            let handler = match idle.take() {
+                Some(handler) => handler,
+                None => unwind::catch(|| factory(partition))
+                    .map_err(|cause| factory_failure(partition, &cause))?,
+            };
             call(handler, &mut idle, batch, &env, timeout)
         };
         if takes_batches {
@@ -72,7 +73,10 @@ fn call(
     env: &Arc<ConsumerEnv>,
     timeout: Duration,
 ) -> HandlerResult {
-    let thread = CALL_THREAD.take().map_or_else(|| spawn(env), Ok)?;
+    let thread = match CALL_THREAD.take() {
+        Some(thread) => thread,
+        None => spawn(env)?,
+    };
     let bytes = batch.arena.to_vec();
     let records = batch.entries().to_vec();
 
@@ -117,7 +121,9 @@ fn call(
         // At the limit, the worker keeps waiting.
         if reserve().is_ok() {
             let counters = Arc::clone(&env.counters);
-            let release = move || _ = counters.abandoned_calls.fetch_sub(1, Relaxed);
+            let release = move || {
+                counters.abandoned_calls.fetch_sub(1, Relaxed);
+            };
             let _ = thread.send(Box::new(release));
             let done = stats.call_timer.overdue_call().and_then(|call| call.done);
             break (Err("the call has exceeded handler_timeout".into()), done);
@@ -133,7 +139,11 @@ fn call(
 fn spawn(env: &ConsumerEnv) -> HandlerResult<CallThread> {
     let (sender, calls): (CallThread, _) = unbounded();
     // Dropping the result of an abandoned call runs user code.
-    let run = move || calls.into_iter().for_each(|call| _ = unwind::catch(call));
+    let run = move || {
+        for call in calls {
+            let _ = unwind::catch(call);
+        }
+    };
     let spawned = spawn_consumer(format!("call-{}", env.topic), run);
     spawned
         .map(|_| sender)

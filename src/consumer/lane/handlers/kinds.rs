@@ -82,8 +82,11 @@ impl Handlers {
             return;
         }
 
-        let cached = self.idle.remove(&partition).map(Ok);
-        let created = cached.unwrap_or_else(|| unwind::catch(|| (self.factory)(partition)));
+        let created = match self.idle.remove(&partition) {
+            Some(handler) => Ok(handler),
+            None => unwind::catch(|| (self.factory)(partition)),
+        };
+
         let previous = mem::replace(&mut self.partition, created.is_ok().then_some(partition));
         let handler = created.unwrap_or_else(Handler::missing);
         let replaced = mem::replace(&mut self.active, handler);

@@ -188,10 +188,11 @@ impl Lender {
 
     /// Blocks until a poll waits for the next loan. Returns `false` if one of `signals` is set or the lease expires first.
     pub(crate) fn wait_for_poll(&mut self, context: &MessageContext, signals: u32) -> bool {
-        self.lend((&mut Arena::with_capacity(0), &[]), context, signals);
-        self.spare
-            .as_mut()
-            .is_some_and(|loan| std::mem::take(&mut loan.is_requested))
+        self.lend(&mut Arena::with_capacity(0), &[], context, signals);
+        match &mut self.spare {
+            Some(loan) => std::mem::take(&mut loan.is_requested),
+            None => false,
+        }
     }
 
     /// Lends `arena` and blocks until it is returned. Returns the arguments of [`Loan::give_back`].
@@ -199,7 +200,8 @@ impl Lender {
     /// A loan that has not been polled is withdrawn if one of `signals` is set or the lease expires.
     pub(crate) fn lend(
         &mut self,
-        (arena, records): (&mut Arena, &[IndexEntry]),
+        arena: &mut Arena,
+        records: &[IndexEntry],
         context: &MessageContext,
         signals: u32,
     ) -> (usize, Option<Failure>) {

@@ -49,24 +49,32 @@ impl RebalanceNotifier {
 
     /// A panic restarts the lane, so that no message is delivered without the state that the hook loads.
     pub(crate) fn assign(&mut self, spec: &LaneSpec) {
-        if let (Some(hook), Some(partition)) = (&self.hooks.on_assigned, spec.id.partition()) {
+        if let Some(hook) = &self.hooks.on_assigned
+            && let Some(partition) = spec.id.partition()
+        {
             spec.stats.start_call(clock::coarse_ms());
             hook(partition);
             spec.stats.end_call();
         }
-        if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
+        if let Some(locks) = &self.partition_locks
+            && let Some(partition) = spec.id.partition()
+        {
             locks.assign(partition, &spec.interrupt);
         }
         self.is_assigned = true;
     }
 
     pub(crate) fn revoke(&mut self, spec: &LaneSpec, cause: RevokeCause) {
-        if let (Some(locks), Some(partition)) = (&self.partition_locks, spec.id.partition()) {
+        if let Some(locks) = &self.partition_locks
+            && let Some(partition) = spec.id.partition()
+        {
             locks.revoke(partition);
         }
 
-        if std::mem::take(&mut self.is_assigned)
-            && let (Some(hook), Some(partition)) = (&self.hooks.on_revoked, spec.id.partition())
+        let was_assigned = std::mem::take(&mut self.is_assigned);
+        if was_assigned
+            && let Some(hook) = &self.hooks.on_revoked
+            && let Some(partition) = spec.id.partition()
         {
             spec.stats.start_call(clock::coarse_ms());
             if let Err(reason) = unwind::catch(|| hook(partition, cause)) {

@@ -188,12 +188,12 @@ impl ReadHistory {
             return;
         };
         let fields = batch.index().last_fields(batch.bytes());
-        self.record_entry((id, fields.map(fingerprint)));
+        self.record_entry(id, fields.map(fingerprint));
     }
 
     /// Records an entry on which the lane's progress depends.
     #[inline]
-    pub(crate) fn record_entry(&self, (id, fingerprint): (StreamId, Option<u64>)) {
+    pub(crate) fn record_entry(&self, id: StreamId, fingerprint: Option<u64>) {
         self.state.lock().advance(Anchor {
             id,
             fingerprint,
@@ -365,7 +365,7 @@ impl ReadHistory {
             let presence = if id == StreamId::MIN || id.is_time_boundary() {
                 Presence::Exists
             } else {
-                find_entry(c, &self.key, (id, fingerprint), changed, timeout)?
+                find_entry(c, &self.key, id, fingerprint, changed, timeout)?
             };
             match presence {
                 Presence::Identical

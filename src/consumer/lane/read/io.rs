@@ -90,7 +90,8 @@ impl LaneIo {
 
     /// Ends an idle read. If it was cancelled, disconnects and returns `true`.
     pub(crate) fn end_idle(&mut self) -> bool {
-        let is_cancelled = std::mem::take(&mut self.is_idle) && self.interrupt.end_idle();
+        let was_idle = std::mem::take(&mut self.is_idle);
+        let is_cancelled = was_idle && self.interrupt.end_idle();
         if is_cancelled {
             self.disconnect();
         }

@@ -1,4 +1,10 @@
-//! Runs the dispatcher on a pool of worker threads.
+//! Runs the dispatcher on a pool of worker threads (`concurrency`).
+//!
+//! - `pool`: assigns idle workers to the lanes that offer messages.
+//! - `worker`: the loop of one thread, which has a dispatcher for each lane.
+//!
+//! A lane's `Task` selects the messages for a worker. `ordered::concurrent` implements it with order per key, and
+//! `queue::pool` without order.
 
 pub(super) mod pool;
 pub(super) mod worker;

@@ -7,7 +7,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    mem,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -68,17 +67,17 @@ struct PoolState {
 
 impl PoolState {
     fn available_workers(&self) -> usize {
-        let offers = self.offers.iter();
-        let offers = offers.filter(|(lane, at)| at.is_none() && !lane.spec.failure_run.is_slowed());
+        let offers = self
+            .offers
+            .iter()
+            .filter(|(lane, at)| at.is_none() && !lane.spec.failure_run.is_slowed());
         self.idle_workers
             .saturating_sub(self.reserved_workers + offers.count())
     }
 
     fn wake_next_lane(&self) {
-        if let Some(lane) = self
-            .waiting
-            .front()
-            .filter(|_| self.available_workers() > 0)
+        if let Some(lane) = self.waiting.front()
+            && self.available_workers() > 0
         {
             lane.wake();
         }
@@ -131,7 +130,9 @@ impl WorkerPool {
 
             state.wake_next_lane();
             match next {
-                Some(at) => _ = self.offered.wait_until(&mut state, at),
+                Some(at) => {
+                    self.offered.wait_until(&mut state, at);
+                }
                 None => self.offered.wait(&mut state),
             }
         }
@@ -256,7 +257,8 @@ impl PoolSender {
     }
 
     pub(crate) fn release_reservation(&mut self) {
-        if mem::take(&mut self.has_reservation) {
+        if self.has_reservation {
+            self.has_reservation = false;
             let mut state = self.lane.pool.state.lock();
             state.reserved_workers -= 1;
             state.wake_next_lane();

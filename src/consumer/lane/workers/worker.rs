@@ -35,13 +35,18 @@ pub(crate) fn run_worker(pool: &WorkerPool, index: u32, resources: &Arc<LaneReso
         let spec = &lane.spec;
         let result = unwind::catch(|| {
             let new = || LaneWorker::new(resources, &lane, index);
-            let w = lanes.entry(spec.id).or_insert_with(new);
-            if !Arc::ptr_eq(&w.lane, &lane) {
-                w.dispatcher.close(&w.control);
-                *w = new(); // The partition has a new lane.
+            let worker = lanes.entry(spec.id).or_insert_with(new);
+            if !Arc::ptr_eq(&worker.lane, &lane) {
+                worker.dispatcher.close(&worker.control);
+                *worker = new(); // The partition has a new lane.
             }
-            w.task
-                .run(&lane, &mut w.dispatcher, &mut io, &mut batch, &w.control);
+            worker.task.run(
+                &lane,
+                &mut worker.dispatcher,
+                &mut io,
+                &mut batch,
+                &worker.control,
+            );
         });
         let Err(cause) = result else { continue };
 

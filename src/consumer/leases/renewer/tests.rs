@@ -55,7 +55,11 @@ impl RebalanceListener for FakeLanes {
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
-        (1..2).filter(|_| self.stalls.load(Relaxed)).collect()
+        if self.stalls.load(Relaxed) {
+            BTreeSet::from([1])
+        } else {
+            BTreeSet::new()
+        }
     }
 
     fn faults(&self) -> BTreeMap<u32, ReadFault> {
@@ -139,14 +143,17 @@ fn failed_lane_start_releases_partition_and_backs_off() {
         ..FakeLanes::default()
     });
     let healthy = Arc::<FakeLanes>::default();
+
     thread::scope(|s| {
         let _closing = Closing(&leases);
         let [a, b] = &leases;
         s.spawn(|| run(a, &failing));
         assert!(eventually(TIMEOUT, || owned(a) == [0, 1, 3]));
+
         thread::sleep(Duration::from_secs(3));
         let fails = failing.fails.as_ref().unwrap().load(Relaxed);
         assert!((1..=3).contains(&fails), "{fails} times in 3 s");
+
         s.spawn(|| run(b, &healthy));
         assert!(eventually(TIMEOUT, || owned(b).contains(&2)));
     });

@@ -6,10 +6,7 @@ use super::{
     plan::FOREIGN_FULL,
     world::{DUMP, Field, MemberProfile, N, SLACK, World},
 };
-use crate::{
-    consumer::leases::rebalance::RenewalView,
-    wire::{LeaseHolder, PRESENCE},
-};
+use crate::{consumer::leases::rebalance::RenewalView, wire::LeaseHolder};
 
 impl World {
     /// Asserts that the server's values and expiries match the model.
@@ -28,7 +25,7 @@ impl World {
         let model: BTreeMap<_, _> = self.fields.iter().map(values).collect();
         let found: BTreeMap<_, _> = server
             .iter()
-            .map(|(n, f)| (n.clone(), f.0.clone()))
+            .map(|(name, (value, _))| (name.clone(), value.clone()))
             .collect();
         assert_eq!(found, model);
 
@@ -55,11 +52,11 @@ impl World {
             assert_eq!(view.owners.get(&p).map(LeaseHolder::as_str), self.owner(p));
         }
 
-        let present = self.fields.iter().filter(|f| f.0.starts_with(PRESENCE));
-        let present: BTreeSet<&str> = present.map(|f| f.1.value.as_str()).collect();
+        let present = self.present_members();
         let members: BTreeSet<&str> = view.members.iter().map(LeaseHolder::as_str).collect();
         assert_eq!(members, present);
         assert_eq!(view.length, self.fields.len() as u64);
+
         let takes = format!("takes:{}", LeaseHolder::read(me.as_bytes()).instance());
         let others = self
             .fields

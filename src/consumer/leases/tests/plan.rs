@@ -23,15 +23,17 @@ pub(super) struct PlannedMember<'a> {
 
 /// Returns the planned owner of each assignable partition.
 pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeMap<u32, String> {
-    let living = fields.iter().filter(|(name, _)| name.starts_with(PRESENCE));
-    let mut living: Vec<_> = living.collect();
+    let mut living: Vec<_> = fields
+        .iter()
+        .filter(|(name, _)| name.starts_with(PRESENCE))
+        .collect();
     living.sort_by_key(|(_, field)| &field.value);
     let is_ours = |value: &str| !LeaseHolder::read(value.as_bytes()).incarnation().is_empty();
     let share = (N as usize).div_ceil(living.len());
     let all_ours = living.iter().all(|(_, field)| is_ours(&field.value));
     let floor = if all_ours { 0 } else { share };
 
-    let limits = |(presence, field): (&String, &'_ Field)| {
+    let limits = |presence: &str, field: &Field| {
         let takes = format!("takes:{}", &presence[PRESENCE.len()..]);
         let takes = fields.get(&takes).map(|f| f.value.split(' '));
         let mut takes = takes.into_iter().flatten().flat_map(str::parse::<u32>);
@@ -41,7 +43,7 @@ pub(super) fn plan(fields: &Fields, me: &str, adopted: &BTreeSet<u32>) -> BTreeM
 
     let mut members: Vec<PlannedMember<'_>> = Vec::new();
     for (presence, field) in living {
-        let (max, excluded, own) = limits((presence, field));
+        let (max, excluded, own) = limits(presence, field);
         members.push(PlannedMember {
             value: &field.value,
             max: if own { max } else { floor },

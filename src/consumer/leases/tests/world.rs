@@ -76,8 +76,11 @@ impl Member {
 
     /// Returns the partitions the member believes it holds.
     pub(super) fn valid(&self, now: Instant) -> BTreeSet<u32> {
-        let held = self.rebalancer.held().iter().copied();
-        held.filter(|_| now < self.until).collect()
+        if now < self.until {
+            self.rebalancer.held().clone()
+        } else {
+            BTreeSet::new()
+        }
     }
 }
 
@@ -89,6 +92,15 @@ pub(super) struct Field {
 }
 
 pub(super) type Fields = BTreeMap<String, Field>;
+
+#[derive(Clone, Copy)]
+pub(super) struct RenewalFlags {
+    /// The previous renewal is still valid.
+    again: bool,
+    /// The member replaces any earlier process with its instance ID.
+    replaces: bool,
+    may_acquire: bool,
+}
 
 /// The model's prediction for a renewal.
 pub(super) struct Expected {
@@ -265,10 +277,20 @@ impl World {
         all.filter_map(|(name, _)| name.parse().ok()).collect()
     }
 
+    /// Returns the tokens of the members that have a heartbeat.
+    pub(super) fn present_members(&self) -> BTreeSet<&str> {
+        self.fields
+            .iter()
+            .filter(|(name, _)| name.starts_with(PRESENCE))
+            .map(|(_, field)| field.value.as_str())
+            .collect()
+    }
+
     /// Runs one renewal and checks its result.
     pub(super) fn renew(&mut self, i: usize) {
         if self.members[i].profile.foreign {
-            return self.foreign_renew(i);
+            self.foreign_renew(i);
+            return;
         }
 
         self.purge();
@@ -311,7 +333,8 @@ impl World {
         let is_predecessor = |m: &Member| live.is_some() && self.value(&m.process) == live;
         let replaces = state == "first" || self.members[..i].iter().any(is_predecessor);
         if let Some(later) = live.filter(|_| !replaces) {
-            let matches_successor = matches!(&renewal, Renewal::Superseded(matches_successor) if matches_successor.as_str() == later);
+            let matches_successor =
+                matches!(&renewal, Renewal::Superseded(token) if token.as_str() == later);
             assert!(matches_successor, "{renewal:?} instead of {later}");
             let m = &mut self.members[i];
             m.superseded = true;
@@ -320,7 +343,8 @@ impl World {
             for field in self.fields.values_mut() {
                 field.expiry.get_or_insert(expiry);
             }
-            return self.compare();
+            self.compare();
+            return;
         }
 
         let Renewal::Renewed(view) = renewal else {
@@ -331,13 +355,12 @@ impl World {
         }
 
         let before = view.held.intersection(&self.owned_by(me)).count();
-        let expected = self.expect(
-            i,
-            (state == "again", replaces),
+        let flags = RenewalFlags {
+            again: state == "again",
+            replaces,
             may_acquire,
-            &valid,
-            &adopted,
-        );
+        };
+        let expected = self.expect(i, flags, &valid, &adopted);
         assert_eq!(view.restored, expected.restored);
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
@@ -358,7 +381,9 @@ impl World {
             "acquired a surplus partition"
         );
 
-        (m.first, m.superseded, m.until) = (false, false, now + TIMING.ttl.saturating_sub(SLACK));
+        m.first = false;
+        m.superseded = false;
+        m.until = now + TIMING.ttl.saturating_sub(SLACK);
         let step = m.rebalancer.on_renewed(&view, N, now, TIMING);
         assert!(step.assigned.is_disjoint(&valid) && step.lost.is_subset(&valid));
         assert!(
@@ -384,11 +409,15 @@ impl World {
     pub(super) fn expect(
         &mut self,
         i: usize,
-        (again, replaces): (bool, bool),
-        may_acquire: bool,
+        flags: RenewalFlags,
         valid: &BTreeSet<u32>,
         adopted: &BTreeSet<u32>,
     ) -> Expected {
+        let RenewalFlags {
+            again,
+            replaces,
+            may_acquire,
+        } = flags;
         let m = &self.members[i];
         let me = m.value();
         let presence = m.token.presence();
@@ -405,7 +434,11 @@ impl World {
             self.extend(p.to_string(), &me);
         }
 
-        restored.retain(|_| !replaces); // A failover has restored an earlier process, so nothing was deleted.
+        if replaces {
+            // A failover has restored an earlier process, so nothing was deleted.
+            restored.clear();
+        }
+
         let may_acquire = may_acquire && !presence_gone && restored.is_empty();
         if profile.is_restricted() {
             let text = format!("{} {}", profile.max, numbers(&profile.excluded));
@@ -442,8 +475,7 @@ impl World {
 
     /// Sets the field when a partition is adopted, and keeps it while the members stay the same.
     fn update_foreign_full(&mut self, adopted: &BTreeSet<u32>) {
-        let present = self.fields.iter().filter(|f| f.0.starts_with(PRESENCE));
-        let members: BTreeSet<_> = present.map(|f| f.1.value.as_str()).collect();
+        let members = self.present_members();
         let has_foreign = members
             .iter()
             .any(|m| LeaseHolder::read(m.as_bytes()).is_foreign());
@@ -598,10 +630,26 @@ impl World {
             }
             Event::Wait(ticks) => self.wait(ticks),
             Event::Tamper(how) => self.tamper(&how),
-            Event::Renew(i) => _ = self.pick(i).map(|i| self.renew(i)),
-            Event::Release(i) => _ = self.pick(i).map(|i| self.release(i, true)),
-            Event::Leave(i) => _ = self.pick(i).map(|i| self.leave(i)),
-            Event::Die(i) => _ = self.pick(i).map(|i| self.members[i].alive = false),
+            Event::Renew(i) => {
+                if let Some(i) = self.pick(i) {
+                    self.renew(i);
+                }
+            }
+            Event::Release(i) => {
+                if let Some(i) = self.pick(i) {
+                    self.release(i, true);
+                }
+            }
+            Event::Leave(i) => {
+                if let Some(i) = self.pick(i) {
+                    self.leave(i);
+                }
+            }
+            Event::Die(i) => {
+                if let Some(i) = self.pick(i) {
+                    self.members[i].alive = false;
+                }
+            }
         }
     }
 }

@@ -1,4 +1,6 @@
 //! Reads and writes a consumer's positions in Redis.
+//!
+//! `values` has the loaded types, and `reply` parses the replies of the commit scripts.
 
 mod reply;
 mod values;
@@ -128,10 +130,13 @@ impl PositionStore {
         // make positions appear deleted.
         let mut ordinals = commands::hmget(self.meta_key(), fields).run(connection, timeout)?;
         let positions = commands::hmget(self.key(), partitions).run(connection, timeout)?;
+
+        // The last three values are not ordinals.
         let processed = ordinals.pop().flatten();
         let processed = processed.and_then(|p| ProcessedRanges::parse(&p, positions[0].as_ref()?));
         let has_mark = ordinals.pop().flatten().is_some_and(|value| value == b"1");
         let known_partitions = ordinals.pop().flatten();
+
         let positions = positions
             .into_iter()
             .zip(ordinals)
@@ -324,12 +329,13 @@ impl PositionStore {
         self.encode_keys(out);
         self.encode_lease(out);
 
-        for (p, s) in positions {
-            resp::arg_number(out, u64::from(*p));
-            self.value(out, *s);
-            ordinal(out, *s);
+        for (partition, position) in positions {
+            resp::arg_number(out, u64::from(*partition));
+            self.value(out, *position);
+            ordinal(out, *position);
+
             self.text.clear();
-            if let Some(ranges) = self.processed.lock().get(p) {
+            if let Some(ranges) = self.processed.lock().get(partition) {
                 let _ = write!(self.text, "{ranges}");
             }
             resp::arg(out, self.text.as_bytes());
@@ -433,7 +439,7 @@ impl PositionStore {
         }
     }
 
-    /// Loads the count. Blocks for one round trip.
+    /// Loads a partition's crash record. Blocks for one round trip.
     pub(crate) fn load_crash_record(
         &self,
         connection: &mut Connection,
@@ -451,7 +457,8 @@ impl PositionStore {
         &self,
         connection: &mut Connection,
         partition: u32,
-        (name, value): (&str, &str),
+        name: &str,
+        value: &str,
         timeout: Duration,
     ) -> Result<PositionCommit> {
         let (token, mode) = self.lease_args();

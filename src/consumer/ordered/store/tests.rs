@@ -89,8 +89,6 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
     let hash = "re:o:{t}:c";
     let set = "re:e:{t}:c";
 
-    let set_owner =
-        |p: &str, owner: &str| drop(fixture.server.command(&["HSET", hash, p, owner]).unwrap());
     for (p, owner) in [
         ("0", me),
         ("1", "other-instance"),
@@ -99,7 +97,7 @@ fn commit_checks_lease_reset_marker_and_stored_position() {
         ("5", me),
         ("6", me),
     ] {
-        set_owner(p, owner);
+        fixture.server.command(&["HSET", hash, p, owner]).unwrap();
     }
 
     fixture.server.command(&["ZADD", set, "1", "5"]).unwrap(); // Expired.
@@ -295,8 +293,10 @@ fn dead_letter(
             payload: None,
         },
         fields: &[("b", "body"), ("t", "T"), ("b", "again")].map(|(n, v)| (n.into(), v.into())),
-        ago: [Duration::from_secs(2), Duration::from_secs(1)],
-        retention: (1000, Duration::ZERO),
+        since_first_failure: Duration::from_secs(2),
+        since_last_failure: Duration::from_secs(1),
+        max_len: 1000,
+        max_age: Duration::ZERO,
         evicts: false,
     };
 
@@ -464,9 +464,10 @@ fn dead_letter_checks_lease_and_reset_marker() {
             payload: None,
         },
         fields: &[],
-
-        ago: [Duration::ZERO; 2],
-        retention: (1000, Duration::ZERO),
+        since_first_failure: Duration::ZERO,
+        since_last_failure: Duration::ZERO,
+        max_len: 1000,
+        max_age: Duration::ZERO,
         evicts: false,
     };
     let rejected = fixture

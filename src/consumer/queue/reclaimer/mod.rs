@@ -15,7 +15,7 @@ use self::{
 };
 use super::{
     acks::MAX_ACKS_PER_REQUEST,
-    context::GroupContext,
+    context::{GroupContext, LaneStream},
     gap_check::{CheckScope, check_group},
     in_flight::InFlight,
 };
@@ -91,9 +91,9 @@ impl Reclaimer {
         let now = clock::now();
         if now >= self.next_check {
             self.next_check = now + CHECK_INTERVAL;
-            lanes
-                .iter()
-                .try_for_each(|lane| skip_node_failure(self.checkpoint(lane)))?;
+            for lane in &lanes {
+                skip_node_failure(self.checkpoint(lane))?;
+            }
             self.orphans.check_members(
                 &mut self.client,
                 &lanes,
@@ -186,11 +186,9 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
     for texts in texts.chunks(MAX_KEEP_ALIVE_IDS) {
         let mut args: Vec<&str> = vec![&env.name, &env.member];
         args.extend(texts.iter().map(String::as_str));
-        // The stream or group is gone. The lane detects that itself.
-        if client
-            .run_script::<()>(&KEEP_ALIVE, &[in_flight.stream()], &args)?
-            .is_none()
-        {
+        let reply = client.run_script::<()>(&KEEP_ALIVE, &[in_flight.stream()], &args)?;
+        if reply.is_none() {
+            // The stream or group is gone. The lane detects that itself.
             return Ok(());
         }
     }
@@ -208,7 +206,11 @@ fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> R
     for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
         group.has_reclaimer_acked.store(true, SeqCst);
         let ids: Vec<_> = ids.iter().map(String::as_str).collect();
-        let ack = group.command((&ACK, EvalMode::Eval), (lane, in_flight.stream()), &ids);
+        let source = LaneStream {
+            lane,
+            stream: in_flight.stream(),
+        };
+        let ack = group.command(&ACK, EvalMode::Eval, source, &ids);
         client.connection()?.query::<()>(&ack, group.env.timeout)?;
     }
 
@@ -217,5 +219,8 @@ fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> R
 
 /// Lets the work continue for the partitions on other cluster nodes. The lane reports the outage.
 fn skip_node_failure(result: Result<()>) -> Result<()> {
-    result.or_else(|e| if e.is_node_failure() { Ok(()) } else { Err(e) })
+    match result {
+        Err(e) if e.is_node_failure() => Ok(()),
+        result => result,
+    }
 }

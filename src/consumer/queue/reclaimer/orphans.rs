@@ -14,6 +14,7 @@ use crate::{
         lane::LaneId,
         queue::{
             checkpoint::missed_field,
+            context::LaneStream,
             in_flight::InFlight,
             member::is_streamlane_member,
             xclaim::{ClaimedEntries, claim_pending},
@@ -74,8 +75,11 @@ impl OrphanClaimer {
         let due = Some(now) >= self.next_search;
         // The assignment task detects a second member.
         let may_have_changed = due || !is_only_member || self.live.len() != 1;
-        let changed =
-            (may_have_changed && self.refresh_members(client)?) | mem::take(&mut self.has_changed);
+        let mut changed = false;
+        if may_have_changed {
+            changed = self.refresh_members(client)?;
+        }
+        changed |= mem::take(&mut self.has_changed);
         if due {
             self.next_search = Some(now + client.settings().claim_interval);
         }
@@ -190,51 +194,61 @@ impl OrphanClaimer {
                 continue;
             }
 
-            let mut all = ClaimedEntries::default();
-            let source_key = (lane, stream);
-            let connection = client.connection()?;
-            let taken = claim_pending(
-                connection,
-                &group,
-                source_key,
-                (&name, MAX_CLAIM_ROUNDS),
-                &mut all,
-            );
-
-            // Even a failed request may have claimed entries.
-            in_flight.signal_claimed();
-            if all.entries > 0 {
-                log::throttled!(
-                    log::Level::Info,
-                    self.claimed_throttle,
-                    "claimed pending messages of a dead member ({} \
-                     partition={} count={} member={name:?}){}{suppressed}",
-                    client,
-                    lane,
-                    all.entries,
-                    if all.more { "; more remain" } else { "" }
-                );
-            }
-
-            in_flight.report_loss(Loss::Pending(&all.deleted));
-            match taken {
-                Err(e) if e.is_connection_reusable() => {
-                    log::debug!(
-                        "cannot claim pending messages: {e} ({} member={name:?})",
-                        client
-                    );
-                }
-                taken => taken?,
-            }
+            self.claim_from_member(client, in_flight, &name)?;
         }
 
+        Ok(())
+    }
+
+    /// Claims the pending entries of the dead member `name`, and signals the lane to read them.
+    fn claim_from_member(
+        &mut self,
+        client: &mut ReclaimerClient,
+        in_flight: &InFlight,
+        name: &str,
+    ) -> Result<()> {
+        let group = Arc::clone(&client.group);
+        let lane = in_flight.lane();
+        let source = LaneStream {
+            lane,
+            stream: in_flight.stream(),
+        };
+        let mut all = ClaimedEntries::default();
+        let connection = client.connection()?;
+        let taken = claim_pending(connection, &group, source, name, MAX_CLAIM_ROUNDS, &mut all);
+
+        // Even a failed request may have claimed entries.
+        in_flight.signal_claimed();
+        if all.entries > 0 {
+            log::throttled!(
+                log::Level::Info,
+                self.claimed_throttle,
+                "claimed pending messages of a dead member ({} \
+                     partition={} count={} member={name:?}){}{suppressed}",
+                client,
+                lane,
+                all.entries,
+                if all.more { "; more remain" } else { "" }
+            );
+        }
+
+        in_flight.report_loss(Loss::Pending(&all.deleted));
+        match taken {
+            Err(e) if e.is_connection_reusable() => {
+                log::debug!(
+                    "cannot claim pending messages: {e} ({} member={name:?})",
+                    client
+                );
+            }
+            taken => taken?,
+        }
         Ok(())
     }
 
     /// Returns `true` if this member's oldest pending entry has been idle for a claim interval.
     fn has_idle_entry(client: &mut ReclaimerClient, stream: &[u8]) -> Result<bool> {
         let env = &client.group.env;
-        let all = (StreamId::MIN, StreamId::MAX);
+        let all = StreamId::MIN..=StreamId::MAX;
         let request = commands::xpending(stream, &env.name, all, 1, Some(&env.member));
         let oldest = client.query(&request)?.unwrap_or_default().pop();
         Ok(oldest.is_some_and(|entry| entry.idle >= client.settings().claim_interval))
@@ -325,7 +339,9 @@ impl OrphanClaimer {
 
         // The parts are the cursor, the claimed IDs and the deleted IDs. Any can be missing, and an ID can be nil.
         let mut parts = reply.into_iter().flatten();
-        let [next, claimed, gone] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        let next = parts.next().unwrap_or_default();
+        let claimed = parts.next().unwrap_or_default();
+        let gone = parts.next().unwrap_or_default();
         if !claimed.is_empty() {
             log::info!(
                 "claimed idle messages ({} partition={} count={} \
@@ -354,7 +370,7 @@ impl OrphanClaimer {
         let info = StreamInfo::without_bodies(client.connection()?, stream, timeout)?;
         let first = info.first.unwrap_or(info.last.next());
         let group = &client.group.env.name;
-        let range = (StreamId::MIN, first.before());
+        let range = StreamId::MIN..=first.before();
         let gone = commands::xpending(stream, group, range, MAX_TRIMMED_IDS, None);
         let gone = client.query(&gone)?.unwrap_or_default();
         if !gone.is_empty() {

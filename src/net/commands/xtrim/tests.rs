@@ -67,8 +67,8 @@ fn approximate_trim_drops_nodes_and_exact_trim_the_rest() {
 fn trim_oldest_respects_count_and_id_limits() {
     let mut w = fixture(PrivateServer::start().unwrap(), 3350);
     let mut oldest = |id, max| {
-        let upto = (StreamId::new(id, 0), max);
-        trim_oldest(&mut w.connection, b"s", upto, LONG, &mut |_| true).unwrap()
+        let before = StreamId::new(id, 0);
+        trim_oldest(&mut w.connection, b"s", before, max, LONG, &mut |_| true).unwrap()
     };
     assert_eq!(oldest(3000, 0), 0);
     assert_eq!(oldest(3000, 1234), 1234);

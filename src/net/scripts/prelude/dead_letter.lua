@@ -8,11 +8,13 @@
 -- Returns `<id>`, `<id> <count>` if dead letters were evicted, or an error reply if the stream is full.
 local function append_dead_letter(key, first, on_added)
   local max_len, evicts, max_age, first_failure, last_failure, field_count = unpack(ARGV, first, first + 5)
-  local now, old_len = now_ms(), redis.call('XLEN', key)
+  local now = now_ms()
+  local old_len = redis.call('XLEN', key)
   local function ago(ms) return string.format('%.0f', now - ms) end
   local remedy = 'dead_letters_max_len'
   if old_len < tonumber(max_len) and exceeds_budget({key}, 10000, evicts == '1') then
-    max_len, remedy = math.max(old_len, 1), 'maxmemory'
+    max_len = math.max(old_len, 1)
+    remedy = 'maxmemory'
   end
   if evicts == '0' and old_len >= tonumber(max_len) then
     if max_age ~= '0' then old_len = old_len - redis.call('XTRIM', key, 'MINID', ago(max_age)) end

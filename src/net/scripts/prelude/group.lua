@@ -9,7 +9,10 @@
 -- KEYS: 1 stream, 2 ownership hash, 3 expiry set.
 -- ARGV: 1 group, 2 member, 3 lease token (or empty), 4 expiry mode, 5 partition,
 --   6 `x` to delete acknowledged entries, else `k`.
-local stream, group, member, delete_on_ack = KEYS[1], ARGV[1], ARGV[2], ARGV[6] == 'x'
+local stream = KEYS[1]
+local group = ARGV[1]
+local member = ARGV[2]
+local delete_on_ack = ARGV[6] == 'x'
 local lease_error = check_lease(KEYS[2], KEYS[3], ARGV[3], ARGV[4], ARGV[5])
 if lease_error == 'm' then return redis.error_reply('NOLEASE the partition is unassigned') end
 if lease_error then return redis.error_reply('NOTOWNER the partition is owned by another instance') end

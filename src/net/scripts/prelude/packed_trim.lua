@@ -12,7 +12,8 @@ end
 -- The millisecond of an offset is unknown, so each step deletes the entries of one millisecond. The
 -- number of steps is limited to avoid blocking the server. A caller that passes `before` repeats the call.
 local function trim_packed(stream, state, upto, before)
-  local first, entries = state['first-entry'], 0
+  local first = state['first-entry']
+  local entries = 0
   for _ = 1, before and 16 or 512 do
     if not first or upto < 1 then break end
     local bound = string.format('%s-%.0f', string.match(first[1], '^%d+'), upto + 1)
@@ -21,7 +22,7 @@ local function trim_packed(stream, state, upto, before)
     if id_less(state['max-deleted-entry-id'], first[1]) then
       entries = entries + redis.call('XTRIM', stream, 'MINID', bound)
     else
-      -- Trimming within a node that has deleted entries can corrupt it; see `has_holes`.
+      -- Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
       entries = entries + redis.call('XDEL', stream, first[1])
     end
     first = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]

@@ -29,6 +29,7 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
     let name = options.server_name.as_deref().unwrap_or(host);
     let name = ServerName::try_from(name.to_owned())
         .map_err(|_| format!("sslHost: {name:?} is not a host name or IP address"))?;
+
     let provider = CryptoProvider::get_default().cloned();
     #[allow(
         deprecated,
@@ -36,17 +37,16 @@ pub(super) fn new_connection(options: &TlsOptions, host: &str) -> Result<ClientC
     )]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
 
-    let configured = options
-        .ca
-        .as_ref()
-        .map(|ca| load_certificates("tls_ca", ca));
-    let configured = configured.transpose()?.unwrap_or_default();
-
-    let roots = options
-        .ca
-        .as_ref()
-        .map_or_else(system_roots, |ca| to_roots(ca, &configured))?;
+    let configured = match &options.ca {
+        Some(ca) => load_certificates("tls_ca", ca)?,
+        None => Vec::new(),
+    };
+    let roots = match &options.ca {
+        Some(ca) => to_roots(ca, &configured)?,
+        None => system_roots()?,
+    };
     let verifier = Verifier::new(roots, configured, Arc::clone(&provider))?;
+
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|e| describe(&e))?
@@ -104,7 +104,10 @@ fn load_certificates(key: &str, pem: &PemSource) -> Result<Vec<CertificateDer<'s
 }
 
 fn read(key: &str, pem: &PemSource) -> Result<Vec<u8>, String> {
-    let bytes = pem.path().map_or_else(|| Ok(pem.reveal().into()), fs::read);
+    let bytes = match pem.path() {
+        Some(path) => fs::read(path),
+        None => Ok(pem.reveal().into()),
+    };
     bytes.map_err(|e| format!("{key}: cannot read {pem}: {e}"))
 }
 

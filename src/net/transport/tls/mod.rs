@@ -1,5 +1,8 @@
-//! TLS with rustls. `client` loads certificates and explains failures, and `session` encrypts the
-//! bytes of one socket.
+//! TLS with rustls.
+//!
+//! - `client`: loads certificates and explains failures.
+//! - `verifier`: verifies the server's certificate.
+//! - `session`: encrypts the bytes of one socket.
 
 mod client;
 mod session;

@@ -68,7 +68,9 @@ impl TlsSession {
             // After a failure, this sends the alert for the server's log.
             let mut out = Vec::new();
             take_output(state, &mut out)?;
-            processed.and(send_all(&out))?;
+            let sent = send_all(&out);
+            processed?;
+            sent?;
             if !state.is_handshaking() {
                 return Ok(());
             }
@@ -98,7 +100,8 @@ impl TlsSession {
     }
 
     fn decrypt(&self, incoming: &mut IncomingRecords, buf: &mut [u8]) -> io::Result<usize> {
-        let (mut state, mut filled) = (self.state.lock(), 0);
+        let mut state = self.state.lock();
+        let mut filled = 0;
         while filled < buf.len() {
             match state.reader().read(&mut buf[filled..]) {
                 Ok(n @ 1..) => filled += n,
@@ -120,7 +123,7 @@ impl TlsSession {
     /// Sends the start of `bytes` as one record and returns its plaintext size.
     ///
     /// After an error the record is incomplete, so the server can decrypt none of it. The next call
-    /// completes the record and must pass the same `bytes`, unless [`Self::detach`] is called.
+    /// completes the record and must pass the same `bytes`.
     #[inline(never)]
     pub(in crate::net::transport) fn write(
         &self,

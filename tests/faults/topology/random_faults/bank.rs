@@ -56,7 +56,8 @@ impl Transfer {
 /// Books a transfer, and publishes its number with the receiver's new balance. Some transfers need a replay.
 fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
     let n: u64 = m.json()?;
-    let (Transfer { from, to, cents }, mut balance) = (Transfer::numbered(n), 0);
+    let Transfer { from, to, cents } = Transfer::numbered(n);
+    let mut balance = 0;
     for (account, change) in [(&from, -cents), (&to, cents)] {
         balance = tx.get(BALANCES, account)?.unwrap_or(0) + change;
         tx.set(BALANCES, account, &balance)?;
@@ -100,8 +101,9 @@ impl Bank {
             let builder = streams
                 .consumer("transfers")
                 .name("bank")
-                .dead_letters_max_len(MAX_TRANSFERS);
-            let builder = builder.lease_ttl(4 * SECOND).lease_renew(ms(1500));
+                .dead_letters_max_len(MAX_TRANSFERS)
+                .lease_ttl(4 * SECOND)
+                .lease_renew(ms(1500));
             let received = Arc::clone(&received);
             let builder = builder.transactional_handler(move |m, tx| {
                 received.fetch_max(m.json()?, Relaxed);
@@ -123,7 +125,8 @@ impl Bank {
         while !stop.is_on() {
             // A busy machine must be able to catch up.
             let is_behind = self.sent.load(Relaxed) > self.received.load(Relaxed) + 20;
-            for _ in 0..if is_behind { 1 } else { 8 } {
+            let burst = if is_behind { 1 } else { 8 };
+            for _ in 0..burst {
                 let n = self.sent.fetch_add(1, Relaxed);
                 let record = Record::json("Transfer", &n).unwrap();
                 // Only the transfers that Redis holds at the end are checked.

@@ -132,7 +132,9 @@ impl Deployment {
         }
 
         if topology != Topology::Cluster {
-            (1..=replicas).for_each(|n| this.node(n).replicate(this.node(0)));
+            for n in 1..=replicas {
+                this.node(n).replicate(this.node(0));
+            }
         }
 
         if topology == Topology::Sentinel {

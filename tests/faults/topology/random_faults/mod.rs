@@ -1,9 +1,12 @@
 //! Injects random faults into each kind of deployment while all publishers and delivery modes run.
 //!
+//! `deployment` runs the servers, `faults` plans and injects the faults, and `workload` publishes,
+//! consumes and checks the results. `bank` runs transactional handlers under the same faults.
+//!
 //! `STREAMLANE_FAULTS` is the total number of faults of the six tests, which use short timeouts. With
 //! `STREAMLANE_FAULT_SECONDS`, they run for that time with the default timeouts instead.
 //! `STREAMLANE_SEED` repeats the order, targets and durations of the faults, but not the scheduling of
-//! threads. Each test prints its row of the table in `src/docs/architecture.md`.
+//! threads. Each test prints its row of the table in `src/docs/guarantees.md`.
 
 mod bank;
 mod deployment;
@@ -96,11 +99,16 @@ fn run(topology: Topology, tls: bool) {
     let continues = |n| run_time.map_or(n < count, |time| start.elapsed() < time);
     while continues(n) {
         let fault = schedule.next_fault();
-        (n, overlaps) = (n + 1, overlaps + u32::from(fault.overlaps()));
+        n += 1;
+        overlaps += u32::from(fault.overlaps());
         eprintln!("{name} {n}: {fault:?}");
         thread::sleep(fault.delay);
         let mut switch = Duration::ZERO;
-        let filled_at = fault.fills_server().then(|| workload.note_stored());
+        let filled_at = if fault.fills_server() {
+            Some(workload.note_stored())
+        } else {
+            None
+        };
         let _dropped = fault.inject(&deployment, || switch = workload.wait_for_switch());
         deployment.wait_until_stable();
 
@@ -113,10 +121,8 @@ fn run(topology: Topology, tls: bool) {
         slowest = slowest.max(switch).max(recovery);
         if run_time.is_some() || !continues(n) {
             workload.check_gap_detection(&deployment);
-            eprintln!(
-                "{name} {n}: healthy after {:.1?} more",
-                workload.wait_for_health()
-            );
+            let healthy_after = workload.wait_for_health();
+            eprintln!("{name} {n}: healthy after {healthy_after:.1?} more");
         }
     }
 

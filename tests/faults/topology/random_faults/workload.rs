@@ -110,9 +110,17 @@ struct Attempt {
     result: Option<Result<()>>,
     /// How long the round of this message took.
     took: Duration,
-    deliveries: Vec<(Delivery, StreamId, u64)>,
+    deliveries: Vec<Handled>,
     /// The IDs of its copies, except those that a failover has lost.
     stored: BTreeSet<StreamId>,
+}
+
+/// A successful handler call.
+#[derive(Debug)]
+struct Handled {
+    mode: Delivery,
+    id: StreamId,
+    time_ns: u64,
 }
 
 impl Attempt {
@@ -123,7 +131,7 @@ impl Attempt {
     fn is_handled(&self, modes: &[Delivery]) -> bool {
         modes
             .iter()
-            .all(|mode| self.deliveries.iter().any(|d| d.0 == *mode))
+            .all(|mode| self.deliveries.iter().any(|d| d.mode == *mode))
     }
 }
 
@@ -173,7 +181,8 @@ impl TopicRecord {
             .iter_mut()
             .zip(results)
         {
-            (attempt.result, attempt.took) = (Some(result), start.elapsed());
+            attempt.result = Some(result);
+            attempt.took = start.elapsed();
         }
     }
 
@@ -200,7 +209,11 @@ impl TopicRecord {
             }
             topic_record.attempts.lock().unwrap()[n]
                 .deliveries
-                .push((mode, m.id(), now_ns()));
+                .push(Handled {
+                    mode,
+                    id: m.id(),
+                    time_ns: now_ns(),
+                });
             Ok(())
         });
         builder.start()
@@ -331,7 +344,9 @@ impl TopicRecord {
             // A consumer can receive a copy that a failover then loses, before the publisher finds out.
             let is_copy_lost = |id| !attempt.stored.contains(id) && attempt.api.resends();
             let deliveries = attempt.deliveries.iter();
-            for &(_, _, time_ns) in deliveries.filter(|d| d.0 == mode && !is_copy_lost(&d.1)) {
+            for &Handled { time_ns, .. } in
+                deliveries.filter(|d| d.mode == mode && !is_copy_lost(&d.id))
+            {
                 checker.add(&Event {
                     time_ns,
                     ..event(Kind::Handled)
@@ -374,72 +389,19 @@ impl Workload {
         replicas: u32,
         timeouts: Timeouts,
     ) -> Self {
-        let topic_record = |name, partitions, is_durable, apis, modes| {
-            let topic = format!("{prefix}-{name}");
-            Arc::new(TopicRecord {
-                topic,
-                partitions,
-                is_durable,
-                apis,
-                modes,
-                attempts: Mutex::default(),
-            })
-        };
-
-        let records = [
-            topic_record(
-                "orders",
-                3,
-                true,
-                &[
-                    Api::Shared,
-                    Api::Dedicated,
-                    Api::Deduplicated,
-                    Api::Buffered,
-                ],
-                ALL_MODES,
-            ),
-            topic_record(
-                "ledger",
-                1,
-                true,
-                &[Api::Outbox, Api::EventStore, Api::Forwarder],
-                ALL_MODES,
-            ),
-            topic_record(
-                THROTTLED,
-                2,
-                true,
-                &[Api::Shared, Api::Buffered],
-                &[Delivery::Ordered, Delivery::WorkQueue],
-            ),
-            topic_record(
-                PACKED,
-                2,
-                true,
-                &[Api::Shared, Api::Dedicated, Api::Buffered],
-                &[Delivery::Ordered],
-            ),
-            topic_record(
-                "clicks",
-                3,
-                false,
-                &[Api::Shared, Api::Buffered],
-                &[Delivery::Ordered],
-            ),
-        ];
-        for h in &records {
+        let records = Self::topic_records(prefix);
+        for record in &records {
             let topic = TopicSettings::default()
-                .partitions(h.partitions)
-                .format(if h.is_packed() {
+                .partitions(record.partitions)
+                .format(if record.is_packed() {
                     EntryFormat::Packed
                 } else {
                     EntryFormat::Plain
                 })
                 .max_len(10_000_000)
-                .co_locate_partitions(!spread || h.apis.contains(&Api::Outbox))
-                .wait_for_replicas(if h.is_durable { replicas } else { 0 });
-            settings = settings.with_topic(&h.topic, topic);
+                .co_locate_partitions(!spread || record.apis.contains(&Api::Outbox))
+                .wait_for_replicas(if record.is_durable { replicas } else { 0 });
+            settings = settings.with_topic(&record.topic, topic);
         }
 
         let gap_topic = format!("{prefix}-gaps");
@@ -530,6 +492,59 @@ impl Workload {
         }
     }
 
+    fn topic_records(prefix: &str) -> [Arc<TopicRecord>; 5] {
+        let durable = |name, partitions, apis, modes| TopicRecord {
+            topic: format!("{prefix}-{name}"),
+            partitions,
+            is_durable: true,
+            apis,
+            modes,
+            attempts: Mutex::default(),
+        };
+
+        [
+            durable(
+                "orders",
+                3,
+                &[
+                    Api::Shared,
+                    Api::Dedicated,
+                    Api::Deduplicated,
+                    Api::Buffered,
+                ],
+                ALL_MODES,
+            ),
+            durable(
+                "ledger",
+                1,
+                &[Api::Outbox, Api::EventStore, Api::Forwarder],
+                ALL_MODES,
+            ),
+            durable(
+                THROTTLED,
+                2,
+                &[Api::Shared, Api::Buffered],
+                &[Delivery::Ordered, Delivery::WorkQueue],
+            ),
+            durable(
+                PACKED,
+                2,
+                &[Api::Shared, Api::Dedicated, Api::Buffered],
+                &[Delivery::Ordered],
+            ),
+            TopicRecord {
+                is_durable: false,
+                ..durable(
+                    "clicks",
+                    3,
+                    &[Api::Shared, Api::Buffered],
+                    &[Delivery::Ordered],
+                )
+            },
+        ]
+        .map(Arc::new)
+    }
+
     /// Returns the time until new messages flow through the topic that needs no replica.
     pub(super) fn wait_for_switch(&self) -> Duration {
         self.wait_for_progress(&self.records[4..])
@@ -587,17 +602,26 @@ impl Workload {
         for topic_record in &self.records {
             let mut attempts = topic_record.attempts.lock().unwrap();
             for attempt in attempts.iter_mut().filter(|a| a.stored.is_empty()) {
-                let recent = attempt.deliveries.iter().filter(|d| d.2 >= since_ns);
-                attempt.stored.extend(recent.map(|d| d.1));
+                let recent = attempt.deliveries.iter().filter(|d| d.time_ns >= since_ns);
+                attempt.stored.extend(recent.map(|d| d.id));
             }
         }
     }
 
     fn wait_for_progress(&self, records: &[Arc<TopicRecord>]) -> Duration {
-        let marks: Vec<_> = records.iter().map(|h| (h, h.len())).collect();
+        let marks: Vec<_> = records
+            .iter()
+            .map(|record| (record, record.len()))
+            .collect();
         self.wait_or_fail(|| {
-            let stalled = marks.iter().find_map(|(h, mark)| h.find_stalled(*mark));
-            stalled.or_else(|| marks.iter().find_map(|(h, mark)| h.find_unhandled(*mark)))
+            let stalled = marks
+                .iter()
+                .find_map(|(record, mark)| record.find_stalled(*mark));
+            stalled.or_else(|| {
+                marks
+                    .iter()
+                    .find_map(|(record, mark)| record.find_unhandled(*mark))
+            })
         })
     }
 
@@ -650,9 +674,9 @@ impl Workload {
         totals.violations.extend(wait_for_none(find_unread).err());
 
         for topic_record in &self.records {
-            totals
-                .violations
-                .extend(wait_for_none(|| topic_record.find_unhandled(topic_record.len())).err());
+            let handled = wait_for_none(|| topic_record.find_unhandled(topic_record.len()));
+            totals.violations.extend(handled.err());
+
             let streams = &self.instances[0];
             let violations = &mut totals.violations;
             topic_record.note_stored(streams);
@@ -704,7 +728,8 @@ pub(super) fn wait_for_none(find_problem: impl Fn() -> Option<String>) -> Result
         if start.elapsed() > PROGRESS_TIMEOUT {
             return Err(problem);
         }
-        if start.elapsed() > RECOVERY_LIMIT && !std::mem::replace(&mut is_reported, true) {
+        if start.elapsed() > RECOVERY_LIMIT && !is_reported {
+            is_reported = true;
             eprintln!("slow recovery: {problem}");
         }
         thread::sleep(ms(100));

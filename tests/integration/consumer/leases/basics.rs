@@ -67,7 +67,9 @@ fn rebalance_is_even_and_restarts_only_moved_lanes() {
         "each message is processed once"
     );
 
-    drop((a, b, c));
+    drop(a);
+    drop(b);
+    drop(c);
     assert_eq!(
         lease_fields(&server, "share"),
         [""; 0],
@@ -183,7 +185,8 @@ fn handler_outliving_lease_is_cancelled_and_not_committed() {
     );
     assert_eq!(calls.load(SeqCst), 1, "no further handler call starts");
     assert_eq!(b.seen.len(), 2);
-    drop((a, streams));
+    drop(a);
+    drop(streams);
 }
 
 #[test]
@@ -474,15 +477,16 @@ fn admin_reports_ownership_and_reset_respects_live_leases() {
     wait_until("everything to be handled again", || {
         a.seen.len() + b.seen.len() == 32
     });
-    drop((a, b));
+    drop(a);
+    drop(b);
 
     // Expired leases do not block a reset.
     let dead = ["HSET", "re:o:{seen}:c", "0", "x|dead", "i:x", "x|dead"];
     server.command(&dead).unwrap();
     let reset = admin.reset("seen", "c", ResetTo::Start).repeat();
     reset.apply().unwrap_err();
-    let stop_flag = ["ZADD", "re:e:{seen}:c", "1", "0", "1", "i:x"];
-    server.command(&stop_flag).unwrap();
+    let expire = ["ZADD", "re:e:{seen}:c", "1", "0", "1", "i:x"];
+    server.command(&expire).unwrap();
     assert_eq!(reset.apply().unwrap().len(), 8);
     assert_eq!(admin.ownership("seen", "c").unwrap().unowned().len(), 8);
 }
@@ -528,8 +532,10 @@ fn reacquired_partition_resumes_from_committed_position() {
     a.seen.wait_for(24);
 
     for p in moved {
-        let all = a.seen.all().into_iter();
-        let bodies: Vec<_> = all
+        let bodies: Vec<_> = a
+            .seen
+            .all()
+            .into_iter()
             .filter(|(of, _)| *of == p)
             .map(|(_, body)| body)
             .collect();

@@ -163,6 +163,12 @@ fn deleted_positions_and_leases_are_restored_by_running_owners() {
 fn key_eviction_is_warned_about_and_losses_are_reported() {
     const TOPIC: &str = "evicted37";
 
+    struct Owner {
+        consumer: Consumer,
+        seen: Seen<(u32, StreamId)>,
+        streams: Streams,
+    }
+
     capture_logs();
     let server = PrivateServer::builder().config("maxmemory 20mb");
     let server = server
@@ -185,23 +191,27 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
             thread::sleep(ms(3));
             Ok(())
         });
-        (consumer.start().unwrap(), seen, streams)
+        Owner {
+            consumer: consumer.start().unwrap(),
+            seen,
+            streams,
+        }
     };
 
     let a = start("a");
     let b = start("b");
     wait_until("the rebalance", || {
-        a.0.owned().len() == 4 && b.0.owned().len() == 4
+        a.consumer.owned().len() == 4 && b.consumer.owned().len() == 4
     });
-    wait_until_running(&a.0);
-    wait_until_running(&b.0);
+    wait_until_running(&a.consumer);
+    wait_until_running(&b.consumer);
 
     let endpoint = server.socket_path().display().to_string();
     let warning = ["WARN", &endpoint, "maxmemory-policy is allkeys-lru"];
     assert!(!logged(&warning).is_empty());
-    let owned = [a.0.owned(), b.0.owned()];
+    let owned = [a.consumer.owned(), b.consumer.owned()];
 
-    let publisher = a.2.publisher(TOPIC).unwrap();
+    let publisher = a.streams.publisher(TOPIC).unwrap();
     let body = "x".repeat(50_000);
     let mut published = Vec::new();
     for n in 0..2000 {
@@ -236,12 +246,14 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
         .command(&["CONFIG", "SET", "maxmemory", "0"])
         .unwrap();
     for p in 0..8 {
-        published.push((p, publish_to(&a.2, TOPIC, p, &["last"])[0]));
+        published.push((p, publish_to(&a.streams, TOPIC, p, &["last"])[0]));
     }
 
-    let handled = || [a.1.all(), b.1.all()].concat();
+    let handled = || [a.seen.all(), b.seen.all()].concat();
     let with_gaps = || -> BTreeSet<u32> {
-        let all = [&a.0, &b.0].into_iter().flat_map(Consumer::partitions);
+        let all = [&a.consumer, &b.consumer]
+            .into_iter()
+            .flat_map(Consumer::partitions);
         all.filter(|p| p.gaps > 0).map(|p| p.partition).collect()
     };
     let unreported = || {
@@ -282,11 +294,15 @@ fn key_eviction_is_warned_about_and_losses_are_reported() {
     wait_until("the leases to be restored", || {
         lease_fields(&server, TOPIC).len() >= 10
     });
-    assert_eq!([a.0.owned(), b.0.owned()], owned, "no second owner");
+    assert_eq!(
+        [a.consumer.owned(), b.consumer.owned()],
+        owned,
+        "no second owner"
+    );
 
-    for (consumer, seen, _) in [&a, &b] {
-        let of_others = seen.all();
-        let of_others = of_others
+    for Owner { consumer, seen, .. } in [&a, &b] {
+        let handled = seen.all();
+        let of_others = handled
             .iter()
             .filter(|(p, _)| !consumer.owned().contains(p));
         assert_eq!(of_others.count(), 0);
@@ -321,8 +337,8 @@ fn positions_deleted_while_stopped_are_logged_at_start() {
 #[test]
 fn failed_commits_are_retried() {
     let server = server();
-    let run_case = |topic: &str, persist: Commit| {
-        let a = join_as(&server.url(), "a", topic, |b| b.commit(persist));
+    let run_case = |topic: &str, commit: Commit| {
+        let a = join_as(&server.url(), "a", topic, |b| b.commit(commit));
         fill(&server, topic, &["0"]);
         a.seen.wait_for(8);
         let memory = |p| a.consumer.position(p).map(|s| s.id);
@@ -334,8 +350,8 @@ fn failed_commits_are_retried() {
         server.command(&["SET", &key, "no hash"]).unwrap();
         fill(&server, topic, &["1", "2"]);
         thread::sleep(2 * TTL);
-        let expected = if persist == Commit::Message { 16 } else { 24 };
-        assert_eq!(a.seen.len(), expected, "{persist:?}");
+        let expected = if commit == Commit::Message { 16 } else { 24 };
+        assert_eq!(a.seen.len(), expected, "{commit:?}");
         assert_eq!(a.consumer.ownership().lease_state, LeaseState::Held);
 
         server.command(&["DEL", &key]).unwrap();
@@ -344,7 +360,7 @@ fn failed_commits_are_retried() {
         wait_until("the positions to be committed", all_stored);
 
         let took = healed.elapsed();
-        println!("{persist:?}: all stored after {took:?}");
+        println!("{commit:?}: all stored after {took:?}");
         assert!(took < RECOVERY_LIMIT, "{took:?}");
         assert_eq!(a.lanes().len(), 8);
     };
@@ -362,6 +378,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
     let ttl = ms(1200);
     let renew = ms(200);
     let short = |b: ConsumerBuilder| b.lease_ttl(ttl).lease_renew(renew);
+
     let calls = Seen::default();
     let all = calls.clone();
     let a = short(builder)
@@ -379,6 +396,7 @@ fn handler_slower_than_lease_ttl_keeps_partition() {
         })
         .start()
         .unwrap();
+
     let b = join_as(&server.url(), "b", "slow110", short);
     wait_until("the rebalance", || {
         a.owned().len() == 4 && b.owned_count() == 4
@@ -406,6 +424,7 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
     let ttl = ms(1200);
     let renew = ms(200);
     let short = |b: ConsumerBuilder| b.lease_ttl(ttl).lease_renew(renew);
+
     let calls = Seen::default();
     let all = calls.clone();
     let begun = Instant::now();
@@ -423,6 +442,7 @@ fn retry_backoff_longer_than_lease_ttl_keeps_partition() {
         })
         .start()
         .unwrap();
+
     let b = join_as(&server.url(), "b", "later110", short);
     wait_until("the rebalance", || {
         a.owned().len() == 4 && b.owned_count() == 4
@@ -493,6 +513,7 @@ fn handler_outliving_lease_does_not_block_reset_of_other_partition() {
     let publisher = open(&server.url(), "neighbour", 8);
     publish_to(&publisher, "neighbour", 3, &["first", "second"]);
     let (_streams, builder) = member_builder(&relay.url(), "a", "neighbour");
+
     let calls = Seen::default();
     let all = calls.clone();
     let a = builder
@@ -553,6 +574,7 @@ fn lane_outliving_shutdown_still_releases_lease() {
     let relay = Relay::to(&server).unwrap();
     let (_streams, builder) = member_builder(&relay.url(), "a", "lingers");
     let builder = builder.lease_ttl(Duration::from_mins(5));
+
     let calls = Seen::default();
     let all = calls.clone();
     let a = builder
@@ -585,9 +607,12 @@ fn persist_none_resumes_from_memory_after_lease_expiry() {
     let server = server();
     let relay = Relay::to(&server).unwrap();
     let streams = open(&relay.url(), "memory", 8);
-    let builder = streams.consumer("memory").name("c");
-    let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
-    let builder = builder.commit(Commit::Never);
+    let builder = streams
+        .consumer("memory")
+        .name("c")
+        .lease_ttl(TTL)
+        .lease_renew(RENEW)
+        .commit(Commit::Never);
     let seen = Seen::default();
     let a = recording(builder.start_from(StartFrom::Beginning), &seen);
     let a = a.start().unwrap();

@@ -219,8 +219,8 @@ fn reset_is_applied_only_by_partition_owner() {
     });
 
     let p = b.lanes()[0];
-    let reset = open(&url, "onereset", 8).admin();
-    let reset = reset.reset("onereset", "c", ResetTo::Start);
+    let admin = open(&url, "onereset", 8).admin();
+    let reset = admin.reset("onereset", "c", ResetTo::Start);
     reset.partition(p).repeat().force().apply().unwrap();
     b.seen.wait_for(10);
 
@@ -236,27 +236,40 @@ fn reset_is_applied_only_by_partition_owner() {
 
 #[test]
 fn standby_member_is_healthy_and_takes_over() {
+    struct Pod {
+        consumer: Consumer,
+        seen: Seen<String>,
+        streams: Streams,
+    }
+
     let server = server();
     let start = |pod: &str| {
         let streams =
             Streams::open(settings(&server.url(), "spare", 1).instance_name(pod)).unwrap();
-        let builder = streams.consumer("spare").name("c");
-        let builder = builder.lease_ttl(TTL).lease_renew(RENEW);
+        let builder = streams
+            .consumer("spare")
+            .name("c")
+            .lease_ttl(TTL)
+            .lease_renew(RENEW);
         let seen = Seen::default();
         let consumer = recording(builder, &seen).start().unwrap();
-        (consumer, seen, streams)
+        Pod {
+            consumer,
+            seen,
+            streams,
+        }
     };
-    let a = start("a");
 
+    let a = start("a");
     let b = start("b");
     wait_until("both members in the ownership map", || {
-        b.0.ownership().members.len() == 2 && b.0.ownership().is_fully_assigned()
+        b.consumer.ownership().members.len() == 2 && b.consumer.ownership().is_fully_assigned()
     });
-    assert!(b.0.owned().is_empty());
+    assert!(b.consumer.owned().is_empty());
 
     thread::sleep(3 * RENEW);
     for m in [&a, &b] {
-        let health = m.2.health();
+        let health = m.streams.health();
         assert_eq!(health.status, Status::Healthy, "{health}");
     }
     assert_eq!(warned("topic=spare consumer=c"), [""; 0]);
@@ -273,9 +286,9 @@ fn standby_member_is_healthy_and_takes_over() {
         "an unchanged assignment is logged once"
     );
 
-    a.0.stop();
-    publish(&b.2, "spare", 0..1);
-    b.1.wait_for(1);
+    a.consumer.stop();
+    publish(&b.streams, "spare", 0..1);
+    b.seen.wait_for(1);
     assert_eq!(
         logged(&[
             "INFO",

@@ -51,8 +51,9 @@ fn leases_always_expire_and_release_removes_only_own() {
                     .name("c")
                     .block_timeout(SHORT),
                 &seen,
-            );
-            let consumer = consumer.start().unwrap();
+            )
+            .start()
+            .unwrap();
             wait_until_running(&consumer);
             consumer.stop();
         }
@@ -69,8 +70,9 @@ fn leases_always_expire_and_release_removes_only_own() {
             .name("c")
             .block_timeout(SHORT),
         &seen,
-    );
-    let consumer = consumer.start().unwrap();
+    )
+    .start()
+    .unwrap();
     wait_until_running(&consumer);
 
     let successor = "0f0f0f0f-0000-4000-8000-000000000000|other#0badcafe";
@@ -89,8 +91,11 @@ fn late_shutdown_does_not_release_new_owners_lease() {
     let server = server();
     let start = |pod: &str, seen: &Seen<Call>, slow: &Switch| {
         let streams = open_as_pod(&server, "late-release", 1, pod);
-        let builder = streams.consumer("late-release").name("c");
-        let builder = builder.lease_ttl(ms(1000)).lease_renew(ms(100));
+        let builder = streams
+            .consumer("late-release")
+            .name("c")
+            .lease_ttl(ms(1000))
+            .lease_renew(ms(100));
         let slow = slow.clone();
         let handle = recording_handler(seen, move |m| {
             if m.body() == b"slow" {
@@ -122,7 +127,8 @@ fn late_shutdown_does_not_release_new_owners_lease() {
 
     let new_lease = claim();
     slow.turn_on();
-    drop((retired, streams));
+    drop(retired);
+    drop(streams);
     thread::sleep(ms(300)); // three renewals
     assert_eq!((claim(), successor.owned()), (new_lease, vec![0]));
 

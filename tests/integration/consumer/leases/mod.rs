@@ -1,4 +1,7 @@
 //! Tests of the `consumer::leases` module.
+//!
+//! - `basics`, `lease_lifecycle`, `lease_release`, `static_assignment`: assignment and handover.
+//! - `lease_faults`, `rollback`, `fast_restart`: outages, failovers and restarts.
 
 mod basics;
 mod fast_restart;

@@ -105,7 +105,11 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
             })
         };
         let frozen = start(&relay.url(), "a", 0);
-        let survivor = (!joins_later).then(|| start(&server.url(), "b", 1));
+        let survivor = if joins_later {
+            None
+        } else {
+            Some(start(&server.url(), "b", 1))
+        };
         if let Some(b) = &survivor {
             wait_until_balanced(&[&frozen, b]);
         }
@@ -126,9 +130,10 @@ fn entries_of_a_frozen_instance_expire_although_the_clock_was_set_back() {
     };
 
     thread::scope(|s| {
-        for (is_static, joins_later) in [(false, false), (false, true), (true, false), (true, true)]
-        {
-            s.spawn(move || check(is_static, joins_later));
+        for is_static in [false, true] {
+            for joins_later in [false, true] {
+                s.spawn(move || check(is_static, joins_later));
+            }
         }
     });
 }

@@ -6,7 +6,7 @@ use streamlane::{config::Assignment, health::Status, testing::PrivateServer};
 
 use crate::support::{leases::*, *};
 
-fn join_static(server: &PrivateServer, pod: &str, topic: &str, [index, count]: [u32; 2]) -> Member {
+fn join_static(server: &PrivateServer, pod: &str, topic: &str, index: u32, count: u32) -> Member {
     join_as(&server.url(), pod, topic, |b| {
         b.assignment(Assignment::Static { index, count })
     })
@@ -51,7 +51,7 @@ fn partitions_are_divided_by_index_and_a_missing_instance_is_reported() {
 fn second_instance_with_the_same_index_is_a_standby() {
     let server = server();
     let topic = &*unique_topic();
-    let [first, second] = ["b", "a"].map(|pod| join_static(&server, pod, topic, [0, 1]));
+    let [first, second] = ["b", "a"].map(|pod| join_static(&server, pod, topic, 0, 1));
     fill(&server, topic, &["0"]);
     first.seen.wait_for(8);
     thread::sleep(2 * RENEW);
@@ -69,9 +69,9 @@ fn range_is_leased_at_once_beside_a_static_redis_events_member() {
     add_foreign_member(&server, topic, "600000", &["0", "1", "2"]);
 
     // An even plan would give some of these partitions to the foreign member.
-    let a = join_static(&server, "svc-2", topic, [2, 3]);
+    let a = join_static(&server, "svc-2", topic, 2, 3);
     assert_eq!(a.consumer.owned(), [6, 7]);
-    let b = join_static(&server, "svc-1", topic, [1, 3]);
+    let b = join_static(&server, "svc-1", topic, 1, 3);
     assert_eq!(b.consumer.owned(), [3, 4, 5]);
 
     fill(&server, topic, &["0"]);
@@ -108,8 +108,7 @@ fn range_is_leased_at_once_beside_a_static_redis_events_member() {
 fn growth_reassigns_partition_without_duplicates() {
     let server = server();
     let topic = &*unique_topic();
-    let [a, b] =
-        [0, 1].map(|index| join_static(&server, &format!("svc-{index}"), topic, [index, 2]));
+    let [a, b] = [0, 1].map(|index| join_static(&server, &format!("svc-{index}"), topic, index, 2));
     fill(&server, topic, &["before"]);
     b.seen.wait_for(4);
 

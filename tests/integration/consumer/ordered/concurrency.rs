@@ -31,7 +31,7 @@ use crate::support::{
 };
 
 fn keyed() -> Case {
-    Case::for_replays(Mode::named("keyed"), 1)
+    Case::for_replays(Mode::KEYED, 1)
 }
 
 /// Publishes each body with its own key.
@@ -52,8 +52,12 @@ fn wait_until_held(instance: &Instance, id: StreamId) {
 
 #[test]
 fn keys_and_keyless_messages_use_all_workers_but_no_more() {
-    for (mode, has_keys) in [("keyed", true), ("keyed", false), ("live_keyed", true)] {
-        let case = Case::new(Mode::named(mode), 1);
+    for (mode, has_keys) in [
+        (Mode::KEYED, true),
+        (Mode::KEYED, false),
+        (Mode::LIVE_KEYED, true),
+    ] {
+        let case = Case::new(mode, 1);
         for n in 0..2 * WORKERS {
             let key = if has_keys {
                 n.to_string()
@@ -105,8 +109,8 @@ fn waiting_keys_delay_only_themselves_until_they_fill_the_look_ahead() {
         case.processed.wait_for(processed);
         wait_until_held(&instance, holder);
         wait_until("the commit", || position(&case) == Some(first));
-        let e = case.streams.admin().progress(&case.topic, "c").unwrap();
-        assert!(!e.partitions[0].is_caught_up());
+        let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
+        assert!(!progress.partitions[0].is_caught_up());
 
         thread::sleep(3 * SHORT);
         assert_eq!(case.processed.len(), processed, "{word}");
@@ -184,7 +188,7 @@ fn drain_and_stop_do_not_pass_a_waiting_message_or_repeat_dead_letters() {
 
     // A lane without workers also finds them.
     let mut case = case;
-    case.mode = Mode::named("ordered");
+    case.mode = Mode::ORDERED;
     let obey = case.handler();
     let handler = move |m: &Message<'_>| {
         if m.body() == b"later" {
@@ -226,7 +230,7 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
             "a reset that the same instance has committed",
             |case| {
                 reset_to_position(case);
-                let builder = Mode::named("ordered").configure(
+                let builder = Mode::ORDERED.configure(
                     Streams::open(case.settings.clone().instance_name("a"))
                         .unwrap()
                         .consumer(&case.topic),
@@ -245,7 +249,9 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
         ),
         (
             "another client's commit",
-            |case| _ = case.redis(&format!("HSET {} 0 1-0", positions_key(&case.topic))),
+            |case| {
+                case.redis(&format!("HSET {} 0 1-0", positions_key(&case.topic)));
+            },
             &["b", "c", "later"],
         ),
         (
@@ -255,12 +261,16 @@ fn processed_messages_are_skipped_only_for_the_same_position_and_entries() {
         ),
         (
             "a deleted last entry",
-            |case| _ = case.redis(&format!("XDEL {} 4-0", stream_key(&case.topic, 0))),
+            |case| {
+                case.redis(&format!("XDEL {} 4-0", stream_key(&case.topic, 0)));
+            },
             &["b", "later"],
         ),
         (
             "a trimmed waiting message",
-            |case| _ = case.redis(&format!("XTRIM {} MINID 3", stream_key(&case.topic, 0))),
+            |case| {
+                case.redis(&format!("XTRIM {} MINID 3", stream_key(&case.topic, 0)));
+            },
             &[],
         ),
         (
@@ -346,7 +356,7 @@ fn random_handovers_lose_nothing_keep_order_and_repeat_only_after_a_lost_lease()
 
     let seed = fastrand::u64(..);
     let mut random = fastrand::Rng::with_seed(seed);
-    let case = Case::new(Mode::named("keyed"), 3);
+    let case = Case::new(Mode::KEYED, 3);
     let release = Switch::default();
     let publisher = case.streams.publisher(&case.topic).unwrap();
 
@@ -525,7 +535,13 @@ fn replay_waits_for_running_calls_but_not_for_a_blocked_key() {
     let case = keyed();
     publish_keys(&case, ["block", "dead", "hold"]);
     let obey = case.handler();
-    let handler = move |m: &Message<'_>| m.replay_id().map_or_else(|| obey(m), |_| Ok(()));
+    let handler = move |m: &Message<'_>| {
+        if m.replay_id().is_some() {
+            Ok(())
+        } else {
+            obey(m)
+        }
+    };
     let _instance = case.start_as("a", |b| b, handler).unwrap();
     let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
     case.gate.wait_for(0);
@@ -573,8 +589,13 @@ fn unsupported_combinations_are_refused_with_the_reason() {
 
 #[test]
 fn test_consumer_holds_up_only_the_waiting_key() {
-    for mode in ["keyed", "double_keyed", "keyed_batch", "double_keyed_batch"] {
-        let case = Case::new(Mode::named(mode), 1);
+    for mode in [
+        Mode::KEYED,
+        Mode::DOUBLE_KEYED,
+        Mode::KEYED_BATCH,
+        Mode::DOUBLE_KEYED_BATCH,
+    ] {
+        let case = Case::new(mode, 1);
         for (key, body) in [
             ("a", "block"),
             ("b", "b"),
@@ -616,17 +637,33 @@ fn start_child(case: &Case, name: &str) -> Process {
     Process::start(thread::current().name().unwrap(), &vars)
 }
 
-fn child_builder() -> Option<(Streams, ConsumerBuilder, String)> {
+/// The consumer that a child process runs.
+struct ChildConsumer {
+    streams: Streams,
+    builder: ConsumerBuilder,
+    name: String,
+}
+
+fn child_builder() -> Option<ChildConsumer> {
     let job = env::var(CHILD).ok()?;
     let [url, topic, name] = job.split(' ').collect::<Vec<_>>().try_into().unwrap();
     let streams = Streams::open(Settings::default().url(url).instance_name(name)).unwrap();
-    let builder = Mode::named("keyed").configure(streams.consumer(topic));
-    Some((streams, builder.concurrency(16), name.into()))
+    let builder = Mode::KEYED.configure(streams.consumer(topic));
+    Some(ChildConsumer {
+        streams,
+        builder: builder.concurrency(16),
+        name: name.into(),
+    })
 }
 
 #[test]
 fn only_the_poison_message_among_many_keys_fails() {
-    if let Some((_streams, builder, _)) = child_builder() {
+    if let Some(ChildConsumer {
+        streams: _streams,
+        builder,
+        ..
+    }) = child_builder()
+    {
         let consumer = builder.batch_size(20).handler(|m| {
             thread::sleep(if m.key() == "slow" { SOON } else { ms(1) });
             if m.body() == b"poison" {
@@ -634,7 +671,8 @@ fn only_the_poison_message_among_many_keys_fails() {
             }
             Ok(())
         });
-        return drop(consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap());
+        consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
+        return;
     }
 
     // The slow key keeps the position more than one read before the poison message.
@@ -654,7 +692,10 @@ fn only_the_poison_message_among_many_keys_fails() {
 
 #[test]
 fn unrelated_kills_do_not_isolate_a_deferred_key() {
-    if let Some((streams, builder, _)) = child_builder() {
+    if let Some(ChildConsumer {
+        streams, builder, ..
+    }) = child_builder()
+    {
         let consumer = builder.handler(|m| match m.body() {
             b"later" => Err(LedgerDown).or_retry_after(SOON),
             _ => Ok(()),
@@ -686,7 +727,10 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
 /// Each child keeps a worker busy with a message that arrives after its start.
 #[test]
 fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
-    if let Some((streams, builder, _)) = child_builder() {
+    if let Some(ChildConsumer {
+        streams, builder, ..
+    }) = child_builder()
+    {
         let own = process::id().to_string();
         let publishing = streams.clone();
         let consumer = builder.handler(move |m| {
@@ -705,7 +749,8 @@ fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
             Ok(())
         });
         let _consumer = consumer.start().unwrap();
-        return thread::sleep(WAIT_TIMEOUT);
+        thread::sleep(WAIT_TIMEOUT);
+        return;
     }
 
     let case = keyed();
@@ -722,7 +767,12 @@ fn unrelated_kills_do_not_isolate_the_look_ahead_of_a_busy_partition() {
 
 #[test]
 fn poison_message_behind_a_retried_message_of_its_key_fails() {
-    if let Some((_streams, builder, _)) = child_builder() {
+    if let Some(ChildConsumer {
+        streams: _streams,
+        builder,
+        ..
+    }) = child_builder()
+    {
         let builder = builder.on_error(OnError::DeadLetter).retries(1);
         let consumer = builder
             .retry_backoff_with(|_| 5 * SHORT)
@@ -732,7 +782,8 @@ fn poison_message_behind_a_retried_message_of_its_key_fails() {
             });
         // A commit between the two messages would hide the retried one from the next start.
         let consumer = consumer.commit_interval(5 * SECOND).start().unwrap();
-        return drop(consumer.drain(WAIT_TIMEOUT).unwrap());
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        return;
     }
 
     let case = keyed();
@@ -750,7 +801,12 @@ fn order_per_key_holds_through_rebalances_and_kills() {
     const KEYS: u32 = 40;
     const PER_KEY: u32 = 150;
 
-    if let Some((_streams, builder, name)) = child_builder() {
+    if let Some(ChildConsumer {
+        streams: _streams,
+        builder,
+        name,
+    }) = child_builder()
+    {
         let log = File::options()
             .create(true)
             .append(true)
@@ -761,7 +817,9 @@ fn order_per_key_holds_through_rebalances_and_kills() {
         let consumer = builder
             .lease_ttl(2 * leases::TTL)
             .lease_renew(SHORT)
-            .on_assigned(move |p| _ = assigned[p as usize].fetch_add(1, SeqCst))
+            .on_assigned(move |p| {
+                assigned[p as usize].fetch_add(1, SeqCst);
+            })
             .handler(move |m| {
                 let p = m.partition();
                 let n = body_text(m).parse::<u64>()?;
@@ -784,10 +842,11 @@ fn order_per_key_holds_through_rebalances_and_kills() {
                 Ok(write("done")?)
             });
         let _consumer = consumer.start().unwrap();
-        return drop(io::stdin().read_line(&mut String::new()));
+        let _ = io::stdin().read_line(&mut String::new());
+        return;
     }
 
-    let case = Case::new(Mode::named("keyed"), 4);
+    let case = Case::new(Mode::KEYED, 4);
     let record =
         |n: u32| Record::new("T", (n / KEYS + 1).to_string()).key(format!("k{}", n % KEYS));
     let records: Vec<_> = (0..KEYS * PER_KEY).map(record).collect();
@@ -833,7 +892,8 @@ fn order_per_key_holds_through_rebalances_and_kills() {
                 event == "start" && (calls.is_empty() || previous.starts_with('a')),
                 "{line}"
             );
-            (*previous, *calls) = (owner, BTreeSet::new());
+            *previous = owner;
+            calls.clear();
         }
 
         let (last_owner, last, highest) = keys.entry(key).or_insert((owner, 0, 0));
@@ -868,8 +928,8 @@ fn order_per_key_holds_through_rebalances_and_kills() {
 
 #[test]
 fn call_that_fails_during_a_pause_releases_its_worker() {
-    for mode in ["keyed", "pool"] {
-        let case = Case::new(Mode::named(mode), 2);
+    for mode in [Mode::KEYED, Mode::POOL] {
+        let case = Case::new(mode, 2);
         case.publish(0, &["a"]);
         let gate = case.gate.clone();
         let handler = move |m: &Message<'_>| match m.partition() {
@@ -882,7 +942,7 @@ fn call_that_fails_during_a_pause_releases_its_worker() {
 
         case.gate.open();
         case.publish(1, &["b"]);
-        wait_until(&format!("the other partition in mode {mode}"), || {
+        wait_until(&format!("the other partition in mode {mode:?}"), || {
             case.processed.len() == 1
         });
         assert!(instance.with(|c| c.resume_partition(0)));

@@ -45,8 +45,11 @@ fn fields(server: &PrivateServer, topic: &str, id: StreamId) -> Vec<(String, Str
 
 fn dead_letter_fields(letter: &DeadLetter) -> Vec<(String, String)> {
     let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
-    let fields = letter.fields.iter();
-    fields.map(|(n, v)| (text(n), text(v))).collect()
+    letter
+        .fields
+        .iter()
+        .map(|(n, v)| (text(n), text(v)))
+        .collect()
 }
 
 /// Returns a handler that fails on the message with this body.
@@ -310,8 +313,7 @@ fn dead_letters_are_trimmed_by_count_and_age() {
         let consumer = dead_lettering(&streams, topic)
             .dead_letters_max_len(max_len)
             .dead_letters_max_age(age)
-            .dead_letters_evict(true);
-        let consumer = consumer
+            .dead_letters_evict(true)
             .handler(|_| Err(LedgerDown).or_dead_letter())
             .start()
             .unwrap();
@@ -353,6 +355,7 @@ fn dead_letter_logs_and_keys_are_bounded() {
         .unwrap();
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(consumer.partitions()[0].dead_lettered, 100);
+
     assert_eq!(
         logged(&[
             "ERROR",
@@ -423,8 +426,10 @@ fn gated_consumer(
 ) -> Consumer {
     let go = Arc::clone(go);
     let calls = calls.clone();
-    let builder = streams.consumer(topic).name("c");
-    let builder = builder.commit_interval(Duration::from_millis(20));
+    let builder = streams
+        .consumer(topic)
+        .name("c")
+        .commit_interval(Duration::from_millis(20));
     let consumer = builder.handler(move |m| {
         calls.push(body_text(m));
         while go.load(SeqCst) == 0 {

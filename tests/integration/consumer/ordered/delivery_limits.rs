@@ -31,26 +31,31 @@ fn delivery_record(server: &PrivateServer, topic: &str) -> String {
 fn error_policy_applies_when_max_deliveries_is_reached() {
     type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
 
+    /// What happens to the message that has reached the limit.
+    #[derive(PartialEq)]
+    enum Expected {
+        DeadLettered,
+        Skipped,
+        LaneStopped,
+    }
+
     let classifier = |e: &Failure| {
         let e = e.downcast_ref::<Error>()?;
         (e.kind() == ErrorKind::Handler).then_some(Action::DeadLetter)
     };
 
-    let cases: [(&str, Configure, bool, bool); 8] = [
-        // Topic, policy, whether the message is dead-lettered, whether the lane continues.
-        ("given-up-default", |b| b, true, true),
-        ("given-up", |b| b.on_error(OnError::Skip), false, true),
+    let cases: [(&str, Configure, Expected); 8] = [
+        ("given-up-default", |b| b, Expected::DeadLettered),
+        ("given-up", |b| b.on_error(OnError::Skip), Expected::Skipped),
         (
             "given-up-batches",
             |b| b.on_error(OnError::Skip).batch_size(3),
-            false,
-            true,
+            Expected::Skipped,
         ),
         (
             "given-up-park",
             |b| b.on_error(OnError::DeadLetter).retries(3),
-            true,
-            true,
+            Expected::DeadLettered,
         ),
         (
             "given-up-sync",
@@ -59,8 +64,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
                     .retries(3)
                     .commit(Commit::Message)
             },
-            true,
-            true,
+            Expected::DeadLettered,
         ),
         (
             "given-up-static",
@@ -69,18 +73,20 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
                     .retries(3)
                     .assignment(Assignment::Static { index: 0, count: 1 })
             },
-            true,
-            true,
+            Expected::DeadLettered,
         ),
         (
             "given-up-stop",
             |b| b.on_error(OnError::StopPartition),
-            false,
-            false,
+            Expected::LaneStopped,
         ),
-        ("given-up-fail", |b| b.on_error(OnError::Fail), false, false),
+        (
+            "given-up-fail",
+            |b| b.on_error(OnError::Fail),
+            Expected::LaneStopped,
+        ),
     ];
-    for (topic, configure, dead_lettered, continues) in cases {
+    for (topic, configure, expected) in cases {
         let (server, streams, ids) = topic_with_messages(topic, 5);
         set_delivery_count(&server, topic, ids[0], 20);
         for run in 0..2 {
@@ -88,7 +94,7 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
             let seen = Seen::default();
             let builder = configure(streams.consumer(topic).name("c"));
             let consumer = recording(builder, &seen).start().unwrap();
-            if continues {
+            if expected != Expected::LaneStopped {
                 consumer.drain(WAIT_TIMEOUT).unwrap();
                 let handled: &[&str] = if run == 0 { &["1", "2", "3", "4"] } else { &[] };
                 assert_eq!(seen.all(), handled, "{topic}");
@@ -117,19 +123,24 @@ fn error_policy_applies_when_max_deliveries_is_reached() {
         }
 
         let letters = read_dead_letters(&streams, topic);
-        let of: Vec<_> = letters
+        let histories: Vec<_> = letters
             .iter()
             .map(|l| (l.last_id, l.deliveries, l.attempts))
             .collect();
+        let dead_lettered = expected == Expected::DeadLettered;
         let one = [(ids[0], 20, 0)];
-        assert_eq!(of, if dead_lettered { &one[..] } else { &[] }, "{topic}");
+        assert_eq!(
+            histories,
+            if dead_lettered { &one[..] } else { &[] },
+            "{topic}"
+        );
         assert!(
             letters
                 .iter()
                 .all(|l| l.reason == Some(DeadLetterReason::Deliveries))
         );
 
-        if continues && !dead_lettered {
+        if expected == Expected::Skipped {
             let lines = logged(&[
                 "ERROR",
                 &format!("topic={topic} partition=0 consumer=c"),
@@ -210,7 +221,7 @@ fn message_is_delivered_below_limit_after_reset_or_without_limit() {
 #[test]
 fn healthy_lane_counts_only_its_first_read() {
     let server = server();
-    for (topic, persist) in [("once", Commit::Interval), ("once-sync", Commit::Batch)] {
+    for (topic, commit) in [("once", Commit::Interval), ("once-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
         let bodies: Vec<String> = (0..500).map(|n| n.to_string()).collect();
         let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
@@ -219,7 +230,7 @@ fn healthy_lane_counts_only_its_first_read() {
 
         let start = || {
             let builder = streams.consumer(topic).name("c").batch_size(20);
-            recording(builder.commit(persist), &seen).start().unwrap()
+            recording(builder.commit(commit), &seen).start().unwrap()
         };
         let consumer = start();
         seen.wait_for(500);

@@ -634,9 +634,9 @@ fn gap_without_ordinal_is_not_a_warning() {
 #[test]
 fn deleted_positions_are_restored_from_memory() {
     let server = server();
-    for (topic, persist) in [("pos-async", Commit::Interval), ("pos-sync", Commit::Batch)] {
+    for (topic, commit) in [("pos-async", Commit::Interval), ("pos-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
-        let recorder = GapRecorder::start(streams.consumer(topic).commit(persist));
+        let recorder = GapRecorder::start(streams.consumer(topic).commit(commit));
         let ids = publish_to(&streams, topic, 0, &refs(&ten()));
         wait_until("the position to be committed", || {
             stored_position(&server, topic, "c", 0) == Some(ids[9])
@@ -740,9 +740,10 @@ fn stream_expiry_under_slow_consumer_reports_gap() {
     let gaps = Seen::<Gap>::default();
     let all = seen.clone();
     let gap_sink = gaps.clone();
-    let builder = builder.name("c").block_timeout(SOON);
-
-    let builder = builder.on_gap(move |gap| gap_sink.push(gap.clone()));
+    let builder = builder
+        .name("c")
+        .block_timeout(SOON)
+        .on_gap(move |gap| gap_sink.push(gap.clone()));
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push(String::from_utf8_lossy(m.body()).into_owned());
         std::thread::sleep(Duration::from_millis(150));

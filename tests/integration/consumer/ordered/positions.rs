@@ -53,7 +53,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
     let bodies: Vec<&str> = bodies.iter().map(String::as_str).collect();
 
     // At the start of each call, all earlier batches (or messages) must be committed.
-    for (topic, persist, batches, calls) in [
+    for (topic, commit, batches, calls) in [
         ("sync-batch-b", Commit::Batch, true, 3),
         ("sync-batch-m", Commit::Batch, false, 12),
         ("sync-message-b", Commit::Message, true, 12),
@@ -65,7 +65,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
             .consumer(topic)
             .name("c")
             .batch_size(4)
-            .commit(persist);
+            .commit(commit);
         let seen = Seen::default();
         let record = seen.clone();
         let socket = server.socket_path();
@@ -97,7 +97,7 @@ fn sync_positions_are_stored_before_the_next_handler_call() {
 
         for (first, at) in seen {
             let n = ids.iter().position(|id| *id == first).unwrap();
-            let finished = if persist == Commit::Batch {
+            let finished = if commit == Commit::Batch {
                 n / 4 * 4
             } else {
                 n
@@ -152,8 +152,11 @@ fn persist_none_writes_no_positions() {
     let before = server.command(&["DBSIZE"]).unwrap();
     let seen = Seen::default();
     for handled in [20, 40] {
-        let consumer = streams.consumer("none").name("c").commit(Commit::Never);
-        let consumer = consumer.start_from(StartFrom::Beginning);
+        let consumer = streams
+            .consumer("none")
+            .name("c")
+            .commit(Commit::Never)
+            .start_from(StartFrom::Beginning);
         recording(consumer, &seen)
             .start()
             .unwrap()
@@ -240,7 +243,7 @@ fn ordinals_include_filtered_entries() {
 #[test]
 fn unknown_ordinal_is_recovered_at_tail() {
     let server = server();
-    for (topic, persist) in [("learns", Commit::Interval), ("learns-sync", Commit::Batch)] {
+    for (topic, commit) in [("learns", Commit::Interval), ("learns-sync", Commit::Batch)] {
         let streams = open(&server.url(), topic, 1);
         publish_to(&streams, topic, 0, &["0", "1", "2"]);
         server
@@ -249,7 +252,7 @@ fn unknown_ordinal_is_recovered_at_tail() {
 
         let seen = Seen::default();
         let consumer = streams.consumer(topic).name("c").start_from(StartFrom::Now);
-        let consumer = recording(consumer.block_timeout(SOON).commit(persist), &seen)
+        let consumer = recording(consumer.block_timeout(SOON).commit(commit), &seen)
             .start()
             .unwrap();
         let ordinal = || field(&server, &(positions_key(topic) + ":meta"), "0:ordinal");
@@ -335,13 +338,13 @@ fn async_commit_failure_does_not_stop_processing() {
 #[test]
 fn sync_commit_failure_blocks_lane() {
     let server = server();
-    for (topic, persist) in [("waits-b", Commit::Batch), ("waits-m", Commit::Message)] {
+    for (topic, commit) in [("waits-b", Commit::Batch), ("waits-m", Commit::Message)] {
         let streams = open(&server.url(), topic, 1);
         let seen = Seen::default();
         let consumer = streams
             .consumer(topic)
             .name("c")
-            .commit(persist)
+            .commit(commit)
             .batch_size(2);
         let consumer = recording(consumer, &seen).start().unwrap();
         wait_until_running(&consumer);
@@ -358,7 +361,7 @@ fn sync_commit_failure_blocks_lane() {
             let status = &consumer.partitions()[0];
             status.state == LaneState::Blocked && status.reason.contains("WRONGTYPE")
         });
-        let unstored = if persist == Commit::Batch { 2 } else { 1 };
+        let unstored = if commit == Commit::Batch { 2 } else { 1 };
         assert_eq!(seen.len(), unstored, "{topic}: {:?}", seen.all());
         assert_eq!(streams.health().cause, Cause::Refused);
 
@@ -390,7 +393,7 @@ fn sync_commit_failure_blocks_lane() {
 #[test]
 fn stored_positions_never_move_backwards() {
     let server = server();
-    for (topic, persist) in [
+    for (topic, commit) in [
         ("forward-a", Commit::Interval),
         ("forward-b", Commit::Batch),
         ("forward-m", Commit::Message),
@@ -402,8 +405,8 @@ fn stored_positions_never_move_backwards() {
             .consumer(topic)
             .name("c")
             .batch_size(7)
-            .commit(persist);
-        if persist == Commit::Interval {
+            .commit(commit);
+        if commit == Commit::Interval {
             consumer = consumer.commit_interval(Duration::from_millis(1));
         }
 
@@ -442,8 +445,9 @@ fn flush_commits_partitions_in_chunks() {
     let consumer = recording(
         streams.consumer("forty").name("c").commit_interval(NEVER),
         &seen,
-    );
-    let consumer = consumer.start().unwrap();
+    )
+    .start()
+    .unwrap();
     for p in 0..40 {
         publish_to(&streams, "forty", p, &["x"]);
     }

@@ -14,8 +14,10 @@ use streamlane::{
 use crate::support::*;
 
 fn open_with(server: &PrivateServer, pod: &str, topic: TopicSettings) -> Streams {
-    let settings = Settings::default().url(server.url());
-    let settings = settings.instance_name(pod).topic_refresh(SHORT);
+    let settings = Settings::default()
+        .url(server.url())
+        .instance_name(pod)
+        .topic_refresh(SHORT);
     Streams::open(settings.with_topic("t", topic)).unwrap()
 }
 
@@ -34,7 +36,10 @@ fn send(streams: &Streams, partition: u32, body: &str) -> StreamId {
 
 /// Fails every message that is not a replay.
 fn only_replays(m: &Message<'_>) -> HandlerResult {
-    m.replay_id().map(drop).ok_or_else(|| LedgerDown.into())
+    if m.replay_id().is_none() {
+        return Err(LedgerDown.into());
+    }
+    Ok(())
 }
 
 fn replay_all(streams: &Streams, count: usize) {
@@ -99,7 +104,7 @@ fn filter_removes_only_the_replays_of_its_own_partitions() {
 #[test]
 fn large_body_is_replayed_under_each_layout_and_commit_mode() {
     let body = "x".repeat(100_000);
-    for (is_co_located, persist) in [
+    for (is_co_located, commit) in [
         (true, Commit::Never),
         (true, Commit::Message),
         (false, Commit::Batch),
@@ -111,14 +116,18 @@ fn large_body_is_replayed_under_each_layout_and_commit_mode() {
         let id = send(&streams, 1, &body);
         let record = seen.clone();
         let _consumer = consumer(&streams)
-            .commit(persist)
+            .commit(commit)
             .start_from(StartFrom::Beginning)
-            .handler(move |m| only_replays(m).map(|()| record.push((m.id(), body_text(m)))))
+            .handler(move |m| {
+                only_replays(m)?;
+                record.push((m.id(), body_text(m)));
+                Ok(())
+            })
             .start()
             .unwrap();
         replay_all(&streams, 1);
         seen.wait_for(1);
-        assert!(seen.all() == [(id, body.clone())], "{persist:?}");
+        assert!(seen.all() == [(id, body.clone())], "{commit:?}");
     }
 }
 
@@ -163,7 +172,10 @@ fn replay_that_crashes_the_process_is_dead_lettered_again() {
     let gate = HandlerGate::default();
     let streams = open_with(&server, "a", partitions(1));
     let held = gate.clone();
-    let handler = move |m: &Message<'_>| only_replays(m).and_then(|()| held.enter(m));
+    let handler = move |m: &Message<'_>| {
+        only_replays(m)?;
+        held.enter(m)
+    };
 
     let start = || {
         let builder = consumer(&streams)
@@ -218,8 +230,10 @@ fn waiting_replay_does_not_make_other_lanes_reconnect_repeatedly() {
     let refresh = 3 * SECOND;
     let streams = Streams::open(settings(&server.url(), "t", 2).topic_refresh(refresh)).unwrap();
     let builder = streams.consumer("t").name("c");
-    let consumer = builder.handler(|_| Err(LedgerDown).or_dead_letter());
-    let consumer = consumer.start().unwrap();
+    let consumer = builder
+        .handler(|_| Err(LedgerDown).or_dead_letter())
+        .start()
+        .unwrap();
     send(&streams, 0, "x");
     wait_for_dead_letters(&streams, "t", 1);
 
@@ -238,7 +252,10 @@ fn backlog_behind_a_replay_is_reported() {
     let gate = HandlerGate::default();
     let streams = open_with_fast_sampling(&server, "t", 1);
     let held = gate.clone();
-    let handler = move |m: &Message<'_>| only_replays(m).and_then(|()| held.enter(m));
+    let handler = move |m: &Message<'_>| {
+        only_replays(m)?;
+        held.enter(m)
+    };
     let consumer = consumer(&streams).handler(handler).start().unwrap();
     send(&streams, 0, "replayed");
     wait_for_dead_letters(&streams, "t", 1);

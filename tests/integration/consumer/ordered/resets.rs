@@ -59,18 +59,19 @@ fn quick(streams: &Streams, topic: &str) -> ConsumerBuilder {
 #[test]
 fn running_consumer_applies_reset_marker() {
     let server = server();
-    for (topic, persist) in [
+    for (topic, commit) in [
         ("live-async", Commit::Interval),
         ("live-sync", Commit::Batch),
         ("live-message", Commit::Message),
     ] {
         let (streams, ids) = filled(&server, topic, 20);
         let seen = Seen::default();
-        let builder = quick(&streams, topic).commit(persist);
+        let builder = quick(&streams, topic).commit(commit);
 
         // The reset must interrupt a blocking read.
-        let consumer = recording(builder.block_timeout(Duration::from_secs(15)), &seen);
-        let consumer = consumer.start().unwrap();
+        let consumer = recording(builder.block_timeout(Duration::from_secs(15)), &seen)
+            .start()
+            .unwrap();
         seen.wait_for(20);
         wait_until("the position to be stored", || {
             stored_position(&server, topic, "c", 0) == Some(ids[19])
@@ -108,18 +109,22 @@ fn running_consumer_applies_reset_marker() {
     }
 }
 
+/// A builder with a handler that the test controls.
+struct Gated {
+    builder: ConsumerBuilder,
+    /// Signals a blocked call.
+    begun: mpsc::Receiver<()>,
+    /// Ends the blocked call with a result.
+    end: mpsc::Sender<HandlerResult>,
+}
+
 /// Adds a handler that blocks on the first delivery of each body in `hold`, last element first.
-/// Also returns a receiver that signals a blocked call and a sender for that call's result.
 fn gated_handler(
     builder: ConsumerBuilder,
     seen: &Seen<String>,
     batches: bool,
     hold: &[&'static str],
-) -> (
-    ConsumerBuilder,
-    mpsc::Receiver<()>,
-    mpsc::Sender<HandlerResult>,
-) {
+) -> Gated {
     let (begun, has_begun) = mpsc::channel();
     let (end, ends) = mpsc::channel::<HandlerResult>();
     let seen = seen.clone();
@@ -129,7 +134,8 @@ fn gated_handler(
     let one = move |m: &Message<'_>, begun: &mpsc::Sender<()>| -> HandlerResult {
         let body = String::from_utf8_lossy(m.body()).into_owned();
         seen.push(body.clone());
-        if hold.lock().unwrap().pop_if(|next| *next == body).is_none() {
+        let held = hold.lock().unwrap().pop_if(|next| *next == body);
+        if held.is_none() {
             return Ok(());
         }
         begun.send(()).unwrap();
@@ -152,14 +158,18 @@ fn gated_handler(
         })
     };
 
-    (builder, has_begun, end)
+    Gated {
+        builder,
+        begun: has_begun,
+        end,
+    }
 }
 
 /// The call in progress completes and prefetched messages are discarded. Neither is committed.
 #[test]
 fn messages_read_before_reset_are_not_committed() {
     let server = server();
-    for persist in [Commit::Interval, Commit::Batch, Commit::Message] {
+    for commit in [Commit::Interval, Commit::Batch, Commit::Message] {
         for batches in [false, true] {
             for (kind, to, result) in [
                 ("rewind", Some(1), Ok(())),
@@ -167,12 +177,17 @@ fn messages_read_before_reset_are_not_committed() {
                 ("failed", Some(7), Err("no good".into())),
                 ("begin", None, Ok(())),
             ] {
-                let topic = format!("slow-{kind}-{batches}-{persist:?}");
+                let topic = format!("slow-{kind}-{batches}-{commit:?}");
                 let (streams, ids) = filled(&server, &topic, 10);
                 let seen = Seen::default();
-                let builder = quick(&streams, &topic).commit(persist);
-                let builder = builder.on_error(OnError::StopPartition);
-                let (builder, begun, end) = gated_handler(builder, &seen, batches, &["4"]);
+                let builder = quick(&streams, &topic)
+                    .commit(commit)
+                    .on_error(OnError::StopPartition);
+                let Gated {
+                    builder,
+                    begun,
+                    end,
+                } = gated_handler(builder, &seen, batches, &["4"]);
                 let consumer = builder.start().unwrap();
                 begun.recv_timeout(WAIT_TIMEOUT).unwrap();
 
@@ -197,7 +212,7 @@ fn messages_read_before_reset_are_not_committed() {
                 let replay = numbers(to.map_or(0, |n| n as u32 + 1)..10);
                 // A batch handler finishes its whole batch; a message handler stops after the
                 // current message.
-                let whole_batch = batches && persist != Commit::Message && kind != "failed";
+                let whole_batch = batches && commit != Commit::Message && kind != "failed";
                 let handled = [numbers(0..if whole_batch { 10 } else { 5 }), replay].concat();
                 assert_eq!(seen.wait_for(handled.len()), handled, "{topic}");
                 wait_until_cleared(&server, &topic);
@@ -216,7 +231,11 @@ fn batch_progress_is_not_committed_over_reset() {
     let server = server();
     let (streams, ids) = filled(&server, "marks", 6);
     let seen = Seen::default();
-    let (builder, begun, end) = gated_handler(quick(&streams, "marks"), &seen, true, &["4", "1"]);
+    let Gated {
+        builder,
+        begun,
+        end,
+    } = gated_handler(quick(&streams, "marks"), &seen, true, &["4", "1"]);
     let consumer = builder.start().unwrap();
     begun.recv_timeout(WAIT_TIMEOUT).unwrap();
     wait_until("the partial progress to be committed", || {
@@ -324,8 +343,9 @@ fn marker_overrides_start_from() {
     let seen = Seen::default();
 
     // The long interval keeps the flusher from finding the marker.
-    let builder = quick(&streams, "cold").commit_interval(Duration::from_hours(1));
-    let builder = builder.start_from(StartFrom::Now);
+    let builder = quick(&streams, "cold")
+        .commit_interval(Duration::from_hours(1))
+        .start_from(StartFrom::Now);
     let consumer = recording(builder, &seen).start().unwrap();
     wait_until("the marker to be applied", || {
         get(&server, "cold", "__reset:0").is_empty()
@@ -398,7 +418,11 @@ fn unapplied_reset_waits_for_next_start() {
     let (streams, ids) = filled(&server, "later", 6);
     let seen = Seen::default();
     let builder = quick(&streams, "later").shutdown_timeout(SETTLE_TIME);
-    let (builder, begun, end) = gated_handler(builder, &seen, false, &["4"]);
+    let Gated {
+        builder,
+        begun,
+        end,
+    } = gated_handler(builder, &seen, false, &["4"]);
     let consumer = builder.start().unwrap();
     begun.recv_timeout(WAIT_TIMEOUT).unwrap();
     set_marker(&server, "later", 0, &ids[1].to_string());
@@ -457,7 +481,11 @@ fn pending_reset_survives_server_restart() {
     let server = PrivateServer::builder().aof(Aof::Always).start().unwrap();
     let (streams, ids) = filled(&server, "away", 6);
     let seen = Seen::default();
-    let (builder, begun, end) = gated_handler(quick(&streams, "away"), &seen, false, &["4"]);
+    let Gated {
+        builder,
+        begun,
+        end,
+    } = gated_handler(quick(&streams, "away"), &seen, false, &["4"]);
     let consumer = builder.start().unwrap();
     begun.recv_timeout(WAIT_TIMEOUT).unwrap();
     set_marker(&server, "away", 0, &ids[1].to_string());
@@ -516,8 +544,10 @@ fn pending_reset_does_not_block_final_commit_of_other_partitions() {
     let server = server();
     let streams = open(&server.url(), "groups", 20);
     let seen = Seen::default();
-    let builder = streams.consumer("groups").name("c");
-    let builder = builder.commit_interval(Duration::from_mins(1));
+    let builder = streams
+        .consumer("groups")
+        .name("c")
+        .commit_interval(Duration::from_mins(1));
     let consumer = recording(builder, &seen).start().unwrap();
     let ids = [0, 17].map(|p| publish_to(&streams, "groups", p, &["x"])[0]);
     seen.wait_for(2);

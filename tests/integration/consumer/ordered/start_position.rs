@@ -123,17 +123,17 @@ fn start_gated(builder: ConsumerBuilder, seen: &Seen<String>) -> (Consumer, mpsc
 #[test]
 fn start_from_now_is_resolved_before_start_returns() {
     let server = server();
-    for (topic, persist) in [("now", Commit::Interval), ("now-none", Commit::Never)] {
+    for (topic, commit) in [("now", Commit::Interval), ("now-none", Commit::Never)] {
         let streams = open(&server.url(), topic, 2);
         publish_to(&streams, topic, 0, &["old"]);
         let last = publish_to(&streams, topic, 0, &["deleted"])[0];
         let key = format!("re:s:{{{topic}}}:0");
         server.command(&["XDEL", &key, &last.to_string()]).unwrap();
         let seen = Seen::default();
-        let builder = streams.consumer(topic).name("c").commit(persist);
+        let builder = streams.consumer(topic).name("c").commit(commit);
         let (consumer, hold) = start_gated(builder.start_from(StartFrom::Now), &seen);
 
-        let kept = (persist != Commit::Never).then_some([last, StreamId::MIN]);
+        let kept = (commit != Commit::Never).then_some([last, StreamId::MIN]);
         for p in 0..2 {
             assert_eq!(
                 stored_position(&server, topic, "c", p),

@@ -105,8 +105,10 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
     let server = server();
     let late = Seen::default();
     let other = |streams: &Streams| {
-        let builder = streams.consumer("missing-group").name("d");
-        let builder = builder.delivery(Delivery::WorkQueue);
+        let builder = streams
+            .consumer("missing-group")
+            .name("d")
+            .delivery(Delivery::WorkQueue);
         recording(builder, &late).start().unwrap()
     };
 
@@ -213,8 +215,9 @@ fn ack_delete_keeps_pending_entries_and_external_trim_is_reported() {
     deleting.stop();
     run_command(&server, &["XTRIM", &key, "MAXLEN", "1"]);
     let seen = Seen::default();
-    let builder = worker(&streams, "keep-pending").claim_idle(ms(100));
-    let builder = builder.claim_interval(ms(50));
+    let builder = worker(&streams, "keep-pending")
+        .claim_idle(ms(100))
+        .claim_interval(ms(50));
     let consumer = recording(builder, &seen).start().unwrap();
     assert_eq!(seen.wait_for(1), ["2"]);
     wait_until("the loss to be counted", || {

@@ -148,8 +148,9 @@ fn large_batches_are_acknowledged_in_chunks() {
     let consumer = worker
         .batch_size(many)
         .batch_bytes(16 << 20)
-        .batch_handler(handle);
-    let consumer = consumer.start().unwrap();
+        .batch_handler(handle)
+        .start()
+        .unwrap();
     wait_until("all to be handled", || {
         seen.all().iter().sum::<usize>() == many as usize
     });
@@ -282,8 +283,10 @@ fn late_acknowledgement_is_rejected_counted_and_logged() {
     wait_until("the late counter", || late() == 1);
 
     let entries = || {
-        let all = pending_entries(&server, &key).into_iter();
-        all.map(|(id, name, _)| (id, name)).collect::<Vec<_>>()
+        pending_entries(&server, &key)
+            .into_iter()
+            .map(|entry| (entry.id, entry.owner))
+            .collect::<Vec<_>>()
     };
 
     let of_the_other = [(id.clone(), "tool".to_owned())];
@@ -355,7 +358,7 @@ fn large_batch_acknowledges_only_its_own_entries() {
 
         let mut expected = pending_entries(&server, &key);
         let is_in_batch = |id: &str| batch.messages().any(|m| m.id().to_string() == id);
-        expected.retain(|(id, owner, _)| *owner != member || !is_in_batch(id));
+        expected.retain(|entry| entry.owner != member || !is_in_batch(&entry.id));
         assert_eq!(expected.len(), lost.len() + gained.iter().len());
 
         batch.commit();
@@ -481,7 +484,7 @@ fn processed_entries_are_acknowledged_when_heartbeat_expires() {
         let pending = pending_entries(&server, &stream_key(topic, 0));
         pending
             .first()
-            .is_none_or(|entry| entry.0 == ids[3].to_string())
+            .is_none_or(|entry| entry.id == ids[3].to_string())
     });
     assert_eq!(seen.len(), 3);
 }

@@ -18,8 +18,12 @@ fn position_and_group_checkpoint_round_trip() {
     let server = server();
     let streams = open(&server.url(), "round-trip", 1);
     let ids = publish_to(&streams, "round-trip", 0, &["0", "1", "2"]);
-    let consumer = streams.consumer("round-trip").name("c").handler(|_| Ok(()));
-    let consumer = consumer.start().unwrap();
+    let consumer = streams
+        .consumer("round-trip")
+        .name("c")
+        .handler(|_| Ok(()))
+        .start()
+        .unwrap();
     wait_until("the last message", || {
         consumer.position(0).is_some_and(|p| p.id == ids[2])
     });
@@ -168,13 +172,15 @@ fn destroyed_group_is_recreated_at_checkpoint() {
         publish(&streams, topic, 0..1);
         gate.wait_for(0);
 
-        let other = has_other_member.then(|| {
+        let other = if has_other_member {
             consumer.pause(); // During a call, so that no read is in progress.
             gate.open();
             wait_for_checkpoint(0);
             thread::sleep(2 * SECOND); // A member stores two checkpoints after each change.
-            start(&other)
-        });
+            Some(start(&other))
+        } else {
+            None
+        };
 
         gate.open();
         publish(&streams, topic, 1..20);
@@ -251,13 +257,13 @@ fn destroyed_group_resumes_from_checkpoint() {
 
         if stopped {
             consumer.stop();
-            assert_eq!(pending_entries(&server, &key)[0].0, ids[8].to_string());
+            assert_eq!(pending_entries(&server, &key)[0].id, ids[8].to_string());
         }
 
         server.command(&["XGROUP", "DESTROY", &key, "c"]).unwrap();
         publish(&streams, topic, 21..26);
         held.store(false, SeqCst);
-        let _again = stopped.then(start);
+        let _again = if stopped { Some(start()) } else { None };
         assert_eq!(seen.wait_for(25), numbers(1..26), "stopped: {stopped}");
         assert_drained(&server, topic, 1);
         assert_eq!(seen.len(), 25, "no duplicates");

@@ -126,8 +126,8 @@ fn entry() {
         (&lines).write_all(line.as_bytes()).unwrap();
     });
 
-    let streams = settings(&job.url, &job.topic, job.partitions).instance_name(&*job.pod);
-    let streams = Streams::open(streams).unwrap();
+    let settings = settings(&job.url, &job.topic, job.partitions).instance_name(&*job.pod);
+    let streams = Streams::open(settings).unwrap();
     let mut builder = streams.consumer(&*job.topic).name("c").block_timeout(SHORT);
     builder = builder.delivery(if job.leased {
         Delivery::LeasedQueue

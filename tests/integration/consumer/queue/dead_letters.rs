@@ -124,10 +124,9 @@ fn claimed_malformed_entry_is_dead_lettered_once() {
     leave_pending(&server, "claimed-junk", "ghost");
 
     let seen = Seen::default();
-    let consumer = retrying(&streams, "claimed-junk")
+    let _consumer = retrying(&streams, "claimed-junk")
         .claim_idle(ms(100))
-        .claim_interval(ms(50));
-    let _consumer = consumer
+        .claim_interval(ms(50))
         .handler(recording_handler(&seen, |_| false))
         .start()
         .unwrap();
@@ -243,8 +242,7 @@ fn forged_reference_reads_and_deletes_nothing() {
     ];
     let publisher = streams.publisher("forged-ref").unwrap();
     for reference in &forged {
-        let draft = Record::new("T", "mine");
-        let draft = draft
+        let draft = Record::new("T", "mine")
             .header("x-payload-ref", reference)
             .header("x", reference);
         publisher.send(&draft).unwrap();

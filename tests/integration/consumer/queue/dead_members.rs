@@ -37,8 +37,10 @@ fn entry_of_frozen_member_is_claimed_after_idle_time() {
 
     // The entry must not be claimed while its owner is alive.
     let seen = Seen::default();
-    let builder = worker(&streams, topic).lease_ttl(Duration::from_mins(1));
-    let builder = builder.claim_idle(idle).claim_interval(interval);
+    let builder = worker(&streams, topic)
+        .lease_ttl(Duration::from_mins(1))
+        .claim_idle(idle)
+        .claim_interval(interval);
     let _sibling = recording(builder, &seen).start().unwrap();
     thread::sleep(ms(1500));
     assert_eq!(seen.len(), 0);
@@ -65,8 +67,9 @@ fn idle_member_takes_over_from_a_killed_process_on_its_host(mode: Mode) {
     };
     let victim = job.start();
     let streams = open_as_pod(&server, topic, 2, "sibling");
-    let builder = mode.configure(streams.consumer(topic));
-    let builder = builder.block_timeout(config::ConsumerSettings::default().block_timeout);
+    let builder = mode
+        .configure(streams.consumer(topic))
+        .block_timeout(config::ConsumerSettings::default().block_timeout);
     publish_after_group_exists(&server, &streams, topic, 0);
     publish_to(&streams, topic, 0, &["a"]);
     job.wait_for_calls(1);
@@ -81,12 +84,12 @@ fn idle_member_takes_over_from_a_killed_process_on_its_host(mode: Mode) {
 in_modes!(idle_member_takes_over_from_a_killed_process_on_its_host: work_queue, pool, leased_queue);
 
 /// Waits for the starting member to create the group, then publishes.
-fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, many: u32) {
+fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, count: u32) {
     let key = stream_key(topic, 0);
     wait_until("the group to be created", || {
         server.command(&["XPENDING", &key, "c"]).is_ok()
     });
-    publish(streams, topic, 0..many);
+    publish(streams, topic, 0..count);
 }
 
 /// A member killed while claiming must leave no lock behind.
@@ -120,8 +123,9 @@ fn reclaim_completes_although_reclaimers_are_killed() {
     let seen = Seen::default();
     let builder = worker(&streams, topic)
         .lease_ttl(ms(600))
-        .lease_renew(ms(100));
-    let builder = builder.claim_idle(ms(100)).claim_interval(ms(50));
+        .lease_renew(ms(100))
+        .claim_idle(ms(100))
+        .claim_interval(ms(50));
     let _last = recording(builder, &seen).start().unwrap();
 
     let everything = || {
@@ -177,7 +181,7 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
             let builder = worker(&streams, topic).lease_ttl(TTL).lease_renew(RENEW);
             recording(builder, &seen).start().unwrap()
         };
-        let there = sibling.then(start);
+        let running = if sibling { Some(start()) } else { None };
         if sibling {
             thread::sleep(ms(300));
             assert_eq!(seen.len(), 0);
@@ -185,7 +189,7 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
 
         victim.freeze();
         let begun = Instant::now();
-        let _later = (!sibling).then(start);
+        let _later = if sibling { None } else { Some(start()) };
         seen.wait_for(ALL as usize);
         let took = begun.elapsed();
         assert!(took < TTL + ms(3000), "sibling {sibling}: {took:?}");
@@ -195,7 +199,7 @@ fn entries_of_frozen_member_go_to_running_or_new_member() {
             numbers(0..ALL),
             "each message is processed once"
         );
-        drop(there);
+        drop(running);
     }
 }
 
@@ -274,8 +278,8 @@ fn reclaim_works_for_every_transport_and_queue_mode() {
     }
 
     let rest = cases.each_ref().map(|(topic, url, leased)| {
-        let streams = settings(url, topic, 1).instance_name("other");
-        let streams = Streams::open(streams).unwrap();
+        let settings = settings(url, topic, 1).instance_name("other");
+        let streams = Streams::open(settings).unwrap();
         let seen = Seen::default();
         let builder = member(&streams, topic).delivery(if *leased {
             Delivery::LeasedQueue
@@ -328,7 +332,7 @@ fn crashes_do_not_consume_retries() {
     assert_eq!(attempts, [1, 2, 3, 4]);
     let key = stream_key(topic, 0);
     assert_eq!(
-        pending_entries(&server, &key)[0].2,
+        pending_entries(&server, &key)[0].deliveries,
         4,
         "the server counts deliveries"
     );

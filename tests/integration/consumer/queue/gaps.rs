@@ -438,7 +438,8 @@ fn trim_of_partition_added_while_stopped_is_counted() {
     wait_until_running(&member.consumer);
 
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
-    drop((member, one));
+    drop(member);
+    drop(one);
     let two = open(&server.url(), topic, 2);
     publish_to(&two, topic, 1, &["x"; 500]);
     let trim = ["XTRIM", &stream_key(topic, 1), "MAXLEN", "=", "100"];
@@ -485,8 +486,10 @@ fn idle_entries_are_claimed_while_trimmed_entry_is_in_flight() {
 
     let all = [&owner, &Member::start(scanning(&pods[1]), || {})];
     queue::add_pending_for(&server, &key, "tool", 1..11);
-    let pending = queue::pending_entries(&server, &key).into_iter();
-    let ids: Vec<_> = pending.map(|(id, ..)| id).collect();
+    let ids: Vec<_> = queue::pending_entries(&server, &key)
+        .into_iter()
+        .map(|entry| entry.id)
+        .collect();
     assert_eq!(ids.len(), 11);
 
     trim_to(&server, topic, 10);

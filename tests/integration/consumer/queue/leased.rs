@@ -62,8 +62,7 @@ fn leased_queue_rebalances_on_join() {
         let builder = streams
             .consumer("join-leased")
             .name("c")
-            .delivery(Delivery::LeasedQueue);
-        let builder = builder
+            .delivery(Delivery::LeasedQueue)
             .lease_ttl(ms(3000))
             .lease_renew(ms(200))
             .block_timeout(SHORT);
@@ -135,8 +134,9 @@ fn entries_read_by_former_owner_are_reclaimed() {
     let topic = "late-read";
     let streams = open(&server.url(), topic, 1);
     let seen = Seen::default();
-    let consumer = recording(leased_worker(&streams, topic).claim_interval(SHORT), &seen);
-    let consumer = consumer.start().unwrap();
+    let consumer = recording(leased_worker(&streams, topic).claim_interval(SHORT), &seen)
+        .start()
+        .unwrap();
     wait_until_running(&consumer);
 
     publish(&streams, topic, 0..1);

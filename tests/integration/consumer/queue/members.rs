@@ -58,9 +58,11 @@ fn idle_members_are_not_removed() {
     let seen = Seen::default();
     let consumers = ["a", "b"].map(|pod| {
         let streams = open_as_pod(&server, topic, 1, pod);
-        let builder = worker(&streams, topic).lease_ttl(ms(1800));
-        let builder = builder.lease_renew(ms(150)).claim_idle(ms(300));
-        let builder = builder.claim_interval(ms(100));
+        let builder = worker(&streams, topic)
+            .lease_ttl(ms(1800))
+            .lease_renew(ms(150))
+            .claim_idle(ms(300))
+            .claim_interval(ms(100));
         recording(builder, &seen).start().unwrap()
     });
     consumers.iter().for_each(wait_until_running);
@@ -255,8 +257,10 @@ fn without_client_list_only_same_pod_entries_wait_for_reclaim() {
     server.command(&rules).unwrap();
     let streams = open_as_pod(&server, topic, 1, "m");
     let seen = Seen::default();
-    let worker = worker(&streams, topic).claim_interval(SHORT);
-    let worker = worker.lease_ttl(Duration::from_secs(4)).lease_renew(SHORT);
+    let worker = worker(&streams, topic)
+        .claim_interval(SHORT)
+        .lease_ttl(Duration::from_secs(4))
+        .lease_renew(SHORT);
     let consumer = recording(worker, &seen).start().unwrap();
     wait_until_running(&consumer);
 

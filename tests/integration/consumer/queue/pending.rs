@@ -18,9 +18,17 @@ use crate::support::{
     *,
 };
 
-/// Body, attempt number, start time and end time of each handler call.
+#[derive(Clone, Debug)]
+struct FinishedCall {
+    body: String,
+    attempt: u32,
+    #[expect(dead_code, reason = "shown when an assertion fails")]
+    period: std::ops::Range<Instant>,
+}
+
+/// Records each handler call when it ends.
 #[derive(Clone, Default)]
-struct Calls(Seen<(String, u32, Instant, Instant)>);
+struct Calls(Seen<FinishedCall>);
 
 impl Calls {
     fn handler(&self, work: Duration) -> impl Fn(&Message<'_>) -> HandlerResult + use<> {
@@ -28,13 +36,17 @@ impl Calls {
         move |m| {
             let begun = Instant::now();
             thread::sleep(work);
-            all.push((body_text(m), m.attempt(), begun, Instant::now()));
+            all.push(FinishedCall {
+                body: body_text(m),
+                attempt: m.attempt(),
+                period: begun..Instant::now(),
+            });
             Ok(())
         }
     }
 
     fn bodies(&self) -> Vec<String> {
-        self.0.all().into_iter().map(|(body, ..)| body).collect()
+        self.0.all().into_iter().map(|call| call.body).collect()
     }
 }
 
@@ -51,13 +63,13 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
     make_idle(&server, &key, &ids);
     let cursors = Seen::<String>::default();
     let seen_cursors = cursors.clone();
-    let of = key.clone();
+    let stream = key.clone();
     let gone = ids[1..].to_vec();
     let front = intercepting_proxy(&server, move |args, client| {
         // Only the script that runs `XAUTOCLAIM` has one key and six arguments, of which the third is the idle time.
         if !is_command(args, "EVALSHA")
             || args.len() != 10
-            || args[3] != of.as_bytes()
+            || args[3] != stream.as_bytes()
             || args[6] != b"100"
         {
             return None;
@@ -75,7 +87,7 @@ fn xautoclaim_reply_with_nil_entries_is_parsed() {
                 ]
                 .concat();
                 let claimed = forward(client, &claim).items()[1].items().to_vec();
-                let mut delete = vec![b"XDEL".to_vec(), of.clone().into_bytes()];
+                let mut delete = vec![b"XDEL".to_vec(), stream.clone().into_bytes()];
                 delete.extend(gone.iter().map(|id| id.clone().into_bytes()));
                 forward(client, &delete);
 
@@ -186,8 +198,9 @@ fn idle_entries_are_claimed_behind_active_ones() {
         let _stop_guard = StopOnDrop(&stop_flag);
         let members = ["a", "b"].map(|pod| {
             let streams = open_as_pod(&server, topic, 1, pod);
-            let builder = member(&streams, topic).claim_idle(ms(1000));
-            let builder = builder.claim_interval(ms(250));
+            let builder = member(&streams, topic)
+                .claim_idle(ms(1000))
+                .claim_interval(ms(250));
             builder.handler(calls.handler(ms(1))).start().unwrap()
         });
         calls.0.wait_for(100);
@@ -231,8 +244,9 @@ fn check_slow_handler(members: usize) {
         .iter()
         .map(|pod| {
             let streams = open_as_pod(&server, topic, 1, pod);
-            let builder = member(&streams, topic).claim_idle(ms(IDLE.cast_unsigned()));
-            let builder = builder.claim_interval(ms(100));
+            let builder = member(&streams, topic)
+                .claim_idle(ms(IDLE.cast_unsigned()))
+                .claim_interval(ms(100));
             builder.handler(calls.handler(ms(4200))).start().unwrap()
         })
         .collect();
@@ -265,7 +279,7 @@ fn check_slow_handler(members: usize) {
     assert_drained(&server, topic, 1);
     let calls = calls.0.all();
     assert_eq!(calls.len(), 1, "{calls:?}");
-    assert_eq!(calls[0].1, 1);
+    assert_eq!(calls[0].attempt, 1);
 }
 
 /// The batch takes eight times the claim idle time.
@@ -280,8 +294,9 @@ fn entries_waiting_in_slow_batch_are_not_claimed() {
 
     let start = |pod| {
         let streams = open_as_pod(&server, topic, 1, pod);
-        let builder = member(&streams, topic).claim_idle(ms(1200));
-        let builder = builder.claim_interval(ms(60));
+        let builder = member(&streams, topic)
+            .claim_idle(ms(1200))
+            .claim_interval(ms(60));
         builder
             .batch_handler(batched(calls.handler(ms(600))))
             .start()
@@ -450,8 +465,10 @@ fn in_flight_entry_is_protected_without_claim_scan() {
             thread::sleep(ms(2100));
             false
         });
-        let builder = worker(&streams, "no-claim-scan").claim_idle(ms(700));
-        let builder = builder.claim_interval(scan_interval).handler(slow);
+        let builder = worker(&streams, "no-claim-scan")
+            .claim_idle(ms(700))
+            .claim_interval(scan_interval)
+            .handler(slow);
         (builder.start().unwrap(), streams)
     };
 
@@ -463,7 +480,8 @@ fn in_flight_entry_is_protected_without_claim_scan() {
     let second = join("b", ms(50));
     wait_until_drained(&server, "no-claim-scan", 1);
     second.0.drain(WAIT_TIMEOUT).unwrap();
-    drop((first, second));
+    drop(first);
+    drop(second);
     assert_eq!(
         seen.len(),
         1,

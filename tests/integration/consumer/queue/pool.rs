@@ -15,7 +15,11 @@ use crate::support::{queue::*, *};
 fn start_gated(builder: ConsumerBuilder, gate: &HandlerGate, done: &Seen<String>) -> Consumer {
     let gate = gate.clone();
     let done = done.clone();
-    let builder = builder.handler(move |m| gate.enter(m).map(|()| done.push(body_text(m))));
+    let builder = builder.handler(move |m| {
+        gate.enter(m)?;
+        done.push(body_text(m));
+        Ok(())
+    });
     builder.start().unwrap()
 }
 
@@ -34,7 +38,9 @@ fn pool_runs_exactly_n_calls_for_any_partition_count_and_for_retries() {
             if m.attempt() < attempts {
                 return Err("first attempt".into());
             }
-            entry.enter(m).map(|()| record.push(body_text(m)))
+            entry.enter(m)?;
+            record.push(body_text(m));
+            Ok(())
         });
 
         // Due retries must not wait for a blocking read to end.
@@ -88,7 +94,7 @@ fn stop_uncounts_the_jobs_that_no_worker_has_taken() {
     consumer.stop();
     let counts = pending_entries(&server, &key)
         .into_iter()
-        .map(|entry| entry.2);
+        .map(|entry| entry.deliveries);
     assert_eq!(counts.collect::<BTreeSet<_>>(), [0].into());
 }
 
@@ -256,7 +262,7 @@ fn suspected_poison_messages_run_one_at_a_time() {
     // The lane lowers an entry's count for one round trip before it rereads the entry.
     wait_until("only the running delivery to be counted", || {
         let pending = pending_entries(&server, &key);
-        pending.iter().map(|e| e.2).sum::<i64>() == 10
+        pending.iter().map(|e| e.deliveries).sum::<i64>() == 10
     });
 
     gate.open();
@@ -368,7 +374,10 @@ fn jobs_that_wait_for_room_keep_their_payloads_and_survive_a_stop() {
 
     consumer.stop();
     let pending = (0..3).flat_map(|p| pending_entries(&server, &stream_key(topic, p)));
-    assert_eq!(pending.map(|entry| entry.2).collect::<Vec<_>>(), [0; 3]);
+    assert_eq!(
+        pending.map(|entry| entry.deliveries).collect::<Vec<_>>(),
+        [0; 3]
+    );
 
     let consumer = start_failing(worker(&streams, topic), 3, &calls);
     calls.wait_for(12);

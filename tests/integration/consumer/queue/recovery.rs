@@ -263,12 +263,11 @@ fn group_is_recreated_for_every_missing_group_error() {
         let key = stream_key(topic, 0);
         let gone = Arc::new(AtomicU32::new(0));
         let times = Arc::clone(&gone);
-        let of = key.clone();
+        let stream = key.clone();
         let front = intercepting_proxy(&server, move |args, _| {
-            let is_target = is_command(args, "XREADGROUP") && has_arg(args, &of);
-            let less = |n: u32| n.checked_sub(1);
-            let now = is_target && times.fetch_update(SeqCst, SeqCst, less).is_ok();
-            now.then(|| StubResponse::Reply(Reply::Error(error.into())))
+            if !is_command(args, "XREADGROUP") || !has_arg(args, &stream) { return None; }
+            let remaining = times.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1));
+            remaining.is_ok().then(|| StubResponse::Reply(Reply::Error(error.into())))
         });
 
         let seen = Seen::default();
@@ -337,8 +336,12 @@ fn concurrent_topic_creation_is_not_reported_as_lost_metadata() {
     let metadata_reads = AtomicU32::new(0);
     let front = intercepting_proxy(&server, move |args, _| {
         let is_target = is_command(args, "HMGET") && has_arg(args, "re:m:{recovery-meanwhile}");
-        let first = is_target && metadata_reads.fetch_add(1, SeqCst) == 0;
-        first.then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
+        if !is_target {
+            return None;
+        }
+        let earlier_reads = metadata_reads.fetch_add(1, SeqCst);
+        (earlier_reads == 0)
+            .then(|| StubResponse::Reply(Reply::Array(vec![Reply::Nil; args.len() - 2])))
     });
 
     let seen = Seen::default();
@@ -406,8 +409,10 @@ fn entries_of_lost_reply_precede_new_ones() {
         let relay = Relay::to(&server).unwrap();
         let streams = open(&relay.url(), &topic, 1);
         let seen = Seen::default();
-        let builder = worker(&streams, &topic).delivery(delivery);
-        let builder = builder.block_timeout(4 * SECOND).read_timeout(2 * SECOND);
+        let builder = worker(&streams, &topic)
+            .delivery(delivery)
+            .block_timeout(4 * SECOND)
+            .read_timeout(2 * SECOND);
         let consumer = recording(builder, &seen).start().unwrap();
         wait_until_running(&consumer);
         let publisher = open(&server.url(), &topic, 1);
@@ -455,8 +460,11 @@ fn scripts_are_reloaded_after_script_flush() {
             handled.push(body_text(m));
             Ok(())
         };
-        let consumer = kind(&streams, topic).batch_size(5).handler(handle);
-        let consumer = consumer.start().unwrap();
+        let consumer = kind(&streams, topic)
+            .batch_size(5)
+            .handler(handle)
+            .start()
+            .unwrap();
         wait_until_running(&consumer);
 
         for round in 0..2 {

@@ -27,8 +27,10 @@ fn large_body_reaches_every_group_and_replay() {
     let builder = worker(&streams, "large-body")
         .on_error(OnError::Retry)
         .retries(0);
-    let consumer = builder.handler(recording_handler(&seen, |m| m.body().starts_with(b"1")));
-    let consumer = consumer.start().unwrap();
+    let consumer = builder
+        .handler(recording_handler(&seen, |m| m.body().starts_with(b"1")))
+        .start()
+        .unwrap();
     publish_to(&streams, "large-body", 0, &[&large(0), &large(1)]);
     let letter = wait_for_dead_letters(&streams, "large-body", 1).remove(0);
     wait_until_drained(&server, "large-body", 1);
@@ -58,12 +60,13 @@ fn replay_keeps_key_and_headers() {
     let streams = open(&server.url(), "replay-fields", 1);
     let seen = Seen::default();
     let fixed = Switch::default();
-    let broken = fixed.clone();
+    let is_fixed = fixed.clone();
     let builder = worker(&streams, "replay-fields")
         .on_error(OnError::Retry)
         .retries(0);
-    let handle = recording_handler(&seen, move |_| !broken.is_on());
+    let handle = recording_handler(&seen, move |_| !is_fixed.is_on());
     let _consumer = builder.handler(handle).start().unwrap();
+
     let received = Seen::default();
     let others = received.clone();
     let ordered = streams
@@ -85,6 +88,7 @@ fn replay_keeps_key_and_headers() {
             Ok(())
         });
     let _ordered = ordered.start().unwrap();
+
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let publisher = streams.publisher("replay-fields").unwrap();
     let draft = Record::new("T", "body").key("k").header("h", "v");
@@ -117,8 +121,10 @@ fn failed_replay_writes_nothing() {
     let streams = open(&server.url(), "replay-atomic", 1);
     let consumer = worker(&streams, "replay-atomic")
         .on_error(OnError::Retry)
-        .retries(0);
-    let consumer = consumer.handler(|_| Err("never")?).start().unwrap();
+        .retries(0)
+        .handler(|_| Err("never")?)
+        .start()
+        .unwrap();
     publish_to(&streams, "replay-atomic", 0, &[&large(0)]);
     let letter = wait_for_dead_letters(&streams, "replay-atomic", 1).remove(0);
     wait_until_drained(&server, "replay-atomic", 1);
@@ -187,11 +193,11 @@ fn failed_replay_keeps_dead_letter() {
     let streams = open(&server.url(), "replay-fails", 1);
     let seen = Seen::default();
     let fixed = Switch::default();
-    let broken = fixed.clone();
+    let is_fixed = fixed.clone();
     let _consumer = worker(&streams, "replay-fails")
         .on_error(OnError::Retry)
         .retries(0)
-        .handler(recording_handler(&seen, move |_| !broken.is_on()))
+        .handler(recording_handler(&seen, move |_| !is_fixed.is_on()))
         .start()
         .unwrap();
 
@@ -234,8 +240,7 @@ fn retry_or_replay_creates_one_copy() {
     let streams = open(&server.url(), "one-copy", 1);
     let seen = Seen::default();
     let fails = |m: &Message<'_>| m.attempt() == 1 || m.body() == b"1" && m.attempt() < 4;
-    let consumer = retrying(&streams, "one-copy");
-    let _consumer = consumer
+    let _consumer = retrying(&streams, "one-copy")
         .handler(recording_handler(&seen, fails))
         .start()
         .unwrap();

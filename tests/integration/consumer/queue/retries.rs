@@ -33,7 +33,7 @@ fn failing_retries_do_not_delay_other_messages() {
         .retry_jitter(0);
     let builder = builder.retry_backoff(PAUSE).retry_backoff_max(PAUSE * 2);
     let consumer = builder.handler(move |m: &Message<'_>| {
-        all.push((body_text(m), m.attempt(), Instant::now()));
+        all.push(TimedCall::now(m));
         match body_text(m).split_once(' ') {
             Some(("bad", _)) => Err("no such account".into()),
             Some(("good", _)) if m.attempt() == 1 => Err("not yet".into()),
@@ -48,9 +48,9 @@ fn failing_retries_do_not_delay_other_messages() {
     }
 
     publish("good one".into());
-    let calls = |prefix: &str| -> Vec<(String, u32, Instant)> {
+    let calls = |prefix: &str| -> Vec<TimedCall> {
         let mut all = seen.all();
-        all.retain(|(body, ..)| body.starts_with(prefix));
+        all.retain(|call| call.body.starts_with(prefix));
         all
     };
     wait_until("the first failures", || calls("good").len() == 1);
@@ -65,7 +65,10 @@ fn failing_retries_do_not_delay_other_messages() {
     wait_until("the successful retry", || calls("good").len() == 2);
 
     let good = calls("good");
-    let late = good[1].2.duration_since(good[0].2).saturating_sub(PAUSE);
+    let late = good[1]
+        .time
+        .duration_since(good[0].time)
+        .saturating_sub(PAUSE);
     assert!(late < RECLAIM_LIMIT, "{late:?} late");
     wait_until("dead letters", || {
         read_dead_letters(&streams, topic).len() == 200
@@ -77,16 +80,16 @@ fn failing_retries_do_not_delay_other_messages() {
     assert_eq!(bad.len(), 800, "four attempts each");
     for n in 0..200 {
         let body = format!("bad {n}");
-        let mut of: Vec<_> = bad.iter().filter(|(b, ..)| *b == body).collect();
-        of.sort_by_key(|(_, attempt, _)| *attempt);
-        for (pair, pause) in of.windows(2).zip([PAUSE, PAUSE * 2, PAUSE * 2]) {
-            assert_eq!(pair[1].1, pair[0].1 + 1, "{body}");
-            let delay = pair[1].2.duration_since(pair[0].2);
+        let mut attempts: Vec<_> = bad.iter().filter(|call| call.body == body).collect();
+        attempts.sort_by_key(|call| call.attempt);
+        for (pair, pause) in attempts.windows(2).zip([PAUSE, PAUSE * 2, PAUSE * 2]) {
+            assert_eq!(pair[1].attempt, pair[0].attempt + 1, "{body}");
+            let delay = pair[1].time.duration_since(pair[0].time);
             // Allow for the server's millisecond resolution.
             assert!(
                 delay + ms(2) >= pause,
                 "{body}: {delay:?} after {}",
-                pair[0].1
+                pair[0].attempt
             );
         }
     }
@@ -106,8 +109,9 @@ fn attempt_number_spans_claims_and_retries_until_replay() {
         .on_error(OnError::Retry)
         .retries(2)
         .retry_backoff(SHORT)
-        .retry_backoff_max(SHORT);
-    let builder = builder.claim_idle(ms(300)).claim_interval(ms(50));
+        .retry_backoff_max(SHORT)
+        .claim_idle(ms(300))
+        .claim_interval(ms(50));
     let consumer = builder.handler(move |m: &Message<'_>| {
         all.push((m.attempt(), m.id(), m.partition()));
         // Long enough for an idle time reset, which must not count as a delivery.
@@ -307,12 +311,14 @@ fn retries_with_same_id_from_different_streams_are_both_kept() {
         }
     };
 
-    let consumer = worker(&streams, topic)
+    let _consumer = worker(&streams, topic)
         .on_error(OnError::Retry)
         .retries(3)
         .retry_backoff(Duration::from_secs(1))
-        .retry_backoff_max(Duration::from_secs(1));
-    let _consumer = consumer.handler(handle).start().unwrap();
+        .retry_backoff_max(Duration::from_secs(1))
+        .handler(handle)
+        .start()
+        .unwrap();
     let mut all = seen.wait_for(2);
     all.sort();
     assert_eq!(all, ["new", "replayed"]);
@@ -348,8 +354,9 @@ fn retry_waits_while_the_factory_panics() {
     let consumer = worker(&streams, topic)
         .on_error(OnError::Retry)
         .retries(0)
-        .messages(factory);
-    let consumer = consumer.start().unwrap();
+        .messages(factory)
+        .start()
+        .unwrap();
     wait_until("the cause to be reported", || {
         let cause = "the handler factory panicked for partition 1: no database";
         streams.health().description.contains(cause)
@@ -367,13 +374,32 @@ fn sum(consumer: &Consumer, of: impl Fn(&PartitionStatus) -> u64) -> u64 {
     consumer.partitions().iter().map(of).sum()
 }
 
-/// Body, attempt number and time of each handler call.
-type TimedCalls = Seen<(String, u32, Instant)>;
+#[derive(Clone, Debug)]
+struct TimedCall {
+    body: String,
+    attempt: u32,
+    time: Instant,
+}
+
+impl TimedCall {
+    fn now(m: &Message<'_>) -> Self {
+        Self {
+            body: body_text(m),
+            attempt: m.attempt(),
+            time: Instant::now(),
+        }
+    }
+}
+
+type TimedCalls = Seen<TimedCall>;
 
 /// Returns the body and attempt number of each call, in order.
 fn order(calls: &TimedCalls) -> Vec<(String, u32)> {
-    let all = calls.all().into_iter();
-    all.map(|(body, attempt, _)| (body, attempt)).collect()
+    calls
+        .all()
+        .into_iter()
+        .map(|call| (call.body, call.attempt))
+        .collect()
 }
 
 /// Allowance for the server's millisecond resolution.
@@ -409,7 +435,7 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
             let other = || all.len() > 1;
             eventually(WAIT_TIMEOUT / 4, other);
         }
-        all.push((body_text(m), m.attempt(), Instant::now()));
+        all.push(TimedCall::now(m));
         match &*body_text(m) {
             "asks" if m.attempt() == 1 => Err("not yet").or_retry_after(AFTER),
             _ => Ok(()),
@@ -426,8 +452,8 @@ fn check_retry_after(server: &PrivateServer, delivery: Delivery, policy: OnError
     assert_eq!(order(&calls), expected.map(of), "{topic}");
 
     let all = calls.all();
-    let attempts: Vec<_> = all.iter().filter(|(body, ..)| body == "asks").collect();
-    let delay = attempts[1].2.duration_since(attempts[0].2);
+    let attempts: Vec<_> = all.iter().filter(|call| call.body == "asks").collect();
+    let delay = attempts[1].time.duration_since(attempts[0].time);
     assert!(delay + CLOCK_TOLERANCE >= AFTER, "{topic}: {delay:?}");
 
     wait_until("both messages", || sum(&consumer, |p| p.handled) == 2);

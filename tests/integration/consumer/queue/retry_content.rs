@@ -67,9 +67,12 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     let key = stream_key(topic, 1);
     let streams = open(&server.url(), topic, 2);
     let all: Vec<u8> = (0..=255).collect();
-    let draft = Record::new("T", &all).key(b"k\0\r\n\xff");
-    let draft = draft.header("name", b"\0value\xff").header("empty", "");
-    let draft = draft.correlation_id("corr").partition(1);
+    let draft = Record::new("T", &all)
+        .key(b"k\0\r\n\xff")
+        .header("name", b"\0value\xff")
+        .header("empty", "")
+        .correlation_id("corr")
+        .partition(1);
 
     // The outbox adds no token, which a replay would remove.
     let outbox = streams.outbox(topic).unwrap();
@@ -88,12 +91,12 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     );
 
     let entries = server.command(&["XRANGE", &key, "-", "+"]).unwrap();
-    let mut there: BTreeMap<StreamId, Fields> = entries
+    let mut published: BTreeMap<StreamId, Fields> = entries
         .items()
         .iter()
         .map(|e| (e.items()[0].text().parse().unwrap(), fields_of(e)))
         .collect();
-    assert_eq!(there.len(), 5);
+    assert_eq!(published.len(), 5);
 
     let seen = Seen::default();
     let given = seen.clone();
@@ -108,7 +111,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     });
     let _consumer = consumer.start().unwrap();
     wait_until("dead letters", || {
-        read_dead_letters(&streams, topic).len() == there.len()
+        read_dead_letters(&streams, topic).len() == published.len()
     });
 
     let first = read_dead_letters(&streams, topic);
@@ -121,14 +124,14 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     assert_drained(&server, topic, 2);
 
     for letter in read_dead_letters(&streams, topic) {
-        assert_eq!(letter.fields, there[&letter.first_id], "{letter}");
+        assert_eq!(letter.fields, published[&letter.first_id], "{letter}");
         assert_eq!((letter.partition, letter.omitted), (1, 0));
     }
 
-    let absent = |id: &StreamId| first.iter().find(|l| l.first_id == *id).unwrap();
-    let keys: Vec<_> = there
+    let letter_of = |id: &StreamId| first.iter().find(|l| l.first_id == *id).unwrap();
+    let keys: Vec<_> = published
         .keys()
-        .map(|id| absent(id).key().map(<[u8]>::to_vec))
+        .map(|id| letter_of(id).key().map(<[u8]>::to_vec))
         .collect();
     assert_eq!(
         keys[1..3],
@@ -143,7 +146,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
         (malformed[0].body(), malformed[0].key()),
         (None, Some(&b"no body"[..]))
     );
-    there.remove(&malformed[0].first_id);
+    published.remove(&malformed[0].first_id);
 
     let mut by_id: BTreeMap<StreamId, Vec<Delivered>> = BTreeMap::new();
     for (id, given) in seen.all() {
@@ -151,7 +154,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
     }
     assert_eq!(
         by_id.keys().collect::<Vec<_>>(),
-        there.keys().collect::<Vec<_>>()
+        published.keys().collect::<Vec<_>>()
     );
 
     for (id, times) in by_id {
@@ -161,7 +164,7 @@ fn every_byte_of_a_message_survives_retries_dead_letters_and_replays() {
             "{id}: three attempts before the replay and three after"
         );
         assert!(times.iter().all(|t| *t == times[0]), "{id}: {times:#?}");
-        assert_eq!(times[0].fields, there[&id]);
+        assert_eq!(times[0].fields, published[&id]);
         assert_eq!(times[0].partition, 1);
     }
 }
@@ -336,13 +339,13 @@ fn empty_and_absent_key_stay_distinct() {
     let streams = open(&server.url(), "empty-key", 1);
     let seen = Seen::default();
     let fixed = Switch::default();
-    let broken = fixed.clone();
+    let is_fixed = fixed.clone();
     let builder = worker(&streams, "empty-key")
         .on_error(OnError::Retry)
         .retries(1)
         .retry_backoff(TICK)
         .retry_backoff_max(TICK);
-    let handle = recording_handler(&seen, move |_| !broken.is_on());
+    let handle = recording_handler(&seen, move |_| !is_fixed.is_on());
     let _consumer = builder.handler(handle).start().unwrap();
     let publisher = streams.publisher("empty-key").unwrap();
 
@@ -438,7 +441,7 @@ fn headers_survive_retry_dead_letter_and_replay() {
     let streams = open(&server.url(), "control-chars", 1);
     let seen = Seen::default();
     let fixed = Switch::default();
-    let broken = fixed.clone();
+    let is_fixed = fixed.clone();
     let consumer = worker(&streams, "control-chars")
         .on_error(OnError::Retry)
         .retries(1)
@@ -447,7 +450,7 @@ fn headers_survive_retry_dead_letter_and_replay() {
     let _consumer = consumer
         .handler(recording_handler(&seen, move |m| {
             assert_eq!(m.headers().get(CONTROL).unwrap(), Some(CONTROL.as_bytes()));
-            !broken.is_on()
+            !is_fixed.is_on()
         }))
         .start()
         .unwrap();

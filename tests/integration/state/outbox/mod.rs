@@ -1,4 +1,6 @@
 //! Tests of the outbox and the event store.
+//!
+//! `transactions` tests commits, `update` retries on conflict, and `event_store` event streams.
 
 mod event_store;
 mod transactions;

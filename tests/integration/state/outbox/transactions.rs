@@ -88,7 +88,7 @@ fn commit_applies_commands_and_messages_and_returns_replies() {
             .send(&Record::new("T", "0").partition(3))
             .commit(),
     );
-    let text = |t: &str| Reply::Text(t.into());
+    let text = |transaction: &str| Reply::Text(transaction.into());
     let all = [text("n"), text("-2"), text("s"), text("a b")];
     assert_eq!(
         committed.replies,
@@ -171,12 +171,12 @@ fn commit_requires_all_conditions() {
     ] {
         let shown = format!("{conditions:?}");
         let set = Command::new("HINCRBY").key(STATE).arg("count").arg(1);
-        let mut t = outbox.transaction().command(set);
+        let mut transaction = outbox.transaction().command(set);
         for condition in conditions {
-            t = t.when(condition);
+            transaction = transaction.when(condition);
         }
 
-        let commit = t.send(&Record::new("T", "B")).commit().unwrap();
+        let commit = transaction.send(&Record::new("T", "B")).commit().unwrap();
         stored += i64::from(holds);
         assert_eq!(
             matches!(commit, CommitResult::Committed(_)),
@@ -221,6 +221,7 @@ fn invalid_transaction_is_rejected_before_sending() {
     let message = || Record::new("T", "B");
     let with = |c: Command| outbox.transaction().command(c).send(&message());
     let when = |c: Condition| outbox.transaction().when(c).send(&message());
+
     for (transaction, expected) in [
         (outbox.transaction(), vec!["at least one message"]),
         (
@@ -413,14 +414,14 @@ fn reader_never_sees_partial_transaction() {
 
         for n in 0..300 {
             let add = Command::new("INCR").key(&key);
-            let mut t = outbox
+            let mut transaction = outbox
                 .transaction()
                 .command(add)
                 .send(&Record::new("T", "B"));
             if n > 0 {
-                t = t.when(Condition::string_equal(&key, n));
+                transaction = transaction.when(Condition::string_equal(&key, n));
             }
-            unwrap_committed(t.commit());
+            unwrap_committed(transaction.commit());
         }
 
         drop(end);
@@ -458,10 +459,10 @@ fn acl_denial_applies_nothing_and_names_command() {
         .unwrap();
 
         let outbox = streams.outbox("orders").unwrap();
-        let t = set_version(&outbox, 1)
+        let transaction = set_version(&outbox, 1)
             .command(Command::new("HDEL").key(STATE).arg("old"))
             .when(Condition::hash_not_equal(STATE, "version", 1));
-        let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
+        let e = assert_fails(transaction.commit(), ErrorKind::Server, Outcome::NotApplied);
         assert_eq!(
             e.server_error_kind(),
             Some(ServerErrorKind::NoPermission),
@@ -488,8 +489,8 @@ fn oom_rejects_whole_transaction() {
         .unwrap();
 
     for _ in 0..2 {
-        let t = set_version(&outbox, 2).when(Condition::hash_equal(STATE, "version", 1));
-        let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
+        let transaction = set_version(&outbox, 2).when(Condition::hash_equal(STATE, "version", 1));
+        let e = assert_fails(transaction.commit(), ErrorKind::Server, Outcome::NotApplied);
         assert_eq!(
             e.server_error_kind(),
             Some(ServerErrorKind::OutOfMemory),
@@ -528,13 +529,13 @@ fn runtime_error_in_exec_reports_partial_failure() {
     );
 
     server.command(&["SET", STATE, "a string"]).unwrap();
-    let t = outbox
+    let transaction = outbox
         .transaction()
         .command(Command::new("INCR").key("{orders}n"))
         .command(Command::new("HSET").key(STATE).arg("a").arg("secret"))
         .send(&Record::new("T", "1"))
         .send(&Record::new("T", "2"));
-    let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
+    let e = assert_fails(transaction.commit(), ErrorKind::Server, Outcome::Applied);
     assert_eq!(e.server_error_kind(), Some(ServerErrorKind::WrongType));
     assert_eq!((e.server_code(), e.key()), (Some("WRONGTYPE"), Some(STATE)));
     assert!(!e.is_retryable(), "{e}");
@@ -565,8 +566,8 @@ fn runtime_error_in_exec_reports_partial_failure() {
     server
         .command(&["SET", "re:s:{orders}:0", "a string"])
         .unwrap();
-    let t = set_version(&outbox, 1).command(Command::new("DEL").key(STATE));
-    let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::Applied);
+    let transaction = set_version(&outbox, 1).command(Command::new("DEL").key(STATE));
+    let e = assert_fails(transaction.commit(), ErrorKind::Server, Outcome::Applied);
     assert_eq!(e.partial_failure().unwrap().command, 0);
     assert_eq!(e.partial_failure().unwrap().published, [None]);
 
@@ -585,8 +586,8 @@ fn runtime_error_in_exec_reports_partial_failure() {
 
     // A condition on a key of the wrong type fails before any write.
     server.command(&["SET", STATE, "a string"]).unwrap();
-    let t = set_version(&outbox, 1).when(Condition::hash_equal(STATE, "a", 1));
-    let e = assert_fails(t.commit(), ErrorKind::Server, Outcome::NotApplied);
+    let transaction = set_version(&outbox, 1).when(Condition::hash_equal(STATE, "a", 1));
+    let e = assert_fails(transaction.commit(), ErrorKind::Server, Outcome::NotApplied);
     assert_eq!(
         (e.server_error_kind(), e.key()),
         (Some(ServerErrorKind::WrongType), Some(STATE))
@@ -683,10 +684,13 @@ fn lost_exec_reply_reports_unknown() {
 fn commit_number(outbox: &Outbox, n: u64) -> Result<CommitResult> {
     let body = n.to_string();
     let set = Command::new("HSET").key(STATE).arg(n).arg("");
-    let t = outbox
+    let transaction = outbox
         .transaction()
         .when(Condition::hash_not_exists(STATE, n));
-    t.command(set).send(&Record::new("T", &body)).commit()
+    transaction
+        .command(set)
+        .send(&Record::new("T", &body))
+        .commit()
 }
 
 /// The numbers in the state and those in messages, sorted.
@@ -732,11 +736,12 @@ fn disconnect_at_any_byte_keeps_state_and_stream_consistent() {
             relay.fault_existing(direction, Fault::CutAfter(bytes));
             n += 1;
             let cut = commit_number(&outbox, n);
-            kinds[match &cut {
+            let kind = match &cut {
                 Ok(_) => 0,
                 Err(e) if e.outcome() == Outcome::NotApplied => 1,
                 Err(_) => 2,
-            }] += 1;
+            };
+            kinds[kind] += 1;
             outcomes.push((n, cut));
             relay.fault_existing(direction, Fault::Pass);
         }
@@ -866,8 +871,8 @@ fn missing_queued_reply_reports_unknown() {
 fn panicking_condition_applies_nothing_and_closes_connection() {
     let server = server();
     let outbox = outbox(&server.url());
-    let t = set_version(&outbox, 1).when(between_round_trips(|| panic!("on purpose")));
-    assert!(catch_unwind(AssertUnwindSafe(|| t.commit())).is_err());
+    let transaction = set_version(&outbox, 1).when(between_round_trips(|| panic!("on purpose")));
+    assert!(catch_unwind(AssertUnwindSafe(|| transaction.commit())).is_err());
     assert_eq!(command_text(&server, &["EXISTS", STATE]), "0");
     wait_until("the connection to be gone", || {
         connections(&server, "streams-outbox").is_empty()

@@ -34,7 +34,9 @@ fn concurrent_updates_are_serialized() {
             for _ in 0..4 {
                 let outbox = streams.outbox("t").unwrap();
                 scope.spawn(move || {
-                    (0..25).for_each(|_| increment(&outbox, thread::yield_now).unwrap());
+                    for _ in 0..25 {
+                        increment(&outbox, thread::yield_now).unwrap();
+                    }
                 });
             }
         });
@@ -91,7 +93,10 @@ fn failed_or_always_conflicting_update_publishes_nothing() {
     });
     assert_eq!(failed.unwrap_err().to_string(), "refused");
 
-    let e = increment(&outbox, || _ = command_int(&server, &["INCR", KEY])).unwrap_err();
+    let e = increment(&outbox, || {
+        command_int(&server, &["INCR", KEY]);
+    })
+    .unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Conflict, Outcome::NotApplied)

@@ -510,7 +510,11 @@ fn hash_tag_in_the_prefix_puts_all_topics_into_one_slot() {
 
     let consumer = bank.start(|m, tx| match m.body() {
         b"fail" if m.replay_id().is_none() => Err("no".into()),
-        _ => book(m, tx).and_then(|()| Ok(tx.send("audit", &Record::new("Seen", ""))?)),
+        _ => {
+            book(m, tx)?;
+            tx.send("audit", &Record::new("Seen", ""))?;
+            Ok(())
+        }
     });
     bank.assert_booked(&["a", &large]);
 

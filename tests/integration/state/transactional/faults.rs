@@ -38,14 +38,12 @@ fn run_child(spec: &str) {
         book(m, tx)?;
         if m.body() == body.as_bytes() && !is_sent.is_on() {
             is_sent.turn_on();
-            kill_process(
-                getpid(),
-                if signal == "stop" {
-                    Signal::STOP
-                } else {
-                    Signal::KILL
-                },
-            )?;
+            let signal = if signal == "stop" {
+                Signal::STOP
+            } else {
+                Signal::KILL
+            };
+            kill_process(getpid(), signal)?;
             thread::sleep(SHORT); // Another thread may receive the signal.
         }
 
@@ -63,7 +61,8 @@ fn spawn(server: &PrivateServer, signal: &str, body: &str) -> Process {
 #[test]
 fn killed_and_paused_owners_repeat_nothing() {
     if let Ok(spec) = env::var(CHILD) {
-        return run_child(&spec);
+        run_child(&spec);
+        return;
     }
 
     let server = server();
@@ -126,7 +125,10 @@ fn rebalances_repeat_nothing() {
         second.stop();
     }
 
-    wait_until("all effects", || a.effects().1.len() >= sent as usize);
+    wait_until("all effects", || {
+        let (_, outputs) = a.effects();
+        outputs.len() >= sent as usize
+    });
     let (counted, outputs) = a.effects();
     assert_eq!(
         [counted, outputs].map(sort_numeric),
@@ -290,7 +292,12 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
         let gate = HandlerGate::default();
         bank.order(&numbers(0..5));
         let held = gate.clone();
-        let start = || bank.start(move |m, tx| held.enter(m).and_then(|()| book(m, tx)));
+        let start = || {
+            bank.start(move |m, tx| {
+                held.enter(m)?;
+                book(m, tx)
+            })
+        };
 
         let stall = || {
             pair.catch_up();
@@ -396,7 +403,9 @@ fn read_above_the_servers_limit_blocks_only_from_its_message() {
     });
     let refused = Command::new("HGET").key("h").arg("x".repeat(2 << 20));
     assert_blocks_above_the_limit(move |tx| {
-        tx.read(&accepted).and_then(|_| tx.read(&refused)).map(drop)
+        tx.read(&accepted)?;
+        tx.read(&refused)?;
+        Ok(())
     });
 }
 

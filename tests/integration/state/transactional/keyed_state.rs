@@ -12,8 +12,12 @@ fn wallet(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
             "delete" => tx.delete(BALANCES, &account)?,
             "zero" => tx.set(BALANCES, &account, &0)?,
             "fail" => return Err("no".into()),
-            "count" => drop(tx.read(&Command::new("XLEN").key(stream_key("payments", 0)))?),
-            "raw-read" => drop(tx.read(&Command::new("GET").key(key_of(&account)))?),
+            "count" => {
+                tx.read(&Command::new("XLEN").key(stream_key("payments", 0)))?;
+            }
+            "raw-read" => {
+                tx.read(&Command::new("GET").key(key_of(&account)))?;
+            }
             "raw-write" => tx.command(Command::new("DEL").key("other").arg(key_of(&account)))?,
             _ if let Some(other) = word.strip_prefix('@') => account = other.into(),
             cents => {
@@ -68,7 +72,10 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
     ];
     let accounts = ["ann", "bob", "cem", "dia"];
     let balances = [Some(100), Some(2), None, None];
-    let expected: Vec<_> = cases.iter().filter_map(|case| case.2.ok()).collect();
+    let expected: Vec<_> = cases
+        .iter()
+        .filter_map(|(_, _, result)| result.ok())
+        .collect();
 
     let server = server();
     let bank = Bank::open(&server.url());

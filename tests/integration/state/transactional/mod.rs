@@ -1,4 +1,6 @@
 //! Transactional handlers. The conformance suite covers what they share with other handlers.
+//!
+//! `effects` tests what a transaction commits, `faults` its recovery, and `keyed_state` typed state.
 
 mod effects;
 mod faults;
@@ -53,7 +55,7 @@ impl Bank {
     }
 
     fn builder(&self) -> ConsumerBuilder {
-        let builder = Mode::named("ordered").configure(self.streams.consumer("orders"));
+        let builder = Mode::ORDERED.configure(self.streams.consumer("orders"));
         builder.lease_ttl(leases::TTL).lease_renew(leases::RENEW)
     }
 
@@ -89,12 +91,14 @@ impl Bank {
         let repeat = |(body, n): (String, i64)| vec![body; usize::try_from(n).unwrap()];
         let range = Command::new("XRANGE").key(key(&stream_key("payments", 0)));
         let entries = self.read(&range.arg("-").arg("+"));
-        let outputs = entries.items().iter();
 
-        (
-            counts.into_iter().flat_map(repeat).collect(),
-            outputs.map(|e| text(&e.items()[1].items()[1])).collect(),
-        )
+        let counted = counts.into_iter().flat_map(repeat).collect();
+        let outputs = entries
+            .items()
+            .iter()
+            .map(|e| text(&e.items()[1].items()[1]))
+            .collect();
+        (counted, outputs)
     }
 
     /// Waits until exactly these bodies have taken effect, in this order.

@@ -52,8 +52,11 @@ fn keys(server: &PrivateServer) -> Vec<String> {
 }
 
 fn status(streams: &Streams, topic: &str) -> PublishStats {
-    let mut all = streams.publish_stats().into_iter();
-    all.find(|s| s.topic == topic).unwrap()
+    streams
+        .publish_stats()
+        .into_iter()
+        .find(|s| s.topic == topic)
+        .unwrap()
 }
 
 #[test]
@@ -123,13 +126,13 @@ macro_rules! nth {
             4 => (b"T", $large),
             _ => (b"T", b"B"),
         };
-        let draft = Record::new(message_type, body);
+        let record = Record::new(message_type, body);
         match $n {
-            2 => draft.key("").correlation_id("").traceparent(""),
-            3 => draft.key($all).correlation_id($all).traceparent($all),
-            4 => draft.key("k"),
-            5 => draft.header("a", "").header("b", $all),
-            _ => draft,
+            2 => record.key("").correlation_id("").traceparent(""),
+            3 => record.key($all).correlation_id($all).traceparent($all),
+            4 => record.key("k"),
+            5 => record.header("a", "").header("b", $all),
+            _ => record,
         }
     }};
 }
@@ -159,8 +162,9 @@ fn delayed_entry_matches_directly_published_entry() {
         published("the overdue message");
     }
 
-    let range = server.command(&["XRANGE", "re:s:{bytes}:0", "-", "+"]);
-    let range = range.unwrap();
+    let range = server
+        .command(&["XRANGE", "re:s:{bytes}:0", "-", "+"])
+        .unwrap();
     let fields: Vec<_> = range.items().iter().map(|e| &e.items()[1]).collect();
     for (n, same) in fields.chunks(3).enumerate() {
         let (direct, token) = same[0].items().split_last_chunk::<2>().unwrap();
@@ -177,16 +181,16 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     let server = server();
     let streams = open(&server.url(), "times", 1);
     let publisher = streams.publisher("times").unwrap();
-    let draft = || Record::new("T", "B").key("k");
+    let record = || Record::new("T", "B").key("k");
     let due_times = [UNIX_EPOCH, SystemTime::now() - HOUR, SystemTime::now()];
     for due_at in due_times {
         publisher
-            .schedule(&draft(), DeliveryTime::At(due_at))
+            .schedule(&record(), DeliveryTime::At(due_at))
             .unwrap();
     }
 
     publisher
-        .schedule(&draft(), DeliveryTime::After(Duration::ZERO))
+        .schedule(&record(), DeliveryTime::After(Duration::ZERO))
         .unwrap();
     wait_until("all messages to be published", || {
         stream_len(&server, "times", 0) == 4
@@ -195,23 +199,23 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     let years = 366 * 24 * HOUR;
     for (refused, named) in [
         (
-            publisher.schedule(&draft(), DeliveryTime::At(UNIX_EPOCH - SHORT_DELAY)),
+            publisher.schedule(&record(), DeliveryTime::At(UNIX_EPOCH - SHORT_DELAY)),
             "1970",
         ),
         (
-            publisher.schedule(&draft(), DeliveryTime::At(SystemTime::now() + 11 * years)),
+            publisher.schedule(&record(), DeliveryTime::At(SystemTime::now() + 11 * years)),
             "10 years",
         ),
         (
-            publisher.schedule(&draft(), DeliveryTime::At(UNIX_EPOCH + 5000 * years)),
+            publisher.schedule(&record(), DeliveryTime::At(UNIX_EPOCH + 5000 * years)),
             "10 years",
         ),
         (
-            publisher.schedule(&draft(), DeliveryTime::After(11 * years)),
+            publisher.schedule(&record(), DeliveryTime::After(11 * years)),
             "10 years",
         ),
         (
-            publisher.schedule(&draft(), DeliveryTime::After(Duration::MAX)),
+            publisher.schedule(&record(), DeliveryTime::After(Duration::MAX)),
             "10 years",
         ),
     ] {
@@ -225,7 +229,7 @@ fn past_due_time_publishes_immediately_and_out_of_range_is_rejected() {
     }
 
     let far = publisher
-        .schedule(&draft(), DeliveryTime::After(9 * years))
+        .schedule(&record(), DeliveryTime::After(9 * years))
         .unwrap();
     assert!(publisher.cancel(&far).unwrap());
 
@@ -412,12 +416,12 @@ fn dedupe_id_schedules_message_once() {
     let server = server();
     let streams = open(&server.url(), "once-later", 1);
     let publisher = streams.publisher("once-later").unwrap();
-    let draft = |body: &'static str| Record::new("T", body).dedupe("id", HOUR);
+    let record = |body: &'static str| Record::new("T", body).dedupe("id", HOUR);
     let first = publisher
-        .schedule(&draft("first"), DeliveryTime::After(ms(800)))
+        .schedule(&record("first"), DeliveryTime::After(ms(800)))
         .unwrap();
     let again = publisher
-        .schedule(&draft("again"), DeliveryTime::At(UNIX_EPOCH))
+        .schedule(&record("again"), DeliveryTime::At(UNIX_EPOCH))
         .unwrap();
     assert!(!first.repeated() && again.repeated());
     assert_eq!(
@@ -425,7 +429,7 @@ fn dedupe_id_schedules_message_once() {
         (again.due(), again.to_string())
     );
 
-    let e = publisher.send(&draft("at once")).unwrap_err();
+    let e = publisher.send(&record("at once")).unwrap_err();
     assert_eq!(
         (e.kind(), e.outcome()),
         (ErrorKind::Argument, Outcome::NotApplied),
@@ -438,7 +442,7 @@ fn dedupe_id_schedules_message_once() {
     assert_eq!(stored_bodies(&server, "once-later", 0), ["first"]);
 
     let late = publisher
-        .schedule(&draft("late"), DeliveryTime::After(SHORT_DELAY))
+        .schedule(&record("late"), DeliveryTime::After(SHORT_DELAY))
         .unwrap();
     assert!(late.repeated() && !publisher.cancel(&late).unwrap());
 
@@ -621,7 +625,7 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
     let server = server();
     let streams = open(&server.url(), "bad-delays", 2);
     let publisher = streams.publisher("bad-delays").unwrap();
-    let draft = |body: &'static str, p: u32| Record::new("T", body).partition(p);
+    let record = |body: &'static str, p: u32| Record::new("T", body).partition(p);
     publisher.publish("", "T", "").unwrap();
     command_text(&server, &["SET", "re:s:{bad-delays}:1", "no stream"]);
     command_text(
@@ -633,12 +637,12 @@ fn corrupt_delayed_message_is_logged_and_does_not_block_others() {
         &["ZADD", "re:dl:{bad-delays}", "1", "broken", "2", "gone"],
     );
     publisher
-        .schedule(&draft("stuck", 1), DeliveryTime::After(SHORT_DELAY))
+        .schedule(&record("stuck", 1), DeliveryTime::After(SHORT_DELAY))
         .unwrap();
 
     for body in ["one", "two"] {
         publisher
-            .schedule(&draft(body, 0), DeliveryTime::After(ms(100)))
+            .schedule(&record(body, 0), DeliveryTime::After(ms(100)))
             .unwrap();
     }
     wait_until("the valid messages", || {

@@ -40,8 +40,12 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
         stream_len(&server, "slowest", 0) == 150
     });
 
-    let first = server.command(&["XRANGE", &stream_key("slowest", 0), "-", "+", "COUNT", "1"]);
-    let first = first.unwrap().items()[0].items()[0].text();
+    let first = server
+        .command(&["XRANGE", &stream_key("slowest", 0), "-", "+", "COUNT", "1"])
+        .unwrap()
+        .items()[0]
+        .items()[0]
+        .text();
     assert_eq!(first, old_id(50), "the entry at the position is kept");
     wait_until("the warning", || {
         warned("event=retention_blocked topic=slowest ")
@@ -231,16 +235,19 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
         errors().len() == 1 && stream_len(&server, "dead", 0) == 0
     });
 
-    let of = || {
-        let mut all = streams.trim_stats().into_iter();
-        all.find(|t| t.topic == "dead").unwrap()
+    let stats = || {
+        streams
+            .trim_stats()
+            .into_iter()
+            .find(|t| t.topic == "dead")
+            .unwrap()
     };
     wait_for_trim("the unread entries to be counted", || {
-        let gone = of().messages(TrimReason::Age) + of().messages(TrimReason::MaxLen);
+        let gone = stats().messages(TrimReason::Age) + stats().messages(TrimReason::MaxLen);
         // Only the first entry was read, and XADD may already have trimmed it.
-        of().unread >= 100 && (0..=1).contains(&(gone - of().unread))
+        stats().unread >= 100 && (0..=1).contains(&(gone - stats().unread))
     });
-    assert_eq!(of().released.get("dead-b"), Some(&1));
+    assert_eq!(stats().released.get("dead-b"), Some(&1));
     assert!(errors()[0].contains("consumer=dead-b count="));
 
     // New entries are protected until the threshold is reached again.
@@ -250,7 +257,7 @@ fn dead_consumer_stops_blocking_trim_at_threshold() {
 
     send(80);
     wait_for_trim("the second loss to be logged", || {
-        of().released.get("dead-b") == Some(&2) && errors().len() == 2
+        stats().released.get("dead-b") == Some(&2) && errors().len() == 2
     });
     wait_for_trim("all entries to be trimmed", || {
         stream_len(&server, "dead", 0) == 0
@@ -377,19 +384,20 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
     let settings = dropping().partitions(1).max_len(1000);
     let (streams, publisher) = open_trimmer(&server.url(), "bounded-queue", settings, "p");
     let seen = Seen::default();
-    let of = seen.clone();
+    let delivered = seen.clone();
     let hold = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let held = hold.clone();
+
     let consumer = streams
         .consumer("bounded-queue")
         .name("c")
         .delivery(Delivery::WorkQueue)
         .batch_size(1)
         .messages(move |_| {
-            let of = of.clone();
+            let delivered = delivered.clone();
             let held = held.clone();
             move |m: &Message<'_>| -> HandlerResult {
-                of.push(m.id());
+                delivered.push(m.id());
                 while m.body() == b"first" && held.load(std::sync::atomic::Ordering::SeqCst) {
                     thread::sleep(Duration::from_millis(5));
                 }
@@ -398,6 +406,7 @@ fn queue_stays_bounded_and_finishes_trimmed_in_flight_entry() {
         })
         .start()
         .unwrap();
+
     publisher.publish("k", "T", "first").unwrap();
     seen.wait_for(1);
 

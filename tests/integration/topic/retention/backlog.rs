@@ -137,23 +137,23 @@ fn default_settings_keep_the_messages_of_a_stopped_consumer() {
 #[test]
 fn only_processed_messages_are_trimmed() {
     for (trim, slack) in [(Trim::Exact, 0), (Trim::Approx, 100)] {
-        let f = Fixture::new(
+        let fixture = Fixture::new(
             TopicSettings::default()
                 .partitions(1)
                 .max_len(50)
                 .trim(trim),
         );
-        let ids = f.send_batch(1000, "x").unwrap();
-        let stream = stream_key(&f.topic, 0);
+        let ids = fixture.send_batch(1000, "x").unwrap();
+        let stream = stream_key(&fixture.topic, 0);
 
         // A RedisEvents consumer, and a group with a pending message.
-        f.commit("foreign", ids[600]);
+        fixture.commit("foreign", ids[600]);
         run_command(
-            &f.server,
+            &fixture.server,
             &["XGROUP", "CREATE", &stream, "g", &ids[299].to_string()],
         );
         run_command(
-            &f.server,
+            &fixture.server,
             &[
                 "XREADGROUP",
                 "GROUP",
@@ -167,10 +167,10 @@ fn only_processed_messages_are_trimmed() {
             ],
         );
 
-        run_command(&f.server, &["XGROUP", "SETID", &stream, "g", "$"]);
-        let untracked = f
+        run_command(&fixture.server, &["XGROUP", "SETID", &stream, "g", "$"]);
+        let untracked = fixture
             .streams
-            .consumer(&f.topic)
+            .consumer(&fixture.topic)
             .name("live")
             .commit(Commit::Never)
             .start_from(StartFrom::Now);
@@ -178,17 +178,24 @@ fn only_processed_messages_are_trimmed() {
 
         let expect = |kept: u64| {
             // The last processed message may remain.
-            wait_until("trimmed", || f.len() <= kept + 1 + slack);
-            f.wait_for_refreshes();
-            assert!(f.len() >= kept, "{} of {kept} with {trim:?}", f.len());
+            wait_until("trimmed", || fixture.len() <= kept + 1 + slack);
+            fixture.wait_for_refreshes();
+            assert!(
+                fixture.len() >= kept,
+                "{} of {kept} with {trim:?}",
+                fixture.len()
+            );
         };
         expect(1000);
         thread::sleep(2 * SECOND); // An earlier scan may have missed the foreign consumer.
-        f.commit("c", ids[999]);
+        fixture.commit("c", ids[999]);
         expect(700);
-        run_command(&f.server, &["XACK", &stream, "g", &ids[300].to_string()]);
+        run_command(
+            &fixture.server,
+            &["XACK", &stream, "g", &ids[300].to_string()],
+        );
         expect(400);
-        f.commit("foreign", ids[999]);
+        fixture.commit("foreign", ids[999]);
         expect(50);
     }
 }
@@ -217,8 +224,8 @@ fn unprocessed_messages_do_not_expire() {
 
 #[test]
 fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
-    let f = Fixture::new(limited());
-    let (ids, e) = f.fill("x");
+    let fixture = Fixture::new(limited());
+    let (ids, e) = fixture.fill("x");
     assert_near(ids.len(), LIMIT);
     assert!(e.is_retryable() && e.outcome() == Outcome::NotApplied);
 
@@ -230,67 +237,68 @@ fn every_blocking_call_is_rejected_until_a_commit_makes_room() {
         assert!(e.to_string().contains(part), "{e}");
     }
 
-    let apis = publish_apis(&f.streams, &f.topic);
+    let apis = publish_apis(&fixture.streams, &fixture.topic);
     let to = |partition| TestMessage {
         key: "k",
         body: "x",
         partition: Some(partition),
     };
     for (name, publish) in apis.iter().filter(|(name, _)| *name != "buffered") {
-        let keys = command_int(&f.server, &["DBSIZE"]);
+        let keys = command_int(&fixture.server, &["DBSIZE"]);
         assert_publish_fails(publish(to(0)), ErrorKind::TopicFull, Outcome::NotApplied);
-        assert_eq!(command_int(&f.server, &["DBSIZE"]), keys, "{name}");
+        assert_eq!(command_int(&fixture.server, &["DBSIZE"]), keys, "{name}");
         publish(to(1)).unwrap();
     }
 
-    let mut dedicated = f.publisher.dedicated();
+    let mut dedicated = fixture.publisher.dedicated();
     let published = dedicated.send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
-    assert_eq!(f.len(), ids.len() as u64);
+    assert_eq!(fixture.len(), ids.len() as u64);
 
-    f.commit("c", ids[49]);
+    fixture.commit("c", ids[49]);
     wait_up_to(SECOND + SCHEDULING_SLACK, "room", || {
-        f.publish(0, "x").is_ok()
+        fixture.publish(0, "x").is_ok()
     });
-    assert_near(f.fill("x").0.len() + 1 + ids.len() - 50, LIMIT);
+    let (more, _) = fixture.fill("x");
+    assert_near(more.len() + 1 + ids.len() - 50, LIMIT);
 }
 
 #[test]
 fn topic_without_consumers_recommends_dropping() {
-    let f = Fixture::without_consumer(limited().max_len(10));
-    let (ids, e) = f.fill("x");
+    let fixture = Fixture::without_consumer(limited().max_len(10));
+    let (ids, e) = fixture.fill("x");
     assert!(
         e.to_string().contains("no consumer stores its progress"),
         "{e}"
     );
-    f.wait_for_refreshes();
-    assert_eq!(f.len(), ids.len() as u64);
+    fixture.wait_for_refreshes();
+    assert_eq!(fixture.len(), ids.len() as u64);
 
-    let alter = f
+    let alter = fixture
         .streams
         .admin()
-        .alter(&f.topic)
+        .alter(&fixture.topic)
         .when_full(WhenFull::DropOldest);
     assert_eq!(alter.apply().unwrap_err().kind(), ErrorKind::Argument);
 
     alter.discard().apply().unwrap();
-    wait_until("the publisher follows", || f.publish(0, "x").is_ok());
-    f.send_batch(1000, "x").unwrap();
-    assert!(f.len() <= 110);
+    wait_until("the publisher follows", || fixture.publish(0, "x").is_ok());
+    fixture.send_batch(1000, "x").unwrap();
+    assert!(fixture.len() <= 110);
 }
 
 #[test]
 fn any_room_admits_a_whole_batch_or_transaction() {
-    let f = Fixture::new(limited());
-    f.send_batch(LIMIT - 1, "x").unwrap();
-    let ids = f.send_batch(2000, "x").unwrap();
+    let fixture = Fixture::new(limited());
+    fixture.send_batch(LIMIT - 1, "x").unwrap();
+    let ids = fixture.send_batch(2000, "x").unwrap();
     assert_eq!(
-        f.send_batch(1, "x").unwrap_err().kind(),
+        fixture.send_batch(1, "x").unwrap_err().kind(),
         ErrorKind::TopicFull
     );
 
-    f.commit("c", ids[ids.len() - LIMIT as usize]);
-    let outbox = f.streams.outbox(&f.topic).unwrap();
+    fixture.commit("c", ids[ids.len() - LIMIT as usize]);
+    let outbox = fixture.streams.outbox(&fixture.topic).unwrap();
     let commit = || {
         let publish = |_| Record::new("T", "x").partition(0);
         (0..500)
@@ -300,7 +308,7 @@ fn any_room_admits_a_whole_batch_or_transaction() {
     };
     wait_until("room", || commit().is_ok());
     assert_eq!(commit().unwrap_err().kind(), ErrorKind::TopicFull);
-    assert_eq!(f.len(), LIMIT - 1 + 2500);
+    assert_eq!(fixture.len(), LIMIT - 1 + 2500);
 }
 
 #[test]
@@ -312,15 +320,20 @@ fn processed_messages_do_not_count() {
     for (max_backlog, body, expected) in [(1000, "x", 1000), (1 << 30, &*large, BYTES / 4096)] {
         for (history, old_body) in [(50, "x"), (3000, "x"), (600, &*large)] {
             let of_topic = limited().max_backlog(max_backlog).max_backlog_bytes(BYTES);
-            let f = Fixture::new(of_topic.max_len(100_000));
-            f.commit(
+            let fixture = Fixture::new(of_topic.max_len(100_000));
+            fixture.commit(
                 "c",
-                *f.send_batch(history, old_body).unwrap().last().unwrap(),
+                *fixture
+                    .send_batch(history, old_body)
+                    .unwrap()
+                    .last()
+                    .unwrap(),
             );
-            wait_until("room", || f.publish(0, body).is_ok());
+            wait_until("room", || fixture.publish(0, body).is_ok());
 
-            let mut ids = f.send_batch(expected / 2, body).unwrap();
-            ids.extend(f.fill(body).0);
+            let mut ids = fixture.send_batch(expected / 2, body).unwrap();
+            let (rest, _) = fixture.fill(body);
+            ids.extend(rest);
 
             // The server rounds each allocation up.
             let range = expected * 2 / 3..=expected + 2;
@@ -330,43 +343,51 @@ fn processed_messages_do_not_count() {
                 ids.len()
             );
 
-            f.commit("c", ids[99]);
-            wait_until("room", || f.publish(0, body).is_ok());
-            let more = f.fill(body).0.len();
+            fixture.commit("c", ids[99]);
+            wait_until("room", || fixture.publish(0, body).is_ok());
+            let (refill, _) = fixture.fill(body);
+            let more = refill.len();
             assert!(
                 more >= 95 && range.contains(&((ids.len() - 100 + more) as u64)),
                 "{more}"
             );
-            assert_eq!(f.len(), history + (ids.len() + more + 2) as u64);
-            assert!(f.streams.admin().backlogs(&f.topic).unwrap()[0].is_full());
+            assert_eq!(fixture.len(), history + (ids.len() + more + 2) as u64);
+            assert!(fixture.streams.admin().backlogs(&fixture.topic).unwrap()[0].is_full());
         }
     }
 }
 
 #[test]
 fn size_limit_holds_for_mixed_sizes() {
-    let f = Fixture::new(
+    let fixture = Fixture::new(
         TopicSettings::default()
             .partitions(1)
             .max_backlog_bytes(4 << 20),
     );
-    f.send_batch(5000, "x").unwrap();
-    let stored = f.fill(&"x".repeat(100_000)).0.len();
+    fixture.send_batch(5000, "x").unwrap();
+    let (ids, _) = fixture.fill(&"x".repeat(100_000));
+    let stored = ids.len();
     assert!((30..=44).contains(&stored), "{stored}");
 }
 
 #[test]
 fn small_messages_do_not_hide_earlier_large_ones() {
-    let f = Fixture::new(limited().max_backlog(100_000).max_backlog_bytes(4 << 20));
-    f.commit("c", f.send_batch(100, "x").unwrap()[99]);
+    let fixture = Fixture::new(limited().max_backlog(100_000).max_backlog_bytes(4 << 20));
+    fixture.commit("c", fixture.send_batch(100, "x").unwrap()[99]);
     let large = "x".repeat(100_000);
     let bodies = [vec![&*large; 50], vec!["x"; 200]].concat();
     let record = |body| Record::new("T", body).partition(0);
     let batch: Vec<_> = bodies.into_iter().map(record).collect();
-    assert!(f.publisher.send_batch(&batch).iter().all(Result::is_ok));
+    assert!(
+        fixture
+            .publisher
+            .send_batch(&batch)
+            .iter()
+            .all(Result::is_ok)
+    );
 
-    let other = Streams::connect(f.server.url()).unwrap();
-    let publisher = other.publisher(&f.topic).unwrap();
+    let other = Streams::connect(fixture.server.url()).unwrap();
+    let publisher = other.publisher(&fixture.topic).unwrap();
     let published = publisher.send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
 }
@@ -440,75 +461,79 @@ fn one_scan_serves_all_topics_and_protects_other_processes() {
 
 #[test]
 fn foreign_consumer_that_stores_no_position_holds_nothing_back() {
-    let f = Fixture::new(
+    let fixture = Fixture::new(
         TopicSettings::default()
             .partitions(1)
             .max_len(10)
             .trim(Trim::Exact),
     );
-    let key = |kind| format!("re:{kind}:{{{}}}", f.topic);
+    let key = |kind| format!("re:{kind}:{{{}}}", fixture.topic);
     run_command(
-        &f.server,
+        &fixture.server,
         &["HSET", &format!("{}:peer", key("o")), "0", "pod"],
     );
-    f.commit("c", f.send_batch(100, "x").unwrap()[99]);
+    fixture.commit("c", fixture.send_batch(100, "x").unwrap()[99]);
 
     wait_until("the discovery", || {
-        command_int(&f.server, &["HEXISTS", &key("c"), "peer"]) == 1
+        command_int(&fixture.server, &["HEXISTS", &key("c"), "peer"]) == 1
     });
-    f.wait_for_refreshes();
-    assert_eq!(f.len(), 100, "the consumer may still store a position");
+    fixture.wait_for_refreshes();
+    assert_eq!(
+        fixture.len(),
+        100,
+        "the consumer may still store a position"
+    );
 
     // Move the time of its discovery back.
-    run_command(&f.server, &["HINCRBY", &key("c"), "peer", "-30000"]);
-    wait_until("the trim", || f.len() == 10);
+    run_command(&fixture.server, &["HINCRBY", &key("c"), "peer", "-30000"]);
+    wait_until("the trim", || fixture.len() == 10);
 }
 
 #[test]
 fn measuring_does_not_grow_with_the_backlog() {
-    let f = Fixture::new(limited().max_backlog(30_000).max_len(100_000));
-    f.commit("c", f.send_batch(60_000, "x").unwrap()[19_999]);
-    let other = Streams::connect(f.server.url()).unwrap();
-    let before = call_count(&f.server, "xrange");
+    let fixture = Fixture::new(limited().max_backlog(30_000).max_len(100_000));
+    fixture.commit("c", fixture.send_batch(60_000, "x").unwrap()[19_999]);
+    let other = Streams::connect(fixture.server.url()).unwrap();
+    let before = call_count(&fixture.server, "xrange");
     assert_eq!(
-        other.admin().backlogs(&f.topic).unwrap()[0].messages,
+        other.admin().backlogs(&fixture.topic).unwrap()[0].messages,
         40_000
     );
 
     let published = other
-        .publisher(&f.topic)
+        .publisher(&fixture.topic)
         .unwrap()
         .send(&Record::new("T", "x").partition(0));
     assert_publish_fails(published, ErrorKind::TopicFull, Outcome::NotApplied);
-    assert!(call_count(&f.server, "xrange") - before < 500);
+    assert!(call_count(&fixture.server, "xrange") - before < 500);
 }
 
 #[test]
 fn consumer_scan_completes_when_nothing_is_left_to_trim() {
-    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(1));
+    let fixture = Fixture::new(TopicSettings::default().partitions(1).max_len(1));
     // A scan takes about 23 calls in two steps.
     let populate = "for i = 1, 11000 do redis.call('SET', 'other' .. i, '') end";
-    run_command(&f.server, &["EVAL", populate, "0"]);
+    run_command(&fixture.server, &["EVAL", populate, "0"]);
 
     // A consumer that starts at a future date is always caught up.
-    f.commit("c", StreamId::new(2 * PAST_MS, 0).before());
+    fixture.commit("c", StreamId::new(2 * PAST_MS, 0).before());
 
     // The result of the first scan expires during the delay.
     for delay in [SOON, 7 * SECOND] {
         thread::sleep(delay);
-        let start = call_count(&f.server, "scan");
-        f.send_batch(2, "x").unwrap();
+        let start = call_count(&fixture.server, "scan");
+        fixture.send_batch(2, "x").unwrap();
         wait_until("a whole scan", || {
-            call_count(&f.server, "scan") > start + 20
+            call_count(&fixture.server, "scan") > start + 20
         });
     }
 }
 
 #[test]
 fn buffered_messages_wait_in_order_while_other_partitions_continue() {
-    let f = Fixture::new(limited());
-    let (ids, _) = f.fill("x");
-    let buffered = f.streams.buffered(&f.topic).unwrap();
+    let fixture = Fixture::new(limited());
+    let (ids, _) = fixture.fill("x");
+    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
     for body in numbers(0..50) {
         for partition in [0, 1] {
             buffered
@@ -517,19 +542,21 @@ fn buffered_messages_wait_in_order_while_other_partitions_continue() {
         }
     }
 
-    wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 50);
+    wait_until("partition 1", || {
+        stream_len(&fixture.server, &fixture.topic, 1) == 50
+    });
     let report = buffered.flush(SECOND / 2);
     assert_eq!((report.queued, report.refused), (50, 0));
     assert_eq!(report.error.unwrap().kind(), ErrorKind::TopicFull);
 
-    f.commit("c", ids[ids.len() - 1]);
+    fixture.commit("c", ids[ids.len() - 1]);
     assert_eq!(buffered.flush(SECOND + SCHEDULING_SLACK).stored, 50);
     assert_eq!(
-        stored_bodies(&f.server, &f.topic, 0)[ids.len()..],
+        stored_bodies(&fixture.server, &fixture.topic, 0)[ids.len()..],
         numbers(0..50)
     );
 
-    f.fill("x");
+    fixture.fill("x");
     buffered
         .enqueue(&Record::new("T", "last").partition(0))
         .unwrap();
@@ -538,14 +565,17 @@ fn buffered_messages_wait_in_order_while_other_partitions_continue() {
 
 #[test]
 fn due_messages_stay_scheduled_while_other_partitions_continue() {
-    let f = Fixture::new(limited().max_backlog(300));
-    let ids = f.send_batch(300, "x").unwrap();
+    let fixture = Fixture::new(limited().max_backlog(300));
+    let ids = fixture.send_batch(300, "x").unwrap();
 
     // A measurement that overlaps the batch can grant a little more credit.
-    let full = (300..400).find(|_| f.send_batch(1, "x").is_err()).unwrap();
+    let full = (300..400)
+        .find(|_| fixture.send_batch(1, "x").is_err())
+        .unwrap();
     let schedule = |partition, body: &str| {
         let message = Record::new("T", body).partition(partition);
-        f.publisher
+        fixture
+            .publisher
             .schedule(&message, DeliveryTime::After(SOON))
             .unwrap();
     };
@@ -556,14 +586,18 @@ fn due_messages_stay_scheduled_while_other_partitions_continue() {
     }
 
     schedule(1, "other");
-    wait_until("partition 1", || stream_len(&f.server, &f.topic, 1) == 1);
-    assert_eq!(f.len(), full);
+    wait_until("partition 1", || {
+        stream_len(&fixture.server, &fixture.topic, 1) == 1
+    });
+    assert_eq!(fixture.len(), full);
 
-    f.commit("c", ids[299]);
-    wait_up_to(SECOND + SCHEDULING_SLACK, "resumed", || f.len() > full);
-    wait_until("all", || f.len() == full + 250);
+    fixture.commit("c", ids[299]);
+    wait_up_to(SECOND + SCHEDULING_SLACK, "resumed", || {
+        fixture.len() > full
+    });
+    wait_until("all", || fixture.len() == full + 250);
     assert_eq!(
-        stored_bodies(&f.server, &f.topic, 0)[usize::try_from(full).unwrap()..],
+        stored_bodies(&fixture.server, &fixture.topic, 0)[usize::try_from(full).unwrap()..],
         numbers(0..250)
     );
 }
@@ -597,29 +631,37 @@ fn many_waiting_due_messages_do_not_starve_other_partitions() {
 
 #[test]
 fn polled_batch_exempts_its_thread_until_it_is_dropped_on_any_thread() {
-    let f = Fixture::new(limited().partitions(1));
-    f.fill("x");
-    let mut consumer = f.streams.consumer(&f.topic).start_polling().unwrap();
+    let fixture = Fixture::new(limited().partitions(1));
+    fixture.fill("x");
+    let mut consumer = fixture
+        .streams
+        .consumer(&fixture.topic)
+        .start_polling()
+        .unwrap();
     let batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
-    let buffered = f.streams.buffered(&f.topic).unwrap();
+    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
     buffered.enqueue(&Record::new("T", "x")).unwrap();
     let unsent = buffered.close(RECOVERY_LIMIT).undelivered.len();
 
     thread::scope(|s| s.spawn(|| drop(batch)).join().unwrap());
-    let rejection = f.publish(0, "x").err().map(|e| e.kind());
+    let rejection = fixture.publish(0, "x").err().map(|e| e.kind());
     assert_eq!((unsent, rejection), (0, Some(ErrorKind::TopicFull)));
 }
 
 in_modes!(handler_publishes_to_its_own_full_topic: ordered, ordered_batch, work_queue, pool, leased_queue, polling);
 
 fn handler_publishes_to_its_own_full_topic(mode: Mode) {
-    let f = Fixture::without_consumer(limited().partitions(1).max_backlog(5));
-    f.send_batch(10, "first").unwrap();
+    let fixture = Fixture::without_consumer(limited().partitions(1).max_backlog(5));
+    fixture.send_batch(10, "first").unwrap();
 
     // Another client of the same process.
-    let other = open_fast(&f.server.url(), &f.topic, TopicSettings::default());
-    let publisher = other.publisher(&f.topic).unwrap();
-    let buffered = other.buffered(&f.topic).unwrap();
+    let other = open_fast(
+        &fixture.server.url(),
+        &fixture.topic,
+        TopicSettings::default(),
+    );
+    let publisher = other.publisher(&fixture.topic).unwrap();
+    let buffered = other.buffered(&fixture.topic).unwrap();
     let seen = Seen::default();
     let record = seen.clone();
 
@@ -633,7 +675,7 @@ fn handler_publishes_to_its_own_full_topic(mode: Mode) {
         Ok(())
     };
 
-    let builder = mode.configure(f.streams.consumer(&f.topic));
+    let builder = mode.configure(fixture.streams.consumer(&fixture.topic));
     if mode.is_polled {
         let mut consumer = builder.start_polling().unwrap();
         wait_until("all messages", || {
@@ -646,7 +688,7 @@ fn handler_publishes_to_its_own_full_topic(mode: Mode) {
         let _consumer = mode.set_handler(builder, handler).start().unwrap();
         seen.wait_for(30);
     }
-    assert_eq!(f.len(), 30);
+    assert_eq!(fixture.len(), 30);
 }
 
 #[test]
@@ -700,29 +742,29 @@ fn recorded_choice_decides() {
 
 #[test]
 fn lowering_a_limit_deletes_only_processed_messages() {
-    let f = Fixture::new(TopicSettings::default().partitions(1));
-    let ids = f.send_batch(1000, "x").unwrap();
-    f.commit("c", ids[399]);
-    let alter = f
+    let fixture = Fixture::new(TopicSettings::default().partitions(1));
+    let ids = fixture.send_batch(1000, "x").unwrap();
+    fixture.commit("c", ids[399]);
+    let alter = fixture
         .streams
         .admin()
-        .alter(&f.topic)
+        .alter(&fixture.topic)
         .max_len(10)
         .max_backlog(10);
     let preview = alter.preview().unwrap();
     assert_eq!((preview.deleted, preview.unprocessed), (400, 0));
 
     alter.apply().unwrap();
-    assert_eq!(f.len(), 600);
-    wait_until("the publisher follows", || f.publish(0, "x").is_err());
+    assert_eq!(fixture.len(), 600);
+    wait_until("the publisher follows", || fixture.publish(0, "x").is_err());
 }
 
 #[test]
 fn deleting_a_consumer_counts_unread_and_processed_messages() {
-    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(1000));
-    let ids = f.send_batch(100, "x").unwrap();
-    let delete = f.streams.admin().delete_consumer(&f.topic, "c");
-    f.commit("c", ids[39]);
+    let fixture = Fixture::new(TopicSettings::default().partitions(1).max_len(1000));
+    let ids = fixture.send_batch(100, "x").unwrap();
+    let delete = fixture.streams.admin().delete_consumer(&fixture.topic, "c");
+    fixture.commit("c", ids[39]);
     let e = delete.apply().unwrap_err().to_string();
     assert!(
         e.contains("discard 60 unread") && e.contains("repeat 40 processed"),
@@ -732,16 +774,16 @@ fn deleting_a_consumer_counts_unread_and_processed_messages() {
     delete.clone().discard().apply().unwrap_err();
     let delete = delete.repeat();
     delete.apply().unwrap_err();
-    f.commit("c", ids[99]);
+    fixture.commit("c", ids[99]);
     delete.apply().unwrap();
 }
 
 #[test]
 fn health_and_metrics_warn_before_the_backlog_is_full() {
-    let f = Fixture::new(limited());
+    let fixture = Fixture::new(limited());
     let used = || {
         let mut used = None;
-        f.streams.metrics().visit(&mut |sample| {
+        fixture.streams.metrics().visit(&mut |sample| {
             if let ("streams.backlog.used", Value::Gauge(percent)) =
                 (sample.instrument.name, &sample.value)
             {
@@ -751,43 +793,53 @@ fn health_and_metrics_warn_before_the_backlog_is_full() {
         used
     };
 
-    let ids = f.send_batch(79, "x").unwrap();
+    let ids = fixture.send_batch(79, "x").unwrap();
     wait_until("79%", || used() == Some(79.0));
-    assert_eq!(f.streams.health().status, Status::Healthy);
+    assert_eq!(fixture.streams.health().status, Status::Healthy);
 
-    f.publish(0, "x").unwrap();
-    wait_until("degraded", || f.streams.health().cause == Cause::Full);
-    wait_for_log(&["event=backlog_high", &f.topic, "slowest consumer is c;"]);
+    fixture.publish(0, "x").unwrap();
+    wait_until("degraded", || fixture.streams.health().cause == Cause::Full);
+    wait_for_log(&[
+        "event=backlog_high",
+        &fixture.topic,
+        "slowest consumer is c;",
+    ]);
 
-    f.fill("x");
-    let health = f.streams.health();
+    fixture.fill("x");
+    let health = fixture.streams.health();
     assert_eq!(
         (health.status, health.cause),
         (Status::Unhealthy, Cause::Full)
     );
 
-    f.commit("c", ids[78]);
-    wait_until("healthy", || f.streams.health().status == Status::Healthy);
+    fixture.commit("c", ids[78]);
+    wait_until("healthy", || {
+        fixture.streams.health().status == Status::Healthy
+    });
 }
 
 #[test]
 fn trimming_frees_a_server_that_is_out_of_memory() {
-    let f = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
-    let ids = f.send_batch(2000, &"x".repeat(4096)).unwrap();
-    run_command(&f.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
-    assert!(f.publish(0, "x").unwrap_err().is_retryable());
+    let fixture = Fixture::new(TopicSettings::default().partitions(1).max_len(10));
+    let ids = fixture.send_batch(2000, &"x".repeat(4096)).unwrap();
+    run_command(&fixture.server, &["CONFIG", "SET", "maxmemory", "6mb"]);
+    assert!(fixture.publish(0, "x").unwrap_err().is_retryable());
 
-    f.streams
+    fixture
+        .streams
         .admin()
-        .alter(&f.topic)
+        .alter(&fixture.topic)
         .max_len(5)
         .apply()
         .unwrap();
 
-    let consumer = recording(f.streams.consumer(&f.topic).name("c"), &Seen::default());
+    let consumer = recording(
+        fixture.streams.consumer(&fixture.topic).name("c"),
+        &Seen::default(),
+    );
     let _consumer = consumer.start().unwrap();
-    wait_until("memory is free", || f.publish(0, "x").is_ok());
-    assert!(f.len() < ids.len() as u64);
+    wait_until("memory is free", || fixture.publish(0, "x").is_ok());
+    assert!(fixture.len() < ids.len() as u64);
 }
 
 #[test]
@@ -805,7 +857,14 @@ fn spread_topic_limits_and_trims_each_partition() {
     let publish = |p| publisher.send(&Record::new("T", "x").partition(p));
     let mut stored = 0;
     for partition in 0..6 {
-        let accepted = (0..200).take_while(|_| publish(partition).is_ok()).count();
+        let mut accepted = 0;
+        while accepted < 200 {
+            let result = publish(partition);
+            if result.is_err() {
+                break;
+            }
+            accepted += 1;
+        }
         assert_near(accepted, LIMIT);
         stored += accepted;
     }
@@ -823,5 +882,7 @@ fn spread_topic_limits_and_trims_each_partition() {
             .entries()
             == 6
     });
-    (0..6).for_each(|p| wait_until("room", || publish(p).is_ok()));
+    for p in 0..6 {
+        wait_until("room", || publish(p).is_ok());
+    }
 }

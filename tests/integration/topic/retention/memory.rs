@@ -78,7 +78,9 @@ fn processed_messages_give_way() {
         let publisher = streams.publisher(topic).unwrap();
         let body = BODY.repeat(5);
         let count = 2 * MAX_MEMORY / body.len();
-        (0..count).for_each(|_| insist(|| publisher.publish("", "T", &body)));
+        for _ in 0..count {
+            insist(|| publisher.publish("", "T", &body));
+        }
         assert_eq!(seen.wait_for(count).len(), count);
         wait_for_log(&["event=memory_trimmed", topic]);
         assert_no_oom(&server);
@@ -132,7 +134,9 @@ fn only_partitions_with_a_backlog_are_rejected_after_a_warning() {
     // Several reserves, and a message that is larger than one.
     let fast = streams.publisher("fast").unwrap();
     insist(|| fast.publish("k", "T", BODY.repeat(100)));
-    (0..100).for_each(|_| insist(|| fast.publish("k", "T", BODY)));
+    for _ in 0..100 {
+        insist(|| fast.publish("k", "T", BODY));
+    }
     running.wait_for(101);
 
     let _consumer = start("slow", &stopped);
@@ -285,7 +289,9 @@ fn stage_whose_output_for_one_message_exceeds_the_reserve_drains() {
     let is_finished = finished.clone();
     let stage = streams.consumer("in").handler(move |_| {
         if !is_finished.is_on() {
-            (0..FAN_OUT).try_for_each(|_| out.publish("k", "T", BODY).map(drop))?;
+            for _ in 0..FAN_OUT {
+                out.publish("k", "T", BODY)?;
+            }
             is_finished.turn_on();
         }
         Ok(())
@@ -356,7 +362,8 @@ fn pipeline_carries_ten_times_the_memory_through_a_stop_and_failures() {
         .name("c")
         .delivery(config::Delivery::WorkQueue);
     let sink = sink.handler(move |m| {
-        if (fail_from..fail_from + 50).contains(&calls.fetch_add(1, Relaxed)) {
+        let call = calls.fetch_add(1, Relaxed);
+        if (fail_from..fail_from + 50).contains(&call) {
             return Err("failed").or_dead_letter();
         }
         processed.push(number(m.body()));

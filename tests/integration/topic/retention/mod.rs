@@ -1,4 +1,7 @@
 //! Tests of the `topic::retention` module.
+//!
+//! `background_trim`, `backlog` and `memory` test the limits on age, backlog and server memory.
+//! `recreation` and `redis_events_defaults` test which rules a topic gets.
 
 mod background_trim;
 mod backlog;

@@ -1,7 +1,8 @@
 //! `streamlane demo`: publishes and consumes messages, measures performance and verifies delivery.
 //!
 //! `workload` defines the messages, `publish` and `handler` record them, `verify` compares the
-//! records, and `report` and `text` present the result.
+//! records, and `report` and `text` present the result. `server` describes the server, and `shop`
+//! is the sample system of `--ui`.
 
 mod handler;
 mod publish;

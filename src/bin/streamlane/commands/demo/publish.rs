@@ -91,20 +91,18 @@ impl PublishWorker {
                 break;
             }
 
-            let names = (from..part.end.min(from + size)).map(|i| MessageTag::of(self.number, i));
+            let tags = (from..part.end.min(from + size)).map(|i| MessageTag::of(self.number, i));
             let stamp = now_ns();
-            for (body, name) in bodies.iter_mut().zip(names.clone()) {
-                write_body(body, name, stamp);
+            for (body, tag) in bodies.iter_mut().zip(tags.clone()) {
+                write_body(body, tag, stamp);
             }
 
             if phase == Phase::Single {
                 let key = &self.keys[MessageTag::of(self.number, from).key as usize];
-                results.push(
-                    self.publisher
-                        .send(&Record::new(MESSAGE_TYPE, &bodies[0]).key(key)),
-                );
+                let record = Record::new(MESSAGE_TYPE, &bodies[0]).key(key);
+                results.push(self.publisher.send(&record));
             } else {
-                let records: Vec<_> = names
+                let records: Vec<_> = tags
                     .zip(&bodies)
                     .map(|(n, body)| {
                         Record::new(MESSAGE_TYPE, body).key(&self.keys[n.key as usize])
@@ -116,9 +114,13 @@ impl PublishWorker {
             let elapsed = now_ns() - stamp;
             bar.inc(results.iter().flatten().count() as u64);
             for result in results.drain(..) {
-                self.ids
-                    .push(result.as_ref().map_or(StreamId::MIN, |ack| ack.id));
-                self.error = self.error.take().or(result.err());
+                match result {
+                    Ok(ack) => self.ids.push(ack.id),
+                    Err(e) => {
+                        self.ids.push(StreamId::MIN);
+                        self.error.get_or_insert(e);
+                    }
+                }
             }
 
             if self.error.is_none() {

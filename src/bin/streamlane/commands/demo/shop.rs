@@ -39,25 +39,27 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
         .handler(|_| Ok(()))
         .start()?;
 
-    let shipping = streams
+    let _shipping = streams
         .consumer("orders")
         .name("shipping")
         .handler(move |order| {
             let is_down = order.partition() == 2 && seconds() % 150 < 120;
             fail_if(is_down, "warehouse API: connection refused").or_block()
-        });
-    let _shipping = shipping.start()?;
-    let mailer = streams
+        })
+        .start()?;
+
+    let _mailer = streams
         .consumer("emails")
         .name("mailer")
-        .delivery(Delivery::WorkQueue);
-    let mailer = mailer.retries(3).handler(|email| {
-        Ok(fail_if(
-            email.key().as_bytes().ends_with(b"13"),
-            "SMTP 552: mailbox is full",
-        )?)
-    });
-    let _mailer = mailer.start()?;
+        .delivery(Delivery::WorkQueue)
+        .retries(3)
+        .handler(|email| {
+            Ok(fail_if(
+                email.key().as_bytes().ends_with(b"13"),
+                "SMTP 552: mailbox is full",
+            )?)
+        })
+        .start()?;
 
     out.line(format_args!(
         "for other commands, pass --url {}",

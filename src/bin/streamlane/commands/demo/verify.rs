@@ -59,19 +59,20 @@ pub(super) fn verify(sent: &[&[StreamId]], logs: &[Log]) -> Verification {
         }
     };
     for (partition, log) in logs.iter().enumerate() {
-        for h in log {
-            let (publisher, index) = h.tag.origin();
+        for call in log {
+            let (publisher, index) = call.tag.origin();
             let id = sent.get(publisher).and_then(|ids| ids.get(index));
-            if id.is_none_or(|id| *id != h.id && *id != StreamId::MIN) {
-                report(&mut verdict.unexpected, "unexpected", h.id, h.tag);
-            } else if std::mem::replace(&mut seen[publisher][index], true) {
-                report(&mut verdict.duplicated, "duplicated", h.id, h.tag);
+            if id.is_none_or(|id| *id != call.id && *id != StreamId::MIN) {
+                report(&mut verdict.unexpected, "unexpected", call.id, call.tag);
+            } else if seen[publisher][index] {
+                report(&mut verdict.duplicated, "duplicated", call.id, call.tag);
             } else {
-                let latest = &mut latest[h.tag.key as usize];
-                if latest.is_some_and(|(p, seq)| p != partition || seq > h.tag.seq) {
-                    report(&mut verdict.reordered, "reordered", h.id, h.tag);
+                seen[publisher][index] = true;
+                let latest = &mut latest[call.tag.key as usize];
+                if latest.is_some_and(|(p, seq)| p != partition || seq > call.tag.seq) {
+                    report(&mut verdict.reordered, "reordered", call.id, call.tag);
                 } else {
-                    *latest = Some((partition, h.tag.seq));
+                    *latest = Some((partition, call.tag.seq));
                 }
             }
         }
@@ -118,10 +119,15 @@ impl InjectedFault {
 
         let first = log[0];
         match self {
-            Self::Lose => drop(log.remove(0)),
+            Self::Lose => {
+                log.remove(0);
+            }
             Self::Double => log.push(first),
             Self::Reorder => {
-                let next = log.iter().skip(1).position(|h| h.tag.key == first.tag.key);
+                let next = log
+                    .iter()
+                    .skip(1)
+                    .position(|call| call.tag.key == first.tag.key);
                 log.swap(0, next.map_or(0, |i| i + 1));
             }
             Self::Forge => log[0].id = first.id.next(),

@@ -81,8 +81,10 @@ pub(super) fn check(
         let leases = AclRole::FieldExpiry.commands().filter(|_| is_consumer);
         let cluster = AclRole::Cluster.commands().filter(|_| is_in_cluster);
         for command in role.commands().chain(leases).chain(cluster) {
-            let access = known.remove(command);
-            let access = access.map_or_else(|| probe(session, scope, user, command), Ok)?;
+            let access = match known.remove(command) {
+                Some(access) => access,
+                None => probe(session, scope, user, command)?,
+            };
             known.insert(command, access.clone());
             permissions.push(Permission {
                 role,

@@ -179,7 +179,7 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
 
 fn memory(facts: &ServerFacts) -> Finding {
     let limit = facts.number("maxmemory");
-    let (Some(used), Some(limit)) = (facts.number("used_memory"), limit) else {
+    let Some((used, limit)) = facts.number("used_memory").zip(limit) else {
         return CheckStatus::Unknown
             .finding("memory", "the server does not report its memory usage");
     };
@@ -261,7 +261,8 @@ fn connections(facts: &ServerFacts) -> Option<Finding> {
 }
 
 fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
-    let (user, user_name) = (user.unwrap_or("this user"), user.unwrap_or("<user>"));
+    let user_name = user.unwrap_or("<user>");
+    let user = user.unwrap_or("this user");
     let mut found = Vec::new();
     let is_denied = |p: &&Permission| matches!(p.access, Access::Denied(_));
     let required = permissions

@@ -1,6 +1,7 @@
 //! `streamlane doctor`: checks a server's configuration.
 //!
-//! `probe` and `acl` query the server, and `checks` turns the replies into findings.
+//! `probe` and `acl` query the server, and `checks` turns the replies into findings. `finding` has
+//! their type, and `scope` selects the topics and the user to check.
 
 mod acl;
 mod checks;
@@ -87,7 +88,9 @@ impl Doctor {
             let gather = || ServerFacts::gather(session, &scope);
             let facts = progress::with_spinner("checking the server", gather)?;
             for finding in run_checks(&facts) {
-                errors += usize::from(finding.status == CheckStatus::Error);
+                if finding.status == CheckStatus::Error {
+                    errors += 1;
+                }
                 let server = session.endpoint();
                 let text = finding.text();
                 out.show(&NodeFinding { server, finding }, text)?;

@@ -77,14 +77,22 @@ impl ServerFacts {
         let is_in_cluster = String::from_utf8_lossy(info).contains("cluster_enabled:1");
         let config = Command::new("CONFIG").arg("GET").arg("*");
         let config = try_call(session, &config, timeout)?;
-        let user = try_call(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
-        let user = user.as_ref().and_then(Reply::text);
-        let user = user.map(|u| String::from_utf8_lossy(u).into_owned());
-        let user = scope.user.map(str::to_owned).or(user);
+
+        let whoami = try_call(session, &Command::new("ACL").arg("WHOAMI"), timeout)?;
+        let connected_user = whoami
+            .as_ref()
+            .and_then(Reply::text)
+            .map(|name| String::from_utf8_lossy(name).into_owned());
+        let user = scope.user.map(str::to_owned).or(connected_user);
+
         let key = acl::probe_key(scope, "s");
         let block_ms = WAIT.as_millis() as u64;
-        let read = Command::new("XREAD").arg("BLOCK").arg(block_ms);
-        let read = read.arg("STREAMS").key(key).arg("0-0");
+        let read = Command::new("XREAD")
+            .arg("BLOCK")
+            .arg(block_ms)
+            .arg("STREAMS")
+            .key(key)
+            .arg("0-0");
         let ping = Command::new("PING");
 
         Ok(Self {
@@ -135,7 +143,7 @@ fn clock(session: &mut Session, timeout: Duration) -> Result<Option<ClockSkew>> 
 
         let after = now();
         let int = |i: usize| reply.items().get(i)?.int();
-        let (Some(seconds), Some(micros)) = (int(0), int(1)) else {
+        let Some((seconds, micros)) = int(0).zip(int(1)) else {
             return Ok(None);
         };
 
@@ -222,9 +230,11 @@ fn topics(session: &mut Session, scope: &DoctorScope<'_>) -> Result<Vec<TopicFac
             .unwrap_or_default();
         let mut keys = vec![meta];
         keys.extend(existing);
-        for p in (0..partitions).take_while(|_| partitions <= MAX_PARTITIONS) {
-            keys.push(format!("{prefix}s:{{{name}}}:{p}"));
-            keys.push(format!("{prefix}s:{name}:{p}"));
+        if partitions <= MAX_PARTITIONS {
+            for p in 0..partitions {
+                keys.push(format!("{prefix}s:{{{name}}}:{p}"));
+                keys.push(format!("{prefix}s:{name}:{p}"));
+            }
         }
 
         let mut expiring = Vec::new();

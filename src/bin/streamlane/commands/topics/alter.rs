@@ -76,10 +76,15 @@ pub(super) struct BacklogArgs {
 struct AgeLimit(Option<Duration>);
 
 fn parse_age_limit(text: &str) -> std::result::Result<AgeLimit, String> {
-    match (text != "none").then(|| parse_duration(text)).transpose()? {
-        Some(age) if age.subsec_nanos() > 0 => Err("expected whole seconds".into()),
-        age => Ok(AgeLimit(age)),
+    if text == "none" {
+        return Ok(AgeLimit(None));
     }
+
+    let age = parse_duration(text)?;
+    if age.subsec_nanos() > 0 {
+        return Err("expected whole seconds".into());
+    }
+    Ok(AgeLimit(Some(age)))
 }
 
 fn parse_fraction(text: &str) -> std::result::Result<f64, &'static str> {

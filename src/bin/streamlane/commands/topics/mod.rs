@@ -198,17 +198,22 @@ fn list(admin: &Admin, out: &mut Output) -> Result {
     let admin = admin.for_monitoring();
     let (found, exit) = read_each(&topic_names(&admin)?, |name| admin.describe(name));
     let found: Vec<_> = found.into_iter().flatten().collect();
-    for t in &found {
-        let partitions = t.partitions.len();
-        out.object(&json!({ "topic": t.topic, "partitions": partitions, "entries": t.entries(), "memory": t.memory(), "delayed": t.delayed }))?;
+    for topic in &found {
+        out.object(&json!({
+            "topic": topic.topic,
+            "partitions": topic.partitions.len(),
+            "entries": topic.entries(),
+            "memory": topic.memory(),
+            "delayed": topic.delayed,
+        }))?;
     }
 
     let table = Table::new(&found)
-        .left("topic", |t| &t.topic)
-        .right("partitions", |t| t.partitions.len())
-        .right("entries", |t| with_commas(t.entries()))
-        .right("memory", |t| format_bytes(t.memory()))
-        .right("delayed", |t| with_commas(t.delayed));
+        .left("topic", |topic| &topic.topic)
+        .right("partitions", |topic| topic.partitions.len())
+        .right("entries", |topic| with_commas(topic.entries()))
+        .right("memory", |topic| format_bytes(topic.memory()))
+        .right("delayed", |topic| with_commas(topic.delayed));
     out.lines(table)?;
     Ok(exit)
 }
@@ -293,8 +298,9 @@ impl Grow {
 impl Delete {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let delete = job.attach(admin).delete(&self.topic);
-        let delete = delete
+        let delete = job
+            .attach(admin)
+            .delete(&self.topic)
             .flag(self.dead_letters, DeleteTopic::dead_letters)
             .flag(self.allow.discard, DeleteTopic::discard)
             .flag(self.allow.repeat, DeleteTopic::repeat)
@@ -317,7 +323,7 @@ impl Delete {
         let applied = out.confirm(global, &self.confirm, &action)?;
         let mut keys = preview.keys();
         if applied {
-            keys = job.run("deleting", (keys, "keys"), || delete.apply())?;
+            keys = job.run("deleting", keys, "keys", || delete.apply())?;
             out.line(format_args!("{keys} keys were deleted"))?;
         }
 
@@ -339,7 +345,7 @@ impl Delete {
     }
 }
 
-fn to_json(t: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::Value {
+fn to_json(topic: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::Value {
     let partition = |p: &streamlane::admin::topics::PartitionDescription| {
         json!({
             "partition": p.partition,
@@ -354,51 +360,57 @@ fn to_json(t: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_json::
         })
     };
 
-    let consumer = |c: &ConsumerProgress| json!({ "name": c.consumer, "is_group": c.kind == ConsumerKind::Group, "registered": c.registered });
+    let consumer = |c: &ConsumerProgress| {
+        json!({
+            "name": c.consumer,
+            "is_group": c.kind == ConsumerKind::Group,
+            "registered": c.registered,
+        })
+    };
     json!({
-        "topic": t.topic,
-        "has_metadata": t.has_metadata,
-        "registered": t.listed,
-        "co_located": t.co_located,
-        "format": t.format.to_string(),
-        "created": t.created.map(format_time),
-        "partitioner": t.partitioner,
-        "max_len": t.max_len,
-        "limits": alter::to_json(t.limits),
-        "delayed": t.delayed,
-        "entries": t.entries(),
-        "memory": t.memory(),
+        "topic": topic.topic,
+        "has_metadata": topic.has_metadata,
+        "registered": topic.listed,
+        "co_located": topic.co_located,
+        "format": topic.format.to_string(),
+        "created": topic.created.map(format_time),
+        "partitioner": topic.partitioner,
+        "max_len": topic.max_len,
+        "limits": alter::to_json(topic.limits),
+        "delayed": topic.delayed,
+        "entries": topic.entries(),
+        "memory": topic.memory(),
         "consumers": consumers.iter().map(consumer).collect::<Vec<_>>(),
-        "partitions": t.partitions.iter().map(partition).collect::<Vec<_>>(),
+        "partitions": topic.partitions.iter().map(partition).collect::<Vec<_>>(),
     })
 }
 
 fn print_description(
-    t: &TopicDescription,
+    topic: &TopicDescription,
     consumers: &[ConsumerProgress],
     out: &mut Output,
 ) -> Result<()> {
     let note = |applies, text| if applies { text } else { "" };
     out.line(format_args!(
         "{}: {} partitions, {} entries, {} bytes of memory, {} delayed",
-        t.topic,
-        t.partitions.len(),
-        with_commas(t.entries()),
-        format_count(t.memory()),
-        with_commas(t.delayed)
+        topic.topic,
+        topic.partitions.len(),
+        with_commas(topic.entries()),
+        format_count(topic.memory()),
+        with_commas(topic.delayed)
     ))?;
 
     out.line(format_args!(
         "created {}, format {}, max length {}, partitioner {}{}{}",
-        t.created.map_or("?".into(), format_time),
-        t.format,
-        format_count(t.max_len),
-        t.partitioner.as_deref().unwrap_or("xxh3"),
-        note(!t.has_metadata, ", metadata missing"),
-        note(!t.listed, ", not registered (run `topics adopt`)")
+        topic.created.map_or("?".into(), format_time),
+        topic.format,
+        format_count(topic.max_len),
+        topic.partitioner.as_deref().unwrap_or("xxh3"),
+        note(!topic.has_metadata, ", metadata missing"),
+        note(!topic.listed, ", not registered (run `topics adopt`)")
     ))?;
 
-    out.line(format_args!("limits: {}", t.limits))?;
+    out.line(format_args!("limits: {}", topic.limits))?;
     let consumers: Vec<_> = consumers
         .iter()
         .map(|c| c.consumer.clone() + note(c.kind == ConsumerKind::Group, " (group)"))
@@ -406,7 +418,7 @@ fn print_description(
     let none = note(consumers.is_empty(), "none");
     out.line(format_args!("consumers: {}{none}", consumers.join(", ")))?;
 
-    let table = Table::new(&t.partitions)
+    let table = Table::new(&topic.partitions)
         .right("partition", |p| p.partition)
         .right("length", |p| {
             if p.exists {

@@ -25,10 +25,11 @@ impl Access {
     pub(super) fn new(listen: SocketAddr, hosts: &[String]) -> Result<Self> {
         let token = std::env::var_os(TOKEN_VARIABLE);
         let is_local = listen.ip().is_loopback() && hosts.is_empty();
-        if token
-            .as_ref()
-            .map_or(!is_local, |token| token.len() < MIN_TOKEN_BYTES)
-        {
+        let is_secure = match &token {
+            Some(token) => token.len() >= MIN_TOKEN_BYTES,
+            None => is_local,
+        };
+        if !is_secure {
             return Err(CliError::usage(format!(
                 "set {TOKEN_VARIABLE} to a secret of at least {MIN_TOKEN_BYTES} characters; only a \
                  loopback address without --allow-host needs no token"

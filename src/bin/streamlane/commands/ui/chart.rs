@@ -30,8 +30,8 @@ pub(super) fn chart(title: &str, series: &[Series]) -> Markup {
 
 fn draw(svg: &mut String, series: &[Series]) -> anyhow::Result<()> {
     let points = || series.iter().flat_map(|(_, points)| points).flatten();
-    let seconds = points().map(|p| p.0).fold(MIN_SECONDS, f64::max);
-    let top = points().map(|p| p.1).fold(4.0, f64::max) * 1.1;
+    let seconds = points().map(|(age, _)| *age).fold(MIN_SECONDS, f64::max);
+    let top = points().map(|(_, value)| *value).fold(4.0, f64::max) * 1.1;
 
     // Ticks are at round numbers of this unit.
     let unit = if seconds > 2.0 * MIN_SECONDS {
@@ -85,7 +85,7 @@ fn format_compact(value: f64) -> String {
     let units = [(1e9, "G"), (1e6, "M"), (1e3, "k")];
     let (scale, unit) = units
         .into_iter()
-        .find(|u| value >= u.0)
+        .find(|(scale, _)| value >= *scale)
         .unwrap_or((1.0, ""));
     format!("{}{unit}", (value / scale * 10.0).round() / 10.0)
 }

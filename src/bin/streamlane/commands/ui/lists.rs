@@ -81,22 +81,26 @@ impl Lists {
             cache.retain(|_, (expires_ns, _)| *expires_ns > clock::now_ns());
             cache.get(&key).map(|(_, rows)| Arc::clone(rows))
         };
-        cached().or_else(|| {
-            let mut next_read_ns = self.next_read_ns.try_lock_for(MAX_WAIT)?;
-            // Another viewer may have read the page in the meantime.
-            cached().or_else(|| {
-                clock::sleep(Duration::from_nanos(
-                    next_read_ns.saturating_sub(clock::now_ns()),
-                ));
-                let rows = Arc::new(read(admin, scope, list, find).map_err(|e| e.to_string()));
-                let after = |time: Duration| clock::now_ns() + time.as_nanos() as u64;
-                *next_read_ns = after(READ_INTERVAL);
-                self.cache
-                    .lock()
-                    .insert(key.clone(), (after(INTERVAL), Arc::clone(&rows)));
-                Some(rows)
-            })
-        })
+        if let Some(rows) = cached() {
+            return Some(rows);
+        }
+
+        let mut next_read_ns = self.next_read_ns.try_lock_for(MAX_WAIT)?;
+        // Another viewer may have read the page in the meantime.
+        if let Some(rows) = cached() {
+            return Some(rows);
+        }
+
+        let wait_ns = next_read_ns.saturating_sub(clock::now_ns());
+        clock::sleep(Duration::from_nanos(wait_ns));
+        let rows = Arc::new(read(admin, scope, list, find).map_err(|e| e.to_string()));
+
+        let after = |time: Duration| clock::now_ns() + time.as_nanos() as u64;
+        *next_read_ns = after(READ_INTERVAL);
+        self.cache
+            .lock()
+            .insert(key, (after(INTERVAL), Arc::clone(&rows)));
+        Some(rows)
     }
 }
 

@@ -106,9 +106,12 @@ impl Ui {
         let settings = global.settings()?;
         let timeout = global.timeout;
         let connect = move || Streams::open(settings.clone()).map(|s| s.admin().timeout(timeout));
-        match connect() {
-            Err(e) if !e.is_retryable() => return Err(e.into()),
-            checked => drop(checked),
+
+        // The monitor retries after an outage, but a permanent error ends the command.
+        if let Err(e) = connect()
+            && !e.is_retryable()
+        {
+            return Err(e.into());
         }
         serve(connect, self.listen, &self.allow_host, self.idle_after, out)
     }
@@ -196,7 +199,7 @@ impl Dashboard {
     }
 
     fn page(&self, query: &str) -> std::result::Result<(StatusCode, Content), Rejection> {
-        let (scope, list, find) =
+        let route::PageAddress { scope, list, find } =
             route::parse(query).ok_or((StatusCode::BAD_REQUEST, "Invalid parameters."))?;
 
         // A full channel has the same effect.
@@ -208,8 +211,10 @@ impl Dashboard {
             StatusCode::SERVICE_UNAVAILABLE,
             "Too many requests. Try again.",
         );
-        let read = |(list, admin)| self.lists.get(&admin, &scope, list, &find).ok_or(busy);
-        let rows = list.zip(admin).map(read).transpose()?;
+        let rows = match list.zip(admin) {
+            Some((list, admin)) => Some(self.lists.get(&admin, &scope, list, &find).ok_or(busy)?),
+            None => None,
+        };
         let (status, page) = pages::render(&self.snapshot.read(), &scope, list, rows.as_deref());
         Ok((status, ("text/html", page.into_string())))
     }

@@ -58,10 +58,14 @@ pub(super) fn run(
     for () in requests {
         let mut requested_ns = clock::now_ns();
         while Duration::from_nanos(clock::now_ns() - requested_ns) < idle_after {
-            clock::sleep(refresh(connect, snapshot).unwrap_or_else(|e| {
-                snapshot.write().record_error(e.to_string());
-                INTERVAL
-            }));
+            let interval = match refresh(connect, snapshot) {
+                Ok(interval) => interval,
+                Err(e) => {
+                    snapshot.write().record_error(e.to_string());
+                    INTERVAL
+                }
+            };
+            clock::sleep(interval);
             if requests.try_recv().is_ok() {
                 requested_ns = clock::now_ns();
             }
@@ -69,7 +73,8 @@ pub(super) fn run(
 
         // The next viewer must not see an old status.
         let mut snapshot = snapshot.write();
-        snapshot.history = std::mem::take(&mut *snapshot).history;
+        let previous = std::mem::take(&mut *snapshot);
+        snapshot.history = previous.history;
         snapshot.interrupt_lines();
     }
 }
@@ -80,7 +85,10 @@ fn refresh(
     snapshot: &RwLock<Snapshot>,
 ) -> Result<Duration> {
     let admin = snapshot.read().admin.clone();
-    let admin = admin.map_or_else(|| connect().map(|admin| admin.for_monitoring()), Ok)?;
+    let admin = match admin {
+        Some(admin) => admin,
+        None => connect()?.for_monitoring(),
+    };
     snapshot.write().admin = Some(admin.clone());
 
     // The address can change during an outage.
@@ -121,7 +129,8 @@ impl Snapshot {
 
     /// Returns the age of the data if the next read is taking long.
     pub(super) fn delay(&self) -> Option<Duration> {
-        let age = clock::now().duration_since(self.latest.as_ref()?.1).ok();
+        let (_, read_at) = self.latest.as_ref()?;
+        let age = clock::now().duration_since(*read_at).ok();
         age.filter(|age| *age > MAX_DELAY)
     }
 
@@ -144,15 +153,16 @@ impl Snapshot {
     }
 
     fn record_error(&mut self, error: String) {
-        if self.error.replace(error).is_none() {
+        if self.error.is_none() {
             self.interrupt_lines();
         }
+        self.error = Some(error);
     }
 
     fn interrupt_lines(&mut self) {
-        self.history
-            .values_mut()
-            .for_each(|samples| samples.push_back(Sample::default()));
+        for samples in self.history.values_mut() {
+            samples.push_back(Sample::default());
+        }
     }
 
     fn record(&mut self, overview: Overview, valid_for: Duration) {

@@ -192,17 +192,17 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
         format_count(topic.description.as_ref().map(count))
     };
     let topics = Table::new(&overview.topics)
-        .column(("Topic", ""), |t| link(&scope(t), &t.name))
-        .column(("Partitions", "number wide"), |t| {
+        .column("Topic", "", |t| link(&scope(t), &t.name))
+        .column("Partitions", "number wide", |t| {
             count(t, |d| d.partitions.len() as u64)
         })
-        .column(("Consumers", "number wide"), |t| t.consumers.len())
-        .column(("Published/s", "number"), |t| {
+        .column("Consumers", "number wide", |t| t.consumers.len())
+        .column("Published/s", "number", |t| {
             format_rate(snapshot.sample(&scope(t)).published)
         })
-        .column(("Delayed", "number wide"), |t| count(t, |d| d.delayed))
-        .column(("Backlog", "number wide"), |t| backlog(t, None))
-        .column(("Messages", "number"), |t| {
+        .column("Delayed", "number wide", |t| count(t, |d| d.delayed))
+        .column("Backlog", "number wide", |t| backlog(t, None))
+        .column("Messages", "number", |t| {
             count(t, TopicDescription::entries)
         });
 
@@ -213,7 +213,7 @@ fn overview_page(snapshot: &Snapshot, overview: &Overview) -> Markup {
             @if let Some(memory) = overview.server_memory() { small { "Server memory: " (overview::format_memory(memory)) } }
         }
         (widgets::problems(snapshot, &overview.problems.iter().collect::<Vec<_>>()))
-        (activity(snapshot, &Scope::All, ("Dead letters", with_commas(dead_letters))))
+        (activity(snapshot, &Scope::All, "Dead letters", with_commas(dead_letters)))
         (consumers(snapshot, overview.consumers().collect()))
         (topics.titled("Topics"))
     }
@@ -227,16 +227,17 @@ fn topic_page(snapshot: &Snapshot, scope: &Scope, topic: &TopicStatus) -> Markup
     let messages = |partition| scope.url(Some(List::Messages(partition, None)));
     let table = Table::new(partitions)
         .column(
-            ("Partition", ""),
+            "Partition",
+            "",
             |p| html! { a href=(messages(p.partition)) { (p.partition) } },
         )
-        .column(("Oldest ID", "wide"), |p| format_id(p.first))
-        .column(("Newest ID", "wide"), |p| format_id(p.last))
-        .column(("Memory", "number wide"), |p| format_bytes(p.memory))
-        .column(("Backlog", "number"), |p| backlog(topic, Some(p.partition)))
-        .column(("Messages", "number"), |p| with_commas(p.length));
+        .column("Oldest ID", "wide", |p| format_id(p.first))
+        .column("Newest ID", "wide", |p| format_id(p.last))
+        .column("Memory", "number wide", |p| format_bytes(p.memory))
+        .column("Backlog", "number", |p| backlog(topic, Some(p.partition)))
+        .column("Messages", "number", |p| with_commas(p.length));
     html! {
-        (activity(snapshot, scope, ("Backlog limit used", backlog(topic, None))))
+        (activity(snapshot, scope, "Backlog limit used", backlog(topic, None)))
         (consumers(snapshot, topic.consumers.iter().collect()))
         (table.titled("Partitions"))
     }
@@ -251,18 +252,19 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
 
     let age = |p: &PartitionProgress| duration(overview::oldest_age(p, consumer.at));
     let partitions = Table::new(&consumer.partitions)
-        .column(("Partition", ""), |p| p.partition)
+        .column("Partition", "", |p| p.partition)
         .column(
-            ("State", ""),
+            "State",
+            "",
             |p| html! { (state_badge(p.cause())) small.narrow { (owner(p)) } },
         )
-        .column(("Owner", "wide"), owner)
-        .column(("Position", "wide"), |p| format_id(p.position))
-        .column(("Pending", "number wide"), |p| {
+        .column("Owner", "wide", owner)
+        .column("Position", "wide", |p| format_id(p.position))
+        .column("Pending", "number wide", |p| {
             p.pending.map_or("-".into(), with_commas)
         })
-        .column(("Oldest unread", "number wide"), age)
-        .column(("Lag", "number"), overview::lag);
+        .column("Oldest unread", "number wide", age)
+        .column("Lag", "number", overview::lag);
 
     let lanes = consumer.partitions.iter().flat_map(|p| {
         p.lanes
@@ -276,7 +278,7 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
     let lanes: Vec<_> = lanes.chain(retry_lanes).collect();
     let catch_up = duration(snapshot.rates.catch_up(consumer));
     html! {
-        (activity(snapshot, scope, ("Time to catch up", catch_up)))
+        (activity(snapshot, scope, "Time to catch up", catch_up))
         (partitions.titled("Partitions"))
         @if !lanes.is_empty() {
             section.card {
@@ -390,7 +392,7 @@ fn mode(c: &ConsumerProgress) -> &'static str {
 }
 
 /// Renders the current figures, one more figure, and the charts.
-fn activity(snapshot: &Snapshot, scope: &Scope, extra: (&str, String)) -> Markup {
+fn activity(snapshot: &Snapshot, scope: &Scope, extra_name: &str, extra_value: String) -> Markup {
     let sample = snapshot.sample(scope);
     html! {
         (figures(&[
@@ -398,7 +400,7 @@ fn activity(snapshot: &Snapshot, scope: &Scope, extra: (&str, String)) -> Markup
             ("Processed/s", format_rate(sample.processed)),
             ("Failures/s", format_rate(sample.failures)),
             ("Lag", format_count(sample.lag)),
-            extra,
+            (extra_name, extra_value),
         ]))
         (charts(snapshot, scope))
     }
@@ -418,26 +420,27 @@ fn consumers(snapshot: &Snapshot, mut all: Vec<&ConsumerProgress>) -> Markup {
 
     Table::new(&all)
         .column(
-            ("Consumer", ""),
+            "Consumer",
+            "",
             |c| html! { (link(&scope(c), &c.consumer)) small { (escape(&c.topic)) } },
         )
-        .column(("State", ""), |c| state_badge(state(c)))
-        .column(("Mode", "wide"), |c| mode(c))
-        .column(("Instances", "number wide"), |c| c.members.len())
-        .column(("Processed/s", "number wide"), |c| {
+        .column("State", "", |c| state_badge(state(c)))
+        .column("Mode", "wide", |c| mode(c))
+        .column("Instances", "number wide", |c| c.members.len())
+        .column("Processed/s", "number wide", |c| {
             format_rate(snapshot.sample(&scope(c)).processed)
         })
-        .column(("Failures/s", "number wide"), |c| {
+        .column("Failures/s", "number wide", |c| {
             format_rate(snapshot.sample(&scope(c)).failures)
         })
-        .column(("Retries", "number wide"), |c| with_commas(c.retries))
-        .column(("Dead letters", "number wide"), |c| {
+        .column("Retries", "number wide", |c| with_commas(c.retries))
+        .column("Dead letters", "number wide", |c| {
             with_commas(c.dead_letters)
         })
-        .column(("Oldest unread", "number wide"), |c| {
+        .column("Oldest unread", "number wide", |c| {
             duration(overview::max_age(c))
         })
-        .column(("Lag", "number"), |c| overview::total_lag(c))
+        .column("Lag", "number", |c| overview::total_lag(c))
         .titled("Consumers")
 }
 

@@ -61,21 +61,34 @@ impl Scope {
             };
 
             query.append_pair("list", name);
-            query.extend_pairs(from.map(|from| ("from", from)));
-            query.extend_pairs((!find.is_empty()).then_some(("find", find)));
+            if let Some(from) = from {
+                query.append_pair("from", &from);
+            }
+            if !find.is_empty() {
+                query.append_pair("find", find);
+            }
         }
 
         format!("?{}", query.finish())
     }
 }
 
-/// Also returns the key or ID to find. Returns `None` if a parameter is unknown, repeated, too long or malformed.
-pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>, String)> {
+/// The parsed query string of a page.
+pub(super) struct PageAddress {
+    pub(super) scope: Scope,
+    pub(super) list: Option<List>,
+    /// The key or ID to find, or empty.
+    pub(super) find: String,
+}
+
+/// Returns `None` if a parameter is unknown, repeated, too long or malformed.
+pub(super) fn parse(query: &str) -> Option<PageAddress> {
     let mut parameters = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()).into_owned() {
-        if value.len() > MAX_PARAMETER_BYTES || parameters.insert(name, value).is_some() {
+        if value.len() > MAX_PARAMETER_BYTES || parameters.contains_key(&name) {
             return None;
         }
+        parameters.insert(name, value);
     }
 
     let mut take = |name: &str| parameters.remove(name);
@@ -99,10 +112,18 @@ pub(super) fn parse(query: &str) -> Option<(Scope, Option<List>, String)> {
     };
 
     let is_searchable = matches!(list, Some(List::Messages(..) | List::DeadLetters(_)));
-    let find = is_searchable.then(|| take("find")).flatten();
+    let find = if is_searchable {
+        take("find").unwrap_or_default()
+    } else {
+        String::new()
+    };
+
     let is_too_far =
         matches!(list, Some(List::Delayed(Some(n)) | List::Retries(Some(n))) if n > MAX_OFFSET);
-    (parameters.is_empty() && !is_too_far).then_some((scope, list, find.unwrap_or_default()))
+    if !parameters.is_empty() || is_too_far {
+        return None;
+    }
+    Some(PageAddress { scope, list, find })
 }
 
 fn cursor<T: FromStr>(text: Option<String>) -> Result<Option<T>, T::Err> {

@@ -23,7 +23,13 @@ const MAX_OPEN_PROBLEMS: usize = 8;
 /// A table that is built column by column. A column with the class `wide` is hidden on phones.
 pub(super) struct Table<'a, T> {
     rows: &'a [T],
-    columns: Vec<(&'static str, &'static str, Vec<Markup>)>,
+    columns: Vec<Column>,
+}
+
+struct Column {
+    title: &'static str,
+    class: &'static str,
+    cells: Vec<Markup>,
 }
 
 impl<'a, T> Table<'a, T> {
@@ -36,11 +42,16 @@ impl<'a, T> Table<'a, T> {
 
     pub(super) fn column<R: Render>(
         mut self,
-        (title, class): (&'static str, &'static str),
+        title: &'static str,
+        class: &'static str,
         cell: impl Fn(&T) -> R,
     ) -> Self {
-        let cells = self.rows.iter().map(|row| cell(row).render());
-        self.columns.push((title, class, cells.collect()));
+        let cells = self.rows.iter().map(|row| cell(row).render()).collect();
+        self.columns.push(Column {
+            title,
+            class,
+            cells,
+        });
         self
     }
 
@@ -50,9 +61,9 @@ impl<'a, T> Table<'a, T> {
                 h2 { (title) " " small { (self.rows.len()) } }
                 @if !self.rows.is_empty() {
                     table {
-                        tr { @for (title, class, _) in &self.columns { th class=(class) { (title) } } }
+                        tr { @for column in &self.columns { th class=(column.class) { (column.title) } } }
                         @for row in 0..self.rows.len() {
-                            tr { @for (_, class, cells) in &self.columns { td class=(class) { (cells[row]) } } }
+                            tr { @for column in &self.columns { td class=(column.class) { (column.cells[row]) } } }
                         }
                     }
                 }
