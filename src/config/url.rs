@@ -75,11 +75,22 @@ impl fmt::Debug for ConnectionString {
 
 /// Masks passwords, masking extra text if their extent is ambiguous.
 fn masked(text: &str) -> String {
-    mask_pairs(&mask_authority(text))
+    let separator = if split_scheme(text).is_some() {
+        '&'
+    } else {
+        ','
+    };
+    mask_pairs(&mask_authority(text, separator), separator)
+}
+
+/// Splits a URL into its scheme and the rest. Returns `None` for a list of options, even if a value contains `://`.
+fn split_scheme(text: &str) -> Option<(&str, &str)> {
+    text.split_once("://")
+        .filter(|(scheme, _)| !scheme.contains([',', '=']))
 }
 
 /// Masks a URL's userinfo, except for the user name.
-fn mask_authority(text: &str) -> String {
+fn mask_authority(text: &str, separator: char) -> String {
     let Some(start) = text.find("://").map(|i| i + 3) else {
         return text.into();
     };
@@ -92,7 +103,11 @@ fn mask_authority(text: &str) -> String {
     let login = &text[start..end];
     if split_after_password(login).is_some() {
         // The `@` may be part of a password parameter after the host.
-        return format!("{}{MASK}{}", &text[..start], next_pair(&text[end..]));
+        return format!(
+            "{}{MASK}{}",
+            &text[..start],
+            next_pair(&text[end..], separator)
+        );
     }
 
     let user = login.split_once(':').map_or("", |(user, _)| user);
@@ -101,13 +116,13 @@ fn mask_authority(text: &str) -> String {
 }
 
 /// Masks the values of `password=` and the like.
-fn mask_pairs(text: &str) -> String {
+fn mask_pairs(text: &str, separator: char) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, value)) = split_after_password(rest) {
         out.push_str(before);
         out.push_str(MASK);
-        rest = next_pair(value);
+        rest = next_pair(value, separator);
     }
     out + rest
 }
@@ -126,9 +141,9 @@ fn split_after_password(text: &str) -> Option<(&str, &str)> {
 
 /// Returns `text` from the separator before the next `name=`. Other separators may be part of the
 /// password.
-fn next_pair(text: &str) -> &str {
+fn next_pair(text: &str, separator: char) -> &str {
     let is_name = |s: &str| !s.is_empty() && s.bytes().all(|b| b.is_ascii_alphanumeric());
-    text.match_indices([',', '&', ';'])
+    text.match_indices(separator)
         .find(|(i, _)| {
             text[i + 1..]
                 .split_once('=')
@@ -209,10 +224,9 @@ impl ConnectOptions {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let text = text.trim();
         let mut options = Self::default();
-        match text.split_once("://") {
-            // A `://` inside an option value does not make the whole string a URL.
-            Some((scheme, rest)) if !scheme.contains([',', '=']) => options.parse_url(scheme, rest),
-            _ => options.parse_options(text),
+        match split_scheme(text) {
+            Some((scheme, rest)) => options.parse_url(scheme, rest),
+            None => options.parse_options(text),
         }?;
 
         // Errors show the name, which would then include a password after a mistyped separator.
@@ -426,7 +440,7 @@ impl ConnectOptions {
                     return Err(invalid(
                         "list of servers",
                         "continues after an option (if the password contains a comma, use \
-                         the Password setting or a URL)",
+                         the `password` setting or a URL)",
                     ));
                 }
                 Some((name, value)) => options.push((name.trim(), value.trim())),
