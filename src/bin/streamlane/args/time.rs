@@ -40,7 +40,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         .map_err(|_| "expected a number with a unit, such as 500ms, 10s, 5m, 1h30m or 7d")?;
     match duration.as_millis() {
         ..1 => Err("duration must be greater than zero (at least 1ms)".into()),
-        ms if ms > 366 * 86_400_000 => Err("duration must be at most 366 days".into()),
+        ms if ms > 3650 * 86_400_000 => Err("duration must be at most 3650 days".into()),
         _ => Ok(duration.unsigned_abs()),
     }
 }
