@@ -155,7 +155,7 @@ impl<A: Aggregate> fmt::Debug for Entity<A> {
 
 /// Loads and saves the entities of one aggregate, with optimistic concurrency control.
 ///
-/// Each request blocks for at most `publish_timeout` (default 5 s). Clones share the connection of
+/// Each request blocks for at most `publish_timeout` (default 5 s). Clones share the connections of
 /// the [`EventStore`].
 pub struct Repository<A> {
     store: EventStore,

@@ -61,13 +61,14 @@ fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
 /// Stores views as JSON in one Redis hash.
 ///
 /// A read takes one round trip, a write two, and a fenced write three. Each request blocks for at most
-/// `publish_timeout` (default 5 s). Clones share the connection of the [`Outbox`].
+/// `publish_timeout` (default 5 s). Clones share the connections of the [`Outbox`]. Calls run concurrently,
+/// except for the fenced writes of one partition.
 #[derive(Debug)]
 pub struct RedisViewStore<V> {
     outbox: Outbox,
     key: String,
-    /// Concurrent fenced writes for one partition would replace each other's token.
-    fenced_write: Arc<Mutex<()>>,
+    /// By fence key. Concurrent fenced writes for one partition would replace each other's token.
+    fence_locks: Arc<Mutex<BTreeMap<String, Arc<Mutex<()>>>>>,
     view: PhantomData<fn() -> V>,
 }
 
@@ -81,7 +82,7 @@ impl<V> RedisViewStore<V> {
         Ok(Self {
             key: outbox.view_key(owner, name)?,
             outbox,
-            fenced_write: Arc::default(),
+            fence_locks: Arc::default(),
             view: PhantomData,
         })
     }
@@ -108,8 +109,9 @@ impl<V> RedisViewStore<V> {
         );
         let token = |name| Command::new(name).key(&key).arg("token");
 
+        let lock = Arc::clone(self.fence_locks.lock().entry(key.clone()).or_default());
         let _turn = loop {
-            match self.fenced_write.try_lock_for(Duration::from_millis(100)) {
+            match lock.try_lock_for(Duration::from_millis(100)) {
                 Some(turn) => break turn,
                 None => check_fence(message)?,
             }
@@ -199,7 +201,7 @@ impl<V> Clone for RedisViewStore<V> {
         Self {
             outbox: self.outbox.clone(),
             key: self.key.clone(),
-            fenced_write: Arc::clone(&self.fenced_write),
+            fence_locks: Arc::clone(&self.fence_locks),
             view: PhantomData,
         }
     }

@@ -10,13 +10,15 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
     net::{
-        follow_redirects,
+        Pool, follow_redirects,
         scripts::{EvalMode, FORWARD, with_eval_fallback},
     },
     publisher::{
-        EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, check_marker, check_ttl,
-        lock_until, not_durable, protocol_error, release_if_large, requires_reconnect,
+        CallSlot, CallSlots, EncodeBuffers, Encoder, MAX_CONCURRENT_CALLS, PublishContext, Record,
+        SlotGuard, TopicConnection, check_marker, check_ttl, not_durable, protocol_error,
+        release_if_large, requires_reconnect,
     },
+    services::Context,
     state::Reply,
     wire::{StreamId, resp},
 };
@@ -71,8 +73,8 @@ use crate::{
 /// Large bodies follow the target topic's `claim_check_above` and `claim_check_ttl` settings, regardless
 /// of the source.
 ///
-/// Cloning is cheap. Clones share one connection and their calls are serialized. Marks and markers
-/// are compatible with other RedisEvents clients.
+/// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
+/// Marks and markers are compatible with other RedisEvents clients.
 #[derive(Clone)]
 pub struct Forwarder {
     shared: Arc<ForwarderShared>,
@@ -83,8 +85,19 @@ pub struct Forwarder {
 
 struct ForwarderShared {
     context: Arc<PublishContext>,
-    state: Mutex<ForwardState>,
+    pool: Arc<Pool>,
+    slots: CallSlots<ForwardState>,
     log_throttle: Mutex<LogThrottle>,
+}
+
+impl ForwarderShared {
+    fn acquire(&self, deadline: Deadline) -> Result<SlotGuard<'_, ForwardState>> {
+        self.slots.acquire(deadline, || ForwardState {
+            connection: TopicConnection::pooled(&self.context, &self.pool),
+            out: Vec::new(),
+            encode_buffers: EncodeBuffers::default(),
+        })
+    }
 }
 
 struct ForwardState {
@@ -181,7 +194,7 @@ const DEFAULT_MARKER_TTL: Duration = Duration::from_hours(7 * 24);
 const DEFAULT_NAME: &str = "forward";
 
 impl Forwarder {
-    pub(crate) fn new(context: PublishContext) -> Result<Self> {
+    pub(crate) fn new(client: &Context, context: PublishContext) -> Result<Self> {
         if !context.topic.settings.co_locate_partitions {
             let description = format!(
                 "topic {:?} has co_locate_partitions false, but forwarding requires all \
@@ -197,11 +210,8 @@ impl Forwarder {
             marks_key: marks_key(&context, DEFAULT_NAME),
             marker_ttl: DEFAULT_MARKER_TTL,
             shared: Arc::new(ForwarderShared {
-                state: Mutex::new(ForwardState {
-                    connection: TopicConnection::new(Arc::clone(&context)),
-                    out: Vec::new(),
-                    encode_buffers: EncodeBuffers::default(),
-                }),
+                pool: client.new_handle_pool(&context.client_name),
+                slots: CallSlots::new(MAX_CONCURRENT_CALLS),
                 log_throttle: Mutex::default(),
                 context,
             }),
@@ -265,8 +275,7 @@ impl Forwarder {
         let context = &*self.shared.context;
         let deadline = Deadline::after(context.timeout);
         let result = self.check(source, messages).and_then(|()| {
-            let holders = "other callers of this forwarder";
-            let mut state = lock_until(&self.shared.state, deadline, holders)?;
+            let mut state = self.shared.acquire(deadline)?;
             let forward = || state.forward(self, source, messages, deadline);
             let result = follow_redirects(&context.target, deadline, forward);
             state.connection.mark_idle();
@@ -341,6 +350,16 @@ fn marks_key(context: &PublishContext, name: &str) -> String {
         .topic
         .keys
         .state(&context.topic.name, &format!("{name}:high-water"))
+}
+
+impl CallSlot for ForwardState {
+    fn check_out(&mut self) {
+        self.connection.check_out();
+    }
+
+    fn check_in(&mut self) {
+        self.connection.check_in();
+    }
 }
 
 impl ForwardState {

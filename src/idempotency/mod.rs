@@ -31,8 +31,10 @@ use crate::{
 
 /// Detects repeated IDs, so that redelivered messages and retried requests are not processed twice.
 ///
-/// Created by [`Streams::idempotency`](crate::Streams::idempotency). Cloning is cheap. Clones share
-/// one connection and their calls are serialized. IDs are compared bytewise within a scope and are
+/// Created by [`Streams::idempotency`](crate::Streams::idempotency).
+/// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
+///
+/// IDs are compared bytewise within a scope and are
 /// shared with other RedisEvents clients. Each call takes one round trip and blocks for at most
 /// `publish_timeout`.
 ///

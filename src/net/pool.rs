@@ -15,6 +15,9 @@ use crate::{
 /// How long the additional connections and threads of a busy period stay unused before they are released.
 pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A connection that had a reply this recently survives the failure of another, which may only have had a short timeout.
+const RECENT_USE_MS: u64 = 1000;
+
 /// Idle connections to any servers of one deployment. Most callers use it through a [`PooledConnection`].
 #[derive(Debug)]
 pub(crate) struct Pool {
@@ -36,6 +39,10 @@ impl Pool {
             client_name: client_name.into(),
             idle: Mutex::default(),
         })
+    }
+
+    pub(crate) fn client_name(&self) -> &str {
+        &self.client_name
     }
 
     /// Returns a handle that borrows connections to `target`. Does not connect.
@@ -84,6 +91,18 @@ impl Pool {
                 && idle[i + 1..].iter().any(is_substitute)
         })?;
         Some(idle.remove(at))
+    }
+
+    /// After a connection has failed, closes the affected ones that have not been used recently. They could be silent
+    /// too, and each would cost another timeout.
+    #[cold]
+    pub(crate) fn close_stale(&self, is_affected: impl Fn(&Connection) -> bool) {
+        let now_ms = clock::coarse_ms();
+        let is_stale = |c: &mut IdleConnection| {
+            now_ms.saturating_sub(c.used_ms) >= RECENT_USE_MS && is_affected(&c.connection)
+        };
+        let stale: Vec<_> = self.idle.lock().extract_if(.., is_stale).collect();
+        drop(stale); // The lock is not held here.
     }
 
     /// Closes all idle connections.

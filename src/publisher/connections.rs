@@ -37,18 +37,14 @@ pub(crate) struct PublisherConnections {
 impl PublisherConnections {
     pub(crate) fn new(client_name: String, context: &Context) -> Self {
         Self {
-            pools: array::from_fn(|_| context.new_publisher_pool(&client_name)),
+            pools: array::from_fn(|_| context.new_handle_pool(&client_name)),
             client_name,
             nodes: Mutex::default(),
         }
     }
 
-    pub(super) fn client_name(&self) -> &str {
-        &self.client_name
-    }
-
     /// Returns the pool whose sockets support the topic's durability.
-    pub(super) fn pool(&self, settings: &TopicSettings) -> &Pool {
+    pub(super) fn pool(&self, settings: &TopicSettings) -> &Arc<Pool> {
         &self.pools[usize::from(settings.is_durable()) + usize::from(settings.wait_for_fsync)]
     }
 

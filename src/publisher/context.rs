@@ -1,6 +1,9 @@
 //! The state that every publisher needs, and client-side message validation.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -33,6 +36,8 @@ const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 pub(crate) struct PublishContext {
     /// Shared by all publishers and consumers of the topic.
     pub(crate) topic: Arc<Topic>,
+    /// Whether the topic is known to exist and to match the settings.
+    pub(super) is_set_up: Arc<AtomicBool>,
     /// The topic's server, with the ACL rules of this publisher.
     pub(crate) target: Arc<Target>,
     pub(crate) client_name: String,
@@ -105,6 +110,7 @@ impl PublishContext {
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
             min_writer_bytes,
+            is_set_up: Arc::default(),
             counts,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),

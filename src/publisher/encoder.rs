@@ -80,12 +80,30 @@ impl Encoder {
         deadline: Deadline,
     ) -> Result<Arc<Self>> {
         match context.ensure_topic(c, deadline) {
-            Ok(streams) => Ok(Arc::new(Self::new(context, streams))),
+            Ok(streams) => {
+                context.is_set_up.store(true, Ordering::Release);
+                Ok(Arc::new(Self::new(context, streams)))
+            }
             Err(e) => Err(context
                 .target
                 .add_context(e)
                 .with_outcome(Outcome::NotApplied)),
         }
+    }
+
+    /// Returns an encoder without a round trip, or `None` if the topic has not been set up.
+    #[cold]
+    pub(super) fn if_set_up(context: &Arc<PublishContext>) -> Option<Arc<Self>> {
+        context
+            .is_set_up
+            .load(Ordering::Acquire)
+            .then(|| Self::current(context))
+    }
+
+    #[cold]
+    fn current(context: &Arc<PublishContext>) -> Arc<Self> {
+        let streams = context.topic.to_ref().streams(0..context.topic.count());
+        Arc::new(Self::new(context, streams))
     }
 
     /// Returns whether the topic's partition count, retention limits or format have changed.
@@ -99,9 +117,7 @@ impl Encoder {
     #[inline(always)]
     pub(crate) fn refresh(self: &mut Arc<Self>) {
         if self.is_stale() {
-            let context = &self.context;
-            let streams = context.topic.to_ref().streams(0..context.topic.count());
-            *self = Arc::new(Self::new(context, streams));
+            *self = Self::current(&self.context);
         }
     }
 

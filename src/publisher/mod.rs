@@ -16,6 +16,7 @@
 // Publishers: `shared` (over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
+// `call_slots` limits the concurrent calls of a handle.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
@@ -24,6 +25,7 @@
 
 mod body;
 mod buffered;
+mod call_slots;
 mod claim_check;
 mod connections;
 mod context;
@@ -46,8 +48,9 @@ mod traits;
 
 pub(crate) use self::{
     buffered::SenderHandle,
+    call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
-    context::{EncodeBuffers, PublishContext, dial, lock_until},
+    context::{EncodeBuffers, PublishContext, dial},
     durability::{DurableWait, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},

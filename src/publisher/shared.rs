@@ -2,20 +2,19 @@
 
 use std::{
     cell::Cell,
-    fmt,
-    ops::{Deref, DerefMut},
-    slice,
+    fmt, slice,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{
+    call_slots::{CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::{PublisherConnections, TopicRoutes},
-    context::{EncodeBuffers, PublishContext, lock_until},
+    context::{EncodeBuffers, PublishContext},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
@@ -29,7 +28,6 @@ use super::{
 use crate::{
     base::Deadline,
     error::{ErrorKind, Result},
-    net::Pool,
     wire::StreamId,
 };
 
@@ -41,9 +39,8 @@ use crate::{
 /// All publishers of a [`Streams`](crate::Streams) pipeline their calls over one connection per
 /// server. An uncontended call uses the socket directly. Batches, deduplicated or delayed messages,
 /// and messages larger than 64 KiB or `claim_check_above` (including key and type) take a connection
-/// from a shared pool instead, so they do not block other topics.
-///
-/// With `wait_for_replicas` or `wait_for_fsync`, each concurrent call uses its own connection, up to 64.
+/// from a shared pool instead, as does every call with `wait_for_replicas` or `wait_for_fsync`. A publisher
+/// and its clones run [up to 64](crate::guide::publishing#sharing-a-handle) such calls at the same time.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), streamlane::Error> {
@@ -64,64 +61,25 @@ struct PublisherShared {
     /// `None` until the topic is known to exist.
     routes: Mutex<Option<Arc<TopicRoutes>>>,
     /// Creates the topic, measures its backlog and resends multiplexed messages, without waiting for a batch.
-    setup: Mutex<TopicWriter>,
+    setup: CallSlots<TopicWriter>,
     /// For requests that are not multiplexed.
-    writers: Box<[OnceLock<Mutex<TopicWriter>>]>,
-    /// Selects the writer to wait for when all are in use.
-    next_writer: AtomicUsize,
+    writers: CallSlots<TopicWriter>,
     /// The number of multiplexed calls that have failed and wait for a writer.
     recovering: AtomicUsize,
 }
 
 /// A writer that returns its socket to the pool on drop.
-struct PooledWriter<'a> {
-    writer: MutexGuard<'a, TopicWriter>,
-    pool: &'a Pool,
-}
-
-impl Deref for PooledWriter<'_> {
-    type Target = TopicWriter;
-
-    fn deref(&self) -> &TopicWriter {
-        &self.writer
-    }
-}
-
-impl DerefMut for PooledWriter<'_> {
-    fn deref_mut(&mut self) -> &mut TopicWriter {
-        &mut self.writer
-    }
-}
-
-impl Drop for PooledWriter<'_> {
-    fn drop(&mut self) {
-        self.writer.connection.check_in(self.pool);
-    }
-}
-
-/// The limit for a topic whose calls can block on `WAIT` or on one cluster slot. Other topics use one.
-const MAX_WRITERS: usize = 64;
+type PooledWriter<'a> = SlotGuard<'a, TopicWriter>;
 
 impl Publisher {
     pub(crate) fn new(context: PublishContext, connections: Arc<PublisherConnections>) -> Self {
         let context = Arc::new(context);
-        let is_durable = context.topic.settings.is_durable();
-        let max_writers = if is_durable || context.target.is_in_cluster() {
-            MAX_WRITERS
-        } else {
-            1
-        };
-
         Self {
             shared: Arc::new(PublisherShared {
-                writers: (0..max_writers).map(|_| OnceLock::new()).collect(),
-                next_writer: AtomicUsize::new(0),
+                writers: CallSlots::new(MAX_CONCURRENT_CALLS),
                 recovering: AtomicUsize::new(0),
                 routes: Mutex::default(),
-                setup: Mutex::new(TopicWriter::new(TopicConnection::pooled(
-                    Arc::clone(&context),
-                    connections.client_name(),
-                ))),
+                setup: CallSlots::new(1),
                 connections,
                 context,
             }),
@@ -210,7 +168,7 @@ impl Publisher {
     /// that has any room in its backlog accepts all its messages.
     ///
     /// Blocks for one round trip per 128 KiB or 512 messages, each with its own `publish_timeout`.
-    /// Concurrent batches run one at a time, except in a cluster or if the topic waits for replicas or disk.
+    /// The messages of concurrent batches can interleave.
     #[must_use = "individual messages may have failed"]
     pub fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
         let mut results = Vec::with_capacity(records.len());
@@ -373,8 +331,8 @@ impl PublisherShared {
 
     /// Returns a writer for a multiplexed call, without waiting for a batch.
     fn side_writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
-        if self.writers.len() == 1 {
-            return Ok(self.check_out(self.lock(&self.setup, deadline)?));
+        if !self.context.target.is_in_cluster() {
+            return self.acquire(&self.setup, deadline);
         }
         self.writer(deadline)
     }
@@ -382,7 +340,7 @@ impl PublisherShared {
     /// Rebuilds missing or stale routes, after any pending topic creation.
     #[cold]
     fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
-        let mut setup = self.check_out(self.lock(&self.setup, deadline)?);
+        let mut setup = self.acquire(&self.setup, deadline)?;
         let known = self.routes.lock().clone();
         let encoder = match &known {
             Some(routes) => Arc::clone(routes.encoder()),
@@ -452,34 +410,19 @@ impl PublisherShared {
         ack
     }
 
-    fn check_out<'a>(&'a self, mut writer: MutexGuard<'a, TopicWriter>) -> PooledWriter<'a> {
-        let pool = self.connections.pool(&self.context.topic.settings);
-        writer.connection.check_out(pool);
-        PooledWriter { writer, pool }
-    }
-
     fn writer(&self, deadline: Deadline) -> Result<PooledWriter<'_>> {
-        self.context.target.process().check()?;
-        let name = self.connections.client_name();
-        let create = || {
-            Mutex::new(TopicWriter::new(TopicConnection::pooled(
-                Arc::clone(&self.context),
-                name,
-            )))
-        };
-
-        for slot in &self.writers {
-            if let Some(idle) = slot.get_or_init(create).try_lock() {
-                return Ok(self.check_out(idle));
-            }
-        }
-
-        let next = self.next_writer.fetch_add(1, Ordering::Relaxed) % self.writers.len();
-        Ok(self.check_out(self.lock(self.writers[next].get_or_init(create), deadline)?))
+        self.acquire(&self.writers, deadline)
     }
 
-    fn lock<'a, T>(&self, mutex: &'a Mutex<T>, deadline: Deadline) -> Result<MutexGuard<'a, T>> {
-        lock_until(mutex, deadline, "other callers of this publisher")
+    fn acquire<'a>(
+        &self,
+        writers: &'a CallSlots<TopicWriter>,
+        deadline: Deadline,
+    ) -> Result<PooledWriter<'a>> {
+        let pool = self.connections.pool(&self.context.topic.settings);
+        let create = || TopicWriter::new(TopicConnection::pooled(&self.context, pool));
+        writers
+            .acquire(deadline, create)
             .map_err(|e| self.context.add_context(e))
     }
 }

@@ -33,6 +33,12 @@ pub(crate) struct TopicConnection {
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
     connection: Option<Connection>,
+    /// Holds the socket between calls, unless this connection has its own.
+    pool: Option<Arc<Pool>>,
+    /// The ID of the socket that the current call took from the pool.
+    borrowed: Option<u64>,
+    /// Whether a reply of the current call was lost. A connection survives the failure of one cluster node.
+    has_lost_reply: bool,
     used_ms: u64,
     /// How long to busy-poll for a reply.
     spin: Duration,
@@ -46,6 +52,9 @@ impl TopicConnection {
             context,
             encoder: None,
             connection: None,
+            pool: None,
+            borrowed: None,
+            has_lost_reply: false,
             used_ms: 0,
             spin: Duration::ZERO,
             interrupt: None,
@@ -60,21 +69,28 @@ impl TopicConnection {
         }
     }
 
-    /// Creates a connection whose sockets serve several topics.
-    pub(super) fn pooled(context: Arc<PublishContext>, client_name: &str) -> Self {
+    /// Creates a connection that borrows a socket from `pool` for each call.
+    pub(crate) fn pooled(context: &Arc<PublishContext>, pool: &Arc<Pool>) -> Self {
         Self {
-            client_name: client_name.to_owned(),
-            ..Self::new(context)
+            client_name: pool.client_name().to_owned(),
+            pool: Some(Arc::clone(pool)),
+            ..Self::new(Arc::clone(context))
         }
     }
 
     /// Takes a socket from the pool for one call. If there is none, the call connects.
-    pub(super) fn check_out(&mut self, pool: &Pool) {
+    pub(crate) fn check_out(&mut self) {
+        if self.encoder.is_none() {
+            self.encoder = Encoder::if_set_up(&self.context);
+        }
+        self.borrowed = None;
+        self.has_lost_reply = false;
+
         let target = &self.context.target;
         let is_spread = self.is_spread();
         let is_suitable =
             |connection: &Connection| is_spread || target.is_served_by(connection.address());
-        if self.connection.is_none()
+        if let Some(pool) = &self.pool
             && let Some(IdleConnection {
                 mut connection,
                 used_ms,
@@ -89,22 +105,29 @@ impl TopicConnection {
             });
             // A spread topic may not have used the home socket, so force the idle check.
             self.used_ms = if was_unpinned { 0 } else { used_ms };
+            self.borrowed = Some(connection.id());
             self.connection = Some(connection);
         }
     }
 
     /// Returns the socket to the pool after a call.
-    pub(super) fn check_in(&mut self, pool: &Pool) {
-        // After a failed call, the next wait could include nodes that only this topic uses.
-        let is_private = self.is_spread() && self.context.topic.settings.is_durable();
-        if thread::panicking()
-            || self
-                .connection
-                .as_ref()
-                .is_some_and(Connection::has_unread_data)
+    pub(crate) fn check_in(&mut self) {
+        let Some(pool) = &self.pool else {
+            return;
+        };
+
+        let current = self.connection.as_ref().map(Connection::id);
+        let was_closed = self.borrowed.is_some() && self.borrowed != current;
+        if was_closed || self.has_lost_reply {
+            pool.close_stale(|idle| self.is_spread() || self.context.target.can_reuse(idle));
+        }
+
+        if let Some(mut connection) = self.connection.take()
+            && !connection.has_unread_data()
+            && !thread::panicking()
         {
-            self.disconnect();
-        } else if !is_private && let Some(connection) = self.connection.take() {
+            // After a failed call, the next wait could include nodes that only this topic uses.
+            connection.forget_writes();
             pool.put(connection, self.used_ms);
         }
     }
@@ -398,7 +421,10 @@ impl TopicConnection {
 
     #[inline(always)]
     pub(super) fn read_reply(&mut self, deadline: Deadline) -> Result<Reply<'_>> {
-        self.connection_mut()?.read_reply(deadline)
+        let connection = self.connection.as_mut().ok_or_else(not_connected)?;
+        connection
+            .read_reply(deadline)
+            .inspect_err(|_| self.has_lost_reply = true)
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use super::{
+    call_slots::CallSlot,
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
     delayed::{self, DeliveryTime, ScheduledMessage},
@@ -37,6 +38,16 @@ pub(super) struct TopicWriter {
     encode_buffers: EncodeBuffers,
     /// Scratch buffer for delay queue items.
     item: Vec<u8>,
+}
+
+impl CallSlot for TopicWriter {
+    fn check_out(&mut self) {
+        self.connection.check_out();
+    }
+
+    fn check_in(&mut self) {
+        self.connection.check_in();
+    }
 }
 
 impl TopicWriter {

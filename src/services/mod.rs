@@ -60,7 +60,7 @@ pub(crate) struct Context {
     pub(crate) topics: Arc<ActiveTopics>,
     /// Identifies this client in background locks and in the IDs of delayed messages (16 hex digits).
     pub(crate) token: Arc<str>,
-    publisher_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
+    handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
     pub(crate) renewers: Arc<TaskPool>,
     pub(crate) flushers: Arc<TaskPool>,
     pub(crate) reclaimers: Arc<TaskPool>,
@@ -123,7 +123,7 @@ impl Context {
         let context = Self {
             topics: Arc::new(topics),
             token: hex::encode(random::bytes::<8>()).into(),
-            publisher_pools: Arc::default(),
+            handle_pools: Arc::default(),
             counters,
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
@@ -252,14 +252,16 @@ impl Context {
             janitor: Janitor::new(&self.topics, &counters.dead_letters),
             consumers: Arc::clone(&self.consumers),
             counters: counters.clone(),
-            publisher_pools: Arc::clone(&self.publisher_pools),
+            handle_pools: Arc::clone(&self.handle_pools),
         });
     }
 
     /// Creates a pool whose surplus connections the topic watcher closes.
-    pub(crate) fn new_publisher_pool(&self, client_name: &str) -> Arc<Pool> {
+    pub(crate) fn new_handle_pool(&self, client_name: &str) -> Arc<Pool> {
+        self.start_watcher();
+
         let pool = Pool::new(client_name);
-        let mut pools = self.publisher_pools.lock();
+        let mut pools = self.handle_pools.lock();
         pools.retain(|pool| pool.strong_count() > 0);
         pools.push(Arc::downgrade(&pool));
         pool

@@ -33,8 +33,8 @@ const MAX_PIPELINED_PROBES: usize = 4;
 /// The streams of a topic that this process neither consumes nor publishes to are checked at every nth refresh.
 const IDLE_CHECK_PERIOD: u64 = 6;
 
-/// How long a surplus publisher connection stays unused before it is closed.
-const MIN_SURPLUS_AGE: Duration = Duration::from_secs(1);
+/// A surplus connection of a handle is closed after this many refreshes without use, which is a minute by default.
+const SURPLUS_REFRESHES: u32 = 12;
 
 /// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
 pub(super) struct TopicWatcher {
@@ -48,7 +48,7 @@ pub(super) struct TopicWatcher {
     pub(super) consumers: Arc<ConsumerSet>,
     pub(super) counters: TopicCounters,
     /// Their surplus connections are closed in each round.
-    pub(super) publisher_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
+    pub(super) handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
 }
 
 #[derive(Default)]
@@ -102,9 +102,9 @@ impl Service for TopicWatcher {
         self.janitor.run_round(round, check);
         self.remove_deleted(round);
 
-        let publisher_pools = self.publisher_pools.lock().clone();
-        for pool in publisher_pools.iter().filter_map(Weak::upgrade) {
-            pool.shrink(self.interval.max(MIN_SURPLUS_AGE));
+        let handle_pools = self.handle_pools.lock().clone();
+        for pool in handle_pools.iter().filter_map(Weak::upgrade) {
+            pool.shrink(self.interval.saturating_mul(SURPLUS_REFRESHES));
         }
         self.next_refresh = clock::after(self.interval);
     }

@@ -10,6 +10,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::commands::{self, StreamEntry},
     publisher::{EncodeBuffers, PublishContext, Record},
+    services::Context,
     wire::{DecodeError, Entry, Headers, StreamId},
 };
 
@@ -53,7 +54,7 @@ use crate::{
 /// not write to it, trim it or delete from it by other means. Its bodies are always stored inline,
 /// regardless of `claim_check_above`, because external payloads expire.
 ///
-/// Cloning is cheap. Clones share one connection and their calls are serialized.
+/// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 #[derive(Clone, Debug)]
 pub struct EventStore {
     outbox: Outbox,
@@ -61,7 +62,7 @@ pub struct EventStore {
 
 impl EventStore {
     /// Fails if the topic's partitions are not co-located.
-    pub(crate) fn new(context: PublishContext) -> Result<Self> {
+    pub(crate) fn new(client: &Context, context: PublishContext) -> Result<Self> {
         if !context.topic.settings.co_locate_partitions {
             let reason = format!(
                 "topic {:?} is set to co_locate_partitions=false, and an event store needs its state and \
@@ -72,7 +73,7 @@ impl EventStore {
         }
 
         Ok(Self {
-            outbox: Outbox::new(context),
+            outbox: Outbox::new(client, context),
         })
     }
 

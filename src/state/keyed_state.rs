@@ -118,8 +118,8 @@ pub(super) fn encode_state<T: Serialize>(value: &T) -> Result<Vec<u8>> {
 
 /// Reads the committed values of a [`KeyedState`], without a consumer.
 ///
-/// Created by [`Streams::state_reader`](crate::Streams::state_reader). Cloning is cheap. Clones share one connection and
-/// their calls are serialized.
+/// Created by [`Streams::state_reader`](crate::Streams::state_reader).
+/// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 pub struct StateReader<T> {
     state: KeyedState<T>,
     keys: Keys,

@@ -2,8 +2,6 @@
 
 use std::{fmt, sync::Arc, thread, time::Duration};
 
-use parking_lot::{Mutex, MutexGuard};
-
 use super::{
     command::{Command, Reply},
     commit_result::CommitResult,
@@ -14,8 +12,9 @@ use crate::{
     base::{Deadline, exponential},
     error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCounts},
-    net::Connection,
-    publisher::{PublishContext, Record, error_of, lock_until},
+    net::{Connection, Pool},
+    publisher::{CallSlots, MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, error_of},
+    services::Context,
 };
 
 /// Returns the delay after a number of consecutive conflicts.
@@ -55,21 +54,38 @@ pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
 /// build them. With `co_locate_partitions = false`, each partition has its own slot. A transaction can
 /// then publish to only one partition, and its keys must use the full stream key as their hash tag.
 ///
-/// Cloning is cheap. Clones share one connection and run their transactions one at a time. For
-/// threads that must not wait for each other, call [`Streams::outbox`](crate::Streams::outbox)
-/// again to get a separate connection.
+/// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 #[derive(Clone)]
 pub struct Outbox {
     context: Arc<PublishContext>,
-    connection: Arc<Mutex<TransactionConnection>>,
+    connections: Arc<OutboxConnections>,
+}
+
+/// The connections of an outbox and its clones.
+struct OutboxConnections {
+    context: Arc<PublishContext>,
+    pool: Arc<Pool>,
+    slots: CallSlots<TransactionConnection>,
+}
+
+impl OutboxConnections {
+    fn acquire(&self, deadline: Deadline) -> Result<SlotGuard<'_, TransactionConnection>> {
+        let create = || TransactionConnection::new(&self.context, &self.pool);
+        self.slots.acquire(deadline, create)
+    }
 }
 
 impl Outbox {
-    pub(crate) fn new(context: PublishContext) -> Self {
+    pub(crate) fn new(client: &Context, context: PublishContext) -> Self {
         let context = Arc::new(context);
+        let connections = Arc::new(OutboxConnections {
+            context: Arc::clone(&context),
+            pool: client.new_handle_pool(&context.client_name),
+            slots: CallSlots::new(MAX_CONCURRENT_CALLS),
+        });
         Self {
-            connection: Arc::new(Mutex::new(TransactionConnection::new(Arc::clone(&context)))),
             context,
+            connections,
         }
     }
 
@@ -193,14 +209,15 @@ impl Outbox {
         &self.context
     }
 
-    /// Runs read-only commands on the outbox connection.
+    /// Runs read-only commands on a connection of the outbox.
     pub(super) fn with_connection<T>(
         &self,
         mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
         let deadline = Deadline::after(self.context.timeout);
         let reply = self
-            .lock(deadline)
+            .connections
+            .acquire(deadline)
             .and_then(|mut s| s.read(deadline, |c| f(c, deadline)));
         reply.map_err(|e| self.context.target.add_context(e))
     }
@@ -208,11 +225,7 @@ impl Outbox {
     fn commit(&self, parts: &TransactionParts) -> Result<CommitResult> {
         let deadline = Deadline::after(self.context.timeout);
         parts.check(&self.context)?;
-        self.lock(deadline)?.commit(parts, deadline)
-    }
-
-    fn lock(&self, deadline: Deadline) -> Result<MutexGuard<'_, TransactionConnection>> {
-        lock_until(&self.connection, deadline, "other callers of this outbox")
+        self.connections.acquire(deadline)?.commit(parts, deadline)
     }
 }
 

@@ -16,9 +16,9 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, commands, follow_redirects},
+    net::{Connection, Pool, commands, follow_redirects},
     publisher::{
-        EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
+        CallSlot, EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
         release_if_large, requires_reconnect,
     },
     wire::{StreamId, hash_tag, resp},
@@ -119,12 +119,22 @@ pub(super) struct TransactionConnection {
     encode_buffers: EncodeBuffers,
 }
 
+impl CallSlot for TransactionConnection {
+    fn check_out(&mut self) {
+        self.connection.check_out();
+    }
+
+    fn check_in(&mut self) {
+        self.connection.check_in();
+    }
+}
+
 impl TransactionConnection {
-    pub(super) fn new(context: Arc<PublishContext>) -> Self {
+    pub(super) fn new(context: &Arc<PublishContext>, pool: &Arc<Pool>) -> Self {
         Self {
-            connection: TopicConnection::new(Arc::clone(&context)),
+            connection: TopicConnection::pooled(context, pool),
             out: Vec::new(),
-            context,
+            context: Arc::clone(context),
             encode_buffers: EncodeBuffers::default(),
         }
     }

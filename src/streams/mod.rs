@@ -167,7 +167,7 @@ impl Streams {
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
         let publish = self.outbox_context(&topic.into())?;
         publish.check_transactions()?;
-        Ok(Outbox::new(publish))
+        Ok(Outbox::new(&self.context, publish))
     }
 
     /// Creates an event store for a topic.
@@ -178,7 +178,7 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn event_store(&self, topic: impl Into<String>) -> Result<EventStore> {
-        EventStore::new(self.outbox_context(&topic.into())?)
+        EventStore::new(&self.context, self.outbox_context(&topic.into())?)
     }
 
     fn outbox_context(&self, topic: &str) -> Result<PublishContext> {
@@ -195,12 +195,15 @@ impl Streams {
     ///
     /// Fails if the topic name is invalid, or the topic is packed or has `stream_keys` or `co_locate_partitions = false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
-        Forwarder::new(PublishContext::new(
+        Forwarder::new(
             &self.context,
-            "streams-forward",
-            AclRole::Forwarder,
-            &target.into(),
-        )?)
+            PublishContext::new(
+                &self.context,
+                "streams-forward",
+                AclRole::Forwarder,
+                &target.into(),
+            )?,
+        )
     }
 
     /// Creates a reader for the values that transactional handlers have committed to `state`. Connects on first use.

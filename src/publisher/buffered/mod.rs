@@ -465,6 +465,7 @@ mod tests {
             timeout: LONG,
             max_message_bytes: 1000,
             min_writer_bytes: 1000,
+            is_set_up: Arc::default(),
             counts: Arc::<PublishCounts>::default(),
             topic: topics.open("orders", &TopicSettings::default()),
             topics,

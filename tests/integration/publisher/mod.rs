@@ -1,6 +1,6 @@
 //! Tests of the `publisher` module.
 //!
-//! - Basics: `publishing`, `publisher_contract`, `partitioning`, `entry_ids`, `many_topics`.
+//! - Basics: `publishing`, `publisher_contract`, `partitioning`, `entry_ids`, `many_topics`, `round_trips`.
 //! - Features: `buffered`, `claim_check`, `dedupe`, `durability`.
 //! - Encoding: `codecs`, `json`, `msgpack`.
 //! - Failures: `faults`, `outcomes`, `resending`, `shared`.
@@ -21,4 +21,5 @@ mod partitioning;
 mod publisher_contract;
 mod publishing;
 mod resending;
+mod round_trips;
 mod shared;

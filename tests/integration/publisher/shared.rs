@@ -425,17 +425,14 @@ fn slow_reentrant_trace_hook_blocks_only_its_connection() {
         let slow_caller = slow_caller.spawn_scoped(scope, || once("a")).unwrap();
         go.wait();
         publisher.publish("k", "T", "second").unwrap();
-        let id = once("b").map(|p| p.id);
-        let e = assert_publish_fails(id, ErrorKind::Timeout, Outcome::NotApplied);
-        assert!(e.to_string().contains("other callers"), "{e}");
-
+        once("b").unwrap();
         for result in publisher.send_batch(&[Record::new("T", "x"), Record::new("T", "y")]) {
-            assert_publish_fails(result, ErrorKind::Timeout, Outcome::NotApplied);
+            result.unwrap();
         }
 
         go.wait();
         let too_late = slow_caller.join().unwrap().is_err();
-        assert_eq!(streams.publish_stats()[0].refused, 3 + u64::from(too_late));
+        assert_eq!(streams.publish_stats()[0].refused, u64::from(too_late));
     });
     once("c").unwrap();
 }

@@ -888,14 +888,21 @@ fn waiting_for_connection_respects_timeout() {
     let outbox = streams.outbox("orders").unwrap();
     let (enter, entered) = mpsc::channel();
     let (leave, left) = mpsc::channel::<()>();
-    let left = std::sync::Mutex::new(left);
-    let hold = between_round_trips(move || {
-        enter.send(()).unwrap();
-        let _ = left.lock().unwrap().recv();
-    });
+    let left = std::sync::Arc::new(std::sync::Mutex::new(left));
+    let hold = || {
+        let enter = enter.clone();
+        let left = std::sync::Arc::clone(&left);
+        between_round_trips(move || {
+            enter.send(()).unwrap();
+            let _ = left.lock().unwrap().recv();
+        })
+    };
     thread::scope(|s| {
-        let slow = s.spawn(|| set_version(&outbox, 1).when(hold).commit());
-        entered.recv().unwrap();
+        let slow = [(); 64].map(|()| {
+            let call = s.spawn(|| set_version(&outbox, 1).when(hold()).commit());
+            entered.recv_timeout(WAIT_TIMEOUT).unwrap();
+            call
+        });
         let e = assert_fails(
             set_version(&outbox, 2).commit(),
             ErrorKind::Timeout,
@@ -903,7 +910,7 @@ fn waiting_for_connection_respects_timeout() {
         );
         assert!(e.to_string().contains("other callers"), "{e}");
 
-        // Each outbox has its own connection.
+        // Each outbox has its own limit.
         unwrap_committed(
             streams
                 .outbox("orders")
@@ -912,13 +919,21 @@ fn waiting_for_connection_respects_timeout() {
                 .send(&Record::new("T", "B"))
                 .commit(),
         );
+
+        // A waiter continues when any one call ends.
+        let waiter = s.spawn(|| set_version(&outbox, 2).commit());
+        thread::sleep(SHORT);
+        leave.send(()).unwrap();
+        unwrap_committed(waiter.join().unwrap());
         drop(leave);
 
-        // The first caller has also exceeded its deadline.
-        assert_fails(
-            slow.join().unwrap(),
-            ErrorKind::Timeout,
-            Outcome::NotApplied,
-        );
+        // The first callers have also exceeded their deadlines.
+        for call in slow {
+            assert_fails(
+                call.join().unwrap(),
+                ErrorKind::Timeout,
+                Outcome::NotApplied,
+            );
+        }
     });
 }

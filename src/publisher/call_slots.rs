@@ -1,0 +1,130 @@
+//! Lets the threads that share a handle make their calls at the same time, up to a limit.
+
+use std::ops::{Deref, DerefMut};
+
+use parking_lot::Mutex;
+
+use crate::{
+    base::{
+        Deadline,
+        fork::{Condvar, Process},
+    },
+    error::{Error, ErrorKind, Result},
+};
+
+/// The limit is per handle, so that a slow topic cannot starve another.
+pub(crate) const MAX_CONCURRENT_CALLS: usize = 64;
+
+/// The state of one call, such as its buffers. It holds a pooled socket only during the call.
+pub(crate) trait CallSlot {
+    /// Takes a socket from the pool, if it has one.
+    fn check_out(&mut self);
+
+    /// Returns the socket to the pool. Also called after a panic.
+    fn check_in(&mut self);
+}
+
+/// A bounded number of [`CallSlot`]s, which are created on demand.
+pub(crate) struct CallSlots<T> {
+    state: Mutex<SlotsState<T>>,
+    released: Condvar,
+    process: Process,
+}
+
+struct SlotsState<T> {
+    /// The most recently used is last.
+    idle: Vec<Box<T>>,
+    /// How many more calls may start.
+    free: usize,
+    waiting: usize,
+}
+
+impl<T: CallSlot> CallSlots<T> {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self {
+            state: Mutex::new(SlotsState {
+                idle: Vec::with_capacity(limit),
+                free: limit,
+                waiting: 0,
+            }),
+            released: Condvar::new(),
+            process: Process::default(),
+        }
+    }
+
+    /// Takes a slot for one call. At the limit, waits for whichever call ends first.
+    pub(crate) fn acquire(
+        &self,
+        deadline: Deadline,
+        create: impl FnOnce() -> T,
+    ) -> Result<SlotGuard<'_, T>> {
+        self.process.check()?;
+        let mut state = self.state.lock();
+
+        // A new caller leaves the free slots to those that wait, or busy threads could starve them.
+        let mut must_wait = state.free <= state.waiting;
+        while must_wait {
+            if deadline.remaining().is_zero() {
+                return Err(timed_out(deadline));
+            }
+            state.waiting += 1;
+            self.released.wait_for(&mut state, deadline.remaining());
+            state.waiting -= 1;
+            must_wait = state.free == 0;
+        }
+
+        state.free -= 1;
+        let idle = state.idle.pop();
+        drop(state);
+
+        let mut slot = idle.unwrap_or_else(|| Box::new(create()));
+        slot.check_out();
+        Ok(SlotGuard {
+            slots: self,
+            slot: Some(slot),
+        })
+    }
+}
+
+#[cold]
+fn timed_out(deadline: Deadline) -> Error {
+    let ms = deadline.timeout().as_millis();
+    let reason = format!(
+        "waited {ms} ms for other callers, which use all connections of this handle; check the \
+         server's latency"
+    );
+    Error::new(ErrorKind::Timeout, "publish", reason)
+}
+
+/// A slot that is in use. Dropping it releases the slot and its socket.
+pub(crate) struct SlotGuard<'a, T: CallSlot> {
+    slots: &'a CallSlots<T>,
+    /// `None` only during the drop.
+    slot: Option<Box<T>>,
+}
+
+impl<T: CallSlot> Deref for SlotGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.slot.as_ref().expect("the slot is held until the drop")
+    }
+}
+
+impl<T: CallSlot> DerefMut for SlotGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.slot.as_mut().expect("the slot is held until the drop")
+    }
+}
+
+impl<T: CallSlot> Drop for SlotGuard<'_, T> {
+    fn drop(&mut self) {
+        self.check_in();
+
+        let mut state = self.slots.state.lock();
+        state.idle.extend(self.slot.take());
+        state.free += 1;
+        drop(state);
+        self.slots.released.notify_one();
+    }
+}

@@ -1,0 +1,172 @@
+//! The round trips of every blocking call, alone and on a shared handle.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    thread,
+};
+
+use streamlane::{
+    idempotency::SourcePosition,
+    publisher::DeliveryTime,
+    state::{Command, KeyedState},
+    testing::{Direction, Fault, PrivateServer, Relay},
+    *,
+};
+
+use crate::support::*;
+
+const TOPIC: &str = "t";
+const THREADS: usize = 6;
+
+/// A blocking call on its own handle.
+struct Api {
+    name: &'static str,
+    /// A part of the name of its connections.
+    client: &'static str,
+    call: Box<dyn Fn() -> Result<()> + Sync>,
+}
+
+fn api<H: Sync + 'static, T>(
+    name: &'static str,
+    client: &'static str,
+    handle: Result<H>,
+    call: impl Fn(&H) -> Result<T> + Sync + 'static,
+) -> Api {
+    let handle = handle.unwrap();
+    let call = Box::new(move || call(&handle).map(drop));
+    Api { name, client, call }
+}
+
+fn unique() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Relaxed).to_string()
+}
+
+fn record() -> Record<'static> {
+    Record::new("T", "body")
+}
+
+/// The calls that borrow a connection.
+const POOLED: [fn(&Streams) -> Api; 10] = [
+    |s| {
+        api("dedupe", "streams-pub", s.publisher(TOPIC), |p| {
+            p.send(&record().dedupe(unique(), HOUR))
+        })
+    },
+    |s| {
+        api("batch", "streams-pub", s.publisher(TOPIC), |p| {
+            p.send_batch(&vec![record(); 3]).remove(2)
+        })
+    },
+    |s| {
+        api("large", "streams-pub", s.publisher(TOPIC), |p| {
+            p.publish("k", "T", vec![0; 70_000])
+        })
+    },
+    |s| {
+        api("schedule", "streams-pub", s.publisher(TOPIC), |p| {
+            p.schedule(&record(), DeliveryTime::After(HOUR))
+        })
+    },
+    |s| {
+        api("outbox", "streams-outbox", s.outbox(TOPIC), |outbox| {
+            outbox.transaction().send(&record()).commit()
+        })
+    },
+    |s| {
+        api("outbox read", "streams-outbox", s.outbox(TOPIC), |outbox| {
+            outbox.read(&Command::new("GET").key(outbox.state_key("k")?))
+        })
+    },
+    |s| {
+        api(
+            "event store",
+            "streams-outbox",
+            s.event_store(TOPIC),
+            |store| store.append(unique(), 0, &[record()]),
+        )
+    },
+    |s| {
+        api(
+            "forwarder",
+            "streams-forward",
+            s.forwarder(TOPIC),
+            |forwarder| {
+                let source = SourcePosition::in_order(unique(), StreamId::new(1, 0));
+                forwarder.forward(&source, &[record()])
+            },
+        )
+    },
+    |s| {
+        api(
+            "idempotency",
+            "streams-dedupe",
+            s.idempotency("scope"),
+            |ids| ids.try_begin(unique(), HOUR),
+        )
+    },
+    |s| {
+        let reader = s.state_reader(KeyedState::<u64>::new("state"));
+        api("state reader", "streams-state", Ok(reader), |reader| {
+            reader.get("k")
+        })
+    },
+];
+
+/// Starts each call while the replies to the earlier ones are held back, which leaves a connection per call.
+fn call_concurrently(server: &PrivateServer, relay: &Relay, api: &Api) {
+    let open = || connections(server, api.client).len();
+    (api.call)().unwrap();
+    let before = open();
+
+    thread::scope(|s| {
+        for added in 1..THREADS {
+            // Calls on the existing connections block, so one of these has to pass them on a new connection.
+            relay.fault_existing(Direction::Replies, Fault::BlackHole);
+            let calls = [(); 2].map(|()| s.spawn(|| (api.call)().unwrap()));
+            wait_until(api.name, || {
+                calls.iter().any(thread::ScopedJoinHandle::is_finished)
+            });
+            assert_eq!(open(), before + added, "{}", api.name);
+        }
+        relay.heal();
+    });
+}
+
+#[test]
+fn threads_that_share_a_handle_do_not_wait_for_each_other() {
+    for create in POOLED {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let streams = open_with_timeout(&relay.url(), TOPIC, 3 * WAIT_TIMEOUT);
+        call_concurrently(&server, &relay, &create(&streams));
+    }
+}
+
+#[test]
+fn pool_of_silent_or_closed_connections_costs_at_most_one_timeout() {
+    let check = |create: fn(&Streams) -> Api| {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let streams = open_with_timeout(&relay.url(), TOPIC, 8 * SECOND);
+        let api = create(&streams);
+        call_concurrently(&server, &relay, &api);
+
+        relay.fault_existing(Direction::Replies, Fault::Swallow);
+        let _ = (api.call)();
+        // A publisher may also have its multiplexed connection.
+        wait_until(api.name, || connections(&server, api.client).len() <= 2);
+        call_concurrently(&server, &relay, &api);
+
+        relay.close();
+        thread::sleep(SHORT);
+        for _ in 0..THREADS {
+            (api.call)().unwrap();
+        }
+    };
+    thread::scope(|s| {
+        for create in POOLED {
+            s.spawn(move || check(create));
+        }
+    });
+}
