@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::{
     base::{
         LogThrottle, clock, log,
-        thread::{RESTART_DELAY, log_panic, spawn_consumer},
+        thread::{RESTART_DELAY, ThreadRole, log_panic, spawn},
         unwind,
     },
     error::{Error, Result},
@@ -222,7 +222,9 @@ impl TaskPool {
 
     fn add_thread(self: &Arc<Self>, schedule: &mut Schedule) -> io::Result<()> {
         let this = Arc::clone(self);
-        spawn_consumer(self.thread_name.into(), move || this.run_thread())?;
+        spawn(ThreadRole::Background(self.thread_name), move || {
+            this.run_thread()
+        })?;
         schedule.threads += 1;
         Ok(())
     }

@@ -6,6 +6,8 @@
 //!
 //! Settings come from code, or from any format that Serde reads. See the [configuration
 //! guide](crate::guide::configuration).
+//!
+//! [`on_thread_start`] configures the library's threads, for the whole process.
 
 // Declarations: `root`, `topic`, `consumer` and `publisher`, written with `section` and `codec`.
 // Loading: `load` reads a `document`, and `redis_events` imports that library's files.
@@ -58,3 +60,4 @@ pub(crate) use self::{
     topic::expiry_interval,
     url::{Address, ConnectOptions},
 };
+pub use crate::base::thread::{ThreadRole, on_thread_start};

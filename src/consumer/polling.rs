@@ -87,6 +87,22 @@ impl PollingConsumer {
         }
     }
 
+    /// Sets a function that wakes your event loop. Replaces the previous one.
+    ///
+    /// It is called once immediately, whenever a batch becomes ready, and when the consumer has stopped or failed. After
+    /// each wake-up, call [`try_poll`](Self::try_poll) until it returns `None` or an error. No wake-up is then lost,
+    /// but some find no batch.
+    ///
+    /// The function can run on any thread, on several at once, and inside the methods of this consumer. It must not
+    /// block: write to an `eventfd`, unpark a thread or use `try_send`. A panic is logged.
+    pub fn on_ready(&mut self, wake: impl Fn() + Send + Sync + 'static) {
+        if self.process.is_forked() {
+            wake(); // The poll reports the fork.
+        } else {
+            self.queue.set_on_ready(Arc::new(wake));
+        }
+    }
+
     /// Returns the underlying consumer, for pausing and status.
     ///
     /// [`Consumer::drain`] times out if there is a backlog, because the application cannot poll during the call.

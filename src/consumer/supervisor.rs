@@ -28,7 +28,11 @@ use super::{
 };
 use crate::{
     background::{ExitGuard, ExitSignal, NextStep, Task, TaskPool, exit_signal},
-    base::{clock, log, thread::spawn_consumer, unwind},
+    base::{
+        clock, log,
+        thread::{ThreadRole, spawn},
+        unwind,
+    },
     config::Commit,
     consumer::leases::{AssignmentCallbacks, ReadFault, RebalanceListener, spawn_renewer},
     error::{Error, ErrorKind, Result},
@@ -235,13 +239,20 @@ impl Supervisor {
         exit_guard: ExitGuard,
         run: impl FnOnce(&Arc<LaneResources>, &LaneSpec) -> LaneExit + Send + 'static,
     ) -> Result<()> {
-        let name = match lane.spec.id {
-            LaneId::Retry => format!("retries-{}", self.state.env.topic),
-            LaneId::Partition(partition) => format!("lane{partition}-{}", self.state.env.topic),
+        let topic = self.state.env.topic.to_string();
+        let consumer = self.state.env.name.to_string();
+        let role = match lane.spec.id {
+            LaneId::Retry => ThreadRole::Retries { topic, consumer },
+            LaneId::Partition(partition) => ThreadRole::Lane {
+                topic,
+                consumer,
+                partition,
+            },
         };
+
         let this = Arc::clone(self);
         let handle = Arc::clone(&lane);
-        let started = self.spawn(name, move || {
+        let started = self.spawn(role, move || {
             let end = run(&resources, &lane.spec);
             let by_worker = this
                 .workers
@@ -271,8 +282,12 @@ impl Supervisor {
         for index in 0..self.state.env.settings.concurrency.unwrap_or(0) {
             let pool = Arc::clone(pool);
             let resources = Arc::clone(&resources);
-            let name = format!("worker{index}-{}", self.state.env.topic);
-            self.spawn(name, move || run_worker(&pool, index, &resources))?;
+            let role = ThreadRole::Worker {
+                topic: self.state.env.topic.to_string(),
+                consumer: self.state.env.name.to_string(),
+                index,
+            };
+            self.spawn(role, move || run_worker(&pool, index, &resources))?;
         }
         Ok(())
     }
@@ -475,9 +490,9 @@ impl Supervisor {
         }
     }
 
-    fn spawn(&self, name: String, f: impl FnOnce() + Send + 'static) -> Result<()> {
-        let label = format!("{self} thread={name}");
-        let thread = spawn_consumer(name, move || {
+    fn spawn(&self, role: ThreadRole, f: impl FnOnce() + Send + 'static) -> Result<()> {
+        let label = format!("{self} thread={role}");
+        let thread = spawn(role, move || {
             // Also catches panics from dropping the user closures that `f` owns.
             if let Err(cause) = unwind::catch(f) {
                 log::error!("consumer thread panicked: {cause} (event=panicked {label})");

@@ -83,6 +83,33 @@ fn internal_types_have_methods_only_in_their_own_module() {
 }
 
 /// The other checks do not follow names through a glob import.
+/// `base::thread` requires a role, and runs the application's hook.
+#[test]
+fn only_one_module_spawns_threads() {
+    let library = SourceTree::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/lib.rs"));
+    let mut violations = Vec::new();
+    for (name, module) in &library.modules {
+        let name = name.join("::");
+        if name == "base::thread" || name.starts_with("testing") {
+            continue;
+        }
+
+        for (path, line) in &module.references {
+            let path = path.join("::");
+            let bypasses_hook = match path.trim_start_matches("std::") {
+                "thread::spawn" | "thread::Builder" | "thread::Builder::new" => true,
+                "thread::scope" => module.items.iter().all(|item| item.name != "spawn_scoped"),
+                _ => false,
+            };
+            if bypasses_hook {
+                violations.push(format!("{}:{line}: {path}", module.file.display()));
+            }
+        }
+    }
+
+    assert_none(&violations);
+}
+
 #[test]
 fn modules_are_not_glob_imported() {
     assert_none(&check_all_crates(glob_imports));

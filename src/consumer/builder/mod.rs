@@ -269,13 +269,6 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets a hook that runs on each new lane thread before its first read. It receives the
-    /// partition number. Use it to set CPU affinity or thread priority.
-    pub fn on_lane_start(mut self, f: impl Fn(u32) + Send + Sync + 'static) -> Self {
-        self.hooks.on_lane_start = Some(Arc::new(f));
-        self
-    }
-
     /// Sets a hook that is called with a partition's number before this instance starts reading it. Use it to load
     /// the partition's state.
     ///

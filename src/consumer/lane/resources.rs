@@ -33,7 +33,6 @@ use crate::{
 pub(crate) struct Hooks {
     pub(crate) classify: Option<Arc<dyn Fn(&Failure) -> Option<Action> + Send + Sync>>,
     pub(crate) backoff: Option<Arc<dyn Fn(u32) -> Duration + Send + Sync>>,
-    pub(crate) on_lane_start: Option<Arc<dyn Fn(u32) + Send + Sync>>,
     pub(crate) on_gap: Option<Arc<dyn Fn(&Gap) + Send + Sync>>,
     pub(crate) on_fail: Option<Arc<dyn Fn(&Error) + Send + Sync>>,
     pub(crate) rebalance: RebalanceHooks,

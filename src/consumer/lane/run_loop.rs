@@ -11,7 +11,7 @@ use super::{
     reader::{Fetched, Reader},
     resources::LaneResources,
     signals::LOST,
-    spec::{LaneId, LaneSpec},
+    spec::LaneSpec,
 };
 use crate::{
     base::{LogThrottle, clock, log, unwind},
@@ -80,12 +80,6 @@ impl<R: Reader> Lane<R> {
     }
 
     fn new(resources: &Arc<LaneResources>, spec: &LaneSpec, reader: R) -> Self {
-        if let Some(on_start) = &resources.hooks.on_lane_start
-            && let LaneId::Partition(partition) = spec.id
-        {
-            on_start(partition);
-        }
-
         let env = &resources.env;
         let control = Control::new(resources, spec.clone());
         Self {

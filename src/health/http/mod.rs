@@ -24,7 +24,7 @@ use crate::{
         clock,
         fork::{self, Process},
         log,
-        thread::spawn,
+        thread::{ThreadRole, spawn},
         unwind,
     },
     error::{Error, Result},
@@ -69,7 +69,8 @@ impl HttpServer {
             routes,
             clients: Vec::with_capacity(MAX_CLIENTS),
         };
-        let thread = spawn("http", move || serving.run()).map_err(failed)?;
+        let thread =
+            spawn(ThreadRole::Background("http"), move || serving.run()).map_err(failed)?;
 
         Ok(Self {
             addr,

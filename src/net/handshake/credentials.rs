@@ -14,7 +14,12 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    base::{LogThrottle, clock, fork::Process, log, thread::spawn},
+    base::{
+        LogThrottle, clock,
+        fork::Process,
+        log,
+        thread::{ThreadRole, spawn},
+    },
     config::{Credentials, CredentialsProvider},
     error::{Error, ErrorKind, Result},
     net::transport::{Interrupt, STOP},
@@ -123,8 +128,10 @@ impl CredentialsRefresher {
         let mut state = self.state.lock();
         if !state.has_thread {
             let refresher = Arc::clone(self);
-            spawn("credentials", move || refresher.run())
-                .map_err(|e| format!("thread could not be started: {e}"))?;
+            spawn(ThreadRole::Background("credentials"), move || {
+                refresher.run()
+            })
+            .map_err(|e| format!("thread could not be started: {e}"))?;
             state.has_thread = true;
         }
 

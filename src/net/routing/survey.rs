@@ -4,7 +4,10 @@ use std::{thread, time::Duration};
 
 use super::view::View;
 use crate::{
-    base::{Deadline, clock, thread::spawn_scoped},
+    base::{
+        Deadline, clock,
+        thread::{ThreadRole, spawn_scoped},
+    },
     config::Address,
     error::{Error, ErrorKind, Result},
     net::{
@@ -16,6 +19,8 @@ use crate::{
 
 /// How long a survey waits for the other servers after a sufficient reply.
 const GRACE: Duration = Duration::from_millis(250);
+
+const THREAD_ROLE: ThreadRole = ThreadRole::Background("discovery");
 
 /// Connects to every address of every host, on one thread each, and calls `read`. Returns each result
 /// with its host.
@@ -58,13 +63,13 @@ pub(super) fn survey<'a>(
                     let run = move || {
                         let _ = own.send((host, query(&address)));
                     };
-                    if let Err(e) = spawn_scoped(scope, "discovery", run) {
+                    if let Err(e) = spawn_scoped(scope, THREAD_ROLE, run) {
                         let _ = results.send((host, Err(no_thread(e))));
                     }
                 }
             };
 
-            if let Err(e) = spawn_scoped(scope, "discovery", query_host) {
+            if let Err(e) = spawn_scoped(scope, THREAD_ROLE, query_host) {
                 let _ = sender.send((host, Err(no_thread(e))));
             }
         }

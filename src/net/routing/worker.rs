@@ -10,7 +10,7 @@ use crate::{
         LogThrottle,
         fork::{self, Process},
         log,
-        thread::{RESTART_DELAY, log_panic, spawn},
+        thread::{RESTART_DELAY, ThreadRole, log_panic, spawn},
         unwind,
     },
     net::transport::{Interrupt, STOP},
@@ -30,7 +30,8 @@ impl Worker {
     /// Runs `work`, which must return on [`STOP`]. Logs a failure to start the thread.
     pub(super) fn start(interrupt: Arc<Interrupt>, work: impl FnMut() + Send + 'static) -> Self {
         let signals = Arc::clone(&interrupt);
-        let thread = spawn(THREAD_NAME, move || supervise(&signals, work)).inspect_err(|e| {
+        let role = ThreadRole::Background(THREAD_NAME);
+        let thread = spawn(role, move || supervise(&signals, work)).inspect_err(|e| {
             log::warn!(
                 "failed to start a background thread, a failover may be missed: {e} \
                  (event=thread_spawn_failed thread={THREAD_NAME})"

@@ -14,7 +14,7 @@ use crate::{
         clock,
         fork::PerProcess,
         sync::{Mutex, OnceLock},
-        thread::spawn,
+        thread::{ThreadRole, spawn},
     },
     config::Address,
 };
@@ -109,7 +109,10 @@ impl Resolver {
         let job = LookupJob::new(host, port);
         let running = Arc::clone(&job);
         let lookup = self.lookup;
-        spawn("resolver", move || running.run(lookup)).map_err(|e| {
+        spawn(ThreadRole::Background("resolver"), move || {
+            running.run(lookup)
+        })
+        .map_err(|e| {
             let message = format!("the resolver thread could not be started: {e}");
             io::Error::new(e.kind(), message)
         })?;

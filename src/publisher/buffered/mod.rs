@@ -30,7 +30,10 @@ use self::{
 };
 use super::{context::PublishContext, record::Record};
 use crate::{
-    base::{fork, log, thread::spawn},
+    base::{
+        fork, log,
+        thread::{ThreadRole, spawn},
+    },
     config::PublisherSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
@@ -179,8 +182,8 @@ impl BufferedPublisher {
     pub(crate) fn start(context: PublishContext, settings: PublisherSettings) -> Result<Self> {
         let shared = Arc::new(SharedQueue::new(context, settings));
         let sender = BatchSender::new(Arc::clone(&shared));
-        let name = format!("sender-{}", shared.context.topic.name);
-        let thread = spawn(&name, move || sender.run());
+        let topic = String::from(&*shared.context.topic.name);
+        let thread = spawn(ThreadRole::Sender { topic }, move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
         Ok(Self::from_handle(Arc::new(SenderHandle {
             shared,

@@ -1,6 +1,6 @@
 //! Polling from the application's own loop.
 
-use std::{thread, time::Duration};
+use std::{sync::mpsc, thread, time::Duration};
 
 use streamlane::{
     config::{Delivery, OnError},
@@ -249,3 +249,47 @@ fn suspected_poison_message_is_counted_only_when_polled(Mode { delivery, .. }: M
     assert_eq!((batch.len(), count()), (1, Reply::Int(4)));
 }
 in_modes!(suspected_poison_message_is_counted_only_when_polled: ordered, leased_queue);
+
+fn on_ready_reports_every_batch_and_the_end(Mode { delivery, .. }: Mode) {
+    for fails in [false, true] {
+        let topic = &*unique_topic();
+        let (_server, streams, _) = topic_with_messages(topic, 20);
+        let builder = streams.consumer(topic).name("c").delivery(delivery);
+        let mut consumer = builder.on_error(OnError::Fail).start_polling().unwrap();
+        if fails {
+            // A batch is ready before the registration. In the other case, the lanes wait for the first poll.
+            drop(next(&mut consumer));
+            thread::sleep(SOON);
+        }
+
+        let (wake, woken) = mpsc::sync_channel(1);
+        consumer.on_ready(move || {
+            let _ = wake.try_send(());
+            assert!(!fails, "a panic must not affect the lane");
+        });
+
+        let mut batches = 0;
+        let end = loop {
+            woken.recv_timeout(WAIT_TIMEOUT).expect("a wake-up");
+            let polled = loop {
+                match consumer.try_poll() {
+                    Ok(Some(batch)) if fails && batches == 19 => batch.fail(0, "no"),
+                    Ok(Some(batch)) => batch.commit_first(1),
+                    other => break other.map(drop),
+                }
+                batches += 1;
+            };
+            if let Err(e) = polled {
+                break e;
+            }
+            if batches == 20 && !fails {
+                let _ = woken.try_recv();
+                consumer.stop();
+            }
+        };
+
+        assert_eq!(end.kind(), ErrorKind::Stopped);
+        assert_eq!(batches, 20);
+    }
+}
+in_modes!(on_ready_reports_every_batch_and_the_end: ordered, work_queue, leased_queue);

@@ -164,7 +164,7 @@ fn spinning_lane_delivers_and_drains() {
 }
 
 #[test]
-fn lane_thread_is_named_and_runs_start_hook() {
+fn lane_thread_is_named_and_runs_on_assigned() {
     let server = server();
     let streams = open(&server.url(), "orders-of-ours", 3);
     let begun = Seen::default();
@@ -175,7 +175,7 @@ fn lane_thread_is_named_and_runs_start_hook() {
     let consumer = streams
         .consumer("orders-of-ours")
         .name("c")
-        .on_lane_start(move |p| hook.push((p, name())))
+        .on_assigned(move |p| hook.push((p, name())))
         .messages(move |p| {
             let record = record.clone();
             record.push((p, name()));

@@ -27,7 +27,7 @@ use crate::support::{process::Process, *};
 
 /// The points at which consumer threads call user code. Codecs count as part of the handler.
 const CALL_SITES: [&str; 13] = [
-    "on_lane_start",
+    "on_assigned",
     "the handler factory",
     "on_gap",
     "the start of a span",
@@ -182,18 +182,20 @@ fn panic_at(url: &str, topic: &str, delivery: Delivery, site: &'static str, twic
     let held = Captured(Arc::clone(&fault));
     let onward = streams.publisher(format!("{topic}-on")).unwrap();
     let builder = consumer()
-        .on_lane_start(move |_| {
+        .on_gap(move |_| {
             let _ = &held;
-            started.at("on_lane_start");
+            gap.at("on_gap");
         })
-        .on_gap(move |_| gap.at("on_gap"))
         .classify(move |_| {
             error.at("classify");
             None
         });
 
     let builder = match delivery {
-        Delivery::Ordered => builder.on_error(OnError::DeadLetter).retries(1),
+        Delivery::Ordered => builder
+            .on_assigned(move |_| started.at("on_assigned"))
+            .on_error(OnError::DeadLetter)
+            .retries(1),
         _ => builder.on_error(OnError::Retry).retries(1),
     };
     let builder = builder.retry_backoff_with(move |_| {
@@ -249,8 +251,8 @@ fn panic_everywhere(url: &str) {
     let mut cases = Vec::new();
     for delivery in [Delivery::Ordered, Delivery::WorkQueue] {
         for site in CALL_SITES {
-            // Only the ordered case sets up a gap.
-            if site != "on_gap" || delivery == Delivery::Ordered {
+            // Only the ordered case has a gap and assignments.
+            if !["on_gap", "on_assigned"].contains(&site) || delivery == Delivery::Ordered {
                 cases.extend([false, true].map(|twice| (delivery, site, twice)));
             }
         }

@@ -117,7 +117,7 @@ fn probes_report_panicking_lanes_and_stalled_handlers() {
         .name("c")
         .block_timeout(SHORT)
         .degraded_stalled(ms(1000))
-        .on_lane_start(begin);
+        .on_assigned(begin);
     let consumer = builder.handler(handle).start().unwrap();
     for partition in [0, 1] {
         publish_to(&streams, topic, partition, &["fine"]);

@@ -23,12 +23,6 @@ pub(crate) struct OfflineLane {
 impl OfflineLane {
     /// Calls the hooks and the handler factory, as a starting lane does.
     pub(crate) fn new(resources: &Arc<LaneResources>, id: LaneId) -> Self {
-        if let Some(on_start) = &resources.hooks.on_lane_start
-            && let Some(partition) = id.partition()
-        {
-            on_start(partition);
-        }
-
         let env = &resources.env;
         let control = Control::new(resources, LaneSpec::new(env, &resources.histories, id));
         let dispatcher = Dispatcher::for_worker(&control, SharedFailureLog::default());

@@ -14,7 +14,10 @@ use crossbeam_channel::{Sender, bounded, unbounded};
 
 use super::kinds::{Handler, HandlerFactory, factory_failure, handle_batch};
 use crate::{
-    base::{thread::spawn_consumer, unwind},
+    base::{
+        thread::{ThreadRole, spawn},
+        unwind,
+    },
     handler::{Action, Failure, HandlerResult},
     message::{Batch, Message},
     metrics::LaneStats,
@@ -75,7 +78,7 @@ fn call(
 ) -> HandlerResult {
     let thread = match CALL_THREAD.take() {
         Some(thread) => thread,
-        None => spawn(env)?,
+        None => start_thread(env)?,
     };
     let bytes = batch.arena.to_vec();
     let records = batch.entries().to_vec();
@@ -136,7 +139,7 @@ fn call(
     result
 }
 
-fn spawn(env: &ConsumerEnv) -> HandlerResult<CallThread> {
+fn start_thread(env: &ConsumerEnv) -> HandlerResult<CallThread> {
     let (sender, calls): (CallThread, _) = unbounded();
     // Dropping the result of an abandoned call runs user code.
     let run = move || {
@@ -144,8 +147,11 @@ fn spawn(env: &ConsumerEnv) -> HandlerResult<CallThread> {
             let _ = unwind::catch(call);
         }
     };
-    let spawned = spawn_consumer(format!("call-{}", env.topic), run);
-    spawned
+    let role = ThreadRole::Call {
+        topic: env.topic.to_string(),
+        consumer: env.name.to_string(),
+    };
+    spawn(role, run)
         .map(|_| sender)
         .map_err(|e| Failure::new(Action::Block, e))
 }

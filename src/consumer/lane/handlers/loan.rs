@@ -18,7 +18,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    base::{Deadline, fork::Condvar},
+    base::{Deadline, LogThrottle, fork::Condvar, log, unwind},
     handler::Failure,
     message::{Arena, Batch, IndexEntry, MessageContext},
     net::STOP,
@@ -39,9 +39,33 @@ pub(crate) struct LoanQueue {
     has_loans: AtomicBool,
     is_closed: AtomicBool,
     was_polled: AtomicBool,
+    on_ready: Mutex<Option<Arc<dyn Fn() + Send + Sync>>>,
+    panic_throttle: Mutex<LogThrottle>,
 }
 
 impl LoanQueue {
+    /// Replaces the function that requests a poll, and calls it. That call covers all earlier events, and the lanes
+    /// that wait for the first poll.
+    pub(crate) fn set_on_ready(&self, on_ready: Arc<dyn Fn() + Send + Sync>) {
+        let _previous = self.on_ready.lock().replace(on_ready); // Dropped without the lock.
+        self.request_poll();
+    }
+
+    /// Calls the application's function. No lock may be held.
+    fn request_poll(&self) {
+        let Some(on_ready) = self.on_ready.lock().clone() else {
+            return;
+        };
+
+        if let Err(reason) = unwind::catch(move || on_ready()) {
+            let mut throttle = self.panic_throttle.lock();
+            log::error_throttled!(
+                throttle,
+                "on_ready hook panicked, batches wait for the next poll: {reason} (event=panicked){suppressed}"
+            );
+        }
+    }
+
     /// Takes the oldest loan. If there is none, takes no lock and makes no system call, except in the first call.
     #[inline]
     pub(crate) fn try_take(&self) -> Option<Box<Loan>> {
@@ -77,7 +101,12 @@ impl LoanQueue {
         }
 
         drop(loans);
-        self.remove(|loan| is_next(loan) && !loan.records.is_empty() && loan.is_deliverable())
+        let loan =
+            self.remove(|loan| is_next(loan) && !loan.records.is_empty() && loan.is_deliverable());
+        if loan.is_none() && self.has_loans.load(Relaxed) {
+            self.request_poll(); // An event loop stops polling at `None`.
+        }
+        loan
     }
 
     /// Blocks until a loan may be available, the queue is closed or the deadline passes.
@@ -95,6 +124,7 @@ impl LoanQueue {
 
     pub(crate) fn close(&self) {
         self.set(&self.is_closed);
+        self.request_poll();
     }
 
     #[cold]
@@ -110,6 +140,7 @@ impl LoanQueue {
         self.has_loans.store(true, Relaxed);
         drop(loans);
         self.changed.notify_all();
+        self.request_poll();
     }
 
     fn remove(&self, matches: impl Fn(&Loan) -> bool) -> Option<Box<Loan>> {

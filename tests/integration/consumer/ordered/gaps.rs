@@ -252,7 +252,7 @@ fn trim_under_slow_consumer_reports_gap() {
             .read_ahead(ahead)
             .block_timeout(SOON)
             .on_gap(move |gap| gap_sink.push(gap.clone()))
-            .on_lane_start(move |_| started.push(Instant::now()))
+            .on_assigned(move |_| started.push(Instant::now()))
             .handler(move |m| {
                 called.push(Instant::now());
                 record.push(String::from_utf8_lossy(m.body()).into_owned());

@@ -114,7 +114,7 @@ fn missing_positions_are_resolved_per_partition() {
 fn start_gated(builder: ConsumerBuilder, seen: &Seen<String>) -> (Consumer, mpsc::Sender<()>) {
     let (hold, held) = mpsc::channel::<()>();
     let held = std::sync::Mutex::new(held);
-    let builder = builder.on_lane_start(move |_| {
+    let builder = builder.on_assigned(move |_| {
         let _ = held.lock().unwrap().recv();
     });
     (recording(builder, seen).start().unwrap(), hold)
