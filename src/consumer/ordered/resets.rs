@@ -210,7 +210,10 @@ mod tests {
         assert!(resets.begin_poll(1) && !resets.is_in_progress(1));
         assert!(resets.offer(1, b"5-0|when").is_some());
         assert!(interrupt.is_aborted() && resets.is_in_progress(1));
-        assert!(resets.offer(1, b"5-0|when").is_none(), "no news");
+        assert!(
+            resets.offer(1, b"5-0|when").is_none(),
+            "the marker is already known"
+        );
         assert_eq!(target(lane.take()), Some(StreamId::new(5, 0)));
         assert!(!interrupt.is_aborted() && resets.is_in_progress(1));
         assert!(lane.take().is_none() && resets.offer(1, b"5-0|when").is_none());

@@ -235,6 +235,7 @@ impl SourceTree {
                     if is_top_level && previous != "'" && cursor.is_at_identifier() =>
                 {
                     let name = cursor.advance();
+                    let has_path = header.attributes.iter().any(|text| text == "path=");
                     module.items.push(Item {
                         name: name.into(),
                         keyword: token.text.into(),
@@ -249,10 +250,12 @@ impl SourceTree {
                         if cursor.eat("{") {
                             self.add_module(&path, file, &dir, cursor.group(), read);
                         } else {
-                            let (source, file) = [dir.with_extension("rs"), dir.join("mod.rs")]
-                                .into_iter()
-                                .find_map(|file| Some((read(&file)?, file)))
-                                .unwrap_or_else(|| panic!("no file for {}", dir.display()));
+                            let file = if has_path {
+                                path_attribute(file, token.line, read)
+                            } else {
+                                default_file(&dir, read)
+                            };
+                            let source = read(&file).unwrap();
                             self.add_module(&path, &file, &dir, &tokenize(&source), read);
                         }
                     }
@@ -277,6 +280,21 @@ impl SourceTree {
         }
         self.modules.insert(path.to_vec(), module);
     }
+}
+
+/// Returns the file of the module whose submodules are in `dir`.
+fn default_file(dir: &Path, read: ReadFile<'_>) -> PathBuf {
+    [dir.with_extension("rs"), dir.join("mod.rs")]
+        .into_iter()
+        .find(|file| read(file).is_some())
+        .unwrap_or_else(|| panic!("no file for {}", dir.display()))
+}
+
+/// Returns the file that the `#[path]` attribute directly above `line` names. The lexer omits string literals.
+fn path_attribute(file: &Path, line: usize, read: ReadFile<'_>) -> PathBuf {
+    let source = read(file).unwrap();
+    let attribute = source.lines().nth(line - 2).unwrap();
+    file.with_file_name(attribute.split('"').nth(1).unwrap())
 }
 
 fn join(path: &[String], name: &str) -> ItemPath {
