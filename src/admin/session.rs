@@ -99,7 +99,8 @@ impl Session {
     ///
     /// Returns [`ErrorKind::Server`](crate::ErrorKind::Server) for an error reply; the session remains usable. Returns
     /// [`ErrorKind::Argument`](crate::ErrorKind::Argument) for commands that stream replies, change the connection state or
-    /// close the connection. Also fails on timeout or connection loss.
+    /// close the connection, including all `CLIENT` commands except `LIST` and `KILL`.
+    /// Also fails on timeout or connection loss.
     pub fn call(&mut self, command: &Command, timeout: Duration) -> Result<Reply> {
         let mut replies = self.call_all(std::slice::from_ref(command), timeout)?;
         replies.remove(0)

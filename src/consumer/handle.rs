@@ -44,7 +44,8 @@ pub struct Consumer {
 pub struct ShutdownReport {
     /// The ID of the last processed message, indexed by partition. Queues have no positions and report `0-0`.
     pub positions: Vec<StreamId>,
-    /// Partitions whose position could not be committed. Their latest messages will be redelivered.
+    /// Partitions whose position or acknowledgements could not be committed, and [`PartitionStatus::RETRIES`] for
+    /// retries. Their latest messages will be redelivered.
     pub uncommitted: Vec<u32>,
     /// Partitions whose handler did not return in time, and [`PartitionStatus::RETRIES`] if a retry did not.
     pub still_running: Vec<u32>,

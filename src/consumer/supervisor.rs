@@ -66,8 +66,8 @@ pub(super) struct Supervisor {
     workers: Option<Arc<WorkerPool>>,
     /// The time of the first stop request, from which the shutdown timeout counts.
     stop_requested_at: OnceLock<Instant>,
-    /// Whether the shutdown timeout warning was logged.
-    timeout_logged: AtomicBool,
+    /// Whether a lane was still running at the shutdown timeout.
+    has_timed_out: AtomicBool,
     /// Signals the flusher or, in the queue modes, the reclaimer.
     flush_interrupt: Arc<Interrupt>,
     /// Notified when a requested flush completes.
@@ -82,8 +82,6 @@ pub(super) struct Supervisor {
     tasks: Mutex<Vec<ExitSignal>>,
     /// Whether the consumer failed under `on_error = "fail"`.
     failed: AtomicBool,
-    /// Partitions whose final position could not be committed.
-    uncommitted: Mutex<Vec<u32>>,
     /// Released only after all threads have exited, so that two consumers with one name never
     /// overlap.
     name_guard: Mutex<Option<NameGuard>>,
@@ -95,7 +93,7 @@ impl Supervisor {
             workers: state.env.settings.concurrency.map(|_| Arc::default()),
             state,
             stop_requested_at: OnceLock::new(),
-            timeout_logged: AtomicBool::new(false),
+            has_timed_out: AtomicBool::new(false),
             flush_interrupt: Arc::default(),
             flushed: Arc::default(),
             flusher_exit: OnceLock::new(),
@@ -104,7 +102,6 @@ impl Supervisor {
             threads: Mutex::default(),
             tasks: Mutex::default(),
             failed: AtomicBool::new(false),
-            uncommitted: Mutex::default(),
             name_guard: Mutex::new(Some(name_guard)),
         })
     }
@@ -113,9 +110,17 @@ impl Supervisor {
         &self.state
     }
 
-    /// Returns the partitions whose final position could not be committed.
+    /// Returns the partitions whose final commit has failed.
     pub(super) fn uncommitted(&self) -> Vec<u32> {
-        self.uncommitted.lock().clone()
+        let uncommitted = self.state.env.counters.uncommitted.lock();
+        uncommitted.iter().copied().collect()
+    }
+
+    /// Records that a partition's position will not be committed, unless it needs no commit.
+    fn abandon_commit(&self, partition: u32) {
+        if self.flusher_exit.get().is_some() && self.state.table.uncommitted(partition).is_some() {
+            self.state.env.counters.record_uncommitted(partition);
+        }
     }
 
     /// Starts all threads and background tasks.
@@ -523,7 +528,11 @@ impl Supervisor {
         {
             // The flusher may be blocked on an unresponsive server.
             self.flush_interrupt.abort(STOP);
-            flusher.wait_until(clock::now() + GRACE);
+            if !flusher.wait_until(clock::now() + GRACE) {
+                for partition in 0..table.len() {
+                    self.abandon_commit(partition);
+                }
+            }
         }
 
         if self.state.progress.group().is_some() {
@@ -577,7 +586,7 @@ impl Supervisor {
 
     /// Logs the threads that are still running, once.
     fn report_shutdown_timeout(&self) {
-        let was_logged = self.timeout_logged.swap(true, Ordering::Relaxed);
+        let was_logged = self.has_timed_out.swap(true, Ordering::Relaxed);
         if was_logged {
             return;
         }
@@ -642,7 +651,9 @@ impl Task for FlushTask {
             );
         }
 
-        *supervisor.uncommitted.lock() = uncommitted;
+        for partition in uncommitted {
+            supervisor.state.env.counters.record_uncommitted(partition);
+        }
         drop(self.exit_guard.take());
         supervisor.state.lease.mailbox().notify();
         None
@@ -758,7 +769,10 @@ impl RunningConsumer for Supervisor {
         if self.state.env.target.process().is_forked() {
             return;
         }
-        self.stop_requested_at.get_or_init(clock::now);
+        self.stop_requested_at.get_or_init(|| {
+            self.state.env.counters.uncommitted.lock().clear(); // Earlier rebalances are not part of the stop.
+            clock::now()
+        });
         self.state.lanes.stop_all();
         if let Some(pool) = &self.workers {
             pool.close();
@@ -777,6 +791,35 @@ impl RunningConsumer for Supervisor {
         }
         let requested_at = *self.stop_requested_at.get_or_init(clock::now);
         self.join(requested_at + self.state.env.settings.shutdown_timeout)
+    }
+
+    fn shutdown_error(&self) -> Option<Error> {
+        let env = &self.state.env;
+        let operation = format!("stop {}/{}", env.topic, env.name);
+        if self.has_timed_out.load(Ordering::Relaxed) {
+            let reason = "a handler or its commit was still running after shutdown_timeout; \
+                          expect its messages to be redelivered";
+            return Some(Error::new(ErrorKind::Timeout, operation, reason));
+        }
+
+        let uncommitted = self.uncommitted();
+        if uncommitted.is_empty() {
+            return None;
+        }
+
+        let lanes: Vec<_> = uncommitted
+            .into_iter()
+            .map(|number| LaneId::from_number(number).to_string())
+            .collect();
+        let reason = format!(
+            "stopped without committing partition(s) {}; expect processed messages to be redelivered",
+            lanes.join(", ")
+        );
+        let error = Error::new(ErrorKind::Stopped, operation, reason);
+        Some(match env.counters.commit_error() {
+            Some(cause) => error.with_source(cause),
+            None => error,
+        })
     }
 }
 
@@ -803,6 +846,7 @@ impl RebalanceListener for Arc<Supervisor> {
 
     fn on_lost(&self, partition: u32) {
         self.deferred.lock().remove(&partition);
+        self.abandon_commit(partition);
         self.state.lanes.dismiss(partition, STOP | LOST);
         self.discard_uncommitted(partition);
     }

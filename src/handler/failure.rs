@@ -195,7 +195,7 @@ impl Deref for Failure {
     }
 }
 
-/// Limits the search in case a chain of sources is cyclic.
+/// Limits searching and formatting in case a chain of sources is cyclic.
 const MAX_CAUSES: usize = 256;
 
 fn find<'a, T: StdError + Send + Sync + 'static>(
@@ -234,15 +234,14 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut previous = self.source.to_string();
         f.write_str(&previous)?;
-        let mut cause = self.source.source();
-        while let Some(e) = cause {
+        let causes = iter::successors(self.source.source(), |e| (*e).source());
+        for e in causes.take(MAX_CAUSES) {
             let text = e.to_string();
             // Some errors already include their source in their message.
             if !previous.ends_with(&text) {
                 write!(f, ": {text}")?;
             }
             previous = text;
-            cause = e.source();
         }
 
         Ok(())

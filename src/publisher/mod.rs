@@ -46,8 +46,17 @@ mod topic_connection;
 mod topic_writer;
 mod traits;
 
+pub use self::{
+    buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
+    dedicated::DedicatedPublisher,
+    dedupe::PublishAck,
+    delayed::{DeliveryTime, ScheduledMessage},
+    durability::Unconfirmed,
+    record::IntoBytes,
+    traits::{Enqueue, Publish},
+};
 pub(crate) use self::{
-    buffered::SenderHandle,
+    buffered::{BufferedShutdown, SenderHandle},
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext, dial},
@@ -59,14 +68,5 @@ pub(crate) use self::{
     shared::Publisher,
     topic_connection::{TopicConnection, release_if_large, requires_reconnect},
     topic_writer::error_of,
-};
-pub use self::{
-    buffered::{BufferedPublisher, CloseReport, FlushReport, Receipt},
-    dedicated::DedicatedPublisher,
-    dedupe::PublishAck,
-    delayed::{DeliveryTime, ScheduledMessage},
-    durability::Unconfirmed,
-    record::IntoBytes,
-    traits::{Enqueue, Publish},
 };
 pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -43,6 +43,8 @@ pub(crate) trait RunningConsumer: Send + Sync {
     /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
     /// from one of those threads. Returns `true` if the lanes have exited and nothing is left to wait for.
     fn wait_stopped(&self) -> bool;
+    /// Returns an error if the stop has timed out or has abandoned a commit. Call it after `wait_stopped`.
+    fn shutdown_error(&self) -> Option<Error>;
 }
 
 /// Reports a consumer's state from memory, without I/O.
@@ -89,6 +91,8 @@ enum Start {
 struct ShutdownState {
     stopped: bool,
     error: Option<Error>,
+    /// The first failure of a stop. Other callers must see it even if its consumer has been dropped.
+    stop_error: Option<Error>,
 }
 
 impl ConsumerSet {
@@ -161,10 +165,11 @@ impl ConsumerSet {
     }
 
     /// Stops all consumers, then unblocks [`wait`](Self::wait).
-    pub(crate) fn stop(&self) {
-        self.stop_all();
+    pub(crate) fn stop(&self) -> Result<()> {
+        let result = self.stop_all();
         self.shutdown.lock().stopped = true;
         self.shutdown_changed.notify_all();
+        result
     }
 
     /// Signals all consumers to stop and records `error`. Runs on a lane, so it must not block.
@@ -180,16 +185,13 @@ impl ConsumerSet {
         self.shutdown_changed.notify_all();
     }
 
-    /// Blocks until [`stop`](Self::stop) or [`fail`](Self::fail), then waits for the consumers.
+    /// Blocks until [`stop`](Self::stop) or [`fail`](Self::fail). Returns the error of `fail`.
     pub(crate) fn wait(&self) -> Result<()> {
         let mut shutdown = self.shutdown.lock();
         while !shutdown.stopped {
             self.shutdown_changed.wait(&mut shutdown);
         }
-        let error = shutdown.error.clone();
-        drop(shutdown);
-        self.stop_all();
-        error.map_or(Ok(()), Err)
+        shutdown.error.clone().map_or(Ok(()), Err)
     }
 
     /// Sleeps for `time`. Returns `true` early if the client is stopped.
@@ -205,7 +207,7 @@ impl ConsumerSet {
         shutdown.stopped
     }
 
-    fn stop_all(&self) {
+    fn stop_all(&self) -> Result<()> {
         let running = self.all();
         // Signal all consumers first so that they shut down in parallel.
         for consumer in &running {
@@ -214,5 +216,12 @@ impl ConsumerSet {
         for consumer in &running {
             consumer.wait_stopped();
         }
+
+        let error = running.iter().find_map(|c| c.shutdown_error());
+        let mut shutdown = self.shutdown.lock();
+        if shutdown.stop_error.is_none() {
+            shutdown.stop_error = error;
+        }
+        shutdown.stop_error.clone().map_or(Ok(()), Err)
     }
 }

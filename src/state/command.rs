@@ -146,6 +146,13 @@ impl Command {
     /// Rejects commands that would make the connection unusable afterwards.
     pub(crate) fn check_standalone(&self) -> Result<(), Error> {
         let name = self.name();
+        let subcommand = self.args().nth(1).unwrap_or_default();
+        let is_about_others =
+            subcommand.eq_ignore_ascii_case(b"LIST") || subcommand.eq_ignore_ascii_case(b"KILL");
+        if name == "CLIENT" && is_about_others {
+            return Ok(());
+        }
+
         let Some(reason) = forbidden_reason(&name) else {
             return Ok(());
         };

@@ -20,12 +20,14 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     admin::Admin,
-    base::clock,
     config::{AclRole, Settings},
     consumer::ConsumerBuilder,
     error::Result,
     idempotency::{Forwarder, Idempotency},
-    publisher::{BufferedPublisher, PublishContext, Publisher, PublisherConnections, SenderHandle},
+    publisher::{
+        BufferedPublisher, BufferedShutdown, PublishContext, Publisher, PublisherConnections,
+        SenderHandle,
+    },
     services::Context,
     state::{EventStore, KeyedState, Outbox, StateReader},
     wire::{check_scope, client_name},
@@ -73,6 +75,7 @@ struct OpenPublishers {
     connections: Mutex<Weak<PublisherConnections>>,
     /// By topic.
     buffered: Mutex<BTreeMap<String, Weak<SenderHandle>>>,
+    shutdown: Arc<BufferedShutdown>,
 }
 
 impl Streams {
@@ -151,7 +154,7 @@ impl Streams {
 
         let publish =
             PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
-        let publisher = BufferedPublisher::start(publish, settings)?;
+        let publisher = BufferedPublisher::start(publish, settings, &self.publishers.shutdown)?;
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
     }
@@ -256,21 +259,21 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails if a buffered publisher cannot store its queued messages in time. They stay queued, and
-    /// [`BufferedPublisher::close`] returns them.
+    /// Completes all steps, and then returns the first of these failures:
+    ///
+    /// - A buffered publisher has lost messages since the first call, or was dropped with unsent messages at any time.
+    /// - A buffered publisher cannot store its queued messages in time. They stay queued, and
+    ///   [`BufferedPublisher::close`] returns them.
+    /// - A consumer has exceeded its `shutdown_timeout`, or its final commit has failed. Its messages are redelivered.
+    ///   This does not cover consumers that were dropped before the call.
+    ///
+    /// A call from a handler cannot wait for its own consumer. Use the result of [`wait`](Self::wait) in that case.
     pub fn stop(&self) -> Result<()> {
-        self.context.consumers.stop();
-        self.flush_publishers()
-    }
-
-    fn flush_publishers(&self) -> Result<()> {
         self.context.target.process().check()?;
-        let open: Vec<_> = self.publishers.buffered.lock().values().cloned().collect();
-        let open = open.iter().filter_map(BufferedPublisher::upgrade);
-        let start = clock::now();
-        // A failure must not skip the other publishers.
-        let results: Vec<_> = open.map(|p| p.flush_for_shutdown(start)).collect();
-        results.into_iter().collect()
+        self.publishers.shutdown.begin();
+        let stopped = self.context.consumers.stop();
+        let flushed = self.publishers.shutdown.flush();
+        flushed.and(stopped)
     }
 
     /// Blocks until [`stop`](Self::stop) is called or a consumer fails under `on_error = "fail"`.
@@ -286,9 +289,9 @@ impl Streams {
     /// [`Failure::downcast_ref`](crate::handler::Failure::downcast_ref). Otherwise fails like `stop`.
     pub fn wait(&self) -> Result<()> {
         self.context.target.process().check()?;
-        let stopped = self.context.consumers.wait();
-        let flushed = self.flush_publishers();
-        stopped.and(flushed)
+        let ended = self.context.consumers.wait();
+        let stopped = self.stop();
+        ended.and(stopped)
     }
 
     fn downgrade(&self) -> WeakStreams {

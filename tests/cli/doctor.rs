@@ -278,3 +278,26 @@ fn doctor_reports_a_ttl_on_an_existing_stream() {
     let text = run(&server, &["doctor", "t"]).stdout(1);
     assert!(text.contains("PERSIST cdc"), "{text}");
 }
+
+#[test]
+fn doctor_warns_the_connected_user_that_resends_can_duplicate() {
+    let server = server();
+    let url = format!("{}?user=svc&pass=pw", server.url());
+    for (rules, options, warns) in [
+        ("", &[][..], true),
+        ("", &["--user", "svc"], true),
+        ("+client|list", &[], true),
+        ("+client|kill", &[], true),
+        ("+client|kill +client|list", &[], false),
+    ] {
+        let user = format!("ACL SETUSER svc reset on >pw ~re:* +@all -@admin {rules}");
+        query(&server, user.trim_end());
+        let out = program(&["doctor", "--url", &url]).args(options).output();
+        let text = CliOutput::of(&out.unwrap()).stdout(0);
+        assert_eq!(
+            text.contains("cannot close the old connection"),
+            warns,
+            "{rules}: {text}"
+        );
+    }
+}

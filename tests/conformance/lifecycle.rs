@@ -185,7 +185,7 @@ pub fn stop_reports_a_stuck_handler_after_the_shutdown_timeout(mode: Mode) {
     // Repeated stops share one timeout.
     assert_prompt("stop", || {
         for _ in 0..30 {
-            instance.streams.stop().unwrap();
+            instance.streams.stop().unwrap_err();
         }
     });
 

@@ -65,8 +65,10 @@ impl Instance {
 
     /// Stops the consumer, even during a handler call.
     pub fn stop(&self) -> ShutdownReport {
-        self.streams.stop().unwrap();
+        let result = self.streams.stop();
         let report = self.with(Consumer::stop);
+        let is_clean = report.uncommitted.is_empty() && report.still_running.is_empty();
+        assert!(is_clean || result.is_err(), "{report:?}");
         self.stopped_at.push(report.positions.clone());
         report
     }
@@ -147,6 +149,6 @@ impl Instance {
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        self.streams.stop().unwrap();
+        let _ = self.streams.stop(); // Tests can end during an outage or a stuck call.
     }
 }

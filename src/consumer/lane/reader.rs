@@ -6,7 +6,11 @@ use super::{
     fetcher::Fetcher,
     read::{batch::FetchedBatch, io::LaneIo},
 };
-use crate::{error::Result, metrics::LaneState, wire::StreamId};
+use crate::{
+    error::{Error, Result},
+    metrics::LaneState,
+    wire::StreamId,
+};
 
 /// Decides what a lane reads next. Its [`Tracker`] commits the messages.
 ///
@@ -68,6 +72,9 @@ pub(crate) trait Reader {
 
     /// Replaces the closed session. After a failover, the old and the new stream appear to agree up to `common`.
     fn rebuild(&mut self, batch: &FetchedBatch, control: &Control, common: Option<StreamId>);
+
+    /// Called after a failed fetch, before the lane backs off.
+    fn on_fetch_error(&mut self, _control: &Control, _error: &Error) {}
 
     /// Returns the state to report after a failed fetch, if it does not follow from the error.
     fn fetch_error_state(&self) -> Option<LaneState>;

@@ -204,7 +204,10 @@ impl<R: Reader> Lane<R> {
             Err(_) if is_cancelled => {}
             // Proxies close idle connections. If the server is down, the next read reports it.
             Err(e) if was_idle && e.kind() == ErrorKind::Io => fetcher.io.disconnect(),
-            Err(e) => self.back_off(e),
+            Err(e) => {
+                reader.on_fetch_error(control, &e);
+                self.back_off(e);
+            }
         }
 
         Ok(())

@@ -248,6 +248,7 @@ impl Flusher {
                 PositionCommit::NoLease => lease_lost = true,
                 PositionCommit::NotOwner => {
                     // Discard it: the new owner resumes from the stored position.
+                    self.env.counters.record_uncommitted(*p);
                     self.table.mark_committed(*p, written.version);
                     lease_lost = true;
                 }

@@ -25,7 +25,7 @@ use crate::{
         },
         position_table::PositionWriter,
     },
-    error::Result,
+    error::{Error, ErrorKind, Result},
     handler::HandlerResult,
     message::IndexEntry,
     metrics::LaneState,
@@ -495,6 +495,16 @@ impl Reader for PositionTracker {
         self.is_loaded.set(false);
         if let Some(marks) = self.marks() {
             marks.release();
+        }
+    }
+
+    fn on_fetch_error(&mut self, control: &Control, error: &Error) {
+        // The mark's connection is probably silent too, and finding that out would take a second timeout.
+        if error.kind() == ErrorKind::Timeout
+            && let Some(marks) = self.marks()
+            && marks.is_claimed()
+        {
+            marks.interrupt(control, error);
         }
     }
 

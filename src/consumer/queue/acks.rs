@@ -187,6 +187,10 @@ impl AckBuffer {
         let timeout = control.env().timeout;
         let send = |mut connection| self.send(&mut connection, control, timeout);
         if let Err(e) = control.dial_separate(io, timeout).and_then(send) {
+            control
+                .env()
+                .counters
+                .record_uncommitted(self.lane.number());
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
                  (event=final_commit_failed {control} count={unacked})"

@@ -608,7 +608,13 @@ impl Reader for GroupReader {
         let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
         match cause {
             Interruption::Exit(_) if control.has_signal(LOST) => {
-                self.tracker.acks.take_all();
+                let unacked = self.tracker.acks.take_all();
+                if !unacked.is_empty() {
+                    control
+                        .env()
+                        .counters
+                        .record_uncommitted(self.lane.number());
+                }
                 self.tracker.abandon_on_exit(io, batch, control);
             }
             Interruption::Exit(_) => {

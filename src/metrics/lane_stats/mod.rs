@@ -12,7 +12,7 @@ mod histogram;
 mod timed_call;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -89,6 +89,8 @@ pub(crate) struct ConsumerCounters {
     flush_failures: AtomicU64,
     /// The error of the last background commit of positions, if it failed.
     commit_error: Mutex<Option<Error>>,
+    /// The partitions whose last commit was abandoned. The first stop request clears it.
+    pub(crate) uncommitted: Mutex<BTreeSet<u32>>,
     /// Time spent waiting for a `max_in_flight` permit, in ns. Excludes calls that did not wait.
     pub(crate) permit_wait: Histogram,
     /// Calls that exceeded `handler_timeout` and still run, without a worker that waits for them.
@@ -96,6 +98,11 @@ pub(crate) struct ConsumerCounters {
 }
 
 impl ConsumerCounters {
+    /// Records that processed messages of a partition will not be committed.
+    pub(crate) fn record_uncommitted(&self, partition: u32) {
+        self.uncommitted.lock().insert(partition);
+    }
+
     pub(crate) fn record_commit_error(&self, error: &Error) {
         *self.commit_error.lock() = Some(error.clone());
         self.flush_failures.fetch_add(1, Relaxed);

@@ -2,7 +2,7 @@
 //!
 //! Callers encode a `queued_message` and push it to the `queue`. The `notifier` wakes the `sender`,
 //! which records each outcome in `accounting` and in the message's `receipt`. `deferred` holds the
-//! messages whose partitions are unavailable.
+//! messages whose partitions are unavailable. A flush returns a `report`, and `shutdown` flushes all queues of a client.
 
 mod accounting;
 mod deferred;
@@ -10,24 +10,27 @@ mod notifier;
 mod queue;
 mod queued_message;
 mod receipt;
+mod report;
 mod sender;
+mod shutdown;
 
 use std::{
     fmt,
     sync::{Arc, Weak},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 
-pub use self::receipt::Receipt;
+pub(crate) use self::shutdown::BufferedShutdown;
 use self::{
     accounting::{FlushResult, Totals},
     queue::{OverflowPolicy, SharedQueue},
     queued_message::BoxedMessage,
     sender::BatchSender,
 };
+pub use self::{receipt::Receipt, report::FlushReport};
 use super::{context::PublishContext, record::Record};
 use crate::{
     base::{
@@ -91,73 +94,6 @@ pub struct BufferedPublisher {
     reported: Mutex<Totals>,
 }
 
-/// Message outcomes since this handle's last report, including messages enqueued through other
-/// handles.
-///
-/// Each completed message is counted exactly once across the reports of a handle.
-#[derive(Debug, Default)]
-#[must_use = "messages may have been lost or may still be queued"]
-#[non_exhaustive]
-pub struct FlushReport {
-    /// Number of messages stored.
-    pub stored: u64,
-    /// Number of messages that failed and were definitely not stored.
-    pub refused: u64,
-    /// Number of messages that may have been stored when `delivery_timeout` expired or the publisher was closed.
-    pub unknown: u64,
-    /// Number of messages dropped from a full queue because of `drop_oldest`.
-    pub dropped: u64,
-    /// Number of messages returned by [`reclaim`](BufferedPublisher::reclaim) or
-    /// [`close`](BufferedPublisher::close).
-    pub returned: u64,
-    /// Number of messages covered by the flush that are still queued. The publisher keeps retrying
-    /// them.
-    pub queued: u64,
-    /// The most recent error for a rejected, unknown or dropped message. If there are none, the
-    /// reason messages are still queued or were returned, if known.
-    pub error: Option<Error>,
-}
-
-impl FlushReport {
-    /// Returns `true` if all messages were stored.
-    pub fn is_clean(&self) -> bool {
-        self.lost() + self.returned + self.queued == 0
-    }
-
-    fn lost(&self) -> u64 {
-        self.refused + self.unknown + self.dropped
-    }
-
-    /// Returns `Ok` if all messages were stored.
-    ///
-    /// # Errors
-    ///
-    /// Returns the most recent error if messages were lost. Otherwise returns
-    /// [`ErrorKind::Timeout`] if some are still queued, or [`ErrorKind::Stopped`] if some were
-    /// returned unsent.
-    pub fn into_result(self) -> Result<()> {
-        if self.is_clean() {
-            return Ok(());
-        }
-
-        let (kind, description) = match self.queued {
-            0 => {
-                let description = format!("{} message(s) returned unsent", self.returned);
-                (ErrorKind::Stopped, description)
-            }
-            n => (ErrorKind::Timeout, format!("{n} message(s) still queued")),
-        };
-
-        let incomplete = Error::new(kind, "flush", description);
-        let is_lost = self.lost() > 0;
-        Err(match self.error {
-            Some(e) if is_lost => e,
-            Some(retry_error) => incomplete.with_source(retry_error),
-            None => incomplete,
-        })
-    }
-}
-
 /// The result of [`BufferedPublisher::close`].
 #[derive(Debug)]
 #[must_use = "messages may have been lost or returned unsent"]
@@ -176,18 +112,26 @@ pub struct CloseReport {
 pub(crate) struct SenderHandle {
     shared: Arc<SharedQueue>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
+    shutdown: Arc<BufferedShutdown>,
 }
 
 impl BufferedPublisher {
-    pub(crate) fn start(context: PublishContext, settings: PublisherSettings) -> Result<Self> {
+    pub(crate) fn start(
+        context: PublishContext,
+        settings: PublisherSettings,
+        shutdown: &Arc<BufferedShutdown>,
+    ) -> Result<Self> {
         let shared = Arc::new(SharedQueue::new(context, settings));
         let sender = BatchSender::new(Arc::clone(&shared));
         let topic = String::from(&*shared.context.topic.name);
         let thread = spawn(ThreadRole::Sender { topic }, move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
+
+        shutdown.add(&shared);
         Ok(Self::from_handle(Arc::new(SenderHandle {
             shared,
             thread: Mutex::new(Some(thread)),
+            shutdown: Arc::clone(shutdown),
         })))
     }
 
@@ -211,15 +155,6 @@ impl BufferedPublisher {
 
     fn context(&self) -> &PublishContext {
         &self.shared().context
-    }
-
-    /// Flushes until `shutdown_timeout` has passed since `start`.
-    pub(crate) fn flush_for_shutdown(&self, start: Instant) -> Result<()> {
-        let timeout = self.shared().settings.shutdown_timeout;
-        let result = self.flush(timeout.saturating_sub(start.elapsed()));
-        result
-            .into_result()
-            .map_err(|e| self.context().add_context(e))
     }
 
     /// Returns the topic name.
@@ -323,6 +258,7 @@ impl BufferedPublisher {
         }
 
         let (result, returned) = self.handle.close(timeout);
+        self.handle.shutdown.remove(self.shared(), None); // The caller receives the outcome.
         let (unknown, undelivered) = returned.into_iter().partition(|m| m.may_be_stored);
         CloseReport {
             report: self.report(result),
@@ -354,25 +290,7 @@ impl BufferedPublisher {
         *before = totals;
         drop(before);
 
-        let error = if new.refused + new.unknown > 0 {
-            result.error
-        } else if new.dropped > 0 {
-            Some(self.shared().dropped_error())
-        } else if result.queued + new.returned > 0 {
-            self.shared().reason(result.retry_error)
-        } else {
-            None
-        };
-
-        FlushReport {
-            stored: new.stored,
-            refused: new.refused,
-            unknown: new.unknown,
-            dropped: new.dropped,
-            returned: new.returned,
-            queued: result.queued,
-            error,
-        }
+        FlushReport::new(self.shared(), result, new)
     }
 }
 
@@ -402,6 +320,21 @@ impl fmt::Debug for BufferedPublisher {
 }
 
 impl SenderHandle {
+    /// Describes the messages that were not stored when the last handle was dropped.
+    fn abandoned_error(&self, report: FlushReport) -> Option<Error> {
+        if report.is_clean() {
+            return None;
+        }
+
+        let description = "the buffered publisher was dropped, and some of its messages may be lost; \
+                           keep a handle and call `close` to recover unsent messages";
+        let mut error = Error::new(ErrorKind::Stopped, "flush", description);
+        if let Some(cause) = report.error {
+            error = error.with_source(cause);
+        }
+        Some(self.shared.context.add_context(error))
+    }
+
     fn close(&self, timeout: Duration) -> (FlushResult, Vec<BoxedMessage>) {
         self.shared.close(timeout);
         let mut accounting = self.shared.accounting.lock();
@@ -427,11 +360,12 @@ impl Drop for SenderHandle {
             return;
         }
 
+        let baseline = self.shutdown.baseline(&self.shared);
         let (result, unsent) = self.close(self.shared.settings.shutdown_timeout);
         if !unsent.is_empty() {
             let reason = self
                 .shared
-                .reason(result.retry_error)
+                .reason(result.retry_error.clone())
                 .map(|e| format!(": {e}"));
             log::error!(
                 "buffered publisher was dropped with unsent messages{2} \
@@ -441,6 +375,13 @@ impl Drop for SenderHandle {
                 unsent.len(),
                 reason.unwrap_or_default()
             );
+        }
+
+        if let Some(baseline) = baseline {
+            let new = result.totals - baseline;
+            let report = FlushReport::new(&self.shared, result, new);
+            self.shutdown
+                .remove(&self.shared, self.abandoned_error(report));
         }
     }
 }
@@ -483,6 +424,7 @@ mod tests {
         BufferedPublisher::from_handle(Arc::new(SenderHandle {
             shared: Arc::clone(shared),
             thread: Mutex::new(None),
+            shutdown: Arc::default(),
         }))
     }
 

@@ -243,7 +243,7 @@ fn consumers_stop_in_parallel(Mode { delivery, .. }: Mode) {
     entered.wait_for(6);
 
     let start = Instant::now();
-    streams.stop().unwrap();
+    assert_eq!(streams.stop().unwrap_err().kind(), ErrorKind::Timeout);
     let took = start.elapsed();
     drop(hold);
     assert!(took < Duration::from_secs(4), "{took:?}");

@@ -17,3 +17,4 @@ mod rate_limit;
 mod reading;
 mod rebalance_hooks;
 mod sharing;
+mod stop_errors;

@@ -4,7 +4,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    Record,
+    Failure, Record,
     config::Delivery,
     consumer::LaneState,
     handler::{Action, Schema, typed},
@@ -89,4 +89,30 @@ fn published_json_is_consumed_as_the_same_value() {
         let _consumer = builder.start().unwrap();
         assert_eq!(seen.wait_for(2), sent);
     }
+}
+
+#[test]
+fn failure_with_cyclic_sources_can_be_displayed() {
+    use std::{
+        error, fmt,
+        sync::atomic::{AtomicU32, Ordering::Relaxed},
+    };
+
+    #[derive(Debug, Default)]
+    struct Cyclic(AtomicU32);
+
+    impl fmt::Display for Cyclic {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("again")
+        }
+    }
+
+    impl error::Error for Cyclic {
+        fn source(&self) -> Option<&(dyn error::Error + 'static)> {
+            assert!(self.0.fetch_add(1, Relaxed) < 100_000, "endless loop");
+            Some(self)
+        }
+    }
+
+    assert_eq!(Failure::from(Cyclic::default()).to_string(), "again");
 }

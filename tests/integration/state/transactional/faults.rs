@@ -459,3 +459,31 @@ fn assert_blocks_above_the_limit(
     set_limit("3mb");
     bank.assert_booked(&["a", "b", "large", "c"]);
 }
+
+#[test]
+fn read_timeout_replaces_both_silent_connections() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let direct = Bank::open(&server.url());
+
+    // A request on the old transaction connection would outlast the test.
+    let bank = Bank::with(Bank::settings(&relay.url()).publish_timeout(2 * WAIT_TIMEOUT));
+    let builder = bank
+        .streams
+        .consumer("orders")
+        .name("c")
+        .read_timeout(SECOND);
+    let _consumer = builder.transactional_handler(book).start().unwrap();
+    direct.order(&["a"]);
+    direct.assert_booked(&["a"]);
+
+    let reads = call_count(&server, "xread");
+    wait_until("a new read to block", || {
+        call_count(&server, "xread") > reads
+    });
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+
+    direct.order(&["b"]);
+    direct.assert_booked(&["a", "b"]);
+    relay.heal();
+}

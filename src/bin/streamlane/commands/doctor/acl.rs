@@ -10,11 +10,11 @@ use crate::exit::Result;
 /// The roles to check, with their names.
 pub(super) const ROLES: [(AclRole, &str); 6] = [
     (AclRole::Publisher, "publishing"),
-    (AclRole::KillConnections, "killing failed connections"),
     (AclRole::OrderedConsumer, "ordered consumers"),
     (AclRole::QueueConsumer, "work queues"),
     (AclRole::Admin, "the command-line tool"),
     (AclRole::Packed, "packed topics"),
+    (AclRole::KillConnections, "killing failed connections"),
 ];
 
 /// One command that a role needs.
@@ -38,8 +38,8 @@ pub(crate) enum Access {
 fn probe_arguments(command: &str) -> &'static str {
     match command {
         "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" | "multi" | "exec" => "",
-        "client|kill" => "ID 0",
-        "info" | "scan" | "client|list" | "client|setname" => "streamlane-doctor",
+        "client|kill" | "client|list" => "ID 9223372036854775807", // No connection has this ID.
+        "info" | "scan" | "client|setname" => "streamlane-doctor",
         "eval" | "evalsha" => "return 1 H",
         "exists" | "pttl" | "xlen" | "xinfo|groups" | "memory|usage" => "S",
         "del" | "unlink" | "get" | "strlen" | "hgetall" | "hkeys" | "hlen" | "zcard" => "H",
@@ -136,6 +136,12 @@ fn probe(
     match session.call(&command, scope.timeout) {
         Ok(_) => Ok(Access::Allowed),
         Err(e) if e.server_code() == Some("NOPERM") => Ok(Access::Denied(e.to_string())),
+        // These probes are valid, so the server or a proxy has disabled the command.
+        Err(e)
+            if e.kind() == ErrorKind::Server && matches!(name, "client|kill" | "client|list") =>
+        {
+            Ok(Access::Denied(e.to_string()))
+        }
         // Any other error means that the command passed the ACL check, or does not exist.
         Err(e) if e.kind() == ErrorKind::Server => Ok(Access::Allowed),
         // A session does not send commands that can change the connection.

@@ -293,7 +293,7 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
             let lacks = |command| missing().any(|p| p.command == command);
             let effect = match role {
                 AclRole::KillConnections => {
-                    ", so a request that a network delays can duplicate a resent message"
+                    ", so a resend cannot close the old connection, and a delayed request can duplicate a resent message"
                 }
                 AclRole::Publisher if lacks("multi") || lacks("exec") => {
                     ", so batches are slower and a resend can reorder them"
@@ -311,8 +311,9 @@ fn permissions(user: Option<&str>, permissions: &[Permission]) -> Vec<Finding> {
                 "ACL SETUSER {user_name} {} and allow the topic keys, if the user needs this role",
                 commands.join(" ")
             )));
-        } else if role == AclRole::KillConnections {
-            // It is optional, so only its absence is worth a line.
+        } else if role == AclRole::KillConnections && of_role().all(|p| p.access == Access::Allowed)
+        {
+            // It is optional, so its presence is not worth a line.
         } else if of_role().all(|r| r.access == Access::Unknown) {
             found.push(CheckStatus::Unknown.finding(
                 "acl",

@@ -83,6 +83,14 @@ impl ServerFacts {
             .as_ref()
             .and_then(Reply::text)
             .map(|name| String::from_utf8_lossy(name).into_owned());
+
+        // Naming the connected user must not disable the probes that run as that user.
+        let scope = &DoctorScope {
+            user: scope
+                .user
+                .filter(|user| Some(*user) != connected_user.as_deref()),
+            ..*scope
+        };
         let user = scope.user.map(str::to_owned).or(connected_user);
 
         let key = acl::probe_key(scope, "s");

@@ -1,0 +1,122 @@
+//! `Streams::stop` and `Streams::wait` fail if messages or commits were abandoned.
+
+use std::thread;
+
+use streamlane::{
+    config::{Delivery, PublisherSettings},
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::*;
+
+/// Calls `wait` and `stop` concurrently, as a service with a signal handler does.
+#[track_caller]
+fn assert_stop_fails(streams: &Streams, text: &str) {
+    let results = thread::scope(|scope| {
+        let waiting = scope.spawn(|| streams.wait());
+        [streams.stop(), waiting.join().unwrap()]
+    });
+    for result in results {
+        let e = result.unwrap_err();
+        assert!(e.to_string().contains(text), "{e}");
+    }
+}
+
+/// Opens a client with one message in `in`, on a server that rejects further messages.
+fn open_without_xadd(server: &PrivateServer, publisher: PublisherSettings) -> Streams {
+    let settings = settings(&server.url(), "in", 1).with_publisher(publisher);
+    let streams = Streams::open(settings).unwrap();
+    publish_to(&streams, "in", 0, &["x"]);
+    run_command(server, &["ACL", "SETUSER", "default", "-xadd"]);
+    streams
+}
+
+#[test]
+fn publisher_that_only_a_handler_holds() {
+    for drops_consumer_first in [false, true] {
+        let server = server();
+        let streams = open_without_xadd(
+            &server,
+            PublisherSettings::new("outputs").shutdown_timeout(SHORT),
+        );
+        let outputs = streams.buffered("outputs").unwrap();
+        let builder = streams.consumer("in").name("c");
+        let builder = builder.handler(move |_| Ok(outputs.enqueue(&Record::new("T", "x"))?));
+        let consumer = builder.start().unwrap();
+        wait_until("the call", || {
+            consumer.partitions().iter().any(|p| p.handled == 1)
+        });
+
+        if drops_consumer_first {
+            drop(consumer);
+        }
+        assert_stop_fails(&streams, "outputs");
+    }
+}
+
+#[test]
+fn message_that_expires_while_the_consumers_stop() {
+    for keeps_handle in [true, false] {
+        let server = server();
+        let streams = open_without_xadd(
+            &server,
+            PublisherSettings::new("outputs").delivery_timeout(SHORT),
+        );
+        let outputs = streams.buffered("outputs").unwrap();
+        let _kept = keeps_handle.then(|| outputs.clone());
+        let calls = Seen::default();
+        let record = calls.clone();
+        let builder = streams.consumer("in").name("c").handler(move |m| {
+            record.push(0);
+            wait_until("the stop", || m.is_cancelled());
+            outputs.enqueue(&Record::new("T", "x"))?;
+            wait_until("the expiry", || outputs.queued() == 0);
+            Ok(())
+        });
+        let _consumer = builder.start().unwrap();
+
+        calls.wait_for(1);
+        assert_stop_fails(&streams, "outputs");
+    }
+}
+
+fn rejected_final_commit(Mode { delivery, .. }: Mode) {
+    for has_workers in [false, true] {
+        if has_workers && delivery == Delivery::LeasedQueue {
+            continue;
+        }
+
+        let topic = &*unique_topic();
+        let (server, streams, _) = topic_with_messages(topic, 1);
+        let mut builder = streams.consumer(topic).name("c").delivery(delivery);
+        if has_workers {
+            builder = builder.concurrency(2);
+        }
+
+        let calls = Seen::default();
+        let record = calls.clone();
+        let builder = builder.handler(move |m| {
+            record.push(0);
+            wait_until("the stop", || m.is_cancelled());
+            Ok(())
+        });
+        let consumer = builder.start().unwrap();
+        calls.wait_for(1);
+
+        run_command(&server, &["ACL", "SETUSER", "default", "-@scripting"]);
+        assert_stop_fails(&streams, "without committing");
+        assert_eq!(consumer.stop().uncommitted, [0]);
+    }
+}
+in_modes!(rejected_final_commit: ordered, work_queue, leased_queue);
+
+#[test]
+fn lane_that_outlasts_the_shutdown_timeout() {
+    let topic = &*unique_topic();
+    let (_server, streams, _) = topic_with_messages(topic, 1);
+    let builder = streams.consumer(topic).name("c").shutdown_timeout(SHORT);
+    let mut consumer = builder.start_polling().unwrap();
+    let _batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
+    assert_stop_fails(&streams, "shutdown_timeout");
+}
