@@ -37,6 +37,19 @@ pub(crate) fn coarse_ms() -> u64 {
     t.tv_sec.cast_unsigned() * 1000 + t.tv_nsec.cast_unsigned() / 1_000_000
 }
 
+/// Reads the monotonic clock, in microseconds from an arbitrary origin.
+#[cfg(not(loom))]
+pub(crate) fn precise_us() -> u64 {
+    let t = clock_gettime(rustix::time::ClockId::Monotonic);
+    t.tv_sec.cast_unsigned() * 1_000_000 + t.tv_nsec.cast_unsigned() / 1000
+}
+
+/// Constant under loom, like [`now`].
+#[cfg(loom)]
+pub(crate) fn precise_us() -> u64 {
+    coarse_ms() * 1000
+}
+
 /// Returns the milliseconds since boot, including time spent suspended.
 #[cfg(not(loom))]
 pub(crate) fn boot_ms() -> u64 {

@@ -4,24 +4,44 @@ use std::time::Duration;
 
 use super::clock;
 
-/// A deadline on the coarse clock, which is cheap to read and accurate to a few milliseconds.
+/// The end of a timeout.
+///
+/// A [short](Self::is_short) timeout uses the precise clock. Others use the coarse clock, which is cheaper to read
+/// and accurate to a few milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadline {
-    at_ms: u64,
-    timeout_ms: u64,
+    /// On the coarse clock.
+    started_ms: u64,
+    /// Microseconds of the precise clock if the timeout is short, and otherwise milliseconds of the coarse clock.
+    at: u64,
     timeout: Duration,
 }
 
 /// Upper bound on the coarse clock's resolution.
-const TICK_MS: u64 = 10;
-const MIN_ATTEMPT_MS: u64 = 1000;
+pub(crate) const TICK_MS: u64 = 10;
+
+/// The shortest time without a reply that indicates a failure. A healthy server can pause for less.
+pub(crate) const MIN_SILENCE: Duration = Duration::from_secs(1);
+
+/// Returns how long to wait for a reply before resending: half of `timeout`, unless that is too short to indicate
+/// a failure.
+#[inline]
+pub(crate) fn attempt_timeout(timeout: Duration) -> Duration {
+    let half = timeout / 2;
+    if half < MIN_SILENCE { timeout } else { half }
+}
 
 impl Deadline {
     pub(crate) fn after(timeout: Duration) -> Self {
-        let timeout_ms = clock::ceil_ms(timeout);
+        let started_ms = clock::coarse_ms();
+        let at = if timeout < MIN_SILENCE {
+            clock::precise_us() + u64::from(timeout.subsec_micros())
+        } else {
+            started_ms.saturating_add(clock::ceil_ms(timeout))
+        };
         Self {
-            at_ms: clock::coarse_ms().saturating_add(timeout_ms),
-            timeout_ms,
+            started_ms,
+            at,
             timeout,
         }
     }
@@ -30,8 +50,8 @@ impl Deadline {
     #[cfg(test)]
     pub(crate) fn expired(timeout: Duration) -> Self {
         Self {
-            at_ms: clock::coarse_ms(),
-            timeout_ms: clock::ceil_ms(timeout),
+            started_ms: clock::coarse_ms().saturating_sub(clock::ceil_ms(timeout)),
+            at: 0,
             timeout,
         }
     }
@@ -41,13 +61,23 @@ impl Deadline {
         self.timeout
     }
 
+    /// Returns whether the timeout is below [`MIN_SILENCE`].
+    #[inline]
+    pub(crate) fn is_short(self) -> bool {
+        self.timeout < MIN_SILENCE
+    }
+
     pub(crate) fn started_ms(self) -> u64 {
-        self.at_ms.saturating_sub(self.timeout_ms)
+        self.started_ms
     }
 
     /// Returns the remaining time, or zero after expiry.
     pub(crate) fn remaining(self) -> Duration {
-        Duration::from_millis(self.remaining_ms())
+        if self.is_short() {
+            Duration::from_micros(self.at.saturating_sub(clock::precise_us()))
+        } else {
+            Duration::from_millis(self.at.saturating_sub(clock::coarse_ms()))
+        }
     }
 
     /// Returns the time to leave for the reply to a retry. A later retry would risk turning a definite
@@ -56,39 +86,28 @@ impl Deadline {
         (self.timeout / 4).min(Duration::from_secs(1))
     }
 
-    /// Returns the deadline for an attempt that is repeated if it gets no reply. The first one gets half of the time,
-    /// unless that is so short that reconnecting would be slower than waiting.
+    /// Returns the deadline for an attempt that is repeated if it gets no reply. An early attempt gets the
+    /// [`attempt_timeout`], and a later one all the remaining time.
     #[inline]
     pub(crate) fn for_attempt(self) -> Self {
-        let now_ms = clock::coarse_ms();
-        let half_ms = self.timeout_ms / 2;
-        if half_ms < MIN_ATTEMPT_MS || now_ms > self.started_ms() + half_ms / 2 {
+        let timeout = attempt_timeout(self.timeout);
+        if timeout == self.timeout {
             return self;
         }
-        Self {
-            at_ms: now_ms + half_ms,
-            timeout_ms: half_ms,
-            timeout: Duration::from_millis(half_ms),
-        }
+
+        let attempt = Self::after(timeout);
+        let is_early =
+            attempt.started_ms - self.started_ms <= (attempt.at - attempt.started_ms) / 2;
+        if is_early { attempt } else { self }
     }
 
-    fn remaining_ms(self) -> u64 {
-        self.at_ms.saturating_sub(clock::coarse_ms())
-    }
-
-    /// Returns whether at least three quarters of the timeout lie after the coarse timestamp `ms`.
-    pub(crate) fn is_mostly_after(self, ms: u64) -> bool {
-        ms.saturating_add(clock::ceil_ms(self.timeout / 4 * 3)) <= self.at_ms
-    }
-
-    /// Returns the timeout for one blocking step. During the first tick this is the full timeout,
-    /// which avoids a `setsockopt` per call.
+    /// Returns the timeout for one blocking step. During the first tick of a long timeout this is the full
+    /// timeout, which avoids a `setsockopt` per call.
     pub(crate) fn io_timeout(self) -> Duration {
-        let remaining = self.remaining_ms();
-        if remaining > 0 && remaining + TICK_MS >= self.timeout_ms {
+        if !self.is_short() && clock::coarse_ms() <= self.started_ms + TICK_MS {
             self.timeout
         } else {
-            Duration::from_millis(remaining)
+            self.remaining()
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) mod unwind;
 pub(crate) use self::{
     backoff::{CheckBackoff, IdleBackoff, exponential, jittered},
     command_line::CommandBuilder,
-    deadline::Deadline,
+    deadline::{Deadline, MIN_SILENCE, TICK_MS, attempt_timeout},
     escape::Escaped,
     log_throttle::{LogThrottle, Suppressed},
     outage_log::OutageLog,

@@ -70,8 +70,7 @@ section! {
         /// `url` is used when present. Otherwise it is 5 s.
         connect_timeout: Option<Duration> = None, Opt(duration(MILLISECOND, 600 * SECOND)),
             set(timeout: Duration) Some(timeout);
-        /// Total timeout for one publish call. Reconnects are a second apart, so with less than 1.5
-        /// s a call just after an outage may fail without an attempt.
+        /// Total timeout for one publish call. A publisher handle can have its own.
         publish_timeout: Duration = 5 * SECOND, duration(MILLISECOND, HOUR);
         /// Maximum message size. Larger messages are rejected before sending.
         max_message_bytes: u32 = 64 << 20, size(1u32, 512 << 20);

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
     net::{
-        Pool, follow_redirects,
+        Pool, retry_write,
         scripts::{EvalMode, FORWARD, with_eval_fallback},
     },
     publisher::{
@@ -277,7 +277,7 @@ impl Forwarder {
         let result = self.check(source, messages).and_then(|()| {
             let mut state = self.shared.acquire(deadline)?;
             let forward = || state.forward(self, source, messages, deadline);
-            let result = follow_redirects(&context.target, deadline, forward);
+            let result = retry_write(&context.target, deadline, forward);
             state.connection.mark_idle();
             release_if_large(&mut state.out);
             result

@@ -54,7 +54,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.publish.possible_duplicates", MESSAGES),
-        "Buffered messages that were resent although they may already have been stored.",
+        "Messages that were resent although the first attempt may also be stored.",
         Topic(|t| Some(t.published.possible_duplicates)),
     ),
     Metric::new(

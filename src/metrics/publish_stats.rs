@@ -196,7 +196,8 @@ pub struct PublishStats {
     /// Number of messages that failed, but may have been stored. Messages that failed
     /// as [`NotDurable`](ErrorKind::NotDurable) count both here and as stored.
     pub unknown: u64,
-    /// Number of messages that a buffered publisher resent without knowing whether they were already stored.
+    /// Number of messages that were resent although the first attempt may also be stored: the old connection could
+    /// not be closed, or the entries that a buffered publisher had to search were deleted.
     pub possible_duplicates: u64,
     /// Number of duplicates suppressed by a dedupe ID.
     pub repeated: u64,

@@ -29,6 +29,8 @@ pub(crate) use self::{
     },
     handshake::ClientId,
     pool::{IdleConnection, Pool, PooledConnection, SURPLUS_TIMEOUT},
-    routing::{RedirectState, Target, TopologyProblem, follow_redirects, is_redirect},
+    routing::{
+        Dialer, RedirectState, Target, TopologyProblem, follow_redirects, is_redirect, retry_write,
+    },
     transport::{Interrupt, STOP},
 };

@@ -12,13 +12,14 @@ use super::{
     context::{PublishContext, lock_until},
     encoder::{Encoder, parse_xadd_reply},
     multiplexer::{Multiplexer, Transport},
+    shared_search::SharedSearch,
     topic_connection::requires_reconnect,
 };
 use crate::{
-    base::Deadline,
+    base::{Deadline, MIN_SILENCE, attempt_timeout},
     config::{Address, TopicSettings},
     error::{Error, Result},
-    net::{Connection, Duplex, Pool, Target},
+    net::{Connection, Dialer, Duplex, Pool, Target},
     services::Context,
     wire::{StreamId, resp::Head},
 };
@@ -28,6 +29,8 @@ type SharedMultiplexer = Arc<Multiplexer<XaddTransport>>;
 /// One multiplexed connection per server, and a pool for the requests that are not multiplexed.
 pub(crate) struct PublisherConnections {
     client_name: String,
+    /// How long a multiplexed connection may leave its requests without any reply.
+    max_silence: Duration,
     /// By cluster node. The only key outside a cluster is `None`.
     nodes: Mutex<Vec<(Option<Address>, Weak<MultiplexedNode>)>>,
     /// For sockets that were checked for no wait command, for `WAIT` and for `WAITAOF`.
@@ -39,6 +42,7 @@ impl PublisherConnections {
         Self {
             pools: array::from_fn(|_| context.new_handle_pool(&client_name)),
             client_name,
+            max_silence: attempt_timeout(context.settings.publish_timeout).max(MIN_SILENCE),
             nodes: Mutex::default(),
         }
     }
@@ -71,11 +75,17 @@ impl PublisherConnections {
         target: &Target,
         deadline: Deadline,
     ) -> Result<SharedMultiplexer> {
-        let _connecting = lock_until(&node.connecting, deadline, "other callers to connect")
+        let mut dialer = lock_until(&node.dialer, deadline, "other callers to connect")
             .map_err(|e| context.add_context(e))?;
         match node.multiplexer() {
             Some(multiplexer) => Ok(multiplexer),
-            None => Ok(self.multiplex(context.dial(target, &self.client_name, None, deadline)?)),
+            None => Ok(self.multiplex(context.dial(
+                &mut dialer,
+                target,
+                &self.client_name,
+                None,
+                deadline,
+            )?)),
         }
     }
 
@@ -83,10 +93,16 @@ impl PublisherConnections {
     pub(super) fn multiplex(&self, connection: Connection) -> SharedMultiplexer {
         let is_in_cluster = connection.is_in_cluster();
         let node = self.node(is_in_cluster.then(|| connection.address().clone()));
-        let multiplexer = Arc::new(Multiplexer::new(XaddTransport {
+        if let Some(mut dialer) = node.dialer.try_lock() {
+            dialer.clear();
+        }
+
+        let transport = XaddTransport {
             connection: Duplex::new(connection),
             is_in_cluster,
-        }));
+            search: SharedSearch::default(),
+        };
+        let multiplexer = Arc::new(Multiplexer::new(transport, self.max_silence));
         let _previous = node.current.lock().replace(Arc::clone(&multiplexer));
         multiplexer
     }
@@ -97,7 +113,7 @@ impl PublisherConnections {
 pub(super) struct MultiplexedNode {
     current: Mutex<Option<SharedMultiplexer>>,
     /// Serializes connection attempts.
-    connecting: Mutex<()>,
+    dialer: Mutex<Dialer>,
 }
 
 impl MultiplexedNode {
@@ -152,6 +168,8 @@ impl TopicRoutes {
 pub(super) struct XaddTransport {
     connection: Duplex,
     is_in_cluster: bool,
+    /// Used once the connection has failed.
+    pub(super) search: SharedSearch,
 }
 
 impl Transport for XaddTransport {

@@ -18,7 +18,7 @@ use crate::{
     config::{AclRole, AclRules, EntryFormat},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
-    net::{Connection, Interrupt, Target},
+    net::{Connection, Dialer, Interrupt, Target},
     services::Context,
     topic::{
         ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, read_metadata,
@@ -206,19 +206,22 @@ impl PublishContext {
         check_partition(p, partitions).map_err(|e| self.add_context(e))
     }
 
-    /// Connects to `target`. See [`dial`]. The client name gets a unique suffix, which identifies the connection
-    /// before it is killed.
+    /// Connects to `target`. See [`Target::dial`]. Only a library thread has an `interrupt`, and it needs no other thread.
+    ///
+    /// The client name gets a unique suffix, which identifies the connection before it is killed.
     pub(crate) fn dial(
         &self,
+        dialer: &mut Dialer,
         target: &Target,
         name: &str,
         interrupt: Option<&Arc<Interrupt>>,
         deadline: Deadline,
     ) -> Result<Connection> {
         let name = format!("{name}:{}", hex::encode(random::bytes::<6>()));
-        let c = dial(self.connect_timeout, deadline, |wait| {
-            target.connect(&name, interrupt, wait)
-        });
+        let c = match interrupt {
+            Some(_) => target.connect_until(&name, interrupt, self.connect_timeout, deadline),
+            None => target.dial(dialer, &name, self.connect_timeout, deadline),
+        };
         for topic in self.topics.all() {
             topic.tails.on_connect();
         }
@@ -294,30 +297,6 @@ impl PublishContext {
     }
 }
 
-/// Connects, retrying until the deadline or an interrupt. The circuit breaker limits the retry
-/// rate.
-pub(crate) fn dial(
-    connect_timeout: Duration,
-    deadline: Deadline,
-    mut connect: impl FnMut(Duration) -> Result<Connection>,
-) -> Result<Connection> {
-    let mut last_error = None;
-    loop {
-        // The last attempt may be too short to find the cause.
-        let is_short = deadline.remaining() < deadline.timeout() / 8;
-        match connect(deadline.remaining().min(connect_timeout)) {
-            Err(e) if e.is_retryable() => {
-                let e = last_error.filter(|_| is_short).unwrap_or(e);
-                if deadline.remaining().is_zero() {
-                    return Err(e);
-                }
-                last_error = Some(e);
-            }
-            done => return done,
-        }
-    }
-}
-
 /// Locks a shared connection. On timeout, the error reports that the call waited for `holders`.
 pub(crate) fn lock_until<'a, T>(
     mutex: &'a Mutex<T>,
@@ -328,4 +307,9 @@ pub(crate) fn lock_until<'a, T>(
         let reason = format!("waited {} ms for {holders}", deadline.timeout().as_millis());
         Error::new(ErrorKind::Timeout, "publish", reason)
     })
+}
+
+/// Limits the timeout of a handle to the range of `publish_timeout`.
+pub(super) fn clamp_timeout(timeout: Duration) -> Duration {
+    timeout.clamp(Duration::from_millis(1), Duration::from_hours(1))
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    context::PublishContext,
+    context::{PublishContext, clamp_timeout},
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
     record::Record,
@@ -30,13 +30,23 @@ use crate::{base::Deadline, error::Result, wire::StreamId};
 #[derive(Debug)]
 pub struct DedicatedPublisher {
     writer: TopicWriter,
+    timeout: Duration,
 }
 
 impl DedicatedPublisher {
-    pub(super) fn new(context: Arc<PublishContext>) -> Self {
+    pub(super) fn new(context: Arc<PublishContext>, timeout: Duration) -> Self {
         Self {
             writer: TopicWriter::new(TopicConnection::new(context)),
+            timeout,
         }
+    }
+
+    /// Sets the timeout of each call, like [`Publisher::with_timeout`](crate::Publisher::with_timeout). The default
+    /// is the timeout of the publisher that created this one.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = clamp_timeout(timeout);
+        self
     }
 
     /// Publishes a message like [`Publisher::publish`](crate::Publisher::publish). Does not
@@ -61,7 +71,7 @@ impl DedicatedPublisher {
     ///
     /// See [`Publisher::send`](crate::Publisher::send).
     pub fn send(&mut self, record: &Record<'_>) -> Result<PublishAck> {
-        let deadline = Deadline::after(self.writer.context().timeout);
+        let deadline = Deadline::after(self.timeout);
         self.writer.publish(record, deadline)
     }
 
@@ -79,7 +89,7 @@ impl DedicatedPublisher {
         records: &[Record<'_>],
         results: &mut Vec<Result<PublishAck>>,
     ) {
-        let deadline = Deadline::after(self.writer.context().timeout);
+        let deadline = Deadline::after(self.timeout);
         self.writer.publish_batch(records, deadline, results);
     }
 
@@ -93,7 +103,7 @@ impl DedicatedPublisher {
         record: &Record<'_>,
         when: DeliveryTime,
     ) -> Result<ScheduledMessage> {
-        let deadline = Deadline::after(self.writer.context().timeout);
+        let deadline = Deadline::after(self.timeout);
         self.writer.schedule(record, when, deadline)
     }
 
@@ -103,7 +113,7 @@ impl DedicatedPublisher {
     ///
     /// See [`Publisher::cancel`](crate::Publisher::cancel).
     pub fn cancel(&mut self, delayed: &ScheduledMessage) -> Result<bool> {
-        let deadline = Deadline::after(self.writer.context().timeout);
+        let deadline = Deadline::after(self.timeout);
         self.writer.cancel(delayed, deadline)
     }
 

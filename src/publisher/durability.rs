@@ -124,7 +124,7 @@ impl<'a> DurableWait<'a> {
     pub(super) fn write_barrier(&mut self, key: &[u8], deadline: Deadline) -> Result<()> {
         let encode =
             |out: &mut Vec<u8>| resp::encode_command(out, &[b"SET", key, b"", b"PX", b"1000"]);
-        let timeout = deadline.remaining() + REPLY_MARGIN;
+        let timeout = reply_timeout(deadline);
         self.connection.request(timeout, encode)?;
         Ok(())
     }
@@ -169,7 +169,7 @@ impl<'a> DurableWait<'a> {
         } else {
             &[b"WAIT"]
         };
-        let timeout = deadline.remaining() + REPLY_MARGIN;
+        let timeout = reply_timeout(deadline);
 
         let reply = self.connection.request(timeout, |out| {
             resp::command(out, name.len() + 2);
@@ -189,5 +189,14 @@ impl<'a> DurableWait<'a> {
             store(1, reply.text()?);
         }
         Ok(counts)
+    }
+}
+
+/// Returns the time to wait for a reply. A call whose timeout is below the margin does not wait beyond it.
+fn reply_timeout(deadline: Deadline) -> Duration {
+    if deadline.timeout() < REPLY_MARGIN {
+        deadline.remaining()
+    } else {
+        deadline.remaining() + REPLY_MARGIN
     }
 }

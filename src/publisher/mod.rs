@@ -16,6 +16,7 @@
 // Publishers: `shared` (over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
+// It runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
 // `call_slots` limits the concurrent calls of a handle.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.
@@ -41,7 +42,9 @@ mod pipeline;
 pub(crate) mod record;
 mod recovery;
 pub(crate) mod routing;
+mod search;
 pub(crate) mod shared;
+mod shared_search;
 mod topic_connection;
 mod topic_writer;
 mod traits;
@@ -59,7 +62,7 @@ pub(crate) use self::{
     buffered::{BufferedShutdown, SenderHandle},
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
-    context::{EncodeBuffers, PublishContext, dial},
+    context::{EncodeBuffers, PublishContext},
     durability::{DurableWait, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},

@@ -286,6 +286,7 @@ impl Pipeline {
                 connection,
                 encoder,
                 deadline: &mut timeouts.reply,
+                may_extend: !timeouts.call.is_short(),
                 mode,
                 next_mode: mode,
                 must_reconnect: &mut must_reconnect,
@@ -559,6 +560,8 @@ struct Replies<'a> {
     encoder: &'a Encoder,
     /// Extended after a cluster node has used it up.
     deadline: &'a mut Deadline,
+    /// A call with a short timeout only reads the replies that have already arrived.
+    may_extend: bool,
     mode: SendMode,
     /// The mode for the commands that are left without a result.
     next_mode: SendMode,
@@ -698,7 +701,8 @@ impl Replies<'_> {
             return;
         }
         *self.must_reconnect |= requires_reconnect(e);
-        if e.is_node_failure() && self.deadline.remaining() < OTHER_NODES_TIMEOUT {
+        if self.may_extend && e.is_node_failure() && self.deadline.remaining() < OTHER_NODES_TIMEOUT
+        {
             *self.deadline = Deadline::after(OTHER_NODES_TIMEOUT);
         }
     }

@@ -7,7 +7,8 @@
 //! 2. Search the entries after the bound for the token.
 //! 3. If the topic waits for replicas or disk, wait again for the messages that were found.
 //!
-//! A miss proves nothing if an entry after the bound was deleted, because it may have been the message.
+//! A miss proves nothing if an entry after the bound was deleted, because it may have been the message. If step 1 is not
+//! permitted, the message is resent after a miss, and counts as a possible duplicate.
 
 use std::{collections::BTreeMap, error::Error as _, sync::Arc, time::Duration};
 
@@ -15,16 +16,14 @@ use super::{
     dedupe::PublishAck,
     durability::not_durable,
     encoder::Encoder,
+    search::{Findings, OldConnection, Search, Wanted},
     topic_connection::{Timeouts, TopicConnection},
 };
 use crate::{
-    base::Deadline,
+    base::{Deadline, log},
     error::{Error, ErrorKind, Outcome, Result},
-    net::{
-        ClientId, Connection, Interrupt, Target, WriteSocket,
-        commands::{self, if_available},
-        scripts::FIND_TOKENS,
-    },
+    metrics::PublishCounter,
+    net::{ClientId, Target, WriteSocket},
     topic::Stamp,
     wire::StreamId,
 };
@@ -72,6 +71,14 @@ impl SendResult {
             Self::Unsent(e) | Self::Undecided(e) => Some(e),
             Self::InDoubt(doubt) => Some(doubt.last_error()),
         }
+    }
+
+    /// Returns whether the connection has failed, and the message is known not to be stored.
+    pub(super) fn is_lost_with_connection(&self) -> bool {
+        let Self::Unsent(e) = self else {
+            return false;
+        };
+        e.outcome() == Outcome::NotApplied && matches!(e.kind(), ErrorKind::Io | ErrorKind::Timeout)
     }
 
     /// Records the failure of an attempt that sent nothing.
@@ -190,6 +197,43 @@ impl Doubt {
         self.error.clone().with_message(message)
     }
 
+    pub(super) fn wanted(&self) -> Wanted {
+        Wanted {
+            stamp: self.stamp,
+            distance: self.distance,
+        }
+    }
+
+    /// Returns and counts the message if a search has found it. Otherwise returns its result.
+    pub(super) fn decide(
+        &self,
+        encoder: &Encoder,
+        findings: &Findings,
+        old: OldConnection,
+    ) -> SendResult {
+        let Some(id) = findings.id_of(self.wanted()) else {
+            let may_arrive = old == OldConnection::MayBeOpen && self.ack.is_none();
+            return match self.to_miss(findings.incomplete.as_deref()) {
+                SendResult::Unsent(e) if may_arrive => {
+                    if !self.is_deduplicated {
+                        count_possible_duplicate(encoder);
+                    }
+                    SendResult::Unsent(e.with_outcome(Outcome::Unknown))
+                }
+                result => result,
+            };
+        };
+
+        if self.ack.is_none() {
+            encoder.count_stored(self.stamp.partition, id);
+            encoder
+                .context()
+                .trace
+                .record_stored(self.stamp.partition, id);
+        }
+        SendResult::Stored(self.ack.unwrap_or(PublishAck::new(id)))
+    }
+
     /// Returns the result for a message that was not found. `reason` is set if that proves nothing.
     fn to_miss(&self, reason: Option<&str>) -> SendResult {
         let mut e = self.error.clone();
@@ -207,9 +251,20 @@ impl Doubt {
     }
 }
 
+fn count_possible_duplicate(encoder: &Encoder) {
+    let context = encoder.context();
+    context.counts.add(PublishCounter::PossibleDuplicates, 1);
+    log::warn_throttled!(
+        context.counts.resend_log.lock(),
+        "resending a message although its old connection could not be closed, which can duplicate it; grant \
+         +client|setname +client|list +client|kill (event=possible_duplicate topic={}){suppressed}",
+        context.topic.name
+    );
+}
+
 /// Returns whether an error ends by itself when a restart, failover or network outage is over.
 pub(super) fn is_outage(e: &Error) -> bool {
-    const CODES: [&str; 7] = [
+    const CODES: [&str; 8] = [
         "MOVED",
         "ASK",
         "TRYAGAIN",
@@ -217,6 +272,7 @@ pub(super) fn is_outage(e: &Error) -> bool {
         "CLUSTERDOWN",
         "LOADING",
         "MASTERDOWN",
+        "NOREPLICAS",
     ];
 
     match e.kind() {
@@ -245,6 +301,7 @@ pub(super) fn resolve(
         connection,
         encoder,
         timeouts,
+        reply_deadline: &|| timeouts().reply,
         closed: Vec::new(),
     };
     let mut failures: Vec<(Arc<Target>, Error)> = Vec::new();
@@ -294,53 +351,23 @@ struct Recovery<'a> {
     connection: &'a mut TopicConnection,
     encoder: &'a Encoder,
     timeouts: &'a dyn Fn() -> Timeouts,
-    /// The old connections that can send no more requests.
-    closed: Vec<Option<ClientId>>,
-}
-
-/// The result of a search.
-struct Found {
-    /// By token, the ID of its entry and then those of the preceding messages.
-    ids: BTreeMap<u64, Vec<StreamId>>,
-    /// The last ID of the searched range.
-    end: StreamId,
-    /// Whether an entry of that range may have been deleted.
-    has_deletions: bool,
+    reply_deadline: &'a dyn Fn() -> Deadline,
+    /// The old connections for which step 1 is complete.
+    closed: Vec<(Option<ClientId>, OldConnection)>,
 }
 
 impl Recovery<'_> {
-    fn reply_deadline(&self) -> Deadline {
-        (self.timeouts)().reply
-    }
-
     /// `results` are in doubt since the same attempt.
     fn resolve_partition(&mut self, partition: u32, results: &mut [&mut SendResult]) -> Result<()> {
         let context = self.encoder.context();
-        let tail = self.encoder.tail(partition);
-        let unanswered = doubts(results).find(|doubt| doubt.ack.is_none());
-        let client = unanswered.and_then(|doubt| doubt.error.details::<ClientId>().cloned());
-
-        // The callers of a shared connection search the same range, although some of them have resumed publishing.
-        let end = client.as_ref().and_then(|client| tail.last_id_of(client));
-        if let Some(doubt) = unanswered
-            && end.is_none()
-            && !self.closed.contains(&client)
-        {
-            let is_gone = self.kill(partition, client.as_ref())?;
-            if !is_gone {
-                Interrupt::default().pause(
-                    doubt
-                        .late_until
-                        .remaining()
-                        .min(self.reply_deadline().remaining() / 2),
-                );
-            }
-            self.closed.push(client.clone());
-        }
+        let old = match doubts(results).find(|doubt| doubt.ack.is_none()) {
+            Some(unanswered) => self.close_old_connection(unanswered)?,
+            None => OldConnection::Closed,
+        };
 
         // `WAIT` only covers the writes up to the last one of its connection.
         let is_durable = context.topic.settings.is_durable();
-        let by = self.reply_deadline();
+        let by = (self.reply_deadline)();
         let socket = if is_durable {
             Some(self.connection.write_barrier(partition, by)?)
         } else {
@@ -348,33 +375,17 @@ impl Recovery<'_> {
         };
 
         if doubts(results).any(|doubt| doubt.ack.is_none() || doubt.socket != socket) {
-            let found = match self.search(partition, &doubts(results).collect::<Vec<_>>(), end) {
-                Err(e) if e.is_permanent_rejection() && !e.is_node_failure() => {
-                    let reason = e.reason().to_string();
-                    replace_doubts(results, |doubt| Some(doubt.to_miss(Some(&reason))));
-                    return Ok(());
-                }
-                found => found?,
-            };
-
-            if let Some(client) = client {
-                tail.set_last_id_of(client, found.end);
-            }
-
-            let reason = "entries that may include it were already deleted";
+            let wanted: Vec<_> = doubts(results).map(Doubt::wanted).collect();
+            let findings = self.search(partition)?.find(&wanted)?;
             replace_doubts(results, |doubt| {
-                let Some(ids) = found.ids.get(&doubt.stamp.token) else {
-                    return Some(doubt.to_miss(found.has_deletions.then_some(reason)));
-                };
-
-                doubt.socket = socket;
-                if doubt.ack.is_none() {
-                    let id = ids[doubt.distance as usize];
-                    self.encoder.count_stored(partition, id);
-                    context.trace.record_stored(partition, id);
-                    doubt.ack = Some(PublishAck::new(id));
+                match doubt.decide(self.encoder, &findings, old) {
+                    SendResult::Stored(ack) => {
+                        doubt.ack = Some(ack);
+                        doubt.socket = socket;
+                        None
+                    }
+                    miss => Some(miss),
                 }
-                None
             });
         }
 
@@ -386,103 +397,29 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Runs commands without a key on the server of a partition.
-    fn on_server<T>(
-        &mut self,
-        partition: u32,
-        run: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
-    ) -> Result<T> {
-        let by = self.reply_deadline();
-        let connection = self.connection.connection_mut()?;
-        self.encoder.target(partition).adopt(connection);
-        let result = run(connection, by);
-        self.encoder.context().target.adopt(connection);
-        result
-    }
-
-    /// Kills a failed connection on the server. Returns whether it is known to be gone.
-    fn kill(&mut self, partition: u32, client: Option<&ClientId>) -> Result<bool> {
-        let Some(client) = client else {
-            return Ok(false);
-        };
-
-        let killed = self.on_server(partition, |connection, by| {
-            // The ID can belong to another client after a restart, or behind a proxy. The name is unique.
-            let listed = commands::client_list_id(client.id).run(connection, by)?;
-            if listed.contains(&format!(" name={} ", client.name)) {
-                commands::client_kill(client.id).run(connection, by)?;
-            }
-            Ok(())
-        });
-        Ok(if_available(killed)?.is_some())
-    }
-
-    /// Searches a partition up to `end`, or up to its last entry.
-    fn search(
-        &mut self,
-        partition: u32,
-        doubts: &[&Doubt],
-        mut end: Option<StreamId>,
-    ) -> Result<Found> {
-        let mut distances = BTreeMap::<u64, u32>::new();
-        for doubt in doubts {
-            let distance = distances.entry(doubt.stamp.token).or_default();
-            *distance = doubt.distance.max(*distance);
+    fn close_old_connection(&mut self, doubt: &Doubt) -> Result<OldConnection> {
+        let client = doubt.error.details::<ClientId>();
+        if let Some((_, old)) = self
+            .closed
+            .iter()
+            .find(|(known, _)| known.as_ref() == client)
+        {
+            return Ok(*old);
         }
 
-        let now_ms = self.on_server(partition, |connection, by| {
-            if_available(commands::time().run(connection, by))
-        })?;
-        let bound = doubts[0].stamp.bound(now_ms);
-        let stream = self.encoder.stream(partition);
-
-        let tokens = distances.keys().collect::<Vec<_>>();
-        let mut ids = BTreeMap::new();
-        let mut from = bound;
-        loop {
-            let last = end.map(|id| id.to_string()).unwrap_or_default();
-            let args = (bound.to_string(), from.to_string(), last, &tokens);
-            let by = self.reply_deadline();
-            let (searched, last, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
-                FIND_TOKENS.invoke(self.connection.connection_mut()?, stream, args, by)?;
-            for entry in entries {
-                if let [token, id] = &entry[..]
-                    && let Some((token, distance)) =
-                        token.parse().ok().and_then(|t| distances.get_key_value(&t))
-                {
-                    ids.insert(*token, self.ids_up_to(stream, id.parse()?, *distance)?);
-                }
-            }
-
-            from = searched.parse()?;
-            let last: StreamId = last.parse()?;
-            end = Some(last);
-            if from >= last || ids.len() == distances.len() {
-                return Ok(Found {
-                    ids,
-                    end: last,
-                    has_deletions,
-                });
-            }
-        }
+        let old = self
+            .search(doubt.stamp.partition)?
+            .close(client, doubt.late_until)?;
+        self.closed.push((client.cloned(), old));
+        Ok(old)
     }
 
-    /// Returns `last`, followed by the IDs of the `count` messages before it.
-    fn ids_up_to(&mut self, stream: &[u8], last: StreamId, count: u32) -> Result<Vec<StreamId>> {
-        let mut ids = vec![last];
-        let mut id = last;
-        for _ in 0..count {
-            id = id.before();
-            // A transaction can span several milliseconds on Redis 7.0.
-            if id.is_time_boundary() {
-                let request = commands::xrevrange(stream, id, StreamId::MIN, 1);
-                let by = self.reply_deadline();
-                let entries = request.run(self.connection.connection_mut()?, by)?;
-                id = entries.first().map_or(id, |entry| entry.0);
-            }
-            ids.push(id);
-        }
-
-        Ok(ids)
+    fn search(&mut self, partition: u32) -> Result<Search<'_>> {
+        Ok(Search {
+            connection: self.connection.connection_mut()?,
+            encoder: self.encoder,
+            partition,
+            reply_deadline: self.reply_deadline,
+        })
     }
 }

@@ -7,6 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 use super::{
     call_slots::{CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::{PublisherConnections, TopicRoutes},
-    context::{EncodeBuffers, PublishContext},
+    context::{EncodeBuffers, PublishContext, clamp_timeout},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
@@ -34,7 +35,7 @@ use crate::{
 /// A thread-safe publisher for one topic.
 ///
 /// Cloning is cheap. Calls block until Redis replies, for at most `publish_timeout` (default 5 s),
-/// including time spent waiting for other threads.
+/// including time spent waiting for other threads. A handle can have [its own timeout](Self::with_timeout).
 ///
 /// All publishers of a [`Streams`](crate::Streams) pipeline their calls over one connection per
 /// server. An uncontended call uses the socket directly. Batches, deduplicated or delayed messages,
@@ -53,6 +54,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Publisher {
     shared: Arc<PublisherShared>,
+    timeout: Duration,
 }
 
 struct PublisherShared {
@@ -75,6 +77,7 @@ impl Publisher {
     pub(crate) fn new(context: PublishContext, connections: Arc<PublisherConnections>) -> Self {
         let context = Arc::new(context);
         Self {
+            timeout: context.timeout,
             shared: Arc::new(PublisherShared {
                 writers: CallSlots::new(MAX_CONCURRENT_CALLS),
                 recovering: AtomicUsize::new(0),
@@ -83,6 +86,29 @@ impl Publisher {
                 connections,
                 context,
             }),
+        }
+    }
+
+    /// Returns a handle whose calls block for at most `timeout` instead of `publish_timeout`. It shares the
+    /// connections of this one, and does not block.
+    ///
+    /// The timeout is limited to the range from 1 ms to 1 hour. Below a second, it is accurate to about a millisecond.
+    /// A call that times out does not fail other calls, but its message may still be stored; see
+    /// [timeouts](crate::guide::publishing#timeouts).
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # use std::time::Duration;
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let quotes = streams.publisher("quotes")?.with_timeout(Duration::from_millis(5));
+    /// quotes.publish("EURUSD", "Quote", "1.0842")?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            timeout: clamp_timeout(timeout),
         }
     }
 
@@ -130,7 +156,7 @@ impl Publisher {
     /// is safe to retry after any error.
     pub fn send(&self, record: &Record<'_>) -> Result<PublishAck> {
         let shared = &*self.shared;
-        let deadline = Deadline::after(shared.context.timeout);
+        let deadline = Deadline::after(self.timeout);
         if record.size() >= shared.context.min_writer_bytes || record.dedupe_marker().is_some() {
             let writer = shared.writer(deadline);
             let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
@@ -179,7 +205,7 @@ impl Publisher {
     /// Like [`send_batch`](Self::send_batch), but appends to `results`. Does not allocate in steady state.
     pub fn send_batch_into(&self, records: &[Record<'_>], results: &mut Vec<Result<PublishAck>>) {
         let context = &*self.shared.context;
-        let deadline = Deadline::after(context.timeout);
+        let deadline = Deadline::after(self.timeout);
         match self.shared.writer(deadline) {
             Ok(mut writer) => writer.publish_batch(records, deadline, results),
             Err(e) => {
@@ -229,7 +255,7 @@ impl Publisher {
     /// outcome the message may be scheduled. Set a [dedupe ID](Record::dedupe) to make retries safe.
     pub fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let shared = &*self.shared;
-        let deadline = Deadline::after(shared.context.timeout);
+        let deadline = Deadline::after(self.timeout);
         let writer = shared.writer(deadline);
         let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
         writer.schedule(record, when, deadline)
@@ -247,7 +273,7 @@ impl Publisher {
     /// if Redis is unreachable or rejects the command. When retrying after an unknown outcome,
     /// `false` may mean that the first call succeeded.
     pub fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
-        let deadline = Deadline::after(self.shared.context.timeout);
+        let deadline = Deadline::after(self.timeout);
         let writer = self.shared.writer(deadline);
         let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
         writer.cancel(delayed, deadline)
@@ -255,12 +281,13 @@ impl Publisher {
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
     pub fn dedicated(&self) -> DedicatedPublisher {
-        DedicatedPublisher::new(Arc::clone(&self.shared.context))
+        DedicatedPublisher::new(Arc::clone(&self.shared.context), self.timeout)
     }
 }
 
 impl PublisherShared {
-    /// Makes the first attempt, on the multiplexed connection. An error means that nothing was sent.
+    /// Sends on the multiplexed connection, and once more if that loses the message. An error means that it is
+    /// not stored.
     fn try_publish(
         &self,
         record: &Record<'_>,
@@ -268,6 +295,7 @@ impl PublisherShared {
         deadline: Deadline,
     ) -> Result<RoutedResult> {
         let entry = self.context.entry(record, &mut state.encode_buffers)?;
+        let mut is_resend = false;
         loop {
             let known = self.routes.lock().clone();
             let routes = match known {
@@ -296,27 +324,28 @@ impl PublisherShared {
             encoder.append_inline(&mut state.command, &entry, partition, Some(stamp.token));
             encoder.debit(partition, state.command.len());
 
-            let attempt = deadline.for_attempt();
-            let mut id = multiplexer.call(&state.waiter, &state.command, attempt);
-            if let Some(Err(e)) = &mut id
-                && e.kind() == ErrorKind::Timeout
-                && !deadline.remaining().is_zero()
-            {
-                // The search for this message requires that the connection sends nothing more.
-                *e = multiplexer.abort(attempt).with_outcome(e.outcome());
-            }
-
+            let id = multiplexer.call(&state.waiter, &state.command, deadline);
             if !matches!(id, Some(Ok(_))) && multiplexer.is_closed() {
                 node.discard(&multiplexer);
             }
 
             // Without a result, the connection was closed before anything was sent.
-            if let Some(id) = id {
-                return Ok(RoutedResult::new(
-                    partition,
-                    SendResult::of_write(encoder, stamp, id),
-                ));
+            let Some(id) = id else {
+                continue;
+            };
+
+            let result = match SendResult::of_write(encoder, stamp, id) {
+                SendResult::InDoubt(doubt) => multiplexer
+                    .transport()
+                    .search
+                    .resolve(encoder, doubt, deadline),
+                stored @ SendResult::Stored(_) => return Ok(RoutedResult::new(partition, stored)),
+                unsent => unsent,
+            };
+            if !result.is_lost_with_connection() || is_resend || deadline.remaining().is_zero() {
+                return Ok(RoutedResult::new(partition, result));
             }
+            is_resend = true;
         }
     }
 
@@ -371,14 +400,15 @@ impl PublisherShared {
         record: &Record<'_>,
         deadline: Deadline,
     ) -> Result<PublishAck> {
-        let is_in_doubt = matches!(failed.result, SendResult::InDoubt(_));
-        let Some(e) = failed
-            .result
-            .error()
-            .filter(|e| is_in_doubt || is_outage(e))
-        else {
-            return failed.result.into_result();
+        let e = match &failed.result {
+            SendResult::Unsent(e) if is_outage(e) && !deadline.remaining().is_zero() => e,
+            _ => return failed.result.into_result(),
         };
+
+        // Connecting has already been retried for as long as the deadline allows.
+        if e.kind() == ErrorKind::Connect {
+            return failed.result.into_result();
+        }
 
         let is_connection_lost = e.kind() != ErrorKind::Server;
         self.recovering.fetch_add(1, Ordering::Relaxed);

@@ -6,7 +6,9 @@ use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
 use crate::{
     base::{Deadline, clock},
     error::{Error, ErrorKind, Result},
-    net::{Connection, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket},
+    net::{
+        Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket,
+    },
     topic::retention,
     wire::resp::Reply,
 };
@@ -33,6 +35,7 @@ pub(crate) struct TopicConnection {
     /// None until the topic is known to exist.
     encoder: Option<Arc<Encoder>>,
     connection: Option<Connection>,
+    dialer: Dialer,
     /// Holds the socket between calls, unless this connection has its own.
     pool: Option<Arc<Pool>>,
     /// The ID of the socket that the current call took from the pool.
@@ -52,6 +55,7 @@ impl TopicConnection {
             context,
             encoder: None,
             connection: None,
+            dialer: Dialer::default(),
             pool: None,
             borrowed: None,
             has_lost_reply: false,
@@ -323,11 +327,17 @@ impl TopicConnection {
 
     /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
     #[cold]
-    fn dial(&self, deadline: Deadline) -> Result<Connection> {
+    fn dial(&mut self, deadline: Deadline) -> Result<Connection> {
         let context = &self.context;
         let interrupt = self.interrupt.as_ref();
         if !self.is_spread() {
-            return context.dial(&context.target, &self.client_name, interrupt, deadline);
+            return context.dial(
+                &mut self.dialer,
+                &context.target,
+                &self.client_name,
+                interrupt,
+                deadline,
+            );
         }
 
         let reachable = context
@@ -336,6 +346,7 @@ impl TopicConnection {
             .into_iter()
             .find(|node| node.outage().is_none());
         let mut connection = context.dial(
+            &mut self.dialer,
             reachable.as_ref().unwrap_or(&context.target),
             &self.client_name,
             interrupt,

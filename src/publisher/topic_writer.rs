@@ -163,7 +163,10 @@ impl TopicWriter {
         let _ = hex::encode_to_slice(random::bytes::<16>(), &mut id);
         let marker = Dedupe {
             id: &id,
-            ttl: 2 * context.timeout.max(Duration::from_secs(1)),
+            ttl: 2 * deadline
+                .timeout()
+                .max(context.timeout)
+                .max(Duration::from_secs(1)),
         };
 
         // A resend must go to the same partition.
@@ -349,7 +352,7 @@ impl TopicWriter {
                 results.extend(rest.iter().map(|_| Err(e.clone())));
                 break;
             }
-            deadline = Deadline::after(self.context().timeout);
+            deadline = Deadline::after(deadline.timeout());
         }
 
         self.connection.mark_idle();

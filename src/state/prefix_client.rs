@@ -9,8 +9,8 @@ use crate::{
     base::{Deadline, clock},
     config::{AclRole, AclRules},
     error::{Error, Result},
-    net::{Connection, Pool, Target, follow_redirects},
-    publisher::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, dial},
+    net::{Connection, Dialer, Pool, Target, retry_write},
+    publisher::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS},
     services::Context,
     wire::client_name,
 };
@@ -22,15 +22,13 @@ pub(crate) struct PrefixClient {
     timeout: Duration,
     prefix: String,
     pool: Arc<Pool>,
-    slots: CallSlots<Permit>,
+    slots: CallSlots<Dialer>,
     /// Closes the surplus connections, even if the handle outlives its `Streams`.
     _watcher: Arc<ServiceHandle>,
 }
 
-/// A call has no state of its own, and takes a connection for each attempt.
-struct Permit;
-
-impl CallSlot for Permit {
+/// A call takes a connection for each attempt, so its only state is an unfinished connection attempt.
+impl CallSlot for Dialer {
     fn check_out(&mut self) {}
 
     fn check_in(&mut self) {}
@@ -67,11 +65,11 @@ impl PrefixClient {
     }
 
     pub(crate) fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
-        let permit = self.slots.acquire(deadline, || Permit);
-        let _permit = permit.map_err(|e| self.add_context(e))?;
+        let slot = self.slots.acquire(deadline, Dialer::default);
+        let mut dialer = slot.map_err(|e| self.add_context(e))?;
 
-        follow_redirects(&self.target, deadline, || {
-            let mut connection = self.take_or_connect(deadline)?;
+        retry_write(&self.target, deadline, || {
+            let mut connection = self.take_or_connect(&mut dialer, deadline)?;
             let reply = connection.call(cmd, deadline);
             match &reply {
                 Err(e) if !e.is_connection_reusable() => self.pool.close_stale(|_| true),
@@ -81,15 +79,21 @@ impl PrefixClient {
         })
     }
 
-    fn take_or_connect(&self, deadline: Deadline) -> Result<Connection> {
+    fn take_or_connect(&self, dialer: &mut Dialer, deadline: Deadline) -> Result<Connection> {
         while let Some(mut idle) = self.pool.take(|_| true) {
             if self.target.can_reuse(&idle.connection) && idle.connection.check_idle().is_ok() {
                 return Ok(idle.connection);
             }
         }
 
-        let connect = |wait| self.target.connect(self.pool.client_name(), None, wait);
-        dial(self.connect_timeout, deadline, connect).map_err(|e| self.add_context(e))
+        self.target
+            .dial(
+                dialer,
+                self.pool.client_name(),
+                self.connect_timeout,
+                deadline,
+            )
+            .map_err(|e| self.add_context(e))
     }
 
     pub(crate) fn add_context(&self, e: Error) -> Error {

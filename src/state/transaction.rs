@@ -16,7 +16,7 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Pool, commands, follow_redirects},
+    net::{Connection, Pool, commands, follow_redirects, retry_write},
     publisher::{
         CallSlot, EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
         release_if_large, requires_reconnect,
@@ -170,7 +170,7 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         let target = Arc::clone(&self.context.target);
-        let commit = follow_redirects(&target, deadline, || self.try_commit(parts, deadline));
+        let commit = retry_write(&target, deadline, || self.try_commit(parts, deadline));
         self.connection.mark_idle();
         release_if_large(&mut self.out);
         commit

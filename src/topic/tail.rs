@@ -18,7 +18,7 @@ use crate::{
     error::Result,
     metrics::{Loss, report_loss},
     net::{
-        ClientId, Connection, HistoryId, Target,
+        Connection, HistoryId, Target,
         commands::{Presence, find_entry, history_id},
     },
     wire::StreamId,
@@ -59,8 +59,6 @@ pub(crate) struct PartitionTail {
     ids: Mutex<RecentIds>,
     /// The server at the last check.
     server: Mutex<Option<HistoryId>>,
-    /// The latest connection that failed, and the last ID that it can have written.
-    failed_client: Mutex<Option<(ClientId, StreamId)>>,
 }
 
 /// Identifies a write, so that its entry can be found if the reply is lost.
@@ -186,7 +184,6 @@ impl TopicTails {
                 clock_offset_ms: None,
             }),
             server: Mutex::new(server),
-            failed_client: Mutex::default(),
         });
         self.watched.lock().push(Arc::downgrade(&tail));
         tail
@@ -278,19 +275,6 @@ impl PartitionTail {
             sent_ms: clock::coarse_ms(),
             clock_offset_ms: ids.clock_offset_ms,
         }
-    }
-
-    /// Returns the last ID that a failed connection can have written, if that is known.
-    pub(crate) fn last_id_of(&self, client: &ClientId) -> Option<StreamId> {
-        let failed = self.failed_client.lock();
-        failed
-            .as_ref()
-            .filter(|(known, _)| known == client)
-            .map(|(_, id)| *id)
-    }
-
-    pub(crate) fn set_last_id_of(&self, client: ClientId, id: StreamId) {
-        *self.failed_client.lock() = Some((client, id));
     }
 
     fn clear(&self) {

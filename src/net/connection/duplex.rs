@@ -43,7 +43,7 @@ impl Duplex {
     }
 
     /// Like [`Connection::recv`], but returns `None` on timeout.
-    /// A signal or a partial TLS record also returns `None`.
+    /// It can also return `None` earlier, as after a signal.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>> {
         self.check_open()?;
         match self.connection.socket.recv(buf, timeout) {

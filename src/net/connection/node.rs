@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    base::{Deadline, clock, fork::Process},
+    base::{Deadline, MIN_SILENCE, clock, fork::Process},
     config::Address,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
@@ -218,6 +218,7 @@ impl NodeConnection {
         let e = e.with_endpoint(self.endpoint());
         match e.kind() {
             _ if closed_locally => {}
+            ErrorKind::Timeout if timeout < MIN_SILENCE => {}
             ErrorKind::Timeout => self.breaker.on_timeout(e.to_string()),
             _ => self.breaker.on_connection_lost(),
         }

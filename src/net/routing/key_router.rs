@@ -14,6 +14,7 @@ use std::{
 use smallvec::SmallVec;
 
 use super::{
+    dialer::still_connecting,
     link::{Link, MAX_RETAINED_BYTES},
     router::Router,
     slot_map::redirect_target,
@@ -231,9 +232,23 @@ impl KeyRouter {
             false => MAX_CONNECT_TIMEOUT,
         };
         let timeout = limit.min(by.remaining() / 3);
-        link.reconnect(|node| {
-            self.router
-                .connect_node(node, &self.client_name, &self.interrupt, timeout)
+        link.reconnect(|node, dialer| {
+            if !by.is_short() {
+                dialer.clear();
+                return self
+                    .router
+                    .connect_node(node, &self.client_name, &self.interrupt, timeout);
+            }
+
+            let router = Arc::clone(&self.router);
+            let address = node.clone();
+            let name = self.client_name.clone();
+            let connect =
+                move || router.connect_node(&address, &name, &Arc::default(), MAX_CONNECT_TIMEOUT);
+            let unfinished = || still_connecting(by.timeout()).with_endpoint(node.to_string());
+            let mut connection = dialer.wait(timeout, connect).ok_or_else(unfinished)??;
+            connection.attach(&self.interrupt);
+            Ok(connection)
         });
     }
 

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use super::dialer::Dialer;
 use crate::{
     base::{Deadline, clock},
     config::Address,
@@ -32,6 +33,7 @@ enum LinkState {
 pub(super) struct Link {
     address: Address,
     state: LinkState,
+    dialer: Dialer,
     unsent: Vec<u8>,
     received: ReplyReader,
     /// Commands whose reply or failure has not been returned.
@@ -51,6 +53,7 @@ impl Link {
         Self {
             address,
             state: LinkState::Closed(Error::new(ErrorKind::Io, "call", "not connected")),
+            dialer: Dialer::default(),
             unsent: Vec::new(),
             received: ReplyReader::default(),
             outstanding: 0,
@@ -111,11 +114,14 @@ impl Link {
     }
 
     /// Replaces the socket. After a failure, commands fail as `NotApplied`.
-    pub(super) fn reconnect(&mut self, connect: impl FnOnce(&Address) -> Result<Connection>) {
+    pub(super) fn reconnect(
+        &mut self,
+        connect: impl FnOnce(&Address, &mut Dialer) -> Result<Connection>,
+    ) {
         let started_ms = clock::coarse_ms();
         self.connects = self.connects.wrapping_add(1);
 
-        match connect(&self.address) {
+        match connect(&self.address, &mut self.dialer) {
             Ok(connection) => {
                 self.state = LinkState::Open(Box::new(connection.into_node()));
                 self.retry_ms = 0;

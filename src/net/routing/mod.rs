@@ -1,6 +1,7 @@
 //! Chooses the server to connect to.
 //!
 //! - `target`: the handle that the rest of the crate uses.
+//! - `dialer`: connects in the background for a caller with a short timeout.
 //! - `redirect`: retries after `MOVED`, `ASK` and similar replies.
 //! - `router`: detects the kind of deployment and delegates to the modules below.
 //! - `survey`: queries several servers at once. Each reply is a `view`, which identifies a deployment.
@@ -13,6 +14,7 @@
 
 mod cluster;
 mod cluster_monitor;
+mod dialer;
 mod key_router;
 mod link;
 mod monitor;
@@ -30,7 +32,8 @@ mod view;
 mod worker;
 
 pub(crate) use self::{
+    dialer::Dialer,
     monitor::TopologyProblem,
-    redirect::{RedirectState, follow_redirects, is_redirect},
+    redirect::{RedirectState, follow_redirects, is_redirect, retry_write},
     target::Target,
 };

@@ -33,6 +33,26 @@ pub(crate) fn follow_redirects<T>(
     }
 }
 
+/// Like [`follow_redirects`], but also retries while the primary has too few replicas, as it does after a failover.
+pub(crate) fn retry_write<T>(
+    target: &Target,
+    deadline: Deadline,
+    mut write: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let mut retries = RedirectState::default();
+    loop {
+        let e = match follow_redirects(target, deadline, &mut write) {
+            Err(e) => e,
+            done => return done,
+        };
+        let lacks_replicas =
+            e.server_code() == Some("NOREPLICAS") && e.outcome() == Outcome::NotApplied;
+        if !lacks_replicas || !retries.back_off(&e, deadline) {
+            return Err(e);
+        }
+    }
+}
+
 /// Returns whether the error is a redirect or temporary cluster error, and the command was not
 /// executed.
 pub(crate) fn is_redirect(e: &Error) -> bool {

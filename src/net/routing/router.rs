@@ -23,7 +23,7 @@ use super::{
 use crate::{
     base::{Deadline, clock, log},
     config::{Address, ConnectOptions},
-    error::Result,
+    error::{Error, ErrorKind, Result},
     net::{
         connection::{Connection, Connector},
         handshake::{CredentialsCache, RequiredRole},
@@ -229,6 +229,18 @@ impl Router {
     fn outage_of(&self, server: &Address) -> Option<String> {
         let outage = CircuitBreaker::of(server, &self.options).outage();
         outage.or_else(|| self.cluster.rejection(server))
+    }
+
+    /// Like [`Self::outage`], but keeps the server's reply to the last connection attempt.
+    pub(super) fn outage_error(&self, slot: u16) -> Option<Error> {
+        let outage = self.outage(slot)?;
+        let server = match &self.options.addresses[..] {
+            [only] => self.owner(slot).or_else(|| Some(only.clone())),
+            _ => self.owner(slot),
+        };
+        let failure =
+            server.and_then(|server| CircuitBreaker::of(&server, &self.options).outage_error());
+        Some(failure.unwrap_or_else(|| Error::new(ErrorKind::Connect, "connect", outage)))
     }
 
     /// Describes the current outage of the server for `slot`, if any.

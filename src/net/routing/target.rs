@@ -2,11 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{key_router::KeyRouter, monitor::TopologyProblem, router::Router};
+use super::{
+    dialer::{Dialer, still_connecting},
+    key_router::KeyRouter,
+    monitor::TopologyProblem,
+    router::Router,
+};
 use crate::{
-    base::fork::Process,
+    base::{Deadline, fork::Process},
     config::{AclRole, AclRules, Address, ConnectOptions},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     net::{
         connection::{Connection, ErrorListener},
         transport::Interrupt,
@@ -209,6 +214,75 @@ impl Target {
             connection.set_router(Box::new(router));
         }
         Ok(connection)
+    }
+
+    /// Connects for a blocking call, retrying until about its deadline. The circuit breaker limits the retry rate.
+    ///
+    /// If the call has less time than `connect_timeout`, the attempts run in the background, and the next call
+    /// with the same `dialer` continues the last one.
+    pub(crate) fn dial(
+        &self,
+        dialer: &mut Dialer,
+        client_name: &str,
+        connect_timeout: Duration,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        self.process.check()?;
+        if deadline.timeout() >= connect_timeout {
+            dialer.clear();
+            return self.connect_until(client_name, None, connect_timeout, deadline);
+        }
+
+        // A request that is sent too late times out, which could close each new connection in turn.
+        let reserve = deadline.timeout() / if deadline.is_short() { 2 } else { 8 };
+        loop {
+            let target = self.clone();
+            let name = client_name.to_owned();
+            let connect = move || target.connect(&name, None, connect_timeout);
+            let Some(result) = dialer.wait(deadline.remaining().saturating_sub(reserve), connect)
+            else {
+                let outage = self.router.outage_error(self.slot);
+                return Err(outage.unwrap_or_else(|| still_connecting(deadline.timeout())));
+            };
+
+            match result {
+                Ok(mut connection) if self.is_served_by(connection.address()) => {
+                    self.adopt(&mut connection);
+                    return Ok(connection);
+                }
+                Err(e) if e.kind() != ErrorKind::Connect || !e.is_retryable() => return Err(e),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Connects on this thread, retrying until the deadline or an interrupt.
+    pub(crate) fn connect_until(
+        &self,
+        client_name: &str,
+        interrupt: Option<&Arc<Interrupt>>,
+        connect_timeout: Duration,
+        deadline: Deadline,
+    ) -> Result<Connection> {
+        let mut last_error = None;
+        loop {
+            // The last attempt may be too short to find the cause.
+            let is_short = deadline.remaining() < deadline.timeout() / 8;
+            match self.connect(
+                client_name,
+                interrupt,
+                deadline.remaining().min(connect_timeout),
+            ) {
+                Err(e) if e.is_retryable() => {
+                    let e = last_error.filter(|_| is_short).unwrap_or(e);
+                    if deadline.remaining().is_zero() {
+                        return Err(e);
+                    }
+                    last_error = Some(e);
+                }
+                done => return done,
+            }
+        }
     }
 
     /// Adds the endpoint and ACL rules to an error if it has none, and updates the slot map from the error.

@@ -1,8 +1,8 @@
 //! A per-endpoint circuit breaker that limits connection attempts.
 //!
-//! While a server is down, about one attempt per second is allowed across all threads. The first
-//! success releases all waiters. After an idle period, concurrent callers also wait for the first
-//! attempt.
+//! While a server is down, all threads together make one attempt at a time. The delay after a failure is a tenth
+//! of the outage so far, from 10 ms to 1 s. The first success releases all waiters. After an idle period,
+//! concurrent callers also wait for the first attempt.
 
 use std::{
     collections::HashMap,
@@ -21,7 +21,9 @@ use crate::{
     error::{Error, ErrorKind},
 };
 
-/// Minimum interval between attempts without a recent success. Jitter is added.
+/// The shortest delay after a failed attempt. Jitter is added.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// The interval between attempts that hang, and between all attempts of a long outage. Jitter is added.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request timeout marks the server as down, unless a connection succeeds or a reply
 /// arrives first.
@@ -34,8 +36,8 @@ const HEALTHY_WINDOW: Duration = Duration::from_secs(1);
 /// The circuit breaker's state machine, without locking or logging.
 ///
 /// After a success, attempts are unrestricted for one second or until a connection is lost.
-/// Otherwise the next attempt starts when the previous one succeeds or a second has passed, so a
-/// hanging attempt delays others no longer than a refused one.
+/// Otherwise the next attempt starts when the previous one succeeds, after the delay that follows its failure,
+/// or when a second has passed.
 #[derive(Debug)]
 struct DialLimiter {
     last_success: Option<Instant>,
@@ -116,6 +118,12 @@ impl DialLimiter {
         });
         down.failures += 1;
         down.last_error.clone_from(error);
+
+        // An error such as a wrong password does not end soon.
+        if error.is_retryable() {
+            let delay = now.saturating_duration_since(down.since) / 10;
+            self.next = self.next.min(now + jittered(delay.max(MIN_RETRY_DELAY)));
+        }
         true
     }
 
@@ -240,6 +248,14 @@ impl CircuitBreaker {
             "{} has been unreachable for {seconds:.1} s: {}",
             self.endpoint, down.last_error
         ))
+    }
+
+    /// Returns the error for a caller that cannot wait for the next attempt, if the last one has failed.
+    pub(in crate::net) fn outage_error(&self) -> Option<Error> {
+        let now = clock::now();
+        let state = self.state.lock();
+        let is_down = state.limiter.down.is_some();
+        is_down.then(|| self.timeout_error(&state.limiter, now, now))
     }
 
     /// Records a lost connection, so that other attempts wait for the next one.
@@ -431,7 +447,7 @@ impl DialPermit<'_> {
 
     fn fail(&self, reason: &Error) {
         let now = clock::now();
-        let permit = {
+        let (permit, waiting) = {
             let mut state = self.breaker.state.lock();
             let is_recorded =
                 state
@@ -441,13 +457,16 @@ impl DialPermit<'_> {
                 return;
             }
             self.breaker.may_be_down.store(true, Ordering::Relaxed);
-            state.log.permit().filter(|_| !self.breaker.is_private)
+            let permit = state.log.permit().filter(|_| !self.breaker.is_private);
+            (permit, std::mem::take(&mut state.waiting))
         };
 
+        // The next attempt may now be due earlier.
+        wake(waiting);
         match permit {
             None => log::debug!("connection failed: {reason}"),
             Some(suppressed) => log::error!(
-                "connection failed, retrying at most once per second: {reason} \
+                "connection failed, retrying: {reason} \
                  (event=connect_failed){}",
                 Suppressed(suppressed)
             ),
@@ -557,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn outage_limits_attempts_to_one_per_second() {
+    fn permanent_error_limits_attempts_to_one_per_second() {
         let start = clock::now();
         for dial in [Dial::Refused, Dial::Silent(Duration::from_millis(900))] {
             let (attempts, took) = outage(17, &dial, DialLimiter::new(start), start);
@@ -571,6 +590,23 @@ mod tests {
         lost.on_connection_lost();
         let (attempts, _) = outage(17, &Dial::Refused, lost, start);
         assert!(attempts <= 60, "{attempts}");
+    }
+
+    #[test]
+    fn delay_is_a_tenth_of_the_outage() {
+        let refused = Error::new(ErrorKind::Connect, "connect", "refused");
+        let start = clock::now();
+        let mut limiter = DialLimiter::new(start);
+        for (outage_ms, delay_ms) in [(0, 10), (50, 10), (300, 30), (5000, 500), (60_000, 1000)] {
+            let now = start + outage_ms * TICK;
+            limiter.try_acquire(now, RETRY_INTERVAL).unwrap();
+            assert_eq!(limiter.next, now + RETRY_INTERVAL, "one attempt at a time");
+
+            limiter.failed(now, now, RETRY_INTERVAL, &refused);
+            let delay = limiter.try_acquire(now, RETRY_INTERVAL).unwrap_err() - now;
+            let least = delay_ms * TICK;
+            assert!((least..=least * 5 / 4).contains(&delay), "{delay:?}");
+        }
     }
 
     #[test]
@@ -666,6 +702,7 @@ mod tests {
         assert!(e.message().contains("another connection attempt"), "{e}");
 
         drop(permit);
+        breaker.state.lock().limiter.next = clock::after(RETRY_INTERVAL);
         let e = breaker.acquire(&idle, clock::now()).unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
         assert!(e.is_retryable());

@@ -18,7 +18,7 @@ use rustix::{
 
 #[cfg(feature = "tls")]
 use super::tls::TlsSession;
-use crate::base::{Deadline, clock, fork::Process, os};
+use crate::base::{Deadline, MIN_SILENCE, clock, fork::Process, os};
 
 /// A connected stream socket. Reading and writing take `&self`: one thread may read while another
 /// writes, and any thread may shut it down.
@@ -81,14 +81,20 @@ impl Socket {
     }
 
     /// Reads into the non-empty `buf`, blocking for up to `timeout`. Takes one system call if the
-    /// timeout is unchanged.
+    /// timeout is unchanged, or two if it is short.
     ///
     /// Fails with `UnexpectedEof` if either side closed the connection, or with `TimedOut`. Fails with
-    /// `Interrupted` after a signal or a partial TLS record, because only the caller knows the deadline.
+    /// `Interrupted` after a signal, a partial TLS record or most of a long timeout, because only the caller
+    /// knows the deadline.
     pub(crate) fn recv(&self, buf: &mut [u8], timeout: Duration) -> io::Result<usize> {
+        // The kernel extends a socket's timeout by two ticks, or by up to an eighth. `poll` is precise.
+        if timeout < MIN_SILENCE {
+            return self.recv_until(buf, clock::after(timeout));
+        }
+
         self.set_read_timeout(timeout)?;
         match self.recv_with(buf, RecvFlags::empty()) {
-            Err(e) if e.kind() == WouldBlock => Err(TimedOut.into()),
+            Err(e) if e.kind() == WouldBlock => Err(Interrupted.into()),
             result => result,
         }
     }
@@ -254,10 +260,9 @@ impl Socket {
         self.shut_down.load(Ordering::Acquire)
     }
 
-    /// Costs a system call only when the value changes.
+    /// Makes a read block for seven eighths of `timeout`. Costs a system call only when the value changes.
     fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
-        // The kernel treats 0 as no timeout.
-        let micros = timeout.as_micros().clamp(1, 1 << 50) as u64;
+        let micros = timeout.as_micros().min(1 << 50) as u64 / 8 * 7;
         if self.read_timeout.load(Ordering::Relaxed) != micros {
             self.inner
                 .set_read_timeout(Some(Duration::from_micros(micros)))?;

@@ -164,7 +164,8 @@ impl BatchSender {
     /// Makes one attempt for the next messages of the batch. Those in doubt come first, because they precede the
     /// others of their partition.
     fn send_chunk(&mut self) {
-        let deadline = Deadline::after(self.shared.context.timeout);
+        // No caller waits for this attempt, so a short `publish_timeout` does not apply.
+        let deadline = Deadline::after(self.shared.context.timeout.max(NODE_TIMEOUT));
         let is_connected = match self.connection.ensure_ready(deadline) {
             Ok(encoder) => {
                 if self.deferred.is_active() {

@@ -18,16 +18,20 @@
 //!   writer that will become the reader.
 //! - If the connection fails during a write, the writer determines the outcome of the commands in
 //!   that write.
-//! - A caller that times out leaves its request in place, so that its reply is discarded. If
-//!   nothing was received for most of its timeout, the connection rejects new calls. Existing calls
-//!   keep their own deadlines.
+//! - A caller that times out leaves its request in place, so that its reply is discarded.
+//! - The reader fails the connection once requests have waited for `max_silence` without any reply. The
+//!   deadlines of the callers have no part in that.
 //!
 //! `state` has the data under the lock, and `waiter` the slot in which a caller parks.
 
 mod state;
 mod waiter;
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 pub(super) use self::waiter::Waiter;
 use self::{
@@ -36,7 +40,7 @@ use self::{
 };
 use crate::{
     base::{
-        Deadline, clock,
+        Deadline, TICK_MS, clock,
         sync::{self, AtomicU32, Mutex, MutexGuard, Ordering},
     },
     error::{Error, ErrorKind, Outcome, Result},
@@ -52,7 +56,7 @@ pub(super) trait Transport {
     /// Writes all of `bytes` within `timeout`. An error includes the number of bytes written.
     fn send(&self, bytes: &[u8], timeout: Duration) -> Result<(), (usize, Error)>;
 
-    /// Reads available bytes. Returns `None` on timeout.
+    /// Reads available bytes. Returns `None` on timeout, or earlier.
     fn receive(&self, buf: &mut [u8], timeout: Duration) -> Result<Option<usize>>;
 
     /// Checks that an idle connection is open and has no unexpected data.
@@ -78,6 +82,9 @@ pub(super) struct Multiplexer<T: Transport> {
     reader_state: Mutex<ReaderState<T::Reply>>,
     /// Number of callers that have their result but have not returned yet. Only a batching hint.
     returning: AtomicU32,
+    max_silence: Duration,
+    /// Coarse time of the last read, or of the first request after an idle period. Written under the state lock.
+    last_active_ms: AtomicU64,
 }
 
 struct ReaderState<A> {
@@ -95,7 +102,7 @@ struct Call<'a, A> {
 type Guard<'a, A> = MutexGuard<'a, MultiplexerState<A>>;
 
 impl<T: Transport> Multiplexer<T> {
-    pub(super) fn new(transport: T) -> Self {
+    pub(super) fn new(transport: T, max_silence: Duration) -> Self {
         Self {
             transport,
             state: Mutex::new(MultiplexerState::new()),
@@ -104,6 +111,8 @@ impl<T: Transport> Multiplexer<T> {
                 to_wake: Vec::with_capacity(16),
             }),
             returning: AtomicU32::new(0),
+            max_silence,
+            last_active_ms: AtomicU64::new(clock::coarse_ms()),
         }
     }
 
@@ -116,13 +125,23 @@ impl<T: Transport> Multiplexer<T> {
         !matches!(self.state.lock().status, ConnectionStatus::Open)
     }
 
-    /// Closes the connection after a call has timed out at `deadline`, and fails the other calls. Returns the error.
-    #[cold]
-    pub(super) fn abort(&self, deadline: Deadline) -> Error {
-        let mut state = self.state.lock();
-        let e = self.transport.close_on_timeout(deadline.timeout());
-        self.fail(&mut state, e.clone());
-        e
+    /// Restarts the measurement of silence, and returns the milliseconds since the last activity.
+    fn mark_active(&self) -> u64 {
+        let now_ms = clock::coarse_ms();
+        let previous_ms = self.last_active_ms.load(Ordering::Relaxed);
+        self.last_active_ms.store(now_ms, Ordering::Relaxed);
+        now_ms.saturating_sub(previous_ms)
+    }
+
+    /// Returns how much longer the connection may stay silent. Like [`Deadline::io_timeout`], it is constant at first.
+    fn silence_left(&self) -> Duration {
+        let silent_ms =
+            clock::coarse_ms().saturating_sub(self.last_active_ms.load(Ordering::Relaxed));
+        if silent_ms <= TICK_MS {
+            return self.max_silence;
+        }
+        self.max_silence
+            .saturating_sub(Duration::from_millis(silent_ms))
     }
 
     /// Sends a command and waits for its reply. Returns `None` if new calls are rejected.
@@ -144,7 +163,7 @@ impl<T: Transport> Multiplexer<T> {
 
         let call = Call { waiter, deadline };
         let check_idle = if state.pending.is_empty() {
-            let idle_ms = state.end_idle();
+            let idle_ms = self.mark_active();
             idle_ms > IDLE_CHECK_MS
         } else {
             false
@@ -196,7 +215,9 @@ impl<T: Transport> Multiplexer<T> {
             Ok(())
         };
         let sent = match alive {
-            Ok(()) => self.transport.send(bytes, deadline.io_timeout()),
+            Ok(()) => self
+                .transport
+                .send(bytes, deadline.io_timeout().min(self.max_silence)),
             Err(e) => Err((0, e)),
         };
 
@@ -287,10 +308,10 @@ impl<T: Transport> Multiplexer<T> {
             return result;
         }
 
-        let outcome = state.abandon(call.waiter, call.deadline);
+        let outcome = state.abandon(call.waiter);
         match waiter_state {
             WaiterState::Write => state = self.write_queue(state, call),
-            WaiterState::Read => self.stop_reading(&mut state, call),
+            WaiterState::Read => Self::stop_reading(&mut state),
             WaiterState::Busy | WaiterState::Parked | WaiterState::Done(_) => {}
         }
 
@@ -303,21 +324,24 @@ impl<T: Transport> Multiplexer<T> {
         let mut reader_state = self.reader_state.lock();
         loop {
             let buf = reader_state.replies.spare();
-            let received = self.transport.receive(buf, call.deadline.io_timeout());
+            let timeout = call.deadline.io_timeout().min(self.silence_left());
+            let received = self.transport.receive(buf, timeout);
             let mut state = self.state.lock();
             let mut own_reply = None;
             let failed = match received {
+                Ok(None) if self.silence_left().is_zero() => {
+                    Some(self.transport.close_on_timeout(self.max_silence))
+                }
                 Ok(None) => None,
                 Ok(Some(n)) => {
                     reader_state.replies.advance(n);
-                    state.last_active_ms = clock::coarse_ms();
+                    self.mark_active();
                     let done = self.dispatch_replies(
                         &mut state,
                         &mut reader_state,
                         call.waiter,
                         &mut own_reply,
                     );
-                    state.has_partial_reply = !reader_state.replies.is_empty();
                     done.err()
                 }
                 Err(e) => Some(e),
@@ -341,8 +365,8 @@ impl<T: Transport> Multiplexer<T> {
                     return self.wait_for_reply(state, call);
                 }
 
-                let outcome = state.abandon(call.waiter, call.deadline);
-                self.stop_reading(&mut state, call);
+                let outcome = state.abandon(call.waiter);
+                Self::stop_reading(&mut state);
                 drop(state);
                 return Err(self.timeout_error(call, outcome));
             };
@@ -422,18 +446,9 @@ impl<T: Transport> Multiplexer<T> {
     }
 
     /// Gives up the reader role after a timeout.
-    fn stop_reading(&self, state: &mut MultiplexerState<T::Reply>, call: &Call<'_, T::Reply>) {
+    fn stop_reading(state: &mut MultiplexerState<T::Reply>) {
         if let Some(next) = state.pass_reader_role() {
             next.condvar.notify_one();
-        }
-
-        // With no waiters left, close a silent connection or one stalled mid-reply. Keep one that
-        // is only slow.
-        let is_silent = call.deadline.is_mostly_after(state.last_active_ms);
-        let is_empty = state.pending.iter().all(|request| request.waiter.is_none());
-        if is_empty && !state.is_dead() && (state.has_partial_reply || is_silent) {
-            let e = self.transport.close_on_timeout(call.deadline.timeout());
-            self.fail(state, e);
         }
     }
 

@@ -10,7 +10,7 @@ use crate::base::sync::Condvar;
 #[derive(Clone, Copy)]
 enum CallTimeout {
     Long,
-    /// A zero timeout, so the connection appears silent for the whole call.
+    /// A zero timeout.
     None,
     /// A long timeout that expired before the call.
     Expired,
@@ -61,19 +61,22 @@ enum AfterReplies {
 
 impl Echo {
     fn answering(left: usize, then: AfterReplies) -> Multiplexer<Self> {
-        Multiplexer::new(Self {
-            pipe: Mutex::new(Pipe {
-                taken: Vec::new(),
-                replies: Vec::new(),
-                left,
-                then,
-                shut: false,
-            }),
-            changed: Condvar::new(),
-            last: None,
-            expired: Vec::new(),
-            is_slow: false,
-        })
+        Multiplexer::new(
+            Self {
+                pipe: Mutex::new(Pipe {
+                    taken: Vec::new(),
+                    replies: Vec::new(),
+                    left,
+                    then,
+                    shut: false,
+                }),
+                changed: Condvar::new(),
+                last: None,
+                expired: Vec::new(),
+                is_slow: false,
+            },
+            Duration::MAX,
+        )
     }
 
     fn always() -> Multiplexer<Self> {
@@ -83,6 +86,14 @@ impl Echo {
     fn slow() -> Multiplexer<Self> {
         let mut mux = Self::always();
         mux.transport.is_slow = true;
+        mux
+    }
+
+    /// The first read finds that the connection has been silent for too long.
+    fn silent() -> Multiplexer<Self> {
+        let mut mux = Self::answering(0, AfterReplies::Silence);
+        mux.max_silence = Duration::ZERO;
+        mux.transport.expired = b"abc".to_vec(); // The limit also applies to writes.
         mux
     }
 
@@ -229,7 +240,9 @@ fn run_callers_bounded<const N: usize>(
         let mut mux = mux();
         let expired = (b'a'..).zip(times);
         let expired = expired.filter(|(_, time)| !matches!(time, CallTimeout::Long));
-        mux.transport.expired = expired.map(|(letter, _)| letter).collect();
+        mux.transport
+            .expired
+            .extend(expired.map(|(letter, _)| letter));
         let mux = Arc::new(mux);
         let others: Vec<_> = (1..N)
             .map(|n| {
@@ -305,21 +318,16 @@ fn model_two_timeouts_do_not_affect_other_caller() {
 }
 
 #[test]
-fn model_silent_connection_rejects_only_new_calls() {
-    for others in [CallTimeout::None, CallTimeout::Expired] {
-        run_callers_bounded(
-            Some(2),
-            Echo::slow,
-            [CallTimeout::Long, CallTimeout::None, others],
-            |mux, [long_call, silent, _]| {
-                if let Some(reply) = long_call {
-                    assert_eq!(reply.unwrap(), b'a');
-                }
-                let is_silent = matches!(silent, Some(Err(_)));
-                assert!(!is_silent || mux.is_closed());
-            },
-        );
-    }
+fn model_silent_connection_fails_all_calls() {
+    run_callers_bounded(
+        Some(2),
+        Echo::silent,
+        [CallTimeout::Long, CallTimeout::None, CallTimeout::Long],
+        |mux, results| {
+            assert!(results.iter().flatten().all(Result::is_err));
+            assert!(mux.state.lock().is_dead());
+        },
+    );
 }
 
 /// The connection fails after one reply. Unsent commands must not get an unknown outcome.

@@ -3,10 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use super::waiter::{Waiter, WaiterState};
-use crate::{
-    base::{Deadline, clock},
-    error::{Error, Outcome},
-};
+use crate::error::{Error, Outcome};
 
 pub(super) struct MultiplexerState<A> {
     /// Commands that were queued while another was being written.
@@ -22,10 +19,6 @@ pub(super) struct MultiplexerState<A> {
     pub(super) pending: VecDeque<PendingRequest<A>>,
     pub(super) has_writer: bool,
     pub(super) has_reader: bool,
-    /// Coarse time of the last read, or of the first request after an idle period.
-    pub(super) last_active_ms: u64,
-    /// Whether a partial reply is buffered.
-    pub(super) has_partial_reply: bool,
     pub(super) status: ConnectionStatus,
 }
 
@@ -56,8 +49,6 @@ impl<A> MultiplexerState<A> {
             pending: VecDeque::with_capacity(16),
             has_writer: false,
             has_reader: false,
-            last_active_ms: clock::coarse_ms(),
-            has_partial_reply: false,
             status: ConnectionStatus::Open,
         }
     }
@@ -71,14 +62,6 @@ impl<A> MultiplexerState<A> {
         if matches!(self.status, ConnectionStatus::Open) {
             self.status = ConnectionStatus::Closing;
         }
-    }
-
-    /// Ends an idle period and returns its length in milliseconds.
-    pub(super) fn end_idle(&mut self) -> u64 {
-        let now = clock::coarse_ms();
-        let idle_ms = now.saturating_sub(self.last_active_ms);
-        self.last_active_ms = now;
-        idle_ms
     }
 
     /// Finds a parked caller whose command is still queued, to become the writer.
@@ -111,13 +94,7 @@ impl<A> MultiplexerState<A> {
     }
 
     /// Cancels a timed-out call: removes an unsent command, or detaches the waiter from a sent one.
-    ///
-    /// Stops accepting calls if nothing was received for most of the timeout.
-    pub(super) fn abandon(&mut self, waiter: &Arc<Waiter<A>>, deadline: Deadline) -> Outcome {
-        if deadline.is_mostly_after(self.last_active_ms) {
-            self.close();
-        }
-
+    pub(super) fn abandon(&mut self, waiter: &Arc<Waiter<A>>) -> Outcome {
         let is_own = |request: &PendingRequest<A>| {
             request
                 .waiter

@@ -139,7 +139,11 @@ impl Transport for MockTransport {
 }
 
 fn mux() -> Arc<Multiplexer<MockTransport>> {
-    Arc::new(Multiplexer::new(MockTransport::default()))
+    with_max_silence(LONG)
+}
+
+fn with_max_silence(limit: Duration) -> Arc<Multiplexer<MockTransport>> {
+    Arc::new(Multiplexer::new(MockTransport::default(), limit))
 }
 
 type CallResult = Option<Result<String>>;
@@ -385,14 +389,14 @@ fn reply_to_timed_out_call_is_discarded() {
 }
 
 #[test]
-fn silent_connection_rejects_new_calls() {
+fn timeout_of_one_call_keeps_the_connection_open() {
     let mux = mux();
     let short_call = call(&mux, "h", SHORT);
     let long_call = call(&mux, "p", LONG);
     wait_ms(LATER_MS);
     let another = call(&mux, "a", LONG);
     assert_eq!(outcome(&short_call), Outcome::Unknown);
-    assert!(closed(&mux));
+    assert!(!mux.is_closed());
 
     mux.transport.push_reply("+1\r\n+2\r\n+3\r\n");
     assert_eq!(result_of(&long_call).unwrap(), "2");
@@ -442,11 +446,17 @@ fn timeout_removes_unsent_command() {
 }
 
 #[test]
-fn silent_connection_is_closed_on_timeout() {
-    let mux = mux();
-    assert_eq!(outcome(&call(&mux, "a", SHORT)), Outcome::Unknown);
-    assert!(mux.is_closed());
-    assert_eq!(mux.transport.state.lock().timeouts, 1);
+fn silent_connection_is_closed_whatever_the_timeouts() {
+    for timeout in [SHORT / 10, LONG] {
+        let mux = with_max_silence(SHORT);
+        let calls = (0..20).map_while(|_| mux.call(&Arc::default(), b"a", timeout.into()));
+        for result in calls {
+            assert_eq!(result.unwrap_err().outcome(), Outcome::Unknown);
+        }
+
+        assert!(mux.is_closed());
+        assert_eq!(mux.transport.state.lock().timeouts, 1);
+    }
 }
 
 #[test]
@@ -467,11 +477,10 @@ fn slow_connection_stays_open() {
 
 #[test]
 fn connection_stalled_mid_reply_is_closed() {
-    let mux = mux();
-    let short_call = call(&mux, "h", SHORT);
-    wait_ms(LATER_MS);
+    let mux = with_max_silence(SHORT);
+    let stalled = call(&mux, "h", LONG);
     mux.transport.push_reply("+ha");
-    assert_eq!(outcome(&short_call), Outcome::Unknown);
+    assert_eq!(outcome(&stalled), Outcome::Unknown);
     assert!(mux.is_closed());
 }
 
@@ -528,6 +537,6 @@ fn timeout_does_not_reopen_failed_connection() {
     let mux = mux();
     let mut s = mux.state.lock();
     s.status = ConnectionStatus::Dead(broken());
-    s.abandon(&Arc::default(), Deadline::after(Duration::ZERO));
+    s.abandon(&Arc::default());
     assert!(s.is_dead());
 }

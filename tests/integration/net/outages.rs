@@ -179,9 +179,9 @@ fn long_outage_limits_logs_cpu_and_reconnects(Mode { delivery, .. }: Mode) {
         let (threads_now, used_now) = lane_threads(topic);
         drop(end);
 
-        // One immediate reconnect, then one per second.
+        // The delay grows from 10 ms to a second within 60 attempts.
         assert!(
-            (4..=took.as_secs() + 2).contains(&connects),
+            (4..=took.as_secs() + 50).contains(&connects),
             "{connects} in {took:?}"
         );
         assert_eq!([threads, threads_now], [total_lanes(delivery, 16); 2]);
@@ -503,10 +503,11 @@ fn clients_wait_for_loading_server(Mode { delivery, .. }: Mode) {
             let connects = relay.accepted() - connects;
             let took = began.elapsed();
 
-            // One per lost connection, one per connection on recovery, and one per second between.
+            // One per lost connection, one per connection on recovery, and one per second between,
+            // after the faster attempts at the start of an outage.
             let lanes = total_lanes(delivery, 2) as u64;
             assert!(
-                connects <= (lanes + 1) + (lanes + 2) + took.as_secs(),
+                connects <= (lanes + 1) + (lanes + 2) + 50 + took.as_secs(),
                 "{connects} in {took:?}"
             );
             Instant::now()

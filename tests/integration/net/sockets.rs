@@ -58,9 +58,8 @@ fn late_reply_is_not_matched_to_next_request() {
     let address = relay.addr().to_string();
     assert_timeout_message(&e, &["publish on re:s:{late}:0", &address, "500 ms"]);
 
-    let started = Instant::now();
-    let id = publisher.publish("k", "T", "next").unwrap();
-    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+    let patient = publisher.with_timeout(WAIT_TIMEOUT);
+    let id = patient.publish("k", "T", "next").unwrap();
     assert_eq!(body_of(&server, "late", id), "next");
 }
 

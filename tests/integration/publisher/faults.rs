@@ -271,7 +271,7 @@ const FAULTS: [[&str; 2]; 3] = [
 #[test]
 fn health_is_degraded_while_publishes_are_rejected() {
     let server = server();
-    let open = || open_with(&server.url(), "rejected", WAIT_TIMEOUT, Duration::ZERO);
+    let open = || open_with(&server.url(), "rejected", 2 * SECOND, Duration::ZERO);
     for [fault, fix] in FAULTS {
         for i in 0..publish_apis(&open(), "rejected").len() {
             let streams = open();

@@ -23,3 +23,4 @@ mod publishing;
 mod resending;
 mod round_trips;
 mod shared;
+mod timeouts;

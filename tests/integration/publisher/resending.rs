@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
 };
@@ -37,7 +38,10 @@ type SendFn = Box<dyn FnMut(&[Record<'_>]) -> Vec<Result<StreamId>> + Send>;
 
 impl Api {
     fn open(self, streams: &Streams, topic: &str) -> SendFn {
-        let publisher = streams.publisher(topic).unwrap();
+        self.of(streams, streams.publisher(topic).unwrap())
+    }
+
+    fn of(self, streams: &Streams, publisher: Publisher) -> SendFn {
         let id = |ack: Result<publisher::PublishAck>| {
             ack.inspect(|ack| assert!(!ack.repeated)).map(|ack| ack.id)
         };
@@ -63,7 +67,7 @@ impl Api {
                 })
             }
             Self::Buffered => {
-                let buffered = streams.buffered(topic).unwrap();
+                let buffered = streams.buffered(publisher.topic()).unwrap();
                 Box::new(move |all| {
                     let receipts: Vec<_> =
                         all.iter().map(|m| buffered.enqueue_tracked(m)).collect();
@@ -154,12 +158,13 @@ fn check_outages(server: &PrivateServer, relay: &Relay, topics: &[(&str, TopicSe
     let mut publishers = Vec::new();
     for (topic, settings) in topics {
         let is_supported = |api: &Api| *api != Api::Deduplicated || settings.format.is_none();
-        for api in [Api::Shared; 2]
+        let publisher = streams.publisher(*topic).unwrap();
+        for api in [Api::Shared, Api::Shared, Api::Batch, Api::Batch]
             .into_iter()
             .chain(APIS)
             .filter(is_supported)
         {
-            let mut send = api.open(&streams, topic);
+            let mut send = api.of(&streams, publisher.clone());
             let stop = stop.clone();
             let rounds = Seen::default();
             let progress = rounds.clone();
@@ -279,6 +284,64 @@ fn each_message_of_a_spread_topic_is_stored_once_and_in_order_through_outages() 
     let relay = Relay::to(&server).unwrap();
     let topics = topics().map(|(name, topic)| (name, topic.co_locate_partitions(false)));
     check_outages(&server, &relay, &topics);
+}
+
+#[test]
+fn short_timeouts_report_true_outcomes_and_fail_no_other_caller() {
+    let server = PrivateServer::builder()
+        .tcp()
+        .aof(Aof::Always)
+        .start()
+        .unwrap();
+    let relay = Relay::to(&server).unwrap();
+    let topic = TopicSettings::default().partitions(1).max_len(10_000_000);
+    let streams =
+        Streams::open(Settings::default().url(relay.url()).with_topic("t", topic)).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+
+    let stop = AtomicBool::new(false);
+    let results = Seen::default();
+    let publish = |api: Api, timeout: Duration| {
+        let mut send = api.of(&streams, publisher.with_timeout(timeout));
+        for round in (0..u32::MAX).take_while(|_| !stop.load(Relaxed)) {
+            let bodies = [0, 1].map(|n| format!("{api:?} {timeout:?} {round} {n}"));
+            let ids = send(&bodies.each_ref().map(|body| Record::new("T", body)));
+            for (body, id) in bodies.into_iter().zip(ids) {
+                assert!(id.is_ok() || timeout < SECOND, "{body}: {id:?}");
+                results.push((body, id));
+            }
+            thread::sleep(ms(10));
+        }
+    };
+    thread::scope(|s| {
+        let _stop = StopOnDrop(&stop);
+        for api in [Api::Shared, Api::Dedicated, Api::Batch] {
+            for timeout in [ms(2), ms(50), 2 * WAIT_TIMEOUT] {
+                s.spawn(move || publish(api, timeout));
+            }
+        }
+
+        let mut rng = Rng::new("short timeouts");
+        for fault in 0..8 {
+            rng.wait_ms(200..400);
+            inject_fault(&server, &relay, &mut rng, fault);
+        }
+    });
+
+    let mut stored = BTreeMap::new();
+    for (id, fields) in entries(&server, "t", 0) {
+        assert_eq!(stored.insert(fields[1].clone(), id), None, "{fields:?}");
+    }
+    for (body, result) in results.all() {
+        match result {
+            Err(e) if e.outcome() == Outcome::Unknown => {}
+            result => assert_eq!(
+                result.ok().map(|id| id.to_string()),
+                stored.remove(&body),
+                "{body}"
+            ),
+        }
+    }
 }
 
 /// A server behind a relay, and one publisher that has a connection to it.
@@ -660,4 +723,25 @@ fn waiting_for_a_replica_does_not_resend_a_message_that_was_deleted() {
     pair.catch_up();
     buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
     assert_eq!(stream_len(&pair.primary, "t", 0), 0);
+}
+
+#[test]
+fn resend_without_closing_the_old_connection_is_a_possible_duplicate() {
+    for rules in ["-@admin", "-client|kill", "-client|setname"] {
+        for_each_api(|api| {
+            let mut client = Connected::new(api, rules, 6 * SECOND);
+            client
+                .relay
+                .fault_existing(Direction::Requests, Fault::BlackHole);
+            let results = (client.send)(&records(&["c", "d"]));
+            client.assert_stored_once(results, &format!("{api:?} {rules}"));
+
+            let expected = match api {
+                Api::Shared | Api::Dedicated | Api::Deduplicated => 1,
+                Api::Batch | Api::Buffered => 2,
+            };
+            let counted = publish_stats(&client.streams).possible_duplicates;
+            assert_eq!(counted, expected, "{api:?} {rules}");
+        });
+    }
 }

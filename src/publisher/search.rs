@@ -1,0 +1,169 @@
+//! The requests of a [recovery](super::recovery): closing a failed connection, and searching a partition for tokens.
+
+use std::collections::BTreeMap;
+
+use super::encoder::Encoder;
+use crate::{
+    base::Deadline,
+    error::Result,
+    net::{
+        ClientId, Connection, Interrupt,
+        commands::{self, if_available},
+        scripts::FIND_TOKENS,
+    },
+    topic::Stamp,
+    wire::StreamId,
+};
+
+/// The state of a failed connection on the server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum OldConnection {
+    Closed,
+    /// The server can still execute its requests.
+    MayBeOpen,
+}
+
+/// A message to search for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wanted {
+    pub(super) stamp: Stamp,
+    /// The number of messages from this one to the one with the token.
+    pub(super) distance: u32,
+}
+
+/// The result of a search.
+pub(super) struct Findings {
+    /// By token, the ID of its entry and then those of the preceding messages.
+    ids: BTreeMap<u64, Vec<StreamId>>,
+    /// The reason why a miss proves nothing.
+    pub(super) incomplete: Option<String>,
+}
+
+impl Findings {
+    pub(super) fn id_of(&self, message: Wanted) -> Option<StreamId> {
+        let ids = self.ids.get(&message.stamp.token)?;
+        Some(ids[message.distance as usize])
+    }
+}
+
+/// A search of one partition.
+pub(super) struct Search<'a> {
+    pub(super) connection: &'a mut Connection,
+    pub(super) encoder: &'a Encoder,
+    pub(super) partition: u32,
+    /// Called for each request.
+    pub(super) reply_deadline: &'a dyn Fn() -> Deadline,
+}
+
+impl Search<'_> {
+    /// Kills a failed connection on the server. If that is impossible, waits for its requests until `late_until`.
+    pub(super) fn close(
+        &mut self,
+        client: Option<&ClientId>,
+        late_until: Deadline,
+    ) -> Result<OldConnection> {
+        if let Some(client) = client
+            && if_available(self.kill(client))?.is_some()
+        {
+            return Ok(OldConnection::Closed);
+        }
+
+        let limit = (self.reply_deadline)().remaining() / 2;
+        Interrupt::default().pause(late_until.remaining().min(limit));
+        Ok(OldConnection::MayBeOpen)
+    }
+
+    /// Searches for messages, which may be stored in any order.
+    pub(super) fn find(&mut self, wanted: &[Wanted]) -> Result<Findings> {
+        match self.scan(wanted) {
+            Err(e) if e.is_permanent_rejection() && !e.is_node_failure() => Ok(Findings {
+                ids: BTreeMap::new(),
+                incomplete: Some(e.reason().to_string()),
+            }),
+            result => result,
+        }
+    }
+
+    /// Runs commands without a key on the server of the partition.
+    fn on_server<T>(
+        &mut self,
+        run: impl FnOnce(&mut Connection, Deadline) -> Result<T>,
+    ) -> Result<T> {
+        self.encoder.target(self.partition).adopt(self.connection);
+        let result = run(self.connection, (self.reply_deadline)());
+        self.encoder.context().target.adopt(self.connection);
+        result
+    }
+
+    fn kill(&mut self, client: &ClientId) -> Result<()> {
+        self.on_server(|connection, by| {
+            // The ID can belong to another client after a restart, or behind a proxy. The name is unique.
+            let listed = commands::client_list_id(client.id).run(connection, by)?;
+            if listed.contains(&format!(" name={} ", client.name)) {
+                commands::client_kill(client.id).run(connection, by)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn scan(&mut self, wanted: &[Wanted]) -> Result<Findings> {
+        let mut distances = BTreeMap::<u64, u32>::new();
+        for message in wanted {
+            let distance = distances.entry(message.stamp.token).or_default();
+            *distance = message.distance.max(*distance);
+        }
+
+        let now_ms =
+            self.on_server(|connection, by| if_available(commands::time().run(connection, by)))?;
+        let bounds = wanted.iter().map(|message| message.stamp.bound(now_ms));
+        let bound = bounds.min().unwrap_or(StreamId::MIN);
+        let stream = self.encoder.stream(self.partition);
+
+        let tokens = distances.keys().collect::<Vec<_>>();
+        let mut ids = BTreeMap::new();
+        let mut from = bound;
+        // The first reply sets the end, so that later entries do not extend the search.
+        let mut end = String::new();
+        loop {
+            let args = (bound.to_string(), from.to_string(), end, &tokens);
+            let by = (self.reply_deadline)();
+            let (searched, last, has_deletions, entries): (String, String, bool, Vec<Vec<String>>) =
+                FIND_TOKENS.invoke(self.connection, stream, args, by)?;
+            for entry in entries {
+                if let [token, id] = &entry[..]
+                    && let Some((token, distance)) =
+                        token.parse().ok().and_then(|t| distances.get_key_value(&t))
+                {
+                    ids.insert(*token, self.ids_up_to(stream, id.parse()?, *distance)?);
+                }
+            }
+
+            from = searched.parse()?;
+            if from >= last.parse::<StreamId>()? || ids.len() == distances.len() {
+                let reason = "entries that may include it were already deleted";
+                let incomplete = has_deletions.then(|| reason.to_owned());
+                return Ok(Findings { ids, incomplete });
+            }
+            end = last;
+        }
+    }
+
+    /// Returns `last`, followed by the IDs of the `count` messages before it.
+    fn ids_up_to(&mut self, stream: &[u8], last: StreamId, count: u32) -> Result<Vec<StreamId>> {
+        let mut ids = vec![last];
+        let mut id = last;
+        for _ in 0..count {
+            id = id.before();
+            // A transaction can span several milliseconds on Redis 7.0.
+            if id.is_time_boundary() {
+                let request = commands::xrevrange(stream, id, StreamId::MIN, 1);
+                let by = (self.reply_deadline)();
+                let entries = request.run(self.connection, by)?;
+                id = entries.first().map_or(id, |entry| entry.0);
+            }
+            ids.push(id);
+        }
+
+        Ok(ids)
+    }
+}

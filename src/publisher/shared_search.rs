@@ -1,0 +1,134 @@
+//! One search per partition for all callers of a multiplexed connection that has failed.
+//!
+//! Each caller registers its message and waits for its turn. The first one connects, closes the old connection, and
+//! searches for all messages that are registered by then. The others only read its findings. If it fails or runs out
+//! of time, the next caller searches.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+
+use super::{
+    context::lock_until,
+    encoder::Encoder,
+    recovery::{Doubt, SendResult},
+    search::{Findings, OldConnection, Search, Wanted},
+};
+use crate::{
+    base::Deadline,
+    error::Result,
+    net::{Dialer, RedirectState},
+};
+
+/// The searches for the messages of one connection.
+#[derive(Default)]
+pub(super) struct SharedSearch {
+    by_stream: Mutex<BTreeMap<Box<[u8]>, Arc<PartitionSearch>>>,
+}
+
+#[derive(Default)]
+struct PartitionSearch {
+    wanted: Mutex<Vec<Wanted>>,
+    /// Held by the caller that searches.
+    turn: Mutex<Turn>,
+}
+
+#[derive(Default)]
+struct Turn {
+    dialer: Dialer,
+    /// Shared, so that the rate of attempts does not grow with the number of callers.
+    retries: RedirectState,
+    completed: Vec<Arc<CompletedSearch>>,
+}
+
+struct CompletedSearch {
+    tokens: BTreeSet<u64>,
+    findings: Findings,
+    old: OldConnection,
+}
+
+impl SharedSearch {
+    /// Finds out whether a message was stored. It stays in doubt if that is impossible before the deadline.
+    #[cold]
+    pub(super) fn resolve(
+        &self,
+        encoder: &Encoder,
+        mut doubt: Box<Doubt>,
+        deadline: Deadline,
+    ) -> SendResult {
+        // After a caller's own timeout, the connection is still in use.
+        if deadline.remaining().is_zero() {
+            return SendResult::InDoubt(doubt);
+        }
+
+        let stream = encoder.stream(doubt.stamp.partition);
+        let partition = Arc::clone(self.by_stream.lock().entry(stream.into()).or_default());
+        partition.wanted.lock().push(doubt.wanted());
+
+        partition
+            .resolve(encoder, &doubt, deadline)
+            .unwrap_or_else(|e| {
+                doubt.cause = Some(e);
+                SendResult::InDoubt(doubt)
+            })
+    }
+}
+
+impl PartitionSearch {
+    fn resolve(&self, encoder: &Encoder, doubt: &Doubt, deadline: Deadline) -> Result<SendResult> {
+        let mut turn = lock_until(&self.turn, deadline, "the search of another caller")?;
+        loop {
+            let mut completed = turn.completed.iter();
+            if let Some(search) =
+                completed.find(|search| search.tokens.contains(&doubt.stamp.token))
+            {
+                // Deciding can call a logger or trace hook, which must not delay the other callers.
+                let search = Arc::clone(search);
+                drop(turn);
+                return Ok(doubt.decide(encoder, &search.findings, search.old));
+            }
+
+            match self.search(&mut turn.dialer, encoder, doubt, deadline) {
+                Ok(search) => turn.completed.push(Arc::new(search)),
+                Err(e) => {
+                    let e = encoder.add_context(e, doubt.stamp.partition);
+                    if !e.is_retryable() || !turn.retries.back_off(&e, deadline) {
+                        return Err(e);
+                    }
+                }
+            }
+        }
+    }
+
+    fn search(
+        &self,
+        dialer: &mut Dialer,
+        encoder: &Encoder,
+        doubt: &Doubt,
+        deadline: Deadline,
+    ) -> Result<CompletedSearch> {
+        // An idle connection has probably failed too.
+        let context = encoder.context();
+        let partition = doubt.stamp.partition;
+        let target = encoder.target(partition);
+        let mut connection = context.dial(dialer, &target, &context.client_name, None, deadline)?;
+
+        let mut search = Search {
+            connection: &mut connection,
+            encoder,
+            partition,
+            reply_deadline: &|| deadline.for_attempt(),
+        };
+        let old = search.close(doubt.error.details(), doubt.late_until)?;
+
+        let wanted = self.wanted.lock().clone();
+        Ok(CompletedSearch {
+            tokens: wanted.iter().map(|message| message.stamp.token).collect(),
+            findings: search.find(&wanted)?,
+            old,
+        })
+    }
+}

@@ -1,0 +1,192 @@
+//! A caller's timeout limits its own call. Connections are opened, replaced and searched independently of it.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use streamlane::{
+    config::TopicSettings,
+    health::Cause,
+    testing::{Direction, Fault, PrivateServer, Relay},
+    *,
+};
+
+use crate::support::{cluster::single_node_cluster, *};
+
+const TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Calls `test` with each blocking way to publish, once it is connected through its own relay.
+fn for_each_blocking_api(
+    server: &PrivateServer,
+    timeout: Duration,
+    test: impl Fn(&str, &Relay, &Streams, &dyn Fn() -> Result<StreamId>),
+) {
+    let apis = publish_apis(&open(&server.url(), "t", 1), "t").len();
+    for i in 0..apis {
+        let relay = Relay::to(server).unwrap();
+        let streams = open_with_timeout(&relay.url(), "t", timeout);
+        let (way, send) = publish_apis(&streams, "t").swap_remove(i);
+        if way.contains("buffered") {
+            continue;
+        }
+
+        let send = || send(TestMessage::default());
+        wait_until(way, || send().is_ok());
+        test(way, &relay, &streams, &send);
+    }
+}
+
+#[test]
+fn short_timeout_does_not_mark_the_server_as_down() {
+    for_each_blocking_api(&server(), TIMEOUT, |way, relay, streams, send| {
+        let start = Instant::now();
+        relay.fault(Direction::Replies, Fault::BlackHole);
+        for _ in 0..3 {
+            send().unwrap_err();
+            let is_down = streams.health().cause == Cause::Unreachable;
+            assert!(!is_down || start.elapsed() > ms(900), "{way}");
+        }
+
+        relay.heal();
+        wait_until(way, || send().is_ok());
+    });
+}
+
+/// Closes all connections, and checks that `send` uses a new one whose handshake outlasts several calls.
+fn check_slow_handshake(way: &str, relay: &Relay, send: &dyn Fn() -> bool) {
+    relay.fault_new(Direction::Replies, Fault::BlackHole);
+    relay.reset();
+    wait_until(way, || {
+        for _ in 0..3 {
+            assert!(!send(), "{way}");
+        }
+
+        // A handshake that starts after this line is held back too.
+        relay.fault_existing(Direction::Replies, Fault::Pass);
+        (0..3).any(|_| send())
+    });
+    relay.heal();
+}
+
+#[test]
+fn handshake_continues_after_the_timeout() {
+    for_each_blocking_api(&server(), TIMEOUT, |way, relay, _, send| {
+        check_slow_handshake(way, relay, &|| send().is_ok());
+    });
+}
+
+#[test]
+fn handshake_with_a_cluster_node_continues_after_the_timeout() {
+    let server = single_node_cluster();
+    let relay = Relay::to(&server).unwrap();
+    let port = relay.addr().port().to_string();
+    for (name, value) in [("port", &*port), ("ip", "127.0.0.1")] {
+        let name = format!("cluster-announce-{name}");
+        run_command(&server, &["CONFIG", "SET", &name, value]);
+    }
+
+    let spread = TopicSettings::default().co_locate_partitions(false);
+    let settings = Settings::default()
+        .url(relay.url())
+        .publish_timeout(TIMEOUT);
+    let streams = Streams::open(settings.with_topic("spread", spread)).unwrap();
+    for topic in ["spread", "plain"] {
+        let publisher = streams.publisher(topic).unwrap();
+        let record = Record::new("T", "x").key("k");
+        for record in [record.clone(), record.dedupe("id", HOUR)] {
+            let send = || publisher.send(&record).is_ok();
+            wait_until(topic, send);
+            check_slow_handshake(topic, &relay, &send);
+        }
+    }
+}
+
+#[test]
+fn silent_connection_is_replaced_although_all_timeouts_are_short() {
+    for_each_blocking_api(&server(), TIMEOUT, |way, relay, _, send| {
+        relay.fault_existing(Direction::Requests, Fault::Swallow);
+        wait_until(way, || send().is_ok());
+    });
+}
+
+#[test]
+fn call_waits_until_the_primary_has_enough_replicas() {
+    let server = server();
+    let require = |n| run_command(&server, &["CONFIG", "SET", "min-replicas-to-write", n]);
+    for_each_blocking_api(&server, WAIT_TIMEOUT, |way, _, _, send| {
+        require("1");
+        thread::scope(|s| {
+            s.spawn(|| {
+                thread::sleep(ms(200));
+                require("0");
+            });
+            send().expect(way);
+        });
+    });
+}
+
+#[test]
+fn callers_of_a_failed_connection_share_a_search() {
+    const CALLERS: usize = 200;
+
+    for direction in [Direction::Requests, Direction::Replies] {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let streams = open_with_timeout(&relay.url(), "t", 10 * SECOND);
+        let publisher = &streams.publisher("t").unwrap();
+        publisher.publish("k", "T", "first").unwrap();
+        publish_batch(&open(&server.url(), "t", 1), "t", 0..5000);
+
+        relay.fault_existing(direction, Fault::Swallow);
+        relay.fault_new(Direction::Replies, Fault::Delay(ms(10)));
+        let mut returned: Vec<_> = thread::scope(|s| {
+            let send = |n: usize| (publisher.publish("k", "T", n.to_string()).unwrap(), n);
+            let callers: Vec<_> = (0..CALLERS).map(|n| s.spawn(move || send(n))).collect();
+            callers.into_iter().map(|c| c.join().unwrap()).collect()
+        });
+
+        // Each search starts with this command. A thread that wakes up late needs another search.
+        let searches = call_count(&server, "client|list");
+        assert!((1..10).contains(&searches), "{searches}");
+
+        returned.sort_unstable();
+        let bodies: Vec<_> = returned.iter().map(|(_, n)| n.to_string()).collect();
+        assert_eq!(stored_bodies(&server, "t", 0)[5001..], bodies);
+    }
+}
+
+#[test]
+fn handle_has_its_own_timeout_and_keeps_the_shared_connection() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "t", HOUR);
+    let patient = streams.publisher("t").unwrap();
+    patient.publish("k", "T", "first").unwrap();
+    let hasty = patient.with_timeout(ms(2));
+
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    thread::scope(|s| {
+        s.spawn(|| patient.publish("k", "T", "patient").unwrap());
+        let call = |_| {
+            let start = Instant::now();
+            let result = hasty.publish("k", "T", "hasty");
+            assert_eq!(result.unwrap_err().kind(), ErrorKind::Timeout);
+            start.elapsed()
+        };
+        let mut times: Vec<_> = (0..100).map(call).collect();
+        hasty
+            .send_batch(&[Record::new("T", "x")])
+            .remove(0)
+            .unwrap_err();
+        relay.heal();
+
+        // Scheduling can only make a call slower.
+        times.sort_unstable();
+        eprintln!("MEASURED {:?} {:?}", times[0], times[50]);
+        assert!((1990..3000).contains(&times[0].as_micros()), "{times:?}");
+    });
+
+    assert_eq!(call_count(&server, "client|kill"), 0);
+    assert_ne!(streams.health().cause, Cause::Unreachable);
+}
