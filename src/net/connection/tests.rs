@@ -381,9 +381,12 @@ fn reconnect_attempts_are_shared_during_outage() {
         }
     });
 
-    // One attempt per second during the outage, then one per thread.
+    // The threads share one schedule during the outage, and then connect once each.
     let spent = attempts(&target) - before;
-    assert!(spent <= died.elapsed().as_secs() + 2 + 17, "{spent}");
+    let next = |ms: &u128| Some(ms + (ms / 10).clamp(10, 1000));
+    let schedule = std::iter::successors(Some(0), next);
+    let due = schedule.take_while(|ms| *ms <= died.elapsed().as_millis());
+    assert!(spent <= due.count() as u64 + 2 + 17, "{spent}");
 }
 
 #[test]
@@ -473,7 +476,8 @@ fn incomplete_reply_has_unknown_outcome() {
         let e = con.call(cmd("INCR").arg("n"), SHORT).unwrap_err();
         assert_eq!((e.kind(), e.outcome()), (kind, Outcome::Unknown), "{e}");
         assert!(con.is_broken() && started.elapsed() < LONG);
-        assert!(!breaker(&target).is_healthy());
+        // A short timeout indicates nothing about the server.
+        assert_eq!(breaker(&target).is_healthy(), kind == ErrorKind::Timeout);
         let e = con.call(&cmd("PING"), SHORT).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),

@@ -2,23 +2,38 @@
 //!
 //! Otherwise a timeout shorter than a handshake would never connect, and each attempt would count as an outage.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
+use crossbeam_channel::{Receiver, Sender};
 
 use crate::{
     base::{
-        clock,
+        MIN_SILENCE, clock,
         thread::{self, ThreadRole},
     },
     error::{Error, ErrorKind, Result},
     net::connection::Connection,
 };
 
-/// Holds a connection attempt between calls. Keep it beside the connection that it replaces.
+/// Holds connection attempts between calls. Keep it beside the connection that it replaces.
 #[derive(Debug, Default)]
 pub(crate) struct Dialer {
-    attempt: Option<Receiver<Result<Connection>>>,
+    attempts: Option<Box<Attempts>>,
+}
+
+#[derive(Debug)]
+struct Attempts {
+    sender: Sender<FinishedAttempt>,
+    finished: Receiver<FinishedAttempt>,
+    /// The number of the latest attempt.
+    latest: u64,
+    /// An attempt can hang although the server is back, so another one joins it at this time.
+    next_start: Instant,
+}
+
+struct FinishedAttempt {
+    number: u64,
+    result: Result<Connection>,
 }
 
 impl Dialer {
@@ -27,50 +42,84 @@ impl Dialer {
     pub(super) fn wait(
         &mut self,
         time: Duration,
-        connect: impl FnOnce() -> Result<Connection> + Send + 'static,
+        connect: &(impl FnOnce() -> Result<Connection> + Clone + Send + 'static),
     ) -> Option<Result<Connection>> {
         let deadline = clock::after(time);
+        let attempts = self
+            .attempts
+            .get_or_insert_with(|| Box::new(Attempts::new()));
+        let inherited = attempts.latest;
+        loop {
+            if let Err(e) = attempts.start_if_due(connect.clone()) {
+                return Some(Err(e));
+            }
 
-        // The result of an earlier attempt may be outdated.
-        if self.attempt.is_some()
-            && let Ok(mut connection) = self.receive(time)?
-            && connection.check_idle().is_ok()
-        {
-            return Some(Ok(connection));
+            // A caller without time could not use a connection.
+            if clock::now() >= deadline {
+                return None;
+            }
+            let Ok(attempt) = attempts
+                .finished
+                .recv_deadline(deadline.min(attempts.next_start))
+            else {
+                continue;
+            };
+            if attempt.number == attempts.latest {
+                attempts.next_start = clock::now();
+            }
+
+            // The result of an earlier call's attempt may be outdated.
+            let is_own = attempt.number > inherited;
+            match attempt.result {
+                Ok(mut connection) => {
+                    if is_own || connection.check_idle().is_ok() {
+                        self.clear();
+                        return Some(Ok(connection));
+                    }
+                }
+                Err(e) if is_own => return Some(Err(e)),
+                Err(_) => {}
+            }
         }
-
-        let (sender, receiver) = crossbeam_channel::bounded(1);
-        let run = move || drop(sender.send(connect()));
-        if let Err(e) = thread::spawn(ThreadRole::Background("connect"), run) {
-            return Some(Err(Error::io("connect", e)));
-        }
-
-        self.attempt = Some(receiver);
-        self.receive(clock::until(deadline))
     }
 
-    /// Discards the result of the current attempt, because its connection is no longer needed.
+    /// Discards the results of the current attempts, because no connection is needed any more.
     pub(crate) fn clear(&mut self) {
-        self.attempt = None;
+        self.attempts = None;
+    }
+}
+
+impl Attempts {
+    fn new() -> Self {
+        let (sender, finished) = crossbeam_channel::unbounded();
+        Self {
+            sender,
+            finished,
+            latest: 0,
+            next_start: clock::now(),
+        }
     }
 
-    fn receive(&mut self, time: Duration) -> Option<Result<Connection>> {
-        // A caller without time could not use the connection.
-        if time.is_zero() {
-            return None;
+    fn start_if_due(
+        &mut self,
+        connect: impl FnOnce() -> Result<Connection> + Send + 'static,
+    ) -> Result<()> {
+        if clock::now() < self.next_start || !self.finished.is_empty() {
+            return Ok(());
         }
 
-        let result = match self.attempt.as_ref()?.recv_timeout(time) {
-            Ok(result) => result,
-            Err(RecvTimeoutError::Timeout) => return None,
-            Err(RecvTimeoutError::Disconnected) => Err(Error::new(
-                ErrorKind::Connect,
-                "connect",
-                "the attempt panicked",
-            )),
+        let number = self.latest + 1;
+        let sender = self.sender.clone();
+        let run = move || {
+            let result = connect();
+            let _ = sender.send(FinishedAttempt { number, result });
         };
-        self.clear();
-        Some(result)
+        thread::spawn(ThreadRole::Background("connect"), run)
+            .map_err(|e| Error::io("connect", e))?;
+
+        self.latest = number;
+        self.next_start = clock::after(MIN_SILENCE);
+        Ok(())
     }
 }
 

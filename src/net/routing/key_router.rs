@@ -246,7 +246,7 @@ impl KeyRouter {
             let connect =
                 move || router.connect_node(&address, &name, &Arc::default(), MAX_CONNECT_TIMEOUT);
             let unfinished = || still_connecting(by.timeout()).with_endpoint(node.to_string());
-            let mut connection = dialer.wait(timeout, connect).ok_or_else(unfinished)??;
+            let mut connection = dialer.wait(timeout, &connect).ok_or_else(unfinished)??;
             connection.attach(&self.interrupt);
             Ok(connection)
         });

@@ -233,13 +233,14 @@ impl Target {
             return self.connect_until(client_name, None, connect_timeout, deadline);
         }
 
+        let target = self.clone();
+        let name = client_name.to_owned();
+        let connect = move || target.connect(&name, None, connect_timeout);
+
         // A request that is sent too late times out, which could close each new connection in turn.
         let reserve = deadline.timeout() / if deadline.is_short() { 2 } else { 8 };
         loop {
-            let target = self.clone();
-            let name = client_name.to_owned();
-            let connect = move || target.connect(&name, None, connect_timeout);
-            let Some(result) = dialer.wait(deadline.remaining().saturating_sub(reserve), connect)
+            let Some(result) = dialer.wait(deadline.remaining().saturating_sub(reserve), &connect)
             else {
                 let outage = self.router.outage_error(self.slot);
                 return Err(outage.unwrap_or_else(|| still_connecting(deadline.timeout())));

@@ -183,7 +183,6 @@ fn handle_has_its_own_timeout_and_keeps_the_shared_connection() {
 
         // Scheduling can only make a call slower.
         times.sort_unstable();
-        eprintln!("MEASURED {:?} {:?}", times[0], times[50]);
         assert!((1990..3000).contains(&times[0].as_micros()), "{times:?}");
     });
 
