@@ -9,7 +9,7 @@ use crossbeam_channel::{Receiver, Sender};
 use crate::{
     base::{
         MIN_SILENCE, clock,
-        thread::{self, ThreadRole},
+        thread::{ThreadRole, spawn},
     },
     error::{Error, ErrorKind, Result},
     net::connection::Connection,
@@ -29,6 +29,7 @@ struct Attempts {
     latest: u64,
     /// An attempt can hang although the server is back, so another one joins it at this time.
     next_start: Instant,
+    last_error: Option<Error>,
 }
 
 struct FinishedAttempt {
@@ -77,10 +78,19 @@ impl Dialer {
                         return Some(Ok(connection));
                     }
                 }
-                Err(e) if is_own => return Some(Err(e)),
-                Err(_) => {}
+                Err(e) => {
+                    attempts.last_error = Some(e.clone());
+                    if is_own {
+                        return Some(Err(e));
+                    }
+                }
             }
         }
+    }
+
+    /// Returns the latest failure since the last connection.
+    pub(super) fn last_error(&self) -> Option<Error> {
+        self.attempts.as_ref()?.last_error.clone()
     }
 
     /// Discards the results of the current attempts, because no connection is needed any more.
@@ -96,6 +106,7 @@ impl Attempts {
             sender,
             finished,
             latest: 0,
+            last_error: None,
             next_start: clock::now(),
         }
     }
@@ -114,8 +125,7 @@ impl Attempts {
             let result = connect();
             let _ = sender.send(FinishedAttempt { number, result });
         };
-        thread::spawn(ThreadRole::Background("connect"), run)
-            .map_err(|e| Error::io("connect", e))?;
+        spawn(ThreadRole::Background("connect"), run).map_err(|e| Error::io("connect", e))?;
 
         self.latest = number;
         self.next_start = clock::after(MIN_SILENCE);

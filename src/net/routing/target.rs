@@ -242,8 +242,10 @@ impl Target {
         loop {
             let Some(result) = dialer.wait(deadline.remaining().saturating_sub(reserve), &connect)
             else {
-                let outage = self.router.outage_error(self.slot);
-                return Err(outage.unwrap_or_else(|| still_connecting(deadline.timeout())));
+                let cause = dialer
+                    .last_error()
+                    .or_else(|| self.router.outage_error(self.slot));
+                return Err(cause.unwrap_or_else(|| still_connecting(deadline.timeout())));
             };
 
             match result {
