@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    context::{AdminContext, ScanResult},
+    context::{AdminContext, ScanExtent, ScanResult},
     paging::{INITIAL_COUNT, fields_size, next_count},
 };
 use crate::{
@@ -26,8 +26,8 @@ use crate::{
         commands::{self, GroupInfo, Request, StreamInfo},
     },
     topic::{
-        ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord, TopicRef,
-        count_streams, infer_partition_count, read_positions,
+        ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
+        ScanRecord, TopicRef, count_streams, infer_partition_count, read_positions,
         retention::{PartitionReader, measure, readers},
     },
     wire::{
@@ -464,12 +464,12 @@ impl<'a> TopicClient<'a> {
     /// Finds the consumers that have positions or leases with a throttled `SCAN`. `hint` is
     /// appended to the timeout error.
     pub(super) fn scan_consumers(&mut self, hint: &str) -> Result<BTreeSet<String>> {
-        let mut found = self.scan(Some(self.topic), hint)?;
+        let mut found = self.scan(Some(self.topic), ScanExtent::Complete, hint)?;
         Ok(found.remove(self.topic).unwrap_or_default())
     }
 
     /// Finds the consumers of one topic, or of all topics on this server.
-    fn scan(&mut self, topic: Option<&str>, hint: &str) -> Result<ScanResult> {
+    fn scan(&mut self, topic: Option<&str>, extent: ScanExtent, hint: &str) -> Result<ScanResult> {
         let mut names = ScanResult::new();
         let mut scan = ConsumerScan::new(self.keys, topic);
         while !scan.done {
@@ -490,41 +490,54 @@ impl<'a> TopicClient<'a> {
             for (topic, consumer) in found {
                 names.entry(topic).or_default().insert(consumer);
             }
+            if extent == ScanExtent::OneStep {
+                break;
+            }
         }
 
         Ok(names)
     }
 
+    /// Returns the RedisEvents consumers for a listing. Waits for a complete scan only if the topic is known to be
+    /// shared with RedisEvents, which includes that a background scan has found such a consumer.
+    pub(super) fn discover_consumers(&mut self) -> Result<BTreeSet<String>> {
+        let record = ScanRecord::read(self.connection, self.keys, self.topic, self.timeout())?;
+        if record.is_shared || self.context.settings.has_redis_events_defaults {
+            return self.scan_for_listing(ScanExtent::Complete);
+        }
+        self.scan_for_listing(ScanExtent::OneStep)
+    }
+
     /// Like [`scan_consumers`](Self::scan_consumers), for listings. By default, a denied or slow
     /// scan logs an error and returns no names.
-    pub(super) fn discover_consumers(&mut self) -> Result<BTreeSet<String>> {
+    pub(super) fn scan_for_listing(&mut self, extent: ScanExtent) -> Result<BTreeSet<String>> {
         let context = self.context;
         let topic = self.topic;
         if context.require_complete_scan {
             return self.scan_consumers("");
         }
         let Some(cache) = &context.cache else {
-            let mut found = self.scan_or_log(Some(topic))?;
+            let mut found = self.scan_or_log(Some(topic), extent)?;
             return Ok(found.remove(topic).unwrap_or_default());
         };
 
-        let server = self.connection.endpoint().to_owned();
-        let cached = cache.scans.lock().get(&server).cloned();
+        let key = (self.connection.endpoint().to_owned(), extent);
+        let cached = cache.scans.lock().get(&key).cloned();
         let found = if let Some((_, found)) = cached.filter(|(at, _)| at.elapsed() < MAX_SCAN_AGE) {
             found
         } else {
-            let found = Arc::new(self.scan_or_log(None)?);
+            let found = Arc::new(self.scan_or_log(None, extent)?);
             cache
                 .scans
                 .lock()
-                .insert(server, (clock::now(), Arc::clone(&found)));
+                .insert(key, (clock::now(), Arc::clone(&found)));
             found
         };
 
         Ok(found.get(topic).cloned().unwrap_or_default())
     }
 
-    fn scan_or_log(&mut self, only: Option<&str>) -> Result<ScanResult> {
+    fn scan_or_log(&mut self, only: Option<&str>, extent: ScanExtent) -> Result<ScanResult> {
         let context = self.context;
         let topic = self.topic;
 
@@ -533,7 +546,7 @@ impl<'a> TopicClient<'a> {
         let half = Deadline::after(self.timeout() / 2);
         let mut client = TopicClient::new(context, topic, &mut connection, half, false);
 
-        Ok(client.scan(only, "").unwrap_or_else(|e| {
+        Ok(client.scan(only, extent, "").unwrap_or_else(|e| {
             log::error!(
                 "RedisEvents consumers may be missing from the result: {e} \
                  (event=consumer_scan_failed topic={topic}); grant +scan, or query the consumer \

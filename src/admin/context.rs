@@ -43,7 +43,7 @@ pub(super) struct AdminContext {
 pub(super) struct MonitoringCache {
     pub(super) pool: Arc<Pool>,
     /// By server: the time of the last scan, and the topics and consumers that it found.
-    pub(super) scans: Mutex<BTreeMap<String, (Instant, Arc<ScanResult>)>>,
+    pub(super) scans: Mutex<BTreeMap<(String, ScanExtent), CachedScan>>,
 }
 
 /// The names of consumers by topic.
@@ -116,4 +116,15 @@ impl AdminContext {
             cache.pool.put(connection, clock::coarse_ms());
         }
     }
+}
+
+/// The result of a scan, and when it ended.
+type CachedScan = (Instant, Arc<ScanResult>);
+
+/// How much of the keyspace a scan for consumers covers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum ScanExtent {
+    /// About 10,000 keys or 100 ms, which is all of a small server.
+    OneStep,
+    Complete,
 }

@@ -45,7 +45,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// Fails if the topic has no `retention` or has `trim = "none"`, the scan times out, or
+    /// Fails if the topic has no `retention` or is `drop_oldest` with `trim = "none"`, the scan times out, or
     /// Redis is unreachable or returns an error. Some partitions may already be trimmed.
     pub fn trim_now(&self, topic: impl AsRef<str>) -> Result<Vec<PartitionTrim>> {
         let topic = topic.as_ref();

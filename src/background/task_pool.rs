@@ -67,13 +67,14 @@ impl NextStep {
 }
 
 /// Owned by a thread or task; dropping it signals the exit.
+#[derive(Debug)]
 pub(crate) struct ExitGuard(
     #[expect(dead_code, reason = "only dropped, to disconnect the channel")] Sender<Infallible>,
 );
 
 /// Detects a thread's exit, even by panic: the channel disconnects when the thread drops its
 /// [`ExitGuard`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct ExitSignal(Receiver<Infallible>);
 
 pub(crate) fn exit_signal() -> (ExitGuard, ExitSignal) {

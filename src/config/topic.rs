@@ -45,12 +45,12 @@ section! {
         max_len: Option<u64> = None, Opt(integer(1, i64::MAX as u64)),
             set(messages: u64) Some(messages);
         /// How partitions are trimmed to `max_len`. `approx` is cheap and may keep slightly more. `exact`
-        /// keeps exactly `max_len`. With `none`, only a `reject` topic is trimmed, from 70% of `maxmemory`.
+        /// keeps exactly `max_len`. `none` deletes nothing by length or to free memory.
         /// Recorded with the topic, like `max_len`. A new topic has `approx`.
         trim: Option<Trim> = None, Opt(Trim::CODEC),
             set(trim: Trim) Some(trim);
         /// The age at which messages are deleted, unless a consumer has not read them. Each process that uses
-        /// the topic trims it every tenth of this age, and at least once a minute. Requires `max_len`, which still applies.
+        /// the topic trims it every tenth of this age, and at least once a minute. Requires `max_len`, which still applies, unless `trim` is `none`.
         /// Recorded with the topic, like `max_len`. Only `topics alter` adds an age limit to a topic that has messages.
         retention: Option<Duration> = None, Opt(duration(SECOND, TEN_YEARS)), set(age: Duration) Some(age);
         /// With `drop_oldest`: once a partition reaches this fraction of `max_len`, trimming by age shortens it
@@ -230,11 +230,11 @@ choices! {
     /// How a partition is trimmed.
     pub enum Trim {
         /// `MAXLEN ~`: removes only whole stream nodes. Cheap, but may keep slightly more than
-        /// `max_len`.
+        /// `max_len`. A `reject` topic also keeps its [resend window](crate::guide::retention#what-is-deleted).
         Approx = "approx",
         /// Trims to exactly `max_len`.
         Exact = "exact",
-        /// Does not trim by length. A `reject` topic still deletes processed messages from 70% of `maxmemory`.
+        /// Does not trim by length or to free memory. A `reject` topic rejects publishes when the server is full.
         None = "none",
     }
 }

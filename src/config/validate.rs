@@ -8,7 +8,7 @@ use super::{
     problem::{Problems, are_lookalikes, check_spelling, entry_path, printable},
     root::Settings,
     section::Section,
-    topic::{TopicSettings, Trim},
+    topic::{TopicSettings, Trim, WhenFull},
 };
 use crate::{
     error::Result,
@@ -201,16 +201,19 @@ fn check_topic(settings: &Settings, name: &str, topic: &TopicSettings, problems:
         text,
     );
 
-    if topic.trim == Some(Trim::None) {
+    let is_untrimmed = topic.trim == Some(Trim::None);
+    if is_untrimmed {
         let text = "while trim is none; remove one of the two";
-        validator.no_effect(&["max_len", "retention"], "trim", text);
-        return;
+        validator.no_effect(&["max_len"], "trim", text);
+        if settings.topic(name).when_full == Some(WhenFull::DropOldest) {
+            validator.no_effect(&["retention"], "trim", text);
+        }
     }
     let Some(age) = topic.retention else {
         return;
     };
 
-    if topic.max_len.is_none() {
+    if topic.max_len.is_none() && !is_untrimmed {
         validator.conflict(
             &["retention", "max_len"],
             "needs max_len, which is not configured; its default of 10000 could trim messages \

@@ -383,7 +383,10 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
         .iter()
         .filter_map(|(b, _)| b.memory_percent);
     if let Some(used) = memory.max().filter(|n| *n >= Backlog::HIGH_MEMORY_PERCENT) {
-        let message = format!("the server uses {used}% of maxmemory");
+        let trim = Backlog::TRIM_MEMORY_PERCENT;
+        let message = format!(
+            "the server uses {used}% of maxmemory, and processed messages are deleted early from {trim}%"
+        );
         add("", Finding::new(Degraded, Cause::Full, message));
     }
 

@@ -381,7 +381,7 @@ impl ForwardState {
             .iter()
             .map(|m| encoder.route(m, || encoder.next_partition()))
             .collect::<Result<Vec<_>>>()?;
-        self.connection.admit_all(&encoder, &partitions, deadline)?;
+        encoder.admit_all(&partitions, deadline)?;
 
         let reply = with_eval_fallback(|mode| {
             self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;

@@ -30,13 +30,17 @@ pub struct Backlog {
     /// Whether the partition, including its processed messages, has used up the
     /// [reserve](crate::guide::retention#server-memory) that it may fill on a nearly full server.
     pub exceeds_reserve: bool,
+    /// Whether the topic has `trim = "none"`, so that processing its messages frees no memory.
+    pub keeps_processed: bool,
 }
 
 impl Backlog {
     /// From this share of its limit, a backlog is a problem.
     pub const HIGH_PERCENT: u64 = 80;
     /// From this share of `maxmemory`, the server's memory is a problem.
-    pub const HIGH_MEMORY_PERCENT: u64 = 75;
+    pub const HIGH_MEMORY_PERCENT: u64 = 70;
+    /// From this share of `maxmemory`, processed messages are deleted before `max_len`.
+    pub const TRIM_MEMORY_PERCENT: u64 = 75;
     /// From this share of `maxmemory`, a partition may only fill its reserve.
     pub const FULL_MEMORY_PERCENT: u64 = 80;
 
@@ -48,7 +52,7 @@ impl Backlog {
 
     /// Returns `true` if the server uses 75% of `maxmemory`, and the partition has used up its reserve.
     pub fn is_low_on_memory(&self) -> bool {
-        self.exceeds_reserve && self.memory_percent >= Some(Self::HIGH_MEMORY_PERCENT)
+        self.exceeds_reserve && self.memory_percent >= Some(Self::TRIM_MEMORY_PERCENT)
     }
 
     /// Returns `true` if publishing to the partition fails with [`ErrorKind::TopicFull`].
@@ -89,6 +93,11 @@ impl fmt::Display for Backlog {
                 f,
                 "the server uses {memory}% of maxmemory, and publishing fails from {full}%; {topic}[{partition}] has "
             )?;
+            if self.keeps_processed {
+                return f.write_str(
+                    "to keep its processed messages because trim is none, so raise maxmemory",
+                );
+            }
             if *messages == 0 {
                 return f.write_str("no backlog, so raise maxmemory");
             }

@@ -73,7 +73,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Gauge.named("streams.server.memory.used", "percent"),
-        "Used share of maxmemory on the partition's server, as of its last measurement; alert at 75.",
+        "Used share of maxmemory on the partition's server, as of its last measurement; alert at 70.",
         Custom(BY_PARTITION, |snapshot, out| {
             for b in &snapshot.backlogs {
                 if let Some(percent) = b.memory_percent {

@@ -22,7 +22,7 @@ use crate::{
     services::Context,
     topic::{
         ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, read_metadata,
-        retention::renew_small,
+        retention::grant_first_credit,
     },
     trace::Tracing,
     wire::{Entry, Traceparent, client_name, topic::read_only_error},
@@ -244,17 +244,7 @@ impl PublishContext {
                 .require_plain(&self.topic.name, "claim_check_above")?;
         }
 
-        let without_credit = (0..count).filter(|p| !self.topic.credit(*p).is_available());
-        match renew_small(
-            c,
-            &self.topic,
-            &without_credit.collect::<Vec<_>>(),
-            deadline,
-        ) {
-            Err(e) if !e.is_connection_reusable() => return Err(e),
-            _ => {} // The first publish to each remaining partition measures it.
-        }
-
+        grant_first_credit(c, &self.topic, count, deadline)?;
         self.topic.register(c, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;
         self.topic.update_and_notify(count);

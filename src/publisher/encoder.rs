@@ -23,7 +23,7 @@ use crate::{
         Connection, Target,
         scripts::{EvalMode, PUBLISH_EXTERNAL, PUBLISH_PACKED, Script},
     },
-    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys},
+    topic::{PartitionCredit, PartitionTail, RetentionLimits, Size, StreamKeys, retention},
     wire::{
         Entry, Keys, StreamId, TOKEN, packed,
         resp::{self, Head},
@@ -268,10 +268,26 @@ impl Encoder {
     }
 
     /// Returns whether the partition has room, as far as that is known without a round trip. Otherwise, call
-    /// [`TopicConnection::admit`](super::topic_connection::TopicConnection::admit).
+    /// [`Self::admit`].
     #[inline]
     pub(crate) fn has_credit(&self, partition: u32) -> bool {
         !self.limits.rejects() || self.credits[partition as usize].is_available()
+    }
+
+    /// Fails unless the partition has room for a message, batch or transaction. Blocks only if this process has no
+    /// credit for it.
+    #[inline]
+    pub(crate) fn admit(&self, partition: u32, deadline: Deadline) -> Result<()> {
+        if self.has_credit(partition) {
+            return Ok(());
+        }
+        retention::admit(&self.context().topic, partition, deadline)
+            .map_err(|e| self.add_context(e, partition))
+    }
+
+    /// Admits all messages of a transaction, or none. Call [`Self::debit_all`] after sending them.
+    pub(crate) fn admit_all(&self, partitions: &[u32], deadline: Deadline) -> Result<()> {
+        partitions.iter().try_for_each(|p| self.admit(*p, deadline))
     }
 
     /// Counts a message of `bytes` towards the partition's backlog. For a batch, use `debit_many`.

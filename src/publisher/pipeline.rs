@@ -148,7 +148,6 @@ impl Pipeline {
     #[inline]
     pub(super) fn admit(
         &mut self,
-        connection: &mut TopicConnection,
         encoder: &Encoder,
         partition: u32,
         deadline: Deadline,
@@ -160,7 +159,7 @@ impl Pipeline {
         self.admissions.resize(len, None);
         let admission = &mut self.admissions[partition as usize];
         admission
-            .get_or_insert_with(|| connection.admit(encoder, partition, deadline))
+            .get_or_insert_with(|| encoder.admit(partition, deadline))
             .clone()
     }
 

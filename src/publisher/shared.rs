@@ -19,7 +19,6 @@ use super::{
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
-    encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
     recovery::{RoutedResult, SendResult, is_outage},
@@ -304,9 +303,7 @@ impl PublisherShared {
             };
             let encoder = routes.encoder();
             let partition = encoder.route(record, || encoder.next_partition())?;
-            if !encoder.has_credit(partition) {
-                self.admit(encoder, partition, deadline)?;
-            }
+            encoder.admit(partition, deadline)?;
 
             let node = routes.node(partition);
             let multiplexer = match node.multiplexer() {
@@ -347,15 +344,6 @@ impl PublisherShared {
             }
             is_resend = true;
         }
-    }
-
-    /// Measures the backlog of a partition, on a connection that is not multiplexed.
-    #[cold]
-    fn admit(&self, encoder: &Encoder, partition: u32, deadline: Deadline) -> Result<()> {
-        let mut writer = self.side_writer(deadline)?;
-        let admitted = writer.connection.admit(encoder, partition, deadline);
-        writer.connection.mark_idle();
-        admitted
     }
 
     /// Returns a writer for a multiplexed call, without waiting for a batch.

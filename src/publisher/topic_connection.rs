@@ -9,7 +9,6 @@ use crate::{
     net::{
         Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket,
     },
-    topic::retention,
     wire::resp::Reply,
 };
 
@@ -354,63 +353,6 @@ impl TopicConnection {
         )?;
         connection.set_routing(Routing::Unpinned);
         Ok(connection)
-    }
-
-    /// Fails unless the partition has room for a message, batch or transaction. Blocks only if this process has no
-    /// credit for it. No replies may be outstanding.
-    #[inline]
-    pub(crate) fn admit(
-        &mut self,
-        encoder: &Encoder,
-        partition: u32,
-        deadline: Deadline,
-    ) -> Result<()> {
-        if encoder.has_credit(partition) {
-            return Ok(());
-        }
-        match self.measure(partition, deadline) {
-            // The idle socket was closed.
-            Err(e) if e.kind() == ErrorKind::Io => self.measure(partition, deadline),
-            admitted => admitted,
-        }
-        .map_err(|e| encoder.add_context(e, partition))
-    }
-
-    #[cold]
-    fn measure(&mut self, partition: u32, deadline: Deadline) -> Result<()> {
-        self.ensure_ready(deadline)?;
-        let connection = self.connection.as_mut().ok_or_else(not_connected)?;
-        retention::admit(
-            connection,
-            &self.context.topic,
-            partition,
-            deadline.for_attempt(),
-        )
-        .inspect_err(|e| self.on_error(e))
-    }
-
-    /// Fails unless the server has memory for a delayed message of `bytes`. Call [`Self::ensure_ready`] first.
-    pub(super) fn admit_delayed(
-        &mut self,
-        partition: u32,
-        bytes: usize,
-        by: Deadline,
-    ) -> Result<()> {
-        let connection = self.connection.as_mut().ok_or_else(not_connected)?;
-        retention::admit_delayed(connection, &self.context.topic, partition, bytes, by)
-            .inspect_err(|e| self.on_error(e))
-    }
-
-    /// Admits all messages of a transaction, or none. Call [`Encoder::debit_all`] after sending them.
-    pub(crate) fn admit_all(
-        &mut self,
-        encoder: &Encoder,
-        partitions: &[u32],
-        deadline: Deadline,
-    ) -> Result<()> {
-        partitions
-            .iter()
-            .try_for_each(|p| self.admit(encoder, *p, deadline))
     }
 
     /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no

@@ -24,6 +24,7 @@ use crate::{
     base::{Deadline, random},
     error::{Error, ErrorKind, Outcome, Result},
     net::{RedirectState, is_redirect, scripts::with_eval_fallback},
+    topic::retention::admit_delayed,
 };
 
 /// Publishes to one topic, for one caller at a time.
@@ -111,7 +112,7 @@ impl TopicWriter {
             .entry_with_dedupe(record, &mut self.encode_buffers)?;
         let encoder = connection.ensure_ready(deadline)?;
         let partition = encoder.route(record, || encoder.next_partition())?;
-        connection.admit(&encoder, partition, deadline)?;
+        encoder.admit(partition, deadline)?;
 
         if dedupe.is_some() || record.size() >= encoder.context().min_writer_bytes {
             pipeline.begin(&encoder);
@@ -200,8 +201,7 @@ impl TopicWriter {
 
         let routed = encoder.route(record, || encoder.next_partition())?;
         let partition = *partition.get_or_insert(routed);
-        connection
-            .admit_delayed(partition, record.size(), deadline)
+        admit_delayed(&encoder.context().topic, partition, record.size(), deadline)
             .map_err(|e| encoder.add_context(e, partition))?;
         delayed::encode_item(&encoder, item, &entry, partition);
 
@@ -384,8 +384,7 @@ impl TopicWriter {
             if let Some(e) = self.blocked.get(&partition) {
                 return Err(e.clone());
             }
-            self.pipeline
-                .admit(&mut self.connection, encoder, partition, deadline)?;
+            self.pipeline.admit(encoder, partition, deadline)?;
             self.pipeline.push(encoder, partition, &entry, dedupe);
             Ok(())
         });

@@ -39,7 +39,9 @@ use crate::{
     error::{Error, ErrorKind, Result},
     health::Sampler,
     net::{Connection, Pool, Target, commands},
-    topic::{ActiveTopics, Topic, TopicStates, delay::DelayScheduler, retention::Janitor},
+    topic::{
+        ActiveTopics, RetentionEnv, Topic, TopicStates, delay::DelayScheduler, retention::Janitor,
+    },
     trace::Tracing,
     wire::{InstanceId, Keys, client_name, pod_name, slot_of},
 };
@@ -118,7 +120,19 @@ impl Context {
         let registry_client = client_name(&["streams-topics", &pod]);
         let counters = TopicCounters::default();
         let wake = watcher.interrupt();
-        let topics = ActiveTopics::new(&keys, &target, registry_client, wake, &counters.trims);
+        let retention = RetentionEnv {
+            renewers: TaskPool::new("credit", &client_name(&["streams-credit", &pod])),
+            timeout: settings.effective_connect_timeout(),
+            is_imported: settings.has_redis_events_defaults,
+        };
+        let topics = ActiveTopics::new(
+            &keys,
+            &target,
+            registry_client,
+            wake,
+            &counters.trims,
+            retention,
+        );
 
         let context = Self {
             topics: Arc::new(topics),
@@ -341,6 +355,12 @@ impl Context {
                 return Err(Error::new(ErrorKind::Stopped, "start", message));
             }
         }
+    }
+}
+
+impl Drop for Context {
+    fn drop(&mut self) {
+        self.topics.wait_for_trims();
     }
 }
 

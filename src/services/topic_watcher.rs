@@ -23,7 +23,7 @@ use crate::{
     topic::{
         ServedTopic, Topic, TopicStates, count_streams, has_more_streams, inspect_topic,
         read_partition_count, restore_metadata,
-        retention::{Check, Janitor},
+        retention::{Check, Janitor, OwnedPartitions},
     },
 };
 
@@ -99,6 +99,7 @@ impl Service for TopicWatcher {
         } else {
             Check::InUse
         };
+        self.janitor.owned = self.owned_partitions();
         self.janitor.run_round(round, check);
         self.remove_deleted(round);
 
@@ -140,6 +141,18 @@ impl TopicWatcher {
             refresh_counts(c, topics, errors, timeout)?;
             find_unrecorded(c, topics, checks_idle, errors, timeout)
         });
+    }
+
+    fn owned_partitions(&self) -> OwnedPartitions {
+        let mut owned = OwnedPartitions::new();
+        for consumer in self.consumers.all() {
+            if let Some(env) = consumer.status().env_if_running() {
+                let lanes = consumer.status().partitions();
+                let partitions = owned.entry(env.topic.to_string()).or_default();
+                partitions.extend(lanes.iter().map(|lane| lane.partition));
+            }
+        }
+        owned
     }
 
     /// Makes consumers pick up new partitions.

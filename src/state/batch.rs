@@ -20,7 +20,6 @@ use crate::{
         release_if_large,
     },
     services::Context,
-    topic::retention,
     wire::{
         StreamId, client_name, hash_of,
         resp::{self, Cursor, Head},
@@ -305,8 +304,7 @@ impl BatchTransaction {
             let partition = encoder.route(record, || encoder.next_partition())?;
             if !encoder.has_credit(partition) {
                 let deadline = Deadline::after(context.timeout);
-                retention::admit(&mut self.connection, &context.topic, partition, deadline)
-                    .map_err(|e| encoder.add_context(e, partition))?;
+                encoder.admit(partition, deadline)?;
             }
 
             encoder.append(&mut current.encoded, &entry, partition);

@@ -180,8 +180,7 @@ impl TransactionConnection {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder)?;
-        self.connection
-            .admit_all(&encoder, &routes.partitions, deadline)?;
+        encoder.admit_all(&routes.partitions, deadline)?;
         let result = self.execute(parts, &routes, deadline);
         encoder.debit_all(&routes.partitions, &parts.messages);
 

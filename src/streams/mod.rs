@@ -273,6 +273,7 @@ impl Streams {
         self.publishers.shutdown.begin();
         let stopped = self.context.consumers.stop();
         let flushed = self.publishers.shutdown.flush();
+        self.context.topics.wait_for_trims();
         flushed.and(stopped)
     }
 

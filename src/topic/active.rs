@@ -2,7 +2,9 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -11,9 +13,11 @@ use super::{
     limits::LimitsCache,
     metadata::TopicRef,
     registry::TopicRegistry,
-    state::{SharedState, Topic},
+    state::{RetentionEnv, SharedState, Topic, TrimRequest, TrimRequests},
 };
 use crate::{
+    background::TaskPool,
+    base::clock,
     config::TopicSettings,
     metrics::TrimCounters,
     net::{Interrupt, Target},
@@ -22,6 +26,8 @@ use crate::{
 
 /// Beyond this many topics, the metadata of the inactive ones is forgotten.
 const MAX_REMEMBERED_TOPICS: usize = 1024;
+/// How long a client that stops waits for the trims that are already requested.
+const FINAL_TRIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The topics that have a publisher or consumer. Does not keep them alive.
 #[derive(Debug)]
@@ -32,6 +38,7 @@ pub(crate) struct ActiveTopics {
     topics: Mutex<BTreeMap<String, TopicEntry>>,
     /// The topics of live readers. No service writes to Redis for them.
     read_only: Mutex<Vec<Weak<Topic>>>,
+    trim_requests: Arc<Mutex<TrimRequests>>,
 }
 
 #[derive(Debug)]
@@ -50,7 +57,9 @@ impl ActiveTopics {
         client_name: String,
         watcher: &Arc<Interrupt>,
         trims: &Arc<TrimCounters>,
+        retention: RetentionEnv,
     ) -> Self {
+        let trim_requests = Arc::default();
         Self {
             keys: keys.clone(),
             target: Arc::clone(target),
@@ -58,10 +67,12 @@ impl ActiveTopics {
                 registry: TopicRegistry::new(keys, target, client_name),
                 watcher: Arc::clone(watcher),
                 trims: Arc::clone(trims),
-                partitions: 0.into(),
+                retention,
+                trim_requests: Arc::downgrade(&trim_requests),
             }),
             topics: Mutex::default(),
             read_only: Mutex::default(),
+            trim_requests,
         }
     }
 
@@ -128,6 +139,23 @@ impl ActiveTopics {
         topics.values().filter_map(|e| e.topic.upgrade()).collect()
     }
 
+    /// Returns the trims that were requested since the last call, by topic. Drop them once they are done.
+    pub(crate) fn take_trim_requests(&self) -> BTreeMap<String, TrimRequest> {
+        mem::take(&mut self.trim_requests.lock().by_topic)
+    }
+
+    /// Waits briefly for the requested trims. A topic whose processes all exit early would otherwise never be trimmed.
+    pub(crate) fn wait_for_trims(&self) {
+        if self.target.process().is_forked() || TaskPool::is_pool_thread() {
+            return;
+        }
+
+        let served = self.trim_requests.lock().served.take();
+        if let Some(served) = served {
+            served.wait_until(clock::after(FINAL_TRIM_TIMEOUT));
+        }
+    }
+
     /// Returns the topics of a client whose server is unreachable.
     #[cfg(test)]
     pub(crate) fn unreachable() -> Self {
@@ -138,6 +166,11 @@ impl ActiveTopics {
             String::new(),
             &Arc::default(),
             &Arc::default(),
+            RetentionEnv {
+                renewers: TaskPool::new("credit", ""),
+                timeout: Duration::ZERO,
+                is_imported: false,
+            },
         )
     }
 }

@@ -1,13 +1,14 @@
 //! Finds consumers of other RedisEvents implementations, which do not register, by scanning for
-//! their position keys.
+//! their position keys. Also has the record of a topic's scans.
 
 use std::time::{Duration, Instant};
 
+use super::consumer_registry::Registry;
 use crate::{
     base::clock,
     error::Result,
-    net::{Connection, commands},
-    wire::{Keys, position_owner},
+    net::{Connection, commands, scripts::write_despite_oom},
+    wire::{Keys, decimal, position_owner, topic::field},
 };
 
 /// The `COUNT` of one `SCAN` call.
@@ -15,8 +16,8 @@ const SCAN_COUNT: u32 = 500;
 /// A step ends after this many `SCAN` calls or after [`MAX_STEP_TIME`].
 const MAX_CALLS_PER_STEP: u32 = 20;
 const MAX_STEP_TIME: Duration = Duration::from_millis(100);
-/// Keeps repeated scans at roughly 1 % of the server's time, however many keys it has.
-const COOLDOWN_PER_CALL: Duration = Duration::from_millis(25);
+/// Keeps repeated scans at roughly 0.1 % of the server's time, however many keys it has.
+const COOLDOWN_PER_CALL: Duration = Duration::from_millis(250);
 /// The delay after a step is this multiple of its duration, to limit server load.
 const DELAY_FACTOR: u32 = 4;
 /// The minimum delay between steps.
@@ -79,5 +80,88 @@ impl ConsumerScan {
             Some((topic.to_owned(), consumer.to_owned()))
         });
         Ok(named.collect())
+    }
+}
+
+/// Whether a topic's registry can be trusted to list its RedisEvents consumers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ScanState {
+    /// The topic was scanned, and recently if it is shared.
+    Sufficient,
+    /// The topic was never scanned, but nothing suggests that RedisEvents uses it.
+    Pending,
+    /// The topic is shared with RedisEvents, and has no recent scan.
+    Required,
+}
+
+/// The scans of a topic by any process. Times are Unix milliseconds.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct ScanRecord {
+    pub(crate) scanned_ms: Option<u64>,
+    pub(crate) next_ms: u64,
+    /// Whether RedisEvents has created the topic, or one of its consumers is registered. Derived, not stored.
+    pub(crate) is_shared: bool,
+}
+
+impl ScanRecord {
+    pub(crate) const MAX_INTERVAL: Duration = Duration::from_mins(10);
+    /// How long a scan counts as recent. It allows for the duration of the next one.
+    const MAX_AGE: Duration = Duration::from_mins(15);
+
+    /// Blocks for two round trips.
+    pub(crate) fn read(
+        c: &mut Connection,
+        keys: &Keys,
+        topic: &str,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let fields = [
+            field::SCANNED,
+            field::NEXT_SCAN,
+            field::PARTITIONER,
+            field::PARTITIONER_OPEN,
+        ];
+        let values = commands::hmget(keys.topic_meta(topic), fields).run(c, timeout)?;
+        let registry = Registry::read(c, keys, topic, timeout)?;
+
+        let time = |i: usize| decimal::parse(values[i].as_deref()?);
+        let has_foreign_metadata = values[2..].iter().all(Option::is_none);
+        Ok(Self {
+            scanned_ms: time(0),
+            next_ms: time(1).unwrap_or(0),
+            is_shared: has_foreign_metadata || !registry.found.is_empty(),
+        })
+    }
+
+    pub(crate) fn write(
+        self,
+        c: &mut Connection,
+        keys: &Keys,
+        topic: &str,
+        timeout: Duration,
+    ) -> Result<()> {
+        let meta = keys.topic_meta(topic);
+        let scanned = self.scanned_ms.map(|ms| (field::SCANNED, ms));
+        let write = commands::hset(&meta, ((field::NEXT_SCAN, self.next_ms), scanned));
+        write_despite_oom(c, meta.as_bytes(), &[write.into_cmd()], timeout)?;
+        Ok(())
+    }
+
+    /// A time that is too far ahead comes from a wrong clock, and counts as due.
+    pub(crate) fn is_due(self) -> bool {
+        let wait_ms = self.next_ms.saturating_sub(clock::unix_ms(clock::wall()));
+        wait_ms == 0 || wait_ms > clock::ceil_ms(Self::MAX_AGE)
+    }
+
+    pub(crate) fn state(self) -> ScanState {
+        let now_ms = clock::unix_ms(clock::wall());
+        match self.scanned_ms {
+            Some(ms) if now_ms.abs_diff(ms) < clock::ceil_ms(Self::MAX_AGE) => {
+                ScanState::Sufficient
+            }
+            _ if self.is_shared => ScanState::Required,
+            Some(_) => ScanState::Sufficient,
+            None => ScanState::Pending,
+        }
     }
 }

@@ -132,25 +132,7 @@ fn complete_metadata(
         inferred = None; // Another process created the topic concurrently.
     }
 
-    let is_new = record.partitions.is_none();
-    let open = if inferred.is_some() {
-        OPEN_REBUILT
-    } else {
-        OPEN_NEW
-    };
-    let open = (is_new && matches!(role, ClientRole::Consumer(_))).then_some(open);
-    let configured = RetentionRecord::configured(settings);
-    let mut limits = topic
-        .known
-        .limits
-        .filter(|_| is_new)
-        .unwrap_or(RetentionRecord {
-            seconds: configured.seconds.filter(|_| is_new),
-            ..configured
-        });
-
-    // Metadata without this choice, which RedisEvents writes, means `drop_oldest`.
-    limits.when_full = limits.when_full.or(is_new.then_some(WhenFull::Reject));
+    let MetadataPlan { limits, open } = plan_metadata(topic, role, &record, inferred.is_some());
     let partitions = inferred.unwrap_or(wanted);
     let format = infer_format(connection, topic, inferred.or(record.partitions), deadline)?;
     record = create_metadata(
@@ -174,6 +156,40 @@ fn complete_metadata(
     }
 
     Ok(record)
+}
+
+/// The choices to record where a topic's metadata has none.
+struct MetadataPlan {
+    limits: RetentionRecord,
+    /// The value of [`field::PARTITIONER_OPEN`].
+    open: Option<&'static str>,
+}
+
+/// Decides how to complete the `stored` metadata, without I/O.
+fn plan_metadata(
+    topic: TopicRef<'_>,
+    role: ClientRole<'_>,
+    stored: &TopicRecord,
+    has_partitions: bool,
+) -> MetadataPlan {
+    let configured = RetentionRecord::configured(topic.settings);
+    if stored.partitions.is_some() {
+        // Another client created the topic. It gets no age limit, and stays `drop_oldest` unless configured otherwise.
+        let limits = RetentionRecord {
+            seconds: None,
+            ..configured
+        };
+        return MetadataPlan { limits, open: None };
+    }
+
+    let mut limits = topic.known.limits.unwrap_or(configured);
+    limits.when_full.get_or_insert(WhenFull::Reject);
+    let open = match role {
+        ClientRole::Consumer(_) if has_partitions => Some(OPEN_REBUILT),
+        ClientRole::Consumer(_) => Some(OPEN_NEW),
+        ClientRole::Publisher | ClientRole::Operator => None,
+    };
+    MetadataPlan { limits, open }
 }
 
 /// Like [`ensure_topic`], but writes nothing. Returns the number of partitions to read, and whether the topic has
@@ -457,4 +473,48 @@ fn create_streams(
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use WhenFull::{DropOldest, Reject};
+
+    use super::*;
+    use crate::wire::Keys;
+
+    #[test]
+    fn topic_drops_messages_only_by_choice_or_if_another_client_created_it() {
+        // Columns: the stored partition count, the setting, the last known choice; the planned choice and age limit.
+        let rows = [
+            (None, None, None, Some(Reject), Some(60)),
+            (None, Some(DropOldest), None, Some(DropOldest), Some(60)),
+            (None, Some(DropOldest), Some(Reject), Some(Reject), None),
+            (None, None, Some(DropOldest), Some(DropOldest), None),
+            (Some(2), None, None, None, None),
+            (Some(2), Some(Reject), None, Some(Reject), None),
+        ];
+        let keys = Keys::default();
+        for (row, (partitions, setting, known, choice, seconds)) in rows.into_iter().enumerate() {
+            let mut settings = TopicSettings::default().retention(Duration::from_mins(1));
+            settings.when_full = setting;
+            let mut topic = TopicRef::new(&keys, "t", &settings);
+            topic.known.limits = known.map(|choice| RetentionRecord {
+                when_full: Some(choice),
+                ..RetentionRecord::default()
+            });
+            let stored = TopicRecord {
+                partitions,
+                ..TopicRecord::default()
+            };
+
+            let limits = plan_metadata(topic, ClientRole::Publisher, &stored, false).limits;
+            assert_eq!(
+                (limits.when_full, limits.seconds),
+                (choice, seconds),
+                "row {row}"
+            );
+        }
+    }
 }

@@ -4,18 +4,22 @@
 //! credit with a small part of the remaining room. Processes do not coordinate, so the backlog can exceed its limit
 //! by the sum of their credit.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use smallvec::SmallVec;
 
 use super::limits::RetentionLimits;
 use crate::{
     background::WAKE,
     base::clock,
+    error::Error,
     metrics::Backlog,
     net::{Interrupt, Target},
     wire::{Keys, hash_of},
@@ -80,11 +84,22 @@ impl Credit {
         (before..before + amount).contains(&self.half.load(Relaxed))
     }
 
+    fn is_low(&self) -> bool {
+        self.debited() > self.half.load(Relaxed)
+    }
+
     /// Replaces the credit. `debited` is from before the measurement, which may have missed the later debits.
     pub(crate) fn renew(&self, debited: u64, amount: u64) {
         self.half.store(debited + amount / 2, Relaxed);
         self.end.store(debited + amount, Relaxed);
     }
+}
+
+/// Wakes the task that renews the credit of a topic's partitions on one server.
+#[derive(Debug, Default)]
+pub(crate) struct RenewalSignal {
+    pub(crate) interrupt: Arc<Interrupt>,
+    pub(crate) has_task: Mutex<bool>,
 }
 
 /// This process's credit for one partition, and its latest measurement.
@@ -95,14 +110,33 @@ pub(crate) struct PartitionCredit {
     /// The bytes that may be scheduled as delayed messages.
     pub(crate) delayed: Credit,
     is_renewal_requested: AtomicBool,
-    watcher: Arc<Interrupt>,
+    pub(crate) signal: Arc<RenewalSignal>,
     /// Never held across a round trip.
-    latest: Mutex<Option<Measurement>>,
+    renewals: Mutex<Renewals>,
+    renewed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Renewals {
+    /// The number of attempts that have ended.
+    count: u64,
+    /// Set if the last attempt failed.
+    failure: Option<FailedRenewal>,
+    latest: Option<Measurement>,
+    /// The debits before that measurement.
+    debited: Size,
+}
+
+#[derive(Debug)]
+struct FailedRenewal {
+    started: Instant,
+    error: Error,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Measurement {
     pub(crate) backlog: Backlog,
+    pub(crate) is_delay_queue_full: bool,
     /// On the coarse clock.
     pub(crate) at_ms: u64,
     /// Whether a publish was rejected since the partition became full.
@@ -110,14 +144,15 @@ pub(crate) struct Measurement {
 }
 
 impl PartitionCredit {
-    pub(super) fn new(watcher: &Arc<Interrupt>) -> Self {
+    pub(super) fn new(signal: Arc<RenewalSignal>) -> Self {
         Self {
             messages: Credit::default(),
             bytes: Credit::default(),
             delayed: Credit::default(),
             is_renewal_requested: AtomicBool::new(false),
-            watcher: Arc::clone(watcher),
-            latest: Mutex::default(),
+            signal,
+            renewals: Mutex::default(),
+            renewed: Condvar::new(),
         }
     }
 
@@ -135,7 +170,7 @@ impl PartitionCredit {
         }
     }
 
-    /// Once half of the credit is used, the janitor renews it, so that publishers need not wait.
+    /// Once half of the credit is used, a background task renews it, so that publishers need not wait.
     #[inline]
     pub(crate) fn debit(&self, size: Size) {
         let is_low_on_messages = self.messages.debit(size.messages);
@@ -148,7 +183,7 @@ impl PartitionCredit {
     #[cold]
     pub(crate) fn request_renewal(&self) {
         self.is_renewal_requested.store(true, Relaxed);
-        self.watcher.set(WAKE);
+        self.signal.interrupt.set(WAKE);
     }
 
     pub(crate) fn take_renewal_request(&self) -> bool {
@@ -156,23 +191,79 @@ impl PartitionCredit {
     }
 
     /// Stores a measurement and replaces the credit; see [`Credit::renew`].
-    pub(crate) fn renew(&self, debited: Size, amount: Size, backlog: Backlog) {
-        let mut latest = self.latest.lock();
-        self.messages.renew(debited.messages, amount.messages);
-        self.bytes.renew(debited.bytes, amount.bytes);
-        *latest = Some(Measurement {
-            has_rejected: backlog.is_full() && latest.as_ref().is_some_and(|m| m.has_rejected),
-            backlog,
-            at_ms: clock::coarse_ms(),
-        });
+    pub(crate) fn renew(
+        &self,
+        debited: Size,
+        amount: Size,
+        backlog: Backlog,
+        is_delay_queue_full: bool,
+    ) {
+        let is_full = backlog.is_full();
+        let mut renewals = self.renewals.lock();
+        renewals.count += 1;
+        renewals.failure = None;
+
+        // Another thread's measurement may have started later and ended earlier.
+        if debited.bytes >= renewals.debited.bytes {
+            self.messages.renew(debited.messages, amount.messages);
+            self.bytes.renew(debited.bytes, amount.bytes);
+            renewals.debited = debited;
+            renewals.latest = Some(Measurement {
+                has_rejected: is_full && renewals.latest.as_ref().is_some_and(|m| m.has_rejected),
+                backlog,
+                is_delay_queue_full,
+                at_ms: clock::coarse_ms(),
+            });
+        }
+        drop(renewals);
+        self.renewed.notify_all();
+
+        // Half of the new credit can be used during the measurement.
+        if !is_full && (self.messages.is_low() || self.bytes.is_low()) {
+            self.request_renewal();
+        }
+    }
+
+    /// Passes the error of a renewal to the callers that wait for it.
+    pub(crate) fn fail_renewal(&self, started: Instant, error: Error) {
+        let mut renewals = self.renewals.lock();
+        renewals.count += 1;
+        renewals.failure = Some(FailedRenewal { started, error });
+        self.renewed.notify_all();
+    }
+
+    /// Returns the number of renewals that have ended.
+    pub(crate) fn renewals(&self) -> u64 {
+        self.renewals.lock().count
+    }
+
+    /// Requests a renewal, and waits until more than `seen` have ended. Returns the error of the last one, unless
+    /// it started before `since` and its cause may be gone.
+    pub(crate) fn wait_for_renewal(
+        &self,
+        seen: u64,
+        since: Instant,
+        timeout: Duration,
+    ) -> Option<Error> {
+        self.request_renewal();
+        let mut renewals = self.renewals.lock();
+        self.renewed
+            .wait_while_for(&mut renewals, |r| r.count == seen, timeout);
+
+        let failure = renewals.failure.as_ref()?;
+        (failure.started >= since).then(|| failure.error.clone())
     }
 
     pub(crate) fn latest(&self) -> Option<Measurement> {
-        self.latest.lock().clone()
+        self.renewals.lock().latest.clone()
+    }
+
+    pub(crate) fn forget_measurement(&self) {
+        self.renewals.lock().latest = None;
     }
 
     pub(crate) fn note_rejection(&self) {
-        if let Some(latest) = &mut *self.latest.lock() {
+        if let Some(latest) = &mut self.renewals.lock().latest {
             latest.has_rejected = true;
         }
     }

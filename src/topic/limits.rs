@@ -52,11 +52,11 @@ const FULL_MODES: [(WhenFull, &str); 2] = [
     (WhenFull::Reject, "Reject"),
 ];
 
+/// An unknown value counts as the mode that keeps the most messages.
 fn parse_mode<T: Copy>(modes: &[(T, &str)], text: &str) -> Option<T> {
-    modes
-        .iter()
-        .find(|(_, name)| *name == text)
-        .map(|(mode, _)| *mode)
+    let known = modes.iter().find(|(_, name)| *name == text);
+    let safest = modes.last().filter(|_| !text.is_empty());
+    known.or(safest).map(|(mode, _)| *mode)
 }
 
 fn mode_name<T: Copy + PartialEq>(modes: &[(T, &str)], mode: Option<T>) -> Option<String> {
@@ -179,7 +179,8 @@ impl RetentionRecord {
         }
     }
 
-    /// Reads the record in one round trip. Invalid values count as unset.
+    /// Reads the record in one round trip. An unknown mode or length keeps all messages. Other invalid values
+    /// count as unset.
     pub(crate) fn read(c: &mut Connection, meta: &str, by: Deadline) -> Result<Self> {
         let (record, _) = Self::request(meta)
             .run(c, by)
@@ -207,12 +208,13 @@ impl RetentionRecord {
             version,
         ] = array::from_fn(|i| {
             let value = values[i].as_deref().unwrap_or_default();
-            str::from_utf8(value).unwrap_or_default().trim()
+            str::from_utf8(value).unwrap_or("?").trim()
         });
 
         let positive = |text: &str| text.parse().ok().filter(|n| *n > 0).map(i64::cast_unsigned);
+        let is_len_unknown = !max_len.is_empty() && max_len.parse::<i64>().is_err();
         let mut record = Self {
-            max_len: positive(max_len),
+            max_len: positive(max_len).or(is_len_unknown.then_some(i64::MAX.cast_unsigned())),
             trim: parse_mode(&TRIM_MODES, trim),
             threshold: threshold.parse().ok().filter(|t| (0.0..=1.0).contains(t)),
             seconds: positive(seconds).or((seconds == "None").then_some(u64::MAX)),
@@ -369,6 +371,36 @@ impl LimitsState {
     fn current(&self) -> (RetentionLimits, bool) {
         (self.record.unwrap_or_default().limits(), self.suspended)
     }
+
+    /// Decides which record applies after `reply`, and stores it. `configured` only counts the first time.
+    fn merge(&mut self, reply: &LimitsReply, configured: RetentionRecord) -> RetentionRecord {
+        let stored = reply.stored;
+        let version_at_request = reply.known.map(|r| r.version);
+        let record = match self.record {
+            None => stored.max(configured),
+            // An operator has altered the limits.
+            Some(known) if stored.version > known.version => {
+                self.shrinking |= stored.limits().is_shorter_than(&known.limits());
+                stored
+            }
+            // Another thread read a newer version during our round trips.
+            Some(known)
+                if stored.version < known.version && Some(known.version) != version_at_request =>
+            {
+                known
+            }
+            Some(known) => stored.max(known),
+        };
+
+        self.record = Some(record);
+        record
+    }
+
+    /// Suspends trimming by length while a stream is far too long, unless the limit was just lowered.
+    fn update_suspension(&mut self, is_too_long: bool) {
+        self.shrinking &= is_too_long;
+        self.suspended = is_too_long && !self.shrinking;
+    }
 }
 
 impl LimitsCache {
@@ -492,11 +524,10 @@ impl LimitsCache {
         let LimitsReply { stored, known, .. } = reply;
         self.set_layout(reply.format, reply.partitions);
 
-        let known_version = known.map(|r| r.version);
         let mut configured = self.configured;
         let checks_length = self.checks_length(stored);
         let adds_age_limit =
-            known_version.is_none() && stored.seconds.is_none() && configured.seconds.is_some();
+            known.is_none() && stored.seconds.is_none() && configured.seconds.is_some();
         let longest = if checks_length || adds_age_limit {
             self.longest_stream(c, partitions, by)?
         } else {
@@ -509,48 +540,21 @@ impl LimitsCache {
         let mut state = self.state.lock();
         let previous = state.record;
         let before = state.current();
-        let record = match previous {
-            None => stored.max(configured),
-            Some(known) if stored.version > known.version => {
-                state.shrinking |= stored.limits().is_shorter_than(&known.limits());
-                stored
-            }
-            // Another thread read a newer version during our round trips.
-            Some(known)
-                if stored.version < known.version && Some(known.version) != known_version =>
-            {
-                known
-            }
-            Some(known) => stored.max(known),
-        };
-
+        let record = state.merge(&reply, configured);
         let limits = record.limits();
-        state.record = Some(record);
         let too_long = longest.filter(|n| checks_length && limits.is_far_exceeded_by(*n));
         if longest.is_some() || !checks_length {
-            state.shrinking &= too_long.is_some();
-            state.suspended = too_long.is_some() && !state.shrinking;
+            state.update_suspension(too_long.is_some());
         }
         if state.current() != before {
             self.generation.fetch_add(1, Relaxed);
         }
 
-        let log_permit = if too_long.is_some() && state.suspended {
-            state.suspended_log.permit()
-        } else {
-            None
-        };
+        let is_suspended = state.suspended;
         drop(state);
 
-        let topic = &self.topic;
-        if log_permit.is_some()
-            && let Some(length) = too_long
-        {
-            log::warn!(
-                "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
-                 (event=trimming_suspended topic={topic} length={length} max_len={}); set the intended max_len",
-                limits.max_len
-            );
+        if let Some(length) = too_long.filter(|_| is_suspended) {
+            self.warn_of_suspension(length, limits.max_len);
         }
 
         let configured = self.configured.or(record).limits();
@@ -562,6 +566,17 @@ impl LimitsCache {
             self.raise(c, record, by)?;
         }
         Ok(())
+    }
+
+    fn warn_of_suspension(&self, length: u64, max_len: u64) {
+        let permit = self.state.lock().suspended_log.permit();
+        if permit.is_some() {
+            log::warn!(
+                "a partition is far longer than the topic's recorded limit, so this process does not trim by length \
+                 (event=trimming_suspended topic={} length={length} max_len={max_len}); set the intended max_len",
+                self.topic
+            );
+        }
     }
 
     fn warn_of_ignored_settings(&self, configured: &RetentionLimits, limits: &RetentionLimits) {
@@ -657,5 +672,48 @@ impl LimitsCache {
         }
 
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_newer_version_lowers_a_limit() {
+        let record = |max_len, version| RetentionRecord {
+            max_len: Some(max_len),
+            version: Some(version),
+            ..RetentionRecord::default()
+        };
+        let old = Some(record(50, 1));
+        let new = Some(record(20, 2));
+
+        // Columns: cached at the request, cached at the reply, stored, resulting `max_len`. 30 is configured.
+        let rows = [
+            (None, None, record(10, 1), 30),
+            (None, None, record(40, 1), 40),
+            (old, old, record(10, 1), 50),
+            (old, old, record(10, 2), 10),
+            (old, new, record(50, 1), 20),
+            (new, new, record(50, 1), 50),
+        ];
+        for (row, (known, cached, stored, expected)) in rows.into_iter().enumerate() {
+            let mut state = LimitsState {
+                record: cached,
+                ..LimitsState::default()
+            };
+            let reply = LimitsReply {
+                stored,
+                known,
+                partitions: None,
+                format: None,
+            };
+            assert_eq!(
+                state.merge(&reply, record(30, 0)).max_len,
+                Some(expected),
+                "row {row}"
+            );
+        }
     }
 }

@@ -1,31 +1,33 @@
 //! A topic that this client uses.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
-    time::Instant,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 
 use super::{
     cleanup::Cleanup,
-    credit::{Measurement, PartitionCredit, TopicId},
+    consumer_scan::{ScanRecord, ScanState},
+    credit::{Measurement, PartitionCredit, RenewalSignal, TopicId},
     limits::LimitsCache,
     metadata::TopicRef,
     registry::TopicRegistry,
     tail::TopicTails,
 };
 use crate::{
-    background::WAKE,
+    background::{ExitGuard, ExitSignal, TaskPool, WAKE, exit_signal},
     base::{Deadline, LogThrottle},
     config::TopicSettings,
     error::Result,
     metrics::{PartitionTrims, TrimCounters},
     net::{
-        Connection, Interrupt, Target,
+        Connection, Interrupt, STOP, Target,
         commands::{self, Request},
     },
     wire::{
@@ -41,8 +43,36 @@ pub(super) struct SharedState {
     /// Wakes the topic watcher.
     pub(super) watcher: Arc<Interrupt>,
     pub(super) trims: Arc<TrimCounters>,
-    /// The number of partitions that have a [`PartitionCredit`].
-    pub(super) partitions: AtomicUsize,
+    pub(super) retention: RetentionEnv,
+    /// Weak, because the requests own their topics.
+    pub(super) trim_requests: Weak<Mutex<TrimRequests>>,
+}
+
+/// The resources and settings of a client that retention needs.
+#[derive(Debug)]
+pub(crate) struct RetentionEnv {
+    /// Runs the tasks that renew credit.
+    pub(crate) renewers: Arc<TaskPool>,
+    /// Their timeout for connecting and for each round trip.
+    pub(crate) timeout: Duration,
+    /// Whether the settings are imported from RedisEvents, so that every topic counts as shared with it.
+    pub(crate) is_imported: bool,
+}
+
+/// The trims that the janitor has not started yet.
+#[derive(Debug, Default)]
+pub(super) struct TrimRequests {
+    pub(super) by_topic: BTreeMap<String, TrimRequest>,
+    /// Signals that the newest request was served, and therefore all of them.
+    pub(super) served: Option<ExitSignal>,
+}
+
+#[derive(Debug)]
+pub(crate) struct TrimRequest {
+    pub(crate) partitions: BTreeSet<u32>,
+    /// Keeps the topic active after its last publisher is dropped.
+    _topic: Arc<Topic>,
+    _pending: ExitGuard,
 }
 
 /// The settings and cached metadata of a topic, shared by its publishers and consumers in one client.
@@ -66,8 +96,8 @@ pub(crate) struct Topic {
     streams: AtomicU32,
     /// By partition.
     credits: Mutex<Vec<Arc<PartitionCredit>>>,
-    /// Until when the latest scan for consumers counts as recent. `None` before the first attempt.
-    scan_expiry: Mutex<Option<Instant>>,
+    /// As last read or written.
+    scan: Mutex<ScanRecord>,
     /// For a live reader: why the topic does not match the settings, as of the last refresh.
     mismatch: Mutex<Option<String>>,
     shared: Arc<SharedState>,
@@ -80,8 +110,12 @@ pub(crate) struct Topic {
 
 impl Drop for Topic {
     fn drop(&mut self) {
-        let count = self.credits.get_mut().len();
-        self.shared.partitions.fetch_sub(count, Ordering::Relaxed);
+        if self.target.process().is_forked() {
+            return;
+        }
+        for credit in self.credits.get_mut() {
+            credit.signal.interrupt.set(STOP);
+        }
     }
 }
 
@@ -104,7 +138,11 @@ impl Topic {
             count: AtomicU32::new(0),
             streams: AtomicU32::new(0),
             credits: Mutex::default(),
-            scan_expiry: Mutex::default(),
+            // The cautious assumption, until the record is read.
+            scan: Mutex::new(ScanRecord {
+                is_shared: true,
+                ..ScanRecord::default()
+            }),
             mismatch: Mutex::default(),
             shared: Arc::clone(shared),
             is_refresh_requested: AtomicBool::new(false),
@@ -232,28 +270,71 @@ impl Topic {
     pub(crate) fn credit(&self, partition: u32) -> Arc<PartitionCredit> {
         let mut credits = self.credits.lock();
         while credits.len() <= partition as usize {
-            credits.push(Arc::new(PartitionCredit::new(&self.shared.watcher)));
-            self.shared.partitions.fetch_add(1, Ordering::Relaxed);
+            let first = credits
+                .first()
+                .filter(|_| self.settings.co_locate_partitions);
+            let signal = first.map_or_else(Arc::default, |first| Arc::clone(&first.signal));
+            credits.push(Arc::new(PartitionCredit::new(signal)));
         }
         Arc::clone(&credits[partition as usize])
     }
 
-    /// Returns the number of partitions among which this client divides a server's free memory.
+    /// Returns the credit that covers the partition's delay queue. Co-located partitions share one queue.
+    pub(crate) fn delay_queue_credit(&self, partition: u32) -> Arc<PartitionCredit> {
+        let is_shared = self.settings.co_locate_partitions;
+        self.credit(if is_shared { 0 } else { partition })
+    }
+
+    /// Returns whether this process has set up a publisher that needs credit.
+    pub(crate) fn renews_credit(&self) -> bool {
+        let credits = self.credits.lock().clone();
+        credits.iter().any(|c| *c.signal.has_task.lock())
+    }
+
+    /// Returns the number of partitions, also while the first publisher is being set up.
     pub(crate) fn partitions_in_use(&self) -> u64 {
-        let count = self.shared.partitions.load(Ordering::Relaxed) as u64;
+        let count = self.credits.lock().len() as u64;
         count.max(self.readable().into())
+    }
+
+    pub(crate) fn is_spread_over_cluster(&self) -> bool {
+        !self.settings.co_locate_partitions && self.target.is_in_cluster()
+    }
+
+    pub(crate) fn retention_env(&self) -> &RetentionEnv {
+        &self.shared.retention
+    }
+
+    /// Makes the janitor trim a partition now.
+    pub(crate) fn request_trim(self: &Arc<Self>, partition: u32) {
+        let Some(requests) = self.shared.trim_requests.upgrade() else {
+            return;
+        };
+
+        let TrimRequests { by_topic, served } = &mut *requests.lock();
+        let request = by_topic.entry(self.name.clone()).or_insert_with(|| {
+            let (pending, signal) = exit_signal();
+            *served = Some(signal);
+            TrimRequest {
+                partitions: BTreeSet::new(),
+                _topic: Arc::clone(self),
+                _pending: pending,
+            }
+        });
+        request.partitions.insert(partition);
+        self.shared.watcher.set(WAKE);
     }
 
     pub(crate) fn trims(&self, partition: u32) -> Arc<PartitionTrims> {
         self.shared.trims.for_partition(&self.name, partition)
     }
 
-    /// Returns the partitions that have become low on credit since the last call.
-    pub(crate) fn take_renewal_requests(&self) -> Vec<u32> {
+    /// Returns the partitions of `signal` that have become low on credit since the last call.
+    pub(crate) fn take_renewal_requests(&self, signal: &Arc<RenewalSignal>) -> Vec<u32> {
         let credits = self.credits.lock();
         let mut low = Vec::new();
         for (partition, credit) in (0..).zip(&*credits) {
-            if credit.take_renewal_request() {
+            if Arc::ptr_eq(&credit.signal, signal) && credit.take_renewal_request() {
                 low.push(partition);
             }
         }
@@ -272,13 +353,24 @@ impl Topic {
             .collect()
     }
 
-    pub(crate) fn scan_expiry(&self) -> Option<Instant> {
-        *self.scan_expiry.lock()
+    pub(crate) fn scan(&self) -> ScanRecord {
+        *self.scan.lock()
     }
 
-    pub(crate) fn note_scan(&self, expiry: Instant) {
-        let mut known = self.scan_expiry.lock();
-        *known = (*known).max(Some(expiry));
+    pub(crate) fn set_scan(&self, record: ScanRecord) {
+        *self.scan.lock() = record;
+    }
+
+    pub(crate) fn scan_state(&self) -> ScanState {
+        self.scan().state()
+    }
+
+    /// Reads the record of scans, which other processes also write. Blocks for two round trips.
+    pub(crate) fn load_scan(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
+        let mut record = ScanRecord::read(c, &self.keys, &self.name, timeout)?;
+        record.is_shared |= self.shared.retention.is_imported;
+        self.set_scan(record);
+        Ok(())
     }
 
     /// Makes the janitor do a consumer's deletions for as long as `cleanup` exists.

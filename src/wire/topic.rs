@@ -37,6 +37,10 @@ pub(crate) mod field {
     /// Allows the next publisher to set a missing partitioner. The value `new` allows it while the
     /// topic is empty, and `rebuilt` at any time.
     pub(crate) const PARTITIONER_OPEN: &str = "partitionerOpen";
+    /// When the last scan for RedisEvents consumers ended, in Unix milliseconds.
+    pub(crate) const SCANNED: &str = "scannedMs";
+    /// When the next scan is due, in Unix milliseconds.
+    pub(crate) const NEXT_SCAN: &str = "nextScanMs";
 }
 
 /// A topic's stored metadata.

@@ -20,6 +20,7 @@ pub use self::{
 use super::{
     Admin,
     consumer_state::ConsumerLoader,
+    context::ScanExtent,
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
@@ -30,7 +31,8 @@ impl Admin {
     /// Returns the sorted names of a topic's registered consumers, consumer groups and `RedisEvents` consumers.
     /// [`progress`](Self::progress) describes each of them.
     ///
-    /// `RedisEvents` consumers are found by a paced `SCAN`. If it is denied or takes half of the timeout, they are
+    /// `RedisEvents` consumers are found by a paced `SCAN`, which ends after about 10,000 keys unless the topic is
+    /// [known to be shared](crate::guide::interoperability#limits). If it is denied or takes half of the timeout, they are
     /// omitted and an error is logged. Changes nothing. Blocks for at most the [timeout](Admin::timeout).
     ///
     /// # Errors
@@ -67,7 +69,7 @@ impl Admin {
     pub fn foreign_members(&self, topic: impl AsRef<str>) -> Result<Vec<String>> {
         Operation::new(self, topic.as_ref()).run("list foreign members", |client| {
             let streams = client.streams()?;
-            let mut names = client.discover_consumers()?;
+            let mut names = client.scan_for_listing(ScanExtent::Complete)?;
             names.extend(client.registered()?.into_keys());
             let mut members = BTreeSet::new();
             for name in names {

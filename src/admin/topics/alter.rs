@@ -233,6 +233,7 @@ impl AlterTopic {
                 low,
                 limits.max_len,
                 options,
+                &mut |_| true,
             )?;
         }
 
@@ -269,7 +270,8 @@ impl AlterTopic {
                 changes.trim.get_or_insert(Trim::Approx);
             }
 
-            let sets_limit = changes.max_len.is_some() || limits.retention.is_some();
+            let rejects = changes.or(stored).limits().rejects();
+            let sets_limit = changes.max_len.is_some() || limits.retention.is_some() && !rejects;
             if sets_limit && changes.or(stored).trim == Some(Trim::None) {
                 return Err(Error::config(format!(
                     "limits have no effect on an untrimmed topic (topic={topic} trim=none); \

@@ -374,10 +374,10 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
 
     Ok(Some(TopicDescription {
         server_memory: server
-            .filter(|(used, _)| *used > 0)
-            .map(|(used, limit)| ServerMemory {
-                used,
-                limit: (limit > 0).then_some(limit),
+            .filter(|info| info.used > 0)
+            .map(|info| ServerMemory {
+                used: info.used,
+                limit: (info.limit > 0).then_some(info.limit),
             }),
         topic: client.topic.into(),
         partitions: partitions.collect(),

@@ -83,7 +83,7 @@ fn conflicting_topic_settings_are_rejected() {
     assert_errors("topics", &[
         (json!({"trim": "none"}), &[]),
         (json!({"trim": "none", "max_len": 10_000, "retention": "1h"}),
-            &["max_len: trim is none", "retention: trim is none"]),
+            &["max_len: trim is none"]),
         (json!({"retention": "1h"}), &["retention: needs max_len"]),
         (json!({"claim_check_ttl": "1h"}), &["claim_check_ttl: without claim_check_above"]),
         (json!({"retention": "1h", "max_len": 5, "claim_check_above": "1KiB", "claim_check_ttl": "1h"}), &[]),

@@ -26,9 +26,22 @@ pub(crate) fn info() -> Request<HashMap<String, String>> {
     })
 }
 
-/// Returns the used memory and `maxmemory` of the node that has `key`. The latter is 0 if it is unset or unknown.
-pub(crate) fn server_memory(key: &[u8]) -> Request<(u64, u64)> {
-    request("EVAL", (SERVER_MEMORY.text, 1, key))
+/// The memory of one server, in bytes.
+pub(crate) struct MemoryInfo {
+    pub(crate) used: u64,
+    /// `maxmemory`, or 0 if it is unset or unknown.
+    pub(crate) limit: u64,
+    /// Whether the server has an eviction policy.
+    pub(crate) evicts: bool,
+}
+
+/// Returns the memory of the node that has `key`.
+pub(crate) fn server_memory(key: &[u8]) -> Request<MemoryInfo> {
+    request("EVAL", (SERVER_MEMORY.text, 1, key)).map(|(used, limit, evicts)| MemoryInfo {
+        used,
+        limit,
+        evicts,
+    })
 }
 
 pub(crate) fn config_get(names: &[&str]) -> Request<HashMap<String, String>> {

@@ -4,5 +4,22 @@
 -- Reply: the size in bytes, and the ID of the newest entry or 0-0.
 local newest = redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 1)[1]
 if not newest then return {0, '0-0'} end
+local length = redis.call('XLEN', KEYS[1])
+local tail = #table.concat(newest[2])
 local bytes = tonumber(redis.pcall('MEMORY', 'USAGE', KEYS[1], 'SAMPLES', 1000))
-return {bytes or #table.concat(newest[2]) * redis.call('XLEN', KEYS[1]), newest[1]}
+if not bytes or length <= 1000 then return {bytes or tail * length, newest[1]} end
+
+-- Redis samples only the oldest nodes. Nodes have about the same size, unless one entry is larger than that. Look
+-- for such an entry among the newest.
+local node = 4096
+local entry = newest
+for _ = 1, 8 do
+  if tail > node then break end
+  entry = redis.call('XREVRANGE', KEYS[1], '(' .. entry[1], '-', 'COUNT', 1)[1]
+  tail = #table.concat(entry[2])
+end
+
+-- If the two ends differ, the sample does not represent the stream.
+local ratio = math.max(tail, node) / math.max(bytes / length, node)
+if ratio > 1.5 or ratio < 0.5 then bytes = redis.call('MEMORY', 'USAGE', KEYS[1], 'SAMPLES', 100000) end
+return {bytes, newest[1]}

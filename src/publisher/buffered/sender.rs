@@ -264,8 +264,7 @@ impl BatchSender {
             match routed {
                 Ok(partition) => {
                     let admitted = if message.queued_ms > exempt_until_ms {
-                        self.pipeline
-                            .admit(&mut self.connection, encoder, partition, deadline)
+                        self.pipeline.admit(encoder, partition, deadline)
                     } else {
                         Ok(())
                     };

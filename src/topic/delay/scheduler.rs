@@ -23,7 +23,7 @@ use crate::{
     },
     topic::{
         ActiveTopics, ServedTopic, Size, StreamKeys, Topic, TopicStates, read_partition_count,
-        retention::{FULL_POLL_INTERVAL, check_room},
+        retention::{FULL_POLL_INTERVAL, is_at_limit},
     },
 };
 
@@ -119,9 +119,10 @@ impl QueueState {
             if !topic.limits.current().rejects() {
                 continue;
             }
-            is_full.push(match check_room(c, topic, partition, by) {
-                // Moving a message needs no memory.
-                Ok(full) => full.is_some_and(|backlog| backlog.is_at_limit()),
+
+            // Moving a message needs no memory, so only the backlog limit applies.
+            is_full.push(match is_at_limit(c, topic, partition, by) {
+                Ok(is_at_limit) => is_at_limit,
                 // The script reports a key of the wrong type.
                 Err(e) if e.is_wrong_type() => false,
                 Err(e) => return Err(e),

@@ -1,7 +1,6 @@
 //! Scans a server for RedisEvents consumers, which do not register, and registers them.
 //!
-//! A scan can miss a consumer that starts while it runs. It therefore only justifies deleting, by age or
-//! acknowledgement, the entries that existed before it began.
+//! The times of the last and the next scan are recorded with each topic, so that one process scans for all.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,74 +10,86 @@ use std::{
 use crate::{
     base::{clock, log},
     error::Result,
-    net::Connection,
-    topic::{ConsumerScan, Topic, register_found},
+    net::{Connection, commands::if_available},
+    topic::{ConsumerScan, ScanRecord, Topic, register_found},
     wire::Keys,
 };
 
-const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Except for `ack_delete`, scans are this many cooldowns apart, because every process makes them.
-const COOLDOWN_FACTOR: u32 = 10;
-const MAX_SCAN_INTERVAL: Duration = Duration::from_mins(10);
-/// How long a scan counts as recent after the next one is due.
-const SCAN_GRACE: Duration = Duration::from_mins(1);
+/// Below the shortest interval of trims by age and acknowledgement, so that a small server is scanned before each.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(900);
+/// How far ahead a running scan postpones those of other processes. They take over if this process exits.
+const CLAIM_MS: u64 = 10_000;
 
 /// One scan for the consumers of all topics.
 struct Scan {
     cursor: ConsumerScan,
-    began: Instant,
     /// The names of consumers, by topic.
     found: BTreeMap<String, BTreeSet<String>>,
+    /// When its latest step ended, in Unix milliseconds.
+    at_ms: u64,
+    is_denied: bool,
 }
 
 impl Scan {
-    fn interval(&self, factor: u32) -> Duration {
-        (self.cursor.cooldown() * factor).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)
+    /// A running scan becomes outdated if no topic continues it.
+    fn is_outdated(&self) -> bool {
+        if self.cursor.done {
+            return self.record().is_due();
+        }
+        self.cursor.next.elapsed() > ScanRecord::MAX_INTERVAL
+    }
+
+    fn record(&self) -> ScanRecord {
+        let interval = self
+            .cursor
+            .cooldown()
+            .clamp(MIN_SCAN_INTERVAL, ScanRecord::MAX_INTERVAL);
+        ScanRecord {
+            scanned_ms: Some(self.at_ms),
+            next_ms: self.at_ms + clock::ceil_ms(interval),
+            is_shared: false,
+        }
     }
 }
 
-/// The scans of one server.
+/// The latest scan of one server.
 #[derive(Default)]
 pub(super) struct Discovery {
-    running: Option<Scan>,
-    complete: Option<Scan>,
+    scan: Option<Scan>,
     was_denied: bool,
 }
 
 impl Discovery {
-    pub(super) fn is_running(&self) -> bool {
-        self.running.is_some()
+    /// Returns when the running scan may continue.
+    pub(super) fn next_step(&self) -> Option<Instant> {
+        let cursor = &self.scan.as_ref()?.cursor;
+        (!cursor.done).then_some(cursor.next)
     }
 
-    /// Returns when the next step or scan may start.
-    pub(super) fn next_step(&self, is_urgent: bool) -> Option<Instant> {
-        if let Some(running) = &self.running {
-            return Some(running.cursor.next);
-        }
-
-        let complete = self.complete.as_ref()?;
-        let factor = if is_urgent { 1 } else { COOLDOWN_FACTOR };
-        Some(complete.cursor.next + complete.interval(factor))
-    }
-
-    /// Starts or continues a scan, if that is due. A scan that the ACL denies counts as complete.
+    /// Continues the scan, or starts one unless the last is recent. A scan that the ACL denies counts as complete.
     pub(super) fn step(
         &mut self,
         c: &mut Connection,
         keys: &Keys,
-        is_urgent: bool,
         timeout: Duration,
     ) -> Result<()> {
-        if self.next_step(is_urgent) > Some(clock::now()) {
+        self.scan.take_if(|scan| scan.is_outdated());
+        let scan = self.scan.get_or_insert_with(|| Scan {
+            cursor: ConsumerScan::new(keys, None),
+            found: BTreeMap::new(),
+            at_ms: 0,
+            is_denied: false,
+        });
+        if scan.cursor.done || scan.cursor.next > clock::now() {
             return Ok(());
         }
 
-        let mut scan = self.running.take().unwrap_or_else(|| Scan {
-            cursor: ConsumerScan::new(keys, None),
-            began: clock::now(),
-            found: BTreeMap::new(),
-        });
         match scan.cursor.step(c, keys, timeout) {
+            Ok(found) => {
+                for (topic, consumer) in found {
+                    scan.found.entry(topic).or_default().insert(consumer);
+                }
+            }
             Err(e) if e.is_permanent_rejection() => {
                 if !self.was_denied {
                     self.was_denied = true;
@@ -87,67 +98,46 @@ impl Discovery {
                          (event=consumer_scan_failed); if any read these topics, grant +scan"
                     );
                 }
+                scan.is_denied = true;
                 scan.cursor.done = true;
             }
-            found => {
-                for (topic, consumer) in found? {
-                    scan.found.entry(topic).or_default().insert(consumer);
-                }
+            Err(e) => {
+                self.scan = None; // The cursor is not valid on another server.
+                return Err(e);
             }
         }
 
-        if scan.cursor.done {
-            self.complete = Some(scan);
-        } else {
-            self.running = Some(scan);
-        }
+        scan.at_ms = clock::unix_ms(clock::wall());
         Ok(())
     }
 
-    /// Registers the topic's consumers, unless `applied` is the start of the last complete scan. Then updates it.
-    pub(super) fn apply(
-        &self,
-        c: &mut Connection,
-        topic: &Topic,
-        applied: &mut Option<Instant>,
-        timeout: Duration,
-    ) -> Result<()> {
-        let Some(scan) = self
-            .complete
-            .as_ref()
-            .filter(|scan| Some(scan.began) != *applied)
-        else {
+    /// Registers the topic's consumers and records the scan if it is complete. Otherwise postpones the scans of other
+    /// processes.
+    pub(super) fn apply(&self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+        let Some(scan) = &self.scan else {
             return Ok(());
         };
 
-        if let Some(names) = scan.found.get(&topic.name) {
-            register_found(c, &topic.keys, &topic.name, names, timeout)?;
+        let mut record = topic.scan();
+        if scan.cursor.done {
+            record = ScanRecord {
+                is_shared: record.is_shared,
+                ..scan.record()
+            };
+            if let Some(names) = scan.found.get(&topic.name) {
+                register_found(c, &topic.keys, &topic.name, names, timeout)?;
+            }
+        } else if record.next_ms < scan.at_ms + CLAIM_MS / 2 {
+            record.next_ms = scan.at_ms + CLAIM_MS;
+        } else {
+            return Ok(());
         }
 
-        topic.note_scan(scan.cursor.next + scan.interval(COOLDOWN_FACTOR) + SCAN_GRACE);
-        *applied = Some(scan.began);
+        // Another process may have the permission to scan.
+        if !scan.is_denied {
+            if_available(record.write(c, &topic.keys, &topic.name, timeout))?;
+        }
+        topic.set_scan(record);
         Ok(())
-    }
-}
-
-/// Scans on the caller's thread for at most about `limit`, and returns whether the scan is complete.
-pub(super) fn scan_now(c: &mut Connection, topic: &Topic, limit: Duration) -> Result<bool> {
-    let mut discovery = Discovery::default();
-    let mut applied = None;
-    let until = clock::after(limit);
-    let timeout = limit.max(MIN_SCAN_INTERVAL);
-    topic.note_scan(clock::now());
-
-    loop {
-        discovery.step(c, &topic.keys, false, timeout)?;
-        match &mut discovery.running {
-            Some(scan) if clock::now() < until => scan.cursor.next = clock::now(),
-            _ => break,
-        }
-    }
-
-    match discovery.apply(c, topic, &mut applied, timeout) {
-        Err(e) if !e.is_connection_reusable() => Err(e),
-        _ => Ok(applied.is_some()), // The janitor reports an error.
     }
 }

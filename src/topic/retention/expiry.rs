@@ -1,151 +1,116 @@
-//! Deletes processed messages by age and acknowledgement, and expires dead letters.
+//! The parts of `retention`, `ack_delete` and `dead_letters_max_age` that are not cuts below the low watermark.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    discovery::scan_now,
-    low_watermark::{readers_of, slowest},
+    discovery::Discovery,
+    low_watermark::readers_of,
+    partition::Partition,
+    plan::expiry_cutoff,
     report_log::ReportLog,
-    sweep::{RetentionPolicy, TrimJob, expiry_cutoff, sweep},
+    sweep::{RetentionPolicy, RetentionReport, TrimJob, sweep},
 };
 use crate::{
     background::RoundErrors,
-    base::{Deadline, LogThrottle, clock, log},
+    base::{Deadline, LogThrottle, log},
     config::AckDelete,
     error::Result,
-    metrics::{DeadLetterStats, TrimReason},
+    metrics::DeadLetterStats,
     net::{
         Connection,
-        commands::{self, StreamInfo, TrimOptions, TrimStrategy, run_all, run_each, trim},
+        commands::{self, TrimOptions, TrimStrategy, run_all, trim},
     },
-    topic::{Cleanup, Topic, read_partition_count},
+    topic::{Cleanup, ScanState, Topic, read_partition_count},
     wire::StreamId,
 };
 
-/// The entries of a topic that existed before a scan for consumers, and that may be deleted after it.
-pub(super) struct Baseline {
-    pub(super) taken: Instant,
-    /// The server's time, if the topic is due to be trimmed by age.
-    server_ms: Option<u64>,
-    /// The partitions that may have entries to delete, and their last IDs.
-    partitions: Vec<(u32, StreamId)>,
+/// A topic's age limit at one point in time.
+#[derive(Clone, Copy)]
+pub(super) struct AgeLimit {
+    policy: RetentionPolicy,
+    /// Entries before this ID have expired.
+    pub(super) cutoff: StreamId,
 }
 
-impl Baseline {
-    /// Returns `None` if there is nothing to do.
-    pub(super) fn take(
+impl AgeLimit {
+    /// Reloads a topic's limits and partition count. Returns `None` if it has no age limit.
+    pub(super) fn load(
         c: &mut Connection,
         topic: &Topic,
-        by_age: bool,
-        errors: &mut RoundErrors,
         timeout: Duration,
     ) -> Result<Option<Self>> {
-        let policy = if by_age {
-            load_policy(c, topic, timeout)?
-        } else {
-            None
-        };
-        let server_ms = match policy {
-            Some(_) => Some(commands::time().run(c, timeout)?),
-            None => None,
-        };
-        let cutoff = policy.zip(server_ms).map(|(policy, ms)| policy.cutoff(ms));
-        let deletes_acked = deletes_acknowledged(topic);
-
-        let mut partitions = Vec::new();
-        let reachable: Vec<_> = topic.reachable_partitions().collect();
-        let lengths = run_each(
-            c,
-            reachable.iter().map(|p| commands::xlen(topic.stream(*p))),
-            timeout,
-        )?;
-        for (partition, length) in reachable.into_iter().zip(lengths) {
-            if matches!(length, Ok(0)) {
-                continue;
-            }
-
-            let key = topic.stream(partition);
-            let info = StreamInfo::without_bodies(c, key.as_bytes(), timeout);
-            let info = errors
-                .check(info.map_err(|e| e.with_key(key)))?
-                .unwrap_or_default();
-            if info.first.is_some() && (deletes_acked || info.first < cutoff) {
-                partitions.push((partition, info.last));
-            }
-        }
-
-        // `immediate` must notice another consumer even while the topic is empty.
-        let is_immediate = topic
-            .cleanups()
-            .iter()
-            .any(|c| c.ack_delete == AckDelete::Immediate);
-
-        if !is_immediate && partitions.is_empty() {
+        let Some(stored) = read_partition_count(topic).run(c, timeout)? else {
             return Ok(None);
-        }
-        Ok(Some(Self {
-            taken: clock::now(),
-            server_ms,
-            partitions,
-        }))
+        };
+        topic.note_streams(stored);
+
+        let limits = topic.limits.load(c, stored, Deadline::after(timeout))?;
+        let Some(policy) = RetentionPolicy::from_settings(limits) else {
+            return Ok(None);
+        };
+        let cutoff = policy.cutoff(commands::time().run(c, timeout)?);
+        Ok(Some(Self { policy, cutoff }))
     }
 
-    /// Deletes the entries that are acknowledged or expired.
-    pub(super) fn trim(
-        &self,
+    /// Trims a partition of a `drop_oldest` topic, which can delete unread messages.
+    pub(super) fn sweep(
+        self,
         c: &mut Connection,
         topic: &Topic,
+        partition: u32,
         report_log: &mut ReportLog,
-        errors: &mut RoundErrors,
         timeout: Duration,
     ) -> Result<()> {
-        // The limits may have been raised since the baseline was taken.
-        let policy = match self.server_ms {
-            Some(server_ms) => load_policy(c, topic, timeout)?.map(|policy| (policy, server_ms)),
-            None => None,
+        let key = topic.stream(partition);
+        let counts = topic.trims(partition);
+        let mut job = TrimJob {
+            connection: c,
+            keys: &topic.keys,
+            topic: &topic.name,
+            partition,
+            stream: key.as_bytes(),
+            unregistered: &BTreeSet::new(),
+            counts: &counts,
+            timeout,
+            should_continue: &mut |_| true,
         };
+        let report = sweep(&mut job, &self.policy, self.cutoff)?;
 
-        for &(partition, last) in &self.partitions {
-            let key = topic.stream(partition);
-            let counts = topic.trims(partition);
-            let mut trim_partition = || -> Result<()> {
-                if deletes_acknowledged(topic)
-                    && let Some((low, _)) = slowest(&readers_of(c, topic, partition, timeout)?)
-                {
-                    let deleted = delete_before(c, &key, low.min(last).next(), timeout)?;
-                    counts.add(TrimReason::Ack, deleted);
-                }
+        let is_newly_released = report_log.log(&topic.name, &report);
+        if is_newly_released {
+            for consumer in &report.held_by {
+                counts.record_release(consumer);
+            }
+        }
+        Ok(())
+    }
 
-                let Some((policy, server_ms)) = policy else {
-                    return Ok(());
-                };
-
-                let mut job = TrimJob {
-                    connection: c,
-                    keys: &topic.keys,
-                    topic: &topic.name,
-                    partition,
-                    stream: key.as_bytes(),
-                    unregistered: &BTreeSet::new(),
-                    counts: &counts,
-                    timeout,
-                    should_continue: &mut |_| true,
-                };
-                let report = sweep(&mut job, &policy, policy.cutoff(server_ms).min(last.next()))?;
-                let is_newly_released = report_log.log(&topic.name, &report);
-                if is_newly_released {
-                    for consumer in &report.held_by {
-                        counts.record_release(consumer);
-                    }
-                }
-                Ok(())
-            };
-            errors.check(trim_partition().map_err(|e| e.with_key(&key)))?;
+    /// Warns if a partition of a `reject` topic keeps expired messages because they are unprocessed.
+    pub(super) fn warn_if_blocked(
+        self,
+        c: &mut Connection,
+        topic: &Topic,
+        measured: Partition,
+        report_log: &mut ReportLog,
+        timeout: Duration,
+    ) -> Result<()> {
+        let Partition { backlog, low, .. } = measured;
+        let key = topic.stream(backlog.partition);
+        let first_unread = commands::first_id(key, low.next(), self.cutoff.before());
+        if low >= self.cutoff || first_unread.run(c, timeout)?.is_none() {
+            return Ok(());
         }
 
+        let report = RetentionReport {
+            partition: backlog.partition,
+            trimmed: 0,
+            unread: 0,
+            length: topic.length(backlog.partition).run(c, timeout)?,
+            low_watermark: Some(low),
+            held_by: backlog.slowest,
+            released: false,
+        };
+        report_log.log(&topic.name, &report);
         Ok(())
     }
 }
@@ -156,20 +121,6 @@ pub(super) fn deletes_acknowledged(topic: &Topic) -> bool {
         .cleanups()
         .iter()
         .any(|c| c.ack_delete != AckDelete::None)
-}
-
-/// Reloads a topic's limits and partition count. Returns `None` if it has no age limit.
-fn load_policy(
-    c: &mut Connection,
-    topic: &Topic,
-    timeout: Duration,
-) -> Result<Option<RetentionPolicy>> {
-    let Some(stored) = read_partition_count(topic).run(c, timeout)? else {
-        return Ok(None);
-    };
-    topic.note_streams(stored);
-    let limits = topic.limits.load(c, stored, Deadline::after(timeout))?;
-    Ok(RetentionPolicy::from_settings(limits))
 }
 
 fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration) -> Result<u64> {
@@ -187,8 +138,8 @@ fn delete_before(c: &mut Connection, key: &str, id: StreamId, timeout: Duration)
     )
 }
 
-/// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if a short scan finds no other
-/// consumer. Otherwise, the janitor decides.
+/// Lets a starting consumer with [`AckDelete::Immediate`] delete as it acknowledges, if one step of a scan finds no
+/// other consumer. Otherwise, the janitor decides.
 pub(crate) fn start_deleting_on_ack(
     c: &mut Connection,
     topic: &Topic,
@@ -196,15 +147,22 @@ pub(crate) fn start_deleting_on_ack(
     timeout: Duration,
 ) -> Result<()> {
     let mut errors = RoundErrors::default();
-    let is_complete = errors.check(scan_now(c, topic, Duration::ZERO))?;
-    if is_complete == Some(true) {
+    let mut discovery = Discovery::default();
+    errors.check(topic.load_scan(c, timeout))?;
+    errors.check(discovery.step(c, &topic.keys, timeout))?;
+    let is_complete = discovery.next_step().is_none();
+    if is_complete && errors.check(discovery.apply(c, topic, timeout))?.is_none() {
+        return Ok(());
+    }
+
+    if topic.scan_state() == ScanState::Sufficient {
         let other = errors.check(find_other_consumer(c, topic, cleanup, timeout))?;
         cleanup.set_deletes_on_ack(other == Some(None));
     }
     Ok(())
 }
 
-/// Decides after a scan whether consumers with [`AckDelete::Immediate`] may delete as they acknowledge.
+/// Decides whether consumers with [`AckDelete::Immediate`] may delete as they acknowledge.
 pub(super) fn update_deleting_on_ack(
     c: &mut Connection,
     topic: &Topic,

@@ -1,4 +1,4 @@
-//! Schedules all background deletion and the renewal of credit, on the thread of the topic watcher.
+//! Schedules trims and scans, on the thread of the topic watcher.
 //!
 //! A round has three steps on each server: find the work of each topic, continue the scan for consumers, and delete.
 
@@ -10,44 +10,56 @@ use std::{
 };
 
 use super::{
-    backlog::{Partition, renew_small},
     discovery::Discovery,
-    expiry::{Baseline, deletes_acknowledged, expire_dead_letters, update_deleting_on_ack},
+    expiry::{AgeLimit, deletes_acknowledged, expire_dead_letters, update_deleting_on_ack},
     memory::Memory,
+    partition::{Partition, grant_if_small},
+    plan::{Expiry, has_surplus},
     report_log::ReportLog,
+    usage::Usage,
 };
 use crate::{
     background::{Round, RoundErrors},
-    base::{Deadline, LogThrottle, clock, log},
-    config::{AclRole, AclRules, Trim, expiry_interval},
+    base::{LogThrottle, clock, log},
+    config::{AckDelete, AclRole, AclRules, expiry_interval},
     error::Result,
-    metrics::DeadLetterStats,
-    net::{Connection, commands::run_each},
-    topic::{ActiveTopics, RetentionLimits, ServedTopic, Size, Topic, TopicStates},
+    metrics::{Backlog, DeadLetterStats},
+    net::{
+        Connection,
+        commands::{self, StreamInfo, run_each},
+    },
+    topic::{ActiveTopics, RetentionLimits, ScanState, ServedTopic, Size, Topic, TopicStates},
 };
 
+/// How often a topic that has nothing to delete checks whether a scan is due.
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// How often all partitions are checked while a server is low on memory, and acknowledged messages are deleted.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The partitions whose backlog a round checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {
-    /// Those that are low on credit.
+    /// Those for which a renewal of credit has requested a trim.
     Requested,
     /// Also those that this process consumes or has published to, and those that have a backlog.
     InUse,
     All,
 }
 
-/// Deletes the messages and dead letters of all active topics, and renews their credit.
+/// The partitions that this process reads, for each topic that has a running consumer here.
+pub(crate) type OwnedPartitions = BTreeMap<String, BTreeSet<u32>>;
+
+/// Deletes the messages and dead letters of all active topics.
 pub(crate) struct Janitor {
     topics: TopicStates<TopicState>,
+    pub(crate) owned: OwnedPartitions,
     /// By server.
     discoveries: BTreeMap<String, Discovery>,
     dead_letters: Arc<DeadLetterStats>,
     /// When all partitions are checked again, because a server is low on memory.
     next_memory_check: Option<Instant>,
     next_step: Option<Instant>,
+    memory_log: LogThrottle,
 }
 
 /// The state of a partition that needs no work until it changes.
@@ -55,7 +67,7 @@ pub(crate) struct Janitor {
 struct Settled {
     length: u64,
     debited: Size,
-    is_low_on_memory: bool,
+    memory_threshold: Option<u64>,
 }
 
 /// When a topic's periodic work has last run.
@@ -64,6 +76,7 @@ struct LastRuns {
     age: Instant,
     acknowledged: Instant,
     dead_letters: Instant,
+    scan_check: Instant,
 }
 
 impl Default for LastRuns {
@@ -73,6 +86,7 @@ impl Default for LastRuns {
             age: now,
             acknowledged: now,
             dead_letters: now,
+            scan_check: now,
         }
     }
 }
@@ -107,20 +121,28 @@ fn is_due(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time <= clock::now())
 }
 
+/// The deletions of one topic in one round.
+#[derive(Default)]
+struct Work {
+    partitions: BTreeMap<u32, Expiry>,
+    age_limit: Option<AgeLimit>,
+    /// Whether to decide again if consumers may delete as they acknowledge.
+    checks_immediate: bool,
+}
+
 #[derive(Default)]
 struct TopicState {
     settled: BTreeMap<u32, Settled>,
     /// The limits that `settled` applies to.
     limits: Option<RetentionLimits>,
-    /// The partitions to check in this round, and then those to trim by length or memory.
-    due: Vec<u32>,
+    /// The partitions that this process trims, or `None` for all.
+    owned: Option<BTreeSet<u32>>,
+    /// The partitions to measure in this round.
+    selected: Vec<u32>,
+    work: Work,
     last: LastRuns,
-    /// The entries to delete after the next scan.
-    baseline: Option<Baseline>,
-    /// When to continue the scan.
+    /// When to continue the scan that this process makes for the topic.
     scan_due: Option<Instant>,
-    /// The start of the last scan whose consumers are registered.
-    scanned: Option<Instant>,
     errors: RoundErrors,
     /// The partitions that were last measured as nearly full.
     high: BTreeSet<u32>,
@@ -138,6 +160,8 @@ impl Janitor {
             dead_letters: Arc::clone(dead_letters),
             next_memory_check: None,
             next_step: None,
+            owned: OwnedPartitions::new(),
+            memory_log: LogThrottle::default(),
         }
     }
 
@@ -151,30 +175,35 @@ impl Janitor {
             check = Check::All;
         }
 
+        // Dropping the requests at the end of the round releases the threads that wait for them.
+        let requests = self.topics.active().take_trim_requests();
         self.topics.sync(|_| Some(TopicState::default()));
         let mut topics = self.topics.select(|_| true);
         let timeout = round.timeout();
-        topics.retain_mut(|t| {
-            let has_work = t.state.select_partitions(&t.topic, check);
-            has_work || is_due(t.state.next_step(&t.topic))
+        topics.retain_mut(|ServedTopic { topic, state }| {
+            let owned = self.owned.get(&topic.name);
+            state.owned = owned.filter(|_| !topic.renews_credit()).cloned();
+            let requested = requests.get(&topic.name).map(|request| &request.partitions);
+            let has_work = state.select_partitions(topic, check, requested);
+            has_work || is_due(state.next_step(topic))
         });
 
         let mut is_any_low = false;
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
-            let is_low = is_low_on_memory(c, topics, timeout)?;
-            is_any_low |= is_low;
+            let threshold = check_memory(c, topics, &mut self.memory_log, timeout)?;
+            is_any_low |= threshold.is_some();
             for ServedTopic { topic, state } in &mut *topics {
-                state.find_work(c, topic, is_low, timeout)?;
+                state.find_work(c, topic, threshold, timeout)?;
             }
 
             let discovery = self.discoveries.entry(c.endpoint().into()).or_default();
-            if discovery.is_running() || topics.iter().any(|t| t.state.needs_scan()) {
-                let is_urgent = topics.iter().any(|t| t.state.is_urgent(&t.topic));
-                discovery.step(c, &topics[0].topic.keys, is_urgent, timeout)?;
+            if topics.iter().any(|t| t.state.scan_due.is_some()) {
+                discovery.step(c, &topics[0].topic.keys, timeout)?;
             }
 
             for ServedTopic { topic, state } in topics {
-                state.delete(c, topic, discovery, &self.dead_letters, timeout)?;
+                state.apply_scan(c, topic, discovery, timeout)?;
+                state.delete(c, topic, &self.dead_letters, timeout)?;
                 state.log(topic);
             }
             Ok(())
@@ -199,19 +228,32 @@ impl Janitor {
     }
 }
 
-/// Returns whether the server of `topics` needs processed messages to be deleted.
-fn is_low_on_memory(
+/// Returns the highest memory threshold that the server of `topics` has reached, and warns before history is deleted.
+fn check_memory(
     c: &mut Connection,
     topics: &[ServedTopic<'_, TopicState>],
+    throttle: &mut LogThrottle,
     timeout: Duration,
-) -> Result<bool> {
+) -> Result<Option<u64>> {
     let Some(ServedTopic { topic, .. }) = topics.iter().find(|t| t.state.limits.is_some()) else {
-        return Ok(false);
+        return Ok(None);
     };
     let key = topic.keys.topic_meta(&topic.name);
-    let memory =
-        RoundErrors::default().check(Memory::read(c, key.as_bytes(), 1, timeout.into()))?;
-    Ok(memory.flatten().is_some_and(Memory::is_scarce))
+    let reply = Memory::read(c, key.as_bytes(), 1, timeout.into());
+    let Some(memory) = RoundErrors::default().check(reply)?.flatten() else {
+        return Ok(None);
+    };
+
+    if memory.percent() >= Backlog::HIGH_MEMORY_PERCENT {
+        log::warn_throttled!(
+            throttle,
+            "the server uses {}% of maxmemory, and processed messages are deleted early from {}% \
+             (event=memory_high); raise maxmemory{suppressed}",
+            memory.percent(),
+            Backlog::TRIM_MEMORY_PERCENT
+        );
+    }
+    Ok(memory.threshold())
 }
 
 /// Call this after a failure, because other consumers can appear unnoticed until the next scan succeeds.
@@ -225,31 +267,42 @@ impl TopicState {
     /// Discards the work in progress and restarts the timers, after the topic's server has failed.
     fn restart(&mut self) {
         self.last = LastRuns::default();
-        self.baseline = None;
+        self.work = Work::default();
         self.scan_due = None;
         self.settled.clear();
     }
 
     fn next_step(&self, topic: &Topic) -> Option<Instant> {
         let last = &self.last;
-        let baselines = [last.age_due(topic), last.acknowledged_due(topic)];
-        let baselines = baselines.into_iter().filter(|_| self.baseline.is_none());
-        baselines
-            .chain([self.scan_due, last.dead_letters_due(topic)])
-            .flatten()
-            .min()
+        let steps = [
+            last.age_due(topic),
+            last.acknowledged_due(topic),
+            last.dead_letters_due(topic),
+            self.scan_due.or(Some(last.scan_check + IDLE_SCAN_INTERVAL)),
+        ];
+        steps.into_iter().flatten().min()
     }
 
-    fn needs_scan(&self) -> bool {
-        self.baseline.is_some() || !self.due.is_empty()
+    fn is_owned(&self, partition: u32) -> bool {
+        self.owned
+            .as_ref()
+            .is_none_or(|owned| owned.contains(&partition))
     }
 
-    fn is_urgent(&self, topic: &Topic) -> bool {
-        self.baseline.is_some() && deletes_acknowledged(topic)
+    fn partitions(&self, topic: &Topic) -> Vec<u32> {
+        topic
+            .reachable_partitions()
+            .filter(|p| self.is_owned(*p))
+            .collect()
     }
 
     /// Selects the partitions to check. Returns `false` if the backlogs need no work.
-    fn select_partitions(&mut self, topic: &Topic, check: Check) -> bool {
+    fn select_partitions(
+        &mut self,
+        topic: &Topic,
+        check: Check,
+        requested: Option<&BTreeSet<u32>>,
+    ) -> bool {
         let limits = Some(topic.limits.current());
         let limits = limits.filter(|l| l.rejects() && !topic.settings.has_existing_streams());
         if self.limits != limits {
@@ -257,18 +310,28 @@ impl TopicState {
         }
         self.limits = limits;
 
-        self.due = topic.take_renewal_requests();
+        self.selected.clear();
         if limits.is_none() {
-            self.due.clear();
             return false;
         }
+        for partition in requested.into_iter().flatten() {
+            self.work.partitions.entry(*partition).or_default();
+        }
         if check == Check::Requested {
-            return !self.due.is_empty();
+            return requested.is_some();
         }
 
         // The nodes of a spread topic have their own memory, so its partitions are always measured.
-        if !topic.settings.co_locate_partitions && topic.target.is_in_cluster() {
+        if topic.is_spread_over_cluster() {
             self.settled.clear();
+        }
+
+        // The owner of a partition reports its backlog.
+        for partition in 0..topic.readable() {
+            if !self.is_owned(partition) {
+                self.settled.remove(&partition);
+                topic.credit(partition).forget_measurement();
+            }
         }
 
         let checks_idle = check == Check::All || topic.has_consumer();
@@ -277,10 +340,9 @@ impl TopicState {
                 .get(p)
                 .is_some_and(|s| s.debited == topic.credit(*p).debited())
         };
-        self.due = topic
-            .reachable_partitions()
-            .filter(|p| checks_idle || !is_idle(p))
-            .collect();
+        let mut selected = self.partitions(topic);
+        selected.retain(|p| checks_idle || !is_idle(p));
+        self.selected = selected;
         true
     }
 
@@ -288,33 +350,42 @@ impl TopicState {
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        is_low: bool,
+        memory_threshold: Option<u64>,
         timeout: Duration,
     ) -> Result<()> {
-        let renewed = self.renew_small(c, topic, is_low, timeout);
-        self.errors.check(renewed)?;
-        let by_age = is_due(self.last.age_due(topic));
-        if self.baseline.is_none() && (by_age || is_due(self.last.acknowledged_due(topic))) {
-            self.last.acknowledged = clock::now();
-            if by_age {
-                self.last.age = clock::now();
+        let measured = self.find_large(c, topic, memory_threshold, timeout);
+        if measured.is_err() {
+            self.settled.clear();
+        }
+        self.errors.check(measured)?;
+
+        let found = self.find_expired(c, topic, timeout);
+        self.errors.check(found)?;
+
+        let has_work = !self.work.partitions.is_empty() || self.work.checks_immediate;
+        let checks_scan = has_work || self.last.scan_check.elapsed() >= IDLE_SCAN_INTERVAL;
+        if checks_scan && self.scan_due.is_none() {
+            self.last.scan_check = clock::now();
+            let may_be_outdated =
+                topic.scan().is_due() || topic.scan_state() != ScanState::Sufficient;
+            if may_be_outdated && (has_work || topic.count() > 0) {
+                self.errors.check(topic.load_scan(c, timeout))?;
+                self.scan_due = topic.scan().is_due().then(clock::now);
             }
-            let baseline = Baseline::take(c, topic, by_age, &mut self.errors, timeout);
-            self.baseline = self.errors.check(baseline)?.flatten();
         }
 
         Ok(())
     }
 
-    /// Measures the due partitions that only need their size. The others stay due.
-    fn renew_small(
+    /// Measures the selected partitions that have changed, and adds those to the work whose readers matter.
+    fn find_large(
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        is_low_on_memory: bool,
+        memory_threshold: Option<u64>,
         timeout: Duration,
     ) -> Result<()> {
-        let partitions = mem::take(&mut self.due);
+        let partitions = mem::take(&mut self.selected);
         let Some(limits) = self.limits else {
             return Ok(());
         };
@@ -324,84 +395,162 @@ impl TopicState {
             .map(|p| topic.credit(*p).debited())
             .collect();
         let lengths = run_each(c, partitions.iter().map(|p| topic.length(*p)), timeout)?;
-        let mut short = Vec::new();
+        let mut changed = Vec::new();
         for ((partition, debited), length) in partitions.into_iter().zip(debits).zip(lengths) {
             // Publishers and lanes report a stream that cannot be read.
             let Ok(length) = length else { continue };
             let state = Settled {
                 length,
                 debited,
-                is_low_on_memory,
+                memory_threshold,
             };
             let previous = self.settled.insert(partition, state);
             if previous == Some(state) {
                 continue;
             }
 
-            if limits.trim != Trim::None && length > limits.max_len {
-                self.due.push(partition);
+            if length > limits.max_len {
+                self.work.partitions.entry(partition).or_default();
             } else {
-                short.push(partition);
+                changed.push(partition);
             }
         }
 
-        let rest = renew_small(c, topic, &short, timeout.into());
-        if rest.is_err() {
-            self.settled.clear();
+        let usages = Usage::read(c, topic, &changed, timeout.into())?;
+        for (partition, usage) in changed.into_iter().zip(usages) {
+            let is_done =
+                usage.is_ok_and(|u| grant_if_small(topic, &u) && !has_surplus(&u, &limits));
+            if !is_done {
+                self.work.partitions.entry(partition).or_default();
+            }
         }
-        self.due.extend(rest?);
         Ok(())
+    }
+
+    /// Adds the partitions to the work that may have acknowledged or expired messages, if that is due.
+    fn find_expired(&mut self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
+        let by_ack = is_due(self.last.acknowledged_due(topic));
+        if by_ack {
+            self.last.acknowledged = clock::now();
+
+            // `immediate` must notice another consumer even while the topic is empty.
+            let cleanups = topic.cleanups();
+            self.work.checks_immediate = cleanups
+                .iter()
+                .any(|c| c.ack_delete == AckDelete::Immediate);
+        }
+        if is_due(self.last.age_due(topic)) {
+            self.last.age = clock::now();
+            self.work.age_limit = AgeLimit::load(c, topic, timeout)?;
+        }
+        if !by_ack && self.work.age_limit.is_none() {
+            return Ok(());
+        }
+
+        let partitions = self.partitions(topic);
+        let requests = partitions.iter().map(|p| commands::xlen(topic.stream(*p)));
+        let lengths = run_each(c, requests, timeout)?;
+        for (partition, length) in partitions.into_iter().zip(lengths) {
+            if matches!(length, Ok(0)) {
+                continue;
+            }
+
+            let mut by_age = false;
+            if let Some(limit) = self.work.age_limit {
+                let key = topic.stream(partition);
+                let info = StreamInfo::without_bodies(c, key.as_bytes(), timeout);
+                let info = self.errors.check(info.map_err(|e| e.with_key(key)))?;
+                by_age = info
+                    .and_then(|info| info.first)
+                    .is_some_and(|id| id < limit.cutoff);
+            }
+            if by_ack || by_age {
+                self.work
+                    .partitions
+                    .insert(partition, Expiry { by_ack, by_age });
+            }
+        }
+
+        Ok(())
+    }
+
+    fn apply_scan(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        discovery: &Discovery,
+        timeout: Duration,
+    ) -> Result<()> {
+        if self.scan_due.is_none() {
+            return Ok(());
+        }
+
+        self.scan_due = discovery.next_step();
+        let applied = self.errors.check(discovery.apply(c, topic, timeout))?;
+        if applied.is_none() {
+            // The low watermark would ignore the consumers that could not be registered.
+            self.work = Work::default();
+            self.settled.clear();
+            stop_deleting_on_ack(topic);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the partition needs no more work until it changes.
+    fn trim(
+        &mut self,
+        c: &mut Connection,
+        topic: &Topic,
+        partition: u32,
+        work: &Work,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let expiry = work.partitions[&partition];
+        let age_limit = work
+            .age_limit
+            .filter(|_| expiry.by_age && topic.scan_state() == ScanState::Sufficient);
+        let rejects = topic.limits.current().rejects();
+        if let Some(limit) = age_limit.filter(|_| !rejects) {
+            limit.sweep(c, topic, partition, &mut self.report_log, timeout)?;
+        }
+        if !rejects && !expiry.by_ack {
+            return Ok(false);
+        }
+
+        let measured = Partition::measure(c, topic, partition, timeout.into())?;
+        let is_settled = measured.trim_and_grant(c, topic, expiry, None, timeout)?;
+        if let Some(limit) = age_limit.filter(|_| rejects) {
+            limit.warn_if_blocked(c, topic, measured, &mut self.report_log, timeout)?;
+        }
+        Ok(is_settled)
     }
 
     fn delete(
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        discovery: &Discovery,
         dead_letters: &DeadLetterStats,
         timeout: Duration,
     ) -> Result<()> {
-        let mut is_registered = true;
-        if self.needs_scan() || self.scan_due.is_some() {
-            let applied = discovery.apply(c, topic, &mut self.scanned, timeout);
-            is_registered = self.errors.check(applied)?.is_some();
-        }
-
-        for partition in mem::take(&mut self.due) {
-            let settled = self.settled.remove(&partition);
-            let mut serve = || -> Result<_> {
-                let state = Partition::renew(c, topic, partition, Deadline::after(timeout))?;
-                let deleted = if is_registered {
-                    state.trim(c, topic, timeout)?
-                } else {
-                    0
-                };
-                Ok(settled.filter(|_| is_registered && state.is_settled() && deleted == 0))
-            };
-            let settled = self.errors.check(serve())?.flatten();
-            if let Some(settled) = settled {
-                self.settled.insert(partition, settled);
+        let work = mem::take(&mut self.work);
+        if work.checks_immediate {
+            let mut is_decided = false;
+            if topic.scan_state() == ScanState::Sufficient {
+                let updated = update_deleting_on_ack(c, topic, &mut self.deferred_log, timeout);
+                is_decided = self.errors.check(updated)?.is_some();
             }
-        }
-
-        if !is_registered {
-            self.baseline = None;
-            stop_deleting_on_ack(topic);
-        }
-
-        if let Some(baseline) = self.baseline.take_if(|b| Some(b.taken) <= self.scanned) {
-            let updated = update_deleting_on_ack(c, topic, &mut self.deferred_log, timeout);
-            if updated.is_err() {
+            if !is_decided {
                 stop_deleting_on_ack(topic);
             }
-            self.errors.check(updated)?;
-
-            let trimmed = baseline.trim(c, topic, &mut self.report_log, &mut self.errors, timeout);
-            self.errors.check(trimmed)?;
         }
 
-        let waits = self.baseline.is_some() || discovery.is_running();
-        self.scan_due = discovery.next_step(self.is_urgent(topic)).filter(|_| waits);
+        for &partition in work.partitions.keys() {
+            let trimmed = self.trim(c, topic, partition, &work, timeout);
+            let trimmed = trimmed.map_err(|e| e.with_key(topic.stream(partition)));
+            if self.errors.check(trimmed)? != Some(true) {
+                self.settled.remove(&partition);
+            }
+        }
 
         if is_due(self.last.dead_letters_due(topic)) {
             self.last.dead_letters = clock::now();

@@ -33,6 +33,13 @@ pub(crate) struct PartitionReader {
     pub(crate) progress: ReaderProgress,
 }
 
+impl PartitionReader {
+    fn new(name: impl Into<String>, progress: ReaderProgress) -> Self {
+        let name = name.into();
+        Self { name, progress }
+    }
+}
+
 /// A consumer whose stored position must be read.
 struct PositionLookup<'a> {
     name: &'a str,
@@ -53,126 +60,34 @@ pub(crate) fn readers(
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
     let PartitionStream {
-        topic,
-        partition,
-        key: stream,
+        topic, key: stream, ..
     } = location;
     commands::require_stable_slot(connection, &keys.topic_meta(topic), timeout)?;
-    let Registry { modes, mut found } = Registry::read(connection, keys, topic, timeout)?;
-    let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
-    let mut readers = Vec::new();
-    let mut add = |name: &str, progress| {
-        let name = name.to_owned();
-        readers.push(PartitionReader { name, progress });
-    };
-
-    let mut positions = Vec::new();
-    for (name, mode) in &modes {
-        match mode {
-            CommitMode::Untracked => add(name, ReaderProgress::Untracked),
-            CommitMode::Positions => positions.push(PositionLookup {
-                name,
-                has_registered: true,
-                is_new: false,
-            }),
-            CommitMode::Group | CommitMode::DeletingGroup => {
-                if !groups.iter().any(|g| g.name == name.as_bytes()) {
-                    add(name, ReaderProgress::Missing);
-                }
-            }
-        }
-    }
-
-    for name in unregistered.iter().filter(|n| !modes.contains_key(*n)) {
-        found.entry(name.clone()).or_insert(true);
-    }
-    for (name, &is_new) in &found {
-        positions.push(PositionLookup {
-            name,
-            has_registered: false,
-            is_new,
-        });
-    }
-
-    // Read all positions in one round trip.
-    let requests: Vec<_> = positions
+    let mut registry = Registry::read(connection, keys, topic, timeout)?;
+    for name in unregistered
         .iter()
-        .flat_map(|PositionLookup { name, is_new, .. }| {
-            let key = keys.positions(topic, name);
-            let meta = keys.positions_meta(topic, name);
-            // A consumer holds leases before it stores its first position.
-            let is_group = groups.iter().any(|g| g.name == name.as_bytes());
-            let leases = (*is_new && !is_group).then(|| keys.ownership(topic, name));
-            [
-                commands::exists((&key, leases)).into_cmd(),
-                commands::hget::<Value>(&key, partition).into_cmd(),
-                commands::hget::<Value>(meta, format!("{partition}:ordinal")).into_cmd(),
-            ]
-        })
-        .collect();
-    let mut replies = connection.pipeline(&requests, timeout)?.into_iter();
-    for PositionLookup {
-        name,
-        has_registered,
-        ..
-    } in positions
+        .filter(|n| !registry.modes.contains_key(*n))
     {
-        let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
-        let exists = reply()?;
-        let position = reply()?;
-        let ordinal = reply().ok();
-        match parse_progress(&position, ordinal.as_ref()) {
-            Some(progress) => add(name, progress),
-            None if has_registered || matches!(exists, Value::Int(1..)) => {
-                add(name, ReaderProgress::Missing);
-            }
-            // The consumer of another client was deleted, or stores no progress.
-            None => {}
-        }
+        registry.found.entry(name.clone()).or_insert(true);
     }
 
-    for group in &groups {
-        let progress = group_progress(connection, stream, group, timeout)?;
-        add(&group.display_name(), progress);
-    }
+    let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
+    let search = ReaderSearch {
+        keys,
+        location,
+        registry,
+        groups,
+        timeout,
+    };
+    let mut readers = search.readers_without_progress();
+    readers.extend(search.position_readers(connection)?);
+    readers.extend(search.group_readers(connection)?);
+    readers.extend(search.readers_of_other_topics(connection)?);
 
-    let mut first = keys.first_stream(topic, partition, stream);
-    if keys.is_existing(stream) {
-        let recorded = read_existing(keys, topic).run(connection, timeout)?;
-        first = recorded
-            .and_then(|e| e.keys.into_iter().next())
-            .unwrap_or(first);
-
-        // Other topics can list the same stream.
-        for user in stream_users(connection, stream, timeout)? {
-            let progress = match user.mode {
-                _ if user.is_of_topic(keys, topic) => continue,
-                CommitMode::Untracked => ReaderProgress::Untracked,
-                CommitMode::Positions => {
-                    let position = commands::hget::<Vec<u8>>(user.positions_key()?, user.partition);
-                    let position = position.run(connection, timeout)?;
-                    let position = position.and_then(|value| PositionValue::parse(&value));
-                    position.map_or(ReaderProgress::Missing, |p| ReaderProgress::At(p.id, None))
-                }
-                _ if groups.iter().any(|g| g.name == user.consumer.as_bytes()) => continue,
-                _ => ReaderProgress::Missing,
-            };
-
-            add(
-                &format!("{} of {user}", user.consumer.escape_debug()),
-                progress,
-            );
-        }
-    }
-
-    if partition > 0 {
-        // An unregistered group may not exist yet on a partition that was added later.
-        for group in commands::xinfo_groups(first).run(connection, timeout)? {
-            let name = group.display_name();
-            let progress = ReaderProgress::Missing;
-            if readers.iter().all(|reader| reader.name != name) {
-                readers.push(PartitionReader { name, progress });
-            }
+    // An unregistered group may not exist yet on a partition that was added later.
+    for name in search.groups_of_first_partition(connection)? {
+        if readers.iter().all(|reader| reader.name != name) {
+            readers.push(PartitionReader::new(name, ReaderProgress::Missing));
         }
     }
 
@@ -184,6 +99,149 @@ pub(crate) fn readers(
         }
     }
     Ok(readers)
+}
+
+/// The steps of [`readers`].
+struct ReaderSearch<'a> {
+    keys: &'a Keys,
+    location: PartitionStream<'a>,
+    registry: Registry,
+    /// The groups on the partition's stream.
+    groups: Vec<GroupInfo>,
+    timeout: Duration,
+}
+
+impl ReaderSearch<'_> {
+    fn has_group(&self, name: &str) -> bool {
+        self.groups.iter().any(|g| g.name == name.as_bytes())
+    }
+
+    /// Returns the registered consumers that store no progress, or whose group is missing.
+    fn readers_without_progress(&self) -> Vec<PartitionReader> {
+        let mut readers = Vec::new();
+        for (name, mode) in &self.registry.modes {
+            if *mode == CommitMode::Untracked {
+                readers.push(PartitionReader::new(name, ReaderProgress::Untracked));
+            } else if mode.is_group() && !self.has_group(name) {
+                readers.push(PartitionReader::new(name, ReaderProgress::Missing));
+            }
+        }
+        readers
+    }
+
+    /// Reads the positions of the registered and the discovered consumers, in one round trip.
+    fn position_readers(&self, c: &mut Connection) -> Result<Vec<PartitionReader>> {
+        let PartitionStream {
+            topic, partition, ..
+        } = self.location;
+        let mut lookups = Vec::new();
+        for (name, mode) in &self.registry.modes {
+            if *mode == CommitMode::Positions {
+                lookups.push(PositionLookup {
+                    name,
+                    has_registered: true,
+                    is_new: false,
+                });
+            }
+        }
+        for (name, &is_new) in &self.registry.found {
+            lookups.push(PositionLookup {
+                name,
+                has_registered: false,
+                is_new,
+            });
+        }
+
+        let mut requests = Vec::new();
+        for &PositionLookup { name, is_new, .. } in &lookups {
+            let key = self.keys.positions(topic, name);
+            let meta = self.keys.positions_meta(topic, name);
+            // A consumer holds leases before it stores its first position.
+            let leases =
+                (is_new && !self.has_group(name)).then(|| self.keys.ownership(topic, name));
+            requests.extend([
+                commands::exists((&key, leases)).into_cmd(),
+                commands::hget::<Value>(&key, partition).into_cmd(),
+                commands::hget::<Value>(meta, format!("{partition}:ordinal")).into_cmd(),
+            ]);
+        }
+        let mut replies = c.pipeline(&requests, self.timeout)?.into_iter();
+
+        let mut readers = Vec::new();
+        for lookup in lookups {
+            let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
+            let exists = matches!(reply()?, Value::Int(1..));
+            let position = reply()?;
+            let ordinal = reply().ok();
+            let progress = match parse_progress(&position, ordinal.as_ref()) {
+                Some(progress) => progress,
+                None if lookup.has_registered || exists => ReaderProgress::Missing,
+                // The consumer of another client was deleted, or stores no progress.
+                None => continue,
+            };
+            readers.push(PartitionReader::new(lookup.name, progress));
+        }
+        Ok(readers)
+    }
+
+    fn group_readers(&self, c: &mut Connection) -> Result<Vec<PartitionReader>> {
+        let mut readers = Vec::new();
+        for group in &self.groups {
+            let progress = group_progress(c, self.location.key, group, self.timeout)?;
+            readers.push(PartitionReader::new(group.display_name(), progress));
+        }
+        Ok(readers)
+    }
+
+    /// Returns the consumers of other topics that list the same existing stream.
+    fn readers_of_other_topics(&self, c: &mut Connection) -> Result<Vec<PartitionReader>> {
+        let mut readers = Vec::new();
+        if !self.keys.is_existing(self.location.key) {
+            return Ok(readers);
+        }
+
+        for user in stream_users(c, self.location.key, self.timeout)? {
+            let progress = match user.mode {
+                _ if user.is_of_topic(self.keys, self.location.topic) => continue,
+                CommitMode::Untracked => ReaderProgress::Untracked,
+                CommitMode::Positions => {
+                    let position = commands::hget::<Vec<u8>>(user.positions_key()?, user.partition);
+                    let position = position.run(c, self.timeout)?;
+                    let position = position.and_then(|value| PositionValue::parse(&value));
+                    position.map_or(ReaderProgress::Missing, |p| ReaderProgress::At(p.id, None))
+                }
+                _ if self.has_group(&user.consumer) => continue,
+                _ => ReaderProgress::Missing,
+            };
+
+            let name = format!("{} of {user}", user.consumer.escape_debug());
+            readers.push(PartitionReader::new(name, progress));
+        }
+        Ok(readers)
+    }
+
+    /// Returns the names of the groups on partition 0, unless that is this partition.
+    fn groups_of_first_partition(&self, c: &mut Connection) -> Result<Vec<String>> {
+        let PartitionStream {
+            topic,
+            partition,
+            key,
+        } = self.location;
+        if partition == 0 {
+            return Ok(Vec::new());
+        }
+
+        let mut first = self.keys.first_stream(topic, partition, key);
+        if self.keys.is_existing(key) {
+            let recorded = read_existing(self.keys, topic).run(c, self.timeout)?;
+            first = recorded
+                .and_then(|e| e.keys.into_iter().next())
+                .unwrap_or(first);
+        }
+
+        let groups = commands::xinfo_groups(first).run(c, self.timeout)?;
+        Ok(groups.iter().map(GroupInfo::display_name).collect())
+    }
 }
 
 /// Returns the position before a group's oldest pending or undelivered entry.

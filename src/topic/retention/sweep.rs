@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     low_watermark::{readers, slowest},
+    plan::expiry_cutoff,
     trim_bound::{TrimDecision, TrimLimits},
 };
 use crate::{
@@ -30,12 +31,14 @@ impl RetentionPolicy {
     /// Returns `None` if the topic has no age limit.
     pub(crate) fn from_settings(limits: RetentionLimits) -> Option<Self> {
         Some(Self {
-            age: limits.retention.filter(|_| limits.trim != Trim::None)?,
+            age: limits
+                .retention
+                .filter(|_| limits.rejects() || limits.trim != Trim::None)?,
             limits: TrimLimits {
                 max_len: limits.max_len,
                 threshold: (!limits.rejects()).then_some(limits.clamp_release_threshold),
             },
-            exact: limits.trim == Trim::Exact,
+            exact: limits.trim != Trim::Approx,
         })
     }
 
@@ -43,12 +46,6 @@ impl RetentionPolicy {
     pub(crate) fn cutoff(&self, server_ms: u64) -> StreamId {
         expiry_cutoff(server_ms, self.age)
     }
-}
-
-/// Returns the ID before which entries are older than `age`.
-pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
-    let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-    StreamId::new(server_ms.saturating_sub(age), 0)
 }
 
 /// The result of applying retention to one partition.

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     base::Deadline,
+    config::Trim,
     error::Result,
     metrics::Backlog,
     net::{
@@ -36,20 +37,27 @@ pub(super) struct Usage {
     pub(super) memory: Option<Memory>,
     /// This process's debits before the measurement.
     pub(super) debited: Size,
+    /// The size of the partition's delay queue. It is only measured on a full server.
+    pub(super) delayed_bytes: u64,
+    /// This process's debits for that queue before the measurement.
+    pub(super) debited_delayed: u64,
 }
 
 impl Usage {
-    /// Measures partitions in two round trips, and one more for each of their servers.
+    /// Measures partitions in two round trips, and one more for each of their servers, or two if it is full.
     pub(super) fn read(
         c: &mut Connection,
         topic: &Topic,
         partitions: &[u32],
         by: Deadline,
     ) -> Result<Vec<Result<Self>>> {
-        let debits: Vec<_> = partitions
-            .iter()
-            .map(|p| topic.credit(*p).debited())
-            .collect();
+        let unmeasured = |&partition: &u32| Self {
+            partition,
+            debited: topic.credit(partition).debited(),
+            debited_delayed: topic.delay_queue_credit(partition).delayed.debited(),
+            ..Self::default()
+        };
+        let usages: Vec<_> = partitions.iter().map(unmeasured).collect();
         let lengths = run_each(c, partitions.iter().map(|p| topic.length(*p)), by)?;
         let used = partitions
             .iter()
@@ -58,9 +66,11 @@ impl Usage {
         let requests = used.map(|(p, _)| commands::measure_stream(topic.stream(*p)));
         let mut sizes = run_each(c, requests, by)?.into_iter();
 
-        let mut servers = Vec::<(Arc<Target>, _)>::new();
+        let mut servers = Vec::<(Arc<Target>, Option<Memory>)>::new();
         let mut all = Vec::new();
-        for ((&partition, debited), length) in partitions.iter().zip(debits).zip(lengths) {
+        let mut shared_queue_bytes = None;
+        for (usage, length) in usages.into_iter().zip(lengths) {
+            let partition = usage.partition;
             let measured = length.and_then(|messages| {
                 let size = if messages > 0 { sizes.next() } else { None };
                 let key = topic.stream(partition).into_bytes();
@@ -82,12 +92,19 @@ impl Usage {
                     memory
                 };
 
+                let delayed_bytes = match shared_queue_bytes {
+                    _ if !memory.is_some_and(Memory::is_full) => 0,
+                    Some(bytes) => bytes,
+                    None => measure_delay_queue(c, topic, partition, by)?,
+                };
+                shared_queue_bytes = topic.settings.co_locate_partitions.then_some(delayed_bytes);
+
                 Ok(Self {
-                    partition,
                     stored: Size { messages, bytes },
                     newest,
                     memory,
-                    debited,
+                    delayed_bytes,
+                    ..usage
                 })
             });
             match measured {
@@ -99,15 +116,10 @@ impl Usage {
         Ok(all)
     }
 
-    /// Returns the server's memory if processed messages of this partition should be deleted to free it.
-    pub(super) fn scarce_memory(&self) -> Option<Memory> {
-        self.memory
-            .filter(|m| m.is_scarce() && self.stored.bytes > m.kept() / 2 * 3)
-    }
-
     /// Returns whether the partition is so far from all limits that its readers do not matter.
     pub(super) fn is_small(&self, limits: &RetentionLimits) -> bool {
-        self.stored.percent(limits) < 50 && self.scarce_memory().is_none()
+        let is_near_reserve = |m: Memory| m.is_scarce() && self.stored.bytes > m.reserve() / 4 * 3;
+        self.stored.percent(limits) < 50 && !self.memory.is_some_and(is_near_reserve)
     }
 
     /// Returns whether no message follows the low watermark `low`.
@@ -183,8 +195,25 @@ impl Usage {
             exceeds_reserve: self
                 .memory
                 .is_some_and(|m| self.stored.bytes >= m.reserve()),
+            keeps_processed: limits.trim == Trim::None,
         }
     }
+}
+
+/// Returns the size of a partition's delay queue, or the maximum if the server does not report it.
+fn measure_delay_queue(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: u32,
+    by: Deadline,
+) -> Result<u64> {
+    let key = if topic.settings.co_locate_partitions {
+        topic.keys.delay_items(&topic.name)
+    } else {
+        topic.keys.delay_items(&topic.stream(partition))
+    };
+    let bytes = if_available(commands::sampled_memory_usage(&key).run(c, by))?;
+    Ok(bytes.unwrap_or(u64::MAX))
 }
 
 /// Measures the backlog that `readers` have in one of a topic's `partitions`.

@@ -150,7 +150,11 @@ fn run_with_timeout(
     wait_until(
         "only the publisher and scheduler connections to remain",
         // On a busy machine, the test lasts until the first topic refresh.
-        || relay.open() == 2 + connections(server, "streams-topics").len().min(1),
+        || {
+            relay.open()
+                == 2 + connections(server, "streams-topics").len().min(1)
+                    + connections(server, "streams-credit").len().min(1)
+        },
     );
 
     publisher.publish("", "T", "last").unwrap();

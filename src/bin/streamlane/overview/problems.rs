@@ -187,10 +187,11 @@ fn memory_problem(overview: &Overview) -> Option<Problem> {
     let first = overview.server_memory().and_then(ServerMemory::percent);
     let percent = backlogs.map(|b| b.memory_percent).fold(first, Option::max);
     let used = percent.filter(|used| *used >= Backlog::HIGH_MEMORY_PERCENT)?;
+    let trim = Backlog::TRIM_MEMORY_PERCENT;
     let full = Backlog::FULL_MEMORY_PERCENT;
 
     let summary = format!(
-        "{used}% of maxmemory is used, and publishes can fail from {full}%; raise maxmemory"
+        "{used}% of maxmemory is used; history is deleted from {trim}%, and publishes can fail from {full}%; raise maxmemory"
     );
     let problem = Problem::new("", None, Cause::Full, summary).warning_if(used < full);
     let mut problem = problem.suggest("topics list").suggest("doctor");
@@ -200,7 +201,11 @@ fn memory_problem(overview: &Overview) -> Option<Problem> {
             .iter()
             .find(|b| b.is_full() && b.percent < 100)
         {
-            let summary = format!("publishes are rejected; {}", slowest(topic, b));
+            let summary = if b.keeps_processed {
+                "publishes are rejected; processed messages are kept because trim is none".into()
+            } else {
+                format!("publishes are rejected; {}", slowest(topic, b))
+            };
             problem.add_effect(Problem::new(&topic.name, None, Cause::Full, summary));
         }
     }

@@ -1,10 +1,12 @@
 -- Returns the memory that counts towards `maxmemory`, and that limit. It is 0 if it is unset or INFO is unavailable.
+-- The third result is 1 if the server has an eviction policy, else 0.
 local function server_memory()
   local info = redis.pcall('INFO', 'memory')
   local function field(name)
     return type(info) == 'string' and tonumber(string.match(info, '\n' .. name .. ':(%d+)')) or 0
   end
-  return math.max(field('used_memory') - field('mem_not_counted_for_evict'), 0), field('maxmemory')
+  local evicts = type(info) == 'string' and string.find(info, '\nmaxmemory_policy:%a+%-') and 1 or 0
+  return math.max(field('used_memory') - field('mem_not_counted_for_evict'), 0), field('maxmemory'), evicts
 end
 
 -- Returns whether the dead letters or retries in `keys` use a tenth of `maxmemory`, or more than is free unless

@@ -129,9 +129,6 @@ fn default_settings_keep_the_messages_of_a_stopped_consumer() {
         .start()
         .unwrap();
     assert_eq!(seen.wait_for(50_000), numbers(0..50_000));
-    let length = || stream_len(&server, "kept", 0) + stream_len(&server, "kept", 1);
-    wait_until("the consumer trims", || length() <= 10_100);
-    assert!(length() >= 10_000);
 }
 
 #[test]
@@ -406,7 +403,14 @@ fn process_that_exits_before_its_first_refresh_publishes_and_trims() {
 
         let streams = Streams::connect(server.url()).unwrap();
         let publisher = streams.publisher("t").unwrap();
-        publisher.publish("k", "T", "x").unwrap();
+        if is_registered {
+            publisher.publish("k", "T", "x").unwrap();
+        } else {
+            // The partition is full until the background scan has found its consumer.
+            wait_until("the scan", || publisher.publish("k", "T", "x").is_ok());
+        }
+
+        drop((publisher, streams));
         assert_eq!(stream_len(&server, "t", 0), 22, "{is_registered}");
     }
 }

@@ -1,10 +1,12 @@
 //! Tests of the `topic::retention` module.
 //!
 //! `background_trim`, `backlog` and `memory` test the limits on age, backlog and server memory.
+//! `history` tests which processed messages are kept.
 //! `recreation` and `redis_events_defaults` test which rules a topic gets.
 
 mod background_trim;
 mod backlog;
+mod history;
 mod memory;
 mod recreation;
 mod redis_events_defaults;

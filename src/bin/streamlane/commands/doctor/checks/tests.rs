@@ -93,8 +93,8 @@ fn checks_persistence_settings() {
 fn checks_memory_usage_and_eviction_policy() {
     let mb = |n: u64| (n << 20).to_string();
     let limit = mb(100);
-    let low = mb(74);
-    let near = mb(75);
+    let low = mb(69);
+    let near = mb(70);
     let high = mb(80);
     for (used, limit, expected) in [
         (&low, &*limit, Fine),

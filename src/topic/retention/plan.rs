@@ -1,0 +1,296 @@
+//! The rule that decides which processed messages are deleted. Pure logic, with no I/O.
+//!
+//! The retention page of the guide has the same rule as a table.
+
+use std::time::Duration;
+
+use super::{memory::Memory, usage::Usage};
+use crate::{
+    config::{TopicSettings, Trim},
+    topic::{RetentionLimits, ScanState},
+    wire::StreamId,
+};
+
+/// How long a message is kept for a publisher that searches for it after a lost reply.
+const RESEND_WINDOW: Duration = Duration::from_mins(2);
+/// The window holds at most a backlog limit divided by this, because an estimate of the backlog can include it.
+const WINDOW_DIVISOR: u64 = 4;
+/// Limits the resend window and the default history of a partition.
+const MAX_HISTORY_BYTES: u64 = 64 << 20;
+
+/// Everything that decides about the messages of one partition.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Facts {
+    pub(super) usage: Usage,
+    pub(super) limits: RetentionLimits,
+    /// The low watermark. It is 0-0 if no consumer stores its progress, or if that is unknown.
+    pub(super) low: StreamId,
+    /// The server's time.
+    pub(super) now_ms: u64,
+    pub(super) scan: ScanState,
+    pub(super) expiry: Expiry,
+}
+
+/// The deletions that run on a timer, and whether they are due.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct Expiry {
+    pub(super) by_ack: bool,
+    pub(super) by_age: bool,
+}
+
+/// Deletes the messages before an ID, but keeps a minimum number of messages.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Cut {
+    pub(super) before: StreamId,
+    pub(super) keep: u64,
+    pub(super) reason: Reason,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Reason {
+    Ack,
+    Age,
+    Length,
+    Memory,
+}
+
+/// Returns the cuts to apply, in order. None of them deletes an unprocessed message.
+pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
+    let Facts {
+        usage,
+        limits,
+        low,
+        now_ms,
+        scan,
+        expiry,
+    } = *facts;
+    let mut cuts = Vec::new();
+    let mut cut = |before, keep, reason| {
+        if low > StreamId::MIN && keep < usage.stored.messages {
+            cuts.push(Cut {
+                before,
+                keep,
+                reason,
+            });
+        }
+    };
+
+    // A RedisEvents consumer that no scan has registered yet relies on `max_len`.
+    let knows_consumers = scan == ScanState::Sufficient;
+    if expiry.by_ack && knows_consumers {
+        cut(low.next(), 0, Reason::Ack);
+    }
+    if !limits.rejects() {
+        return cuts;
+    }
+
+    if let Some(age) = limits
+        .retention
+        .filter(|_| expiry.by_age && knows_consumers)
+    {
+        // A consumer with a backlog looks for the entry at its position after a failover.
+        let end = if usage.is_processed(low) {
+            low.next()
+        } else {
+            low
+        };
+        cut(end.min(expiry_cutoff(now_ms, age)), 0, Reason::Age);
+    }
+    if limits.trim == Trim::None {
+        return cuts;
+    }
+
+    let history = if knows_consumers {
+        history_len(&usage, &limits)
+    } else {
+        limits.max_len
+    };
+    let window = window_len(&usage, &limits);
+    if window > history {
+        cut(
+            low.min(expiry_cutoff(now_ms, RESEND_WINDOW)),
+            history,
+            Reason::Length,
+        );
+    }
+    cut(low, history.max(window), Reason::Length);
+
+    if let Some(bytes) = bytes_that_fit(&usage).filter(|_| scan != ScanState::Required) {
+        cut(low.next(), bytes / usage.stored.mean(), Reason::Memory);
+    }
+    cuts
+}
+
+/// Returns whether the partition holds more than it keeps in the long run. If not, only an [`Expiry`] deletes.
+pub(super) fn has_surplus(usage: &Usage, limits: &RetentionLimits) -> bool {
+    let is_too_long = usage.stored.messages > history_len(usage, limits);
+    limits.trim != Trim::None && (is_too_long || bytes_that_fit(usage).is_some())
+}
+
+/// Returns whether the cuts by length and memory stay the same until a message is added.
+pub(super) fn is_final(facts: &Facts) -> bool {
+    let Facts { usage, limits, .. } = facts;
+    let window_start = expiry_cutoff(facts.now_ms, RESEND_WINDOW);
+    let is_in_window = window_len(usage, limits) > 0 && usage.newest >= Some(window_start);
+    let can_change =
+        is_in_window || facts.scan != ScanState::Sufficient || bytes_that_fit(usage).is_some();
+    usage.is_processed(facts.low) && !(can_change && has_surplus(usage, limits))
+}
+
+/// Returns the ID before which entries are older than `age`.
+pub(crate) fn expiry_cutoff(server_ms: u64, age: Duration) -> StreamId {
+    let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+    StreamId::new(server_ms.saturating_sub(age), 0)
+}
+
+/// Returns the number of messages that the topic's limits keep.
+fn history_len(usage: &Usage, limits: &RetentionLimits) -> u64 {
+    if limits.max_len != TopicSettings::DEFAULT_MAX_LEN || limits.retention.is_some() {
+        return limits.max_len;
+    }
+    limits.max_len.min(MAX_HISTORY_BYTES / usage.stored.mean())
+}
+
+/// Returns the maximum number of messages in the resend window.
+fn window_len(usage: &Usage, limits: &RetentionLimits) -> u64 {
+    if limits.trim == Trim::Exact || limits.max_len < TopicSettings::DEFAULT_MAX_LEN {
+        return 0;
+    }
+
+    let mut bytes = MAX_HISTORY_BYTES.min(limits.max_backlog_bytes / WINDOW_DIVISOR);
+    if let Some(memory) = usage.memory {
+        bytes = bytes.min(memory.size_at(Memory::WINDOW_PERCENT, usage.stored.bytes));
+    }
+    (bytes / usage.stored.mean()).min(limits.max_backlog / WINDOW_DIVISOR)
+}
+
+/// Returns the size to which the partition must shrink, if its server is short of memory.
+fn bytes_that_fit(usage: &Usage) -> Option<u64> {
+    let held = usage.stored.bytes;
+
+    // The margin avoids a trim after every measurement.
+    let memory = usage
+        .memory
+        .filter(|m| m.is_scarce() && held > m.kept() / 2 * 3)?;
+    Some(
+        memory
+            .size_at(Memory::TARGET_PERCENT, held)
+            .max(memory.kept()),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        config::WhenFull,
+        topic::{RetentionRecord, Size},
+    };
+
+    const COUNT: u64 = 50_000;
+    const MINUTE: Duration = Duration::from_mins(1);
+
+    type Change = fn(&mut Facts);
+
+    /// Messages arrive at 200 per second, so the resend window has 24,000.
+    fn id(n: u64) -> StreamId {
+        StreamId::new(5 * n, 0)
+    }
+
+    fn set_memory(facts: &mut Facts, percent: u64) {
+        facts.usage.memory = Some(Memory::new(percent * 10_000_000, 1_000_000_000, false, 1));
+    }
+
+    /// Applies the plan to processed messages of 1000 bytes with default limits, and returns how many remain.
+    fn remaining(changes: &[Change]) -> u64 {
+        let mut facts = Facts {
+            usage: Usage {
+                stored: Size {
+                    messages: COUNT,
+                    bytes: COUNT * 1000,
+                },
+                newest: Some(id(COUNT)),
+                ..Usage::default()
+            },
+            limits: RetentionRecord::default().limits(),
+            low: id(COUNT),
+            now_ms: id(COUNT).ms() + 1,
+            scan: ScanState::Sufficient,
+            expiry: Expiry {
+                by_ack: false,
+                by_age: true,
+            },
+        };
+        facts.limits.when_full = WhenFull::Reject;
+        for change in changes {
+            change(&mut facts);
+        }
+
+        let kept_by = |cut: Cut| {
+            assert!(cut.before <= facts.low.next(), "{cut:?}");
+            let newer = (1..=COUNT).filter(|n| id(*n) >= cut.before).count();
+            cut.keep.max(newer as u64)
+        };
+        plan(&facts).into_iter().map(kept_by).min().unwrap_or(COUNT)
+    }
+
+    #[test]
+    fn first_matching_rule_decides() {
+        let old: Change = |f| f.now_ms += 3_600_000;
+        let large: Change = |f| f.usage.stored.bytes = COUNT << 20;
+        let lagging: Change = |f| f.low = id(100);
+        let acked: Change = |f| f.expiry.by_ack = true;
+        let expiring: Change = |f| f.limits.retention = Some(MINUTE);
+        let untrimmed: Change = |f| f.limits.trim = Trim::None;
+        let dropping: Change = |f| f.limits.when_full = WhenFull::DropOldest;
+        let full: Change = |f| set_memory(f, 90);
+        let unscanned: Change = |f| f.scan = ScanState::Pending;
+        let shared: Change = |f| f.scan = ScanState::Required;
+
+        let rows: &[(&[Change], u64)] = &[
+            // Unprocessed messages.
+            (
+                &[|f| f.low = StreamId::MIN, old, acked, expiring, full],
+                COUNT,
+            ),
+            (&[lagging, old, acked, expiring, full], COUNT - 100),
+            (&[lagging, old, expiring], COUNT - 99),
+            // Age and acknowledgement.
+            (&[acked], 0),
+            (&[acked, dropping], 0),
+            (&[expiring], 12_000),
+            (&[expiring, old], 0),
+            (&[expiring, untrimmed, full], 12_000),
+            (&[untrimmed, old, large, full], COUNT),
+            (&[dropping, old, full], COUNT),
+            // The resend window.
+            (&[], 24_000),
+            (&[|f| f.limits.max_len = 20_000], 24_000),
+            (&[|f| f.limits.max_len = 9999], 9999),
+            (&[|f| f.limits.trim = Trim::Exact], 10_000),
+            (&[|f| f.limits.max_backlog = 60_000], 15_000),
+            (&[|f| f.usage.stored.bytes = COUNT * 4096], 16_384),
+            (&[|f| set_memory(f, 68)], 20_000),
+            (&[|f| set_memory(f, 74)], 10_000),
+            // Memory.
+            (
+                &[|f| f.limits.max_len = COUNT, |f| set_memory(f, 75)],
+                20_000,
+            ),
+            (&[full], 1048),
+            // Length and size.
+            (&[old], 10_000),
+            (&[large], 64),
+            (&[large, |f| f.limits.max_len = 10_001], 10_001),
+            (&[large, expiring], 10_000),
+            // Consumers may be unknown.
+            (&[unscanned, old, large, acked], 10_000),
+            (&[unscanned, old, expiring], 10_000),
+            (&[unscanned, full], 1048),
+            (&[shared, old, acked, expiring, full], 10_000),
+        ];
+        for (row, (changes, expected)) in rows.iter().enumerate() {
+            assert_eq!(remaining(changes), *expected, "row {row}");
+        }
+    }
+}

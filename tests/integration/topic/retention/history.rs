@@ -1,0 +1,358 @@
+//! Which processed messages a topic keeps, and that keeping or deleting them does not hold up publishers.
+
+use std::thread;
+
+use streamlane::{
+    config::{TopicSettings, Trim, WhenFull},
+    health::Cause,
+    publisher::DeliveryTime,
+    testing::{Direction, Fault, PrivateServer, Relay},
+    *,
+};
+
+use crate::support::*;
+
+fn one_partition() -> TopicSettings {
+    TopicSettings::default().partitions(1)
+}
+
+/// Starts a server with the topic `t`, whose consumer `c` has processed nothing.
+fn server_with(of_topic: TopicSettings) -> PrivateServer {
+    let server = server();
+    connect_admin(&server).create("t", of_topic).unwrap();
+    run_command(&server, &["HSET", "re:c:{t}", "c", "positions"]);
+    server
+}
+
+/// Commits a future date, so that every message counts as processed at once.
+fn keep_up(server: &PrivateServer) {
+    let future = StreamId::new(2 * PAST_MS, 0).before().to_string();
+    run_command(server, &["HSET", &positions_key("t"), "0", &future]);
+}
+
+fn open_fast(url: &str) -> Streams {
+    Streams::open(Settings::default().url(url).topic_refresh(SHORT)).unwrap()
+}
+
+fn send(publisher: &Publisher, count: usize, bytes: usize) {
+    let body = vec![b'x'; bytes];
+    for result in publisher.send_batch(&vec![Record::new("T", &body[..]); count]) {
+        result.unwrap();
+    }
+}
+
+/// Sets `maxmemory` so that `percent` of it is in use.
+fn set_used_share(server: &PrivateServer, percent: u64) {
+    let info = command_text(server, &["INFO", "memory"]);
+    let used = info.lines().find_map(|l| l.strip_prefix("used_memory:"));
+    let limit = used.unwrap().parse::<u64>().unwrap() * 100 / percent;
+    run_command(server, &["CONFIG", "SET", "maxmemory", &limit.to_string()]);
+}
+
+/// Adds about 60 MB of keys that can be evicted.
+fn add_cache(server: &PrivateServer) {
+    let script = "local value = string.rep('x', 20000)
+        for i = 1, 3000 do redis.call('SET', 'cached' .. i, value, 'EX', 3600) end";
+    run_command(server, &["EVAL", script, "0"]);
+}
+
+fn wait_for_refreshes(server: &PrivateServer) {
+    let start = call_count(server, "hmget");
+    wait_until("refreshes", || call_count(server, "hmget") >= start + 8);
+}
+
+#[test]
+fn resend_finds_its_message_behind_more_than_max_len_others() {
+    let server = server_with(one_partition());
+    keep_up(&server);
+    let relay = Relay::to(&server).unwrap();
+    let cut_off = Streams::connect(relay.url()).unwrap();
+    let buffered = cut_off.buffered("t").unwrap();
+    buffered.enqueue(&Record::new("T", "first")).unwrap();
+    assert!(buffered.flush(WAIT_TIMEOUT).error.is_none());
+
+    relay.fault(Direction::Replies, Fault::Swallow);
+    buffered.enqueue(&Record::new("T", "transfer")).unwrap();
+    wait_until("the write", || stream_len(&server, "t", 0) == 2);
+    let other = open_fast(&server.url()).publisher("t").unwrap();
+    send(&other, 12_000, 1);
+    wait_for_refreshes(&server);
+
+    relay.heal();
+    relay.reset();
+    assert_eq!(buffered.flush(3 * WAIT_TIMEOUT).queued, 0);
+    let bodies = stored_bodies(&server, "t", 0);
+    assert_eq!(bodies.last().unwrap(), "x", "the transfer was sent again");
+    assert_eq!(bodies.len(), 12_002);
+}
+
+#[test]
+fn messages_before_the_resend_window_are_trimmed_to_max_len() {
+    let server = server_with(one_partition());
+    add_many(&server, &stream_key("t", 0), 0..15_000);
+    let streams = open_fast(&server.url());
+    let consumer = recording(streams.consumer("t").name("c"), &Seen::default());
+    let _consumer = consumer.start().unwrap();
+    wait_until("the trim", || stream_len(&server, "t", 0) <= 10_100);
+    assert!(stream_len(&server, "t", 0) >= 10_000);
+}
+
+#[test]
+fn untrimmed_topic_rejects_instead_of_deleting() {
+    let server = server_with(one_partition().trim(Trim::None));
+    keep_up(&server);
+    let publisher = open_fast(&server.url()).publisher("t").unwrap();
+    send(&publisher, 2000, 5000);
+    for percent in [72, 77, 88] {
+        set_used_share(&server, percent);
+        wait_for_refreshes(&server);
+        assert_eq!(stream_len(&server, "t", 0), 2000, "{percent}");
+    }
+
+    let e = publisher.publish("", "T", "x").unwrap_err();
+    assert_eq!(e.kind(), ErrorKind::TopicFull);
+    assert!(e.to_string().contains("trim is none"), "{e}");
+}
+
+#[test]
+fn health_warns_before_and_after_history_is_deleted_for_memory() {
+    let server = server_with(one_partition());
+    keep_up(&server);
+    add_cache(&server);
+    let streams = open_fast(&server.url());
+    let publisher = streams.publisher("t").unwrap();
+    for _ in 0..200 {
+        send(&publisher, 10, 5000);
+    }
+
+    set_used_share(&server, 72);
+    wait_until("the warning", || streams.health().cause == Cause::Full);
+    wait_for_refreshes(&server);
+    assert_eq!(stream_len(&server, "t", 0), 2000);
+
+    set_used_share(&server, 77);
+    wait_until("the trim", || stream_len(&server, "t", 0) < 2000);
+    wait_for_refreshes(&server);
+    assert_eq!(streams.health().cause, Cause::Full);
+}
+
+#[test]
+fn unknown_stored_value_deletes_nothing() {
+    for (field, value) in [
+        ("whenFull", "reject"),
+        ("whenFull", "Block"),
+        ("trim", "none"),
+        ("maxLen", "1,000,000"),
+    ] {
+        let server = server_with(one_partition().when_full(WhenFull::DropOldest));
+        run_command(&server, &["HSET", "re:m:{t}", field, value]);
+        send(&open_fast(&server.url()).publisher("t").unwrap(), 10_500, 1);
+        assert_eq!(stream_len(&server, "t", 0), 10_500, "{field} {value}");
+    }
+}
+
+#[test]
+fn default_history_has_a_size_limit() {
+    let server = server_with(one_partition());
+    keep_up(&server);
+    let publisher = open_fast(&server.url()).publisher("t").unwrap();
+    for _ in 0..45 {
+        send(&publisher, 10, 200_000);
+    }
+    wait_until("the trim", || stream_len(&server, "t", 0) <= 340);
+    assert!(stream_len(&server, "t", 0) >= 250);
+}
+
+#[test]
+fn many_small_messages_do_not_hide_later_large_ones() {
+    // The size of the large messages, and the number of small ones after each.
+    for (bytes, small) in [(200_000, 0), (20_000, 0), (200_000, 5)] {
+        let server = server_with(one_partition().max_backlog_bytes(16 << 20));
+        let publisher = open_fast(&server.url()).publisher("t").unwrap();
+        send(&publisher, 12_000, 400);
+
+        let mut batch = vec![Record::new("T", vec![b'x'; bytes])];
+        batch.resize(1 + small, Record::new("T", "x"));
+        let is_limited = (0..(13 << 20) / bytes).any(|_| publisher.send_batch(&batch)[0].is_err());
+        assert!(is_limited, "{bytes} {small}");
+    }
+}
+
+#[test]
+fn credit_of_forty_clients_fits_into_the_free_memory() {
+    let server = server_with(one_partition());
+    run_command(&server, &["CONFIG", "SET", "maxmemory", "64mb"]);
+    let open = |_| {
+        let streams = Streams::connect(server.url()).unwrap();
+        let publisher = streams.publisher("t").unwrap();
+        send(&publisher, 1, 1);
+        publisher
+    };
+    let publishers: Vec<_> = (0..40).map(open).collect();
+
+    // Without measurements, each client spends all of its credit.
+    run_command(&server, &["ACL", "SETUSER", "default", "-xlen"]);
+    let body = vec![b'x'; 50_000];
+    for publisher in &publishers {
+        let e = (0..2000).find_map(|_| publisher.publish("", "T", &body).err());
+        assert_eq!(e.unwrap().server_code(), Some("NOPERM"));
+    }
+}
+
+#[test]
+fn small_backlog_fits_on_a_server_that_other_keys_fill() {
+    for (policy, percent, idle_topics) in [("noeviction", 85, 50), ("volatile-lru", 100, 0)] {
+        let server = server_with(one_partition());
+        let streams = open_fast(&server.url());
+        let open = |n| streams.publisher(format!("idle{n}")).unwrap();
+        let idle: Vec<_> = (0..idle_topics).map(open).collect();
+        for publisher in &idle {
+            send(publisher, 1, 1);
+        }
+
+        add_cache(&server);
+        run_command(&server, &["CONFIG", "SET", "maxmemory-policy", policy]);
+        set_used_share(&server, percent);
+
+        // The consumer commits after every 500 KB.
+        let publisher = streams.publisher("t").unwrap();
+        for n in 1..=1000 {
+            let id = publisher.publish("", "T", [b'x'; 5000]).expect(policy);
+            if n % 100 == 0 {
+                run_command(
+                    &server,
+                    &["HSET", &positions_key("t"), "0", &id.to_string()],
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn restarted_service_and_listings_do_not_wait_for_a_scan() {
+    let server = server_with(one_partition());
+    keep_up(&server);
+    send(
+        &open_fast(&server.url()).publisher("t").unwrap(),
+        1000,
+        5000,
+    );
+    run_command(&server, &["DEBUG", "POPULATE", "500000"]);
+    set_used_share(&server, 90);
+
+    // A scan takes 1000 calls.
+    let relay = Relay::to(&server).unwrap();
+    relay.fault(Direction::Replies, Fault::Delay(ms(10)));
+    let streams = Streams::connect(relay.url()).unwrap();
+    assert_eq!(streams.admin().consumers("t").unwrap(), ["c"]);
+    assert_eq!(streams.admin().backlogs("t").unwrap().len(), 1);
+    assert!(call_count(&server, "scan") <= 40);
+
+    send(&streams.publisher("t").unwrap(), 1, 1);
+    assert!(call_count(&server, "scan") < 200);
+}
+
+#[test]
+fn other_processes_do_not_repeat_a_scan() {
+    let server = server_with(one_partition().max_len(1).trim(Trim::Exact));
+    keep_up(&server);
+    run_command(&server, &["DEBUG", "POPULATE", "100000"]);
+    run_command(&server, &["HSET", "re:p:{t}:peer", "0", "1-0"]);
+    let first = open_fast(&server.url()).publisher("t").unwrap();
+    send(&first, 5, 1);
+    wait_up_to(3 * WAIT_TIMEOUT, "the scan", || {
+        command_int(&server, &["HEXISTS", "re:c:{t}", "peer"]) == 1
+    });
+
+    let calls = call_count(&server, "scan");
+    let second = open_fast(&server.url()).publisher("t").unwrap();
+    send(&second, 5, 1);
+    wait_for_refreshes(&server);
+    assert_eq!(call_count(&server, "scan"), calls);
+}
+
+#[test]
+fn callers_neither_measure_nor_trim_on_a_nearly_full_server() {
+    let server = server_with(one_partition());
+    keep_up(&server);
+    add_cache(&server);
+    set_used_share(&server, 85);
+    let relay = Relay::to(&server).unwrap();
+    let streams = Streams::connect(relay.url()).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+    send(&publisher, 1, 1);
+
+    // Several credits and reserves.
+    let mut monitor = server.client().unwrap();
+    monitor.command(&["MONITOR"]).unwrap();
+    let recorder = thread::spawn(move || {
+        let lines = std::iter::repeat_with(|| monitor.receive().unwrap().text());
+        let lines = lines.take_while(|line| !line.contains("that-is-all"));
+        lines.collect::<Vec<_>>()
+    });
+    relay.fault(Direction::Replies, Fault::Delay(ms(10)));
+    for _ in 0..500 {
+        publisher.publish("", "T", [b'x'; 5000]).unwrap();
+    }
+
+    // Each of these exceeds a credit.
+    for _ in 0..3 {
+        send(&publisher, 1, 300_000);
+    }
+    publisher
+        .schedule(&Record::new("T", "x"), DeliveryTime::After(HOUR))
+        .unwrap();
+    let clients = command_text(&server, &["CLIENT", "LIST"]);
+    run_command(&server, &["ECHO", "that-is-all"]);
+
+    let is_background = |client: &&str| {
+        ["credit", "topics", "delays"]
+            .iter()
+            .any(|name| client.contains(&format!("streams-{name}")))
+    };
+    let lines = recorder.join().unwrap();
+    for client in clients.lines().filter(|client| !is_background(client)) {
+        let address = client.split(' ').find_map(|f| f.strip_prefix("addr="));
+        let address = format!("{}]", address.unwrap());
+        for line in lines.iter().filter(|line| line.contains(&address)) {
+            let housekeeping = ["XLEN", "SCAN", "XTRIM", "MEMORY"];
+            assert!(!housekeeping.iter().any(|c| line.contains(c)), "{line}");
+        }
+    }
+    assert!(stream_len(&server, "t", 0) < 400);
+}
+
+#[test]
+fn untrimmed_topic_with_retention_deletes_only_processed_and_expired_messages() {
+    let server = server_with(one_partition().trim(Trim::None).retention(SECOND));
+    add_many(&server, &stream_key("t", 0), 0..500);
+    retention::set_position(&server, "t", "c", 150);
+    let publisher = open_fast(&server.url()).publisher("t").unwrap();
+    send(&publisher, 1, 1);
+    wait_until("the trim", || stream_len(&server, "t", 0) == 351);
+    wait_for_log(&["event=retention_blocked topic=t ", "consumer=c "]);
+
+    keep_up(&server);
+    wait_until("the rest", || stream_len(&server, "t", 0) == 0);
+}
+
+#[test]
+fn consumer_trims_only_its_own_partitions() {
+    let server = server_with(one_partition().partitions(2).max_len(1).trim(Trim::Exact));
+    for partition in 0..2 {
+        add_many(&server, &stream_key("t", partition), 0..10);
+        let field = partition.to_string();
+        run_command(
+            &server,
+            &["HSET", &positions_key("t"), &field, &retention::old_id(9)],
+        );
+    }
+
+    let streams = Streams::connect(server.url()).unwrap();
+    let consumer = streams.consumer("t").name("c").max_partitions(1);
+    let _consumer = recording(consumer, &Seen::default()).start().unwrap();
+    let length = || stream_len(&server, "t", 0) + stream_len(&server, "t", 1);
+    wait_until("the trim", || length() < 20);
+    thread::sleep(SECOND);
+    assert_eq!(length(), 11);
+}
