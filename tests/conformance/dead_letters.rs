@@ -160,6 +160,22 @@ pub fn replay_stays_unprocessed_while_it_blocks_or_stops(mode: Mode) {
     }
 }
 
+pub fn blocked_replay_does_not_hold_up_other_keys(mode: Mode) {
+    for body in ["block", "later", "fail"] {
+        let case = Case::for_replays(mode, 1);
+        replay_while_stopped(&case, &[(0, body)]);
+        let instance = case.start(|b| b.retries(100).retry_backoff(SHORT));
+        case.calls.wait_for(3);
+        assert_eq!(case.attempts(body)[1..3], [1, 2]);
+
+        case.send(&Record::new("T", "a").key("other").partition(0));
+        case.processed.wait_for(1);
+        if body == "block" {
+            instance.wait_for_state(LaneState::Blocked);
+        }
+    }
+}
+
 pub fn skip_dead_letters_only_the_named_message_or_replay(mode: Mode) {
     let case = Case::for_replays(mode, 2);
     let ids = case.publish(1, &["a", "deferred", "b", "unseen", "c"]);

@@ -1,15 +1,13 @@
 //! A handler whose dependency is down, hangs or is set up wrongly.
 
-use std::{
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
-    thread,
-    time::Duration,
-};
+use std::thread;
 
 use streamlane::{
     config::OnError,
     consumer::{ConsumerBuilder, LaneState},
     health::{Cause, Status},
+    event_sourcing::{RedisViewStore, ViewStore},
+    state::KeyedState,
     testing::Disposition::*,
     *,
 };
@@ -17,27 +15,13 @@ use streamlane::{
 use super::{
     Case, Instance,
     case::{assert_contains, bodies, retrying, retrying_policies},
-    policies::use_redis_events_defaults,
 };
 use crate::support::*;
-
-/// Makes each wait in a run of failures as long as possible.
-fn slowest(builder: ConsumerBuilder) -> ConsumerBuilder {
-    builder.slow_down(Duration::from_secs(10))
-}
 
 fn publish_with_own_keys(case: &Case, count: usize) {
     for n in 0..count {
         case.send(&Record::new("T", "fail").key(n.to_string()).partition(0));
     }
-}
-
-/// Replays never slow a lane down, so the retry modes first defer each message.
-fn fail_unless_replayed(mode: Mode, m: &Message<'_>) -> HandlerResult {
-    if mode.is_retry && m.attempt() == 1 {
-        return Err(LedgerDown).or_retry_after(SOON);
-    }
-    Err(LedgerDown)?
 }
 
 /// Waits until both health and the stored lane reports, which `streamlane status` shows, have this reason.
@@ -59,138 +43,128 @@ fn wait_for_reason(case: &Case, instance: &Instance, cause: Cause, text: &str) {
     });
 }
 
-pub fn run_of_failures_slows_the_consumer_down(mode: Mode) {
+pub fn failed_messages_do_not_delay_later_ones(mode: Mode) {
     let case = Case::new(mode, 1);
-    publish_with_own_keys(&case, 40);
-    let handler = move |m: &Message<'_>| fail_unless_replayed(mode, m);
-    let instance = case
-        .start_as("a", |b| slowest(b).retries(0), handler)
-        .unwrap();
-    wait_for_reason(&case, &instance, Cause::Failing, "in a row");
-
-    thread::sleep(SHORT);
-    assert!(instance.streams.health().is_live());
-    assert_prompt("the stop", || instance.stop());
-    let failed = case.dead_letters().len();
-    assert!((10..=20).contains(&failed), "{failed}");
-    assert_eq!(case.restart().len(), 40 - failed);
-    case.only_line(&["WARN", "event=partition_slowed"]);
+    case.publish(0, &["fail"; 100]);
+    case.publish(0, &["a"]);
+    assert_eq!(case.consume(|b| b.retries(0), case.handler()), 100);
+    assert_eq!(case.processed.len(), 1);
 }
 
-pub fn first_success_ends_the_slowdown(mode: Mode) {
-    let case = Case::new(mode, 1);
-    let calls = AtomicU32::new(0);
-    publish_with_own_keys(&case, 100);
-    let handler = move |_: &Message<'_>| match calls.fetch_add(1, Relaxed) {
-        ..12 => Err(LedgerDown)?,
-        _ => Ok(()),
-    };
-    let instance = case.start_as("a", |b| b.retries(0), handler).unwrap();
-
-    // At the last delay, the remaining messages would take longer than this wait.
-    case.processed.wait_for(88);
-    instance.finish();
-    assert_eq!(case.dead_letters().len(), 12);
-}
-
-in_modes!(successful_retry_ends_the_slowdown: work_queue, pool, leased_queue);
-
-fn successful_retry_ends_the_slowdown(mode: Mode) {
-    let case = Case::new(mode, 1);
-    case.publish(0, &["fail 1"; 40]);
-    let configure = |b| slowest(b).retry_backoff(SHORT);
-    case.expect(configure, &[Processed; 40]);
-}
-
-pub fn isolated_failures_retries_and_invalid_messages_cost_no_wait(mode: Mode) {
-    let case = Case::new(mode, 1);
-    case.publish(0, &["fail", "a"].repeat(12));
-    case.publish(0, &["dead", "json"].repeat(12));
-    let obey = case.handler();
-    let handler = move |m: &Message<'_>| match m.body() {
-        b"json" => Ok(m.json()?),
-        _ => obey(m),
-    };
-
-    let policy = retrying_policies(mode).last().unwrap();
-    assert_eq!(
-        case.consume(|b| slowest(retrying(policy, 1)(b)), handler),
-        36
-    );
-    assert_eq!(case.logged(&["event=partition_slowed"]), [""; 0]);
-}
-
-pub fn replays_that_fail_again_cost_no_wait(mode: Mode) {
-    let case = Case::for_replays(mode, 1);
-    publish_with_own_keys(&case, 20);
-    case.consume(|b| b.retries(0).slow_down(Duration::ZERO), case.handler());
-    let admin = dead_letter_admin(&case.streams, &case.topic);
-    assert_eq!(admin.replay_all(100).unwrap().replayed, 20);
-    let instance = case.start(|b| slowest(b).retries(0));
-    case.calls.wait_for(40);
-    instance.finish();
-    assert_eq!(case.logged(&["event=partition_slowed"]), [""; 0]);
-}
-
-/// At 10 s for each message, the failing key takes minutes.
-#[test]
-fn other_keys_pass_a_key_that_keeps_failing() {
-    let case = Case::new(Mode::KEYED, 1);
-    case.publish(0, &["fail"; 50]);
-    let _instance = case.start(|b| b.slow_down(SOON));
-    case.calls.wait_for(10);
-    case.send(&Record::new("T", "a").key("other").partition(0));
-    case.processed.wait_for(1);
-}
-
-in_modes!(slowed_instance_leaves_jobs_to_others: work_queue, batch_queue);
-
-/// The reads from before the slowdown end within the first 19 jobs.
-fn slowed_instance_leaves_jobs_to_others(mode: Mode) {
-    let case = Case::new(mode, 1);
-    publish_with_own_keys(&case, 60);
-    let configure = |b: ConsumerBuilder| b.retries(0).batch_size(10);
-    let _instance = case.start(|b| configure(b).slow_down(Duration::from_micros(50)));
-    case.calls.wait_for(22);
-    let pending = pending_count(&case.server, &stream_key(&case.topic, 0));
-    assert!(pending <= 1, "{pending}");
-}
-
-pub fn skip_and_redis_events_defaults_never_slow_down(mode: Mode) {
-    for policy in [OnError::Skip, OnError::DeadLetter] {
-        let mut case = Case::new(mode, 1);
-        if policy == OnError::DeadLetter {
-            use_redis_events_defaults(&mut case);
-        }
-
-        publish_with_own_keys(&case, 20);
-        let retries = |b| match policy {
-            OnError::Skip => slowest(b),
-            _ => slowest(b).retries(0),
-        };
-        case.consume(|b| retries(b).on_error(policy), case.handler());
-        assert_eq!(case.logged(&["event=partition_slowed"]), [""; 0]);
+/// Most calls succeed, as in a handler that ignores some types.
+pub fn failing_calls_are_reported_under_every_policy(mode: Mode) {
+    for policy in retrying_policies(mode).chain([OnError::Skip]) {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["a", "b", "fail"].repeat(12));
+        let instance = case.start(|b| match policy {
+            OnError::Skip => b.on_error(policy),
+            _ => retrying(policy, 1)(b),
+        });
+        wait_for_reason(&case, &instance, Cause::Failing, "handler calls fail");
+        assert!(instance.streams.health().is_live());
     }
 }
 
-pub fn failed_batch_is_followed_by_single_messages(mode: Mode) {
+pub fn undecodable_stored_value_blocks_and_uses_no_attempt(mode: Mode) {
+    const BALANCES: KeyedState<u64> = KeyedState::new("balances");
+
     let case = Case::new(mode, 1);
-    let sizes = Seen::default();
-    publish_with_own_keys(&case, 12);
-    let record = sizes.clone();
-    let dead_letters = case.run(|b| {
-        let b = if mode.has_pool { b.concurrency(1) } else { b };
-        let b = b.retries(0).batch_size(4).slow_down(Duration::ZERO);
-        b.batch_handler(move |batch| {
-            let failure = fail_unless_replayed(mode, &batch.get(0).unwrap()).unwrap_err();
-            if failure.action().is_none() {
-                record.push(batch.len());
+    case.redis("SET re:kv:{balances}:k {}");
+    let balances = case.streams.state_reader(BALANCES);
+    let error = balances.get("k").unwrap_err().to_string();
+    assert_contains(&error, &["balances", "#[serde(default)]"]);
+
+    let outbox = || case.streams.outbox("views").unwrap();
+    RedisViewStore::new(outbox(), "c", "v").unwrap().set("k", &true).unwrap();
+    let views = RedisViewStore::<u64>::new(outbox(), "c", "v").unwrap();
+
+    case.publish(0, &["a"]);
+    let handler = move |m: &Message<'_>| {
+        match m.attempt() {
+            1 => balances.get("k")?,
+            2 => views.get("k")?,
+            _ => None,
+        };
+        Ok(())
+    };
+    assert_eq!(case.consume(|b| b.retries(0), handler), 0);
+    assert_eq!(case.attempts("a"), [1, 2, 3]);
+}
+
+/// `streamlane status` suggests `skip` for the message that the lane names.
+pub fn blocked_batch_names_only_a_message_that_is_known_to_fail(mode: Mode) {
+    for records_progress in [false, true] {
+        let case = Case::new(mode, 1);
+        let ids = case.publish(0, &["a", "b", "c", "d", "block", "e"]);
+        let obey = case.handler();
+        let builder = mode.builder(&case.streams, &case.topic);
+        let builder = builder.batch_handler(move |batch| {
+            if records_progress {
+                return batch.each(&obey);
             }
-            Err(failure)
-        })
-    });
-    let batches = sizes.all().into_iter().filter(|size| *size > 1).count();
-    assert!(dead_letters == 12 && batches <= 1, "{:?}", sizes.all());
+            batch.messages().try_for_each(|m| obey(&m))
+        });
+        let consumer = builder.start().unwrap();
+
+        let blocked = || {
+            let mut lanes = consumer.partitions().into_iter();
+            lanes.find(|p| p.state == LaneState::Blocked)
+        };
+        wait_until("a blocked lane", || blocked().is_some());
+        assert_eq!(blocked().unwrap().message_id, records_progress.then_some(ids[4]));
+    }
+}
+
+pub fn timeout_of_a_batch_fails_no_untried_message(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["a", "b", "c", "d"]);
+    let seen = Seen::default();
+    let record = seen.clone();
+    let handler = move |batch: &Batch<'_>| {
+        record.push(body_text(&batch.get(0).unwrap()));
+        batch.done(1);
+        if batch.len() == 1 {
+            return Ok(());
+        }
+        wait_until("the timeout", || batch.is_cancelled());
+        Err("cancelled".into())
+    };
+
+    let dead_letters = case.run(|b| b.retries(0).handler_timeout(SECOND).batch_handler(handler));
+    assert_eq!(dead_letters, 0);
+    assert_eq!(sorted(seen.all()), ["a", "b", "c", "d"]);
+}
+
+pub fn rebalance_does_not_wait_for_an_overdue_call(mode: Mode) {
+    let case = Case::new(mode, 2);
+    case.publish(0, &["hold"]);
+    case.publish(1, &["hold"]);
+    let is_released = Switch::default();
+    let handler = {
+        let is_released = is_released.clone();
+        move |_: &Message<'_>| {
+            while !is_released.is_on() {
+                thread::sleep(SOON);
+            }
+            Ok(())
+        }
+    };
+    let timeout = 3 * SECOND;
+    let configure = |b: ConsumerBuilder| b.lease_renew(leases::RENEW);
+    let first = case.start_as("a", |b| configure(b).handler_timeout(timeout), handler).unwrap();
+    case.calls.wait_for(2);
+
+    let second = case.start_as("b", configure, case.handler()).unwrap();
+    let calls = case.calls.wait_for(3);
+    assert!(calls[2].started - calls[0].started > timeout / 2);
+
+    // Neither the late result nor the cancelled call of the new owner is committed.
+    is_released.turn_on();
+    case.processed.wait_for(2);
+    first.stop();
+    second.stop();
+    let unprocessed: Vec<_> = case.restart().iter().map(|c| c.partition).collect();
+    assert_eq!(unprocessed, [calls[2].partition]);
 }
 
 pub fn setup_fault_blocks_and_uses_no_attempt(mode: Mode) {
@@ -300,7 +274,7 @@ fn liveness_fails_while_a_pool_has_too_many_abandoned_calls() {
         }
     };
 
-    let configure = |b: ConsumerBuilder| b.retries(0).handler_timeout(SOON).slow_down(ms(0));
+    let configure = |b: ConsumerBuilder| b.retries(0).handler_timeout(SOON);
     let instance = case.start_as("a", configure, handler).unwrap();
     case.calls.wait_for(16 + WORKERS as usize);
 

@@ -20,7 +20,7 @@ use streamlane::{
     *,
 };
 
-use super::{Case, Instance, case::bodies};
+use super::{Case, Instance, case::bodies, crashes::add_suspect};
 use crate::support::{process::Process, *};
 
 pub fn error_of_cancelled_call_uses_no_attempt(mode: Mode) {
@@ -179,27 +179,9 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
 
 pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
     let case = Case::new(mode, WORKERS);
-    let topic = &case.topic;
-    for p in 0..WORKERS {
-        let mut key = stream_key(topic, p);
-        let mut fields = "b hold t T k k".to_owned();
-        if mode.is_retry {
-            key = format!("re:rt:{{{topic}}}:c");
-            fields = format!("! 3 !partition {p} !first 1-{p} {fields}");
-        }
-
-        let id = case.redis(&format!("XADD {key} * {fields}")).text();
-        if mode.is_queue() {
-            let _ = case.server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
-            case.redis(&format!("XREADGROUP GROUP c x#00000000 STREAMS {key} >"));
-            case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT 2"));
-        } else {
-            let meta = format!("{}:meta", positions_key(topic));
-            let field = format!("{p}:deliveries");
-            let count = format!("0-0 {id} 2");
-            run_command(&case.server, &["HSET", &meta, &field, &count]);
-        }
-    }
+    for partition in 0..WORKERS {
+ add_suspect(&case, partition, 2);
+}
 
     let _instance = case.start(|b| b);
     let calls = case.calls.wait_for(WORKERS as usize);

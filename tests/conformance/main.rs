@@ -13,6 +13,7 @@
     unreachable_pub
 )]
 
+mod crashes;
 mod dead_letters;
 mod delivery;
 mod dependencies;
@@ -128,6 +129,8 @@ exceptions! { $
         "consumer/handle.rs", "In a `work_queue`, the partition's retries continue";
     ONE_RETRY_LANE: retry_lane leased_retry_lane,
         "docs/work-queues.md", "Each instance has one more lane for the retries of all partitions";
+    RETRY_DELAYS_HANDOVER: leased_retry_lane,
+        "docs/error-handling.md", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
     RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
         "admin/reset/mod.rs", "Scheduled retries are not affected.";
     RETRIES_ARE_NOT_TRIMMED: retry_lane pool_retry_lane leased_retry_lane,
@@ -188,12 +191,12 @@ promises! {
     policies::undecodable_body_fails_without_a_call except NO_HANDLER;
     policies::malformed_entry_fails_without_a_call_unless_it_is_in_a_batch;
 
-    dependencies::run_of_failures_slows_the_consumer_down except NEEDS_SERVER;
-    dependencies::first_success_ends_the_slowdown except NEEDS_SERVER;
-    dependencies::isolated_failures_retries_and_invalid_messages_cost_no_wait;
-    dependencies::replays_that_fail_again_cost_no_wait except NEEDS_SERVER;
-    dependencies::skip_and_redis_events_defaults_never_slow_down;
-    dependencies::failed_batch_is_followed_by_single_messages except NO_HANDLER, BATCHES_OF_ONE;
+    dependencies::failed_messages_do_not_delay_later_ones;
+    dependencies::failing_calls_are_reported_under_every_policy except NEEDS_SERVER;
+    dependencies::undecodable_stored_value_blocks_and_uses_no_attempt;
+    dependencies::blocked_batch_names_only_a_message_that_is_known_to_fail except NEEDS_SERVER, NO_HANDLER, BATCHES_OF_ONE;
+    dependencies::timeout_of_a_batch_fails_no_untried_message except NO_HANDLER;
+    dependencies::rebalance_does_not_wait_for_an_overdue_call except NEEDS_SERVER, NO_OWNERS, ONE_POLLING_THREAD, RETRY_DELAYS_HANDOVER;
     dependencies::setup_fault_blocks_and_uses_no_attempt;
     dependencies::timeout_cancels_a_call_and_its_failure_uses_an_attempt;
     dependencies::hung_call_is_reported_and_only_a_pool_ignores_its_result except NEEDS_SERVER;
@@ -209,6 +212,7 @@ promises! {
     dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
     dead_letters::replay_reaches_only_the_consumer_that_failed except NEEDS_SERVER;
     dead_letters::replay_stays_unprocessed_while_it_blocks_or_stops except NEEDS_SERVER;
+    dead_letters::blocked_replay_does_not_hold_up_other_keys except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
     dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
@@ -243,6 +247,9 @@ promises! {
     faults::only_the_owner_calls_the_handler_one_call_at_a_time except NEEDS_SERVER, NO_OWNERS;
     faults::position_ahead_of_the_stream_is_unhealthy_until_it_is_moved except NEEDS_SERVER;
     faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
+
+    crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
+    crashes::resume_allows_one_more_call_after_max_deliveries except NEEDS_SERVER;
 
     outages::consumer_recovers_from_missing_replicas except NEEDS_SERVER;
     outages::consumer_recovers_from_a_demoted_server except NEEDS_SERVER;

@@ -642,3 +642,16 @@ pub fn malformed_entry_fails_without_a_call_unless_it_is_in_a_batch(mode: Mode) 
     case.append(0, "t T");
     case.expect(|b| b.on_error(OnError::StopPartition), &[PartitionStopped]);
 }
+
+in_modes!(work_queue_delivers_the_retries_that_a_leased_queue_has_left: work_queue, pool);
+
+fn work_queue_delivers_the_retries_that_a_leased_queue_has_left(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let key = format!("re:rt:{{{}}}:c", case.topic);
+    case.redis(&format!("XADD {key} * ! 3 !partition 0 !first 1-0 b a t T k k"));
+    case.redis(&format!("XGROUP CREATE {key} c 0"));
+    case.redis(&format!("XREADGROUP GROUP c partition-0 STREAMS {key} >"));
+
+    let _instance = case.start(|b| b);
+    case.processed.wait_for(1);
+}

@@ -1,0 +1,146 @@
+//! What a crash of the process costs the messages that did not cause it, and how an operator recovers from one.
+
+use std::{env, process, thread};
+
+use streamlane::{
+    config::OnError,
+    consumer::{ConsumerBuilder, LaneState},
+    *,
+};
+
+use super::{
+    Case, Instance,
+    case::{assert_contains, bodies},
+};
+use crate::support::{process::Process, *};
+
+const CHILD: &str = "STREAMLANE_POISONED_CONSUMER";
+const CRASH: i32 = 9;
+
+/// In a child process: consumes until `poison` crashes the process or fails, and exits.
+fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilder) {
+    let Ok(job) = env::var(CHILD) else { return };
+    let (url, topic) = job.split_once(' ').unwrap();
+    let streams = Streams::open(Settings::default().url(url).instance_name("a")).unwrap();
+    let builder = configure(mode.builder(&streams, topic));
+    let handler = |m: &Message<'_>| match m.body() {
+        b"poison" => process::exit(CRASH),
+        b"block" => Err(LedgerDown).or_block(),
+        _ => Ok(()),
+    };
+
+    let instance = Instance::start(mode, streams, builder, handler).unwrap();
+    wait_until("the poison message to fail", || {
+        let mut lanes = instance.streams.partitions().into_iter();
+        lanes.any(|p| p.dead_lettered > 0 || p.state == LaneState::Stopped)
+    });
+    instance.stop();
+    process::exit(0);
+}
+
+/// Starts child processes until one does not crash, or `max` have crashed.
+fn count_crashes(case: &Case, max: usize) -> usize {
+    let job = format!("{} {}", case.server.url(), case.topic);
+    let crashes = |_: &usize| {
+        let mut child = Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
+        let code = child.0.wait().unwrap().code();
+        assert!(matches!(code, Some(0 | CRASH)), "{code:?}");
+        code == Some(CRASH)
+    };
+    (0..max).take_while(crashes).count()
+}
+
+/// Stores a `hold` message whose call was running in this many crashes. Each partition can have one.
+pub fn add_suspect(case: &Case, partition: u32, crashes: u32) {
+    let topic = &case.topic;
+    let mut key = stream_key(topic, partition);
+    let mut fields = "b hold t T k suspect".to_owned();
+    if case.mode.is_retry {
+        key = format!("re:rt:{{{topic}}}:c");
+        fields = format!("! 3 !partition {partition} !first 1-{partition} {fields}");
+    }
+
+    let id = case.redis(&format!("XADD {key} * {fields}")).text();
+    if case.mode.is_queue() {
+        let _ = case.server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
+        case.redis(&format!("XREADGROUP GROUP c x#00000000 STREAMS {key} >"));
+        case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT {crashes}"));
+    } else {
+        let meta = format!("{}:meta", positions_key(topic));
+        let field = format!("{partition}:deliveries");
+        let record = format!("0-0 {id} 1 {id} {crashes}");
+        run_command(&case.server, &["HSET", &meta, &field, &record]);
+    }
+}
+
+in_modes!(only_running_calls_become_suspects: ordered, keyed, work_queue, leased_queue);
+
+/// A suspect would wait for the call that another partition holds.
+fn only_running_calls_become_suspects(mode: Mode) {
+    consume_if_child(mode, |b| b);
+    let case = Case::new(mode, 2);
+    case.publish(0, &["poison"]);
+    case.publish(0, &["a"; 20]);
+    assert_eq!(count_crashes(&case, 5), 5);
+
+    add_suspect(&case, 1, 4);
+    let admin = case.streams.admin();
+    admin.pause(&case.topic, "c", Some(0)).unwrap();
+    let _instance = case.start(|b| b);
+    case.gate.wait_for(0);
+
+    admin.resume(&case.topic, "c", Some(0)).unwrap();
+    assert_eq!(bodies(&case.processed.wait_for(20)), ["a"; 20]);
+}
+
+pub fn waiting_suspect_occupies_no_worker(mode: Mode) {
+    let case = Case::new(mode, WORKERS);
+    for partition in 0..WORKERS {
+        add_suspect(&case, partition, 4);
+    }
+    let instance = case.start(|b| b);
+    case.gate.wait_for(0);
+
+    thread::sleep(2 * SECOND); // Lets a queue claim the other suspects.
+    case.publish(0, &["new"]);
+    case.processed.wait_for(1);
+    assert_eq!(bodies(&case.calls.all()), ["hold", "new"]);
+
+    case.gate.open();
+    instance.finish();
+    assert_eq!(case.processed.len(), WORKERS as usize + 1);
+}
+
+#[test]
+fn poison_message_far_behind_a_blocked_key_costs_max_deliveries() {
+    consume_if_child(Mode::KEYED, |b| b.batch_size(5).commit_interval(NEVER));
+    let case = Case::new(Mode::KEYED, 1);
+    case.send(&Record::new("T", "block").key("other").partition(0));
+    case.publish(0, &["a"; 1000]);
+    let poison = case.publish(0, &["poison"])[0];
+
+    assert_eq!(count_crashes(&case, 8), 5);
+    assert_eq!(case.dead_letters()[0].first_id, poison);
+}
+
+pub fn resume_allows_one_more_call_after_max_deliveries(mode: Mode) {
+    let configure = |b: ConsumerBuilder| b.on_error(OnError::StopPartition).max_deliveries(2);
+    consume_if_child(mode, configure);
+    let case = Case::new(mode, 1);
+    let admin = case.streams.admin();
+    case.publish(0, &["poison"]);
+    assert_eq!(count_crashes(&case, 4), 2);
+
+    admin.resume(&case.topic, "c", None).unwrap();
+    assert_eq!(count_crashes(&case, 4), 1);
+
+    let fixed = case.start(configure);
+    let command = format!("streamlane resume {} c --partition 0", case.topic);
+    assert_contains(&fixed.wait_for_state(LaneState::Stopped).reason, &[&command]);
+    fixed.stop();
+
+    admin.resume(&case.topic, "c", Some(0)).unwrap();
+    case.start(configure).finish();
+    assert_eq!(bodies(&case.processed.all()), ["poison"]);
+    assert!(case.dead_letters().is_empty());
+}
