@@ -26,7 +26,7 @@ pub enum ErrorKind {
     Server,
     /// The server sent an invalid or unexpected reply. The connection is closed.
     Protocol,
-    /// A stream entry is not a valid message: a field is missing or its headers are corrupt.
+    /// A stream entry is not a valid message, or a body or stored state cannot be decoded.
     Malformed,
     /// The externally stored body of a message (`claim_check_above`) no longer exists.
     PayloadMissing,
@@ -203,6 +203,9 @@ struct Repr {
 
 /// The details of an error about a name, which a handler may have taken from its message.
 pub(crate) struct InvalidName;
+
+/// The details of an error about stored state, which the message that reads it has not caused.
+pub(crate) struct UndecodableState;
 
 /// A `MOVED` or `ASK` reply.
 #[derive(PartialEq, Eq, Debug)]
@@ -484,13 +487,30 @@ impl Error {
         self.server_error_kind() == Some(ServerErrorKind::NoPermission)
     }
 
+    /// Describes a stored value that is not of the type that the application expects.
+    pub(crate) fn undecodable_state(
+        source: impl Into<Box<dyn error::Error + Send + Sync>>,
+    ) -> Self {
+        let reason = "cannot decode the stored value; if its type has a new field, add #[serde(default)] or roll back";
+        Self::new(ErrorKind::Malformed, "read state", reason)
+            .with_details(UndecodableState)
+            .with_source(source.into())
+    }
+
+    pub(crate) fn is_undecodable_state(&self) -> bool {
+        self.details::<UndecodableState>().is_some()
+    }
+
     /// Returns `true` if only an operator can fix the cause, and repeating the call is then safe.
     pub(crate) fn is_setup_fault(&self) -> bool {
         let is_config = self.kind() == ErrorKind::Config && self.details::<InvalidName>().is_none();
         let is_refused = self.is_denied()
             || self.server_error_kind() == Some(ServerErrorKind::Auth)
             || self.reply_contains("CROSSSLOT");
-        (is_config || is_refused || self.kind() == ErrorKind::Stopped)
+        (is_config
+            || is_refused
+            || self.is_undecodable_state()
+            || self.kind() == ErrorKind::Stopped)
             && self.outcome() != Outcome::Applied
     }
 

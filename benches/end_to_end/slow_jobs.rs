@@ -112,7 +112,6 @@ fn run(bench: &Bench, workload: Workload) -> BenchResult<Vec<f64>> {
             builder = builder
                 .on_error(OnError::Retry)
                 .retries(1)
-                .slow_down(Duration::ZERO) // Every first attempt fails.
                 .retry_backoff(delay)
                 .retry_backoff_max(delay);
         }

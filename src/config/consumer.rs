@@ -168,8 +168,6 @@ section! {
             set(interval: Duration) Some(interval);
         /// Maximum random increase of each backoff, in percent.
         retry_jitter: u32 = 25, integer(0, 100);
-        /// The first wait in a run of failures. 0 disables the waits.
-        slow_down: Duration = 100 * MILLISECOND, duration(ZERO, MINUTE);
         /// While this many retries are waiting, a queue reads no new messages.
         retry_max_waiting: u64 = 100_000, integer(1, 1_000_000_000);
         /// A pending message is reported if it is idle for longer than both this and `claim_idle`.

@@ -235,7 +235,7 @@ impl LaneSet {
             }
         }
 
-        let has_changed = state.stored_pauses != pauses;
+        let has_changed = !state.stored_pauses.has_same_pauses(&pauses);
         if has_changed {
             state.stored_pauses = pauses;
             state.each(|spec| state.apply_stored_pauses(spec));
@@ -296,7 +296,7 @@ impl LaneHandle {
         self.spec.stats.state()
     }
 
-    fn is_dismissed(&self) -> bool {
+    pub(super) fn is_dismissed(&self) -> bool {
         self.dismissed.load(Ordering::Relaxed)
     }
 

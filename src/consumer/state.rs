@@ -73,8 +73,8 @@ impl ConsumerState {
             Running if signals & PAUSE != 0 => (Paused, Fault::default()),
             Running => match self.topic.mismatch() {
                 Some(reason) => (Refused, described(&reason)),
-                None => match (stats.current_note(), spec.failure_run.fault()) {
-                    (note, Some(slowed)) if slowed.cause < note.cause => (Running, slowed),
+                None => match (stats.current_note(), spec.failure_rate.fault()) {
+                    (note, Some(failing)) if failing.cause < note.cause => (Running, failing),
                     (note, _) => (Running, note),
                 },
             },
@@ -119,8 +119,8 @@ impl ConsumerState {
             ..PartitionStatus::default()
         };
 
-        // All instances share the retry stream. A slowed lane waits on purpose, so a restart would not help.
-        if spec.id == LaneId::Retry || spec.failure_run.fault().is_some() {
+        // All instances share the retry stream.
+        if spec.id == LaneId::Retry {
             status.thresholds.unhealthy_behind = Duration::ZERO;
         }
 

@@ -852,10 +852,21 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn stalled(&self) -> BTreeSet<u32> {
-        let on = self.state.env.settings.release_stalled;
-        self.state
-            .lanes
-            .partitions_where(|lane| on && self.state.is_stalled(lane))
+        let lanes = &self.state.lanes;
+        let mut stalled = lanes.partitions_where(|lane| {
+            lane.is_dismissed() && lane.spec.stats.has_only_overdue_calls()
+        });
+
+        // A release would discard the progress of the calls that have returned.
+        if self.flusher_exit.get().is_some() && !stalled.is_empty() {
+            self.flush_interrupt.set(FLUSH);
+            stalled.retain(|p| self.state.table.uncommitted(*p).is_none());
+        }
+
+        if self.state.env.settings.release_stalled {
+            stalled.extend(lanes.partitions_where(|lane| self.state.is_stalled(lane)));
+        }
+        stalled
     }
 
     fn faults(&self) -> BTreeMap<u32, ReadFault> {

@@ -1,8 +1,17 @@
 //! The error type of repositories and view stores.
 
-use std::{error::Error as StdError, fmt};
+use std::{error::Error as StdError, fmt, sync::LazyLock};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
+
+/// The source of a conflict. It is retryable, so a handler that returns it is called again.
+static CONFLICT: LazyLock<Error> = LazyLock::new(|| {
+    Error::new(
+        ErrorKind::Conflict,
+        "save",
+        "another writer has added events",
+    )
+});
 
 /// An error from a [`Repository`](super::Repository) or [`ViewStore`](super::ViewStore).
 #[derive(Debug)]
@@ -74,7 +83,8 @@ impl StdError for StoreError {
         match self {
             Self::Request(error) => Some(error),
             Self::Codec { source, .. } => Some(&**source),
-            Self::Conflict { .. } | Self::BlankId | Self::Fenced => None,
+            Self::Conflict { .. } => Some(&*CONFLICT),
+            Self::BlankId | Self::Fenced => None,
         }
     }
 }

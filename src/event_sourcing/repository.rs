@@ -7,6 +7,7 @@ use super::{
     event::Event,
 };
 use crate::{
+    error::Error,
     publisher::Record,
     state::{AppendResult, EventStore},
     wire::StreamId,
@@ -315,6 +316,7 @@ impl<A: Aggregate> Repository<A> {
                     let message_type = stored.message_type.escape_ascii();
                     let subject =
                         format!("event {id} ({message_type}) of {} {:?}", A::NAME, entity.id);
+                    let source = Error::undecodable_state(source).into();
                     StoreError::Codec { subject, source }
                 })?;
                 entity.state.apply(&event);

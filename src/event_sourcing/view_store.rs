@@ -9,6 +9,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::{StoreError, check_id};
 use crate::{
+    error::Error,
     message::{Message, Scratch, encode::JsonEncoder},
     state::{Command, CommitResult, Condition, Outbox},
 };
@@ -151,7 +152,8 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
     fn get(&self, id: &str) -> Result<Option<V>, StoreError> {
         let reply = self.outbox.read(&self.command("HGET").arg(check_id(id)?))?;
         let view = reply.text().map(|json| Scratch::default().decode(json));
-        view.transpose().map_err(|e| self.invalid(id, e))
+        view.transpose()
+            .map_err(|e| self.invalid(id, Error::undecodable_state(e)))
     }
 
     fn set(&self, id: &str, view: &V) -> Result<(), StoreError> {
@@ -184,7 +186,7 @@ impl<V: Serialize + DeserializeOwned> ViewStore<V> for RedisViewStore<V> {
             for [id, json] in pairs.items().as_chunks().0 {
                 let id = String::from_utf8_lossy(id.text().unwrap_or_default());
                 let view = scratch.decode(json.text().unwrap_or_default());
-                let view = view.map_err(|e| self.invalid(&id, e))?;
+                let view = view.map_err(|e| self.invalid(&id, Error::undecodable_state(e)))?;
                 views.insert(id.into_owned(), view);
             }
 

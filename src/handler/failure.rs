@@ -45,7 +45,8 @@ pub enum Action {
 /// This type does not implement [`std::error::Error`], which allows `?` to convert any error into
 /// it. The consumer's `classify` hook can choose the action of such a failure. Otherwise a
 /// [retryable](Error::is_retryable) error of this library blocks the message, and so does a fault of the setup, such as
-/// a missing permission. The error policy applies to all others. Use [`OrAction`] to set an action explicitly.
+/// a missing permission or stored state that cannot be decoded. The error policy applies to all others.
+/// Use [`OrAction`] to set an action explicitly.
 #[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,
@@ -144,13 +145,6 @@ impl Failure {
     pub(crate) fn blocking_error(&self) -> Option<&Error> {
         self.library_error()
             .filter(|e| e.is_retryable() && e.kind() != ErrorKind::Protocol || e.is_setup_fault())
-    }
-
-    /// Returns `true` if the error is known to concern only its message.
-    pub(crate) fn is_invalid_message(&self) -> bool {
-        use ErrorKind::{Malformed, PayloadMissing};
-        self.library_error()
-            .is_some_and(|e| matches!(e.kind(), Malformed | PayloadMissing))
     }
 
     fn library_error(&self) -> Option<&Error> {

@@ -33,5 +33,5 @@ pub use self::{
 };
 pub(crate) use self::{
     failure::{Failure, HandlerResult},
-    policy::{FailedCall, FailureDecision, NextAction, decide},
+    policy::{FailedCall, FailureCause, FailureDecision, NextAction, decide},
 };

@@ -4,12 +4,32 @@
 use std::time::Duration;
 
 use super::failure::Action;
-use crate::{config::OnError, metrics::ErrorAction};
+use crate::{config::OnError, metrics::ErrorAction, wire::DeadLetterReason};
+
+/// What the library knows about the cause of a failure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FailureCause {
+    /// Nothing: the message and the handler's dependencies are both possible.
+    Handler,
+    /// A request of this library had no effect, and may succeed at any moment.
+    Outage,
+    /// Another error of this library that the message has not caused, such as a missing permission.
+    Environment,
+    /// The entry is malformed or lacks its payload.
+    InvalidEntry,
+    /// The message has reached `max_deliveries`.
+    Crashes,
+}
 
 /// A failed handler call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedCall {
     pub(crate) policy: OnError,
+    /// Whether `on_error` is unset.
+    pub(crate) has_default_policy: bool,
+    /// Whether the consumer is a live reader.
+    pub(crate) is_live: bool,
+    pub(crate) cause: FailureCause,
     /// The action requested by the failure or by the `classify` hook.
     pub(crate) action: Option<Action>,
     /// Number of messages passed to the handler.
@@ -21,10 +41,58 @@ pub(crate) struct FailedCall {
     pub(crate) attempts: u32,
     /// The limit for `attempts`.
     pub(crate) max_attempts: u32,
-    /// Whether retrying is pointless: the entry is malformed or exceeded `max_deliveries`.
-    pub(crate) is_permanent: bool,
     /// Whether the message may be deferred out of order.
     pub(crate) out_of_order: bool,
+}
+
+impl FailedCall {
+    /// Returns the action that applies.
+    fn effective_action(&self) -> Action {
+        use FailureCause::{Environment, InvalidEntry, Outage};
+
+        let requested = match self.action {
+            // A live reader cannot store a dead letter, and no operator can move it past an invalid entry.
+            Some(Action::DeadLetter) if self.is_live => None,
+            Some(Action::NeverSkip) if self.is_live && self.cause == InvalidEntry => None,
+            action => action,
+        };
+        match (requested, self.cause) {
+            (None | Some(Action::NeverSkip), Outage | Environment) => Action::Block,
+            (Some(Action::NeverSkip), _)
+                if self.has_default_policy || self.policy == OnError::Skip =>
+            {
+                Action::Block
+            }
+            (None | Some(Action::NeverSkip), _) => Action::ApplyPolicy,
+            (Some(action), _) => action,
+        }
+    }
+
+    /// Returns `true` if a retry is pointless.
+    fn is_permanent(&self) -> bool {
+        matches!(
+            self.cause,
+            FailureCause::InvalidEntry | FailureCause::Crashes
+        )
+    }
+
+    /// Returns `true` if no action was chosen for the error, so that the policy applies.
+    pub(crate) fn is_unexpected(&self) -> bool {
+        self.effective_action() == Action::ApplyPolicy
+    }
+
+    /// Returns `true` if a blocked message is retried at a fixed interval, to resume soon after back pressure ends.
+    pub(crate) fn skips_backoff(&self) -> bool {
+        self.cause == FailureCause::Outage && self.action != Some(Action::Block)
+    }
+
+    pub(crate) fn dead_letter_reason(&self) -> DeadLetterReason {
+        match (self.cause, self.action) {
+            (FailureCause::Crashes, _) => DeadLetterReason::Deliveries,
+            (_, Some(Action::DeadLetter)) => DeadLetterReason::Handler,
+            _ => DeadLetterReason::Retries,
+        }
+    }
 }
 
 /// The decision for a failure. The position advances past the first `finished` messages; the rest
@@ -58,6 +126,11 @@ pub(crate) enum NextAction {
 }
 
 impl NextAction {
+    /// Returns `true` if the message stays unprocessed for an unlimited time.
+    pub(crate) fn holds_partition(self) -> bool {
+        matches!(self, Self::Block | Self::StopPartition | Self::Fail)
+    }
+
     /// Returns the metric label for this action.
     pub(crate) fn error_action(self) -> ErrorAction {
         match self {
@@ -73,18 +146,17 @@ impl NextAction {
 
 pub(crate) fn decide(call: &FailedCall) -> FailureDecision {
     let done = call.done.unwrap_or(0).min(call.delivered);
-    let next = match call.action.unwrap_or(Action::ApplyPolicy) {
+    let next = match call.effective_action() {
         Action::Block => NextAction::Block,
         Action::Stop => NextAction::StopPartition,
         Action::DeadLetter => dead_letter(call, done),
-        Action::RetryAfter(delay) if !call.is_permanent => defer(call, done, delay),
-        Action::NeverSkip if call.policy == OnError::Skip => NextAction::Block,
+        Action::RetryAfter(delay) if !call.is_permanent() => defer(call, done, delay),
         Action::RetryAfter(_) | Action::ApplyPolicy | Action::NeverSkip => match call.policy {
             OnError::Skip => NextAction::Continue,
             OnError::StopPartition => NextAction::StopPartition,
             OnError::Fail => NextAction::Fail,
             OnError::DeadLetter if done == call.delivered => NextAction::Continue,
-            OnError::DeadLetter if call.attempts < call.max_attempts && !call.is_permanent => {
+            OnError::DeadLetter if call.attempts < call.max_attempts && !call.is_permanent() => {
                 NextAction::RetryWithBackoff
             }
             OnError::DeadLetter => dead_letter(call, done),
@@ -111,7 +183,7 @@ fn defer(call: &FailedCall, done: usize, delay: Duration) -> NextAction {
 
 /// Schedules a retry of the failed messages, or dead-letters them if no attempts remain.
 fn retry(call: &FailedCall, done: usize) -> NextAction {
-    if call.attempts < call.max_attempts && !call.is_permanent {
+    if call.attempts < call.max_attempts && !call.is_permanent() {
         return for_failed_messages(call, done, |n| NextAction::ScheduleRetry(n, None));
     }
     dead_letter(call, done)
@@ -139,6 +211,79 @@ mod tests {
     use super::*;
 
     const DELAY: Duration = Duration::from_millis(20);
+
+    const CALL: FailedCall = FailedCall {
+        policy: OnError::DeadLetter,
+        has_default_policy: false,
+        is_live: false,
+        cause: FailureCause::Handler,
+        action: None,
+        delivered: 1,
+        done: None,
+        attempts: 0,
+        max_attempts: 1,
+        out_of_order: false,
+    };
+
+    fn permanent_if(is_permanent: bool) -> FailedCall {
+        let mut call = CALL;
+        if is_permanent {
+            call.cause = FailureCause::InvalidEntry;
+        }
+        call
+    }
+
+    #[test]
+    fn decides_by_cause_and_kind_of_consumer() {
+        use Action::{ApplyPolicy, DeadLetter as Dead, NeverSkip};
+        use FailureCause::{Crashes, Environment, Handler, InvalidEntry, Outage};
+        use NextAction::{Block, Continue, DeadLetter as Letters, RetryWithBackoff as Again};
+
+        let unset = FailedCall {
+            has_default_policy: true,
+            ..CALL
+        };
+        let skip = FailedCall {
+            policy: OnError::Skip,
+            ..CALL
+        };
+        let live = FailedCall {
+            is_live: true,
+            ..skip
+        };
+
+        #[rustfmt::skip]
+        let table = [
+            // Columns: consumer, cause, action -> next action.
+            // An error of this library blocks, unless an action was requested.
+            (CALL,  Outage,       None,              Block),
+            (skip,  Environment,  None,              Block),
+            (CALL,  Environment,  Some(NeverSkip),   Block),
+            (CALL,  Outage,       Some(ApplyPolicy), Again),
+            (CALL,  Environment,  Some(Dead),        Letters(1)),
+            // NeverSkip follows only an explicit policy that keeps the message.
+            (CALL,  Handler,      Some(NeverSkip),   Again),
+            (unset, Handler,      Some(NeverSkip),   Block),
+            (skip,  InvalidEntry, Some(NeverSkip),   Block),
+            // A live reader has no dead letters and no operator.
+            (live,  Handler,      Some(Dead),        Continue),
+            (live,  Outage,       Some(Dead),        Block),
+            (live,  InvalidEntry, Some(NeverSkip),   Continue),
+            (live,  Handler,      Some(NeverSkip),   Block),
+            // A poison message is not retried.
+            (CALL,  Crashes,      None,              Letters(1)),
+            (skip,  Crashes,      None,              Continue),
+        ];
+
+        for (consumer, cause, action, next) in table {
+            let call = FailedCall {
+                cause,
+                action,
+                ..consumer
+            };
+            assert_eq!(decide(&call).next, next, "{call:?}");
+        }
+    }
 
     /// Covers every combination of policy, action, progress and handler kind.
     #[test]
@@ -206,8 +351,8 @@ mod tests {
                 done,
                 attempts: 0,
                 max_attempts: 0,
-                is_permanent: false,
                 out_of_order: false,
+                ..CALL
             };
             assert_eq!(decide(&f), FailureDecision { finished, next }, "{f:?}");
         }
@@ -283,8 +428,8 @@ mod tests {
                 done,
                 attempts,
                 max_attempts,
-                is_permanent: malformed,
                 out_of_order: false,
+                ..permanent_if(malformed)
             };
             assert_eq!(decide(&f), FailureDecision { finished, next }, "{f:?}");
         }
@@ -376,8 +521,8 @@ mod tests {
                 done,
                 attempts,
                 max_attempts,
-                is_permanent,
                 out_of_order,
+                ..permanent_if(is_permanent)
             };
             assert_eq!(decide(&f), FailureDecision { finished, next }, "{f:?}");
         }
@@ -413,8 +558,8 @@ mod tests {
                                 done,
                                 attempts,
                                 max_attempts: 2,
-                                is_permanent: malformed,
                                 out_of_order,
+                                ..permanent_if(malformed)
                             };
                             let s = decide(&f);
                             if let NextAction::DeadLetter(n) | NextAction::ScheduleRetry(n, _) =

@@ -8,9 +8,11 @@
 //! [`evaluate_partition`] apply the rules to statuses that you supply.
 
 // Measuring: the `sampler` thread feeds each lane's `lag_tracker`, which uses `group_lag` for queues.
+// Each lane feeds its own `failure_rate`.
 // Evaluating: `rules` produces the types in `report`, and `http` serves them.
 // For operators: `lane_history` derives the `lane_report` that an instance stores in Redis.
 
+mod failure_rate;
 mod group_lag;
 #[cfg(feature = "http")]
 mod http;
@@ -27,6 +29,7 @@ pub(crate) use self::http::HttpResponse;
 pub use self::http::HttpServer;
 
 pub(crate) use self::{
+    failure_rate::FailureRate,
     lag_tracker::LagTracker,
     lane_history::LaneHistory,
     rules::liveness_failure,

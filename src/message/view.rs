@@ -235,11 +235,7 @@ impl<'a> Batch<'a> {
         self.done(0);
         for (i, m) in self.messages().enumerate() {
             if self.is_cancelled() {
-                if i > 0 && self.context.is_overdue() {
-                    self.truncate(i); // The remaining messages have not failed.
-                } else {
-                    self.stopped_early.set(true);
-                }
+                self.stopped_early.set(!self.end_at_timeout());
                 break;
             }
             f(&m)?;
@@ -253,7 +249,9 @@ impl<'a> Batch<'a> {
     /// [`handler_timeout`](crate::consumer::ConsumerBuilder::handler_timeout).
     ///
     /// The handler should then finish quickly, or call [`done`](Self::done) and return an error. After a timeout, that
-    /// error is an ordinary failure. Otherwise the unprocessed messages are redelivered, and no attempt is used.
+    /// error is an ordinary failure if no message is done. Otherwise the unprocessed messages are redelivered, and no
+    /// attempt is used.
+    ///
     /// Once `true`, the result stays `true` until the handler returns, even if the lease is renewed.
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
@@ -266,6 +264,17 @@ impl<'a> Batch<'a> {
             partition: self.partition(),
             messages: self.messages().map(|m| m.to_owned()).collect(),
         }
+    }
+
+    /// If the messages that are done have used up `handler_timeout`, ends the batch after them and returns `true`. The
+    /// next message has not failed, and gets the whole timeout in the next call.
+    pub(crate) fn end_at_timeout(&self) -> bool {
+        let done = self.progress().unwrap_or(0);
+        let ends = (1..self.len()).contains(&done) && self.context.is_overdue();
+        if ends {
+            self.truncate(done);
+        }
+        ends
     }
 
     /// Limits the batch to its first `len` messages. The next call delivers the rest.

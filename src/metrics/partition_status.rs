@@ -34,7 +34,7 @@ pub struct PartitionStatus {
     /// The cause that a blocked or running lane has reported with the [`reason`](Self::reason), or else
     /// [`Healthy`](Cause::Healthy). [`evaluate_partition`](crate::health::evaluate_partition) gives the full diagnosis.
     pub reported_cause: Cause,
-    /// The message that the reason refers to.
+    /// The message that the reason refers to. `None` for a failed batch in which no single message is known to fail.
     pub message_id: Option<StreamId>,
     /// The partition of that message, if it holds up the lane. A retry lane has messages of all partitions.
     pub message_partition: Option<u32>,

@@ -26,7 +26,7 @@ pub(crate) struct ConsumerEnv {
     pub(crate) settings: ResolvedSettings,
     /// Whether `on_error` was left unset.
     pub(crate) has_default_policy: bool,
-    /// Whether an outage or a fault of the setup blocks a message, and a run of failures slows its lane down.
+    /// Whether an outage or a fault of the setup blocks a message.
     pub(crate) detects_outages: bool,
     pub(crate) topic_settings: TopicSettings,
     pub(crate) filter: Filter,

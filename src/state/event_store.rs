@@ -7,7 +7,7 @@ use super::{
     outbox::{Outbox, Transaction},
 };
 use crate::{
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Outcome, Result, UndecodableState},
     net::commands::{self, StreamEntry},
     publisher::{EncodeBuffers, PublishContext, Record},
     services::Context,
@@ -317,6 +317,7 @@ impl StoredEvent {
         Self::decode(id, &fields).map_err(|e| {
             let description = format!("the entry {id}: {e}");
             Error::new(ErrorKind::Malformed, "read state", description)
+                .with_details(UndecodableState)
         })
     }
 

@@ -102,11 +102,10 @@ impl StateKey {
 
     /// An error names only the state, because the key can be part of a message.
     pub(crate) fn decode<T: DeserializeOwned>(&self, value: Option<&[u8]>) -> Result<Option<T>> {
-        value.map(decode_owned).transpose().map_err(|e| {
-            let reason = "cannot decode the stored value; repair or delete it";
-            let error = Error::new(ErrorKind::Malformed, "read state", reason);
-            error.with_key(self.prefix()).with_source(e)
-        })
+        value
+            .map(decode_owned)
+            .transpose()
+            .map_err(|e| Error::undecodable_state(e).with_key(self.prefix()))
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) use self::{
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
     ownership::{OwnerEntries, Ranges},
-    pauses::{Pauses, SkipRequest},
+    pauses::{MessageRef, Pauses},
     state::{RetentionEnv, Topic, read_partition_count},
     stream_users::{leave_streams, register_consumer, stream_users},
     tail::{PartitionTail, Stamp, TopicTails},

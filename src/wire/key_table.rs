@@ -98,7 +98,7 @@ key_table! {
         "The state, last error and counts of each instance's lanes. Written by the instance \
          when they change, and every 5 s.";
     Pauses: "pa:{T}:C", "hash", Persistent, Consumer,
-        "The partitions that an operator has paused, or `all`, and skip requests. Written by `Admin::pause` and `Admin::skip`.";
+        "The partitions that an operator has paused, or `all`, skip requests, and poison messages that wait for `Admin::resume`.";
     Retries: "rt:{T}:C", "stream", Persistent, Consumer,
         "Replayed messages, and a queue's due retries. Written by its instances and by \
          `DeadLetters::replay`.";

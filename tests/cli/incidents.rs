@@ -131,7 +131,7 @@ const INCIDENTS: &[Incident] = &[
         configure: |b| b.retries(0),
         fault: |_| Ok(fail_if(true)?),
         clear: Scene::restart,
-        first: "error: orders[0] / billing: failing: slowed down",
+        first: "error: orders[0] / billing: failing: many handler calls fail",
         words: &["the ledger is down", " dead-letters list orders billing"],
         ..ERROR
     },

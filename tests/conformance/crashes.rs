@@ -64,7 +64,9 @@ pub fn add_suspect(case: &Case, partition: u32, crashes: u32) {
     if case.mode.is_queue() {
         let _ = case.server.command(&["XGROUP", "CREATE", &key, "c", "0"]);
         case.redis(&format!("XREADGROUP GROUP c x#00000000 STREAMS {key} >"));
-        case.redis(&format!("XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT {crashes}"));
+        case.redis(&format!(
+            "XCLAIM {key} c x#00000000 0 {id} RETRYCOUNT {crashes}"
+        ));
     } else {
         let meta = format!("{}:meta", positions_key(topic));
         let field = format!("{partition}:deliveries");
@@ -73,7 +75,7 @@ pub fn add_suspect(case: &Case, partition: u32, crashes: u32) {
     }
 }
 
-in_modes!(only_running_calls_become_suspects: ordered, keyed, work_queue, leased_queue);
+in_modes!(only_running_calls_become_suspects: ordered, keyed, leased_queue);
 
 /// A suspect would wait for the call that another partition holds.
 fn only_running_calls_become_suspects(mode: Mode) {
@@ -113,10 +115,11 @@ pub fn waiting_suspect_occupies_no_worker(mode: Mode) {
 
 #[test]
 fn poison_message_far_behind_a_blocked_key_costs_max_deliveries() {
-    consume_if_child(Mode::KEYED, |b| b.batch_size(5).commit_interval(NEVER));
+    // The look-ahead is 32 messages.
+    consume_if_child(Mode::KEYED, |b| b.batch_size(1).commit_interval(NEVER));
     let case = Case::new(Mode::KEYED, 1);
     case.send(&Record::new("T", "block").key("other").partition(0));
-    case.publish(0, &["a"; 1000]);
+    case.publish(0, &["a"; 100]);
     let poison = case.publish(0, &["poison"])[0];
 
     assert_eq!(count_crashes(&case, 8), 5);
@@ -136,7 +139,10 @@ pub fn resume_allows_one_more_call_after_max_deliveries(mode: Mode) {
 
     let fixed = case.start(configure);
     let command = format!("streamlane resume {} c --partition 0", case.topic);
-    assert_contains(&fixed.wait_for_state(LaneState::Stopped).reason, &[&command]);
+    assert_contains(
+        &fixed.wait_for_state(LaneState::Stopped).reason,
+        &[&command],
+    );
     fixed.stop();
 
     admin.resume(&case.topic, "c", Some(0)).unwrap();

@@ -5,8 +5,8 @@ use std::thread;
 use streamlane::{
     config::OnError,
     consumer::{ConsumerBuilder, LaneState},
-    health::{Cause, Status},
     event_sourcing::{RedisViewStore, ViewStore},
+    health::{Cause, Status},
     state::KeyedState,
     testing::Disposition::*,
     *,
@@ -75,7 +75,10 @@ pub fn undecodable_stored_value_blocks_and_uses_no_attempt(mode: Mode) {
     assert_contains(&error, &["balances", "#[serde(default)]"]);
 
     let outbox = || case.streams.outbox("views").unwrap();
-    RedisViewStore::new(outbox(), "c", "v").unwrap().set("k", &true).unwrap();
+    RedisViewStore::new(outbox(), "c", "v")
+        .unwrap()
+        .set("k", &true)
+        .unwrap();
     let views = RedisViewStore::<u64>::new(outbox(), "c", "v").unwrap();
 
     case.publish(0, &["a"]);
@@ -98,7 +101,12 @@ pub fn blocked_batch_names_only_a_message_that_is_known_to_fail(mode: Mode) {
         let ids = case.publish(0, &["a", "b", "c", "d", "block", "e"]);
         let obey = case.handler();
         let builder = mode.builder(&case.streams, &case.topic);
+        let was_alone = Switch::default();
+        let on_alone = was_alone.clone();
         let builder = builder.batch_handler(move |batch| {
+            if batch.len() == 1 && batch.get(0).unwrap().body() == b"block" {
+                on_alone.turn_on();
+            }
             if records_progress {
                 return batch.each(&obey);
             }
@@ -111,7 +119,10 @@ pub fn blocked_batch_names_only_a_message_that_is_known_to_fail(mode: Mode) {
             lanes.find(|p| p.state == LaneState::Blocked)
         };
         wait_until("a blocked lane", || blocked().is_some());
-        assert_eq!(blocked().unwrap().message_id, records_progress.then_some(ids[4]));
+        assert_eq!(
+            blocked().unwrap().message_id,
+            (records_progress || was_alone.is_on()).then_some(ids[4])
+        );
     }
 }
 
@@ -151,7 +162,9 @@ pub fn rebalance_does_not_wait_for_an_overdue_call(mode: Mode) {
     };
     let timeout = 3 * SECOND;
     let configure = |b: ConsumerBuilder| b.lease_renew(leases::RENEW);
-    let first = case.start_as("a", |b| configure(b).handler_timeout(timeout), handler).unwrap();
+    let first = case
+        .start_as("a", |b| configure(b).handler_timeout(timeout), handler)
+        .unwrap();
     case.calls.wait_for(2);
 
     let second = case.start_as("b", configure, case.handler()).unwrap();

@@ -180,8 +180,8 @@ pub fn stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once(mode: 
 pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
     let case = Case::new(mode, WORKERS);
     for partition in 0..WORKERS {
- add_suspect(&case, partition, 2);
-}
+        add_suspect(&case, partition, 2);
+    }
 
     let _instance = case.start(|b| b);
     let calls = case.calls.wait_for(WORKERS as usize);

@@ -648,7 +648,9 @@ in_modes!(work_queue_delivers_the_retries_that_a_leased_queue_has_left: work_que
 fn work_queue_delivers_the_retries_that_a_leased_queue_has_left(mode: Mode) {
     let case = Case::new(mode, 1);
     let key = format!("re:rt:{{{}}}:c", case.topic);
-    case.redis(&format!("XADD {key} * ! 3 !partition 0 !first 1-0 b a t T k k"));
+    case.redis(&format!(
+        "XADD {key} * ! 3 !partition 0 !first 1-0 b a t T k k"
+    ));
     case.redis(&format!("XGROUP CREATE {key} c 0"));
     case.redis(&format!("XREADGROUP GROUP c partition-0 STREAMS {key} >"));
 

@@ -264,7 +264,6 @@ pub(crate) fn dead_letter_all(streams: &Streams, server: &PrivateServer, message
         .consumer("lost")
         .name("billing")
         .on_error(OnError::DeadLetter)
-        .slow_down(Duration::ZERO)
         .retries(0)
         .messages(|_| |_: &Message<'_>| Err("no such\taccount".into()))
         .start()

@@ -47,6 +47,9 @@ impl Admin {
     /// Running instances resume within about a second. A pause by [`Consumer::pause`](crate::Consumer::pause) stays in
     /// effect.
     ///
+    /// Also allows one more call for each message that has stopped or blocked a partition because of `max_deliveries`. A
+    /// stopped partition makes that call after a restart.
+    ///
     /// # Errors
     ///
     /// Same as [`pause`](Self::pause). Returns [`ErrorKind::Argument`] for a partition while the whole consumer is paused.
@@ -60,19 +63,27 @@ impl Admin {
         operation.run("resume a consumer", |client| {
             let key = pause_key(client, &operation, partition)?;
             let pauses = client.run(&Pauses::read(&key))?;
-            if partition.is_none() {
-                // The hash also holds the skip requests.
-                return client.run(&commands::hdel(key, (Pauses::field(None), pauses.fields())));
-            }
-
-            if pauses.since(None).is_some() {
+            if partition.is_some() && pauses.since(None).is_some() {
                 let message = format!(
                     "the whole consumer is paused ({operation}); resume it without a partition"
                 );
                 return Err(Error::new(ErrorKind::Argument, "resume", message));
             }
 
-            client.run(&commands::hdel(key, Pauses::field(partition)))
+            for message in &pauses.refusals {
+                if partition.is_none_or(|p| p == message.partition) {
+                    let write = message.resume(&key).into_cmd();
+                    let timeout = client.timeout();
+                    write_despite_oom(client.connection, key.as_bytes(), &[write], timeout)?;
+                }
+            }
+
+            // The hash also holds the skip requests.
+            let mut fields = vec![Pauses::field(partition)];
+            if partition.is_none() {
+                fields.extend(pauses.fields());
+            }
+            client.run(&commands::hdel(key, fields))
         })
     }
 }

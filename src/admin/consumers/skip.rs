@@ -7,7 +7,7 @@ use crate::{
     base::{Deadline, log},
     error::{Error, ErrorKind, Result},
     net::{Interrupt, commands, scripts::write_despite_oom},
-    topic::{SkipRequest, delay::item},
+    topic::{MessageRef, delay::item},
     wire::{FieldMap, StreamId},
 };
 
@@ -40,7 +40,7 @@ impl Admin {
         let operation = Operation::new(self, topic).with_consumer(consumer);
         Skip {
             operation: operation.per_round_trip(),
-            request: SkipRequest { partition, id },
+            request: MessageRef { partition, id },
         }
     }
 }
@@ -54,7 +54,7 @@ impl Admin {
 #[must_use = "this builder does nothing until `preview` or `apply` is called"]
 pub struct Skip {
     operation: Operation,
-    request: SkipRequest,
+    request: MessageRef,
 }
 
 /// The state of the message of a [`Skip`].
@@ -99,7 +99,7 @@ impl Skip {
     /// Same as [`preview`](Self::preview). Safe to retry.
     pub fn apply(&self) -> Result<SkipState> {
         let operation = &self.operation;
-        let field = self.request.field();
+        let field = self.request.skip_field();
         operation.run("skip a message", |client| {
             let keys = client.keys;
             let topic = client.topic;
@@ -120,7 +120,7 @@ impl Skip {
                 timeout,
             )?;
 
-            let SkipRequest { partition, id } = self.request;
+            let MessageRef { partition, id } = self.request;
             log::warn!(
                 "skip requested (event=admin_change {operation} partition={partition} id={id})"
             );
@@ -130,7 +130,7 @@ impl Skip {
                 let mut is_stored = true;
                 while is_stored && !round.remaining().is_zero() {
                     Interrupt::default().pause(POLL_INTERVAL);
-                    is_stored = client.run(&self.request.is_stored(&key))?;
+                    is_stored = client.run(&self.request.has_skip_request(&key))?;
                 }
 
                 let location = if is_stored {
@@ -166,7 +166,7 @@ impl Skip {
     fn locate(&self, client: &mut TopicClient<'_>) -> Result<Option<Location>> {
         let topic = client.topic;
         let consumer = self.operation.consumer();
-        let SkipRequest { partition, id } = self.request;
+        let MessageRef { partition, id } = self.request;
         let layout = client.layout()?;
         client.select(layout.partitions, Some(partition))?;
         self.operation.require_registered(client)?;
@@ -200,7 +200,7 @@ impl Skip {
         let keys = client.keys;
         let topic = client.topic;
         let consumer = self.operation.consumer();
-        let SkipRequest { partition, id } = self.request;
+        let MessageRef { partition, id } = self.request;
 
         let origin = [
             ("!partition", partition.to_string()),

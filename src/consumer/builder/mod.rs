@@ -365,7 +365,7 @@ impl ConsumerBuilder {
     /// Validates the settings and prepares the consumer's lanes, without connecting.
     #[cfg(feature = "testing")]
     pub(crate) fn offline_resources(mut self) -> Result<super::lane::LaneResources> {
-        let settings = self.take_settings()?.slow_down(std::time::Duration::ZERO); // It never sleeps.
+        let settings = self.take_settings()?;
         let handler = self.take_handler()?;
         startup::offline_resources(&self.context, &settings, handler, self.hooks)
     }

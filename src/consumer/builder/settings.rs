@@ -155,7 +155,7 @@ impl ConsumerBuilder {
         /// Cancels and reports a handler call that runs for longer than `timeout` (1 ms to 1 day). Default: no limit.
         ///
         /// A thread cannot be killed, so the handler must check [`is_cancelled`](crate::Message::is_cancelled). Only a
-        /// work queue with [`concurrency`](Self::concurrency) continues without waiting for the call. See
+        /// work queue with [`concurrency`](Self::concurrency) and a rebalance continue without the call. See
         /// [error handling](crate::guide::error_handling#handler-timeout).
         pub fn handler_timeout(timeout: Duration);
 
@@ -217,7 +217,6 @@ impl ConsumerBuilder {
         #[doc(hidden)] pub fn lease_renew(interval: Duration);
         #[doc(hidden)] pub fn claim_interval(interval: Duration);
         #[doc(hidden)] pub fn retry_jitter(percent: u32);
-        #[doc(hidden)] pub fn slow_down(first_delay: Duration);
         #[doc(hidden)] pub fn retry_max_waiting(retries: u64);
         #[doc(hidden)] pub fn degraded_pending(max: Duration);
         #[doc(hidden)] pub fn degraded_deliveries(deliveries: u32);

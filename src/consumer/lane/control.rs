@@ -66,13 +66,25 @@ pub(crate) enum Interruption {
     Paused,
     /// A worker leaves a lane whose server is unreachable.
     Unreachable,
-    /// A worker returns a message that is to be retried after this delay.
+    /// Under `concurrency`, a message waits for this delay without occupying a thread.
     RetryAfter(Duration),
     Exit(LaneExit),
 }
 
 /// The result of an operation that can be interrupted.
 pub(crate) type Step<T = ()> = Result<T, Interruption>;
+
+/// The thread that a [`Control`] belongs to.
+#[derive(Clone, Copy)]
+enum Role {
+    Lane,
+    Worker {
+        /// The history generation in which its messages were read.
+        generation: u64,
+        /// Whether its lane's server was unreachable since it took them.
+        is_unreachable: bool,
+    },
+}
 
 /// Decides whether a lane may proceed and how long it waits. Displays as the lane's `key=value` log context.
 pub(crate) struct Control {
@@ -85,10 +97,7 @@ pub(crate) struct Control {
     connected_ms: Cell<u64>,
     /// Whether a connection has failed soon after connecting, with no successful read since.
     short_lived: Cell<bool>,
-    /// For a pool worker: the history generation in which its messages were read.
-    worker_generation: Cell<Option<u64>>,
-    /// For a pool worker: whether its lane's server was unreachable since it took its messages.
-    is_unreachable: Cell<bool>,
+    role: Cell<Role>,
     /// The first cause passed to [`interrupt`](Self::interrupt).
     cause: Cell<Option<Interruption>>,
 }
@@ -104,8 +113,7 @@ impl Control {
             outage: RefCell::default(),
             connected_ms: Cell::default(),
             short_lived: Cell::default(),
-            worker_generation: Cell::default(),
-            is_unreachable: Cell::default(),
+            role: Cell::new(Role::Lane),
             cause: Cell::default(),
         }
     }
@@ -162,23 +170,33 @@ impl Control {
 
     /// Makes this the control of a pool worker, which leaves the verification of the history to its lane.
     pub(crate) fn set_worker_generation(&self, generation: u64) {
-        self.worker_generation.set(Some(generation));
-        self.is_unreachable.set(false);
+        self.role.set(Role::Worker {
+            generation,
+            is_unreachable: false,
+        });
     }
 
     pub(crate) fn worker_generation(&self) -> u64 {
-        self.worker_generation.get().unwrap_or_default()
+        match self.role.get() {
+            Role::Lane => 0,
+            Role::Worker { generation, .. } => generation,
+        }
     }
 
     pub(super) fn is_worker(&self) -> bool {
-        self.worker_generation.get().is_some()
+        matches!(self.role.get(), Role::Worker { .. })
     }
 
     /// Returns `true` if a worker must return its messages without a commit, because a failover may have assigned
     /// their IDs to other messages.
     pub(crate) fn has_stale_ids(&self) -> bool {
-        let is_stale = |g| g != self.spec.history.generation() || self.is_unreachable.get();
-        self.worker_generation.get().is_some_and(is_stale)
+        match self.role.get() {
+            Role::Lane => false,
+            Role::Worker {
+                generation,
+                is_unreachable,
+            } => is_unreachable || generation != self.spec.history.generation(),
+        }
     }
 
     /// Interrupts the lane at its next check of the signals, and its workers too. For code that cannot return a [`Step`].
@@ -195,11 +213,16 @@ impl Control {
 
     #[cold]
     fn take_cause(&self) -> Interruption {
-        match self.cause.take() {
-            Some(cause) => cause,
-            None if self.is_unreachable.get() => Interruption::Unreachable,
-            None if self.has_stale_ids() => Interruption::HistoryChanged,
-            None => Interruption::Reset,
+        if let Some(cause) = self.cause.take() {
+            return cause;
+        }
+        match self.role.get() {
+            Role::Worker {
+                is_unreachable: true,
+                ..
+            } => Interruption::Unreachable,
+            _ if self.has_stale_ids() => Interruption::HistoryChanged,
+            _ => Interruption::Reset,
         }
     }
 
@@ -397,12 +420,15 @@ impl Control {
             return;
         }
 
-        if self.is_worker()
+        if let Role::Worker { generation, .. } = self.role.get()
             && e.is_node_failure()
             && self.env.target.for_key(self.key()).outage().is_some()
         {
             // Other partitions need the worker. The lane reports the outage and rereads the entries.
-            self.is_unreachable.set(true);
+            self.role.set(Role::Worker {
+                generation,
+                is_unreachable: true,
+            });
             return;
         }
 

@@ -35,7 +35,8 @@ pub(crate) use self::{
     deliver::{
         crashes::{set_counted, suspicion_threshold},
         dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
-        dispatcher::{Dispatcher, RetryState},
+        dispatcher::Dispatcher,
+        settle::RetryState,
         tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
     },
     fetcher::{FetchResult, Fetcher},

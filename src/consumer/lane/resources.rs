@@ -1,13 +1,9 @@
 //! The user's callbacks, and the objects that a consumer's lanes share.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-
-use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
 
 use super::{
-    gates::{
-        failure_run::FailureRun, partition_lock::PartitionLocks, semaphore::Semaphore, skips::Skips,
-    },
+    gates::{partition_lock::PartitionLocks, semaphore::Semaphore, skips::Skips},
     handlers::{
         call_thread::on_call_threads,
         kinds::HandlerFactory,
@@ -54,8 +50,6 @@ pub(crate) struct LaneResources {
     pub(crate) rate_limit: Option<(u32, Duration)>,
     /// Set for a leased queue.
     pub(crate) partition_locks: Option<Arc<PartitionLocks>>,
-    /// By partition, so that a successful retry can end the run of its partition.
-    pub(crate) failure_runs: Mutex<BTreeMap<u32, Arc<FailureRun>>>,
     pub(crate) isolation: Arc<IsolationLock>,
     pub(crate) skips: Skips,
     pub(crate) arenas: ArenaPool,
@@ -82,7 +76,6 @@ impl LaneResources {
             permits: settings.max_in_flight.map(Semaphore::new).map(Arc::new),
             rate_limit: settings.rate_limit,
             partition_locks: (settings.delivery == Delivery::LeasedQueue).then(Arc::default),
-            failure_runs: Mutex::default(),
             isolation: Arc::clone(&context.isolation),
             skips: Skips::default(),
             arenas: ArenaPool::new(env.arena_bytes()),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
-    deliver::dispatcher::{Dispatcher, fetch_payloads},
+    deliver::{delivery::fetch_payloads, dispatcher::Dispatcher},
     fetcher::Fetcher,
     handlers::rebalance_hooks::{RebalanceNotifier, RevokeCause},
     read::{batch::FetchedBatch, io::LaneIo},

@@ -2,12 +2,12 @@
 
 use std::{fmt, sync::Arc};
 
-use super::{
-    gates::failure_run::FailureRun,
-    read::history::{ReadHistories, ReadHistory},
-};
+use super::read::history::{ReadHistories, ReadHistory};
 use crate::{
-    health::PartitionStatus, metrics::LaneStats, net::Interrupt, services::ConsumerEnv,
+    health::{FailureRate, PartitionStatus},
+    metrics::LaneStats,
+    net::Interrupt,
+    services::ConsumerEnv,
     wire::client_name,
 };
 
@@ -65,7 +65,7 @@ pub(crate) struct LaneSpec {
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) stats: Arc<LaneStats>,
     pub(crate) history: Arc<ReadHistory>,
-    pub(crate) failure_run: Arc<FailureRun>,
+    pub(crate) failure_rate: Arc<FailureRate>,
 }
 
 impl fmt::Display for LaneSpec {
@@ -88,6 +88,7 @@ impl LaneSpec {
         };
         let is_co_located = env.topic_settings.co_locate_partitions || id == LaneId::Retry;
         let tag = if is_co_located { topic } else { &*key };
+        let stats = Arc::<LaneStats>::default();
 
         Self {
             topic: Arc::clone(topic),
@@ -98,9 +99,9 @@ impl LaneSpec {
             checkpoints_key: keys.checkpoints(topic, consumer, key.as_bytes()).into(),
             client_name: client_name(&["streams-rd", topic, consumer, &name, &env.member]),
             interrupt: Arc::default(),
-            stats: Arc::default(),
+            stats: Arc::clone(&stats),
             history: histories.get_or_create(id.number(), key.as_bytes()),
-            failure_run: Arc::new(FailureRun::new(env.settings.slow_down)),
+            failure_rate: Arc::new(FailureRate::new(stats)),
         }
     }
 }

@@ -48,7 +48,7 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn on_revoked(&self, partition: u32) -> bool;
     /// Stops the lane of a lost partition without further deliveries or commits.
     fn on_lost(&self, partition: u32);
-    /// Returns the partitions to release because their handler is stalled.
+    /// Returns the partitions to release because their handler is stalled, or delays a rebalance past its timeout.
     fn stalled(&self) -> BTreeSet<u32>;
 
     /// Partitions whose lane cannot read, and why.

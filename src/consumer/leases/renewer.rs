@@ -497,7 +497,7 @@ impl Renewer {
 
         log::error!(
             "releasing partitions to another instance until their stalled handlers return, \
-             as set by release_stalled (event=handler_stalled {} \
+             as set by release_stalled or handler_timeout (event=handler_stalled {} \
              partitions={})",
             self.lease,
             ranges(&own)

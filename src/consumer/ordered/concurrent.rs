@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -26,13 +27,12 @@ use crate::{
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption,
         LOST, LaneIo, LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step,
-        StoredDeadLetter, Task, Tracker, WorkerPool, retry, set_counted,
+        StoredDeadLetter, Task, Tracker, WorkerPool, retry,
     },
     error::Result,
     message::IndexEntry,
     metrics::{Fault, LaneState, LaneStats},
     net::commands::{Presence, find_entry, fingerprint},
-    wire::StreamId,
 };
 
 /// The look-ahead, in full reads.
@@ -43,6 +43,9 @@ const LOOK_AHEAD_PER_WORKER: usize = 4;
 
 /// Spreads the retries of dead letters that do not fit, so that each waiting message adds up to this delay.
 const DEAD_LETTER_SPACING_MS: u64 = 5;
+
+/// Stands for a replay among the blocked messages.
+const REPLAY_SEQUENCE: u64 = u64::MAX;
 
 /// The state that a lane shares with the workers.
 #[derive(Default)]
@@ -128,7 +131,6 @@ impl WindowSender {
             store: store.clone(),
             crashes: crashes.clone(),
             taken: None,
-            is_counted: false,
             is_processed: false,
         };
         Self {
@@ -182,9 +184,9 @@ impl WindowSender {
         self.shared.lock().window.is_empty()
     }
 
-    /// See [`Window::only_waits`].
-    pub(super) fn only_waits(&self, last: StreamId) -> bool {
-        self.shared.lock().window.only_waits(last)
+    /// Records whether a replay is blocked, from the stats of the lane that has delivered it.
+    pub(super) fn set_replay_blocked(&self, by: Option<&LaneStats>) {
+        self.shared.lock().set_blocked(REPLAY_SEQUENCE, by);
     }
 
     /// Returns `true` if the lane may read. Fails if it must reload its position.
@@ -304,7 +306,6 @@ struct KeyedTask {
     crashes: CrashCounts,
     /// The sequence number of the message that is being delivered.
     taken: Option<u64>,
-    is_counted: bool,
     is_processed: bool,
 }
 
@@ -324,10 +325,6 @@ impl Task for KeyedTask {
         self.taken = Some(sequence);
         self.is_processed = false;
         let result = dispatcher.resume(&mut retry, self, io, batch, control);
-        if self.is_counted {
-            set_counted(self, io, batch, control, 0, false); // The dispatcher does this only for a suspect.
-            self.is_counted = false;
-        }
 
         let has_expired = matches!(result, Err(Interruption::LeaseExpired));
         let mut retry_delay = None;
@@ -342,9 +339,7 @@ impl Task for KeyedTask {
         self.taken = None;
         shared.has_expired |= has_expired;
         if self.is_processed {
-            shared
-                .window
-                .finish(sequence, control.spec().failure_run.is_slowed());
+            shared.window.finish(sequence);
             shared.set_blocked(sequence, None);
         } else if let Some(delay) = retry_delay {
             shared.window.put_back(sequence, retry, clock::after(delay));
@@ -421,12 +416,11 @@ impl Tracker for KeyedTask {
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
-        index: usize,
+        range: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
-        let id = batch.records()[index].id;
-        self.is_counted = is_counted;
-        self.crashes.count_call(io, control, id, is_counted)
+        let records = &batch.records()[range];
+        self.crashes.count_call(io, control, records, is_counted)
     }
 
     fn plan_call(&self, _: &ResolvedSettings, _: usize) -> CallPlan {

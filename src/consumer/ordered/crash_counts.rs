@@ -1,13 +1,10 @@
 //! Stores the unfinished deliveries of a partition, for the rule in `lane/deliver/crashes.rs`.
 //!
-//! A position has no count per message, so one record per partition counts a range of IDs, and lists the suspects that
-//! have crashed alone. It is obsolete once the position has passed the range.
+//! A position has no count per message, so one record per partition has the range of IDs that were read, and lists the
+//! messages whose calls were running. It is obsolete once the position has passed the range.
 //!
 //! To keep writes out of the steady state, a lane counts its reads only during a [`Probation`] after it starts. A
 //! message that crashes the process later is near the position, so the next lane counts it.
-//!
-//! With `concurrency`, a message that waits for a retry holds the position, and crashes during that wait are unrelated.
-//! The lane then [clears](CrashCounts::clear_range) the count of the range, and counts each call in it instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,6 +21,7 @@ use crate::{
     config::ResolvedSettings,
     consumer::lane::{Control, LaneIo, suspicion_threshold},
     error::Result,
+    message::IndexEntry,
     net::Connection,
     wire::StreamId,
 };
@@ -32,14 +30,15 @@ use crate::{
 /// stored position.
 const PROBATION_INTERVALS: u32 = 10;
 
-/// Stored as `<after> <through> <count>`, followed by the ID and count of each suspect.
+/// Stored as `<after> <through> <0 or 1>`, followed by the ID and count of each listed message.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct CrashRecord {
     /// The range of messages that were read.
     after: StreamId,
     through: StreamId,
-    /// The unfinished deliveries of the range.
-    count: u32,
+    /// Whether a delivery of the range is unfinished.
+    is_unfinished: bool,
+    /// The unfinished deliveries of each message that was in a counted call.
     suspects: BTreeMap<StreamId, u32>,
 }
 
@@ -54,7 +53,7 @@ impl CrashRecord {
         Some(Self {
             after: id(words[0])?,
             through,
-            count,
+            is_unfinished: count > 0,
             suspects: pairs.collect::<Option<_>>()?,
         })
     }
@@ -63,25 +62,29 @@ impl CrashRecord {
     fn advance(&mut self, position: StreamId) {
         if !(self.after..self.through).contains(&position) {
             self.through = position;
-            self.count = 0;
+            self.is_unfinished = false;
             self.suspects.clear();
         }
         self.suspects.retain(|id, _| *id > position);
     }
 
-    /// Returns the unfinished deliveries of a suspect. The count of the range never exceeds the `threshold`.
+    /// Returns the unfinished deliveries of a message. The range counts once, and never beyond the `threshold`.
     fn unfinished(&self, id: StreamId, threshold: u32) -> Option<u32> {
-        let is_suspect = id <= self.through && self.count >= threshold.max(1);
-        self.suspects
-            .get(&id)
-            .copied()
-            .max(is_suspect.then_some(threshold))
+        let was_read = self.is_unfinished && id <= self.through;
+        let own = self.suspects.get(&id).copied();
+        own.or(was_read.then_some(threshold.min(1)))
     }
 }
 
 impl fmt::Display for CrashRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.after, self.through, self.count)?;
+        write!(
+            f,
+            "{} {} {}",
+            self.after,
+            self.through,
+            u8::from(self.is_unfinished)
+        )?;
         self.suspects
             .iter()
             .try_for_each(|(id, count)| write!(f, " {id} {count}"))
@@ -94,24 +97,11 @@ pub(super) struct Probation {
     pub(super) follows_crash: bool,
     /// The position and the time at which it ends. Set by the first read.
     end: Option<(StreamId, Instant)>,
-    /// The last ID that was read.
-    read: Option<StreamId>,
-    /// The last ID that was read when the lane first had nothing more to read. An earlier crash was not after it.
-    backlog_end: Option<StreamId>,
 }
 
 impl Probation {
     pub(super) fn has_started(&self) -> bool {
         self.end.is_some()
-    }
-
-    /// Call when the lane has nothing more to read.
-    pub(super) fn end_backlog(&mut self) {
-        self.backlog_end = self.backlog_end.or(self.read);
-    }
-
-    pub(super) fn backlog_end(&self) -> Option<StreamId> {
-        self.backlog_end
     }
 
     pub(super) fn is_over(&self, position: StreamId) -> bool {
@@ -135,8 +125,6 @@ struct State {
     earlier: CrashRecord,
     /// The last counted ID that this lane has read.
     read: Option<StreamId>,
-    /// Whether each call in the range of `earlier` is counted, instead of the range.
-    counts_calls: bool,
     /// The messages whose calls are running and counted.
     running: BTreeSet<StreamId>,
     /// The last record that this lane has stored.
@@ -156,12 +144,7 @@ impl CrashCounts {
 
     /// Returns the unfinished deliveries of a message, if each of its calls must be counted.
     pub(super) fn unfinished(&self, id: StreamId) -> Option<u32> {
-        let state = self.state.lock();
-        let is_counted = state.counts_calls && id <= state.earlier.through;
-        state
-            .earlier
-            .unfinished(id, self.threshold)
-            .or(is_counted.then_some(0))
+        self.state.lock().earlier.unfinished(id, self.threshold)
     }
 
     /// Loads the record for a lane that starts at `position`. An operator's reset clears it.
@@ -186,24 +169,21 @@ impl CrashCounts {
         }
 
         state.running.clear();
-        state.counts_calls = false;
         let earlier = &mut state.earlier;
         earlier.advance(position);
         earlier.after = position;
 
-        if earlier.count >= self.threshold.max(1) {
+        let mut counts = earlier.suspects.iter();
+        if let Some((id, _)) = counts.find(|(_, count)| **count >= self.threshold) {
             log::warn!(
-                "the process may have crashed in these messages, delivering them one at a time \
-                 (event=poison_suspected {control} after={position} through={})",
-                earlier.through
+                "the process has crashed during the calls of some messages, which now run one at a time \
+                 (event=poison_suspected {control} id={id})"
             );
         }
 
         Ok(Probation {
-            follows_crash: earlier.count > 0 || !earlier.suspects.is_empty(),
+            follows_crash: earlier.is_unfinished || !earlier.suspects.is_empty(),
             end: None,
-            read: None,
-            backlog_end: None,
         })
     }
 
@@ -219,7 +199,6 @@ impl CrashCounts {
         let state = &mut *self.state.lock();
         state.earlier.advance(position);
         state.read = Some(last);
-        probation.read = Some(last);
         let intervals = PROBATION_INTERVALS * u32::from(probation.follows_crash);
         let time = clock::after(control.settings().commit_interval * intervals);
         probation
@@ -228,37 +207,24 @@ impl CrashCounts {
         self.write(state, c, control, control.settings().read_timeout)
     }
 
-    /// Counts or uncounts the call of one message.
+    /// Counts or uncounts a call with these messages.
     pub(super) fn count_call(
         &self,
         io: &mut LaneIo,
         control: &Control,
-        id: StreamId,
+        records: &[IndexEntry],
         is_counted: bool,
     ) -> Result<()> {
-        let c = io.connection("count a delivery")?;
         let state = &mut *self.state.lock();
-        if is_counted {
-            state.running.insert(id);
-        } else {
-            state.running.remove(&id);
+        for record in records {
+            if is_counted {
+                state.running.insert(record.id);
+            } else {
+                state.running.remove(&record.id);
+            }
         }
-        self.write(state, c, control, control.settings().read_timeout)
-    }
 
-    /// Clears the count of the range, because its unprocessed messages up to `last` only wait for retries. From now on,
-    /// each of their calls is counted.
-    pub(super) fn clear_range(
-        &self,
-        c: &mut Connection,
-        control: &Control,
-        last: StreamId,
-    ) -> Result<()> {
-        let state = &mut *self.state.lock();
-        state.earlier.count = 0;
-        state.read = None;
-        state.counts_calls = true;
-        state.earlier.through = state.earlier.through.max(last);
+        let c = io.connection("count a delivery")?;
         self.write(state, c, control, control.settings().read_timeout)
     }
 
@@ -289,7 +255,7 @@ impl CrashCounts {
         let mut record = state.earlier.clone();
         if let Some(last) = state.read {
             record.through = record.through.max(last);
-            record.count = record.count.saturating_add(1);
+            record.is_unfinished = true;
         }
 
         for &id in &state.running {
@@ -316,15 +282,12 @@ mod tests {
     #[test]
     fn record_names_the_suspects_after_the_position() {
         for (text, position, expected) in [
-            ("2-0 6-0 1", 2, [None, None, None]),
-            ("2-0 6-0 2", 2, [Some(2), Some(2), None]),
-            ("2-0 6-0 99", 3, [Some(2), Some(2), None]),
-            ("2-0 6-0 4 5-0 4", 2, [Some(4), Some(2), None]),
+            ("2-0 6-0 0", 2, [None, None, None]),
+            ("2-0 6-0 1", 3, [Some(1), Some(1), None]),
+            ("2-0 6-0 1 5-0 4", 2, [Some(4), Some(1), None]),
             ("2-0 6-0 0 5-0 4", 2, [Some(4), None, None]),
-            ("2-0 6-0 1 5-0 1", 2, [Some(1), None, None]),
-            ("2-0 6-0 2 5-0 1", 2, [Some(2), Some(2), None]),
             // The position was moved before the range.
-            ("2-0 6-0 4 5-0 4", 1, [None, None, None]),
+            ("2-0 6-0 1 5-0 4", 1, [None, None, None]),
         ] {
             let mut record = CrashRecord::parse(text.as_bytes()).unwrap();
             assert_eq!(record.to_string(), text);

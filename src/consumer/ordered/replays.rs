@@ -2,6 +2,8 @@
 //!
 //! They wait in the consumer's retry stream, which the topic watcher polls. If it has entries, each lane scans it
 //! between two batches and delivers those of its own partition, one at a time. They do not affect the position.
+//!
+//! Under `concurrency`, the lane and its workers continue while a replay waits for its next attempt.
 
 use std::{
     ops::Range,
@@ -9,16 +11,17 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use super::transactions::{Source, Transactions};
 use crate::{
-    base::log,
+    base::{clock, log},
     config::ResolvedSettings,
     consumer::lane::{
-        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, LaneIo, RetryMetadata,
-        Step, StoredDeadLetter, Tracker, TransactionCall, retry,
+        CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher,
+        Interruption, LaneIo, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker,
+        TransactionCall, retry,
     },
     error::Result,
     handler::HandlerResult,
@@ -67,6 +70,13 @@ pub(super) struct ReplayScan {
     seen: u64,
     /// All entries up to this ID belong to other partitions.
     after: StreamId,
+    waiting: Option<Box<WaitingReplay>>,
+}
+
+/// A replay that waits for its next attempt. The later replays of its partition wait too.
+struct WaitingReplay {
+    replay: Replay,
+    due: Instant,
 }
 
 /// A replayed message.
@@ -75,21 +85,71 @@ pub(super) struct Replay {
     entry: StreamId,
     /// Has only this message, or none if it was filtered out.
     batch: FetchedBatch,
+    attempts: RetryState,
 }
 
 impl ReplayScan {
     #[inline]
     pub(super) fn is_due(&self, signal: &ReplaySignal) -> bool {
         signal.raised.load(Relaxed) != self.seen
+            && self.waiting.as_ref().is_none_or(|w| w.due <= clock::now())
     }
 
-    /// Reads the next page. Returns the oldest replay of the lane's partition if the page has one.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Takes the waiting replay, whose wait is then no longer reported.
+    pub(super) fn take_waiting(&mut self, control: &Control) -> Option<Replay> {
+        let mut replay = self.waiting.take()?.replay;
+        replay.attempts.clear_note(control);
+        Some(replay)
+    }
+
+    pub(super) fn end_delay_if_skipped(&mut self, control: &Control) {
+        let Some(waiting) = &mut self.waiting else {
+            return;
+        };
+        let records = waiting.replay.batch.records();
+        if control
+            .resources()
+            .skips
+            .find(control.partition(), records)
+            .is_some()
+        {
+            waiting.due = clock::now();
+        }
+    }
+
+    /// Keeps a replay that is to be retried. Returns any other `result` of its delivery.
+    pub(super) fn end_delivery(
+        &mut self,
+        mut replay: Replay,
+        result: Step,
+        control: &Control,
+    ) -> Step {
+        let Err(Interruption::RetryAfter(delay)) = result else {
+            replay.attempts.clear_note(control);
+            return result;
+        };
+
+        // Each attempt suspends the workers, which need time in between.
+        let due = clock::after(delay.max(CHECK_INTERVAL));
+        self.waiting = Some(Box::new(WaitingReplay { replay, due }));
+        Ok(())
+    }
+
+    /// Returns the oldest replay of the lane's partition, if it is waiting or in the next page.
     pub(super) fn step(
         &mut self,
         signal: &ReplaySignal,
         io: &mut LaneIo,
         control: &Control,
     ) -> Result<Option<Replay>> {
+        if let Some(replay) = self.take_waiting(control) {
+            return Ok(Some(replay));
+        }
+
         let raised = signal.raised.load(Relaxed);
         let mut batch = Fetcher::read_replays(io, control, self.after, PAGE_LEN)?;
 
@@ -114,7 +174,11 @@ impl ReplayScan {
                 ..*r
             });
             batch.load_records(record.as_slice());
-            return Ok(Some(Replay { entry, batch }));
+            return Ok(Some(Replay {
+                entry,
+                batch,
+                attempts: RetryState::default(),
+            }));
         }
 
         match batch.index().last() {
@@ -148,7 +212,7 @@ pub(crate) fn has_replay(c: &mut Connection, env: &ConsumerEnv, partition: u32) 
 impl Replay {
     /// Delivers the message and removes it from the retry stream. No read may be outstanding.
     pub(super) fn deliver(
-        mut self,
+        &mut self,
         lane: &mut impl ReplayLane,
         lease_token: &str,
         expiry_mode: &str,
@@ -179,11 +243,17 @@ impl Replay {
 
         tracker.unfinished = u32::try_from(count).unwrap_or(u32::MAX);
         dispatcher.set_replay_id(Some(self.entry));
-        let result = dispatcher.deliver(&mut tracker, io, &mut self.batch, control);
+        let result = dispatcher.resume(
+            &mut self.attempts,
+            &mut tracker,
+            io,
+            &mut self.batch,
+            control,
+        );
         dispatcher.set_replay_id(None);
 
         let result = result.and_then(|()| tracker.update(io, control, "remove").map(drop));
-        if result.is_err() {
+        if !matches!(result, Ok(()) | Err(Interruption::RetryAfter(_))) {
             // A signal may have closed the lane's own connection.
             let operation = if tracker.is_processed {
                 "remove"
@@ -294,7 +364,7 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         io: &mut LaneIo,
         _: &FetchedBatch,
         control: &Control,
-        _: usize,
+        _: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
         let args = self.count_args(is_counted);
@@ -328,6 +398,18 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
 
     fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
         Ok(())
+    }
+
+    fn wait_for_retry(
+        &mut self,
+        control: &Control,
+        delay: Duration,
+        is_skipped: &dyn Fn() -> bool,
+    ) -> Step {
+        if control.settings().concurrency.is_some() {
+            return Err(Interruption::RetryAfter(delay));
+        }
+        self.lane.wait_for_retry(control, delay, is_skipped)
     }
 
     fn reject(

@@ -29,7 +29,6 @@ use crate::{
     handler::HandlerResult,
     message::IndexEntry,
     metrics::LaneState,
-    net::Connection,
     services::{ConsumerEnv, MAX_BRIEF_BLOCK},
     wire::StreamId,
 };
@@ -159,8 +158,8 @@ impl PositionTracker {
 
     /// Limits `BLOCK` if the lane has other work between its reads.
     fn max_block(&self) -> Duration {
-        if self.has_unprocessed() {
-            CHECK_INTERVAL // The position moves only between reads.
+        if self.has_unprocessed() || self.session.replays.is_waiting() {
+            CHECK_INTERVAL // The position moves and a replay is retried only between reads.
         } else if self.replays.is_repeating() || self.transactions.is_some() {
             // Each replay signal would cancel an idle read. A mark is checked between reads, which keeps its connection open.
             MAX_BRIEF_BLOCK
@@ -216,52 +215,16 @@ impl PositionTracker {
     /// Counts a read whose `last` entry has this ID.
     #[cold]
     fn count_read(&mut self, io: &mut LaneIo, control: &Control, last: StreamId) {
-        let position = self.committer.position().id;
-        self.write_count(io, control, |this, c| match &mut this.session.probation {
-            Some(probation) => this
-                .crashes
-                .count_read(c, control, probation, position, last),
-            None => Ok(()),
-        });
-    }
-
-    /// Call when the lane has nothing more to read, or no room for it.
-    fn end_backlog(&mut self) {
-        if let Some(probation) = &mut self.session.probation {
-            probation.end_backlog();
-        }
-    }
-
-    /// Ends the probation if each message of the backlog is processed or waits for a retry.
-    fn pass_probation(&mut self, io: &mut LaneIo, control: &Control) {
-        let last = self
-            .session
-            .probation
-            .as_ref()
-            .and_then(Probation::backlog_end);
-        let has_passed = |last: &StreamId| self.window.as_ref().is_none_or(|w| w.only_waits(*last));
-        let Some(last) = last.filter(has_passed) else {
-            return;
-        };
-
-        self.session.probation = None;
-        if self.has_unprocessed() {
-            self.write_count(io, control, |this, c| {
-                this.crashes.clear_range(c, control, last)
-            });
-        }
-    }
-
-    fn write_count(
-        &mut self,
-        io: &mut LaneIo,
-        control: &Control,
-        write: impl FnOnce(&mut Self, &mut Connection) -> Result<()>,
-    ) {
         io.cancel_read();
-        let written = self
-            .connect(io, control)
-            .and_then(|()| write(self, io.connection("count a delivery")?));
+        let written = self.connect(io, control).and_then(|()| {
+            let Some(probation) = &mut self.session.probation else {
+                return Ok(());
+            };
+            let c = io.connection("count a delivery")?;
+            let position = self.committer.position().id;
+            self.crashes
+                .count_read(c, control, probation, position, last)
+        });
         if let Err(e) = written {
             log::debug!("cannot store a delivery count: {e} ({control})");
             io.disconnect_if_broken(&e);
@@ -275,7 +238,20 @@ impl PositionTracker {
     fn follow_workers(&mut self, control: &Control) {
         if let Some(window) = &self.window {
             window.advance(control, &mut self.committer);
+            self.session.replays.end_delay_if_skipped(control);
         }
+    }
+
+    /// Reports a blocked replay like a blocked key, because the lane itself continues.
+    fn report_replay(&self, control: &Control) {
+        let Some(window) = &self.window else { return };
+        let stats = control.stats();
+        let is_blocked = self.session.replays.is_waiting() && stats.state() == LaneState::Blocked;
+        window.set_replay_blocked(is_blocked.then_some(stats));
+        if is_blocked {
+            stats.set_state(LaneState::Running, "");
+        }
+        stats.set_failed_calls(0);
     }
 
     /// Blocks until the window has room for a read.
@@ -289,8 +265,6 @@ impl PositionTracker {
                 Some(window) if !window.has_room(control.settings())? => {}
                 _ => return Ok(()),
             }
-            self.end_backlog();
-            self.pass_probation(io, control);
             interrupt.wait(wakes, clock::after(CHECK_INTERVAL));
             poll_signals(self, io, control)?;
         }
@@ -350,9 +324,6 @@ impl Reader for PositionTracker {
         self.committer.commit_reset(&mut fetcher.io, control)?;
         if self.session.probation.is_some() {
             self.review_probation();
-            if self.has_unprocessed() {
-                self.pass_probation(&mut fetcher.io, control); // A busy partition has no empty reads.
-            }
         }
 
         if self.committer.needs_separate_commit(control) {
@@ -366,19 +337,16 @@ impl Reader for PositionTracker {
         fetcher.set_max_block(self.max_block());
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         let FetchResult::Entries { full } = fetched else {
-            self.end_backlog();
-            self.pass_probation(&mut fetcher.io, control);
+            if !self.has_unprocessed() {
+                // An earlier crash cannot have been in a later message.
+                self.session.probation.take_if(|p| p.has_started());
+            }
             return Ok(Fetched::Empty);
         };
 
         if self.session.probation.is_some() {
-            // A truncated reply closes the connection.
             let last = fetcher.cursor();
-            let is_at_end = !full && fetcher.io.is_connected();
             self.count_read(&mut fetcher.io, control, last);
-            if is_at_end {
-                self.end_backlog();
-            }
         }
 
         // The other requests need a connection with no outstanding read.
@@ -412,16 +380,22 @@ impl Reader for PositionTracker {
             tracker.committer.commit(io, control)?; // No read will carry it.
             tracker.session.replays.step(&tracker.replays, io, control)
         })?;
-        let Some(replay) = found else { return Ok(()) };
+        let Some(mut replay) = found else {
+            return Ok(());
+        };
         let (token, mode) = self.committer.store().lease_args();
         let token = token.to_owned();
 
         // A worker may have a message with the same key.
         let deliver = |this: &mut Self| match &this.window {
-            Some(window) if !window.poll_idle() => Ok(()), // The next scan finds the replay again.
+            Some(window) if !window.poll_idle() => Err(Interruption::RetryAfter(Duration::ZERO)),
             _ => replay.deliver(this, &token, mode, dispatcher, io, control),
         };
-        self.without_workers(control, || control.may_deliver(), deliver)
+        let result = self.without_workers(control, || control.may_deliver(), deliver);
+
+        let result = self.session.replays.end_delivery(replay, result, control);
+        self.report_replay(control);
+        result
     }
 
     #[inline]
@@ -465,6 +439,7 @@ impl Reader for PositionTracker {
             }
         };
         self.without_workers(control, || true, clear);
+        self.session.replays.take_waiting(control);
         match cause {
             Interruption::Exit(_) if control.has_signal(LOST) => {
                 self.committer.discard_uncommitted();
@@ -541,11 +516,11 @@ impl Tracker for PositionTracker {
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
-        index: usize,
+        range: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
-        let id = batch.records()[index].id;
-        self.crashes.count_call(io, control, id, is_counted)
+        let records = &batch.records()[range];
+        self.crashes.count_call(io, control, records, is_counted)
     }
 
     #[inline]

@@ -16,7 +16,7 @@ use super::{
     gap_check::ReadPosition,
     processed::{ProcessedRanges, RangeAnchor},
 };
-use crate::{base::clock, consumer::lane::RetryState, message::IndexEntry, wire::StreamId};
+use crate::{consumer::lane::RetryState, message::IndexEntry, wire::StreamId};
 
 #[derive(Default)]
 pub(super) struct Window {
@@ -53,7 +53,6 @@ struct Slot {
     key: Option<u64>,
     /// The next message with the same key.
     next: Option<u64>,
-    is_taken: bool,
     is_processed: bool,
     retry: RetryState,
     /// The position while this is the oldest unprocessed message.
@@ -114,7 +113,6 @@ impl Window {
             len: bytes.len(),
             key,
             next: None,
-            is_taken: false,
             is_processed: false,
             retry: RetryState::default(),
             before,
@@ -138,19 +136,6 @@ impl Window {
         if previous.id > end.id {
             self.earlier = ProcessedRanges::default(); // The stream was replaced.
         }
-    }
-
-    /// Returns `true` if every unprocessed message up to `last` waits for a retry or is behind one.
-    pub(super) fn only_waits(&self, last: StreamId) -> bool {
-        let len = self.slots.partition_point(|slot| slot.record.id <= last);
-        let next = self
-            .slots
-            .get(len)
-            .map_or(self.next_sequence, |slot| slot.sequence);
-        self.ready
-            .peek()
-            .is_none_or(|Reverse(oldest)| *oldest >= next)
-            && !self.slots.range(..len).any(|slot| slot.is_taken)
     }
 
     /// Returns `Some` if a message can be taken, with the time before which none can.
@@ -177,7 +162,6 @@ impl Window {
             sequence
         };
         let slot = self.slot(sequence)?;
-        slot.is_taken = true;
         let bytes = slot.start..slot.start + slot.len;
 
         Some(Taken {
@@ -192,7 +176,6 @@ impl Window {
     pub(super) fn put_back(&mut self, sequence: u64, retry: RetryState, at: Instant) {
         if let Some(slot) = self.slot(sequence) {
             slot.retry = retry;
-            slot.is_taken = false;
             self.delayed.push(Reverse((at, sequence)));
         }
     }
@@ -209,18 +192,15 @@ impl Window {
         });
     }
 
-    /// Marks a message as processed, which releases its key. If the key `is_failing`, its next message takes turns
-    /// with newer ones, like a retry.
-    pub(super) fn finish(&mut self, sequence: u64, is_failing: bool) {
+    /// Marks a message as processed, which releases its key.
+    pub(super) fn finish(&mut self, sequence: u64) {
         let Some(slot) = self.slot(sequence) else {
             return;
         };
 
-        slot.is_taken = false;
         slot.is_processed = true;
         let len = slot.len;
         match (slot.next, slot.key) {
-            (Some(next), _) if is_failing => self.delayed.push(Reverse((clock::now(), next))),
             (Some(next), _) => self.ready.push(Reverse(next)),
             (None, Some(key)) => {
                 self.newest.remove(&key);

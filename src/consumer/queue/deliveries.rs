@@ -1,7 +1,7 @@
 //! The delivery counts of fetched entries. Reads that never reach the handler do not count towards `max_deliveries`.
 //!
 //! Redis increments an entry's delivery count on every `XREADGROUP`, even if the reply is lost. The lane therefore
-//! decrements the count before it rereads a pending entry, and increments it just before the handler call. The
+//! decrements the count before it rereads a pending entry, and increments it only during its handler call. The
 //! first read of an entry counts without an extra command. If the lane abandons a batch without crashing, it undoes the
 //! increment for the unprocessed entries. All state is in Redis, so this also holds across restarts.
 
@@ -87,8 +87,6 @@ pub(super) struct Deliveries {
     info: Vec<DeliveryInfo>,
     /// Whether the current batch was reread from the pending list.
     is_reread: bool,
-    /// Whether the delivery counts in Redis include the current delivery.
-    is_counted: bool,
     /// This member's pending IDs and their delivery counts, from `XPENDING` before the read.
     pending_counts: Vec<(StreamId, u32)>,
     /// The indexes of the records that are neither acknowledged nor buffered for it.
@@ -103,7 +101,6 @@ impl Deliveries {
             group,
             info: Vec::new(),
             is_reread: false,
-            is_counted: false,
             pending_counts: Vec::new(),
             unprocessed: 0..0,
             abandoned: Vec::new(),
@@ -202,18 +199,20 @@ impl Deliveries {
     /// Starts a batch of `len` entries. A worker passes a part of its lane's [`batch_info`](Self::batch_info).
     pub(super) fn load(&mut self, len: usize, info: &[DeliveryInfo], is_reread: bool) {
         self.is_reread = is_reread;
-        self.is_counted = !is_reread;
         self.unprocessed = 0..len;
         info.clone_into(&mut self.info);
     }
 
-    /// Returns the earlier deliveries of the entry at `index`, unless it is new. Redis counts the read of a new entry.
+    /// Returns the earlier deliveries of the entry at `index`, if its call must be counted. Redis counts the read of an
+    /// entry that has none.
     #[inline]
     pub(super) fn unfinished(&self, index: usize) -> Option<u32> {
         if !self.is_reread {
             return None;
         }
-        self.info.get(index).map(|info| info.prior_deliveries)
+        let prior = self.info.get(index)?.prior_deliveries;
+        let is_suspect = prior >= suspicion_threshold(&self.group.env.settings);
+        (prior > 0 || is_suspect).then_some(prior)
     }
 
     /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned).
@@ -268,7 +267,8 @@ impl Deliveries {
         start..end
     }
 
-    /// Describes the next handler call. It covers only entries with the same partition and number of retries.
+    /// Describes the next handler call. It covers only entries with the same partition and numbers of retries and
+    /// earlier deliveries.
     #[inline]
     pub(super) fn plan_call(&self, index: usize) -> CallPlan {
         let Some(first) = self.info.get(index) else {
@@ -277,7 +277,9 @@ impl Deliveries {
 
         let origin = first.origin;
         let compatible = self.info[index..].iter().take_while(|info| {
-            info.origin.partition == origin.partition && info.origin.attempts == origin.attempts
+            info.origin.partition == origin.partition
+                && info.origin.attempts == origin.attempts
+                && info.prior_deliveries == first.prior_deliveries
         });
 
         CallPlan {
@@ -340,20 +342,17 @@ impl Deliveries {
         )
     }
 
-    /// Counts or uncounts the current delivery of the unprocessed entries.
+    /// Counts or uncounts the current delivery of the entries in `range`.
     pub(super) fn set_counted(
         &mut self,
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
+        range: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
-        if self.is_counted == is_counted {
-            return Ok(());
-        }
         let count = |index| self.count_of(batch.records(), index, is_counted);
-        let counts: Vec<_> = self.unprocessed.clone().map(count).collect();
-        self.is_counted = is_counted;
+        let counts: Vec<_> = range.map(count).collect();
         let connection = io.connection("set delivery counts")?;
         self.store_counts(connection, control, &counts, false)
     }

@@ -171,11 +171,10 @@ impl Task for JobTask {
         batch: &mut FetchedBatch,
         control: &Control,
     ) {
-        // A slowed lane has few checkouts, so the waiting jobs must not use up one each.
         while let Some(mut attempts) = self.take_waiting(lane, batch, control) {
             let result = dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control);
             if let Err(Interruption::RetryAfter(_)) = result {
-                self.put_waiting(lane, attempts, io, batch, control);
+                self.put_waiting(lane, attempts, batch, control);
                 break;
             }
             self.jobs.waiting.lock().finish();
@@ -185,11 +184,7 @@ impl Task for JobTask {
             }
         }
 
-        let mut result = self.deliver(lane, dispatcher, io, batch, control);
-        if let Err(Interruption::RetryAfter(_)) = result {
-            self.put_waiting(lane, dispatcher.take_attempts(), io, batch, control);
-            result = Ok(());
-        }
+        let result = self.deliver(lane, dispatcher, io, batch, control);
         self.finish(lane, result, io, batch, control);
     }
 }
@@ -250,14 +245,19 @@ impl JobTask {
                 self.tracker.commit(io, control)?;
             }
 
-            self.tracker.frees_worker = !takes_batches && self.jobs.waiting.lock().has_room();
-            let was_slowed = control.spec().failure_run.is_slowed();
-            dispatcher.deliver(&mut self.tracker, io, batch, control)?;
-            calls += 1;
-
-            if was_slowed || control.spec().failure_run.is_slowed() {
-                break; // The next checkout waits, or wakes the other workers after a success.
+            self.tracker.frees_worker =
+                batch.records().len() == 1 && self.jobs.waiting.lock().has_room();
+            let mut attempts = RetryState::default();
+            let result = dispatcher.resume(&mut attempts, &mut self.tracker, io, batch, control);
+            if let Err(Interruption::RetryAfter(_)) = result {
+                // A stop during the wait must not count as the job's crash.
+                set_counted(&mut self.tracker, io, batch, control, 0..1, false);
+                self.put_waiting(lane, attempts, batch, control);
+                return Ok(());
             }
+
+            result?;
+            calls += 1;
         }
 
         self.jobs.read_limit.record_work(calls, started.elapsed());
@@ -317,7 +317,7 @@ impl JobTask {
         !is_signalled
     }
 
-    /// Loads a job whose dead letter is to be tried again, and returns its failure.
+    /// Loads a waiting job that is to be tried again, and returns its attempts.
     fn take_waiting(
         &mut self,
         lane: &Arc<PooledLane>,
@@ -336,17 +336,15 @@ impl JobTask {
         Some(job.attempts)
     }
 
-    /// Leaves the last taken job to wait for room in the dead letters.
+    /// Leaves the last taken job to wait for room in the dead letters, or for another suspect.
     #[cold]
     fn put_waiting(
         &mut self,
         lane: &Arc<PooledLane>,
         attempts: RetryState,
-        io: &mut LaneIo,
         fetched: &FetchedBatch,
         control: &Control,
     ) {
-        set_counted(&mut self.tracker, io, fetched, control, 0, false); // A stop must not count as its crash.
         self.tracker.deliveries.mark_acked(1);
         let Some(id) = self.ids.pop() else { return };
         let original = fetched.records()[0];

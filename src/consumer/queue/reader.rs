@@ -273,11 +273,7 @@ impl GroupReader {
             );
         }
         let idle_workers = self.pool.as_ref().map_or(0, |pool| pool.workers.share());
-
-        // A slowed lane leaves the jobs to other instances, whose dependencies may work.
-        let is_slowed = control.spec().failure_run.is_slowed();
-        let max = self.read_limit.get().max(idle_workers);
-        fetcher.set_max_count(if is_slowed { 1 } else { max });
+        fetcher.set_max_count(self.read_limit.get().max(idle_workers));
         Ok(())
     }
 

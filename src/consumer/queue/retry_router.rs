@@ -27,7 +27,8 @@ pub(super) fn holding_member(partition: u32) -> String {
     format!("{MEMBER_PREFIX}{partition}")
 }
 
-fn held_partition(member: &str) -> Option<u32> {
+/// The inverse of [`holding_member`].
+pub(super) fn held_partition(member: &str) -> Option<u32> {
     member.strip_prefix(MEMBER_PREFIX)?.parse().ok()
 }
 

@@ -2,6 +2,7 @@
 
 use std::{
     mem,
+    ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -16,8 +17,8 @@ use crate::{
     base::log,
     config::ResolvedSettings,
     consumer::lane::{
-        CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, Interruption, LaneId, LaneIo,
-        PAUSE, RETRY_DELAY, Step, StoredDeadLetter, Tracker, retry,
+        CHECK_INTERVAL, CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, Interruption,
+        LaneId, LaneIo, PAUSE, RETRY_DELAY, Step, StoredDeadLetter, Tracker, retry,
     },
     error::{Outcome, Result},
     message::IndexEntry,
@@ -34,7 +35,7 @@ pub(super) struct AckTracker {
     lane: LaneId,
     pub(super) acks: AckBuffer,
     pub(super) deliveries: Deliveries,
-    /// Whether a dead letter that does not fit interrupts the delivery, instead of blocking it.
+    /// Whether a wait for room in the dead letters or for another suspect interrupts the delivery, instead of blocking it.
     pub(super) frees_worker: bool,
     has_reconnected: bool,
 }
@@ -127,10 +128,19 @@ impl Tracker for AckTracker {
         io: &mut LaneIo,
         batch: &FetchedBatch,
         control: &Control,
-        _: usize,
+        range: Range<usize>,
         is_counted: bool,
     ) -> Result<()> {
-        self.deliveries.set_counted(io, batch, control, is_counted)
+        self.deliveries
+            .set_counted(io, batch, control, range, is_counted)
+    }
+
+    fn wait_for_suspect(&mut self, control: &Control) -> Step {
+        if self.frees_worker {
+            return Err(Interruption::RetryAfter(RETRY_DELAY));
+        }
+        control.sleep(CHECK_INTERVAL);
+        Ok(())
     }
 
     #[inline]

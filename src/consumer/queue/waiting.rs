@@ -1,6 +1,7 @@
-//! Keeps the failed jobs of a worker pool whose dead letters do not fit, so that their workers can take other jobs.
+//! Keeps the jobs of a worker pool that cannot proceed, so that their workers can take other jobs. Such a job waits for
+//! room in the dead letters, or for the call of another suspected poison message.
 //!
-//! They stay pending and checked out. Only one of them is tried each second, until there is room.
+//! They stay pending and checked out. Only one of them is tried each second, until one proceeds.
 
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
@@ -34,7 +35,7 @@ pub(super) struct WaitingJobs {
     jobs: VecDeque<WaitingJob>,
     bytes: usize,
     next_try: Instant,
-    /// Reports the lane as blocked while a job waits.
+    /// Reports the lane as blocked while a dead letter does not fit.
     stats: Arc<LaneStats>,
     throttle: LogThrottle,
 }
@@ -59,17 +60,20 @@ impl WaitingJobs {
         (!self.jobs.is_empty()).then_some(self.next_try)
     }
 
-    /// Adds a job, and takes over the fault that its `worker` reports.
+    /// Adds a job. If it has failed, takes over the fault that its `worker` reports.
     pub(super) fn push(&mut self, job: WaitingJob, worker: &Control) {
-        let fault = worker.stats().fault();
-        log::error_throttled!(
-            self.throttle,
-            "request failed, retrying: {} (event=read_failed {worker}){suppressed}",
-            fault.reason
-        );
+        if job.attempts.is_rejected() {
+            let fault = worker.stats().fault();
+            log::error_throttled!(
+                self.throttle,
+                "request failed, retrying: {} (event=read_failed {worker}){suppressed}",
+                fault.reason
+            );
+            self.stats.block(fault);
+        }
+
         self.bytes += job.bytes.len();
         self.jobs.push_back(job);
-        self.stats.block(fault);
     }
 
     /// Takes the next job, if it is due. The caller must [`push`](Self::push) it again or call [`finish`](Self::finish).
@@ -86,7 +90,7 @@ impl WaitingJobs {
     /// Records that a taken job no longer waits.
     pub(super) fn finish(&mut self) {
         self.next_try = clock::now();
-        if self.jobs.is_empty() {
+        if !self.jobs.iter().any(|job| job.attempts.is_rejected()) {
             self.stats.set_state(LaneState::Running, "");
         }
     }

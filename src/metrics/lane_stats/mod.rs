@@ -258,6 +258,14 @@ impl LaneStats {
         })
     }
 
+    /// Returns `true` if calls are running, and all have exceeded `handler_timeout`.
+    pub(crate) fn has_only_overdue_calls(&self) -> bool {
+        let overdue = self.fold(0, |n, s| {
+            n + usize::from(s.call_timer.overdue_call().is_some())
+        });
+        overdue > 0 && overdue == self.running_calls()
+    }
+
     pub(crate) fn set_connecting(&self, is_connecting: bool) {
         self.is_connecting.store(is_connecting, Relaxed);
     }

@@ -32,6 +32,9 @@ pub(crate) struct Pause {
 ///
 /// Without --partition, it also resumes individually paused partitions.
 ///
+/// If max_deliveries has stopped a partition, its message gets one more call
+/// after the next restart.
+///
 /// JSON output: as for `pause`.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]

@@ -1,15 +1,18 @@
 //! The rule for messages that may crash the process or hang their handler (`max_deliveries`).
 //!
-//! A delivery is counted in Redis before the handler call, so a crash leaves it *unfinished*. All messages of a read
-//! are counted together. From the [threshold](suspicion_threshold), a message is a *suspect*: it runs alone, and its
-//! delivery is counted only while its own call runs. The threshold is below `max_deliveries`, so only a message that
-//! has crashed alone can reach the limit.
+//! A delivery is counted in Redis before the handler call, so a crash leaves it *unfinished*. The first crash counts for
+//! all messages that were read. From then on, each of them is counted only while its own call runs. From the
+//! [threshold](suspicion_threshold), a message is a *suspect*: its call has no other message, and waits for the calls of
+//! other suspects.
 //!
 //! A [`Tracker`] only loads and stores the counts.
 
-use std::time::Duration;
+use std::ops::Range;
 
-use super::tracker::{Tracker, poll_signals};
+use super::{
+    delivery::Delivery,
+    tracker::{Tracker, retry},
+};
 use crate::consumer::lane::{
     control::{Control, Step},
     read::{batch::FetchedBatch, io::LaneIo},
@@ -19,66 +22,113 @@ use crate::{
     config::ResolvedSettings,
     error::{Error, ErrorKind},
     handler::Failure,
+    net::{commands, scripts::write_despite_oom},
     services::{ISOLATION_THRESHOLD, Isolation, IsolationGuard},
+    wire::StreamId,
 };
-
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the number of unfinished deliveries from which a message is a suspect.
 pub(crate) fn suspicion_threshold(settings: &ResolvedSettings) -> u32 {
     ISOLATION_THRESHOLD.min(settings.max_deliveries.wrapping_sub(1)) // 0 means no limit.
 }
 
-/// How a message may be delivered.
-pub(crate) enum Admission {
-    Together,
-    /// The call has only this message, because a whole batch has just failed.
-    Single,
-    /// The message is a suspect. Holds the isolation lock, unless the wait for it timed out.
-    Alone(Option<IsolationGuard>),
-    /// The message had this many unfinished deliveries, and fails without a call.
+/// What earlier crashes mean for a message. The numbers are its unfinished deliveries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Suspicion {
+    None,
+    /// Its call is counted.
+    Counted,
+    /// Its call is counted and isolated.
+    Suspect(u32),
+    /// It fails without a call.
     Refused(u32),
 }
 
-impl Admission {
-    pub(crate) fn new(unfinished: u32, settings: &ResolvedSettings) -> Self {
-        if (1..=unfinished).contains(&settings.max_deliveries) {
-            Self::Refused(unfinished)
-        } else if unfinished >= suspicion_threshold(settings) {
-            Self::Alone(None)
-        } else {
-            Self::Together
-        }
+/// Applies the rule to the next message. `resumed` keeps an operator's permission for the retries of that message.
+pub(super) fn assess(
+    d: &mut Delivery<'_, impl Tracker>,
+    resumed: &mut Option<StreamId>,
+) -> Step<Suspicion> {
+    let Some(unfinished) = d.tracker.unfinished(d.batch, d.next) else {
+        return Ok(Suspicion::None);
+    };
+    d.stop_timer();
+    let env = d.control.env();
+    if unfinished < suspicion_threshold(&env.settings) {
+        return Ok(Suspicion::Counted);
     }
+
+    let message = d.message_ref(d.next);
+    if (1..=unfinished).contains(&env.settings.max_deliveries) && *resumed != Some(message.id) {
+        if !d.request(&message.is_resumed(&env.keys.pauses))? {
+            return Ok(Suspicion::Refused(unfinished));
+        }
+
+        // A crash must not leave the permission for the next start.
+        d.check_signals()?;
+        d.request(&commands::hdel(&env.keys.pauses, message.refusal_field()))?;
+        *resumed = Some(message.id);
+    }
+    Ok(Suspicion::Suspect(unfinished))
 }
 
-/// Blocks until no other suspect is running. Returns `None` if the wait times out.
+/// Waits until no other suspect is running. Returns `None` if the wait times out.
 #[cold]
-pub(crate) fn isolate(
-    tracker: &mut impl Tracker,
-    io: &mut LaneIo,
-    control: &Control,
+pub(super) fn isolate(
+    d: &mut Delivery<'_, impl Tracker>,
     unfinished: u32,
 ) -> Step<Option<IsolationGuard>> {
     loop {
-        match control.resources().isolation.poll(unfinished) {
+        d.check_signals()?;
+        match d.control.resources().isolation.poll(unfinished) {
             Isolation::Acquired(guard) => return Ok(Some(guard)),
             Isolation::TimedOut => return Ok(None),
-            Isolation::Waiting => control.sleep(LOCK_POLL_INTERVAL),
+            Isolation::Waiting => d.tracker.wait_for_suspect(d.control)?,
         }
-        poll_signals(tracker, io, control)?;
-        control.leave_if_paused()?;
     }
 }
 
-/// Counts or uncounts the delivery of the message at `index`. A failure does not hold up the handler.
+/// Counts the next call, and returns how many messages it may have. They all have had the same number of crashes.
+#[cold]
+pub(super) fn count_call(d: &mut Delivery<'_, impl Tracker>, max_messages: usize) -> usize {
+    let first = d.tracker.unfinished(d.batch, d.next);
+    let others = (d.next..d.batch.records().len()).take(max_messages).skip(1);
+    let alike = others.take_while(|&index| d.tracker.unfinished(d.batch, index) == first);
+    let len = 1 + alike.count();
+
+    set_counted(
+        d.tracker,
+        d.io,
+        d.batch,
+        d.control,
+        d.next..d.next + len,
+        true,
+    );
+    len
+}
+
+/// Undoes a [`count_call`] that returned `len`.
+#[cold]
+#[inline(never)]
+pub(super) fn uncount_call(d: &mut Delivery<'_, impl Tracker>, len: usize) {
+    set_counted(
+        d.tracker,
+        d.io,
+        d.batch,
+        d.control,
+        d.next..d.next + len,
+        false,
+    );
+}
+
+/// Counts or uncounts the delivery of the messages in `range`. A failure does not hold up the handler.
 #[cold]
 pub(crate) fn set_counted(
     tracker: &mut impl Tracker,
     io: &mut LaneIo,
     batch: &FetchedBatch,
     control: &Control,
-    index: usize,
+    range: Range<usize>,
     is_counted: bool,
 ) {
     io.cancel_read();
@@ -86,21 +136,42 @@ pub(crate) fn set_counted(
         io.disconnect_if_closed();
     }
 
-    let stored = tracker
-        .connect(io, control)
-        .and_then(|()| tracker.set_counted(io, batch, control, index, is_counted));
-    if let Err(e) = stored {
+    // Even without a connection, the tracker must record that a call has ended.
+    let connected = tracker.connect(io, control);
+    let stored = tracker.set_counted(io, batch, control, range, is_counted);
+    if let Err(e) = connected.and(stored) {
         log::debug!("cannot store a delivery count: {e} ({control})");
         io.disconnect_if_broken(&e);
     }
 }
 
-/// Builds the failure of a [refused](Admission::Refused) message.
-#[cold]
-pub(crate) fn refusal(unfinished: u32) -> Failure {
+/// Records that the next message is refused and holds its partition, so that an operator can resume it. Returns that
+/// remedy.
+pub(super) fn store_refusal(d: &mut Delivery<'_, impl Tracker>) -> Step<String> {
+    let env = d.control.env();
+    let key = &env.keys.pauses;
+    let message = d.message_ref(d.next);
+    let write = [message.store_refusal(key).into_cmd()];
+    retry(d.tracker, d.io, d.control, |_, io| {
+        write_despite_oom(
+            io.connection("deliver")?,
+            key.as_bytes(),
+            &write,
+            env.timeout,
+        )
+    })?;
+
+    Ok(format!(
+        "; to allow one more call, run `streamlane resume {} {} --partition {}` and restart with a fixed handler",
+        env.topic, env.name, message.partition
+    ))
+}
+
+/// Builds the failure of a [refused](Suspicion::Refused) message.
+pub(super) fn refusal(unfinished: u32, remedy: &str) -> Failure {
     let description = format!(
         "the message was delivered {unfinished} times without a result and may be crashing the \
-         process; it is not delivered again (max_deliveries)"
+         process; it is not delivered again (max_deliveries){remedy}"
     );
     Error::new(ErrorKind::Handler, "deliver", description).into()
 }

@@ -5,7 +5,7 @@ use std::{fmt, slice::EscapeAscii, sync::Arc, time::Instant};
 use parking_lot::Mutex;
 
 use super::dead_letter::{FailedMessage, StoredDeadLetter};
-use crate::consumer::lane::{control::Control, gates::failure_run::MIN_FAILURES};
+use crate::consumer::lane::control::Control;
 use crate::{
     base::{LogThrottle, Suppressed, log, unwind},
     handler::{Failure, NextAction},
@@ -24,7 +24,6 @@ pub(crate) struct FailureLog {
     skip: LogThrottle,
     dead_letter: LogThrottle,
     eviction: LogThrottle,
-    slowed: LogThrottle,
     recovery: LogThrottle,
 }
 
@@ -133,14 +132,6 @@ impl FailureLog {
             failures.error,
             record.id,
             Suppressed(permit.unwrap_or(0)),
-        );
-    }
-
-    pub(crate) fn report_slowed(&mut self, control: &Control) {
-        log::warn_throttled!(
-            self.slowed,
-            "{MIN_FAILURES} messages failed in a row, slowing down until a call succeeds \
-             (event=partition_slowed {control}){suppressed}"
         );
     }
 

@@ -1,6 +1,7 @@
 //! Calls the handler, applies the error policy and records the result.
 //!
 //! - `dispatcher`: the loop over the messages of a batch. Start here.
+//! - `admit`, `call` and `settle`: its three steps. They share a `delivery`.
 //! - `tracker`: the trait through which the dispatcher commits.
 //! - `tokens`: waits for `rate_limit` before a call.
 //! - `crashes`: isolates messages that may crash the process (`max_deliveries`).
@@ -9,13 +10,17 @@
 //! - `failure_log` and `handler_timer`: the logs and metrics of handler calls.
 //! - `offline`: runs the dispatcher without Redis, for the test consumer.
 
+mod admit;
 pub(super) mod backoff;
+mod call;
 pub(super) mod crashes;
 pub(super) mod dead_letter;
+pub(super) mod delivery;
 pub(super) mod dispatcher;
 pub(super) mod failure_log;
 pub(super) mod handler_timer;
 #[cfg(feature = "testing")]
 pub(super) mod offline;
+pub(super) mod settle;
 pub(super) mod tokens;
 pub(super) mod tracker;

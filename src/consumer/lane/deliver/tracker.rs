@@ -21,6 +21,9 @@ use crate::{
 /// How often a wait for a retry checks for a skip request.
 const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often a suspect checks whether the call of another suspect has ended.
+const SUSPECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Calls a transactional handler for one message.
 pub(crate) type TransactionCall<'a> =
     dyn FnMut(&IndexEntry, &mut dyn TransactionBackend) -> HandlerResult + 'a;
@@ -31,18 +34,18 @@ pub(crate) trait Tracker {
     fn connect(&mut self, io: &mut LaneIo, control: &Control) -> Result<()>;
 
     /// Returns the earlier deliveries of the message at `index` that ended without a result. Returns `None` if the
-    /// message is no [suspect](super::crashes) and this delivery needs no counting.
+    /// call needs no [counting](super::crashes).
     fn unfinished(&self, _: &FetchedBatch, _index: usize) -> Option<u32> {
         None
     }
 
-    /// Stores whether the current delivery of the message at `index` is unfinished.
+    /// Stores whether the current delivery of the messages in `range` is unfinished. `io` may be disconnected.
     fn set_counted(
         &mut self,
         _: &mut LaneIo,
         _: &FetchedBatch,
         _: &Control,
-        _index: usize,
+        _range: Range<usize>,
         _is_counted: bool,
     ) -> Result<()> {
         Ok(())
@@ -96,6 +99,11 @@ pub(crate) trait Tracker {
             }
         }
         Ok(())
+    }
+
+    /// Waits briefly for the call of another suspect, or interrupts the delivery to resume it later.
+    fn wait_for_suspect(&mut self, control: &Control) -> Step {
+        self.wait_for_retry(control, SUSPECT_POLL_INTERVAL, &|| false)
     }
 
     /// Atomically commits a failed message and stores its dead letter or delayed retry. Retries until it succeeds or

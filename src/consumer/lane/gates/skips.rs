@@ -9,12 +9,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::{message::IndexEntry, topic::SkipRequest};
+use crate::{message::IndexEntry, topic::MessageRef};
 
 #[derive(Default)]
 pub(crate) struct Skips {
     has_any: AtomicBool,
-    requests: Mutex<BTreeSet<SkipRequest>>,
+    requests: Mutex<BTreeSet<MessageRef>>,
 }
 
 impl Skips {
@@ -24,7 +24,7 @@ impl Skips {
     }
 
     /// Replaces the requests. Returns `true` if any is new.
-    pub(crate) fn set(&self, new: BTreeSet<SkipRequest>) -> bool {
+    pub(crate) fn set(&self, new: BTreeSet<MessageRef>) -> bool {
         let mut requests = self.requests.lock();
         let has_new = !new.is_subset(&requests);
         self.has_any.store(!new.is_empty(), Relaxed);
@@ -33,14 +33,14 @@ impl Skips {
     }
 
     /// Returns `true` if the request was present.
-    pub(crate) fn remove(&self, request: SkipRequest) -> bool {
+    pub(crate) fn remove(&self, request: MessageRef) -> bool {
         self.requests.lock().remove(&request)
     }
 
     /// Returns the index of the first of `records` that is to be skipped.
     pub(crate) fn find(&self, partition: u32, records: &[IndexEntry]) -> Option<usize> {
         let requests = self.requests.lock();
-        let is_requested = |id| requests.contains(&SkipRequest { partition, id });
+        let is_requested = |id| requests.contains(&MessageRef { partition, id });
         records.iter().position(|r| is_requested(r.id))
     }
 }

@@ -37,6 +37,7 @@ impl Handler {
 pub(crate) fn handle_batch(handler: &mut dyn BatchHandler, batch: &Batch<'_>) -> HandlerResult {
     match handler.handle(batch) {
         Ok(()) if batch.has_stopped_early() => Err("stopping before the end of the batch".into()),
+        Err(_) if batch.end_at_timeout() => Ok(()),
         result => result,
     }
 }

@@ -67,10 +67,7 @@ struct PoolState {
 
 impl PoolState {
     fn available_workers(&self) -> usize {
-        let offers = self
-            .offers
-            .iter()
-            .filter(|(lane, at)| at.is_none() && !lane.spec.failure_run.is_slowed());
+        let offers = self.offers.iter().filter(|(_, at)| at.is_none());
         self.idle_workers
             .saturating_sub(self.reserved_workers + offers.count())
     }
@@ -106,17 +103,14 @@ impl WorkerPool {
         state.idle_workers == 0 && clock::coarse_ms() >= state.checkout_ms + clock::ceil_ms(time)
     }
 
-    /// Blocks until an offer is due or the pool is closed. A run of failures delays the offers of its lane.
+    /// Blocks until an offer is due or the pool is closed.
     pub(crate) fn checkout(&self) -> Option<Checkout> {
         let mut state = self.state.lock();
         state.idle_workers += 1;
         while !state.is_closed {
             let mut next = None;
-            let due = state.offers.iter().find(|(lane, at)| {
-                let is_busy = lane.checkouts.load(SeqCst) > 0;
-                let later = at
-                    .filter(|at| *at > clock::now())
-                    .or_else(|| lane.spec.failure_run.try_start(is_busy).err());
+            let due = state.offers.iter().find(|(_, at)| {
+                let later = at.filter(|at| *at > clock::now());
                 next = next.into_iter().chain(later).min();
                 later.is_none()
             });

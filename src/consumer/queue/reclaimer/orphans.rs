@@ -17,6 +17,7 @@ use crate::{
             context::LaneStream,
             in_flight::InFlight,
             member::is_streamlane_member,
+            retry_router::held_partition,
             xclaim::{ClaimedEntries, claim_pending},
         },
     },
@@ -144,6 +145,14 @@ impl OrphanClaimer {
                 && (!is_own || Self::has_idle_entry(client, stream)?)
             {
                 in_flight.signal_strays();
+            }
+
+            // A former leased queue has left these retries to the owner of a partition, and a work queue has none.
+            let has_held_retries =
+                pending > 0 && lane == LaneId::Retry && held_partition(&name).is_some();
+            if has_held_retries && group.env.is_work_queue() {
+                self.has_changed = true; // More may remain.
+                self.claim_from_member(client, in_flight, &name)?;
             }
 
             if is_own || !is_streamlane_member(&name) || self.live.contains(&name) {

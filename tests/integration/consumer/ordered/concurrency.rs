@@ -700,7 +700,7 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
             b"later" => Err(LedgerDown).or_retry_after(SOON),
             _ => Ok(()),
         });
-        let _consumer = consumer.start().unwrap();
+        let consumer = consumer.start().unwrap();
         let record = Record::new("T", "a").partition(0);
         let topic = streams.partitions().remove(0).topic;
         streams.publisher(&*topic).unwrap().send(&record).unwrap();
@@ -708,6 +708,8 @@ fn unrelated_kills_do_not_isolate_a_deferred_key() {
             streams.partitions().iter().any(|p| p.handled == 1)
         });
 
+        thread::sleep(SECOND);
+        consumer.pause(); // A kill during a call would not be unrelated.
         thread::sleep(SECOND);
         process::exit(9);
     }

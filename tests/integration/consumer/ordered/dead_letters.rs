@@ -349,7 +349,6 @@ fn dead_letters_are_trimmed_by_count_and_age() {
 fn dead_letter_logs_and_keys_are_bounded() {
     let (server, streams, _) = topic_with_messages("litters", 100);
     let consumer = dead_lettering(&streams, "litters")
-        .slow_down(Duration::ZERO)
         .handler(|_| Err(LedgerDown)?)
         .start()
         .unwrap();

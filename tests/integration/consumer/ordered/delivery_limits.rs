@@ -17,7 +17,7 @@ fn meta(topic: &str) -> String {
 
 /// Stores the record of a first message that has crashed the process alone.
 fn set_delivery_count(server: &PrivateServer, topic: &str, id: StreamId, times: u32) {
-    let value = format!("0-0 {id} 2 {id} {times}");
+    let value = format!("0-0 {id} 1 {id} {times}");
     let set_delivery_count = ["HSET", &meta(topic), "0:deliveries", &value];
     server.command(&set_delivery_count).unwrap();
 }
@@ -287,10 +287,10 @@ fn suspect_is_counted_only_during_its_calls() {
 
 /// Only a crash during its own call can fail a message.
 #[test]
-fn messages_of_a_read_that_crashed_often_are_delivered_alone() {
+fn only_the_suspects_of_a_read_are_delivered_alone() {
     let topic = "crashed-read";
     let (server, streams, ids) = topic_with_messages(topic, 6);
-    let record = format!("0-0 {} 99", ids[2]);
+    let record = format!("0-0 {} 1 {} 2 {} 2", ids[5], ids[1], ids[2]);
     run_command(&server, &["HSET", &meta(topic), "0:deliveries", &record]);
     let sizes = Seen::default();
     let seen = sizes.clone();
@@ -301,5 +301,6 @@ fn messages_of_a_read_that_crashed_often_are_delivered_alone() {
     });
     consumer.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(sizes.all()[..3], [1, 1, 1]);
+    assert!(sizes.all()[3..].iter().any(|size| *size > 1));
     assert_eq!(sizes.all().iter().sum::<usize>(), 6);
 }

@@ -54,7 +54,7 @@ fn replay_runs_on_the_lane_that_owns_its_partition() {
     let instances = ["a", "b"].map(|pod| open_with(&server, pod, partitions(2)));
     let _consumers = [0, 1].map(|i| {
         let calls = calls.clone();
-        let builder = consumer(&instances[i]).max_partitions(1).slow_down(ms(0));
+        let builder = consumer(&instances[i]).max_partitions(1);
         let handler = move |m: &Message<'_>| {
             calls.push((m.partition(), thread::current().id()));
             only_replays(m)

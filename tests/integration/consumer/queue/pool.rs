@@ -421,7 +421,7 @@ fn jobs_that_wait_for_room_are_bounded() {
 }
 
 #[test]
-fn jobs_that_wait_for_room_leave_a_slowed_lane_its_calls() {
+fn jobs_that_wait_for_room_do_not_hold_up_later_ones() {
     let server = server();
     let topic = &*unique_topic();
     let gate = HandlerGate::default();

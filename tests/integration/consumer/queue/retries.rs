@@ -29,7 +29,6 @@ fn failing_retries_do_not_delay_other_messages() {
     let builder = member(&streams, topic)
         .on_error(OnError::Retry)
         .retries(3)
-        .slow_down(Duration::ZERO) // 200 failures in a row would count as an outage.
         .retry_jitter(0);
     let builder = builder.retry_backoff(PAUSE).retry_backoff_max(PAUSE * 2);
     let consumer = builder.handler(move |m: &Message<'_>| {
@@ -185,7 +184,7 @@ fn retries_and_delays_respect_max_len() {
     publish(&streams, "retry-maxlen", 0..10);
 
     let seen = Seen::default();
-    let builder = retrying(&streams, "retry-maxlen").slow_down(Duration::ZERO);
+    let builder = retrying(&streams, "retry-maxlen");
     let _consumer = builder
         .handler(recording_handler(&seen, |_| true))
         .start()

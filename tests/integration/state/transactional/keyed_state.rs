@@ -64,7 +64,6 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
         ("bob", "2", Ok("2")),
         ("dia", "zero count 3", Ok("3")),
         ("dia", "delete", Ok("null")),
-        ("text", "1", Err("cannot decode")),
         ("", "1", Err("key is empty")),
         ("ann", "1 raw-read", Err("use get, set or delete")),
         ("ann", "1 raw-write", Err("use get, set or delete")),
@@ -120,6 +119,38 @@ fn handler_sees_all_earlier_writes_except_those_of_failed_messages() {
         accounts.map(|a| double.state(BALANCES, a).unwrap()),
         balances
     );
+
+    let report = double.deliver(&TestMessage::new("text", "T", "1"));
+    assert_eq!(report.disposition, Disposition::Blocked);
+}
+
+#[test]
+fn undecodable_value_blocks_until_it_is_repaired_or_its_message_is_skipped() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    for account in ["bob", "cem"] {
+        run_command(&server, &["SET", &key_of(account), "{}"]);
+    }
+    send(
+        &bank,
+        [("ann", "1"), ("bob", "2"), ("cem", "3"), ("ann", "4")],
+    );
+    let consumer = bank.start(wallet);
+    let status = wait_for_state(&consumer, 0, consumer::LaneState::Blocked);
+    assert_eq!(status.reported_cause, health::Cause::Blocked);
+    assert!(status.reason.contains("#[serde(default)]"), "{status:?}");
+    assert_eq!(receipts(&server), ["1"]);
+
+    let id = status.message_id.unwrap();
+    bank.streams
+        .admin()
+        .skip("orders", "c", 0, id)
+        .apply()
+        .unwrap();
+    run_command(&server, &["SET", &key_of("cem"), "10"]);
+    consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(receipts(&server), ["1", "13", "5"]);
+    assert_eq!(read_dead_letters(&bank.streams, "orders").len(), 1);
 }
 
 #[test]

@@ -1,0 +1,239 @@
+//! The first step of a delivery: every wait before a handler call, in order, and then the fence.
+
+use std::sync::Arc;
+
+use super::{
+    call::{Caller, Ticket},
+    crashes::{self, Suspicion},
+    delivery::Delivery,
+    settle::RetryState,
+    tokens::Tokens,
+    tracker::{CallPlan, Tracker},
+};
+use crate::{
+    base::clock,
+    consumer::lane::{
+        control::{Control, Step},
+        gates::{
+            partition_lock::PartitionLock,
+            semaphore::{Permit, Semaphore},
+        },
+        signals::{INTERRUPTS, PAUSE},
+        spec::LaneId,
+    },
+    message::BodyLocation,
+    metrics::DURATION_BOUNDS,
+    net::Interrupt,
+};
+
+/// What to do with the next message.
+pub(super) enum Admit<'a> {
+    Call(Ticket<'a>),
+    /// It has had this many deliveries without a result, and fails without a call.
+    Refuse(u32),
+    /// An operator has asked to dead-letter it.
+    Skip,
+    /// A wait was interrupted or has timed out, so the checks start again.
+    Again,
+    /// It is a retry whose partition is unavailable.
+    Leave,
+}
+
+/// The gates for which a dispatcher has its own state.
+pub(super) struct Gates {
+    /// Set under a rate limit.
+    tokens: Option<Tokens>,
+    /// In a leased queue: the lock of the current partition.
+    partition_lock: Option<Arc<PartitionLock>>,
+    /// Whether the settings make every call wait for a token, a lock or a permit.
+    has_limits: bool,
+}
+
+impl Gates {
+    pub(super) fn new(control: &Control) -> Self {
+        let resources = control.resources();
+        let rate_limit = resources.rate_limit;
+        Self {
+            tokens: rate_limit.map(|(calls, period)| Tokens::new(calls, period)),
+            partition_lock: None,
+            has_limits: rate_limit.is_some()
+                || resources.partition_locks.is_some()
+                || resources.permits.is_some(),
+        }
+    }
+
+    pub(super) fn start_batch(&mut self, control: &Control) {
+        if let Some(locks) = &control.resources().partition_locks {
+            self.partition_lock = locks.get(control.partition());
+        }
+    }
+
+    /// Blocks until the handler may be called for the next message, or there is a reason not to call it.
+    #[inline(always)]
+    pub(super) fn admit(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        caller: &mut Caller,
+        attempts: &mut RetryState,
+    ) -> Step<Admit<'_>> {
+        let now_ms = clock::coarse_ms();
+        let plan = d.plan();
+        let control = d.control;
+        let needs_no_wait = !self.has_limits
+            && attempts.calls == 0
+            && plan.partition.is_none()
+            && !d.batch.needs_payload(d.next)
+            && d.tracker.unfinished(d.batch, d.next).is_none()
+            && !control.resources().skips.has_any()
+            && is_running(control, now_ms);
+        if needs_no_wait {
+            return Ok(Admit::Call(Ticket::new(plan, 0, now_ms)));
+        }
+        self.wait(d, caller, attempts)
+    }
+
+    #[inline(never)]
+    fn wait(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        caller: &mut Caller,
+        attempts: &mut RetryState,
+    ) -> Step<Admit<'_>> {
+        let control = d.control;
+        let suspicion = crashes::assess(d, &mut attempts.resumed)?;
+        if let Suspicion::Suspect(unfinished) = suspicion {
+            // A worker returns a waiting suspect many times, which must not use a token or fetch a payload.
+            drop(crashes::isolate(d, unfinished)?);
+        }
+        self.prepare(d, attempts.calls > 0)?;
+
+        let mut plan = d.plan();
+        if !self.select_partition(control, caller, plan) {
+            return Ok(Admit::Leave);
+        }
+        if !caller.takes_batches() {
+            plan.max_messages = 1;
+        }
+        match find_skipped(d, plan) {
+            Some(0) => return Ok(Admit::Skip),
+            Some(before) => plan.max_messages = before,
+            None => {}
+        }
+
+        let mut ticket = Ticket::new(plan, attempts.calls, 0);
+        match suspicion {
+            Suspicion::Refused(unfinished) => return Ok(Admit::Refuse(unfinished)),
+            Suspicion::Suspect(unfinished) => {
+                if !caller.wait_for_poll(control) {
+                    return Ok(Admit::Again);
+                }
+                ticket.isolation = crashes::isolate(d, unfinished)?;
+                ticket.max_messages = 1;
+            }
+            Suspicion::Counted | Suspicion::None => {}
+        }
+
+        if let Some(lock) = &self.partition_lock {
+            match lock.acquire(|| d.stop_timer()) {
+                Some(guard) => ticket.partition = Some(guard),
+                None if control.spec().id == LaneId::Retry => return Ok(Admit::Leave),
+                None => return Ok(Admit::Again),
+            }
+        }
+        if let Some(permits) = &control.resources().permits {
+            ticket.permit = acquire_permit(d, permits, &caller.context.interrupt);
+            if ticket.permit.is_none() {
+                return Ok(Admit::Again);
+            }
+        }
+        if suspicion != Suspicion::None {
+            ticket.max_messages = crashes::count_call(d, ticket.max_messages);
+            ticket.is_counted = true;
+        }
+
+        if !control.may_deliver() || control.has_stale_ids() {
+            ticket.release(d);
+            d.stop_timer();
+            d.check_signals()?;
+            return Ok(Admit::Again);
+        }
+        ticket.now_ms = clock::coarse_ms();
+        Ok(Admit::Call(ticket))
+    }
+
+    /// Fetches the payload, takes a token and waits during a pause, where needed.
+    fn prepare(&mut self, d: &mut Delivery<'_, impl Tracker>, is_retry: bool) -> Step {
+        let was_missing = is_retry && d.remaining()[0].location == BodyLocation::Missing;
+        if was_missing || d.batch.needs_payload(d.next) {
+            d.stop_timer();
+            d.fetch_payloads()?;
+        }
+
+        if let Some(tokens) = &mut self.tokens {
+            d.stop_timer();
+            tokens.take(d.tracker, d.io, d.control)?;
+        }
+
+        if !is_running(d.control, clock::coarse_ms()) {
+            d.stop_timer();
+            d.check_signals()?;
+        }
+        Ok(())
+    }
+
+    /// Selects the handler and the lock for the partition of the next call. Returns `false` if that is a retry whose
+    /// partition is unavailable.
+    fn select_partition(&mut self, control: &Control, caller: &mut Caller, plan: CallPlan) -> bool {
+        let Some(partition) = plan.partition else {
+            return true;
+        };
+
+        if let Some(locks) = &control.resources().partition_locks
+            && control.spec().id == LaneId::Retry
+        {
+            let Some(lock) = locks.get(partition).filter(|lock| lock.is_available()) else {
+                return false;
+            };
+            caller.context.interrupt = Arc::clone(lock.interrupt()); // Revoking the partition cancels the call.
+            self.partition_lock = Some(lock);
+        }
+
+        caller.select_partition(partition);
+        true
+    }
+}
+
+/// Returns `true` if the lane is not signalled, and its lease is valid at this coarse time.
+#[inline(always)]
+fn is_running(control: &Control, now_ms: u64) -> bool {
+    !control.has_signal(INTERRUPTS | PAUSE) && control.resources().fence.is_valid_at(now_ms)
+}
+
+/// If an operator has asked to skip a message of the planned call, returns the number of messages before it.
+fn find_skipped(d: &Delivery<'_, impl Tracker>, plan: CallPlan) -> Option<usize> {
+    let skips = &d.control.resources().skips;
+    if !skips.has_any() {
+        return None;
+    }
+    let len = d.remaining().len().min(plan.max_messages);
+    skips.find(d.message_ref(d.next).partition, &d.remaining()[..len])
+}
+
+/// Waits for a `max_in_flight` permit. Returns `None` if interrupted.
+fn acquire_permit(
+    d: &mut Delivery<'_, impl Tracker>,
+    permits: &Arc<Semaphore>,
+    interrupt: &Interrupt,
+) -> Option<Permit> {
+    if let Some(permit) = permits.try_acquire() {
+        return Some(permit);
+    }
+
+    d.stop_timer();
+    let since = clock::now();
+    let permit = permits.acquire(interrupt, INTERRUPTS | PAUSE);
+    let waited = since.elapsed().as_nanos() as u64;
+    let histogram = &d.control.env().counters.permit_wait;
+    histogram.record_shared(&DURATION_BOUNDS, waited);
+    permit
+}

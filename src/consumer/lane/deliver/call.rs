@@ -1,0 +1,325 @@
+//! The second step of a delivery: one call of the handler, of whichever kind.
+
+use std::{
+    cell::RefCell,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+};
+
+use super::{
+    crashes,
+    dead_letter::payload_reference,
+    delivery::Delivery,
+    tracker::{CallPlan, Tracker},
+};
+use crate::{
+    base::{clock, unwind},
+    config::Commit,
+    consumer::lane::{
+        control::Control,
+        gates::{partition_lock::PartitionGuard, semaphore::Permit},
+        handlers::kinds::{Handler, Handlers, TransactionalHandler, handle_batch},
+        read::batch::FetchedBatch,
+        signals::{INTERRUPTS, LOST, PAUSE},
+    },
+    error::{Error, ErrorKind},
+    handler::{Failure, HandlerResult},
+    message::{Batch, BodyLocation, IndexEntry, Message, MessageContext},
+    services::IsolationGuard,
+};
+
+/// Allows one handler call, and holds its permit and locks.
+pub(super) struct Ticket<'a> {
+    /// The attempt number that the handler sees.
+    attempt: u32,
+    pub(super) max_messages: usize,
+    /// When the fence was checked, on the coarse clock.
+    pub(super) now_ms: u64,
+    /// Whether a crash would count against the next `max_messages` messages.
+    pub(super) is_counted: bool,
+    pub(super) isolation: Option<IsolationGuard>,
+    pub(super) partition: Option<PartitionGuard<'a>>,
+    pub(super) permit: Option<Permit>,
+}
+
+impl Ticket<'_> {
+    #[inline(always)]
+    pub(super) fn new(plan: CallPlan, earlier_calls: u32, now_ms: u64) -> Self {
+        Self {
+            attempt: plan.attempt_offset.saturating_add(earlier_calls + 1),
+            max_messages: plan.max_messages,
+            now_ms,
+            is_counted: false,
+            isolation: None,
+            partition: None,
+            permit: None,
+        }
+    }
+
+    /// Uncounts the call before another suspect can start.
+    #[inline(always)]
+    pub(super) fn release(self, d: &mut Delivery<'_, impl Tracker>) {
+        drop(self.permit);
+        drop(self.partition);
+        if self.is_counted {
+            crashes::uncount_call(d, self.max_messages);
+        }
+        drop(self.isolation);
+    }
+}
+
+/// The messages that one handler call has covered, from the first unprocessed one.
+#[derive(Clone, Copy)]
+pub(super) struct CallRange {
+    /// Number of messages passed to the handler.
+    pub(super) delivered: usize,
+    /// Number of messages the handler marked as done, if it marked any.
+    pub(super) done: Option<usize>,
+}
+
+impl CallRange {
+    /// Returns the failed messages: the first unfinished one if progress was marked, otherwise all.
+    pub(super) fn failed(self, remaining: &[IndexEntry]) -> &[IndexEntry] {
+        match self.done {
+            None => &remaining[..self.delivered],
+            Some(done) => &remaining[done.min(self.delivered - 1)..][..1],
+        }
+    }
+
+    /// Returns the one message that is known to have failed, if there is one.
+    pub(super) fn known_to_fail(self, remaining: &[IndexEntry]) -> Option<&IndexEntry> {
+        let index = self.done.or((self.delivered == 1).then_some(0))?;
+        remaining[..self.delivered].get(index)
+    }
+}
+
+/// What a handler call has returned.
+pub(super) struct CallOutcome {
+    pub(super) result: HandlerResult,
+    pub(super) range: CallRange,
+}
+
+/// A lane's handlers, and the context that their messages refer to.
+pub(super) struct Caller {
+    handlers: Handlers,
+    pub(super) context: MessageContext,
+}
+
+impl Caller {
+    /// Creates the handler of `partition`. With `None`, handlers are created on first use.
+    pub(super) fn new(partition: Option<u32>, control: &Control) -> Self {
+        let spec = control.spec();
+        let resources = control.resources();
+        Self {
+            handlers: Handlers::new(Arc::clone(&resources.factory), partition),
+            context: MessageContext {
+                topic: Arc::clone(&spec.topic),
+                consumer: Arc::clone(&spec.consumer),
+                partition: partition.unwrap_or(0),
+                interrupt: Arc::clone(&spec.interrupt),
+                fence: Arc::clone(&resources.fence),
+                attempt: AtomicU32::new(1),
+                was_cancelled: false.into(),
+                replay_id: None,
+                timeout: control
+                    .settings()
+                    .handler_timeout
+                    .map(|timeout| (timeout, Arc::clone(&spec.stats))),
+                in_order: control.env().group().is_none()
+                    && control.settings().concurrency.is_none(),
+            },
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn takes_batches(&mut self) -> bool {
+        !matches!(self.handlers.active(), Handler::Messages(_))
+    }
+
+    pub(super) fn select_partition(&mut self, partition: u32) {
+        self.context.partition = partition;
+        self.handlers.activate(partition);
+    }
+
+    pub(super) fn wait_for_first_poll(&mut self, control: &Control) {
+        if let Handler::Polled(lender) = self.handlers.active() {
+            control.stats().start_call(clock::coarse_ms());
+            lender.wait_for_first_poll(&self.context);
+            control.stats().end_call();
+        }
+    }
+
+    /// Blocks a polled lane until the application asks for its next message. Returns `false` if it is interrupted.
+    pub(super) fn wait_for_poll(&mut self, control: &Control) -> bool {
+        let Handler::Polled(lender) = self.handlers.active() else {
+            return true;
+        };
+        control.stats().start_call(clock::coarse_ms());
+        let was_polled = lender.wait_for_poll(&self.context, INTERRUPTS | PAUSE);
+        control.stats().end_call();
+        was_polled
+    }
+
+    /// Calls the handler once, starting with the first unprocessed message.
+    #[inline(always)]
+    pub(super) fn call(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        ticket: Ticket<'_>,
+    ) -> CallOutcome {
+        let stats = d.control.stats();
+        self.context.start_call(ticket.attempt);
+        stats.start_call(ticket.now_ms);
+        d.timer.start(d.next);
+        let outcome = self.invoke(d, ticket.max_messages);
+        stats.end_call();
+
+        // A round trip after the call must not count as handler time.
+        let end = d.next + outcome.range.delivered;
+        if outcome.result.is_err()
+            || end >= d.batch.records().len()
+            || ticket.is_counted
+            || self.takes_batches()
+            || d.control.settings().commit == Commit::Message
+        {
+            d.timer.stop(stats, end);
+        }
+
+        ticket.release(d);
+        outcome
+    }
+
+    #[inline(always)]
+    fn invoke(&mut self, d: &mut Delivery<'_, impl Tracker>, max_messages: usize) -> CallOutcome {
+        let control = d.control;
+        let tracker = &mut *d.tracker;
+        let batch = &mut *d.batch;
+        let start = d.next;
+        let bytes = batch.bytes();
+        let records = batch.ready_from(start);
+        let context = &self.context;
+        let (result, delivered, done) = match self.handlers.active() {
+            _ if records[0].location == BodyLocation::Missing => {
+                control.stats().record_payload_missing();
+                let message = Message::new(bytes, &records[0], context);
+                (Ok(Err(missing_payload(&message))), 1, None)
+            }
+            Handler::Batches(_) | Handler::Polled(_) if records[0].withheld().is_some() => {
+                let failure = records[0].withheld().map(Failure::malformed);
+                (Ok(failure.map_or(Ok(()), Err)), 1, None)
+            }
+            Handler::Batches(h) => {
+                let records = &records[..batch_len(records, max_messages)];
+                let tracker = RefCell::new(tracker);
+                let mark_done = |r: &IndexEntry| {
+                    if control.has_signal(LOST) {
+                        return; // Another instance owns the position now.
+                    }
+                    tracker.borrow_mut().mark_done(r);
+                };
+                let view = Batch::new(bytes, records, context, &mark_done);
+                context.start_timeout(records[0].id);
+                let result = unwind::catch(|| handle_batch(&mut **h, &view));
+                (result, view.len(), view.progress())
+            }
+            Handler::Messages(h) => {
+                let message = Message::new(bytes, &records[0], context);
+                context.start_timeout(records[0].id);
+                let result = match message.malformed() {
+                    Some(cause) => Ok(Err(Failure::malformed(cause))),
+                    None => unwind::catch(|| h.handle(&message)),
+                };
+                (result, 1, None)
+            }
+            Handler::Transactional(h) => {
+                // The handler is called for each message, and a token covers one call.
+                let max = if control.resources().rate_limit.is_some() {
+                    1
+                } else {
+                    max_messages
+                };
+                let range = start..start + records.len().min(max);
+                let (done, result) = transact(h, tracker, batch, range, context, control);
+                let failed = result.is_err();
+
+                (
+                    Ok(result),
+                    done + usize::from(failed),
+                    failed.then_some(done),
+                )
+            }
+            Handler::Polled(lender) => {
+                let len = batch_len(records, max_messages);
+                let (arena, records) = batch.arena_with_records(start..start + len);
+                match lender.lend(arena, records, context, INTERRUPTS | PAUSE) {
+                    (processed, None) => (Ok(Ok(())), processed, None),
+                    (processed, Some(failure)) => (Ok(Err(failure)), len, Some(processed)),
+                }
+            }
+        };
+
+        context.end_timeout(control);
+        let result = result.unwrap_or_else(|panic_message| {
+            self.handlers.recreate(context.partition, control.spec());
+            Err(Failure::panicked("handler", panic_message))
+        });
+        let range = CallRange { delivered, done };
+        CallOutcome { result, range }
+    }
+}
+
+/// Calls a transactional handler for the messages of `range`. See [`Tracker::transact`].
+#[inline(never)]
+fn transact(
+    handle: &TransactionalHandler,
+    tracker: &mut impl Tracker,
+    batch: &FetchedBatch,
+    range: Range<usize>,
+    context: &MessageContext,
+    control: &Control,
+) -> (usize, HandlerResult) {
+    let first = batch.records()[range.start].id;
+    tracker.transact(batch, range, control, &mut |record, backend| {
+        if record.id != first {
+            context.attempt.store(1, Relaxed);
+        }
+
+        let message = Message::new(batch.bytes(), record, context);
+        if let Some(cause) = message.malformed() {
+            return Err(Failure::malformed(cause));
+        }
+
+        context.start_timeout(record.id);
+        let result = unwind::catch(|| handle(&message, backend));
+        context.end_timeout(control);
+        result.unwrap_or_else(|cause| Err(Failure::panicked("handler", cause)))
+    })
+}
+
+/// Returns how many of `records` one batch can hold. It ends before a [withheld](IndexEntry::withheld) entry.
+#[inline]
+fn batch_len(records: &[IndexEntry], max_messages: usize) -> usize {
+    let records = &records[..records.len().min(max_messages)];
+    records
+        .iter()
+        .take_while(|r| r.withheld().is_none())
+        .count()
+}
+
+/// Builds the failure for a message whose external payload is missing.
+#[cold]
+fn missing_payload(message: &Message<'_>) -> Failure {
+    let reference = payload_reference(message).unwrap_or_default();
+    let mut words = reference.split(|b| *b == b' ').map(<[u8]>::escape_ascii);
+    let mut word = || words.next().map(|w| w.to_string()).unwrap_or_default();
+    let id = word();
+    let bytes = word();
+    let description = format!(
+        "external payload {id} ({bytes} bytes) is missing: it expired (claim_check_ttl), \
+         or was deleted or overwritten"
+    );
+    Error::new(ErrorKind::PayloadMissing, "fetch", description).into()
+}

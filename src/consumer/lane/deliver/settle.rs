@@ -1,0 +1,568 @@
+//! The third step of a delivery: advances past the messages of a call, or retries or rejects them.
+//!
+//! [`decide`] chooses what follows a failure. This module collects its inputs, and applies and reports the decision.
+
+use std::{
+    mem,
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, Instant},
+};
+
+use super::{
+    backoff::retry_delay,
+    call::{CallOutcome, CallRange},
+    crashes,
+    dead_letter::{FailedMessage, FailureSummary},
+    delivery::Delivery,
+    failure_log::Ids,
+    tracker::{Tracker, poll_signals},
+};
+use crate::{
+    base::{clock, exponential, log, unwind},
+    config::OnError,
+    consumer::lane::{
+        control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
+        signals::{LOST, RESET},
+        spec::LaneId,
+    },
+    error::{Error, ErrorKind, Outcome},
+    handler::{Action, FailedCall, Failure, FailureCause, FailureDecision, NextAction, decide},
+    message::{BodyLocation, IndexEntry, Message, MessageContext},
+    metrics::{Cause, ErrorAction, Fault, LaneCounter, LaneState},
+    net::STOP,
+    wire::{DeadLetterReason, MAX_FIELDS, StreamId},
+};
+
+const MAX_BLOCK_DELAY: Duration = Duration::from_secs(30);
+
+/// A message whose retries hold its partition for this long is reported.
+const MIN_REPORTED_WAIT: Duration = Duration::from_secs(5);
+
+/// Retry state of the first unprocessed message.
+#[derive(Default)]
+pub(crate) struct RetryState {
+    /// Failed handler calls that included the message.
+    pub(super) calls: u32,
+    /// In-place retries under the dead-letter policy.
+    policy_retries: u32,
+    /// The time of the first failure.
+    failed_since: Option<Instant>,
+    /// Retries of a blocked message that have waited with backoff.
+    blocked_retries: u32,
+    blocked_since: Option<Instant>,
+    /// Set if the message has failed, and storing its dead letter was interrupted.
+    rejected: Option<Box<FailureSummary>>,
+    /// Whether the lane reports that the message holds its partition.
+    is_noted: bool,
+    /// The message that an operator has allowed to exceed `max_deliveries`.
+    pub(super) resumed: Option<StreamId>,
+}
+
+impl RetryState {
+    /// Returns `true` if the message only waits for its dead letter to be stored.
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.rejected.is_some()
+    }
+
+    /// Acts on the outcome of a call. Blocks until an in-place retry is due.
+    #[inline(always)]
+    pub(super) fn settle(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &MessageContext,
+        outcome: CallOutcome,
+    ) -> Step {
+        let CallOutcome { result, range } = outcome;
+        if let Err(failure) = result {
+            return self.on_error(d, context, failure, range);
+        }
+
+        d.control
+            .stats()
+            .add(LaneCounter::Handled, range.delivered as u64);
+        if d.control.has_signal(RESET | LOST) {
+            return abandon_batch(d);
+        }
+
+        if self.calls > 0 {
+            if range.delivered == 0 {
+                return Ok(()); // A polled batch was returned unprocessed, or a transaction had a conflict.
+            }
+            self.on_retry_succeeded(d);
+        }
+        d.finish(range.delivered)
+    }
+
+    /// Fails the next message without a call, because of its `unfinished` deliveries.
+    #[cold]
+    pub(super) fn refuse(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &mut MessageContext,
+        unfinished: u32,
+    ) -> Step {
+        context.start_call(d.plan().attempt_offset.saturating_add(self.calls + 1));
+        let range = CallRange {
+            delivered: 1,
+            done: None,
+        };
+        let mut failure = crashes::refusal(unfinished, "");
+        let call = FailedCall {
+            cause: FailureCause::Crashes,
+            ..self.describe(d, context, &failure, range)
+        };
+
+        if decide(&call).next.holds_partition() {
+            failure = crashes::refusal(unfinished, &crashes::store_refusal(d)?);
+        }
+        self.apply_policy(d, context, failure, &call)
+    }
+
+    /// Dead-letters the next message if its skip request is still stored.
+    #[cold]
+    pub(super) fn skip(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &MessageContext,
+    ) -> Step {
+        d.stop_timer();
+        let message = d.message_ref(d.next);
+        if !d.request(&message.has_skip_request(&d.control.env().keys.pauses))? {
+            d.control.resources().skips.remove(message);
+            return Ok(());
+        }
+
+        let failures = self.summarize("skipped by an operator".into(), DeadLetterReason::Operator);
+        self.reject(d, context, 1, failures, None)
+    }
+
+    /// If storing the dead letter of the next message was interrupted, tries again without calling the handler.
+    #[inline]
+    pub(super) fn resume_rejection(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &mut MessageContext,
+    ) -> Step {
+        let Some(failures) = self.rejected.take() else {
+            return Ok(());
+        };
+        if d.batch.needs_payload(d.next) {
+            d.fetch_payloads()?;
+        }
+        context.start_call(d.plan().attempt_offset.saturating_add(self.calls));
+        self.reject(d, context, 1, *failures, None)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn on_error(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &MessageContext,
+        failure: Failure,
+        range: CallRange,
+    ) -> Step {
+        let done = range.done.unwrap_or(0);
+        d.control.stats().add(LaneCounter::Handled, done as u64);
+        if d.control.has_signal(RESET | LOST) {
+            report_discarded(d, &failure, range);
+            return abandon_batch(d);
+        }
+        if context.is_cancelled() {
+            return on_cancelled(d, context, &failure, range);
+        }
+
+        if done > 0 {
+            self.reset(d.control); // Another message has failed, and this call was its first attempt.
+        }
+        let call = self.describe(d, context, &failure, range);
+        self.apply_policy(d, context, failure, &call)
+    }
+
+    /// Collects the inputs of the error policy. Calls the `classify` hook.
+    fn describe(
+        &self,
+        d: &Delivery<'_, impl Tracker>,
+        context: &MessageContext,
+        failure: &Failure,
+        range: CallRange,
+    ) -> FailedCall {
+        let env = d.control.env();
+        let policy = env.settings.on_error;
+        let failed = range.failed(d.remaining());
+        let own_limit = |record| Message::new(d.batch.bytes(), record, context).max_attempts();
+        let own_limits = failed.iter().filter_map(own_limit);
+
+        let is_invalid =
+            |r: &IndexEntry| r.malformed.is_some() || r.location == BodyLocation::Missing;
+        let cause = match failure.blocking_error().filter(|_| env.detects_outages) {
+            Some(e) if e.is_retryable() && e.outcome() == Outcome::NotApplied => {
+                FailureCause::Outage
+            }
+            Some(_) => FailureCause::Environment,
+            None if range.known_to_fail(d.remaining()).is_some_and(is_invalid) => {
+                FailureCause::InvalidEntry
+            }
+            None => FailureCause::Handler,
+        };
+
+        FailedCall {
+            policy,
+            has_default_policy: env.has_default_policy,
+            is_live: env.is_live(),
+            action: match failure.action() {
+                default @ (None | Some(Action::NeverSkip)) => {
+                    classify(d.control, failure).or(default)
+                }
+                action => action,
+            },
+            cause,
+            delivered: range.delivered,
+            done: range.done,
+            attempts: d.plan().retries.saturating_add(self.policy_retries),
+            max_attempts: own_limits.fold(env.settings.retries, u32::min),
+            out_of_order: (env.is_work_queue() || policy == OnError::Retry)
+                && failed.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
+        }
+    }
+
+    fn apply_policy(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &MessageContext,
+        failure: Failure,
+        call: &FailedCall,
+    ) -> Step {
+        let control = d.control;
+        let retries = d.plan().retries;
+        let failed = Failed::new(d, context, call);
+        let decision = decide(call);
+        self.calls += 1;
+        self.failed_since.get_or_insert_with(clock::now);
+        control.stats().set_failed_calls(self.calls);
+        report_failure(d, context, &failure, call, decision);
+        if decision.finished > 0 {
+            d.finish(decision.finished)?;
+        }
+
+        let summary = || FailureSummary {
+            is_deferred: matches!(decision.next, NextAction::ScheduleRetry(_, Some(_))),
+            deliveries: self.calls - u32::from(call.cause == FailureCause::Crashes),
+            ..self.summarize(unwind::safe_to_string(&failure), call.dead_letter_reason())
+        };
+        let delay = match decision.next {
+            NextAction::Continue => {
+                control.stats().set_state(LaneState::Running, "");
+                self.reset(control);
+                return Ok(());
+            }
+            NextAction::DeadLetter(count) => {
+                let failures = summary();
+                return self.reject(d, context, count, failures, None);
+            }
+            NextAction::ScheduleRetry(count, delay) => {
+                let failures = summary();
+                let delay =
+                    delay.unwrap_or_else(|| retry_delay(control, retries.saturating_add(1)));
+                return self.reject(d, context, count, failures, Some(delay));
+            }
+            NextAction::StopPartition => {
+                return Err(stop_partition(control, &failure, failed.first));
+            }
+            NextAction::Fail => return Err(fail_consumer(control, failure, failed.first)),
+            NextAction::Block => self.block(control, failed, &failure, call),
+            NextAction::Defer(delay) => {
+                self.note_wait(control, failed, &failure, delay);
+                delay
+            }
+            NextAction::RetryWithBackoff => {
+                self.policy_retries += 1;
+                let delay = retry_delay(control, self.policy_retries);
+                self.note_wait(control, failed, &failure, delay);
+                delay
+            }
+        };
+        drop(failure);
+
+        d.tracker.commit(d.io, control)?; // No read will carry the commit of earlier messages.
+        let waiting = &d.batch.records()[d.next..][..failed.count];
+        let is_skipped = || {
+            control
+                .resources()
+                .skips
+                .find(failed.partition, waiting)
+                .is_some()
+        };
+        d.tracker.wait_for_retry(control, delay, &is_skipped)
+    }
+
+    /// Reports the lane as blocked, and returns the delay before the next call.
+    fn block(
+        &mut self,
+        control: &Control,
+        failed: Failed,
+        failure: &Failure,
+        call: &FailedCall,
+    ) -> Duration {
+        self.blocked_since.get_or_insert_with(clock::now);
+
+        // One corrupt value blocks only the messages that read it, which an operator can skip.
+        let request_error = failure
+            .blocking_error()
+            .filter(|e| !e.is_undecodable_state());
+        let cause = request_error.map_or(Cause::Blocked, Cause::of);
+        control.stats().block(failed.fault(cause, "", failure));
+
+        if call.skips_backoff() {
+            return RETRY_DELAY;
+        }
+        self.blocked_retries += 1;
+        exponential(self.blocked_retries, RETRY_DELAY, MAX_BLOCK_DELAY, 0)
+    }
+
+    /// Reports messages whose retries hold their partition for long. Workers hold only a key.
+    fn note_wait(&mut self, control: &Control, failed: Failed, failure: &Failure, delay: Duration) {
+        let waited = self.failed_since.map(|at| at.elapsed()).unwrap_or_default();
+        if waited.saturating_add(delay) >= MIN_REPORTED_WAIT && !control.is_worker() {
+            let fault = failed.fault(Cause::Blocked, " waits for its next attempt", failure);
+            control
+                .stats()
+                .note(fault, delay.saturating_add(MIN_REPORTED_WAIT));
+            self.is_noted = true;
+        }
+    }
+
+    fn summarize(&self, error: String, reason: DeadLetterReason) -> FailureSummary {
+        FailureSummary {
+            attempts: self.policy_retries,
+            is_deferred: false,
+            deliveries: self.calls,
+            since: self.failed_since.unwrap_or_else(clock::now),
+            until: clock::now(),
+            error,
+            reason,
+        }
+    }
+
+    /// Stores the dead letters of the next `count` messages, or their retries if there is a delay.
+    #[cold]
+    fn reject(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        context: &MessageContext,
+        count: usize,
+        failures: FailureSummary,
+        retry_after: Option<Duration>,
+    ) -> Step {
+        let control = d.control;
+        let attempt = context.attempt.load(Relaxed);
+        let failures = &*self.rejected.insert(Box::new(failures));
+        for index in d.next..d.next + count {
+            let message =
+                FailedMessage::new(d.batch, control, context, index, failures, retry_after);
+            if let Some(stored) = d.tracker.reject(d.io, d.batch, control, &message)? {
+                let mut log = d.log.lock();
+                log.report_dead_letter(control, d.batch.bytes(), &message, stored, attempt);
+            }
+        }
+
+        self.reset(control);
+        match retry_after {
+            None => d.finish(count),
+            Some(_) => d.advance(count),
+        }
+    }
+
+    #[cold]
+    fn on_retry_succeeded(&mut self, d: &Delivery<'_, impl Tracker>) {
+        let calls = self.calls + 1;
+        let blocked_since = self.blocked_since;
+        self.reset(d.control);
+        d.control.stats().set_state(LaneState::Running, "");
+        if let Some(since) = blocked_since {
+            d.log.lock().report_unblocked(d.control, calls, since);
+        }
+    }
+
+    /// Starts again for the next message.
+    pub(super) fn reset(&mut self, control: &Control) {
+        control.stats().set_failed_calls(0);
+        self.clear_note(control);
+        *self = Self::default();
+    }
+
+    /// Stops reporting the message's wait. Call when the lane abandons it.
+    pub(crate) fn clear_note(&mut self, control: &Control) {
+        if mem::take(&mut self.is_noted) {
+            control.stats().clear_note();
+        }
+    }
+}
+
+/// The unprocessed messages that a failure applies to.
+#[derive(Clone, Copy)]
+struct Failed {
+    partition: u32,
+    /// The last message of the call, if the handler has marked all as done.
+    first: StreamId,
+    count: usize,
+}
+
+impl Failed {
+    fn new(d: &Delivery<'_, impl Tracker>, context: &MessageContext, call: &FailedCall) -> Self {
+        let records = range_of(call).failed(d.remaining());
+        let is_all_done = call.done == Some(call.delivered);
+        Self {
+            partition: context.partition,
+            first: records[0].id,
+            count: if is_all_done { 0 } else { records.len() },
+        }
+    }
+
+    /// The fault has a message ID only if that message is known to fail, because operators are advised to skip it.
+    fn fault(self, cause: Cause, state: &str, failure: &Failure) -> Fault {
+        let Self { first, count, .. } = self;
+        let error = unwind::safe_to_string(failure);
+        let reason = match count {
+            0 => format!("the batch that ended with message {first}{state}: {error}"),
+            1 => format!("message {first}{state}: {error}"),
+            _ => format!("a batch of {count} from message {first}{state}: {error}"),
+        };
+        Fault::new(cause, (count == 1).then_some(first), reason).in_partition(self.partition)
+    }
+}
+
+fn range_of(call: &FailedCall) -> CallRange {
+    CallRange {
+        delivered: call.delivered,
+        done: call.done,
+    }
+}
+
+/// Counts and logs a failure and the decision for it.
+fn report_failure(
+    d: &mut Delivery<'_, impl Tracker>,
+    context: &MessageContext,
+    failure: &Failure,
+    call: &FailedCall,
+    decision: FailureDecision,
+) {
+    let control = d.control;
+    let stats = control.stats();
+    let failed = range_of(call).failed(&d.batch.records()[d.next..]);
+    let skipped = decision.finished - call.done.unwrap_or(0);
+
+    d.tracker.on_failure(failed, failure, decision.next);
+    stats.record_error(|| unwind::safe_to_string(failure));
+    count_failure(control, decision.next.error_action(), failure);
+    stats.add(LaneCounter::Skipped, skipped as u64);
+    if call.is_unexpected() {
+        control.spec().failure_rate.record(failed.len());
+    }
+
+    let attempt = context.attempt.load(Relaxed);
+    let bytes = d.batch.bytes();
+    d.log
+        .lock()
+        .report_failure(control, failure, bytes, failed, decision.next, attempt);
+
+    if skipped > 0 && call.is_live {
+        let id = failed[0].id;
+        let fault = Fault::new(
+            Cause::Lost,
+            Some(id),
+            format!("skipped failed message {id}"),
+        );
+        stats.note(fault, Duration::from_mins(10));
+    }
+}
+
+fn stop_partition(control: &Control, failure: &Failure, id: StreamId) -> Interruption {
+    let origin = match (control.settings().on_error, failure.action()) {
+        (OnError::StopPartition, None | Some(Action::NeverSkip)) => "on_error stop_partition",
+        _ => "stop requested by the handler or classify hook",
+    };
+    let after = failure.type_name();
+    let cause = unwind::safe_to_string(failure);
+    let reason = format!("{origin} at message {id} after {after}: {cause}");
+    Interruption::Exit(LaneExit::ByPolicy(reason))
+}
+
+fn fail_consumer(control: &Control, failure: Failure, id: StreamId) -> Interruption {
+    let after = failure.type_name();
+    let description = format!("on_error fail at message {id} after {after} ({control})");
+    let error = Error::new(ErrorKind::Handler, "handle", description);
+    Interruption::Exit(LaneExit::Failed(error.with_source(failure.into_error())))
+}
+
+fn classify(control: &Control, failure: &Failure) -> Option<Action> {
+    let classify = control.resources().hooks.classify.as_ref()?;
+    unwind::catch(|| classify(failure)).unwrap_or_else(|cause| {
+        log::error!(
+            "classify hook panicked, applying the error policy: {cause} \
+             (event=panicked {control})"
+        );
+        None
+    })
+}
+
+#[cold]
+fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure) {
+    control.stats().add(LaneCounter::Failures, 1);
+    let errors = &control.env().counters.errors;
+    errors.count(error_action, failure.type_name());
+}
+
+/// Ends the batch after a call returned to a partition that was reset or lost. Its result is not committed.
+#[cold]
+fn abandon_batch(d: &mut Delivery<'_, impl Tracker>) -> Step {
+    poll_signals(d.tracker, d.io, d.control)?;
+    // The signal was cleared just now, but the rest of the batch must still be read again.
+    Err(Interruption::Reset)
+}
+
+/// Ends the batch after a cancelled call returned an error, which is not a failure. The unprocessed messages are
+/// redelivered.
+fn on_cancelled(
+    d: &mut Delivery<'_, impl Tracker>,
+    context: &MessageContext,
+    failure: &Failure,
+    range: CallRange,
+) -> Step {
+    let control = d.control;
+    d.tracker
+        .mark_processed(d.batch, d.next + range.done.unwrap_or(0));
+
+    // For a retry in a leased queue, these are the signals of its partition's lane.
+    let is_released = context.interrupt.bits() & (STOP | LOST) == STOP;
+    if is_released || control.has_signal(STOP) {
+        let cause = unwind::safe_to_string(failure);
+        log::debug!("handler returned an error during shutdown: {cause} ({control})");
+    } else {
+        report_discarded(d, failure, range);
+    }
+
+    if control.has_signal(STOP) {
+        return Err(Interruption::Exit(LaneExit::Stopped));
+    }
+    if control.spec().id == LaneId::Retry && control.resources().partition_locks.is_some() {
+        d.leave(); // The message goes to its partition's next owner.
+        return Ok(());
+    }
+
+    // Even if the lease has been renewed since, another instance may have processed these messages.
+    Err(Interruption::LeaseExpired)
+}
+
+/// Counts and logs an error to which the policy does not apply.
+fn report_discarded(d: &Delivery<'_, impl Tracker>, failure: &Failure, range: CallRange) {
+    let control = d.control;
+    count_failure(control, ErrorAction::Ignored, failure);
+
+    let ids = Ids(&d.remaining()[..range.delivered]);
+    let cause = unwind::safe_to_string(failure);
+    log::warn!(
+        "handler failed, result discarded because the partition was reset or reassigned, or its lease \
+         expired: {cause} (event=result_discarded {control} id={ids})"
+    );
+}

@@ -1,0 +1,98 @@
+//! Detects that many of a lane's handler calls fail. This is only reported, and changes no delivery.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    base::clock,
+    metrics::{Cause, Fault, LaneCounter, LaneStats},
+};
+
+/// A lane is failing if its last failures of this number have at most `MAX_SUCCESSES` among and after them.
+const FAILURES: usize = 10;
+const MAX_SUCCESSES: u64 = 40;
+
+/// A lane is no longer failing this long after its last failure.
+const MAX_AGE: Duration = Duration::from_secs(15);
+
+/// The last failures of a lane and its workers.
+#[derive(Debug)]
+pub(crate) struct FailureRate {
+    stats: Arc<LaneStats>,
+    /// Oldest first.
+    failures: Mutex<VecDeque<RecordedFailure>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RecordedFailure {
+    at: Instant,
+    /// The number of messages that the lane had handled.
+    handled: u64,
+}
+
+impl FailureRate {
+    pub(crate) fn new(stats: Arc<LaneStats>) -> Self {
+        Self {
+            stats,
+            failures: Mutex::default(),
+        }
+    }
+
+    /// Records that a call has failed this many messages.
+    pub(crate) fn record(&self, messages: usize) {
+        let failure = RecordedFailure {
+            at: clock::now(),
+            handled: self.stats.get(LaneCounter::Handled),
+        };
+        let mut failures = self.failures.lock();
+        for _ in 0..messages.min(FAILURES) {
+            if failures.len() == FAILURES {
+                failures.pop_front();
+            }
+            failures.push_back(failure);
+        }
+    }
+
+    /// Returns the problem to report, if the lane is failing.
+    pub(crate) fn fault(&self) -> Option<Fault> {
+        let handled = self.stats.get(LaneCounter::Handled);
+        let failures = self.failures.lock();
+        let is_recent = failures.get(FAILURES - 1)?.at.elapsed() < MAX_AGE;
+        let is_frequent = handled <= failures[0].handled + MAX_SUCCESSES;
+        (is_recent && is_frequent)
+            .then(|| Fault::new(Cause::Failing, None, "many handler calls fail"))
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lane_is_failing_if_ten_of_the_last_fifty_messages_failed() {
+        for (calls, messages, successes_after_each, expected) in [
+            (9, 1, 0, false),
+            (10, 1, 0, true),
+            (100, 1, 4, true),
+            (100, 1, 5, false),
+            (1, 100, 40, true),
+            (1, 100, 41, false),
+        ] {
+            let rate = FailureRate::new(Arc::default());
+            for _ in 0..calls {
+                rate.record(messages);
+                rate.stats.add(LaneCounter::Handled, successes_after_each);
+            }
+            assert_eq!(
+                rate.fault().is_some(),
+                expected,
+                "{calls} {messages} {successes_after_each}"
+            );
+        }
+    }
+}
