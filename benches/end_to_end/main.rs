@@ -29,6 +29,7 @@ mod overhead;
 mod packed;
 mod publish;
 mod report;
+mod round_trips;
 mod scale;
 mod setup;
 mod slow_jobs;
@@ -163,6 +164,7 @@ fn run() -> BenchResult<()> {
     backlog::measure(&bench)?;
     packed::measure(&bench)?;
     contention::measure(&bench)?;
+    round_trips::measure(&bench)?;
     lanes::measure(&bench)?;
     cluster::measure(&bench)?;
     large_messages::measure(&bench)?;

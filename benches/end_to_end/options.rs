@@ -44,6 +44,8 @@ pub(crate) struct Options {
     pub(crate) idle_window: Duration,
     /// The duration of the slowest job in the benchmark of slow jobs.
     pub(crate) slow_job: Duration,
+    /// Calls per thread and round through the relay that delays replies.
+    pub(crate) delayed_calls: u32,
 }
 
 impl Default for Options {
@@ -61,6 +63,7 @@ impl Default for Options {
             entries: 300_000,
             window: Duration::from_millis(300),
             paced: 15_000,
+            delayed_calls: 200,
             idle_consumers: 50,
             idle_window: Duration::from_secs(10),
             slow_job: Duration::from_secs(1),
@@ -76,6 +79,7 @@ impl Options {
             entries: 4000,
             window: Duration::from_millis(5),
             paced: 500,
+            delayed_calls: 2,
             idle_consumers: 3,
             idle_window: Duration::from_millis(50),
             ..Self::default()

@@ -1,0 +1,318 @@
+//! Measures blocking calls through a relay that delays each reply, beside the `redis` crate with a pool.
+//!
+//! On loopback, a needless round trip is too short to notice.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    thread,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use streamlane::{
+    Record, Settings, Streams,
+    config::TopicSettings,
+    publisher::DeliveryTime,
+    state::KeyedState,
+    testing::{Direction, Fault, PrivateServer, Relay},
+};
+
+use crate::{Bench, BenchResult, KEY, TYPE, options::Options, report::spread};
+
+const TITLE: &str = "round trips: replies delayed by 10 ms";
+const DELAY: Duration = Duration::from_millis(10);
+const TOPIC: &str = "trips";
+const THREADS: usize = 16;
+const BODY: &[u8] = &[b'x'; 1000];
+const HOUR: Duration = Duration::from_hours(1);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+const FREEZE: Duration = Duration::from_millis(50);
+const RESTART: Duration = Duration::from_millis(100);
+
+const DEDUPE_SCRIPT: &str = "if redis.call('SET', KEYS[2], '', 'NX', 'EX', 3600) then \
+                             return redis.call('XADD', KEYS[1], '*', 'b', ARGV[1]) end";
+
+#[derive(Clone, Copy)]
+enum Operation {
+    Send,
+    Dedupe,
+    Batch,
+    Schedule,
+    ReadState,
+    Transaction,
+}
+
+#[derive(Clone, Copy)]
+enum Situation {
+    Shared(Operation),
+    FirstCall,
+    ShortTimeout,
+    LowMemory,
+    Freeze,
+    Restart,
+}
+
+const ROWS: [(&str, Situation); 11] = [
+    (
+        "16 threads: `send` (round trips)",
+        Situation::Shared(Operation::Send),
+    ),
+    (
+        "16 threads: `send` with a dedupe ID (round trips)",
+        Situation::Shared(Operation::Dedupe),
+    ),
+    (
+        "16 threads: a batch of 3 (round trips)",
+        Situation::Shared(Operation::Batch),
+    ),
+    (
+        "16 threads: `schedule` (round trips)",
+        Situation::Shared(Operation::Schedule),
+    ),
+    (
+        "16 threads: `StateReader::get` (round trips)",
+        Situation::Shared(Operation::ReadState),
+    ),
+    (
+        "16 threads: an outbox transaction (round trips)",
+        Situation::Shared(Operation::Transaction),
+    ),
+    ("The first `send` (round trips)", Situation::FirstCall),
+    (
+        "A timeout of five round trips (% of calls that fail)",
+        Situation::ShortTimeout,
+    ),
+    (
+        "85% of `maxmemory` (round trips of the slowest call)",
+        Situation::LowMemory,
+    ),
+    (
+        "A 20 ms timeout and a 50 ms freeze (ms from its end to a success)",
+        Situation::Freeze,
+    ),
+    (
+        "A restart of 100 ms (ms from its end to a success)",
+        Situation::Restart,
+    ),
+];
+
+type Call = Box<dyn Fn() -> BenchResult<()> + Sync>;
+
+/// Creates a handle for a URL, with a timeout for each call.
+type Client = fn(&str, Operation, Duration) -> BenchResult<Call>;
+
+pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
+    let options = &bench.options;
+    let mut rows = ROWS.to_vec();
+    rows.retain(|(label, _)| options.wants(TITLE, label));
+    if rows.is_empty() || options.tls || options.unix {
+        return Ok(());
+    }
+
+    println!("\n**{TITLE}**\n");
+    println!("| Situation | streamlane | `redis` with a pool |\n|---|--:|--:|");
+    for (label, situation) in rows {
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
+        for _ in 0..options.rounds {
+            ours.push(run(options, situation, streamlane_client)?);
+            theirs.push(run(options, situation, pooled_client)?);
+        }
+        println!("| {label} | {} | {} |", spread(&ours), spread(&theirs));
+    }
+    Ok(())
+}
+
+/// Measures one client on a new server.
+fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f64> {
+    let server = PrivateServer::start()?;
+    let relay = Relay::to(&server)?;
+    relay.fault(Direction::Replies, Fault::Delay(DELAY));
+    let sender = |timeout| client(&relay.url(), Operation::Send, timeout);
+    let calls = options.delayed_calls;
+
+    match situation {
+        Situation::Shared(operation) => {
+            let call = client(&relay.url(), operation, DEFAULT_TIMEOUT)?;
+            call_concurrently(&call, 1)?; // Fills the pool.
+            let trips = call_concurrently(&call, calls.div_ceil(10))?;
+            Ok(trips.iter().sum::<f64>() / trips.len() as f64)
+        }
+        Situation::FirstCall => {
+            let call = sender(DEFAULT_TIMEOUT)?;
+            thread::sleep(DELAY * calls);
+            round_trips(&call)
+        }
+        Situation::ShortTimeout => {
+            let call = sender(5 * DELAY)?;
+            let failed = (0..calls).filter(|_| call().is_err()).count();
+            Ok(100.0 * failed as f64 / f64::from(calls))
+        }
+        Situation::LowMemory => {
+            let streams = Streams::open(settings(&server.url()))?;
+            let _consumer = streams
+                .consumer(TOPIC)
+                .name("reader")
+                .handler(|_| Ok(()))
+                .start()?;
+            fill_memory(&server)?;
+
+            let call = sender(DEFAULT_TIMEOUT)?;
+            call_concurrently(&call, 1)?;
+            let trips = call_concurrently(&call, calls)?;
+            Ok(trips.into_iter().fold(0.0, f64::max))
+        }
+        Situation::Freeze => {
+            let call = sender(2 * DELAY)?;
+            server.pause()?;
+            recovery_ms(&call, FREEZE, || server.resume())
+        }
+        Situation::Restart => {
+            let call = sender(DEFAULT_TIMEOUT)?;
+            call()?;
+            server.kill();
+            recovery_ms(&call, RESTART, || server.restart())
+        }
+    }
+}
+
+/// Returns the duration of a call, in units of the relay's delay.
+fn round_trips(call: &Call) -> BenchResult<f64> {
+    let start = Instant::now();
+    call()?;
+    Ok(start.elapsed().div_duration_f64(DELAY))
+}
+
+/// Makes `calls` on each thread, and returns the round trips of all.
+fn call_concurrently(call: &Call, calls: u32) -> BenchResult<Vec<f64>> {
+    let work = || {
+        (0..calls)
+            .map(|_| round_trips(call))
+            .collect::<BenchResult<Vec<_>>>()
+    };
+    thread::scope(|s| {
+        let mut trips = Vec::new();
+        for thread in [(); THREADS].map(|()| s.spawn(work)) {
+            trips.extend(thread.join().map_err(|_| "a caller panicked")??);
+        }
+        Ok(trips)
+    })
+}
+
+/// Repeats a call during an outage. Returns the time from the end of the outage to the first success.
+fn recovery_ms(
+    call: &Call,
+    outage: Duration,
+    end_outage: impl FnOnce() -> std::io::Result<()>,
+) -> BenchResult<f64> {
+    let give_up = Instant::now() + 4 * DEFAULT_TIMEOUT;
+    thread::scope(|s| {
+        let caller = s.spawn(|| {
+            while let Err(e) = call() {
+                if Instant::now() > give_up {
+                    return Err(e);
+                }
+                thread::sleep(Duration::from_millis(1));
+            }
+            Ok(Instant::now())
+        });
+
+        thread::sleep(outage);
+        end_outage()?;
+        let ended = Instant::now();
+        let succeeded = caller.join().map_err(|_| "the caller panicked")??;
+        Ok(succeeded.saturating_duration_since(ended).as_secs_f64() * 1000.0)
+    })
+}
+
+/// Stores another key, and sets `maxmemory` so that 85% is used.
+fn fill_memory(server: &PrivateServer) -> BenchResult<()> {
+    server.command(&["SETRANGE", "other", "200000000", "x"])?;
+    let info = server.command(&["INFO", "memory"])?.text();
+    let used = info
+        .lines()
+        .find_map(|line| line.strip_prefix("used_memory:"));
+    let used: u64 = used.ok_or("INFO has no used_memory")?.parse()?;
+    server.command(&["CONFIG", "SET", "maxmemory", &(used * 100 / 85).to_string()])?;
+    Ok(())
+}
+
+fn unique() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Relaxed).to_string()
+}
+
+fn settings(url: &str) -> Settings {
+    Settings::default()
+        .url(url)
+        .with_topic(TOPIC, TopicSettings::default().partitions(1))
+}
+
+fn streamlane_client(url: &str, operation: Operation, timeout: Duration) -> BenchResult<Call> {
+    fn boxed<T>(call: impl Fn() -> streamlane::Result<T> + Sync + 'static) -> Call {
+        Box::new(move || Ok(call().map(drop)?))
+    }
+
+    let streams = Streams::open(settings(url).publish_timeout(timeout))?;
+    let publisher = streams.publisher(TOPIC)?;
+    let record = || Record::new(TYPE, BODY).key(KEY);
+    Ok(match operation {
+        Operation::Send => boxed(move || publisher.send(&record())),
+        Operation::Dedupe => boxed(move || publisher.send(&record().dedupe(unique(), HOUR))),
+        Operation::Batch => boxed(move || {
+            let results = publisher.send_batch(&[record(), record(), record()]);
+            results.into_iter().try_for_each(|result| result.map(drop))
+        }),
+        Operation::Schedule => {
+            boxed(move || publisher.schedule(&record(), DeliveryTime::After(HOUR)))
+        }
+        Operation::ReadState => {
+            let reader = streams.state_reader(KeyedState::<u64>::new("state"));
+            boxed(move || reader.get(KEY))
+        }
+        Operation::Transaction => {
+            let outbox = streams.outbox(TOPIC)?;
+            boxed(move || outbox.transaction().send(&record()).commit())
+        }
+    })
+}
+
+/// The pool starts with one connection, grows on demand and drops a connection after an error.
+fn pooled_client(url: &str, operation: Operation, timeout: Duration) -> BenchResult<Call> {
+    let client = redis::Client::open(url)?;
+    let connect = move || -> BenchResult<redis::Connection> {
+        let connection = client.get_connection_with_timeout(DEFAULT_TIMEOUT)?;
+        connection.set_read_timeout(Some(timeout))?;
+        Ok(connection)
+    };
+
+    let pool = Mutex::new(vec![connect()?]);
+    Ok(Box::new(move || {
+        let idle = pool.lock().pop();
+        let mut connection = idle.map_or_else(&connect, Ok)?;
+        equivalent_commands(operation).exec(&mut connection)?;
+        pool.lock().push(connection);
+        Ok(())
+    }))
+}
+
+fn equivalent_commands(operation: Operation) -> redis::Pipeline {
+    let mut xadd = redis::cmd("XADD");
+    xadd.arg((TOPIC, "*", "b", BODY));
+
+    let mut pipeline = redis::pipe();
+    match operation {
+        Operation::Send => pipeline.add_command(xadd),
+        Operation::Dedupe => pipeline
+            .cmd("EVAL")
+            .arg((DEDUPE_SCRIPT, 2, TOPIC, unique(), BODY)),
+        Operation::Batch => pipeline
+            .add_command(xadd.clone())
+            .add_command(xadd.clone())
+            .add_command(xadd),
+        Operation::Schedule => pipeline.cmd("ZADD").arg(("delayed", unique(), BODY)),
+        Operation::ReadState => pipeline.cmd("GET").arg(KEY),
+        Operation::Transaction => pipeline.atomic().add_command(xadd),
+    };
+    pipeline
+}
