@@ -31,7 +31,7 @@ macro_rules! roles {
 roles! {
     Publisher, "Publisher":
         "client|setname eval evalsha exec exists hget hgetall hmget hset hsetnx info memory|usage multi ping \
-         scan time xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
+         scan script|load time xadd xgroup|create xgroup|destroy xinfo|groups xinfo|stream xlen xpending xrange \
          xrevrange xtrim zadd";
     KillConnections, "Optional for publishers, to kill their own failed connections before a resend. Also allows \
         killing any other connection": "client|kill client|list";
@@ -58,7 +58,7 @@ roles! {
         "hpexpire hpttl";
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
     Database, "A database other than 0": "select";
-    Markers, "Dedupe IDs, `Idempotency`, and publishing with `claim_check_above`": "del eval evalsha get set";
+    Markers, "Dedupe IDs, `Idempotency`, and publishing with `claim_check_above`": "del eval evalsha get script|load set";
     Delay, "Every client of a topic with delayed messages":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
     Outbox, "Outbox and event store, in addition to your own commands":
@@ -81,7 +81,7 @@ roles! {
 }
 
 /// Commands that clients can work without.
-const OPTIONAL: [&str; 8] = [
+const OPTIONAL: [&str; 9] = [
     "client|kill",
     "client|list",
     "client|setname",
@@ -90,6 +90,7 @@ const OPTIONAL: [&str; 8] = [
     "memory|usage",
     "ping",
     "scan",
+    "script|load",
 ];
 
 impl AclRole {

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
     net::{
-        Pool, retry_write,
+        Pool, Target, retry_write,
         scripts::{EvalMode, FORWARD, with_eval_fallback},
     },
     publisher::{
@@ -18,7 +18,7 @@ use crate::{
         SlotGuard, TopicConnection, check_marker, check_ttl, not_durable, protocol_error,
         release_if_large, requires_reconnect,
     },
-    services::Context,
+    services::{Context, SetUp},
     state::Reply,
     wire::{StreamId, resp},
 };
@@ -88,6 +88,17 @@ struct ForwarderShared {
     pool: Arc<Pool>,
     slots: CallSlots<ForwardState>,
     log_throttle: Mutex<LogThrottle>,
+}
+
+impl SetUp for ForwarderShared {
+    fn target(&self) -> &Arc<Target> {
+        &self.context.target
+    }
+
+    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
+        let encoder = self.acquire(deadline)?.connection.set_up(deadline)?;
+        encoder.require_plain("forwarders")
+    }
 }
 
 impl ForwarderShared {
@@ -204,9 +215,13 @@ impl Forwarder {
             return Err(Error::config(description));
         }
 
-        context.require_plain("forwarders")?;
+        let topic = &context.topic;
+        if let Some(format) = topic.settings.format {
+            format.require_plain(&topic.name, "forwarders")?;
+        }
+
         let context = Arc::new(context);
-        Ok(Self {
+        let forwarder = Self {
             marks_key: marks_key(&context, DEFAULT_NAME),
             marker_ttl: DEFAULT_MARKER_TTL,
             shared: Arc::new(ForwarderShared {
@@ -215,7 +230,9 @@ impl Forwarder {
                 log_throttle: Mutex::default(),
                 context,
             }),
-        })
+        };
+        client.setups.set_up(&forwarder.shared)?;
+        Ok(forwarder)
     }
 
     /// Sets the name under which high-water marks are stored. Default: `forward`.
@@ -258,8 +275,7 @@ impl Forwarder {
     /// The messages, high-water mark and marker are written together or not at all. Keys, headers
     /// and partitions are used as given.
     ///
-    /// Blocks for one round trip, plus any time spent waiting for other threads, connecting or
-    /// creating the topic. The total is limited by `publish_timeout` (default 5 s).
+    /// Blocks for one round trip, at most `publish_timeout` (default 5 s).
     ///
     /// # Errors
     ///

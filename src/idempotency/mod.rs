@@ -65,10 +65,15 @@ const DONE: &str = "1";
 impl Idempotency {
     pub(crate) fn new(context: &Context, scope: &str) -> Self {
         let prefix = context.keys.idempotency_prefix(scope);
-        let client = PrefixClient::new(context, "streams-dedupe", scope, AclRole::Markers, prefix);
-        Self {
-            shared: Arc::new(client),
-        }
+        let client = PrefixClient::new(
+            context,
+            "streams-dedupe",
+            scope,
+            AclRole::Markers,
+            prefix,
+            vec![&COMPLETE_CLAIM, &RELEASE_LOCK],
+        );
+        Self { shared: client }
     }
 
     /// Marks `id` for `ttl` and returns `true` if it was not already marked.

@@ -1,9 +1,6 @@
 //! The state that every publisher needs, and client-side message validation.
 
-use std::{
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -15,14 +12,13 @@ use super::{
 use crate::{
     background::ServiceHandle,
     base::{Deadline, random},
-    config::{AclRole, AclRules, EntryFormat},
+    config::{AclRole, AclRules},
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Dialer, Interrupt, Target},
     services::Context,
     topic::{
-        ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, read_metadata,
-        retention::grant_first_credit,
+        ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, retention::grant_first_credit,
     },
     trace::Tracing,
     wire::{Entry, Traceparent, client_name, topic::read_only_error},
@@ -36,8 +32,6 @@ const MAX_MULTIPLEXED_BYTES: usize = 64 * 1024;
 pub(crate) struct PublishContext {
     /// Shared by all publishers and consumers of the topic.
     pub(crate) topic: Arc<Topic>,
-    /// Whether the topic is known to exist and to match the settings.
-    pub(super) is_set_up: Arc<AtomicBool>,
     /// The topic's server, with the ACL rules of this publisher.
     pub(crate) target: Arc<Target>,
     pub(crate) client_name: String,
@@ -110,7 +104,6 @@ impl PublishContext {
             timeout: settings.publish_timeout,
             max_message_bytes: settings.max_message_bytes as usize,
             min_writer_bytes,
-            is_set_up: Arc::default(),
             counts,
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
@@ -261,23 +254,6 @@ impl PublishContext {
              topic with co_locate_partitions true",
             self.topic.name
         )))
-    }
-
-    /// Fails if the topic is packed, without creating it. Uses the settings if Redis is unreachable or has no format,
-    /// so each write must check again.
-    pub(crate) fn require_plain(&self, feature: &str) -> Result<()> {
-        let topic = &self.topic;
-        let deadline = Deadline::after(self.connect_timeout);
-        let c = self
-            .target
-            .connect(&self.client_name, None, self.connect_timeout);
-        let record =
-            c.and_then(|mut c| read_metadata(&topic.keys, &topic.name).run(&mut c, deadline));
-        let recorded = record.ok().as_ref().and_then(EntryFormat::recorded);
-
-        recorded
-            .unwrap_or_else(|| topic.limits.format())
-            .require_plain(&topic.name, feature)
     }
 
     /// Adds the operation, topic and server to an error.

@@ -35,8 +35,16 @@ pub struct DedicatedPublisher {
 
 impl DedicatedPublisher {
     pub(super) fn new(context: Arc<PublishContext>, timeout: Duration) -> Self {
+        let deadline = Deadline::after(context.connect_timeout);
+        let is_reachable = context.target.outage().is_none() && context.topic.setup.is_done();
+        let mut connection = TopicConnection::new(context);
+        if is_reachable {
+            // The first call reports an error that persists.
+            let _ = connection.set_up(deadline);
+        }
+
         Self {
-            writer: TopicWriter::new(TopicConnection::new(context)),
+            writer: TopicWriter::new(connection),
             timeout,
         }
     }

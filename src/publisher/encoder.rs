@@ -80,10 +80,7 @@ impl Encoder {
         deadline: Deadline,
     ) -> Result<Arc<Self>> {
         match context.ensure_topic(c, deadline) {
-            Ok(streams) => {
-                context.is_set_up.store(true, Ordering::Release);
-                Ok(Arc::new(Self::new(context, streams)))
-            }
+            Ok(streams) => Ok(Arc::new(Self::new(context, streams))),
             Err(e) => Err(context
                 .target
                 .add_context(e)
@@ -95,13 +92,14 @@ impl Encoder {
     #[cold]
     pub(super) fn if_set_up(context: &Arc<PublishContext>) -> Option<Arc<Self>> {
         context
-            .is_set_up
-            .load(Ordering::Acquire)
+            .topic
+            .setup
+            .is_done()
             .then(|| Self::current(context))
     }
 
     #[cold]
-    fn current(context: &Arc<PublishContext>) -> Arc<Self> {
+    pub(super) fn current(context: &Arc<PublishContext>) -> Arc<Self> {
         let streams = context.topic.to_ref().streams(0..context.topic.count());
         Arc::new(Self::new(context, streams))
     }
@@ -224,6 +222,19 @@ impl Encoder {
 
     pub(super) fn target(&self, partition: u32) -> Arc<Target> {
         self.context.target.for_key(self.stream(partition))
+    }
+
+    /// Returns the first partition of each server, and its target. Omits the nodes of a spread topic that are down.
+    pub(super) fn reachable_servers(&self) -> Vec<(u32, Arc<Target>)> {
+        let mut servers: Vec<(u32, Arc<Target>)> = Vec::new();
+        for partition in 0..self.partitions() {
+            let target = self.target(partition);
+            if !servers.iter().any(|(_, known)| known.same_node(&target)) {
+                servers.push((partition, target));
+            }
+        }
+        servers.retain(|(_, target)| !self.is_spread || target.outage().is_none());
+        servers
     }
 
     pub(super) fn partitions(&self) -> u32 {

@@ -19,6 +19,7 @@ use super::{
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
     delayed::{DeliveryTime, ScheduledMessage},
+    encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
     recovery::{RoutedResult, SendResult, is_outage},
@@ -28,6 +29,8 @@ use super::{
 use crate::{
     base::Deadline,
     error::{ErrorKind, Result},
+    net::Target,
+    services::{Context, SetUp},
     wire::StreamId,
 };
 
@@ -61,7 +64,7 @@ struct PublisherShared {
     connections: Arc<PublisherConnections>,
     /// `None` until the topic is known to exist.
     routes: Mutex<Option<Arc<TopicRoutes>>>,
-    /// Creates the topic, measures its backlog and resends multiplexed messages, without waiting for a batch.
+    /// Waits for the set-up and resends multiplexed messages, without waiting for a batch.
     setup: CallSlots<TopicWriter>,
     /// For requests that are not multiplexed.
     writers: CallSlots<TopicWriter>,
@@ -86,6 +89,11 @@ impl Publisher {
                 context,
             }),
         }
+    }
+
+    pub(crate) fn set_up(self, client: &Context) -> Result<Self> {
+        client.setups.set_up(&self.shared)?;
+        Ok(self)
     }
 
     /// Returns a handle whose calls block for at most `timeout` instead of `publish_timeout`. It shares the
@@ -123,7 +131,7 @@ impl Publisher {
     /// other RedisEvents clients, although a [buffered](crate::publisher::BufferedPublisher) publisher rejects
     /// that.
     ///
-    /// Blocks for one round trip. The first call also connects and creates the topic. During a restart, failover or
+    /// Blocks for one round trip. During a restart, failover or
     /// network outage, blocks for up to `publish_timeout` (default 5 s), and resends the message only if Redis has
     /// not stored it; see [reliable publishing](crate::guide::publishing#reliable-publishing).
     ///
@@ -279,8 +287,30 @@ impl Publisher {
     }
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
+    ///
+    /// Blocks for up to `connect_timeout` to connect. If Redis is unreachable, the first call connects instead.
     pub fn dedicated(&self) -> DedicatedPublisher {
         DedicatedPublisher::new(Arc::clone(&self.shared.context), self.timeout)
+    }
+}
+
+impl SetUp for PublisherShared {
+    fn target(&self) -> &Arc<Target> {
+        &self.context.target
+    }
+
+    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
+        let encoder = self.writer(deadline)?.connection.set_up(deadline)?;
+        if self.context.topic.settings.is_durable() {
+            return Ok(()); // No call is multiplexed.
+        }
+
+        let routes = self.update_routes(deadline)?;
+        for (partition, server) in encoder.reachable_servers() {
+            self.connections
+                .connect(routes.node(partition), &self.context, &server, deadline)?;
+        }
+        Ok(())
     }
 }
 
@@ -357,25 +387,15 @@ impl PublisherShared {
     /// Rebuilds missing or stale routes, after any pending topic creation.
     #[cold]
     fn update_routes(&self, deadline: Deadline) -> Result<Arc<TopicRoutes>> {
-        let mut setup = self.acquire(&self.setup, deadline)?;
-        let known = self.routes.lock().clone();
-        let encoder = match &known {
-            Some(routes) => Arc::clone(routes.encoder()),
-            None => setup.connection.ensure_ready(deadline)?,
+        let encoder = match Encoder::if_set_up(&self.context) {
+            Some(encoder) => encoder,
+            None => self
+                .side_writer(deadline)?
+                .connection
+                .ensure_ready(deadline)?,
         };
-        if let Some(routes) = known.as_ref().filter(|routes| !routes.is_stale()) {
-            return Ok(Arc::clone(routes));
-        }
 
         let routes = Arc::new(TopicRoutes::new(encoder, &self.connections));
-        if known.is_none()
-            && !routes.encoder().is_spread()
-            && routes.node(0).multiplexer().is_none()
-        {
-            self.connections
-                .multiplex(setup.connection.take_connection(deadline)?);
-        }
-
         *self.routes.lock() = Some(Arc::clone(&routes));
         Ok(routes)
     }

@@ -4,16 +4,33 @@ use std::{sync::Arc, thread, time::Duration};
 
 use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
 use crate::{
-    base::{Deadline, clock},
+    base::{
+        Deadline, clock,
+        thread::{ThreadRole, spawn},
+        unwind,
+    },
     error::{Error, ErrorKind, Result},
     net::{
-        Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, WriteSocket,
+        Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, Target,
+        WriteSocket,
+        scripts::{self, Script},
     },
+    services::{SetUp, background_setup_deadline},
     wire::resp::Reply,
 };
 
 /// Larger send buffers are freed after use.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
+
+/// The scripts that the first call of a handle can need.
+static PUBLISH_SCRIPTS: [&Script; 6] = [
+    &scripts::PUBLISH_DEDUPED,
+    &scripts::PUBLISH_EXTERNAL,
+    &scripts::PUBLISH_PACKED,
+    &scripts::SCHEDULE,
+    &scripts::CANCEL_SCHEDULED,
+    &scripts::FORWARD,
+];
 
 /// The time limits of one attempt.
 #[derive(Clone, Copy, Debug)]
@@ -253,7 +270,7 @@ impl TopicConnection {
         }
     }
 
-    /// Connects and creates the topic, each only if necessary.
+    /// Connects and waits for the set-up of the topic, each only if necessary.
     pub(crate) fn ensure_ready(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         if self.is_unusable(deadline) {
             self.connection = None;
@@ -295,9 +312,115 @@ impl TopicConnection {
     /// The steps of [`Self::ensure_ready`] that need round trips.
     #[cold]
     fn prepare(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        let connection = if let Some(connection) = &mut self.connection {
-            connection
-        } else {
+        if self.encoder.is_none() {
+            self.encoder = Encoder::if_set_up(&self.context);
+        }
+        self.connect(deadline)?;
+
+        let mut encoder = match self.encoder.take() {
+            Some(encoder) => encoder,
+            // A background thread has no caller to release early.
+            None if self.interrupt.is_some() => {
+                self.load(background_setup_deadline(self.context.connect_timeout))?
+            }
+            None => self.wait_for_setup(deadline)?,
+        };
+        encoder.refresh();
+        self.set_encoder(&encoder);
+        Ok(encoder)
+    }
+
+    /// Sets up the topic and this connection for a new handle. Checks the topic even if an earlier handle has, because
+    /// it may have been changed or deleted since.
+    pub(crate) fn set_up(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        let was_connected = self.connection.is_some();
+        match self.load(deadline) {
+            // The idle socket was closed or its server was demoted.
+            Err(e) if was_connected && e.kind() == ErrorKind::Io => self.load(deadline),
+            loaded => loaded,
+        }
+    }
+
+    /// Creates the topic if necessary, checks it against the settings, and caches the scripts.
+    fn load(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        let context = Arc::clone(&self.context);
+        let loaded = Encoder::load(&context, self.connect(deadline)?, deadline);
+        let encoder = loaded.inspect_err(|e| self.on_error(e))?;
+        self.set_encoder(&encoder);
+
+        self.warm_up(deadline)?;
+        context.topic.setup.mark_done();
+        Ok(encoder)
+    }
+
+    /// Connects to each reachable server of the topic, and caches the scripts there.
+    fn warm_up(&mut self, deadline: Deadline) -> Result<()> {
+        let encoder = self.ensure_ready(deadline)?;
+        let home = &encoder.context().target;
+        for (_, server) in encoder.reachable_servers() {
+            let connection = self.connection_mut()?;
+            server.adopt(connection);
+            let loaded = scripts::preload(connection, &PUBLISH_SCRIPTS, deadline);
+            home.adopt(connection);
+
+            if let Err(e) = loaded
+                && requires_reconnect(&e)
+            {
+                self.disconnect();
+                return Err(self.context.add_context(e));
+            }
+        }
+
+        self.mark_idle();
+        Ok(())
+    }
+
+    /// Waits for the set-up of a topic whose handles were created during an outage. It runs on another thread, with the
+    /// socket of the first caller, so that no caller's deadline cancels it.
+    fn wait_for_setup(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+        let context = Arc::clone(&self.context);
+        let (give_back, given_back) = crossbeam_channel::bounded(1);
+        let start = || {
+            let mut helper = Self::new(Arc::clone(&context));
+            helper.connection = self.connection.take();
+            let attempt = move || {
+                let deadline = background_setup_deadline(helper.context.connect_timeout);
+                let result = unwind::catch(|| helper.load(deadline));
+                if result.is_ok() {
+                    let _ = give_back.send(helper.connection.take());
+                }
+                helper
+                    .context
+                    .topic
+                    .setup
+                    .end_attempt(result.ok().and_then(Result::err));
+            };
+            let thread = spawn(ThreadRole::Background("setup"), attempt);
+            thread.map(drop).map_err(|e| Error::io("start a thread", e))
+        };
+
+        let result = context.topic.setup.wait(deadline, start);
+        if let Ok(connection) = given_back.recv_timeout(deadline.remaining()) {
+            self.connection = connection;
+        }
+        result.map_err(|e| context.target.add_context(e))?;
+
+        self.connect(deadline)?;
+        Ok(Encoder::current(&context))
+    }
+
+    fn set_encoder(&mut self, encoder: &Arc<Encoder>) {
+        if encoder.is_spread()
+            && let Some(connection) = &mut self.connection
+        {
+            connection.set_routing(Routing::Unpinned);
+        }
+        self.encoder = Some(Arc::clone(encoder));
+    }
+
+    /// Connects if there is no socket.
+    fn connect(&mut self, deadline: Deadline) -> Result<&mut Connection> {
+        if self.connection.is_none() {
             let mut connection = self.dial(deadline)?;
             self.used_ms = clock::coarse_ms();
             if self.context.topic.settings.is_durable() {
@@ -306,22 +429,9 @@ impl TopicConnection {
                     .map_err(|e| self.context.add_context(e))?;
             }
             connection.set_spin(self.spin);
-            self.connection.insert(connection)
-        };
-
-        if let Some(encoder) = &mut self.encoder {
-            encoder.refresh();
-            return Ok(Arc::clone(encoder));
+            self.connection = Some(connection);
         }
-
-        // Errors are not cached, so the next call retries.
-        let loaded = Encoder::load(&self.context, connection, deadline);
-        if loaded.as_ref().is_ok_and(|encoder| encoder.is_spread()) {
-            connection.set_routing(Routing::Unpinned);
-        }
-
-        let encoder = loaded.inspect_err(|e| self.on_error(e))?;
-        Ok(Arc::clone(self.encoder.insert(encoder)))
+        self.connection_mut()
     }
 
     /// Connects to the topic's server. Once a spread topic is known to exist, connects to any reachable node.
@@ -378,6 +488,17 @@ impl TopicConnection {
         connection
             .read_reply(deadline)
             .inspect_err(|_| self.has_lost_reply = true)
+    }
+}
+
+/// Sets up only the topic, for a handle whose connection belongs to another thread.
+impl SetUp for PublishContext {
+    fn target(&self) -> &Arc<Target> {
+        &self.target
+    }
+
+    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
+        TopicConnection::new(self).set_up(deadline).map(drop)
     }
 }
 

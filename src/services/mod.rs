@@ -6,6 +6,7 @@
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
+//! - `setup_queue`: sets up new handles, in the background after an outage.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: startup warnings about the server's configuration.
 
@@ -15,6 +16,7 @@ mod counters;
 mod durability_check;
 mod isolation;
 mod registrations;
+mod setup_queue;
 mod state_exchange;
 mod topic_watcher;
 
@@ -30,6 +32,7 @@ pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
     isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
+    setup_queue::{SetUp, SetupQueue, background_setup_deadline},
 };
 use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher::TopicWatcher};
 use crate::{
@@ -63,6 +66,7 @@ pub(crate) struct Context {
     /// Identifies this client in background locks and in the IDs of delayed messages (16 hex digits).
     pub(crate) token: Arc<str>,
     handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
+    pub(crate) setups: Arc<SetupQueue>,
     pub(crate) renewers: Arc<TaskPool>,
     pub(crate) flushers: Arc<TaskPool>,
     pub(crate) reclaimers: Arc<TaskPool>,
@@ -139,6 +143,7 @@ impl Context {
             token: hex::encode(random::bytes::<8>()).into(),
             handle_pools: Arc::default(),
             counters,
+            setups: SetupQueue::new(settings.effective_connect_timeout()),
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),

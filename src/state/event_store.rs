@@ -73,7 +73,7 @@ impl EventStore {
         }
 
         Ok(Self {
-            outbox: Outbox::new(client, context),
+            outbox: Outbox::new(client, context)?,
         })
     }
 

@@ -129,13 +129,14 @@ impl<T: DeserializeOwned> StateReader<T> {
     pub(crate) fn new(context: &Context, state: KeyedState<T>) -> Self {
         let keys = context.keys.clone();
         let prefix = String::from_utf8_lossy(&keys.keyed_state(state.name, b"")).into_owned();
-        let client = Arc::new(PrefixClient::new(
+        let client = PrefixClient::new(
             context,
             "streams-state",
             state.name,
             AclRole::StateReader,
             prefix,
-        ));
+            Vec::new(),
+        );
 
         Self {
             state,

@@ -12,9 +12,9 @@ use crate::{
     base::{Deadline, exponential},
     error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCounts},
-    net::{Connection, Pool},
+    net::{Connection, Pool, Target},
     publisher::{CallSlots, MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, error_of},
-    services::Context,
+    services::{Context, SetUp},
 };
 
 /// Returns the delay after a number of consecutive conflicts.
@@ -68,6 +68,19 @@ struct OutboxConnections {
     slots: CallSlots<TransactionConnection>,
 }
 
+impl SetUp for OutboxConnections {
+    fn target(&self) -> &Arc<Target> {
+        &self.context.target
+    }
+
+    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
+        self.acquire(deadline)?
+            .connection
+            .set_up(deadline)
+            .map(drop)
+    }
+}
+
 impl OutboxConnections {
     fn acquire(&self, deadline: Deadline) -> Result<SlotGuard<'_, TransactionConnection>> {
         let create = || TransactionConnection::new(&self.context, &self.pool);
@@ -76,17 +89,18 @@ impl OutboxConnections {
 }
 
 impl Outbox {
-    pub(crate) fn new(client: &Context, context: PublishContext) -> Self {
+    pub(crate) fn new(client: &Context, context: PublishContext) -> Result<Self> {
         let context = Arc::new(context);
         let connections = Arc::new(OutboxConnections {
             context: Arc::clone(&context),
             pool: client.new_handle_pool(&context.client_name),
             slots: CallSlots::new(MAX_CONCURRENT_CALLS),
         });
-        Self {
+        client.setups.set_up(&connections)?;
+        Ok(Self {
             context,
             connections,
-        }
+        })
     }
 
     /// Returns the topic name.
@@ -268,8 +282,8 @@ impl Transaction {
 
     /// Executes the transaction if all its conditions hold.
     ///
-    /// Blocks for two round trips, plus any time spent waiting for other threads, connecting or
-    /// creating the topic. The total, including any wait for an unreachable server, is limited by
+    /// Blocks for two round trips.
+    /// The total, including any wait for an unreachable server, is limited by
     /// `publish_timeout` (default 5 s). The transaction is never executed twice.
     ///
     /// # Errors

@@ -9,9 +9,12 @@ use crate::{
     base::{Deadline, clock},
     config::{AclRole, AclRules},
     error::{Error, Result},
-    net::{Connection, Dialer, Pool, Target, retry_write},
+    net::{
+        Connection, Dialer, Pool, Target, retry_write,
+        scripts::{self, Script},
+    },
     publisher::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS},
-    services::Context,
+    services::{Context, SetUp},
     wire::client_name,
 };
 
@@ -21,6 +24,8 @@ pub(crate) struct PrefixClient {
     connect_timeout: Duration,
     timeout: Duration,
     prefix: String,
+    /// The scripts that the set-up caches.
+    scripts: Vec<&'static Script>,
     pool: Arc<Pool>,
     slots: CallSlots<Dialer>,
     /// Closes the surplus connections, even if the handle outlives its `Streams`.
@@ -34,6 +39,21 @@ impl CallSlot for Dialer {
     fn check_in(&mut self) {}
 }
 
+impl SetUp for PrefixClient {
+    fn target(&self) -> &Arc<Target> {
+        &self.target
+    }
+
+    fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
+        let mut connection = self.take_or_connect(&mut Dialer::default(), deadline)?;
+        if !self.scripts.is_empty() {
+            scripts::preload(&mut connection, &self.scripts, deadline)?;
+        }
+        self.pool.put(connection, clock::coarse_ms());
+        Ok(())
+    }
+}
+
 impl PrefixClient {
     pub(crate) fn new(
         context: &Context,
@@ -41,11 +61,12 @@ impl PrefixClient {
         name: &str,
         role: AclRole,
         prefix: String,
-    ) -> Self {
+        scripts: Vec<&'static Script>,
+    ) -> Arc<Self> {
         let acl = AclRules::of(role).keys(&prefix);
         let target = context.target.for_key(prefix.as_bytes()).with_acl(acl);
         let client_name = client_name(&[kind, name, &context.pod]);
-        Self {
+        let client = Arc::new(Self {
             pool: context.new_handle_pool(&client_name),
             slots: CallSlots::new(MAX_CONCURRENT_CALLS),
             _watcher: Arc::clone(&context.watcher),
@@ -53,7 +74,12 @@ impl PrefixClient {
             connect_timeout: context.settings.effective_connect_timeout(),
             timeout: context.settings.publish_timeout,
             prefix,
-        }
+            scripts,
+        });
+
+        // The handle has no settings to check, and the first call reports an error that persists.
+        let _ = context.setups.set_up(&client);
+        client
     }
 
     pub(crate) fn key(&self, id: &[u8]) -> Vec<u8> {

@@ -117,12 +117,17 @@ impl Streams {
 
     /// Creates a publisher for a topic.
     ///
-    /// Uses the topic's entry in `topics`, or defaults. Connects on first use. The publishers of all
+    /// Uses the topic's entry in `topics`, or defaults. The publishers of all
     /// topics share their connections, which close when the last publisher is dropped.
+    ///
+    /// Blocks for up to `connect_timeout` (default 5 s) to connect and to create the topic, so that the first call
+    /// takes one round trip. During an outage it succeeds, and the [set-up](crate::guide::publishing#creating-a-handle)
+    /// finishes in the background.
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid.
+    /// Fails if the topic name is invalid, the settings do not match the stored topic or the server, or an ACL
+    /// permission is missing.
     pub fn publisher(&self, topic: impl Into<String>) -> Result<Publisher> {
         let topic = topic.into();
         let publish =
@@ -133,53 +138,65 @@ impl Streams {
             Arc::new(PublisherConnections::new(name, &self.context))
         });
         *open = Arc::downgrade(&connections);
-        Ok(Publisher::new(publish, connections))
+        drop(open);
+
+        Publisher::new(publish, connections).set_up(&self.context)
     }
 
     /// Returns the buffered publisher for a topic, creating it unless one is open.
     ///
-    /// Uses the topic's entries in `publishers` and `topics`, or defaults. Connects on first use.
+    /// Uses the topic's entries in `publishers` and `topics`, or defaults.
+    /// Blocks like [`publisher`](Self::publisher).
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid or the
+    /// Fails like `publisher`, or if the
     /// sender thread cannot be spawned.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
         let settings = self.settings().publisher_for(&topic);
-        let mut open = self.publishers.buffered.lock();
-        if let Some(publisher) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
+        let known = self.publishers.buffered.lock().get(&topic).cloned();
+        if let Some(publisher) = known.as_ref().and_then(BufferedPublisher::upgrade) {
             return Ok(publisher);
         }
 
         let publish =
             PublishContext::new(&self.context, "streams-sender", AclRole::Publisher, &topic)?;
-        let publisher = BufferedPublisher::start(publish, settings, &self.publishers.shutdown)?;
+        let publisher =
+            BufferedPublisher::start(&self.context, publish, settings, &self.publishers.shutdown)?;
+
+        // The lock was not held during the set-up, so another thread may have been faster.
+        let mut open = self.publishers.buffered.lock();
+        if let Some(first) = open.get(&topic).and_then(BufferedPublisher::upgrade) {
+            return Ok(first);
+        }
         open.insert(topic, publisher.downgrade());
         Ok(publisher)
     }
 
     /// Creates an outbox for a topic.
     ///
-    /// Uses the topic's entry in `topics`, or defaults. Opens its own connection on first use.
+    /// Uses the topic's entry in `topics`, or defaults.
+    /// Blocks like [`publisher`](Self::publisher).
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid or the topic has `stream_keys`. In a cluster, also fails if
+    /// Fails like `publisher`, or if the topic has `stream_keys`. In a cluster, also fails if
     /// the topic has `co_locate_partitions = false`.
     pub fn outbox(&self, topic: impl Into<String>) -> Result<Outbox> {
         let publish = self.outbox_context(&topic.into())?;
         publish.check_transactions()?;
-        Ok(Outbox::new(&self.context, publish))
+        Outbox::new(&self.context, publish)
     }
 
     /// Creates an event store for a topic.
     ///
-    /// Uses the topic's entry in `topics`, or defaults. Opens its own connection on first use.
+    /// Uses the topic's entry in `topics`, or defaults.
+    /// Blocks like [`publisher`](Self::publisher).
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or the topic has `stream_keys` or `co_locate_partitions = false`.
+    /// Fails like `publisher`, or if the topic has `stream_keys` or `co_locate_partitions = false`.
     pub fn event_store(&self, topic: impl Into<String>) -> Result<EventStore> {
         EventStore::new(&self.context, self.outbox_context(&topic.into())?)
     }
@@ -191,12 +208,12 @@ impl Streams {
     /// Creates a [`Forwarder`], which publishes messages from ordered sources to the topic `target`
     /// without duplicates.
     ///
-    /// Uses the topic's entry in `topics`, or defaults. Blocks for at most `connect_timeout` to read the topic's
-    /// format, and also succeeds if Redis is unreachable.
+    /// Uses the topic's entry in `topics`, or defaults.
+    /// Blocks like [`publisher`](Self::publisher).
     ///
     /// # Errors
     ///
-    /// Fails if the topic name is invalid, or the topic is packed or has `stream_keys` or `co_locate_partitions = false`.
+    /// Fails like `publisher`, or if the topic is packed or has `stream_keys` or `co_locate_partitions = false`.
     pub fn forwarder(&self, target: impl Into<String>) -> Result<Forwarder> {
         Forwarder::new(
             &self.context,
@@ -209,7 +226,8 @@ impl Streams {
         )
     }
 
-    /// Creates a reader for the values that transactional handlers have committed to `state`. Connects on first use.
+    /// Creates a reader for the values that transactional handlers have committed to `state`.
+    /// Blocks like [`publisher`](Self::publisher).
     pub fn state_reader<T: DeserializeOwned>(&self, state: KeyedState<T>) -> StateReader<T> {
         StateReader::new(&self.context, state)
     }
@@ -217,7 +235,8 @@ impl Streams {
     /// Creates an [`Idempotency`] store, which detects IDs that were already processed.
     ///
     /// `scope` is the namespace of the IDs, shared by all services on this server that use the same
-    /// name. Connects on first use.
+    /// name.
+    /// Blocks like [`publisher`](Self::publisher).
     ///
     /// # Errors
     ///

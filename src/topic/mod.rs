@@ -27,6 +27,7 @@ mod ownership;
 mod pauses;
 mod registry;
 pub(crate) mod retention;
+mod setup;
 mod state;
 mod stream_users;
 mod tail;

@@ -18,6 +18,7 @@ use super::{
     limits::LimitsCache,
     metadata::TopicRef,
     registry::TopicRegistry,
+    setup::TopicSetup,
     tail::TopicTails,
 };
 use crate::{
@@ -87,6 +88,7 @@ pub(crate) struct Topic {
     /// The server that stores the metadata.
     pub(crate) target: Arc<Target>,
     pub(crate) limits: Arc<LimitsCache>,
+    pub(crate) setup: TopicSetup,
     pub(crate) tails: Arc<TopicTails>,
     /// Throttles the warning that messages were deleted to free memory.
     pub(crate) memory_log: Mutex<LogThrottle>,
@@ -133,6 +135,7 @@ impl Topic {
             keys: topic.keys.clone(),
             target,
             limits: Arc::clone(limits),
+            setup: TopicSetup::default(),
             tails: Arc::default(),
             memory_log: Mutex::default(),
             count: AtomicU32::new(0),

@@ -210,6 +210,20 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
     apis
 }
 
+/// Asserts that no kind of handle can be created with the settings of `streams`.
+#[track_caller]
+pub fn assert_handles_are_rejected(streams: &Streams, topic: &str) {
+    for result in [
+        streams.publisher(topic).map(drop),
+        streams.buffered(topic).map(drop),
+        streams.outbox(topic).map(drop),
+        streams.event_store(topic).map(drop),
+        streams.forwarder(topic).map(drop),
+    ] {
+        assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
+    }
+}
+
 pub const INLINE: usize = 64 * 1024;
 pub const MB: usize = 1 << 20;
 

@@ -14,8 +14,10 @@ use redis::{Arg, Cmd, Value};
 
 pub(crate) use self::script::{EvalMode, NO_ARGS, Script, eval, with_eval_fallback};
 use crate::{
-    error::{Result, ServerErrorKind},
+    base::Deadline,
+    error::{Outcome, Result, ServerErrorKind},
     net::Connection,
+    wire::resp,
 };
 
 /// Declares scripts as `NAME = file, optional shebang flags, [preludes];`.
@@ -102,6 +104,23 @@ scripts! {
     REPLAY_DEAD_LETTER = "replay_dead_letter", "allow-oom", ["clock", "map", "packed", "packed_id", "entry_id", "prune_records"];
     STREAM_INFO = "stream_info", "no-writes", [];
     RUN_DESPITE_OOM = "run_despite_oom", "allow-oom", [];
+}
+
+/// Caches scripts on the connection's server, so that their first calls take one round trip. Ignores rejections,
+/// because those calls fall back to `EVAL`.
+pub(crate) fn preload(
+    connection: &mut Connection,
+    scripts: &[&Script],
+    deadline: Deadline,
+) -> Result<()> {
+    let encode = |out: &mut Vec<u8>| {
+        for script in scripts {
+            resp::encode_command(out, &[b"SCRIPT", b"LOAD", script.text.as_bytes()]);
+        }
+        scripts.len()
+    };
+    let loaded = connection.exchange(deadline, encode, |_, _| Ok(()));
+    loaded.map_err(|e| e.with_outcome(Outcome::NotApplied))
 }
 
 /// Pipelines small bookkeeping writes that must succeed even at `maxmemory`, because a full server needs its

@@ -40,6 +40,7 @@ use crate::{
     config::PublisherSettings,
     error::{Error, ErrorKind, Result},
     metrics::PublishCounter,
+    services::Context,
 };
 
 /// A publisher that queues messages in memory and sends them in batches from a background thread.
@@ -117,12 +118,16 @@ pub(crate) struct SenderHandle {
 
 impl BufferedPublisher {
     pub(crate) fn start(
+        client: &Context,
         context: PublishContext,
         settings: PublisherSettings,
         shutdown: &Arc<BufferedShutdown>,
     ) -> Result<Self> {
         let shared = Arc::new(SharedQueue::new(context, settings));
-        let sender = BatchSender::new(Arc::clone(&shared));
+        let mut sender = BatchSender::new(Arc::clone(&shared));
+        let set_up = |deadline| sender.connection.set_up(deadline).map(drop);
+        client.setups.set_up_with(&shared.context, set_up)?;
+
         let topic = String::from(&*shared.context.topic.name);
         let thread = spawn(ThreadRole::Sender { topic }, move || sender.run());
         let thread = thread.map_err(|e| Error::io("start a thread", e))?;
@@ -409,7 +414,6 @@ mod tests {
             timeout: LONG,
             max_message_bytes: 1000,
             min_writer_bytes: 1000,
-            is_set_up: Arc::default(),
             counts: Arc::<PublishCounts>::default(),
             topic: topics.open("orders", &TopicSettings::default()),
             topics,

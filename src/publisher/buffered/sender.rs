@@ -41,7 +41,7 @@ const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct BatchSender {
     shared: Arc<SharedQueue>,
-    connection: TopicConnection,
+    pub(super) connection: TopicConnection,
     /// The incomplete messages of the current batch, in queue order within each partition.
     batch: Vec<BoxedMessage>,
     deferred: DeferredMessages,

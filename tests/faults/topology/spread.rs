@@ -183,11 +183,7 @@ fn every_publisher_works_across_nodes(
 
     // This client has no settings for the topic.
     let streams = Streams::connect(cluster.url()).unwrap();
-    let e = streams
-        .publisher(topic)
-        .unwrap()
-        .publish("k", "T", "x")
-        .unwrap_err();
+    let e = streams.publisher(topic).unwrap_err();
     assert!(
         e.kind() == ErrorKind::Config && e.to_string().contains("co_locate_partitions"),
         "{e}"

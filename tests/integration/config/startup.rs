@@ -259,11 +259,7 @@ fn partition_count_can_grow_but_not_shrink() {
     let fewer = open(&server.url(), "count", 4);
     for e in [
         lane_count(&fewer, "count").unwrap_err(),
-        fewer
-            .publisher("count")
-            .unwrap()
-            .publish("k", "T", "x")
-            .unwrap_err(),
+        fewer.publisher("count").unwrap_err(),
     ] {
         let error_text = e.to_string();
         assert_eq!(
@@ -317,11 +313,7 @@ fn unsupported_format_version_is_rejected() {
     let streams = Streams::connect(server.url()).unwrap();
     for e in [
         lane_count(&streams, "future").unwrap_err(),
-        streams
-            .publisher("future")
-            .unwrap()
-            .publish("k", "T", "x")
-            .unwrap_err(),
+        streams.publisher("future").unwrap_err(),
     ] {
         assert!(
             e.kind() == ErrorKind::Config && e.to_string().contains("version 4"),

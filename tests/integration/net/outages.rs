@@ -645,8 +645,8 @@ fn repeated_disconnects_leak_no_sockets_or_threads(Mode { delivery, .. }: Mode) 
             .sum::<usize>()
     };
 
-    // The lanes, the flusher or reclaimer, the renewer and the publisher.
-    wait_until("all connections", || all() == total_lanes(delivery, 4) + 3);
+    // The lanes, the flusher or reclaimer, the renewer and the publisher, which starts with a pooled connection too.
+    wait_until("all connections", || all() == total_lanes(delivery, 4) + 4);
 
     // An idle read is replaced silently. Of the other requests that are interrupted, only the first is logged.
     seen.wait_for(1);

@@ -116,6 +116,7 @@ fn script_is_sent_only_after_noscript() {
 
     publisher.send(&Record::new("T", "0")).unwrap(); // The first publish measures the topic.
     run_command(&server, &["DEL", "re:s:{orders}:0"]);
+    run_command(&server, &["SCRIPT", "FLUSH"]);
     run_command(&server, &["CONFIG", "RESETSTAT"]);
     (0..5).for_each(publish);
     assert_eq!(
@@ -304,6 +305,7 @@ fn batch_reports_duplicates_per_message() {
 fn dedupe_id_is_binary_safe_and_validated() {
     let stub = Stub::start(|_, _| StubResponse::Default).unwrap();
     let publisher = open(&stub.url(), "orders", 1).publisher("orders").unwrap();
+    let before = stub.count("HMGET");
     let once = |id: &[u8], ttl| {
         let result = publisher.send(&Record::new("T", "B").dedupe(id, ttl));
         assert_publish_fails(
@@ -321,7 +323,7 @@ fn dedupe_id_is_binary_safe_and_validated() {
     }
     assert_eq!(
         stub.count("HMGET"),
-        0,
+        before,
         "invalid messages must not reach the server"
     );
 

@@ -42,19 +42,11 @@ fn mismatched_partitioner_is_rejected() {
             assert_eq!(record(topic), "xxh3");
         }
 
-        let publisher = open_with_partitioner(&url, topic, configured)
-            .publisher(topic)
-            .unwrap();
-        for result in [
-            publisher.send(&Record::new("T", "B")),
-            publisher.send(&Record::new("T", "B").partition(0)),
-            publisher.send_batch(&[Record::new("T", "B")]).remove(0),
-        ] {
-            let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
-            let text = e.to_string();
-            for named in [topic, configured, recorded, "partitioner setting"] {
-                assert!(text.contains(named), "{named} in {text}");
-            }
+        let result = open_with_partitioner(&url, topic, configured).publisher(topic);
+        let e = assert_publish_fails(result, ErrorKind::Config, Outcome::NotApplied);
+        let text = e.to_string();
+        for named in [topic, configured, recorded, "partitioner setting"] {
+            assert!(text.contains(named), "{named} in {text}");
         }
 
         // Consumers accept any partitioner.
@@ -76,14 +68,8 @@ fn topic_without_recorded_partitioner_defaults_to_xxh3() {
             .unwrap();
     }
 
-    let murmur = open_with_partitioner(&server.url(), "orders", "murmur2")
-        .publisher("orders")
-        .unwrap();
-    assert_publish_fails(
-        murmur.publish("", "T", "B"),
-        ErrorKind::Config,
-        Outcome::NotApplied,
-    );
+    let murmur = open_with_partitioner(&server.url(), "orders", "murmur2").publisher("orders");
+    assert_publish_fails(murmur, ErrorKind::Config, Outcome::NotApplied);
     publish(&open(&server.url(), "orders", 4), "orders", 0..1);
 }
 
@@ -184,9 +170,7 @@ fn custom_partitioner_routes_every_api_and_excludes_other_names() {
 
     for other in [numbered("v2"), TopicSettings::default()] {
         let streams = open_with_topic(&server.url(), "orders", other);
-        for (_, send) in publish_apis(&streams, "orders") {
-            assert_publish_fails(send(keyed("0")), ErrorKind::Config, Outcome::NotApplied);
-        }
+        assert_handles_are_rejected(&streams, "orders");
     }
 
     let publisher = streams.publisher("orders").unwrap();
@@ -250,7 +234,7 @@ fn first_publisher_sets_the_partitioner_of_a_topic_that_a_consumer_created() {
 
     let accepts = |topic, name| {
         let publisher = open_with_partitioner(&server.url(), topic, name).publisher(topic);
-        publisher.unwrap().publish("", "T", "B").is_ok()
+        publisher.and_then(|p| p.publish("", "T", "B")).is_ok()
     };
     for (first, second) in [("xxh3", "v1"), ("v1", "xxh3")] {
         consume(first);

@@ -99,24 +99,7 @@ fn keyed_publish_is_rejected_for_unknown_partitioner() {
     assert_eq!(stream_len(&server, "orders", 3), 8);
 
     // This client is configured with the default partitioner.
-    let streams = open(TopicSettings::default());
-    for (api, send) in publish_apis(&streams, "orders") {
-        let m = TestMessage {
-            key: "k",
-            body: api,
-            partition: Some(3),
-        };
-        let e = send(m).unwrap_err();
-        assert_eq!(
-            (e.kind(), e.outcome()),
-            (ErrorKind::Config, Outcome::NotApplied),
-            "{api}: {e}"
-        );
-    }
-
-    assert_eq!(stream_len(&server, "orders", 3), 8);
-    assert_eq!(counted(&streams), [0, 7, 0]);
-    assert_eq!(publish_stats(&streams).returned, 1);
+    assert_handles_are_rejected(&open(TopicSettings::default()), "orders");
 }
 
 #[test]

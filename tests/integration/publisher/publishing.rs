@@ -114,6 +114,7 @@ fn invalid_message_is_rejected_before_sending() {
         .unwrap()
         .publisher("orders")
         .unwrap();
+    let before = commands(&stub);
     let draft = || Record::new("T", "B");
     let e = assert_publish_fails(
         publisher.send(&draft().partition(4)),
@@ -156,7 +157,7 @@ fn invalid_message_is_rejected_before_sending() {
 
     assert_eq!(
         commands(&stub),
-        [""; 0],
+        before,
         "invalid messages must not reach the server"
     );
 }
@@ -186,6 +187,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
     // The delay scheduler polls in the background, and read-only scripts measure the topic.
     let foreground = || {
         let mut all = commands(&stub);
+        all.retain(|c| !c.starts_with("SCRIPT LOAD"));
         all.retain(|c| c != "EXISTS re:dl:{t1}" && !c.contains("flags=no-writes"));
         all
     };

@@ -151,8 +151,11 @@ fn run_with_timeout(
         "only the publisher and scheduler connections to remain",
         // On a busy machine, the test lasts until the first topic refresh.
         || {
+            let publishers = connections(server, "streams-pub").len().clamp(1, 2);
             relay.open()
-                == 2 + connections(server, "streams-topics").len().min(1)
+                == publishers
+                    + 1
+                    + connections(server, "streams-topics").len().min(1)
                     + connections(server, "streams-credit").len().min(1)
         },
     );
@@ -356,7 +359,11 @@ fn panicking_caller_does_not_affect_others() {
 
     assert!(stored.is_empty(), "{stored:?}");
     assert!(result.iter().filter(|(result, _)| result.is_some()).count() > 100);
-    assert_eq!(connections(&server, "streams-pub").len(), 1);
+    assert_eq!(
+        connections(&server, "streams-pub").len(),
+        2,
+        "multiplexed and pooled"
+    );
 }
 
 /// Publishes a message on drop.

@@ -297,11 +297,8 @@ fn concurrent_growth_keeps_largest_count() {
     let server = server();
     for n in [2, 5, 9] {
         let grow = |partitions| {
-            let publisher = open(&server.url(), "race", partitions)
-                .publisher("race")
-                .unwrap();
             // Fails if the topic has already grown further.
-            let _ = publisher.publish("k", "T", "");
+            let _ = open(&server.url(), "race", partitions).publisher("race");
         };
         thread::scope(|s| {
             for partitions in n..=n + 2 {
@@ -422,10 +419,8 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
 
     // The configured count may be higher, but not lower.
     lose("configured", 3);
-    let fewer = open(&server.url(), "configured", 2)
-        .publisher("configured")
-        .unwrap();
-    let e = fewer.publish("k", "T", "").unwrap_err();
+    let fewer = open(&server.url(), "configured", 2).publisher("configured");
+    let e = fewer.unwrap_err();
     assert_eq!(
         (e.kind(), stored_partition_count(&server, "configured")),
         (ErrorKind::Config, "3".into())
@@ -556,10 +551,10 @@ fn concurrent_creation_never_lowers_partition_count() {
         let creators = (2..10).map(|partitions| {
             let url = &url;
             s.spawn(move || {
-                let publisher = open(url, "create-race", partitions)
-                    .publisher("create-race")
-                    .unwrap();
-                publisher.publish("k", "T", "").map_err(|e| e.kind())
+                let publisher = open(url, "create-race", partitions).publisher("create-race");
+                publisher
+                    .and_then(|p| p.publish("k", "T", ""))
+                    .map_err(|e| e.kind())
             })
         });
         let results: Vec<_> = creators

@@ -213,6 +213,10 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
         ("limits-long-ignored", exact(5), false),
     ] {
         let admin = create(&server, topic, exact(100));
+        if !is_running {
+            append(&server, topic, 1000);
+        }
+
         // The publisher outlives its `Streams`, and must still follow the record.
         let publisher = process(&server.url(), topic, settings)
             .publisher(topic)
@@ -221,8 +225,6 @@ fn a_stream_far_longer_than_the_record_is_not_cut() {
             publisher.publish("k", "T", "x").unwrap();
             append(&server, topic, 999);
             wait_until("a warning", || warnings("trimming_suspended", topic) > 0);
-        } else {
-            append(&server, topic, 1000);
         }
 
         publisher.publish("k", "T", "x").unwrap();
@@ -413,7 +415,9 @@ fn denied_retention_write_warns_and_denied_length_check_fails() {
             .username(topic)
             .password("x");
         let streams = Streams::open(all.with_topic(topic, settings)).unwrap();
-        let result = streams.publisher(topic).unwrap().publish("k", "T", "x");
+        let result = streams
+            .publisher(topic)
+            .and_then(|p| p.publish("k", "T", "x"));
         assert_eq!(result.is_ok(), is_published, "{topic}: {result:?}");
 
         let mut reports = warned(&format!("event=retention_not_recorded topic={topic}"));

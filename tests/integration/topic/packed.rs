@@ -658,7 +658,11 @@ fn unsupported_features_are_refused_and_store_nothing() {
     // The format is either recorded or configured.
     let fresh = Streams::connect(fixture.server.url()).unwrap();
     let unused = open_with_topic(&fixture.server.url(), "unused", of_format(Packed));
+
+    // This forwarder is created while the format cannot be read.
+    run_command(&fixture.server, &["SET", "re:m:{later}", "wrong type"]);
     let early = fresh.forwarder("later").unwrap();
+    run_command(&fixture.server, &["DEL", "re:m:{later}"]);
     fresh.admin().create("later", of_format(Packed)).unwrap();
 
     let position = SourcePosition::in_order("s", StreamId::new(1, 0));

@@ -218,6 +218,7 @@ fn invalid_transaction_is_rejected_before_sending() {
     let stub = topic_stub(|_| StubResponse::Default);
     let streams = open(&stub.url(), "orders", 1);
     let outbox = streams.outbox("orders").unwrap();
+    let before = stub.count("HMGET");
     let message = || Record::new("T", "B");
     let with = |c: Command| outbox.transaction().command(c).send(&message());
     let when = |c: Condition| outbox.transaction().when(c).send(&message());
@@ -259,7 +260,7 @@ fn invalid_transaction_is_rejected_before_sending() {
         }
     }
 
-    assert_eq!(stub.count("HMGET"), 0, "nothing is sent");
+    assert_eq!(stub.count("HMGET"), before, "nothing is sent");
     assert_fails(
         outbox.transaction().send(&message().partition(1)).commit(),
         ErrorKind::Argument,
