@@ -33,6 +33,7 @@ mod round_trips;
 mod scale;
 mod setup;
 mod slow_jobs;
+mod slow_link;
 #[allow(unreachable_pub, clippy::unwrap_used)]
 #[path = "../../tests/support/tls.rs"]
 mod tls;

@@ -10,14 +10,11 @@ use std::{
 
 use parking_lot::Mutex;
 use streamlane::{
-    Record, Settings, Streams,
-    config::TopicSettings,
-    publisher::DeliveryTime,
-    state::KeyedState,
-    testing::{Direction, Fault, PrivateServer, Relay},
+    Record, Settings, Streams, config::TopicSettings, publisher::DeliveryTime, state::KeyedState,
+    testing::PrivateServer,
 };
 
-use crate::{Bench, BenchResult, KEY, TYPE, options::Options, report::spread};
+use crate::{Bench, BenchResult, KEY, TYPE, options::Options, report::spread, slow_link::SlowLink};
 
 const TITLE: &str = "round trips: replies delayed by 10 ms";
 const DELAY: Duration = Duration::from_millis(10);
@@ -126,8 +123,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 /// Measures one client on a new server.
 fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f64> {
     let server = PrivateServer::start()?;
-    let relay = Relay::to(&server)?;
-    relay.fault(Direction::Replies, Fault::Delay(DELAY));
+    let relay = SlowLink::to(&server, DELAY)?;
     let sender = |timeout| client(&relay.url(), Operation::Send, timeout);
     let calls = options.delayed_calls;
 
