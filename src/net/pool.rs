@@ -96,13 +96,18 @@ impl Pool {
     /// After a connection has failed, closes the affected ones that have not been used recently. They could be silent
     /// too, and each would cost another timeout.
     #[cold]
-    pub(crate) fn close_stale(&self, is_affected: impl Fn(&Connection) -> bool) {
+    pub(crate) fn close_stale(&self, is_affected: impl Fn(&mut Connection) -> bool) {
         let now_ms = clock::coarse_ms();
         let is_stale = |c: &mut IdleConnection| {
-            now_ms.saturating_sub(c.used_ms) >= RECENT_USE_MS && is_affected(&c.connection)
+            now_ms.saturating_sub(c.used_ms) >= RECENT_USE_MS && is_affected(&mut c.connection)
         };
         let stale: Vec<_> = self.idle.lock().extract_if(.., is_stale).collect();
         drop(stale); // The lock is not held here.
+    }
+
+    /// Closes the unused connections that the server has closed.
+    pub(crate) fn close_dead(&self) {
+        self.close_stale(|connection| connection.check_idle().is_err());
     }
 
     /// Closes all idle connections.

@@ -105,6 +105,7 @@ impl Service for TopicWatcher {
 
         let handle_pools = self.handle_pools.lock().clone();
         for pool in handle_pools.iter().filter_map(Weak::upgrade) {
+            pool.close_dead();
             pool.shrink(self.interval.saturating_mul(SURPLUS_REFRESHES));
         }
         self.next_refresh = clock::after(self.interval);

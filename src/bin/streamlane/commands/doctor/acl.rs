@@ -39,7 +39,7 @@ fn probe_arguments(command: &str) -> &'static str {
     match command {
         "ping" | "time" | "asking" | "cluster|info" | "cluster|slots" | "multi" | "exec" => "",
         "client|kill" | "client|list" => "ID 9223372036854775807", // No connection has this ID.
-        "info" | "scan" | "client|setname" => "streamlane-doctor",
+        "info" | "scan" | "client|setname" | "script|load" => "streamlane-doctor",
         "eval" | "evalsha" => "return 1 H",
         "exists" | "pttl" | "xlen" | "xinfo|groups" | "memory|usage" => "S",
         "del" | "unlink" | "get" | "strlen" | "hgetall" | "hkeys" | "hlen" | "zcard" => "H",
