@@ -304,13 +304,14 @@ fn topics_are_trimmed_by_age_while_another_node_hangs() {
         .url(cluster.url())
         .with_topic(hangs, retention_settings(HOUR));
     let streams = Streams::open(settings.with_topic(healthy, retention_settings(HOUR))).unwrap();
-    let [first, second] = [hangs, healthy].map(|topic| streams.publisher(topic).unwrap());
+    let first = streams.publisher(hangs).unwrap();
     first.publish("k", "T", "x").unwrap();
 
     let hangs = node(hangs);
     let healthy_node = node(healthy);
     hangs.pause().unwrap();
     add_expired_topic(healthy_node, healthy, 5);
+    let second = streams.publisher(healthy).unwrap();
     second.publish("k", "T", "x").unwrap();
     wait_until("old entries to be trimmed", || {
         stream_len(healthy_node, healthy, 0) == 1

@@ -201,7 +201,7 @@ fn first_call_takes_effect_before_any_reply() {
         let streams = open_with_timeout(&relay.url(), TOPIC, 3 * WAIT_TIMEOUT);
         let api = create(&streams);
         let command = match api.name {
-            "schedule" => continue, // It first measures the free memory.
+            "schedule" => "zadd",
             "outbox" | "event store" => "multi",
             "outbox read" | "state reader" => "get",
             "idempotency" => "set",
