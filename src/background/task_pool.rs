@@ -224,7 +224,7 @@ impl TaskPool {
     fn add_thread(self: &Arc<Self>, schedule: &mut Schedule) -> io::Result<()> {
         let this = Arc::clone(self);
         spawn(ThreadRole::Background(self.thread_name), move || {
-            this.run_thread()
+            this.run_thread();
         })?;
         schedule.threads += 1;
         Ok(())

@@ -129,7 +129,7 @@ impl CredentialsRefresher {
         if !state.has_thread {
             let refresher = Arc::clone(self);
             spawn(ThreadRole::Background("credentials"), move || {
-                refresher.run()
+                refresher.run();
             })
             .map_err(|e| format!("thread could not be started: {e}"))?;
             state.has_thread = true;

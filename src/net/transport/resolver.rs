@@ -110,7 +110,7 @@ impl Resolver {
         let running = Arc::clone(&job);
         let lookup = self.lookup;
         spawn(ThreadRole::Background("resolver"), move || {
-            running.run(lookup)
+            running.run(lookup);
         })
         .map_err(|e| {
             let message = format!("the resolver thread could not be started: {e}");
