@@ -20,6 +20,8 @@ pub enum StoreError {
     /// The request failed. Check [`Error::outcome`] before repeating a write.
     Request(Error),
     /// The stored version differs from the entity's. This call saved nothing.
+    ///
+    /// A handler that returns it is called again. If the entity was new, the error policy applies instead.
     Conflict {
         /// The name of the aggregate.
         aggregate: &'static str,
@@ -83,8 +85,9 @@ impl StdError for StoreError {
         match self {
             Self::Request(error) => Some(error),
             Self::Codec { source, .. } => Some(&**source),
+            // Creating an entity that exists fails every time, as after a redelivery.
+            Self::Conflict { expected: 0, .. } | Self::BlankId | Self::Fenced => None,
             Self::Conflict { .. } => Some(&*CONFLICT),
-            Self::BlankId | Self::Fenced => None,
         }
     }
 }

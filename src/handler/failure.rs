@@ -7,7 +7,7 @@ use std::{
 use super::report::{BoxError, ErrorReport, boxed};
 use crate::{
     base::unwind,
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, Outcome},
     message::Message,
     wire::DecodeError,
 };
@@ -140,11 +140,14 @@ impl Failure {
         }
     }
 
-    /// Returns the error of this library if it is retryable or a fault of the setup. An unexpected reply is excluded,
-    /// because the data that one message refers to can cause it every time.
+    /// Returns the error of this library if it is retryable, or a fault of the setup or of a stored key. An unexpected
+    /// reply is excluded, because the data that one message refers to can cause it every time.
     pub(crate) fn blocking_error(&self) -> Option<&Error> {
-        self.library_error()
-            .filter(|e| e.is_retryable() && e.kind() != ErrorKind::Protocol || e.is_setup_fault())
+        self.library_error().filter(|e| {
+            let is_temporary = e.is_retryable() && e.kind() != ErrorKind::Protocol;
+            let is_wrong_type = e.is_wrong_type() && e.outcome() != Outcome::Applied;
+            is_temporary || is_wrong_type || e.is_setup_fault()
+        })
     }
 
     fn library_error(&self) -> Option<&Error> {

@@ -91,7 +91,8 @@ impl fmt::Display for CrashRecord {
     }
 }
 
-/// The time in which a lane counts its reads: until their first is processed, and longer after a crash.
+/// The time in which a lane counts its reads: until their first is processed or the backlog is read, and longer after
+/// a crash.
 pub(super) struct Probation {
     /// After a crash, each read is also committed before the next. The range then contains only one read.
     pub(super) follows_crash: bool,

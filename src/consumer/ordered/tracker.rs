@@ -337,7 +337,7 @@ impl Reader for PositionTracker {
         fetcher.set_max_block(self.max_block());
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         let FetchResult::Entries { full } = fetched else {
-            if !self.has_unprocessed() {
+            if !self.follows_crash() || !self.has_unprocessed() {
                 // An earlier crash cannot have been in a later message.
                 self.session.probation.take_if(|p| p.has_started());
             }
@@ -346,7 +346,11 @@ impl Reader for PositionTracker {
 
         if self.session.probation.is_some() {
             let last = fetcher.cursor();
+            let ends_backlog = !full && fetcher.io.is_connected(); // A truncated reply closes the connection.
             self.count_read(&mut fetcher.io, control, last);
+            if ends_backlog && !self.follows_crash() {
+                self.session.probation = None;
+            }
         }
 
         // The other requests need a connection with no outstanding read.

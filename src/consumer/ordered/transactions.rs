@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     base::{clock, random},
-    consumer::lane::{Control, FetchedBatch, TransactionCall},
+    consumer::lane::{Control, FetchedBatch, LOST, TransactionCall},
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
     net::commands,
@@ -171,7 +171,7 @@ enum End {
     Conflict,
     /// Redis refused the transaction because of one of several messages.
     Rejected,
-    /// The lane no longer holds the mark.
+    /// The lane no longer holds the mark or the partition.
     Interrupted,
     /// The first uncommitted message has failed.
     Failed(Failure),
@@ -253,6 +253,12 @@ impl Attempt<'_> {
         let lane = &mut *self.lane;
         if self.pending == 0 && lane.marks.transaction().is_ok_and(|t| t.is_empty()) {
             return Ok(());
+        }
+
+        // `handler_timeout` discards a late result. The mark does so only after the next owner has claimed it.
+        if self.control.has_signal(LOST) && self.control.settings().handler_timeout.is_some() {
+            self.end = Some(End::Interrupted);
+            return Err(conflict(ENDED));
         }
 
         let token = lane.lock_token.clone();

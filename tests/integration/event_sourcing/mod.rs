@@ -1,17 +1,24 @@
 //! Repositories, projectors and view stores.
 
-use std::{sync::mpsc, thread, time::Duration};
+use std::{
+    sync::{Arc, mpsc},
+    thread,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use streamlane::{
-    ErrorKind, Streams,
+    ErrorKind, HandlerResult, Record, Streams,
     config::TopicSettings,
     consumer::LaneState,
     event_sourcing::*,
     handler::Action,
     state::Command,
-    testing::{Direction, Fault, PrivateServer, Relay, Reply, TestBatch, TestMessage},
+    testing::{
+        Direction, Disposition, Fault, PrivateServer, Relay, Reply, TestBatch, TestConsumer,
+        TestMessage,
+    },
 };
 
 use crate::support::{replication::Replicated, *};
@@ -187,6 +194,56 @@ fn unreadable_events_fail_the_save_and_the_load() {
             .to_string()
             .contains("must be an enum")
     );
+}
+
+#[test]
+fn store_error_blocks_a_message_unless_it_is_the_cause() {
+    use Disposition::{Blocked, DeadLettered};
+
+    let (server, streams) = setup();
+    let carts = repository(&streams);
+    carts.execute("42", order_next).unwrap();
+    let key = "re:{plain}:state:es:Cart:newer";
+    run_command(&server, &["XADD", key, "5-1", "b", "{}", "t", "Future"]);
+    set_wrong_type(&server, "re:{plain}:state:es:Cart:replaced");
+    let output = streams.publisher("output").unwrap();
+    let record = Record::new("T", "x").partition(0);
+    output.send(&record).unwrap();
+    set_wrong_type(&server, &stream_key("output", 0));
+
+    let run = move |command: &str| -> HandlerResult {
+        match command {
+            "create again" => carts.save(&mut cart([ordered(0)])).map(drop)?,
+            "unreadable" => carts.save_always(cart([CartEvent::Unreadable]))?,
+            "race" => {
+                let mut stale = carts.load("42")?.unwrap();
+                carts.execute("42", order_next)?;
+                stale.raise(CartEvent::Closed);
+                carts.save(&mut stale)?;
+            }
+            "publish" => output.send(&Record::new("T", "x").partition(0)).map(drop)?,
+            id => carts.load(id).map(drop)?,
+        }
+        Ok(())
+    };
+    let run = Arc::new(run);
+
+    let expected = [
+        ("newer", Blocked),
+        ("race", Blocked),
+        ("replaced", Blocked),
+        ("publish", Blocked),
+        ("create again", DeadLettered),
+        ("unreadable", DeadLettered),
+        (" ", DeadLettered),
+    ];
+    let found = expected.each_ref().map(|&(command, _)| {
+        let run = Arc::clone(&run);
+        let mut consumer = TestConsumer::new("t", |b| b.handler(move |_| run(command))).unwrap();
+        let report = consumer.deliver(&TestMessage::new("k", "T", ""));
+        (command, report.disposition)
+    });
+    assert_eq!(found, expected);
 }
 
 #[test]

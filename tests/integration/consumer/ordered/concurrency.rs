@@ -691,6 +691,23 @@ fn only_the_poison_message_among_many_keys_fails() {
 }
 
 #[test]
+fn reads_are_not_counted_while_a_key_of_the_backlog_waits() {
+    let case = keyed();
+    let meta = format!("{}:meta", positions_key(&case.topic));
+    let record = || command_text(&case.server, &["HGET", &meta, "0:deliveries"]);
+    publish_keys(&case, ["block", "a"]);
+    let _instance = case.start(|b| b);
+    case.processed.wait_for(1);
+    publish_keys(&case, ["b"]);
+    case.processed.wait_for(2);
+
+    let before = record();
+    publish_keys(&case, ["c"]);
+    case.processed.wait_for(3);
+    assert_eq!(record(), before);
+}
+
+#[test]
 fn unrelated_kills_do_not_isolate_a_deferred_key() {
     if let Some(ChildConsumer {
         streams, builder, ..

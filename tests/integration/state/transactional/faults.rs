@@ -136,6 +136,52 @@ fn rebalances_repeat_nothing() {
     );
 }
 
+/// The next owner is paused, so it has not yet taken over the mark.
+#[test]
+fn overdue_call_commits_nothing_after_its_partition_is_handed_over() {
+    let server = server();
+    let [first, second] = ["a", "b"].map(|name| {
+        let orders = TopicSettings::default().partitions(2);
+        let settings = Bank::settings(&server.url()).with_topic("orders", orders);
+        Bank::with(settings.instance_name(name))
+    });
+    for partition in 0..2 {
+        publish_to(&first.streams, "orders", partition, &["x"]);
+    }
+
+    let calls = Seen::default();
+    let is_released = Switch::default();
+    let builder = first
+        .builder()
+        .lease_ttl(WAIT_TIMEOUT)
+        .handler_timeout(SHORT);
+    let builder = builder.transactional_handler({
+        let calls = calls.clone();
+        let is_released = is_released.clone();
+        move |m, tx| {
+            book(m, tx)?;
+            calls.push(());
+            wait_until("the release", || is_released.is_on());
+            Ok(())
+        }
+    });
+    let overdue = builder.start().unwrap();
+    calls.wait_for(2);
+
+    let admin = second.streams.admin();
+    admin.pause("orders", "c", None).unwrap();
+    let builder = second.builder().lease_ttl(WAIT_TIMEOUT);
+    let next = builder.transactional_handler(book).start().unwrap();
+    wait_until("the handover", || !next.partitions().is_empty());
+
+    is_released.turn_on();
+    let _ = overdue.stop();
+    assert_eq!(second.effects().1, ["x"]);
+
+    admin.resume("orders", "c", None).unwrap();
+    second.assert_booked(&["x", "x"]);
+}
+
 #[test]
 fn lost_request_or_reply_of_a_commit_repeats_nothing() {
     for direction in [Direction::Requests, Direction::Replies] {
