@@ -73,14 +73,6 @@ impl SendResult {
         }
     }
 
-    /// Returns whether the connection has failed, and the message is known not to be stored.
-    pub(super) fn is_lost_with_connection(&self) -> bool {
-        let Self::Unsent(e) = self else {
-            return false;
-        };
-        e.outcome() == Outcome::NotApplied && matches!(e.kind(), ErrorKind::Io | ErrorKind::Timeout)
-    }
-
     /// Records the failure of an attempt that sent nothing.
     pub(super) fn set_error(&mut self, e: &Error) {
         match self {

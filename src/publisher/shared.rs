@@ -24,12 +24,12 @@ use super::{
     record::Record,
     recovery::{RoutedResult, SendResult, is_outage},
     topic_connection::TopicConnection,
-    topic_writer::{TopicWriter, error_of},
+    topic_writer::{TopicWriter, error_of, merge_errors},
 };
 use crate::{
     base::Deadline,
-    error::{ErrorKind, Result},
-    net::Target,
+    error::{Error, ErrorKind, Result},
+    net::{RedirectState, Target, is_redirect},
     services::{Context, SetUp},
     wire::StreamId,
 };
@@ -170,19 +170,13 @@ impl Publisher {
             return writer.publish(record, deadline);
         }
 
-        let publish =
-            || match CallState::with_local(|state| shared.try_publish(record, state, deadline)) {
-                Ok(RoutedResult {
-                    result: SendResult::Stored(ack),
-                    ..
-                }) => Ok(ack),
-                Ok(failed) => shared.recover(failed, record, deadline),
-                Err(e) => shared.recover(
-                    RoutedResult::new(0, SendResult::Unsent(e)),
-                    record,
-                    deadline,
-                ),
-            };
+        let publish = || match shared.attempt(record, deadline) {
+            RoutedResult {
+                result: SendResult::Stored(ack),
+                ..
+            } => Ok(ack),
+            failed => shared.resend(failed, record, deadline),
+        };
         let ack = if shared.context.trace.has_spans() {
             let records = slice::from_ref(record);
             shared.context.with_span(records, publish, error_of)
@@ -315,8 +309,14 @@ impl SetUp for PublisherShared {
 }
 
 impl PublisherShared {
-    /// Sends on the multiplexed connection, and once more if that loses the message. An error means that it is
-    /// not stored.
+    /// Sends a message once on the multiplexed connection, and searches for it if the reply is lost.
+    #[inline]
+    fn attempt(&self, record: &Record<'_>, deadline: Deadline) -> RoutedResult {
+        CallState::with_local(|state| self.try_publish(record, state, deadline))
+            .unwrap_or_else(|e| RoutedResult::new(0, SendResult::Unsent(e)))
+    }
+
+    /// An error means that nothing was sent.
     fn try_publish(
         &self,
         record: &Record<'_>,
@@ -324,7 +324,6 @@ impl PublisherShared {
         deadline: Deadline,
     ) -> Result<RoutedResult> {
         let entry = self.context.entry(record, &mut state.encode_buffers)?;
-        let mut is_resend = false;
         loop {
             let known = self.routes.lock().clone();
             let routes = match known {
@@ -366,13 +365,9 @@ impl PublisherShared {
                     .transport()
                     .search
                     .resolve(encoder, doubt, deadline),
-                stored @ SendResult::Stored(_) => return Ok(RoutedResult::new(partition, stored)),
-                unsent => unsent,
+                known => known,
             };
-            if !result.is_lost_with_connection() || is_resend || deadline.remaining().is_zero() {
-                return Ok(RoutedResult::new(partition, result));
-            }
-            is_resend = true;
+            return Ok(RoutedResult::new(partition, result));
         }
     }
 
@@ -400,30 +395,63 @@ impl PublisherShared {
         Ok(routes)
     }
 
-    /// Continues a multiplexed call whose first attempt has `failed`.
+    /// Continues a call whose first attempt has `failed`. It stays on the multiplexed connection, so that the callers
+    /// of one outage do not wait for each other.
     #[cold]
-    fn recover(
+    fn resend(
         &self,
-        failed: RoutedResult,
+        mut failed: RoutedResult,
         record: &Record<'_>,
         deadline: Deadline,
     ) -> Result<PublishAck> {
-        let e = match &failed.result {
-            SendResult::Unsent(e) if is_outage(e) && !deadline.remaining().is_zero() => e,
-            _ => return failed.result.into_result(),
-        };
+        let mut retries = RedirectState::default();
+        let mut has_reconnected = false;
+        while let SendResult::Unsent(e) = &failed.result
+            && is_outage(e)
+            && !deadline.remaining().is_zero()
+        {
+            // Connecting has already been retried for as long as the deadline allows.
+            if e.kind() == ErrorKind::Connect {
+                break;
+            }
 
-        // Connecting has already been retried for as long as the deadline allows.
-        if e.kind() == ErrorKind::Connect {
-            return failed.result.into_result();
+            let needs_routing = self.context.target.is_in_cluster() && is_redirect(e);
+            let is_rejected = e.kind() == ErrorKind::Server;
+            let needs_connection = !is_rejected || !e.is_connection_reusable();
+            if needs_routing || (needs_connection && has_reconnected) {
+                return self.resend_with_writer(e.clone(), failed.partition, record, deadline);
+            }
+            has_reconnected |= needs_connection;
+
+            if is_rejected && !retries.back_off(e, deadline) {
+                break;
+            }
+
+            let mut next = self.attempt(record, deadline);
+            if let SendResult::Unsent(later) = &mut next.result {
+                *later = merge_errors(e.clone(), later.clone(), deadline);
+            }
+            failed = next;
         }
 
+        failed.result.into_result()
+    }
+
+    /// Continues a call with a writer, which follows cluster redirects and limits the rate of new connections.
+    #[cold]
+    fn resend_with_writer(
+        &self,
+        e: Error,
+        partition: u32,
+        record: &Record<'_>,
+        deadline: Deadline,
+    ) -> Result<PublishAck> {
         let is_connection_lost = e.kind() != ErrorKind::Server;
         self.recovering.fetch_add(1, Ordering::Relaxed);
         let writer = self.side_writer(deadline);
         self.recovering.fetch_sub(1, Ordering::Relaxed);
         let Ok(mut writer) = writer else {
-            return failed.result.into_result();
+            return Err(e);
         };
 
         // The callers of a failed connection share a new one, because an older one has probably failed too.
@@ -433,6 +461,7 @@ impl PublisherShared {
                 .disconnect_if_idle_since(deadline.started_ms());
         }
 
+        let failed = RoutedResult::new(partition, SendResult::Unsent(e));
         let ack = writer.recover_one(failed, record, deadline);
         if is_connection_lost && self.recovering.load(Ordering::Relaxed) == 0 {
             // It replaces the failed connection, instead of sitting in the pool.

@@ -547,7 +547,7 @@ fn timeouts(bytes: usize, deadline: Deadline) -> Timeouts {
 
 /// Returns the error of a call in which two attempts have failed.
 #[cold]
-fn merge_errors(earlier: Error, later: Error, deadline: Deadline) -> Error {
+pub(super) fn merge_errors(earlier: Error, later: Error, deadline: Deadline) -> Error {
     match (earlier.outcome(), later.outcome()) {
         // A redirect is more informative than the timeout of the last attempt.
         (_, Outcome::NotApplied) if is_redirect(&earlier) && deadline.remaining().is_zero() => {

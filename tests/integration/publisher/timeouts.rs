@@ -189,3 +189,122 @@ fn handle_has_its_own_timeout_and_keeps_the_shared_connection() {
     assert_eq!(call_count(&server, "client|kill"), 0);
     assert_ne!(streams.health().cause, Cause::Unreachable);
 }
+
+/// Publishes from 200 threads while `outage` runs. Afterwards, the time would not suffice to resend one by one.
+fn check_concurrent_resends(
+    rules: &str,
+    begin: impl FnOnce(&PrivateServer, &Relay),
+    outage: impl FnOnce(&PrivateServer),
+) {
+    let user = format!("user app on >pw ~* +@all {rules}");
+    let server = PrivateServer::builder().config(user).start().unwrap();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), "t", 1).publish_timeout(16 * SECOND);
+    let streams = Streams::open(settings.username("app").password("pw")).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+    begin(&server, &relay);
+    let errors: Vec<_> = thread::scope(|s| {
+        let send = || publisher.publish("k", "T", "x").err();
+        let callers: Vec<_> = (0..200).map(|_| s.spawn(send)).collect();
+        outage(&server);
+        relay.fault(Direction::Replies, Fault::Delay(ms(100)));
+
+        let results = callers.into_iter().map(|caller| caller.join().unwrap());
+        results.flatten().collect()
+    });
+
+    assert_eq!(errors.len(), 0, "{}", errors[0]);
+    assert_eq!(stream_len(&server, "t", 0), 200);
+}
+
+/// Like [`check_concurrent_resends`], for a server that rejects all calls between two commands.
+fn check_concurrent_rejections(begin: &[&str], end: &[&str]) {
+    let outage = |server: &PrivateServer| {
+        wait_until("the rejections", || {
+            let stats = run_command(server, &["INFO", "commandstats"]).text();
+            stats.contains("rejected_calls=200,")
+        });
+        run_command(server, end);
+    };
+    check_concurrent_resends("", |server, _| drop(run_command(server, begin)), outage);
+}
+
+#[test]
+fn callers_that_cannot_close_their_connection_resend_together() {
+    check_concurrent_resends(
+        "-@admin",
+        |_, relay| relay.fault_existing(Direction::Requests, Fault::Swallow),
+        |_| {},
+    );
+}
+
+#[test]
+fn callers_that_lack_replicas_resend_together() {
+    let require = |n| ["CONFIG", "SET", "min-replicas-to-write", n];
+    check_concurrent_rejections(&require("1"), &require("0"));
+}
+
+#[test]
+fn callers_of_a_demoted_primary_resend_together() {
+    check_concurrent_rejections(
+        &["REPLICAOF", "127.0.0.1", "1"],
+        &["REPLICAOF", "NO", "ONE"],
+    );
+}
+
+#[test]
+fn frozen_server_is_reported_although_all_timeouts_are_short() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), "t", TIMEOUT);
+    let mut publisher = streams.publisher("t").unwrap().dedicated();
+
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    wait_until("the outage", || {
+        publisher.publish("k", "T", "x").unwrap_err();
+        streams.health().cause == Cause::Unreachable
+    });
+}
+
+#[test]
+fn short_timeout_on_a_full_socket_fails_no_other_caller() {
+    let server = server();
+    let streams = open_with_timeout(&server.url(), "t", 2 * WAIT_TIMEOUT);
+    let patient = streams.publisher("t").unwrap();
+    let hasty = patient.with_timeout(ms(5));
+
+    server.pause().unwrap();
+    thread::scope(|s| {
+        s.spawn(|| patient.publish("k", "T", "patient").unwrap());
+        for _ in 0..100 {
+            hasty.publish("k", "T", vec![b'x'; 60_000]).unwrap_err();
+        }
+        server.resume().unwrap();
+    });
+
+    let bodies = stored_bodies(&server, "t", 0);
+    assert_eq!(bodies.iter().filter(|body| *body == "patient").count(), 1);
+}
+
+#[test]
+fn rejected_resend_is_unknown_while_the_first_request_can_arrive() {
+    let server = PrivateServer::builder()
+        .config("user app on >pw ~* +@all -@admin")
+        .start()
+        .unwrap();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), "t", 1).publish_timeout(8 * SECOND);
+    let streams = Streams::open(settings.username("app").password("pw")).unwrap();
+    let publisher = streams.publisher("t").unwrap();
+
+    relay.fault_existing(Direction::Requests, Fault::BlackHole);
+    run_command(&server, &["ACL", "SETUSER", "app", "-xadd"]);
+    let e = publisher.publish("k", "T", "x").unwrap_err();
+    assert_eq!(
+        (e.server_code(), e.outcome()),
+        (Some("NOPERM"), Outcome::Unknown),
+        "{e}"
+    );
+}
