@@ -3,7 +3,7 @@
 use std::thread;
 
 use streamlane::{
-    config::{TopicSettings, Trim, WhenFull},
+    config::{EntryFormat, TopicSettings, Trim, WhenFull},
     health::Cause,
     publisher::DeliveryTime,
     testing::{Direction, Fault, PrivateServer, Relay},
@@ -355,4 +355,112 @@ fn consumer_trims_only_its_own_partitions() {
     wait_until("the trim", || length() < 20);
     thread::sleep(SECOND);
     assert_eq!(length(), 11);
+}
+
+#[test]
+fn large_processed_message_after_small_ones_does_not_block_a_full_server() {
+    for (format, small) in [
+        (EntryFormat::Plain, 30),
+        (EntryFormat::Plain, 250),
+        (EntryFormat::Packed, 30),
+    ] {
+        let server = server_with(one_partition().format(format));
+        keep_up(&server);
+        let earlier = open_fast(&server.url()).publisher("t").unwrap();
+        send(&earlier, small, 1);
+        send(&earlier, 1, 900_000);
+        drop(earlier);
+
+        // The reserve is about 500 KB.
+        add_cache(&server);
+        set_used_share(&server, 94);
+        let publisher = open_fast(&server.url()).publisher("t").unwrap();
+        wait_until("room", || publisher.publish("", "T", "x").is_ok());
+    }
+}
+
+#[test]
+fn publisher_is_admitted_when_another_client_has_made_the_room() {
+    let server = server_with(one_partition());
+    keep_up(&server);
+    let earlier = open_fast(&server.url()).publisher("t").unwrap();
+    send(&earlier, 400, 10_000);
+    drop(earlier);
+    add_cache(&server);
+    set_used_share(&server, 90);
+
+    // All clients measure before the first one trims.
+    let relay = Relay::to(&server).unwrap();
+    relay.fault(Direction::Replies, Fault::Delay(ms(20)));
+    let settings = Settings::default()
+        .url(relay.url())
+        .publish_timeout(3 * WAIT_TIMEOUT);
+    thread::scope(|scope| {
+        for _ in 0..6 {
+            scope.spawn(|| {
+                let streams = Streams::open(settings.clone()).unwrap();
+                send(&streams.publisher("t").unwrap(), 1, 1);
+            });
+        }
+    });
+}
+
+#[test]
+fn silent_connection_for_credit_is_replaced_before_a_publish_times_out() {
+    // One credit is two messages.
+    let server = server_with(one_partition().max_backlog(64));
+    let relay = Relay::to(&server).unwrap();
+    let settings = Settings::default()
+        .url(relay.url())
+        .publish_timeout(WAIT_TIMEOUT)
+        .connect_timeout(2 * WAIT_TIMEOUT)
+        .topic_refresh(2 * WAIT_TIMEOUT);
+    let publisher = Streams::open(settings).unwrap().publisher("t").unwrap();
+    for _ in 0..10 {
+        publisher.publish("", "T", "x").unwrap();
+    }
+
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    let mut reconnected = publisher.dedicated();
+    for _ in 0..10 {
+        reconnected.publish("", "T", "x").unwrap();
+    }
+}
+
+#[test]
+fn credit_of_many_topics_is_renewed_after_the_client_is_stopped_and_dropped() {
+    let server = server();
+    let names: Vec<_> = (0..200).map(|n| format!("t{n}")).collect();
+    let mut settings = Settings::default().url(server.url());
+    for name in &names {
+        settings = settings.with_topic(name, one_partition().max_backlog(64));
+    }
+
+    let streams = Streams::open(settings).unwrap();
+    let open = |name| streams.publisher(name).unwrap();
+    let publishers: Vec<_> = names.iter().map(open).collect();
+    streams.stop().unwrap();
+    drop(streams);
+
+    for _ in 0..8 {
+        for publisher in &publishers {
+            publisher.publish("", "T", "x").unwrap();
+        }
+    }
+}
+
+#[test]
+fn consumer_with_an_unknown_registration_keeps_its_messages() {
+    for value in ["Positions", "ordered", ""] {
+        let server = server_with(one_partition().max_len(1).trim(Trim::Exact));
+        keep_up(&server);
+        add_many(&server, &stream_key("t", 0), 0..100);
+        retention::set_position(&server, "t", "peer", 40);
+        run_command(&server, &["HSET", "re:c:{t}", "peer", value]);
+
+        let publisher = open_fast(&server.url()).publisher("t").unwrap();
+        send(&publisher, 1, 1);
+        wait_until("the trim", || stream_len(&server, "t", 0) < 100);
+        assert_eq!(stream_len(&server, "t", 0), 61, "{value}");
+    }
 }
