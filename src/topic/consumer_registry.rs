@@ -176,6 +176,9 @@ impl Registry {
             } else if let Ok(found_ms) = value.parse() {
                 let is_new = now_ms.abs_diff(found_ms) < FIRST_POSITION_TIMEOUT_MS;
                 registry.found.insert(name, is_new);
+            } else {
+                // A scan does not replace an unknown value, so ignoring it would leave the consumer unprotected.
+                registry.found.insert(name, true);
             }
         }
 

@@ -158,27 +158,60 @@ impl Partition {
             scan: topic.scan_state(),
             expiry,
         };
+        let cuts = plan(&facts);
         let mut deleted = 0;
-        for cut in plan(&facts) {
-            deleted += self.apply(c, topic, cut, until, timeout)?;
+        for cut in &cuts {
+            deleted += self.apply(c, topic, *cut, until, timeout)?;
         }
 
-        if self.lacks_memory() && deleted == 0 {
-            self.grant(topic);
-        } else if self.lacks_memory() {
-            let after = Self::measure(c, topic, self.usage.partition, timeout.into())?;
-            let backlog_fits = after
-                .usage
-                .memory
-                .is_some_and(|m| after.backlog.bytes < m.reserve());
-            if after.lacks_memory() && backlog_fits {
-                topic.credit(self.usage.partition).request_renewal(); // It continues the trim.
-            } else {
-                after.grant(topic);
+        if self.lacks_memory() {
+            match cuts.last() {
+                Some(cut) => self.grant_after_trim(c, topic, *cut, deleted, timeout)?,
+                None => self.grant(topic),
             }
         }
 
         Ok(deleted == 0 && is_final(&facts))
+    }
+
+    /// Renews the credit of a partition that had used up its reserve, unless the trim has to continue.
+    fn grant_after_trim(
+        &self,
+        c: &mut Connection,
+        topic: &Topic,
+        last_cut: Cut,
+        deleted: u64,
+        timeout: Duration,
+    ) -> Result<()> {
+        let partition = self.usage.partition;
+
+        // Another thread or process may have made the cuts first.
+        let has_shrunk =
+            |after: &Self| deleted > 0 || after.usage.stored.messages < self.usage.stored.messages;
+        let mut after = Self::measure(c, topic, partition, timeout.into())?;
+
+        if last_cut.reason == Reason::Memory && after.is_full_of_history() && !has_shrunk(&after) {
+            // The kept messages are larger than the average, and would block the partition forever.
+            let all_processed = Cut {
+                keep: 0,
+                ..last_cut
+            };
+            self.apply(c, topic, all_processed, None, timeout)?;
+            after = Self::measure(c, topic, partition, timeout.into())?;
+        }
+
+        if after.is_full_of_history() && has_shrunk(&after) {
+            topic.credit(partition).request_renewal(); // It continues the trim.
+        } else {
+            after.grant(topic);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the partition has used up its reserve, although its backlog alone would fit.
+    fn is_full_of_history(&self) -> bool {
+        let memory = self.usage.memory;
+        self.lacks_memory() && memory.is_some_and(|m| self.backlog.bytes < m.reserve())
     }
 
     /// Returns the number of deleted messages.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     background::{NextStep, RoundErrors, Task, WAKE},
-    base::{Deadline, clock},
+    base::{Deadline, MIN_SILENCE, clock},
     error::{Error, Result},
     net::{Connection, PooledConnection, STOP},
     topic::{RenewalSignal, ScanState, Topic},
@@ -142,8 +142,7 @@ impl CreditRenewer {
         }
 
         let timeout = topic.retention_env().timeout;
-        let c = self.connection.get_or_connect(timeout)?;
-        let usages = Usage::read(c, topic, partitions, timeout.into())?;
+        let usages = self.measure(topic, partitions, timeout)?;
 
         // Small partitions come first, because they need no further round trip.
         let mut large = Vec::new();
@@ -156,6 +155,7 @@ impl CreditRenewer {
         }
 
         for usage in large {
+            let c = self.connection.get_or_connect(timeout)?;
             match renew_large(c, topic, usage, timeout) {
                 Ok(()) => notify_janitor(topic, &usage),
                 Err(e) if e.is_connection_reusable() => failures.push((usage.partition, e)),
@@ -164,6 +164,24 @@ impl CreditRenewer {
         }
 
         Ok(failures)
+    }
+
+    /// An idle connection can have gone silent. It is replaced early, while callers can still wait for another.
+    fn measure(
+        &mut self,
+        topic: &Topic,
+        partitions: &[u32],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Usage>>> {
+        if let Some(c) = self.connection.get() {
+            match Usage::read(c, topic, partitions, timeout.min(MIN_SILENCE).into()) {
+                Err(e) if !e.is_connection_reusable() => self.connection.close(),
+                usages => return usages,
+            }
+        }
+
+        let c = self.connection.get_or_connect(timeout)?;
+        Usage::read(c, topic, partitions, timeout.into())
     }
 }
 
