@@ -12,13 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::limits::RetentionLimits;
 use crate::{
     background::WAKE,
-    base::clock,
+    base::{clock, fork::Condvar},
     error::Error,
     metrics::Backlog,
     net::{Interrupt, Target},
@@ -246,9 +246,11 @@ impl PartitionCredit {
         timeout: Duration,
     ) -> Option<Error> {
         self.request_renewal();
+        let until = clock::after(timeout);
         let mut renewals = self.renewals.lock();
-        self.renewed
-            .wait_while_for(&mut renewals, |r| r.count == seen, timeout);
+        while renewals.count == seen && clock::now() < until {
+            self.renewed.wait_until(&mut renewals, until);
+        }
 
         let failure = renewals.failure.as_ref()?;
         (failure.started >= since).then(|| failure.error.clone())
