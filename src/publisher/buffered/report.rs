@@ -4,7 +4,7 @@ use super::{
     accounting::{FlushResult, Totals},
     queue::SharedQueue,
 };
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Outcome, Result};
 
 /// Message outcomes since this handle's last report, including messages enqueued through other
 /// handles.
@@ -72,7 +72,7 @@ impl FlushReport {
     ///
     /// Returns the most recent error if messages were lost. Otherwise returns
     /// [`ErrorKind::Timeout`] if some are still queued, or [`ErrorKind::Stopped`] if some were
-    /// returned unsent.
+    /// returned unsent. The outcome is [`Outcome::Unknown`] if any are still queued or may have been stored.
     pub fn into_result(self) -> Result<()> {
         if self.is_clean() {
             return Ok(());
@@ -88,10 +88,15 @@ impl FlushReport {
 
         let incomplete = Error::new(kind, "flush", description);
         let is_lost = self.lost() > 0;
-        Err(match self.error {
+        let error = match self.error {
             Some(e) if is_lost => e,
             Some(retry_error) => incomplete.with_source(retry_error),
             None => incomplete,
-        })
+        };
+
+        if self.queued > 0 || self.unknown > 0 {
+            return Err(error.with_outcome(Outcome::Unknown));
+        }
+        Err(error)
     }
 }

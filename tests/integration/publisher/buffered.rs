@@ -465,6 +465,11 @@ fn flush_close_and_drop_time_out_during_outage() {
             e.kind() == ErrorKind::Timeout && e.to_string().contains("10001"),
             "{e}"
         );
+        assert_eq!(
+            e.outcome(),
+            Outcome::Unknown,
+            "queued messages can still be stored"
+        );
         let yet = receipt.wait(Duration::from_millis(1));
         assert!(yet.is_none(), "the receipt should be pending: {yet:?}");
 
