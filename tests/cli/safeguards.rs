@@ -406,7 +406,7 @@ fn replay_stops_before_unread_messages_can_be_trimmed() {
         let server = with_dead_letters(12);
         query(
             &server,
-            "HSET re:m:{lost} maxLen 10 trim Exact whenFull drop_oldest",
+            "HSET re:m:{lost} maxLen 10 trim Exact whenFull DropOldest",
         );
 
         let catch_up = |id: &str| {

@@ -394,11 +394,12 @@ fn handshake_with_silent_peer_honours_timeout_and_stop() {
     let target = stub(vec![Box::new(silence), Box::new(silence)]);
     let started = clock::now();
     let e = target.connect("test", None, SHORT).unwrap_err();
-    assert_eq!(
-        (e.kind(), e.message()),
-        (ErrorKind::Connect, "no reply to HELLO within 200 ms")
-    );
+    assert_eq!(e.kind(), ErrorKind::Connect);
     assert_eq!(e.endpoint(), Some(target.endpoint()));
+
+    // The first attempt spends up to half of its timeout on resolving the address.
+    let mut expected = (100..=200).map(|ms| format!("no reply to HELLO within {ms} ms"));
+    assert!(expected.any(|message| message == e.message()), "{e}");
 
     let interrupt = Arc::new(Interrupt::default());
     thread::scope(|s| {

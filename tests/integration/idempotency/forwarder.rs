@@ -573,6 +573,10 @@ fn disconnect_at_any_command_leaves_one_copy() {
             let interrupted = open(&stub.url(), "shipping", 2)
                 .forwarder("shipping")
                 .unwrap();
+
+            // The set-up has cached the script, but the fallback to `EVAL` must be cut too.
+            server.command(&["SCRIPT", "FLUSH"]).unwrap();
+
             let mut lost = None;
             for n in 1..=3 {
                 let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));

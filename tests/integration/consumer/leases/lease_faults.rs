@@ -27,7 +27,12 @@ fn consumer_recovers_from_rejected_writes_without_loss() {
     let a = slow_member(&server.url(), "refused", ms(100));
     wait_until_running(&a.consumer);
 
-    let publisher = a.streams.publisher("refused").unwrap();
+    // With the default timeout, a call would wait for replicas until after the leases expire.
+    let publisher = a
+        .streams
+        .publisher("refused")
+        .unwrap()
+        .with_timeout(ms(200));
     let set = |n: &str| {
         let set = ["CONFIG", "SET", "min-replicas-to-write", n];
         server.command(&set).unwrap();
