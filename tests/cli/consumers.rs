@@ -256,3 +256,25 @@ fn reset_with_pending_messages_requires_pending_flag() {
     let pending = query(&server, "XPENDING re:s:{hands}:0 sender");
     assert_eq!(pending.items()[0].int(), Some(0));
 }
+
+#[test]
+fn copy_has_a_dry_run_and_requires_confirmation() {
+    let server = server();
+    let streams = seed_topic(&server, "renamed", 2, 10);
+    drop(consume(&streams, "renamed", "old", 10));
+    let copy = |flags: &str| {
+        let line = format!("consumers copy renamed old billing {flags}");
+        run(&server, &line.split(' ').collect::<Vec<_>>())
+    };
+
+    copy("--json").stderr(3);
+    assert_eq!(copy("--dry-run --json").object(0)["applied"], false);
+    assert_eq!(positions(&server, "renamed"), ["", ""]);
+
+    let report = copy("--yes --json").object(0);
+    assert_eq!(
+        report["positions"],
+        serde_json::json!(positions(&server, "renamed"))
+    );
+    assert!(copy("--yes").stderr(2).contains("already exists"));
+}

@@ -212,7 +212,7 @@ impl DeleteConsumer {
         })
     }
 
-    fn inspect(
+    pub(super) fn inspect(
         &self,
         client: &mut TopicClient<'_>,
         streams: &[String],

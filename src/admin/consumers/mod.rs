@@ -1,9 +1,11 @@
-//! Lists, pauses and deletes the consumers of a topic, and reports their progress.
+//! Lists, pauses, copies and deletes the consumers of a topic, and reports their progress.
 //!
-//! Start with [`Admin::consumers`], [`Admin::progress`], [`Admin::pause`], [`Admin::skip`] or [`Admin::delete_consumer`].
+//! Start with [`Admin::consumers`], [`Admin::progress`], [`Admin::pause`], [`Admin::skip`], [`Admin::copy_consumer`] or
+//! [`Admin::delete_consumer`].
 
-// `progress` and `ownership` read a consumer's state. `pause`, `skip` and `delete` change it.
+// `progress` and `ownership` read a consumer's state. `pause`, `skip`, `copy` and `delete` change it.
 
+mod copy;
 mod delete;
 mod ownership;
 mod pause;
@@ -13,6 +15,7 @@ mod skip;
 use std::collections::BTreeSet;
 
 pub use self::{
+    copy::{CopyConsumer, CopyConsumerReport},
     delete::{DeleteConsumer, DeleteConsumerReport},
     progress::{ConsumerKind, ConsumerProgress, PartitionProgress},
     skip::{Skip, SkipState},

@@ -1,4 +1,4 @@
-//! `streamlane consumers`: lists and deletes consumers.
+//! `streamlane consumers`: lists, copies and deletes consumers.
 
 use serde_json::json;
 use streamlane::admin::{
@@ -19,14 +19,16 @@ use crate::{
     },
 };
 
-/// List and delete the consumers of a topic
+/// List, copy and delete the consumers of a topic
 ///
 ///   streamlane consumers list orders
+///   streamlane consumers copy orders old-billing billing
 ///   streamlane consumers delete orders old-billing
 #[derive(Debug, clap::Subcommand)]
 #[command(verbatim_doc_comment)]
 pub(crate) enum Consumers {
     List(List),
+    Copy(CopyProgress),
     Delete(Delete),
 }
 
@@ -50,6 +52,31 @@ pub(crate) struct List {
     /// Fail if the scan for consumers of other libraries is incomplete
     #[arg(long)]
     all: bool,
+}
+
+/// Copy the progress of a stopped consumer to a new name
+///
+///   streamlane consumers copy orders old-billing billing --dry-run
+///
+/// Shows a preview and prompts for confirmation. The new consumer resumes where
+/// the old one stopped, with the same pauses. To finish a rename, delete the old
+/// consumer, which still holds back retention.
+///
+/// The new name must be unused. The old consumer must have no pending messages,
+/// retries, waiting replays or unreplayed dead letters.
+///
+/// JSON output: one object with "positions" (one per partition), "applied".
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+pub(crate) struct CopyProgress {
+    /// Topic name
+    topic: String,
+    /// Name of the stopped consumer
+    from: String,
+    /// New consumer name
+    to: String,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// Delete the positions, leases and groups of an unused consumer
@@ -87,6 +114,7 @@ impl Consumers {
         let admin = global.admin()?;
         match self {
             Self::List(list) => list.run(&admin, out),
+            Self::Copy(copy) => copy.run(&admin, global, out),
             Self::Delete(delete) => delete.run(&admin, global, out),
         }
     }
@@ -145,6 +173,29 @@ fn to_json(c: &ConsumerProgress) -> serde_json::Value {
         "last_seen": c.last_seen.map(format_time),
         "dead_letters": c.dead_letters,
     })
+}
+
+impl CopyProgress {
+    fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
+        let topic = &self.topic;
+        let from = &self.from;
+        let to = &self.to;
+        let copy = admin.copy_consumer(topic, from, to);
+        let mut report = copy.preview()?;
+        out.lines(&report)?;
+
+        let action = format!("This creates consumer {to} of topic {topic} as a copy of {from}.");
+        let applied = out.confirm(global, &self.confirm, &action)?;
+        if applied {
+            report = copy.apply()?;
+            out.line(format_args!(
+                "copied; {from} holds back retention until it is deleted"
+            ))?;
+        }
+
+        out.object(&json!({ "positions": report.positions, "applied": applied }))?;
+        Ok(Exit::Success)
+    }
 }
 
 impl Delete {
