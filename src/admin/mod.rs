@@ -28,6 +28,7 @@ mod paging;
 pub mod reset;
 pub mod scheduled;
 mod session;
+pub mod state;
 pub mod topics;
 pub mod trim;
 mod unprocessed;
@@ -104,7 +105,7 @@ impl Admin {
     ///
     /// Applies to replays, [`DeadLetters::delete_all`](dead_letters::DeadLetters::delete_all),
     /// [`Reset::apply`](reset::Reset::apply), [`TrimTopic::apply`](trim::TrimTopic::apply),
-    /// [`DeleteTopic::apply`](topics::DeleteTopic::apply) and the changes to a
+    /// [`DeleteTopic::apply`](topics::DeleteTopic::apply), [`DeleteState::apply`](state::DeleteState::apply) and the changes to a
     /// [`Schedule`](scheduled::Schedule). The callback receives the number of dead
     /// letters, partitions, messages or keys processed so far, starting at 0. It runs between steps
     /// on the calling thread, so it should be fast. If it returns `false`, the operation stops and

@@ -70,6 +70,11 @@ impl Operation {
 
     /// Fails with every effect that was not allowed.
     pub(super) fn check(&self, effects: Effects<'_>) -> Result<()> {
+        self.check_subject(&format!("topic={}", self.topic), effects)
+    }
+
+    /// Like [`check`](Self::check), with the log keys of the subject.
+    pub(super) fn check_subject(&self, subject: &str, effects: Effects<'_>) -> Result<()> {
         let effects = [
             (effects.users, self.force, "affect the running", "--force"),
             (effects.discarded, self.discard, "discard", "--discard"),
@@ -85,8 +90,7 @@ impl Operation {
         }
 
         let effects = refused.join(", and ");
-        let topic = &self.topic;
-        let message = format!("nothing was changed (topic={topic}), because this would {effects}");
+        let message = format!("nothing was changed ({subject}), because this would {effects}");
         Err(Error::new(ErrorKind::Argument, "check a change", message))
     }
 

@@ -15,7 +15,7 @@ pub struct Page<T, C = StreamId> {
 /// A page ends early once it reaches this size.
 pub(super) const MAX_PAGE_BYTES: usize = 16 << 20;
 /// The target size of one reply.
-const REPLY_BYTES: usize = 1 << 20;
+pub(super) const REPLY_BYTES: usize = 1 << 20;
 /// The `COUNT` of the first read, when the entry size is unknown.
 pub(super) const INITIAL_COUNT: usize = 16;
 const MAX_COUNT: usize = 1000;

@@ -13,8 +13,11 @@ use crate::{
         encode::{JsonEncoder, append_body},
     },
     services::Context,
-    wire::Keys,
+    wire::{Keys, hash_of},
 };
+
+pub(crate) const INVALID_NAME: &str =
+    "the name of a state must not be empty, or contain braces or control characters";
 
 /// The name and value type of a table that [transactional handlers](crate::guide::exactly_once) update.
 ///
@@ -44,14 +47,7 @@ impl<T> KeyedState<T> {
     ///
     /// Panics if `name` is empty, or contains a brace or an ASCII control character. In a constant, that is a compile error.
     pub const fn new(name: &'static str) -> Self {
-        let mut rest = name.as_bytes();
-        while let [b' '..=b'z' | b'|' | b'~' | 0x80.., tail @ ..] = rest {
-            rest = tail;
-        }
-        assert!(
-            !name.is_empty() && rest.is_empty(),
-            "the name of a state must not be empty, or contain braces or control characters"
-        );
+        assert!(is_valid_name(name), "{}", INVALID_NAME);
         Self {
             name,
             value: PhantomData,
@@ -81,6 +77,19 @@ impl<T> fmt::Debug for KeyedState<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("KeyedState").field(&self.name).finish()
     }
+}
+
+pub(crate) const fn is_valid_name(name: &str) -> bool {
+    let mut rest = name.as_bytes();
+    while let [b' '..=b'z' | b'|' | b'~' | 0x80.., tail @ ..] = rest {
+        rest = tail;
+    }
+    !name.is_empty() && rest.is_empty()
+}
+
+/// Identifies an application's key in errors. The key itself can be part of a message.
+pub(crate) fn key_hash(key: &[u8]) -> String {
+    format!("{:016x}", hash_of(key))
 }
 
 /// The Redis key of one value.

@@ -28,7 +28,7 @@ mod transaction;
 pub(crate) use self::{
     batch::{BatchResult, BatchTransaction, TransactionScope},
     handler_transaction::TransactionBackend,
-    keyed_state::StateKey,
+    keyed_state::{INVALID_NAME, StateKey, is_valid_name, key_hash},
     outbox::conflict_backoff,
     prefix_client::PrefixClient,
     state_cache::StateValue,

@@ -21,7 +21,7 @@ pub(crate) enum KeyOwner {
     /// The topic, or a partition if partitions are not co-located.
     TopicOrPartition,
     Consumer,
-    /// The application. Admin operations never delete these keys.
+    /// The application. Deleting a topic or consumer keeps these keys.
     User,
 }
 

@@ -295,6 +295,24 @@ impl Keys {
             .is_some_and(|rest| rest.starts_with(KEYED_STATE))
     }
 
+    /// Returns the name of the keyed state that has `key`. The rest of such a key need not be UTF-8.
+    pub(crate) fn keyed_state_name<'a>(&self, key: &'a [u8]) -> Option<&'a str> {
+        let rest = key.strip_prefix(self.prefix.as_bytes())?;
+        let rest = rest.strip_prefix(KEYED_STATE)?;
+        let end = rest.windows(2).position(|pair| pair == b"}:")?;
+        str::from_utf8(&rest[..end]).ok()
+    }
+
+    /// The `SCAN` pattern for the values of all keyed states.
+    pub(crate) fn keyed_states_pattern(&self) -> String {
+        format!("{}kv:{{*", escape_glob(&self.prefix))
+    }
+
+    /// The `SCAN` pattern for all high-water marks of transactional handlers.
+    pub(crate) fn marks_pattern(&self) -> String {
+        format!("{}hw:{{*", escape_glob(&self.prefix))
+    }
+
     /// A hash of views in the topic's slot.
     pub(crate) fn view(&self, topic: &str, owner: &str, name: &str) -> String {
         format!("{}{{{topic}}}:view:{owner}:{name}", self.prefix)

@@ -17,6 +17,7 @@ mod runbooks;
 mod safeguards;
 mod scheduled;
 mod sentinel;
+mod state;
 mod status;
 mod tail;
 mod tls;

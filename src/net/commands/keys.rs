@@ -18,6 +18,14 @@ pub(crate) fn set_nx_get(key: impl AsRef<[u8]>, value: &str, ttl_ms: u64) -> Req
     request("SET", (key.as_ref(), value, "NX", "GET", "PX", ttl_ms))
 }
 
+pub(crate) fn get(key: impl AsRef<[u8]>) -> Request<Option<Vec<u8>>> {
+    request("GET", key.as_ref())
+}
+
+pub(crate) fn strlen(key: impl AsRef<[u8]>) -> Request<usize> {
+    request("STRLEN", key.as_ref())
+}
+
 pub(crate) fn getrange(key: impl AsRef<[u8]>, first: usize, last: usize) -> Request<Vec<u8>> {
     request("GETRANGE", (key.as_ref(), first, last))
 }

@@ -37,7 +37,10 @@ pub(crate) use self::{
         Presence, find_entry, fingerprint, history_id, if_available, may_have_resynced_replica,
         was_demoted,
     },
-    keys::{exists, getrange, key_type, memory_usage, sampled_memory_usage, set_nx_get, unlink},
+    keys::{
+        exists, get, getrange, key_type, memory_usage, sampled_memory_usage, set_nx_get, strlen,
+        unlink,
+    },
     packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},

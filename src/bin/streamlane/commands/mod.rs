@@ -11,6 +11,7 @@ mod publish;
 mod reset;
 mod scheduled;
 mod skip;
+mod state;
 mod status;
 mod tail;
 mod topics;
@@ -66,6 +67,8 @@ enum Command {
     Delayed(scheduled::Delayed),
     #[command(subcommand)]
     Retries(scheduled::Retries),
+    #[command(subcommand)]
+    State(state::State),
     Trim(trim::Trim),
     Completions(completions::Completions),
 }
@@ -93,6 +96,7 @@ impl Cli {
             Command::Resume(resume) => resume.target.run(false, global, out),
             Command::Delayed(delayed) => delayed.run(global, out),
             Command::Retries(retries) => retries.run(global, out),
+            Command::State(state) => state.run(global, out),
             Command::Skip(skip) => skip.run(global, out),
             Command::Reset(reset) => reset.run(global, out),
             Command::DeadLetters(letters) => letters.run(global, out),
