@@ -14,10 +14,8 @@ use crate::{
 section! {
     /// A topic's partitioning and retention settings. An entry of `topics`, keyed by topic name.
     pub struct TopicSettings in "topics.<topic>." {
-        /// Number of partitions. Defaults to the count stored in Redis, or 2 for a new topic. A
-        /// higher value adds partitions; a lower one is an error. Running publishers and consumers
-        /// pick up new partitions within 5 s, and consumers read them from the
-        /// beginning. Keys that move to another partition may be reordered across the change.
+        /// Number of partitions of a new topic; 2 if unset. An existing topic keeps its recorded count, and a
+        /// different value is ignored with a warning. `topics grow` adds partitions.
         partitions: Option<u32> = None, Opt(integer(1, 65_536)),
             set(n: u32) Some(n);
         /// How messages are stored. `packed` stores many messages per stream entry, and supports only

@@ -184,9 +184,10 @@ impl PublishContext {
             .to_entry(&mut encode_buffers.headers, current, self.max_message_bytes)
             .map_err(|e| self.add_context(e))?;
 
-        match (record.partition, self.topic.settings.partitions) {
-            (Some(p), Some(set)) => self.check_partition(p, set.max(self.topic.count()))?,
-            (None, _) if !record.key.is_empty() => {
+        match record.partition {
+            // While the count is unknown, routing makes this check.
+            Some(p) if self.topic.count() > 0 => self.check_partition(p, self.topic.count())?,
+            None if !record.key.is_empty() => {
                 check_routing(&self.topic.settings).map_err(|e| self.add_context(e))?;
             }
             _ => {}

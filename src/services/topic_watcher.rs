@@ -240,6 +240,7 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
                 match inspect_topic(c, topic.to_ref(), Deadline::after(timeout)) {
                     Ok((count, _)) => {
                         topic.note_streams(count);
+                        topic.warn_of_ignored_partitions(count);
                         topic.set_mismatch(None);
                     }
                     Err(e) if e.kind() == ErrorKind::Config => {
@@ -381,7 +382,7 @@ fn find_unrecorded(
                     watched.state.unrecorded_throttle,
                     "found streams beyond the recorded partition count; consumers read them, but publishers disagree \
                      on the partition of a key (event=unrecorded_partitions topic={} recorded={recorded} \
-                     streams={streams}); set `partitions` to the same value in every service, or run `streamlane topics grow`{suppressed}",
+                     streams={streams}); record their number with `streamlane topics grow`{suppressed}",
                     topic.name
                 );
             }

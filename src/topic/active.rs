@@ -68,6 +68,7 @@ impl ActiveTopics {
                 watcher: Arc::clone(watcher),
                 trims: Arc::clone(trims),
                 retention,
+                warned_topics: Mutex::default(),
                 trim_requests: Arc::downgrade(&trim_requests),
             }),
             topics: Mutex::default(),

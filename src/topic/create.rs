@@ -22,8 +22,8 @@ use crate::{
     wire::{
         InstanceId, XXH3,
         topic::{
-            TopicRecord, check_partitioner, excess_partitions_error, field, parse_partition,
-            resolve_partitions,
+            DEFAULT_PARTITIONS, TopicRecord, check_partitioner, check_version,
+            excess_partitions_error, field, parse_partition,
         },
     },
 };
@@ -36,11 +36,11 @@ const OPEN_REBUILT: &str = "rebuilt";
 /// Creates missing topic metadata and streams, and validates them against the settings.
 ///
 /// Safe to call from several processes at once. If partitions exist without metadata, rebuilds it
-/// and logs an error.
+/// and logs an error. The `partitions` setting applies only if no count is recorded.
 ///
 /// # Errors
 ///
-/// Fails if fewer partitions are configured than stored, a publisher's partitioner differs from the
+/// Fails if fewer partitions are required than stored, a publisher's partitioner differs from the
 /// stored one, the format differs or is unknown, or a Redis request fails. Only an operator can replace
 /// a stored count that is too large.
 pub(crate) fn ensure_topic(
@@ -73,8 +73,10 @@ pub(crate) fn ensure_topic(
         check_layout(connection, topic, &record, deadline)?;
     }
 
+    check_version(name, &record)?;
     if record.partitions.is_none() || record.version.is_none() {
         record = complete_metadata(connection, topic, role, record, deadline)?;
+        check_version(name, &record)?; // Another process may have written it first.
     }
 
     if role == ClientRole::Publisher {
@@ -87,7 +89,7 @@ pub(crate) fn ensure_topic(
         check_partitioner(name, &settings.partitioner_name, &record)?;
     }
 
-    let to = resolve_partitions(name, settings.partitions, &record)?;
+    let to = resolve_partitions(topic, &record)?;
     check_format(topic, &record)?;
     let streams = topic.streams(0..to);
     match create_streams(connection, &streams, deadline) {
@@ -108,6 +110,24 @@ pub(crate) fn ensure_topic(
     Ok(streams)
 }
 
+/// Returns the partition count to use. The recorded count wins, unless another is required.
+fn resolve_partitions(topic: TopicRef<'_>, record: &TopicRecord) -> Result<u32> {
+    match (topic.required_partitions, record.partitions) {
+        (Some(required), Some(recorded)) if required < recorded => Err(Error::config(format!(
+            "topic {:?} has {recorded} partitions and is set to {required}, but partitions cannot be \
+             removed; set {recorded}",
+            topic.name
+        ))),
+        (Some(count), _) | (None, Some(count)) => Ok(count),
+        (None, None) => Ok(initial_partitions(topic).unwrap_or(DEFAULT_PARTITIONS)),
+    }
+}
+
+/// Returns the count for a topic that has none. A topic that Redis has lost gets its previous count.
+fn initial_partitions(topic: TopicRef<'_>) -> Option<u32> {
+    topic.known.partitions.or(topic.settings.partitions)
+}
+
 /// Writes the fields that `record` lacks, for a new topic or one that has lost its metadata. Returns the stored record.
 fn complete_metadata(
     connection: &mut Connection,
@@ -118,15 +138,11 @@ fn complete_metadata(
 ) -> Result<TopicRecord> {
     let TopicRef { name, settings, .. } = topic;
     let metadata = read_metadata(topic.keys, name);
-    let known = topic
-        .known
-        .partitions
-        .filter(|_| record.partitions.is_none());
-    let wanted = resolve_partitions(name, settings.partitions.or(known), &record)?;
+    let wanted = resolve_partitions(topic, &record)?;
     let mut inferred = match record.partitions {
         Some(_) => None,
         None => infer_partition_count(connection, topic, role, deadline)?
-            .map(|n| n.max(known.unwrap_or(0))),
+            .map(|n| n.max(initial_partitions(topic).unwrap_or(0))),
     };
     if inferred.is_some() && metadata.run(connection, deadline)?.partitions.is_some() {
         inferred = None; // Another process created the topic concurrently.
@@ -216,10 +232,10 @@ pub(crate) fn inspect_topic(
 
     check_format(topic, &record)?;
     check_layout(connection, topic, &record, deadline)?;
+    check_version(name, &record)?;
 
-    // A reader follows the recorded count, even if the topic has outgrown its settings.
-    let configured = settings.partitions.filter(|_| record.partitions.is_none());
-    let recorded = resolve_partitions(name, configured, &record)?;
+    let recorded = record.partitions.or(settings.partitions);
+    let recorded = recorded.unwrap_or(DEFAULT_PARTITIONS);
     let count = count_streams(connection, |p| topic.stream(p), recorded, deadline)?;
     Ok((count, record.partitions.is_some()))
 }
@@ -483,6 +499,42 @@ mod tests {
 
     use super::*;
     use crate::wire::Keys;
+
+    #[test]
+    fn partitions_setting_applies_only_to_a_new_topic() {
+        // Columns: the setting, the last known count, the recorded one and the required one; the result.
+        let rows = [
+            (None, None, None, None, Some(2)),
+            (Some(8), None, None, None, Some(8)),
+            (Some(8), Some(5), None, None, Some(5)),
+            (Some(4), Some(5), None, None, Some(5)),
+            (Some(8), None, Some(5), None, Some(5)),
+            (Some(4), Some(4), Some(5), None, Some(5)),
+            (None, None, Some(5), Some(8), Some(8)),
+            (None, None, Some(5), Some(4), None),
+        ];
+        let keys = Keys::default();
+        for (row, (setting, known, partitions, required, expected)) in rows.into_iter().enumerate()
+        {
+            let settings = TopicSettings {
+                partitions: setting,
+                ..TopicSettings::default()
+            };
+            let mut topic = TopicRef::new(&keys, "t", &settings);
+            topic.known.partitions = known;
+            topic.required_partitions = required;
+            let record = TopicRecord {
+                partitions,
+                ..TopicRecord::default()
+            };
+
+            assert_eq!(
+                resolve_partitions(topic, &record).ok(),
+                expected,
+                "row {row}"
+            );
+        }
+    }
 
     #[test]
     fn topic_drops_messages_only_by_choice_or_if_another_client_created_it() {

@@ -2,7 +2,7 @@
 //!
 //! The `RedisEvents` outbox uses the partition count from its own settings and writes no topic
 //! metadata. Consumers read these streams, but the record stays unchanged: raising it would reroute keys
-//! and stop services with a lower `partitions` setting from starting.
+//! and stop `RedisEvents` services with a lower count from starting.
 
 use crate::{
     base::Deadline,

@@ -33,6 +33,8 @@ pub(crate) struct TopicRef<'a> {
     pub(crate) format: EntryFormat,
     /// The other metadata to record then.
     pub(crate) known: KnownMetadata,
+    /// A partition count that the topic must get: it grows if it has fewer, and is refused if it has more.
+    pub(crate) required_partitions: Option<u32>,
 }
 
 impl<'a> TopicRef<'a> {
@@ -43,6 +45,7 @@ impl<'a> TopicRef<'a> {
             settings,
             format: settings.format.unwrap_or(EntryFormat::Plain),
             known: KnownMetadata::default(),
+            required_partitions: None,
         }
     }
 

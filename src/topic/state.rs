@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     background::{ExitGuard, ExitSignal, TaskPool, WAKE, exit_signal},
-    base::{Deadline, LogThrottle},
+    base::{Deadline, LogThrottle, log},
     config::TopicSettings,
     error::Result,
     metrics::{PartitionTrims, TrimCounters},
@@ -45,6 +45,8 @@ pub(super) struct SharedState {
     pub(super) watcher: Arc<Interrupt>,
     pub(super) trims: Arc<TrimCounters>,
     pub(super) retention: RetentionEnv,
+    /// The topics for which an ignored `partitions` setting was logged.
+    pub(super) warned_topics: Mutex<BTreeSet<String>>,
     /// Weak, because the requests own their topics.
     pub(super) trim_requests: Weak<Mutex<TrimRequests>>,
 }
@@ -156,9 +158,14 @@ impl Topic {
     }
 
     pub(crate) fn to_ref(&self) -> TopicRef<'_> {
+        // RedisEvents enforces its setting at startup. Afterwards, the recorded count wins here too.
+        let known = self.limits.known();
+        let is_enforced = self.shared.retention.is_imported && known.partitions.is_none();
+
         TopicRef {
             format: self.limits.format(),
-            known: self.limits.known(),
+            known,
+            required_partitions: self.settings.partitions.filter(|_| is_enforced),
             ..TopicRef::new(&self.keys, &self.name, &self.settings)
         }
     }
@@ -241,7 +248,25 @@ impl Topic {
 
     /// Raises the count to at least `n` and returns the previous value.
     pub(crate) fn update(&self, n: u32) -> u32 {
+        self.warn_of_ignored_partitions(n);
         self.count.fetch_max(n, Ordering::Relaxed)
+    }
+
+    /// Warns, once per client, if the `partitions` setting differs from the topic's `count`.
+    pub(crate) fn warn_of_ignored_partitions(&self, count: u32) {
+        let Some(configured) = self.settings.partitions.filter(|n| *n != count) else {
+            return;
+        };
+
+        let is_first = self.shared.warned_topics.lock().insert(self.name.clone());
+        if is_first {
+            log::warn!(
+                "using the topic's recorded partition count instead of the configured one \
+                 (event=partitions_setting_ignored topic={} partitions={count} configured={configured}); update \
+                 the setting; only `streamlane topics grow` adds partitions",
+                self.name
+            );
+        }
     }
 
     /// Like [`update`](Self::update), but wakes the topic watcher if the count grew.

@@ -113,14 +113,8 @@ pub fn excess_partitions_error(topic: &str) -> Error {
     ))
 }
 
-/// Chooses the partition count: configured, else stored, else [`DEFAULT_PARTITIONS`].
-///
-/// Fails if the count would be 0 or decrease, or if the topic uses another format version.
-pub(crate) fn resolve_partitions(
-    topic: &str,
-    configured: Option<u32>,
-    record: &TopicRecord,
-) -> Result<u32, Error> {
+/// Fails if the topic consists of existing streams, or has a format version that this release does not know.
+pub(crate) fn check_version(topic: &str, record: &TopicRecord) -> Result<(), Error> {
     if record.version == Some(EXISTING_VERSION) {
         return Err(read_only_error(topic));
     }
@@ -132,16 +126,7 @@ pub(crate) fn resolve_partitions(
         )));
     }
 
-    match (configured, record.partitions) {
-        (Some(0), _) => Err(Error::config(format!(
-            "topic {topic:?} is set to 0 partitions; set 1 or more, or remove the setting"
-        ))),
-        (Some(configured), Some(recorded)) if configured < recorded => Err(Error::config(format!(
-            "topic {topic:?} has {recorded} partitions and is set to {configured}, which \
-             would leave messages unread; set {recorded} or more, or remove the setting"
-        ))),
-        (configured, recorded) => Ok(configured.or(recorded).unwrap_or(DEFAULT_PARTITIONS)),
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -196,53 +181,18 @@ mod tests {
     }
 
     #[test]
-    fn configured_count_can_grow_but_not_shrink_topic() {
-        for (configured, recorded, expected) in [
-            (None, None, Some(2)),
-            (Some(8), None, Some(8)),
-            (Some(1), None, Some(1)),
-            (None, Some("5"), Some(5)),
-            (Some(5), Some("5"), Some(5)),
-            (Some(8), Some("5"), Some(8)),
-            (Some(4), Some("5"), None),
-            (Some(0), Some("5"), None),
-            (Some(0), None, None),
-            (Some(3), Some("0"), Some(3)),
-            (None, Some("many"), Some(2)),
-        ] {
-            let decision = resolve_partitions("orders", configured, &record(recorded, Some("1")));
-            assert_eq!(decision.ok(), expected, "{configured:?} {recorded:?}");
-        }
-    }
-
-    #[test]
-    fn shrink_error_names_topic_and_both_counts() {
-        let e = resolve_partitions("orders", Some(4), &record(Some("16"), None)).unwrap_err();
-        assert_eq!(e.kind(), ErrorKind::Config);
-        let text = e.to_string();
-        assert!(
-            ["\"orders\"", "16", "4"].iter().all(|s| text.contains(s)),
-            "{text}"
-        );
-        let e = resolve_partitions("orders", Some(0), &TopicRecord::default()).unwrap_err();
-        assert!(e.to_string().contains("\"orders\""), "{e}");
-    }
-
-    #[test]
     fn other_versions_are_rejected_and_unparsable_ones_ignored() {
         for version in ["4", "-1", " 7 "] {
-            let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some(version)))
-                .unwrap_err();
+            let e = check_version("orders", &record(Some("2"), Some(version))).unwrap_err();
             assert_eq!(e.kind(), ErrorKind::Config);
             let named = format!("version {} ", version.trim());
             assert!(e.to_string().contains(&named), "{e}");
         }
 
-        let e = resolve_partitions("orders", Some(2), &record(Some("2"), Some("0"))).unwrap_err();
+        let e = check_version("orders", &record(Some("2"), Some("0"))).unwrap_err();
         assert!(e.to_string().contains("stream_keys"), "{e}");
         for version in [Some("1"), Some("01"), Some(""), Some("one"), None] {
-            let decision = resolve_partitions("orders", None, &record(Some("2"), version));
-            assert_eq!(decision.unwrap(), 2, "{version:?}");
+            check_version("orders", &record(Some("2"), version)).unwrap();
         }
     }
 

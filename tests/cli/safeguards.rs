@@ -344,6 +344,32 @@ fn skip_changes_nothing_unless_the_message_is_waiting() {
 }
 
 #[test]
+fn grow_previews_the_reordering_and_needs_force_for_a_backlog() {
+    let server = with_dead_letters(2);
+    query(&server, "XADD re:s:{lost}:0 * b new t T");
+
+    let preview = refused(&server, "topics grow lost 4 --dry-run", 0).out;
+    case::assert_contains(&preview, &["75% of the keys", "backlog of \"billing\""]);
+    assert!(
+        refused(&server, "topics grow lost 4 -y", 2)
+            .err
+            .contains("--force")
+    );
+
+    let grown = cli(&server, "topics grow lost 4 --force -y --json").object(0);
+    assert_eq!(grown["reordered"][0], "billing");
+    assert_eq!(number(&server, "HGET re:m:{lost} partitions"), 4);
+}
+
+#[test]
+fn list_of_stream_keys_is_never_taken_for_one_key() {
+    let server = server();
+    refused(&server, r#"topics create t --stream-keys ["a","b"]"#, 2);
+    cli(&server, "topics create t --stream-keys a,b").stdout(0);
+    assert_eq!(number(&server, "HGET re:m:{t} partitions"), 2);
+}
+
+#[test]
 fn every_change_has_a_dry_run_and_needs_confirmation() {
     let server = with_dead_letters(2);
     query(&server, "ZADD re:dl:{lost} 9999999999999 item");

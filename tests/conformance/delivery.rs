@@ -265,6 +265,34 @@ pub fn other_instance_takes_over_from_a_stopped_one(mode: Mode) {
     assert_eq!((&*call.pod, &*call.body), ("b", "hold"));
 }
 
+pub fn recorded_partition_count_wins_at_start_and_after_growth(mode: Mode) {
+    for configured in [1, 8] {
+        let mut case = Case::new(mode, 2);
+        let topic = case.settings.topic(&case.topic).partitions(configured);
+        case.settings = case
+            .settings
+            .clone()
+            .with_topic(&case.topic, topic)
+            .topic_refresh(SHORT);
+        let _instance = case.start(|b| b);
+
+        // `publish` checks the partition against these settings.
+        let topic = case.settings.topic(&case.topic).partitions(3);
+        case.settings = case.settings.clone().with_topic(&case.topic, topic);
+        case.publish(1, &["before"]);
+        case.processed.wait_for(1);
+
+        let grow = case.streams.admin().grow(&case.topic, 3).force();
+        assert_eq!(grow.apply().unwrap(), 2);
+        case.publish(2, &["after"]);
+        assert_eq!(case.processed.wait_for(2)[1].partition, 2);
+        case.only_line(&[
+            "event=partitions_setting_ignored",
+            &format!("configured={configured}"),
+        ]);
+    }
+}
+
 pub fn slow_instance_leaves_jobs_to_others(mode: Mode) {
     let case = Case::new(mode, 1);
     case.publish(0, &["hold"; 40]);

@@ -149,6 +149,7 @@ promises! {
     delivery::entry_without_the_body_field_is_not_skipped except NO_OTHER_WRITERS;
     delivery::instances_share_the_messages_without_duplicates except NEEDS_SERVER;
     delivery::other_instance_takes_over_from_a_stopped_one except NEEDS_SERVER;
+    delivery::recorded_partition_count_wins_at_start_and_after_growth except NEEDS_SERVER;
     delivery::slow_instance_leaves_jobs_to_others except NEEDS_SERVER, ONE_OWNER, BATCHES_ARE_FULL;
     delivery::max_in_flight_limits_calls_and_starves_no_partition;
     delivery::start_from_now_skips_only_before_the_first_start except NEEDS_SERVER;

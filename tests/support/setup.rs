@@ -80,6 +80,15 @@ pub fn admin_with_topic(server: &PrivateServer, topic: &str, partitions: u32) ->
     admin
 }
 
+/// Adds partitions, even if consumers have a backlog.
+pub fn grow_topic(server: &PrivateServer, topic: &str, partitions: u32) {
+    connect_admin(server)
+        .grow(topic, partitions)
+        .force()
+        .apply()
+        .unwrap();
+}
+
 /// Starts a server with a single-partition topic that holds the bodies `0..n`.
 pub fn topic_with_messages(topic: &str, n: u32) -> (PrivateServer, Streams, Vec<StreamId>) {
     let server = server();

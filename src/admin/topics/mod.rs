@@ -1,30 +1,31 @@
 //! Lists, describes, creates, grows, alters and deletes topics.
 //!
-//! Start with [`Admin::topics`] or [`Admin::describe`]. [`Admin::alter`] and [`Admin::delete`]
+//! Start with [`Admin::topics`] or [`Admin::describe`]. [`Admin::alter`], [`Admin::grow`] and [`Admin::delete`]
 //! return builders with a preview.
 
 mod alter;
 mod delete;
+mod grow;
 
 use std::{collections::BTreeSet, time::SystemTime};
 
 pub use self::{
     alter::{AlterPreview, AlterTopic},
     delete::{DeletePreview, DeleteTopic},
+    grow::{GrowPreview, GrowTopic},
 };
 use super::{Admin, Page, client::TopicClient, operation::Operation, unprocessed};
 pub use crate::topic::RetentionLimits;
 use crate::{
-    base::log,
     config::{EntryFormat, TopicSettings},
-    error::{Error, ErrorKind, Result},
+    error::Result,
     metrics::Backlog,
     net::{
         Connection,
         commands::{self, Request},
     },
-    topic::{ClientRole, Ranges, RetentionRecord, TopicRef, ensure_topic},
-    wire::{KeyKind, Keys, StreamId, check_topic, escape_glob, topic::read_only_error},
+    topic::{ClientRole, RetentionRecord, TopicRef, ensure_topic},
+    wire::{KeyKind, Keys, StreamId, check_topic, escape_glob},
 };
 
 const MAX_PAGE_LEN: usize = 1000;
@@ -210,71 +211,14 @@ impl Admin {
                 settings.co_locate_partitions = layout.co_located;
             }
             if is_new {
-                ensure(client, &settings)?;
+                let new = TopicRef::new(client.keys, topic, &settings);
+                let deadline = client.deadline();
+                ensure_topic(client.connection, new, ClientRole::Operator, deadline)?;
             }
 
             client.run_on_registry(&register_topic(client.keys, topic))?;
             Ok(is_new)
         })
-    }
-
-    /// Increases the partition count of a topic and returns the previous count.
-    ///
-    /// Running publishers and consumers detect the change within 5 s. Keys that move
-    /// to another partition lose their ordering across the change. Services configured with fewer
-    /// `partitions` are rejected afterwards. Blocks for at most the [timeout](Admin::timeout).
-    ///
-    /// Then logs a warning if [foreign members](Self::foreign_members) are live, which can take as long again.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `partitions` is less than the current count; the error lists the excess partitions
-    /// that have unprocessed entries. Also fails if the topic does not exist or consists of
-    /// existing streams, or if Redis is unreachable or returns an error. Safe to retry.
-    pub fn grow(&self, topic: impl AsRef<str>, partitions: u32) -> Result<u32> {
-        let topic = topic.as_ref();
-        let before = Operation::new(self, topic).run("grow a topic", |client| {
-            let layout = client.layout()?;
-            let previous = client.select(layout.partitions, None)?.end;
-            if layout.has_existing_streams() {
-                return Err(read_only_error(topic));
-            }
-
-            if partitions < previous {
-                let unread = unprocessed::partitions(client, &layout, partitions)?;
-                let detail = match &unread[..] {
-                    [] => "the excess partitions currently have no unprocessed entries".to_owned(),
-                    unread => format!("unprocessed entries are in partitions {}", Ranges(unread)),
-                };
-                let message = format!(
-                    "cannot shrink topic {topic:?} from {previous} to {partitions} partitions \
-                     ({detail}); drain it and publish to a new topic instead"
-                );
-                return Err(Error::new(ErrorKind::Argument, "grow a topic", message));
-            }
-
-            let settings = self.context.settings.topic(topic);
-            let settings = settings
-                .partitions(partitions)
-                .co_locate_partitions(layout.co_located);
-            ensure(client, &settings)?;
-            client.run_on_registry(&register_topic(client.keys, topic))?;
-            Ok(previous)
-        })?;
-
-        let members = self
-            .foreign_members(topic)
-            .map_or_else(|_| "unknown".into(), |all| all.join(","));
-        if !members.is_empty() {
-            log::warn!(
-                "RedisEvents services do not read new partitions until they restart \
-                 (event=grow_with_foreign_members topic={topic} members={}); restart them with Partitions \
-                 set to {partitions}",
-                members.escape_debug()
-            );
-        }
-
-        Ok(before)
     }
 
     /// Finds unregistered topics, such as those of RedisEvents services, registers them and returns
@@ -331,12 +275,6 @@ fn topic_of<'a>(keys: &Keys, key: &'a [u8]) -> Option<&'a str> {
 
 fn register_topic(keys: &Keys, topic: &str) -> Request<u64> {
     commands::zadd(keys.topics(), (0, topic))
-}
-
-fn ensure(client: &mut TopicClient<'_>, settings: &TopicSettings) -> Result<()> {
-    let topic = TopicRef::new(client.keys, client.topic, settings);
-    let deadline = client.deadline();
-    ensure_topic(client.connection, topic, ClientRole::Operator, deadline).map(drop)
 }
 
 fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {

@@ -205,7 +205,7 @@ fn every_publisher_works_across_nodes(
         reset.keep_pending()
     };
     assert_eq!(reset.apply().unwrap().len(), 4);
-    assert_eq!(admin.grow(topic, 6).unwrap(), 4);
+    assert_eq!(admin.grow(topic, 6).force().apply().unwrap(), 4);
 
     let count_keys = |pattern: String| -> usize {
         cluster

@@ -388,3 +388,31 @@ fn dead_letter_keys_follow_prefix_and_topic_hash_tag() {
     assert_eq!(done.unwrap().replayed, 1);
     assert_eq!(length("x:s:{ours}:0"), Some(2));
 }
+
+#[test]
+fn mistaken_replay_to_a_partition_that_no_longer_exists_is_refused() {
+    let (server, streams) = with_dead_letters("t", 4);
+    drop(streams);
+    let admin = connect_admin(&server);
+    admin
+        .delete("t")
+        .discard()
+        .repeat()
+        .force()
+        .apply()
+        .unwrap();
+    consume(&open(&server.url(), "t", 1), "t");
+
+    let letters = || admin.dead_letters("t", "c");
+    let id = letters().partition(1).page(None, 1).unwrap().items[0].id;
+    for letters in [letters(), letters().to_all_consumers()] {
+        for result in [letters.replay(&[id]), letters.partition(1).replay_all(100)] {
+            let e = result.unwrap_err();
+            assert_eq!(e.kind(), ErrorKind::NotFound, "{e}");
+            assert!(e.to_string().contains("partition 1"), "{e}");
+        }
+    }
+
+    assert_eq!(letters().unreplayed().count().unwrap(), 2);
+    assert_eq!(letters().partition(0).replay_all(100).unwrap().replayed, 1);
+}

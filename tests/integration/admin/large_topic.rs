@@ -149,7 +149,7 @@ fn inspect(admin: &Admin) {
 
     admin.delete_consumer("million", "o").preview().unwrap();
     admin.adopt().unwrap();
-    admin.grow("million", 0).unwrap_err();
+    admin.grow("million", 0).apply().unwrap_err();
     let delete = admin.delete("short-lived").discard().force();
     assert!(delete.preview().unwrap().entries > MILLION);
     delete.apply().unwrap();

@@ -93,7 +93,7 @@ fn tail_reads_new_partitions_from_start() {
     publish(&streams, "followed-grown", 0..1);
     let admin = streams.admin();
     let mut follow = admin.tail("followed-grown", ResetTo::End).unwrap();
-    assert_eq!(admin.grow("followed-grown", 3).unwrap(), 1);
+    assert_eq!(admin.grow("followed-grown", 3).apply().unwrap(), 1);
 
     let streams = open(&server.url(), "followed-grown", 3);
     let stored = publish_to(&streams, "followed-grown", 2, &["a", "b"]);

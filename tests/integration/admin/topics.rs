@@ -274,14 +274,18 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     let streams = Streams::open(settings.topic_refresh(Duration::from_millis(20))).unwrap();
     let admin = streams.admin();
     create_topic(&streams, "grown-up", 2);
-    let e = admin.grow("grown-never", 3).unwrap_err();
+    let e = admin.grow("grown-never", 3).apply().unwrap_err();
     assert!(e.to_string().contains("does not exist"), "{e}");
 
     let seen = Seen::default();
     let read = recording(streams.consumer("grown-up").name("c"), &seen);
     let consumer = read.start().unwrap();
-    assert_eq!(admin.grow("grown-up", 4).unwrap(), 2);
-    assert_eq!(admin.grow("grown-up", 4).unwrap(), 4, "nothing to do");
+    assert_eq!(admin.grow("grown-up", 4).apply().unwrap(), 2);
+    assert_eq!(
+        admin.grow("grown-up", 4).apply().unwrap(),
+        4,
+        "nothing to do"
+    );
     wait_until("the new partitions to be read", || {
         consumer.partitions().len() == 4
     });
@@ -293,15 +297,15 @@ fn grow_adds_partitions_and_rejects_shrinking() {
     seen.wait_for(1);
     consumer.drain(WAIT_TIMEOUT).unwrap();
 
-    let e = admin.grow("grown-up", 1).unwrap_err();
+    let e = admin.grow("grown-up", 1).apply().unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Argument);
     assert!(e.to_string().contains("no unprocessed entries"), "{e}");
 
     publish_to(&streams, "grown-up", 1, &["y"]);
     publish_to(&streams, "grown-up", 3, &["z"]);
-    let e = admin.grow("grown-up", 1).unwrap_err().to_string();
+    let e = admin.grow("grown-up", 1).apply().unwrap_err().to_string();
     assert!(e.contains("are in partitions [1,3])"), "{e}");
-    let e = admin.grow("grown-up", 2).unwrap_err().to_string();
+    let e = admin.grow("grown-up", 2).apply().unwrap_err().to_string();
     assert!(e.contains("are in partitions [3])"), "{e}");
 
     // Pending entries also count as unread.
@@ -312,7 +316,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
 
     let again = recording(streams.consumer("grown-up").name("c"), &seen);
     again.start().unwrap().drain(WAIT_TIMEOUT).unwrap();
-    let e = admin.grow("grown-up", 1).unwrap_err().to_string();
+    let e = admin.grow("grown-up", 1).apply().unwrap_err().to_string();
     assert!(e.contains("no unprocessed entries"), "{e}");
 
     server
@@ -322,7 +326,7 @@ fn grow_adds_partitions_and_rejects_shrinking() {
         .command(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", key, ">"])
         .unwrap();
 
-    let e = admin.grow("grown-up", 1).unwrap_err().to_string();
+    let e = admin.grow("grown-up", 1).apply().unwrap_err().to_string();
     assert!(e.contains("are in partitions [2])"), "{e}");
     assert_eq!(
         command_text(&server, &["HGET", "re:m:{grown-up}", "partitions"]),

@@ -195,7 +195,7 @@ fn documented_rules_suffice_for_each_kind_of_client(Mode { delivery, .. }: Mode)
 
     admin.trim_now(topic).unwrap();
     admin.create("other", TopicSettings::default()).unwrap();
-    admin.grow("other", 64).unwrap();
+    admin.grow("other", 64).apply().unwrap();
     admin.adopt().unwrap();
     letters.delete_all().unwrap();
     admin

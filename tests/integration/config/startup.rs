@@ -248,15 +248,19 @@ fn topic_is_created_on_first_use() {
 }
 
 #[test]
-fn partition_count_can_grow_but_not_shrink() {
+fn imported_partition_count_can_grow_but_not_shrink() {
     let server = server();
+    let import = |partitions| {
+        let topic = TopicSettings::default().partitions(partitions);
+        Streams::open(redis_events_settings(&server.url()).with_topic("count", topic)).unwrap()
+    };
     server
         .command(&["HSET", "re:m:{count}", "partitions", "5", "v", "1"])
         .unwrap();
     let default = Streams::connect(server.url()).unwrap();
     assert_eq!(lane_count(&default, "count").unwrap(), 5);
 
-    let fewer = open(&server.url(), "count", 4);
+    let fewer = import(4);
     for e in [
         lane_count(&fewer, "count").unwrap_err(),
         fewer.publisher("count").unwrap_err(),
@@ -276,7 +280,7 @@ fn partition_count_can_grow_but_not_shrink() {
     assert_eq!(meta(&server, "count", "partitions"), "5");
 
     let before = publish_to(&default, "count", 4, &["kept"]);
-    let more = open(&server.url(), "count", 8);
+    let more = import(8);
     let seen = Seen::default();
     let consumer = recording(more.consumer("count").name("c"), &seen)
         .start()
@@ -414,4 +418,86 @@ fn connections_set_client_names() {
     ] {
         assert!(list.contains(&format!("name={name} ")), "{name} in {list}");
     }
+}
+
+#[test]
+fn mistaken_list_is_refused_from_every_source() {
+    let load = |json| serde_json::from_value::<Settings>(json).map(drop);
+    let lists = [r#"["A","B"]"#, " [A, B] ", "[]", r#""A","B""#, "'A'"];
+    for text in lists
+        .into_iter()
+        .chain(["(A,B)", "{A,B}", "A;B", "A|B", "A B"])
+    {
+        for (section, key) in [("consumers", "filter"), ("topics", "stream_keys")] {
+            let e = load(serde_json::json!({ section: { "x": { key: text } } })).expect_err(text);
+            assert!(e.to_string().contains(&format!("{section}.x.{key}")), "{e}");
+        }
+    }
+    load(serde_json::json!({ "topics": { "x": { "stream_keys": "{a}:0, b:{a}" } } })).unwrap();
+
+    let server = server();
+    let streams = Streams::connect(server.url()).unwrap();
+    let start = |b: ConsumerBuilder| b.handler(|_| Ok(())).start().map(drop);
+    let whole = lists.map(|text| vec![text]);
+    let split = [r#"["A","B"]"#, "[A,B]", "A, B"].map(|text| text.split(',').collect());
+    for items in whole.into_iter().chain(split) {
+        let existing = TopicSettings::default().stream_keys(items.clone());
+        let imported =
+            serde_json::json!({ "Streams": { "Consumers": [{ "Topic": "t", "Filter": items }] } });
+        let imported = Settings::import_redis_events_with(&imported.to_string(), []);
+        for result in [
+            start(streams.consumer("t").name("c").filter(items.clone())),
+            start(streams.reader("t").filter(items.clone())),
+            streams.admin().create("t", existing).map(drop),
+            imported.and_then(|settings| settings.check()).map(drop),
+        ] {
+            let e = result.unwrap_err();
+            assert!(
+                e.to_string().contains("list that was written as text"),
+                "{e}"
+            );
+        }
+    }
+
+    let unusual = ["[v1] Placed", "Order Paid", "List`1[[A, B]]"];
+    start(streams.consumer("t").name("c").filter(unusual)).unwrap();
+}
+
+#[test]
+fn mistaken_settings_of_a_handle_created_during_an_outage_degrade_health() {
+    type Create = fn(&Streams) -> Box<dyn std::any::Any>;
+    let handles: [Create; 6] = [
+        |s| Box::new(s.publisher("t").unwrap()),
+        |s| Box::new(s.publisher("t").unwrap().dedicated()),
+        |s| Box::new(s.buffered("t").unwrap()),
+        |s| Box::new(s.outbox("t").unwrap()),
+        |s| Box::new(s.event_store("t").unwrap()),
+        |s| Box::new(s.forwarder("t").unwrap()),
+    ];
+
+    let server = server();
+    admin_with_topic(&server, "t", 1);
+    run_command(&server, &["HSET", "re:m:{t}", "partitioner", "other"]);
+    run_command(&server, &["SAVE"]);
+    let clients = handles.map(|_| open(&server.url(), "t", 1));
+    server.kill();
+    let created = handles.iter().zip(&clients).map(|(create, s)| create(s));
+    let mut created: Vec<_> = created.collect();
+    server.restart().unwrap();
+
+    for (i, streams) in clients.iter().enumerate() {
+        wait_until(&format!("the error of handle {i}"), || {
+            let health = streams.health();
+            health.status == health::Status::Degraded && health.description.contains("partitioner")
+        });
+    }
+
+    // The problem ends with the handle or with its cause, without a call.
+    let is_healthy = |streams: &Streams| streams.health().status == health::Status::Healthy;
+    created.remove(0);
+    wait_until("the dropped handle to be ignored", || {
+        is_healthy(&clients[0])
+    });
+    run_command(&server, &["HSET", "re:m:{t}", "partitioner", "xxh3"]);
+    wait_until("recovery", || clients.iter().all(is_healthy));
 }

@@ -51,7 +51,7 @@ fn each_reader_gets_all_new_messages_and_writes_nothing() {
     let mut polled = viewer.reader("t").start_polling().unwrap();
 
     publish(&writer, "t", 10..40);
-    writer.admin().grow("t", 4).unwrap();
+    writer.admin().grow("t", 4).apply().unwrap();
     publish_to(&open(&server.url(), "t", 4), "t", 3, &["40"]);
 
     let mut bodies = Vec::new();

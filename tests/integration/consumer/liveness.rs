@@ -126,6 +126,7 @@ fn drain_includes_partitions_added_since_the_last_refresh(mode: Mode) {
             .unwrap();
         wait_until_running(&consumer);
 
+        grow_topic(&server, topic, 2);
         publish_to(&open(&server.url(), topic, 2), topic, 1, &["new"]);
         consumer.drain(WAIT_TIMEOUT).unwrap();
         assert_eq!(seen.len(), 1);

@@ -256,14 +256,18 @@ fn flush_reports_earlier_failures_once_per_handle() {
     let server = server();
     let settings = publisher_settings("orders").linger(Duration::from_mins(1));
 
-    // Without a configured partition count, only the sender thread detects the invalid partition.
+    // Until the partition count is known, only the sender thread detects the invalid partition.
     let all = Settings::default()
         .url(server.url())
         .with_publisher(settings);
-    let orders = Streams::open(all).unwrap().buffered("orders").unwrap();
+    let streams = Streams::open(all).unwrap();
+    server.kill();
+    let orders = streams.buffered("orders").unwrap();
     orders.enqueue(&message("a")).unwrap();
 
     let mut bad = orders.enqueue_tracked(&message("b").partition(7)).unwrap();
+    server.restart().unwrap();
+    wait_until("a connection", || streams.admin().topics(None, 1).is_ok());
     let other = orders.clone();
     orders.enqueue(&message("c")).unwrap();
     let flushed = orders.flush(WAIT_TIMEOUT);

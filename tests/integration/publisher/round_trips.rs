@@ -223,7 +223,8 @@ fn wrong_settings_fail_at_creation() {
     let server = server();
     open(&server.url(), TOPIC, 4).publisher(TOPIC).unwrap();
 
-    assert_handles_are_rejected(&open(&server.url(), TOPIC, 2), TOPIC);
+    let packed = config::TopicSettings::default().format(config::EntryFormat::Packed);
+    assert_handles_are_rejected(&open_with_topic(&server.url(), TOPIC, packed), TOPIC);
 }
 
 #[test]

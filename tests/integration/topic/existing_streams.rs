@@ -211,8 +211,8 @@ fn entries_are_deleted_only_on_request() {
         publish(&other).err(),
         publish(&streams).err(),
         drain(other.consumer("kept")).err(),
-        admin.grow("kept", 2).err(),
-        streams.admin().grow("kept", 2).err(),
+        admin.grow("kept", 2).apply().err(),
+        streams.admin().grow("kept", 2).apply().err(),
     ] {
         let e = e.unwrap();
         assert!(e.to_string().contains("stream_keys"), "{e}");

@@ -2,10 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{
-        AtomicBool,
-        Ordering::{Relaxed, SeqCst},
-    },
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
     time::Duration,
 };
@@ -116,15 +113,15 @@ fn publishers_and_consumers_discover_new_partitions() {
     };
 
     (0..20).for_each(&mut round);
-    create_topic(&server, "grows", 6);
+    grow_topic(&server, "grows", 6);
     wait_until("the consumer to discover the new partitions", || {
         consumer.partitions().len() == 6
     });
     wait_until_running(&consumer);
 
     (20..60).for_each(&mut round);
-    let handled = seen.wait_for(sent + 2);
-    assert_eq!(handled.len(), sent + 2, "nothing is handled twice");
+    let handled = seen.wait_for(sent + 1);
+    assert_eq!(handled.len(), sent + 1, "nothing is handled twice");
 
     for (api, _) in &apis {
         let uses_new_partitions = |after: bool| {
@@ -149,7 +146,7 @@ fn publishers_and_consumers_discover_new_partitions() {
         .start()
         .unwrap();
     again.drain(WAIT_TIMEOUT).unwrap();
-    assert_eq!(seen.len(), sent + 2);
+    assert_eq!(seen.len(), sent + 1);
 
     // Explicit partitions are validated against the new count.
     let publisher = streams.publisher("grows").unwrap();
@@ -185,7 +182,7 @@ fn growth_keeps_key_order_within_each_partition() {
         });
 
         for partitions in [3, 7] {
-            create_topic(&server, "order", partitions);
+            grow_topic(&server, "order", partitions);
             let there = || seen.all().iter().any(|(p, ..)| *p == partitions - 1);
             wait_until("messages in the last partition", there);
         }
@@ -193,8 +190,8 @@ fn growth_keeps_key_order_within_each_partition() {
         drop(stop_guard);
         publishing.join().unwrap()
     });
-    let handled = seen.wait_for(sent + 3);
-    assert_eq!(handled.len(), sent + 3);
+    let handled = seen.wait_for(sent + 1);
+    assert_eq!(handled.len(), sent + 1);
 
     let mut last = BTreeMap::new();
     let mut spans = BTreeMap::<_, Vec<(u32, u32)>>::new();
@@ -239,6 +236,7 @@ fn new_partition_is_read_from_start_regardless_of_start_from() {
     let unstored = handling(unstored.start_from(StartFrom::Now), &seen)
         .start()
         .unwrap();
+    grow_topic(&server, "early", 3);
     let other = open(&server.url(), "early", 3);
     publish_to(&other, "early", 2, &["a", "b"]);
     seen.wait_for(4);
@@ -276,7 +274,7 @@ fn discovered_growth_is_shared_within_process() {
     let consumer = consumer.start().unwrap();
     let old = streams.publisher("grow-log").unwrap();
     old.publish("k", "T", "").unwrap();
-    create_topic(&server, "grow-log", 4);
+    grow_topic(&server, "grow-log", 4);
     old.send(&Record::new("T", "").partition(3)).unwrap_err();
     assert_eq!(consumer.partitions().len(), 2);
 
@@ -295,10 +293,11 @@ fn discovered_growth_is_shared_within_process() {
 #[test]
 fn concurrent_growth_keeps_largest_count() {
     let server = server();
+    let admin = admin_with_topic(&server, "race", 1);
     for n in [2, 5, 9] {
         let grow = |partitions| {
             // Fails if the topic has already grown further.
-            let _ = open(&server.url(), "race", partitions).publisher("race");
+            let _ = admin.grow("race", partitions).apply();
         };
         thread::scope(|s| {
             for partitions in n..=n + 2 {
@@ -417,14 +416,10 @@ fn lost_metadata_is_rebuilt_from_remaining_keys() {
     let known = consumer.ownership().owners.len();
     assert_eq!((known, error_count("claims")), (4, 1));
 
-    // The configured count may be higher, but not lower.
+    // A configured count applies only if it is higher.
     lose("configured", 3);
-    let fewer = open(&server.url(), "configured", 2).publisher("configured");
-    let e = fewer.unwrap_err();
-    assert_eq!(
-        (e.kind(), stored_partition_count(&server, "configured")),
-        (ErrorKind::Config, "3".into())
-    );
+    create_topic(&server, "configured", 2);
+    assert_eq!(stored_partition_count(&server, "configured"), "3");
 
     server.command(&["DEL", "re:m:{configured}"]).unwrap();
     create_topic(&server, "configured", 4);
@@ -468,7 +463,7 @@ fn failing_metadata_refresh_warns_once_and_recovers() {
 
     server.command(&["DEL", meta]).unwrap();
     server.command(&["RENAME", "aside", meta]).unwrap();
-    create_topic(&server, "no-meta", 4);
+    grow_topic(&server, "no-meta", 4);
     wait_until("growth to be noticed again", || {
         consumer.partitions().len() == 4
     });
@@ -485,7 +480,7 @@ fn growth_is_detected_after_server_restart() {
 
     for partitions in [3, 4] {
         server.restart().unwrap();
-        create_topic(&server, "away", partitions);
+        grow_topic(&server, "away", partitions);
         server.command(&["SAVE"]).unwrap();
         wait_until("growth to be noticed", || {
             consumer.partitions().len() == partitions as usize
@@ -527,57 +522,25 @@ fn partition_count_survives_lost_metadata() {
 }
 
 #[test]
-fn concurrent_creation_never_lowers_partition_count() {
+fn concurrent_creators_agree_on_one_partition_count() {
     let server = server();
-    let stop_flag = AtomicBool::new(false);
-    let recorded = || {
-        run_command(&server, &["HGET", "re:m:{create-race}", "partitions"])
-            .text()
-            .parse::<u32>()
-    };
-
-    let url = server.url();
-    thread::scope(|s| {
-        let _stop_guard = StopOnDrop(&stop_flag);
-        let watching = s.spawn(|| {
-            let mut last = 0;
-            while !stop_flag.load(SeqCst) {
-                let Ok(now) = recorded() else { continue };
-                assert!(now >= last, "{now} after {last}");
-                last = now;
-            }
-        });
-
-        let creators = (2..10).map(|partitions| {
-            let url = &url;
+    let url = &server.url();
+    let counts = thread::scope(|s| {
+        let create = |partitions| {
             s.spawn(move || {
-                let publisher = open(url, "create-race", partitions).publisher("create-race");
-                publisher
-                    .and_then(|p| p.publish("k", "T", ""))
-                    .map_err(|e| e.kind())
+                let streams = open(url, "create-race", partitions);
+                publish(&streams, "create-race", 0..1);
+                publish_stats(&streams).stored.len()
             })
-        });
-        let results: Vec<_> = creators
-            .collect::<Vec<_>>()
-            .into_iter()
-            .map(|m| m.join().unwrap())
-            .collect();
-        assert!(
-            results[7].is_ok(),
-            "the largest count should succeed: {results:?}"
-        );
-
-        // A later request for fewer partitions is rejected.
-        assert!(results.iter().all(|r| {
-            r.as_ref()
-                .err()
-                .is_none_or(|kind| *kind == ErrorKind::Config)
-        }));
-
-        stop_flag.store(true, SeqCst);
-        watching.join().unwrap();
+        };
+        let creators = [2, 3, 4, 5, 6, 7, 8, 9].map(create);
+        creators.map(|creator| creator.join().unwrap())
     });
-    assert_eq!(recorded(), Ok(9));
+
+    let recorded: usize = stored_partition_count(&server, "create-race")
+        .parse()
+        .unwrap();
+    assert_eq!(counts, [recorded; 8]);
 }
 
 #[test]
@@ -617,3 +580,125 @@ fn topic_under_other_keys_is_refused_instead_of_created_again() {
         );
     }
 }
+
+fn ignored_setting_warnings(topic: &str) -> usize {
+    let event = format!("event=partitions_setting_ignored topic={topic} ");
+    logged(&["WARN", &event]).len()
+}
+
+#[test]
+fn recorded_count_wins_in_every_publishing_api() {
+    let server = server();
+    for configured in [2, 4, 8] {
+        let topic = &*unique_topic();
+        admin_with_topic(&server, topic, 4);
+        let streams = open(&server.url(), topic, configured);
+        let to = |partition| TestMessage {
+            partition: Some(partition),
+            ..TestMessage::default()
+        };
+
+        for (api, send) in publish_apis(&streams, topic) {
+            send(to(3)).unwrap_or_else(|e| panic!("{api}: {e}"));
+            assert_eq!(
+                send(to(4)).unwrap_err().kind(),
+                ErrorKind::Argument,
+                "{api}"
+            );
+        }
+
+        let publisher = streams.publisher(topic).unwrap();
+        let schedule =
+            |p| publisher.schedule(&to(p).outgoing(), publisher::DeliveryTime::After(DAY));
+        assert!(publisher.cancel(&schedule(3).unwrap()).unwrap());
+        assert_eq!(schedule(4).unwrap_err().kind(), ErrorKind::Argument);
+
+        let reader = handling(streams.reader(topic), &Handled::default());
+        assert_eq!(reader.start().unwrap().partitions().len(), 4);
+        assert_eq!(stored_partition_count(&server, topic), "4");
+        assert_eq!(
+            ignored_setting_warnings(topic),
+            usize::from(configured != 4)
+        );
+    }
+}
+
+#[test]
+fn recorded_count_wins_for_a_message_that_is_buffered_during_an_outage() {
+    let server = server();
+    admin_with_topic(&server, "t", 4);
+    let streams = open(&server.url(), "t", 2);
+    run_command(&server, &["SAVE"]);
+    server.kill();
+
+    let buffered = streams.buffered("t").unwrap();
+    buffered
+        .enqueue(&Record::new("T", "").partition(3))
+        .unwrap();
+    server.restart().unwrap();
+    wait_until("the message", || {
+        command_int(&server, &["XLEN", &stream_key("t", 3)]) == 1
+    });
+}
+
+#[test]
+fn recorded_count_wins_in_a_running_process_even_with_imported_settings() {
+    let server = server();
+    let url = server.url();
+    for settings in [Settings::default().url(&url), redis_events_settings(&url)] {
+        let topic = &*unique_topic();
+        let settings = settings.with_topic(topic, TopicSettings::default().partitions(2));
+        let streams = Streams::open(settings.topic_refresh(SHORT)).unwrap();
+        let _publisher = streams.publisher(topic).unwrap();
+
+        grow_topic(&server, topic, 4);
+        publish_to(&streams, topic, 3, &["new"]);
+        let seen = Handled::default();
+        let _consumer = handling(streams.consumer(topic).name("c"), &seen)
+            .start()
+            .unwrap();
+        seen.wait_for(1);
+        wait_until("one warning", || ignored_setting_warnings(topic) == 1);
+    }
+}
+
+#[test]
+fn recorded_count_wins_when_a_lost_topic_is_recreated() {
+    let server = server();
+    for configured in [2, 8] {
+        for loss in [&["FLUSHALL"][..], &["DEL", "re:m:{t}"]] {
+            admin_with_topic(&server, "t", 4);
+            let streams = open(&server.url(), "t", configured);
+            streams.publisher("t").unwrap();
+
+            run_command(&server, loss);
+            streams.publisher("t").unwrap();
+            assert_eq!(stored_partition_count(&server, "t"), "4");
+        }
+    }
+}
+
+fn growth_needs_force_while_an_ordered_consumer_has_a_backlog(mode: Mode) {
+    let case = case::Case::new(mode, 2);
+    let admin = case.streams.admin();
+    let grow = |partitions| admin.grow(&case.topic, partitions);
+    let _instance = case.start(|b| b);
+    assert_eq!(grow(3).apply().unwrap(), 2);
+    assert_eq!(
+        grow(65_537).apply().unwrap_err().kind(),
+        ErrorKind::Argument
+    );
+
+    case.publish(1, &["hold"]);
+    case.gate.wait_for(0);
+    assert_eq!(grow(3).apply().unwrap(), 3, "no key moves");
+    if mode.delivery == config::Delivery::WorkQueue {
+        assert_eq!(grow(6).apply().unwrap(), 3);
+        return;
+    }
+
+    assert_eq!(grow(6).preview().unwrap().reordered, ["c"]);
+    assert_eq!(grow(6).apply().unwrap_err().kind(), ErrorKind::Argument);
+    assert_eq!(grow(6).force().apply().unwrap(), 3);
+}
+in_modes!(growth_needs_force_while_an_ordered_consumer_has_a_backlog: ordered, transactional, packed, work_queue, leased_queue);

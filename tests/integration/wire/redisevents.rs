@@ -234,7 +234,7 @@ fn streams_beyond_the_recorded_count_are_read() {
         let recorded = || run(server, topic, "HGET re:m:@ partitions").text();
         assert_eq!(recorded(), "2");
 
-        admin.grow(topic, 6).unwrap();
+        admin.grow(topic, 6).apply().unwrap();
         assert_eq!(recorded(), "6");
     });
 }
@@ -322,7 +322,7 @@ fn a_released_partition_waits_for_a_foreign_member_that_renews_slowly() {
     assert!(!eventually(20 * SHORT, is_owned));
 
     foreign_lease(&server, topic, "1");
-    streams.admin().grow(topic, 3).unwrap();
+    streams.admin().grow(topic, 3).apply().unwrap();
     expect_warning("event=grow_with_foreign_members topic=peer-share members=c/peer");
 
     // A member that shuts down has finished its batch, so there is no grace period.

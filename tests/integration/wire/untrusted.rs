@@ -231,7 +231,7 @@ fn impossible_partition_count_is_an_error_until_it_is_repaired() {
         }
         assert_eq!(admin.describe("t").unwrap().unwrap().partitions.len(), 3);
 
-        admin.grow("t", 3).unwrap();
+        admin.grow("t", 3).apply().unwrap();
         assert_eq!(run(&server, "HGET re:m:{t} partitions").text(), "3");
         publish().unwrap();
         drop(streams);

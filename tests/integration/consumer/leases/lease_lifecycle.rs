@@ -45,6 +45,7 @@ fn new_partitions_are_balanced_and_read_from_start() {
     let before = [a.lanes(), b.lanes()];
 
     // Publish to the new partitions before any member has discovered them.
+    grow_topic(&server, "added", 8);
     fill(&server, "added", &["0", "1"]);
     wait_until_balanced(&[&a, &b]);
     wait_until("all messages to be processed", || {

@@ -112,6 +112,7 @@ fn growth_reassigns_partition_without_duplicates() {
     fill(&server, topic, &["before"]);
     b.seen.wait_for(4);
 
+    grow_topic(&server, topic, 10);
     let publisher = open(&server.url(), topic, 10);
     publish_to(&publisher, topic, 9, &["before"]);
     wait_until("the new assignment", || {

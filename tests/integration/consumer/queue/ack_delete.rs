@@ -122,6 +122,7 @@ fn ack_delete_waits_for_registered_group_that_is_missing() {
         &["XGROUP", "DESTROY", &stream_key("missing-group", 0), "d"],
     );
 
+    grow_topic(&server, "missing-group", 2);
     let streams = open(&server.url(), "missing-group", 2);
     publish_to(&streams, "missing-group", 0, &["3", "4"]);
     publish_to(&streams, "missing-group", 1, &["5"]);

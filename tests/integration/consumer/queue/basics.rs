@@ -140,6 +140,7 @@ fn partition_added_while_stopped_is_read_from_start() {
     consumer.stop();
     drop(streams);
 
+    grow_topic(&server, topic, 2);
     let streams = open(&server.url(), topic, 2);
     let publisher = streams.publisher(topic).unwrap();
     for n in 1..20 {

@@ -440,6 +440,7 @@ fn trim_of_partition_added_while_stopped_is_counted() {
     member.consumer.drain(WAIT_TIMEOUT).unwrap();
     drop(member);
     drop(one);
+    grow_topic(&server, topic, 2);
     let two = open(&server.url(), topic, 2);
     publish_to(&two, topic, 1, &["x"; 500]);
     let trim = ["XTRIM", &stream_key(topic, 1), "MAXLEN", "=", "100"];

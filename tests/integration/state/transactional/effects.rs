@@ -273,7 +273,7 @@ fn new_partitions_and_skipped_messages_move_the_mark() {
         _ => book(m, tx),
     });
     let _consumer = builder.start().unwrap();
-    admin.grow("orders", 2).unwrap();
+    admin.grow("orders", 2).apply().unwrap();
 
     for (message_type, body) in [("Order", "a"), ("Other", "b"), ("Order", "fail")] {
         let key = stream_key("orders", 1);

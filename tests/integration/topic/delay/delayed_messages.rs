@@ -344,6 +344,7 @@ fn partition_is_fixed_at_scheduling_time() {
         2,
         "keyless messages are assigned round-robin"
     );
+    grow_topic(&server, "grown", 6);
     let large = open(&server.url(), "grown", 6).publisher("grown").unwrap();
 
     // The first publisher does not know this partition yet.

@@ -7,7 +7,7 @@ use streamlane::{
     admin::{
         Admin,
         consumers::{ConsumerKind, ConsumerProgress},
-        topics::{DeleteTopic, TopicDescription},
+        topics::{DeleteTopic, GrowTopic, TopicDescription},
     },
     config::{EntryFormat, TopicSettings},
 };
@@ -125,10 +125,14 @@ pub(crate) struct Create {
 ///
 ///   streamlane topics grow orders 16
 ///
-/// Keys that move to another partition lose their ordering across the change. The
-/// partition count cannot be reduced, so the command prompts for confirmation.
+/// Shows how many keys move to another partition and prompts for confirmation,
+/// because the count cannot be reduced. Running services follow within 5 seconds.
+/// To keep each key in order, let the consumers catch up, and publish nothing
+/// until 5 seconds after the change.
 ///
-/// JSON output: one object with "topic", "before", "partitions", "applied".
+/// JSON output: one object with "topic", "before", "partitions", "moved_percent"
+/// (or null), "reordered" (the ordered consumers with a backlog), "delayed",
+/// "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Grow {
@@ -137,6 +141,9 @@ pub(crate) struct Grow {
     /// New total number of partitions
     #[arg(value_parser = clap::value_parser!(u32).range(1..=65536))]
     partitions: u32,
+    /// Proceed although an ordered consumer has a backlog
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -271,26 +278,34 @@ impl Create {
 
 impl Grow {
     fn run(&self, admin: &Admin, global: &GlobalArgs, out: &mut Output) -> Result {
-        let topic = &self.topic;
-        let now = self.partitions;
-        let found = admin.describe(topic)?;
-        let before = found
-            .ok_or_else(|| CliError::no_topic(topic))?
-            .partitions
-            .len();
-        let action =
-            format!("This permanently changes topic {topic} from {before} to {now} partitions.");
-
-        // `grow` explains why it cannot reduce the count.
-        let applied = before > now as usize || out.confirm(global, &self.confirm, &action)?;
-        if applied {
-            admin.grow(topic, now)?;
-            out.line(format_args!("partitions: {before} -> {now}"))?;
+        let grow = admin
+            .grow(&self.topic, self.partitions)
+            .flag(self.force, GrowTopic::force);
+        let preview = progress::with_spinner("checking consumers", || grow.preview())?;
+        out.lines(&preview)?;
+        if !self.confirm.dry_run {
+            grow.check(&preview)?;
         }
 
-        out.object(
-            &json!({ "topic": topic, "before": before, "partitions": now, "applied": applied }),
-        )?;
+        let action = format!(
+            "This permanently changes topic {} from {} to {} partitions.",
+            self.topic, preview.before, preview.after
+        );
+        let applied = out.confirm(global, &self.confirm, &action)?;
+        if applied {
+            grow.apply()?;
+            out.line("grown")?;
+        }
+
+        out.object(&json!({
+            "topic": self.topic,
+            "before": preview.before,
+            "partitions": preview.after,
+            "moved_percent": preview.moved_percent,
+            "reordered": preview.reordered,
+            "delayed": preview.delayed,
+            "applied": applied,
+        }))?;
         Ok(Exit::Success)
     }
 }

@@ -1,0 +1,280 @@
+//! Adds partitions to a topic.
+
+use std::fmt;
+
+use super::register_topic;
+use crate::{
+    admin::{
+        Admin,
+        client::{StoredLayout, TopicClient},
+        consumers::{ConsumerKind, ConsumerProgress},
+        operation::Operation,
+        unprocessed,
+    },
+    base::log,
+    error::{Error, ErrorKind, Result},
+    topic::{ClientRole, Ranges, TopicRef, ensure_topic, read_metadata},
+    wire::{
+        XXH3,
+        topic::{MAX_PARTITIONS, read_only_error},
+    },
+};
+
+const OPERATION: &str = "grow a topic";
+
+impl Admin {
+    /// Prepares to increase the partition count of a topic to `partitions`. This cannot be undone.
+    ///
+    /// Running publishers and consumers follow within 5 s, whatever their `partitions` setting. Most keys move to
+    /// another partition, where their new messages can overtake the unprocessed ones. To keep the order, stop
+    /// publishing, let the consumers catch up, grow the topic and wait for those 5 s.
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), streamlane::Error> {
+    /// # let streams = streamlane::Streams::connect("redis://127.0.0.1:6379")?;
+    /// let grow = streams.admin().grow("orders", 16);
+    /// println!("{}", grow.preview()?);
+    /// grow.apply()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn grow(&self, topic: impl Into<String>, partitions: u32) -> GrowTopic {
+        GrowTopic {
+            operation: Operation::new(self, topic),
+            partitions,
+        }
+    }
+}
+
+/// An increase of a topic's partition count; see [`Admin::grow`].
+#[derive(Clone, Debug)]
+#[must_use = "does nothing until `preview` or `apply` is called"]
+pub struct GrowTopic {
+    operation: Operation,
+    partitions: u32,
+}
+
+/// The effect that a [`GrowTopic`] would have.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct GrowPreview {
+    /// The current partition count.
+    pub before: u32,
+    /// The new partition count.
+    pub after: u32,
+    /// The expected percentage of keys that move to another partition. `None` with a custom partitioner.
+    pub moved_percent: Option<u32>,
+    /// The ordered consumers and running leased queues that have a backlog, and could therefore process a key out of
+    /// order. Empty if the count does not change.
+    pub reordered: Vec<String>,
+    /// The number of delayed messages. They stay in the partition that they were scheduled for.
+    pub delayed: u64,
+}
+
+impl fmt::Display for GrowPreview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "partitions: {} -> {}", self.before, self.after)?;
+        if self.before == self.after {
+            return Ok(());
+        }
+
+        match self.moved_percent {
+            Some(percent) => write!(f, "\nabout {percent}% of the keys move")?,
+            None => f.write_str("\nkeys may move")?,
+        }
+        f.write_str(" to another partition, where new messages can overtake older ones")?;
+        f.write_str("\nto keep the order, publish nothing until 5 s after the change")?;
+        if self.delayed > 0 {
+            write!(
+                f,
+                "\n{} delayed messages keep their partition",
+                self.delayed
+            )?;
+        }
+
+        for consumer in &self.reordered {
+            write!(f, "\nWarning: reorders the backlog of {consumer:?}")?;
+        }
+        Ok(())
+    }
+}
+
+impl GrowTopic {
+    /// Adds the partitions even if an ordered consumer has a backlog.
+    pub fn force(mut self) -> Self {
+        self.operation.force = true;
+        self
+    }
+
+    /// Reports what the change would reorder, without changing anything.
+    ///
+    /// Blocks for a few round trips, and to read the [progress](Admin::progress) of each [consumer](Admin::consumers).
+    /// The [timeout](Admin::timeout) applies to each of these steps.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] for an unknown topic, and [`ErrorKind::Argument`] for a count below the current one or
+    /// above 65,536. Also fails if the topic consists of existing streams, or if Redis is unreachable or returns an
+    /// error.
+    pub fn preview(&self) -> Result<GrowPreview> {
+        let mut preview = self
+            .operation
+            .run(OPERATION, |client| self.preview_topic(client))?;
+        if preview.before == preview.after {
+            return Ok(preview);
+        }
+
+        let Operation { admin, topic, .. } = &self.operation;
+        for consumer in admin.consumers(topic)? {
+            if has_ordered_backlog(&admin.progress(topic, &consumer)?) {
+                preview.reordered.push(consumer);
+            }
+        }
+        Ok(preview)
+    }
+
+    /// Checks a preview as [`apply`](Self::apply) checks the current state. Does not block.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if the change needs [`force`](Self::force).
+    pub fn check(&self, preview: &GrowPreview) -> Result<()> {
+        if self.operation.force || preview.reordered.is_empty() {
+            return Ok(());
+        }
+
+        let message = format!(
+            "nothing was changed (topic={}), because this would reorder the backlog of {:?} (needs --force); \
+             stop publishing until these consumers have caught up",
+            self.operation.topic, preview.reordered
+        );
+        Err(Error::new(ErrorKind::Argument, OPERATION, message))
+    }
+
+    /// Adds the partitions and returns the previous count. Logs a warning if [foreign members](Admin::foreign_members)
+    /// are live. Blocks like [`preview`](Self::preview), with two more steps.
+    ///
+    /// # Errors
+    ///
+    /// As for [`preview`](Self::preview) and [`check`](Self::check). The call is safe to repeat.
+    pub fn apply(&self) -> Result<u32> {
+        let preview = self.preview()?;
+        self.check(&preview)?;
+
+        self.operation.run(OPERATION, |client| {
+            let settings = client.context.settings.topic(client.topic);
+            let settings = settings
+                .partitions(self.partitions)
+                .co_locate_partitions(client.is_co_located()?);
+            let topic = TopicRef {
+                required_partitions: Some(self.partitions),
+                ..TopicRef::new(client.keys, client.topic, &settings)
+            };
+
+            let deadline = client.deadline();
+            ensure_topic(client.connection, topic, ClientRole::Operator, deadline)?;
+            client.run_on_registry(&register_topic(client.keys, client.topic))
+        })?;
+
+        self.warn_of_foreign_members();
+        Ok(preview.before)
+    }
+
+    /// Validates the change, and returns its preview without the consumers.
+    fn preview_topic(&self, client: &mut TopicClient<'_>) -> Result<GrowPreview> {
+        let layout = client.require_layout()?;
+        if layout.has_existing_streams() {
+            return Err(read_only_error(client.topic));
+        }
+        self.check_count(client, &layout)?;
+
+        // Publishers route by the recorded count, even if there are more streams.
+        let record = client.run(&read_metadata(client.keys, client.topic))?;
+        let before = record.partitions.unwrap_or(layout.partitions);
+        let is_hashed = layout
+            .partitioner
+            .as_deref()
+            .is_none_or(|name| name == XXH3);
+
+        Ok(GrowPreview {
+            before,
+            after: self.partitions,
+            moved_percent: is_hashed.then(|| moved_percent(before, self.partitions)),
+            reordered: Vec::new(),
+            delayed: unprocessed::delayed(client, &layout)?,
+        })
+    }
+
+    fn check_count(&self, client: &mut TopicClient<'_>, layout: &StoredLayout) -> Result<()> {
+        if self.partitions > MAX_PARTITIONS {
+            let message = format!("a topic can have at most {MAX_PARTITIONS} partitions");
+            return Err(Error::new(ErrorKind::Argument, OPERATION, message));
+        }
+        if self.partitions >= layout.partitions {
+            return Ok(());
+        }
+
+        let unread = unprocessed::partitions(client, layout, self.partitions)?;
+        let detail = match &unread[..] {
+            [] => "the excess partitions currently have no unprocessed entries".to_owned(),
+            unread => format!("unprocessed entries are in partitions {}", Ranges(unread)),
+        };
+        let message = format!(
+            "cannot shrink topic {:?} from {} to {} partitions ({detail}); drain it and publish to a new \
+             topic instead",
+            client.topic, layout.partitions, self.partitions
+        );
+        Err(Error::new(ErrorKind::Argument, OPERATION, message))
+    }
+
+    fn warn_of_foreign_members(&self) {
+        let Operation { admin, topic, .. } = &self.operation;
+        let members = admin
+            .foreign_members(topic)
+            .map_or_else(|_| "unknown".into(), |all| all.join(","));
+        if !members.is_empty() {
+            log::warn!(
+                "RedisEvents services do not read new partitions until they restart \
+                 (event=grow_with_foreign_members topic={topic} members={}); restart them with Partitions \
+                 set to {}",
+                members.escape_debug(),
+                self.partitions
+            );
+        }
+    }
+}
+
+fn has_ordered_backlog(consumer: &ConsumerProgress) -> bool {
+    let is_ordered = match consumer.kind {
+        ConsumerKind::Positions => true,
+        // Only its leases distinguish a leased queue from a work queue.
+        ConsumerKind::Group => consumer.partitions.iter().any(|p| p.owner.is_some()),
+        ConsumerKind::Ephemeral => false,
+    };
+    is_ordered && consumer.partitions.iter().any(|p| !p.is_caught_up())
+}
+
+/// Of every `after` hashes, as many keep their remainder as the greatest common divisor of the two counts.
+fn moved_percent(before: u32, after: u32) -> u32 {
+    let divides_both = |n: &u32| before.is_multiple_of(*n) && after.is_multiple_of(*n);
+    let kept = (1..=before).rfind(divides_both).unwrap_or(1);
+    100 * (after - kept) / after
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::partition_of;
+
+    #[test]
+    fn moved_percent_matches_the_partitioner() {
+        for (before, after) in [(1, 2), (4, 4), (4, 5), (4, 6), (4, 8), (3, 64)] {
+            let keys = (0..10_000u32).map(u32::to_le_bytes);
+            let moved = keys.filter(|key| partition_of(key, before) != partition_of(key, after));
+            let percent = moved.count() as u32 / 100;
+            assert!(
+                moved_percent(before, after).abs_diff(percent) <= 2,
+                "{before} to {after}"
+            );
+        }
+    }
+}
