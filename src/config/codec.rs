@@ -257,6 +257,36 @@ pub(super) struct StringList;
 
 impl StringList {
     pub(super) const ALLOWED: &str = "a list of strings";
+
+    /// Splits comma-separated text. Returns `None` if it seems to use another syntax for lists.
+    pub(super) fn split(text: &str) -> Option<Vec<String>> {
+        let is_syntax = |c: char| c.is_whitespace() || "[]()\"';|".contains(c);
+        let mut items = Vec::new();
+        for item in text
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+        {
+            // A pair of braces is the hash tag of a key.
+            if item.contains(is_syntax) || item.contains('{') != item.contains('}') {
+                return None;
+            }
+            items.push(item.to_owned());
+        }
+        Some(items)
+    }
+
+    /// Returns whether `items` seem to be the text of a list, either whole or split at its commas.
+    pub(super) fn is_unparsed(items: &[String]) -> bool {
+        let has_syntax = |item: &String| {
+            let name = item.trim();
+            let is_padded = !name.is_empty() && name != item;
+            is_padded || name.starts_with(['"', '\''])
+        };
+        let is_opened =
+            |item: &String| item.starts_with('[') && !item.trim_end_matches(']').contains(']');
+        items.iter().any(|item| has_syntax(item) || is_opened(item))
+    }
 }
 
 impl SettingCodec for StringList {

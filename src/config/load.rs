@@ -134,11 +134,13 @@ fn load_key<S: Section>(
     let values: Option<Vec<String>> = match (node, allowed == StringList::ALLOWED) {
         (Node::Text(text), false) => Some(vec![text.clone()]),
         (Node::Text(text), true) => {
-            let items = text
-                .split(',')
-                .map(str::trim)
-                .filter(|item| !item.is_empty());
-            Some(items.map(Into::into).collect())
+            let Some(items) = StringList::split(text) else {
+                let text = "is text with brackets, quotes or separators other than commas; write a list \
+                            without quotes around it, or text such as A,B";
+                problems.reject(path, text);
+                return;
+            };
+            Some(items)
         }
         (Node::List(items), true) => items.iter().map(|i| i.text().map(Into::into)).collect(),
         _ => None,

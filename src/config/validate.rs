@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    codec::FormattedDuration,
+    codec::{FormattedDuration, StringList},
     consumer::{Assignment, Commit, ConsumerSettings, Delivery, OnError, ResolvedSettings},
     problem::{Problems, are_lookalikes, check_spelling, entry_path, printable},
     root::Settings,
@@ -130,6 +130,12 @@ impl<'a, S: Section> Validator<'a, S> {
             let values = (key.get)(section);
             if !values.is_empty() && !(key.put)(&mut scratch, &values) {
                 problems.reject_value(format!("{at}{}", key.name), key, &values.concat());
+            }
+
+            if StringList::is_unparsed(&values) && (key.allowed)() == StringList::ALLOWED {
+                let text = "looks like a list that was written as text; give each item separately, without \
+                            brackets, quotes or spaces around it";
+                problems.conflict(&at, &[key.name], text);
             }
         }
 

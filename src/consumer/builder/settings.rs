@@ -33,6 +33,8 @@ impl ConsumerBuilder {
     }
 
     /// Delivers only messages of these types and skips the rest. Default: all types.
+    ///
+    /// Each item is one type, even if it has a comma. Starting fails if an item has brackets, quotes or spaces around it.
     pub fn filter(self, types: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let types: Vec<String> = types.into_iter().map(Into::into).collect();
         self.with(move |s| s.filter(types))

@@ -101,8 +101,8 @@ pub(crate) struct Create {
     max_len: Option<u64>,
     #[command(flatten)]
     backlog: BacklogArgs,
-    /// Use an existing stream as a partition (repeatable)
-    #[arg(long, value_name = "KEY", conflicts_with_all = ["partitions", "max_len", "backlog"])]
+    /// Use existing streams as the partitions (comma-separated or repeated)
+    #[arg(long, value_name = "KEY", value_delimiter = ',', conflicts_with_all = ["partitions", "max_len", "backlog"])]
     stream_keys: Vec<String>,
     /// Field that holds the message body
     #[arg(long, value_name = "NAME", requires = "stream_keys")]
