@@ -503,6 +503,9 @@ impl DeadLetters {
     ///
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     ///
+    /// Returns [`ErrorKind::NotFound`] at the first dead letter whose partition no longer exists, because the topic was
+    /// deleted or recreated with fewer partitions.
+    ///
     /// A replay to the consumer returns [`ErrorKind::NotFound`] if the consumer was deleted. [`Admin::skip`] withdraws
     /// a replay.
     ///

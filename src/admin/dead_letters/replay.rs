@@ -4,10 +4,13 @@ use std::{borrow::Cow, collections::BTreeMap};
 
 use super::{DeadLetter, DeadLetters};
 use crate::{
-    admin::{client::TopicClient, unprocessed},
+    admin::{
+        client::{StoredLayout, TopicClient},
+        unprocessed,
+    },
     base::clock,
     consumer::RetryMetadata,
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     metrics::{DURATION_BOUNDS, DeadLetterCounts},
     net::{
         commands,
@@ -50,16 +53,33 @@ pub(super) enum ReplayResult {
 #[derive(Default)]
 pub(super) struct ReplayBudget {
     left: BTreeMap<u32, u64>,
-    is_packed: Option<bool>,
+    layout: Option<StoredLayout>,
 }
 
 impl ReplayBudget {
-    /// Returns whether the topic is packed. Only the first call queries the server.
-    fn is_packed(&mut self, client: &mut TopicClient<'_>) -> Result<bool> {
-        if self.is_packed.is_none() {
-            self.is_packed = Some(client.layout()?.format.is_packed());
+    /// Returns the topic's layout. Only the first call queries the server.
+    fn layout(&mut self, client: &mut TopicClient<'_>) -> Result<&StoredLayout> {
+        let layout = self.layout.take().map_or_else(|| client.layout(), Ok)?;
+        Ok(self.layout.insert(layout))
+    }
+
+    /// Fails if no lane would read the replay. Dead letters can outlive their topic.
+    fn require_partition(
+        &mut self,
+        client: &mut TopicClient<'_>,
+        letter: &DeadLetter,
+    ) -> Result<()> {
+        let count = self.layout(client)?.partitions;
+        if letter.partition < count || letter.replayed.is_some() {
+            return Ok(());
         }
-        Ok(self.is_packed == Some(true))
+
+        let message = format!(
+            "dead letter {} belongs to partition {}, which no longer exists (topic={} partitions={count}); \
+             publish its message again, and then delete it",
+            letter.id, letter.partition, client.topic
+        );
+        Err(Error::new(ErrorKind::NotFound, "replay", message))
     }
 
     /// Reserves one replay. Fails if the partition's backlog is too long.
@@ -212,6 +232,7 @@ impl DeadLetters {
         let Some(mut fields) = fields else {
             return Ok(ReplayResult::Malformed);
         };
+        budget.require_partition(client, letter)?;
 
         // Publishers do not trim retry streams or existing streams.
         if to == ReplayTo::AllConsumers && letter.existing.is_none() && letter.replayed.is_none() {
@@ -231,7 +252,7 @@ impl DeadLetters {
             }
         }
 
-        if to == ReplayTo::AllConsumers && budget.is_packed(client)? {
+        if to == ReplayTo::AllConsumers && budget.layout(client)?.format.is_packed() {
             new_id = "packed";
             fields = pack_fields(&fields);
         }
