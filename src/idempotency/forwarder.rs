@@ -95,6 +95,10 @@ impl SetUp for ForwarderShared {
         &self.context.target
     }
 
+    fn topic(&self) -> Option<&str> {
+        Some(&self.context.topic.name)
+    }
+
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         let encoder = self.acquire(deadline)?.connection.set_up(deadline)?;
         encoder.require_plain("forwarders")

@@ -16,7 +16,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::PublishCounts,
     net::{Connection, Dialer, Interrupt, Target},
-    services::Context,
+    services::{Context, SetupQueue},
     topic::{
         ActiveTopics, ClientRole, StreamKeys, Topic, ensure_topic, retention::grant_first_credit,
     },
@@ -44,6 +44,7 @@ pub(crate) struct PublishContext {
     pub(crate) counts: Arc<PublishCounts>,
     /// All topics of the client, because their publishers share connections.
     pub(crate) topics: Arc<ActiveTopics>,
+    pub(super) setups: Arc<SetupQueue>,
     pub(crate) trace: Tracing,
     /// Keeps the delay scheduler running for a publisher that outlives its `Streams`.
     pub(crate) scheduler: Arc<ServiceHandle>,
@@ -105,6 +106,7 @@ impl PublishContext {
             max_message_bytes: settings.max_message_bytes as usize,
             min_writer_bytes,
             counts,
+            setups: Arc::clone(&context.setups),
             trace: context.trace.clone(),
             scheduler: Arc::clone(&context.delays),
             scheduler_token: Arc::clone(&context.token),

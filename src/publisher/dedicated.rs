@@ -35,6 +35,11 @@ pub struct DedicatedPublisher {
 
 impl DedicatedPublisher {
     pub(super) fn new(context: Arc<PublishContext>, timeout: Duration) -> Self {
+        if !context.topic.setup.is_done() && !context.target.process().is_forked() {
+            // The set-up of the shared publisher ends when that is dropped.
+            context.setups.defer(&context);
+        }
+
         let deadline = Deadline::after(context.connect_timeout);
         let is_reachable = context.target.outage().is_none() && context.topic.setup.is_done();
         let mut connection = TopicConnection::new(context);

@@ -293,6 +293,10 @@ impl SetUp for PublisherShared {
         &self.context.target
     }
 
+    fn topic(&self) -> Option<&str> {
+        Some(&self.context.topic.name)
+    }
+
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         let encoder = self.writer(deadline)?.connection.set_up(deadline)?;
         if self.context.topic.settings.is_durable() {

@@ -497,6 +497,10 @@ impl SetUp for PublishContext {
         &self.target
     }
 
+    fn topic(&self) -> Option<&str> {
+        Some(&self.topic.name)
+    }
+
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         TopicConnection::new(self).set_up(deadline).map(drop)
     }

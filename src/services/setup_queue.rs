@@ -1,16 +1,16 @@
 //! Sets up a handle when it is created, or in the background after an outage.
 
 use std::{
-    collections::VecDeque,
+    collections::BTreeMap,
     sync::{Arc, Weak},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     base::{
-        Deadline, LogThrottle, jittered, log,
+        Deadline, LogThrottle, clock, jittered, log,
         thread::{ThreadRole, spawn},
         unwind,
     },
@@ -23,6 +23,9 @@ const MIN_BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// The delay after an error that only an operator can fix.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
+
 /// Returns the deadline of a set-up on a background thread.
 pub(crate) fn background_setup_deadline(connect_timeout: Duration) -> Deadline {
     Deadline::after(connect_timeout.max(MIN_BACKGROUND_TIMEOUT))
@@ -32,28 +35,67 @@ pub(crate) fn background_setup_deadline(connect_timeout: Duration) -> Deadline {
 pub(crate) trait SetUp: Send + Sync + 'static {
     fn target(&self) -> &Arc<Target>;
 
+    /// Returns the topic that the handle publishes to. A handle without one has no settings to check.
+    fn topic(&self) -> Option<&str>;
+
     /// Makes all round trips that must precede the first call. Safe to repeat.
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()>;
 }
 
 /// The handles whose set-up is unfinished. One thread runs for as long as there are any.
+#[derive(Debug)]
 pub(crate) struct SetupQueue {
     connect_timeout: Duration,
-    /// The first stays in the queue during its attempt.
-    pending: Mutex<VecDeque<PendingSetup>>,
+    /// A set-up stays in the queue during its attempt.
+    pending: Mutex<Vec<PendingSetup>>,
     log_throttle: Mutex<LogThrottle>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct PendingSetup {
     handle: Weak<dyn SetUp>,
     target: Arc<Target>,
     /// Whether the last attempt was slow to fail, as others on that server would be.
     was_slow: bool,
+    topic: Option<String>,
+    /// The error of the last attempt, if it is permanent.
+    refusal: Option<Error>,
+    due: Instant,
+}
+
+impl PendingSetup {
+    fn new<H: SetUp>(handle: &Arc<H>) -> Self {
+        Self {
+            handle: Arc::<H>::downgrade(handle),
+            target: Arc::clone(handle.target()),
+            was_slow: false,
+            topic: handle.topic().map(str::to_owned),
+            refusal: None,
+            due: clock::now(),
+        }
+    }
+
+    /// Records a failed attempt, and returns the set-up if it should be retried.
+    fn after_failure(mut self, e: Error, deadline: Deadline) -> Option<Self> {
+        if e.is_retryable() {
+            self.was_slow = is_half_over(deadline);
+            self.refusal = None;
+            return Some(self);
+        }
+
+        self.was_slow = false;
+        self.refusal = Some(e);
+        self.due = clock::after(REFUSED_RETRY_DELAY);
+        self.topic.is_some().then_some(self)
+    }
+
+    fn has_handle(&self) -> bool {
+        self.handle.strong_count() > 0
+    }
 }
 
 impl SetupQueue {
-    pub(super) fn new(connect_timeout: Duration) -> Arc<Self> {
+    pub(crate) fn new(connect_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             connect_timeout,
             pending: Mutex::default(),
@@ -75,26 +117,38 @@ impl SetupQueue {
         let target = handle.target();
         target.process().check()?;
 
-        let deadline = Deadline::after(self.connect_timeout);
-        if !self.is_unavailable(target) {
-            match follow_redirects(target, deadline, || first_attempt(deadline)) {
-                Ok(()) => return Ok(()),
-                Err(e) if e.kind() == ErrorKind::Config || e.is_denied() => return Err(e),
-                Err(e) => {
-                    self.log_failure(&e);
-                    if !e.is_retryable() {
-                        return Ok(());
-                    }
-                }
-            }
+        if self.is_unavailable(target) {
+            self.defer(handle);
+            return Ok(());
         }
 
-        self.push(PendingSetup {
-            handle: Arc::<H>::downgrade(handle),
-            target: Arc::clone(target),
-            was_slow: is_half_over(deadline),
-        });
+        let deadline = Deadline::after(self.connect_timeout);
+        let Err(e) = follow_redirects(target, deadline, || first_attempt(deadline)) else {
+            return Ok(());
+        };
+        if e.kind() == ErrorKind::Config || e.is_denied() {
+            return Err(e);
+        }
+
+        self.log_failure(&e);
+        if let Some(retry) = PendingSetup::new(handle).after_failure(e, deadline) {
+            self.push(retry);
+        }
         Ok(())
+    }
+
+    /// Queues a handle without a first attempt.
+    pub(crate) fn defer<H: SetUp>(self: &Arc<Self>, handle: &Arc<H>) {
+        self.push(PendingSetup::new(handle));
+    }
+
+    /// Returns the permanent errors of the handles that still exist, by topic.
+    pub(crate) fn refusals(&self) -> BTreeMap<String, Error> {
+        let pending = self.pending.lock();
+        let alive = pending.iter().filter(|setup| setup.has_handle());
+        alive
+            .filter_map(|setup| setup.topic.clone().zip(setup.refusal.clone()))
+            .collect()
     }
 
     fn is_unavailable(&self, target: &Target) -> bool {
@@ -104,6 +158,13 @@ impl SetupQueue {
 
     fn push(self: &Arc<Self>, setup: PendingSetup) {
         let mut pending = self.pending.lock();
+        if pending
+            .iter()
+            .any(|other| other.handle.ptr_eq(&setup.handle))
+        {
+            return;
+        }
+
         if pending.is_empty() {
             let queue = Arc::clone(self);
             if let Err(e) = spawn(ThreadRole::Background("setup"), move || queue.run()) {
@@ -111,33 +172,41 @@ impl SetupQueue {
                 return;
             }
         }
-        pending.push_back(setup);
+        pending.push(setup);
     }
 
     fn run(&self) {
-        let mut next = self.pending.lock().front().cloned();
-        while let Some(setup) = next {
-            let retry = unwind::catch(|| self.attempt(setup)).unwrap_or(None);
-            if retry.is_some() {
-                Interrupt::default().pause(jittered(RETRY_DELAY));
+        let pause = || {
+            Interrupt::default().pause(jittered(RETRY_DELAY));
+        };
+
+        let mut pending = self.pending.lock();
+        while !pending.is_empty() {
+            let now = clock::now();
+            let mut needs_pause = true;
+            if let Some(index) = pending.iter().position(|setup| setup.due <= now) {
+                // Other threads only append, so the index stays valid.
+                let setup = pending[index].clone();
+                let attempt = || unwind::catch(|| self.attempt(setup)).unwrap_or(None);
+                let retry = MutexGuard::unlocked(&mut pending, attempt);
+                needs_pause = retry.is_some();
+                pending.remove(index);
+                pending.extend(retry);
             }
 
-            let mut pending = self.pending.lock();
-            pending.pop_front();
-            pending.extend(retry);
-            pending.retain(|setup| setup.handle.strong_count() > 0);
-            next = pending.front().cloned();
+            if needs_pause {
+                MutexGuard::unlocked(&mut pending, pause);
+            }
+            pending.retain(PendingSetup::has_handle);
         }
     }
 
-    /// Returns the set-up if it should be retried. After a permanent error, only the handle's calls try again.
-    fn attempt(&self, mut setup: PendingSetup) -> Option<PendingSetup> {
+    /// Returns the set-up if it should be retried.
+    fn attempt(&self, setup: PendingSetup) -> Option<PendingSetup> {
         let deadline = background_setup_deadline(self.connect_timeout);
         let e = setup.handle.upgrade()?.set_up(deadline).err()?;
         self.log_failure(&e);
-
-        setup.was_slow = is_half_over(deadline);
-        e.is_retryable().then_some(setup)
+        setup.after_failure(e, deadline)
     }
 
     fn log_failure(&self, e: &Error) {

@@ -73,6 +73,10 @@ impl SetUp for OutboxConnections {
         &self.context.target
     }
 
+    fn topic(&self) -> Option<&str> {
+        Some(&self.context.topic.name)
+    }
+
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         self.acquire(deadline)?
             .connection

@@ -44,6 +44,10 @@ impl SetUp for PrefixClient {
         &self.target
     }
 
+    fn topic(&self) -> Option<&str> {
+        None
+    }
+
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
         let mut connection = self.take_or_connect(&mut Dialer::default(), deadline)?;
         if !self.scripts.is_empty() {

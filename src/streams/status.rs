@@ -60,12 +60,17 @@ impl Streams {
         // In a cluster, only nodes that store topics in use affect health.
         let mut targets: Vec<_> = statuses().flat_map(ConsumerStatus::servers).collect();
         let mut publish_failures = Vec::new();
+        let refusals = self.context.setups.refusals();
         for (topic, counts) in &*self.context.counters.published.lock() {
             targets.push(self.context.topics.server(topic));
             if !self.context.settings.topic(topic).co_locate_partitions {
                 targets.extend(self.context.target.nodes());
             }
-            publish_failures.extend(counts.failure().map(|error| (topic.clone(), error)));
+
+            let failure = counts
+                .failure()
+                .or_else(|| refusals.get(topic).map(ToString::to_string));
+            publish_failures.extend(failure.map(|error| (topic.clone(), error)));
         }
 
         if targets.is_empty() {

@@ -417,6 +417,7 @@ mod tests {
             counts: Arc::<PublishCounts>::default(),
             topic: topics.open("orders", &TopicSettings::default()),
             topics,
+            setups: crate::services::SetupQueue::new(LONG),
             _watcher: service,
             trace: Tracing::default(),
         };
