@@ -349,7 +349,8 @@ fn grow_previews_the_reordering_and_needs_force_for_a_backlog() {
     query(&server, "XADD re:s:{lost}:0 * b new t T");
 
     let preview = refused(&server, "topics grow lost 4 --dry-run", 0).out;
-    case::assert_contains(&preview, &["75% of the keys", "backlog of \"billing\""]);
+    assert!(preview.contains("75% of the keys"), "{preview}");
+    assert!(preview.contains("backlog of \"billing\""), "{preview}");
     assert!(
         refused(&server, "topics grow lost 4 -y", 2)
             .err

@@ -116,12 +116,6 @@ fn invalid_message_is_rejected_before_sending() {
         .unwrap();
     let before = commands(&stub);
     let draft = || Record::new("T", "B");
-    let e = assert_publish_fails(
-        publisher.send(&draft().partition(4)),
-        ErrorKind::Argument,
-        Outcome::NotApplied,
-    );
-    assert!(e.to_string().contains("out of range"), "{e}");
 
     let names: Vec<_> = (0..65).map(|n| n.to_string()).collect();
     let many = names.iter().fold(draft(), |d, n| d.header(n, ""));

@@ -613,6 +613,10 @@ fn recorded_count_wins_in_every_publishing_api() {
         assert!(publisher.cancel(&schedule(3).unwrap()).unwrap());
         assert_eq!(schedule(4).unwrap_err().kind(), ErrorKind::Argument);
 
+        let queued = streams.buffered(topic).unwrap().enqueue(&to(4).outgoing());
+        let e = assert_publish_fails(queued, ErrorKind::Argument, Outcome::NotApplied);
+        assert!(e.to_string().contains("out of range"), "{e}");
+
         let reader = handling(streams.reader(topic), &Handled::default());
         assert_eq!(reader.start().unwrap().partitions().len(), 4);
         assert_eq!(stored_partition_count(&server, topic), "4");
