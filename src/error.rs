@@ -47,6 +47,9 @@ pub enum ErrorKind {
     /// Other writers kept changing the state that [`Outbox::update`](crate::state::Outbox::update)
     /// read. Nothing was applied.
     Conflict,
+    /// A [`Forwarder`](crate::idempotency::Forwarder) has forwarded a later message of the source, but not this one.
+    /// Nothing was published.
+    OutOfOrder,
 }
 
 impl ErrorKind {
@@ -70,6 +73,7 @@ impl ErrorKind {
             Self::Handler => "Handler",
             Self::NotDurable => "NotDurable",
             Self::Conflict => "Conflict",
+            Self::OutOfOrder => "OutOfOrder",
         }
     }
 }
@@ -253,6 +257,7 @@ impl Error {
             | ErrorKind::PayloadMissing
             | ErrorKind::TooLarge
             | ErrorKind::Stopped
+            | ErrorKind::OutOfOrder
             | ErrorKind::Handler => false,
         }
     }

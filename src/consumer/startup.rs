@@ -20,6 +20,7 @@ use crate::{
         position_table::PositionTable,
     },
     error::{Error, ErrorKind, Result},
+    message::SourceId,
     net::Connection,
     services::{ConsumerEnv, Context, instance_name},
     topic::{
@@ -71,11 +72,24 @@ pub(super) fn offline_resources(
         &LeaseHolder::new(context.instance, &context.pod),
     );
     let fence = Arc::new(crate::base::fence::Fence::never_expiring());
+    let source_id = if env.is_live() {
+        SourceId::default()
+    } else {
+        SourceId::offline()
+    };
 
     Ok(LaneResources {
         rate_limit: None,
         partition_locks: None, // All calls run on the caller's thread.
-        ..LaneResources::new(context, &env, handler, hooks, fence, Arc::default())
+        ..LaneResources::new(
+            context,
+            &env,
+            handler,
+            hooks,
+            fence,
+            Arc::default(),
+            source_id,
+        )
     })
 }
 
@@ -142,13 +156,14 @@ fn join(
     let histories = Arc::new(ReadHistories::new(Arc::clone(&partitions.tails)));
     let fence = Arc::clone(lease.fence());
     let shared = Arc::clone(&histories);
+    let source_id = SourceId::clone(&partitions.source_id);
 
     Ok(ConsumerState {
         env: Arc::clone(env),
         topic: partitions,
         table: Arc::new(PositionTable::new(count)),
         lanes: LaneSet::new(
-            LaneResources::new(context, env, handler, hooks, fence, shared),
+            LaneResources::new(context, env, handler, hooks, fence, shared, source_id),
             pauses,
         ),
         histories,
@@ -187,6 +202,12 @@ fn join_topic(
             .limits
             .format()
             .require_plain(name, "queue consumers")?;
+    }
+
+    match partitions.ensure_source_id(c, env.timeout) {
+        // Only a forwarder needs the ID. The topic watcher retries, and logs the error.
+        Err(e) if e.is_denied() => {}
+        result => result?,
     }
 
     partitions.register(c, deadline())?;

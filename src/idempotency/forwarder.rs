@@ -30,14 +30,13 @@ use crate::{
 ///
 /// The forwarder stores a *high-water mark* per source (the last forwarded position) and an
 /// expiring *dedupe marker* per message. One script writes both with the published messages, so a
-/// client crash cannot separate them. The mark detects duplicates of any age. The marker also
-/// detects a message that reappears at a new position, for example after the source is recreated.
+/// client crash cannot separate them. The mark detects duplicates of any age. The marker distinguishes
+/// them from messages that are out of order. With your own [dedupe ID](SourcePosition::dedupe_id), it also
+/// detects a message that reappears at a new position.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// use streamlane::{OrAction, Streams};
-/// use streamlane::idempotency::{ForwardResult, SourcePosition};
-/// use streamlane::Record;
+/// use streamlane::{Record, Streams, idempotency::SourcePosition};
 ///
 /// # let server = streamlane::testing::PrivateServer::start()?;
 /// # let streams = Streams::connect(server.url())?;
@@ -49,13 +48,8 @@ use crate::{
 ///     .name("to-shipping")
 ///     .handler(move |m| {
 ///         let out = [Record::new("Ship", m.body()).key(m.key().as_bytes())];
-///         match shipping.forward(&SourcePosition::from_message(m), &out).or_block()? {
-///             ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),
-///             ForwardResult::OutOfOrder { mark } => {
-///                 // Stop for an operator to investigate instead of skipping the message.
-///                 Err(format!("{} came after {mark}, which was forwarded", m.id())).or_stop()
-///             }
-///         }
+///         shipping.forward(&SourcePosition::from_message(m), &out)?;
+///         Ok(())
 ///     })
 ///     .start()?;
 /// # // Every order is forwarded once, even though the reset redelivers it.
@@ -85,6 +79,8 @@ pub struct Forwarder {
 
 struct ForwarderShared {
     context: Arc<PublishContext>,
+    /// Key of the hash of the first source ID of each consumer. Like the markers, it is shared by all forwarder names.
+    sources_key: String,
     pool: Arc<Pool>,
     slots: CallSlots<ForwardState>,
     log_throttle: Mutex<LogThrottle>,
@@ -123,31 +119,63 @@ struct ForwardState {
 
 /// The origin of a forwarded message: a source name, a position and a dedupe ID.
 ///
-/// The source must be ordered, because every position at or below the high-water mark counts as
-/// forwarded. Messages from a [work queue](crate::config::Delivery) or a consumer with `concurrency` can
+/// The source must be ordered, because no position at or below the high-water mark is forwarded.
+/// Messages from a [work queue](crate::config::Delivery) or a consumer with `concurrency` can
 /// arrive out of order and are rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SourcePosition<'a> {
     name: Cow<'a, str>,
     position: StreamId,
     dedupe_id: Cow<'a, [u8]>,
-    in_order: bool,
+    has_custom_dedupe_id: bool,
+    kind: SourceKind,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum SourceKind {
+    /// The caller guarantees the order and a unique name.
+    Custom,
+    /// An ordered consumer. `name` is `<topic>/<consumer>`, and the same for all partitions and replays.
+    Consumer { name: String, source_id: u64 },
+    /// A queue, or a consumer with `concurrency`.
+    Unordered,
+    /// The topic's source ID is unknown.
+    Unidentified,
 }
 
 impl<'a> SourcePosition<'a> {
     /// Creates a source position from a message read by an ordered consumer.
     ///
-    /// The name is `<topic>:<partition>/<consumer>`, so each consumer is a separate source. The
-    /// position is the message ID, and the dedupe ID is `<name>:<id>`.
+    /// The source is identified by the topic, the partition, the consumer's name and the topic's *source ID*, a random
+    /// number in its metadata. Topics of the same name on two servers are therefore separate sources, and so is a topic
+    /// that was deleted and recreated. A topic that was moved or restored remains the same source, and so does a copy:
+    /// see [changing a running service](crate::guide::changes#clone-a-site).
     ///
-    /// A [replayed](Message::replay_id) dead letter has the same dedupe ID as the original. Its position is the
-    /// replay ID, in a separate source named `replays/<name>`.
+    /// The position is the message ID. A [replayed](Message::replay_id) dead letter has the same dedupe ID as the
+    /// original, and the replay ID as its position in a separate source.
+    ///
+    /// A live reader has no stable name, so it must use [`in_order`](Self::in_order) instead.
     pub fn from_message(message: &Message<'_>) -> SourcePosition<'static> {
+        Self::from_message_as(message, message.consumer())
+    }
+
+    /// Like [`from_message`](Self::from_message), but as if `consumer` had read the message.
+    ///
+    /// Pass the original name after you rename a consumer, so that it remains the same source.
+    pub fn from_message_as(message: &Message<'_>, consumer: &str) -> SourcePosition<'static> {
         let topic = message.topic();
         let partition = message.partition();
-        let name = format!("{topic}:{partition}/{}", message.consumer());
+        let name = format!("{topic}:{partition}/{consumer}");
         let mut source = SourcePosition::in_order(name, message.id());
-        source.in_order = message.is_in_order();
+        source.kind = match message.source_id() {
+            _ if !message.is_in_order() => SourceKind::Unordered,
+            None => SourceKind::Unidentified,
+            Some(source_id) => SourceKind::Consumer {
+                name: format!("{topic}/{consumer}"),
+                source_id,
+            },
+        };
+
         if let Some(id) = message.replay_id() {
             source.name = format!("replays/{}", source.name).into();
             source.position = id;
@@ -169,7 +197,8 @@ impl<'a> SourcePosition<'a> {
             dedupe_id: format!("{name}:{position}").into_bytes().into(),
             name,
             position,
-            in_order: true,
+            has_custom_dedupe_id: false,
+            kind: SourceKind::Custom,
         }
     }
 
@@ -180,26 +209,40 @@ impl<'a> SourcePosition<'a> {
     #[must_use]
     pub fn dedupe_id(mut self, id: impl Into<Cow<'a, [u8]>>) -> Self {
         self.dedupe_id = id.into();
+        self.has_custom_dedupe_id = true;
         self
+    }
+
+    /// Returns the dedupe ID that applies if a topic with another source ID has used the name first.
+    fn qualified_dedupe_id(&self) -> Cow<'_, [u8]> {
+        let mut id = Cow::Borrowed(&*self.dedupe_id);
+        if let SourceKind::Consumer { source_id, .. } = self.kind
+            && !self.has_custom_dedupe_id
+        {
+            id.to_mut().push(b'@');
+            id.to_mut()
+                .extend(itoa::Buffer::new().format(source_id).bytes());
+        }
+        id
     }
 }
 
 /// The result of [`Forwarder::forward`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[must_use = "out-of-order messages are not forwarded"]
 pub enum ForwardResult {
     /// The messages were published. Contains their IDs in order.
     Forwarded(Vec<StreamId>),
     /// The source message is a duplicate, and nothing was published. The high-water mark was
     /// advanced if it was below this position.
     AlreadyForwarded,
-    /// The position is below the high-water mark and has no dedupe marker. Nothing was published,
-    /// and a warning is logged.
-    ///
-    /// Either the source is out of order and the message was never forwarded, or its marker has
-    /// expired.
-    OutOfOrder {
-        /// The source's high-water mark.
+}
+
+/// The reply of the script.
+#[derive(PartialEq, Eq, Debug)]
+enum ScriptReply {
+    Done(ForwardResult),
+    /// The position is below the high-water mark, and has no dedupe marker.
+    Behind {
         mark: StreamId,
     },
 }
@@ -224,11 +267,13 @@ impl Forwarder {
             format.require_plain(&topic.name, "forwarders")?;
         }
 
+        let sources_key = topic.keys.state(&topic.name, "forward:sources");
         let context = Arc::new(context);
         let forwarder = Self {
             marks_key: marks_key(&context, DEFAULT_NAME),
             marker_ttl: DEFAULT_MARKER_TTL,
             shared: Arc::new(ForwarderShared {
+                sources_key,
                 pool: client.new_handle_pool(&context.client_name),
                 slots: CallSlots::new(MAX_CONCURRENT_CALLS),
                 log_throttle: Mutex::default(),
@@ -258,7 +303,7 @@ impl Forwarder {
 
     /// Sets the TTL of dedupe markers, rounded up to milliseconds. Default: 7 days.
     ///
-    /// It should exceed the time in which a message can reappear at another position.
+    /// It should exceed the time in which a message can reappear at another position, and twice the longest lag of a source.
     ///
     /// # Errors
     ///
@@ -283,8 +328,13 @@ impl Forwarder {
     ///
     /// # Errors
     ///
+    /// Returns [`ErrorKind::OutOfOrder`] if the position is below the high-water mark and has no dedupe marker. Return
+    /// that error from the handler with `?`: the default policy stores a dead letter, and replaying it forwards the
+    /// message. A position that is older than half of the [marker TTL](Self::marker_ttl) counts as already forwarded
+    /// instead, with a warning. A position that is [not a time](StreamId::checked_timestamp) never counts as old.
+    ///
     /// Returns [`ErrorKind::Argument`] if `messages` is empty, the source is a work queue, or its
-    /// name or dedupe ID is blank. Otherwise fails like
+    /// name or dedupe ID is blank, and [`ErrorKind::Config`] if it is a live reader. Otherwise fails like
     /// [`Publisher::publish`](crate::Publisher::publish). The call is safe to retry after any
     /// error.
     pub fn forward(
@@ -302,13 +352,9 @@ impl Forwarder {
             release_if_large(&mut state.out);
             result
         });
-        match &result {
-            Ok(ForwardResult::OutOfOrder { mark }) => self.warn(source, *mark),
-            Ok(_) => {}
-            Err(e) => {
-                for _ in messages {
-                    context.counts.count_failure(e);
-                }
+        if let Err(e) = &result {
+            for _ in messages {
+                context.counts.count_failure(e);
             }
         }
 
@@ -337,12 +383,19 @@ impl Forwarder {
             return refused("no messages to forward; skip the source message instead");
         }
 
-        if !source.in_order {
+        if source.kind == SourceKind::Unordered {
             return refused(
                 "cannot forward from a queue (delivery work_queue or leased_queue) or with \
                  concurrency, because messages can arrive out of order; use delivery ordered \
                  without concurrency, or publish with a dedupe id",
             );
+        }
+
+        if source.kind == SourceKind::Unidentified {
+            return Err(Error::config(
+                "the source has no ID, because it is a live reader or may not write its topic's \
+                 metadata; name it with SourcePosition::in_order",
+            ));
         }
 
         if source.name.trim().is_empty() {
@@ -351,17 +404,32 @@ impl Forwarder {
         check_marker("forward", &source.dedupe_id, self.marker_ttl)
     }
 
+    /// Decides about a position that is below the mark and has no marker.
+    ///
+    /// A marker is written after its message, so that of a recent message cannot have expired. Half of the TTL is a
+    /// margin for clock skew.
     #[cold]
-    fn warn(&self, source: &SourcePosition<'_>, mark: StreamId) {
+    fn resolve_behind(&self, source: &SourcePosition<'_>, mark: StreamId) -> Result<ForwardResult> {
+        let stored_at = source.position.checked_timestamp();
+        let age = stored_at.and_then(|time| clock::wall().duration_since(time).ok());
+        if age.is_none_or(|age| age < self.marker_ttl / 2) {
+            let reason = format!(
+                "the message was not forwarded, because its source has already reached {mark}; \
+                 check that the source is ordered and is not a clone of another"
+            );
+            return Err(Error::new(ErrorKind::OutOfOrder, "forward", reason));
+        }
+
         log::warn_throttled!(
             self.shared.log_throttle.lock(),
-            "message not forwarded: it is below the high-water mark and has no dedupe \
-             marker (event=forward_out_of_order topic={} source={} id={} mark={mark}); \
-             check for an unordered source or a replay older than the marker TTL{suppressed}",
+            "an old message is below the high-water mark and counts as forwarded, although it has no dedupe \
+             marker (event=forward_assumed_duplicate topic={} source={} id={} mark={mark}); \
+             unless this is a replay, check for a cloned or unordered source{suppressed}",
             self.topic(),
             source.name,
             source.position
         );
+        Ok(ForwardResult::AlreadyForwarded)
     }
 }
 
@@ -415,18 +483,20 @@ impl ForwardState {
         });
         encoder.debit_all(&partitions, messages);
 
-        let result = parse_reply(reply?, messages.len())?;
+        let result = match parse_reply(reply?, messages.len())? {
+            ScriptReply::Done(result) => result,
+            ScriptReply::Behind { mark } => forwarder.resolve_behind(source, mark)?,
+        };
         for (i, p) in partitions.iter().enumerate() {
             match &result {
                 ForwardResult::Forwarded(ids) => encoder.count_stored(*p, ids[i]),
                 ForwardResult::AlreadyForwarded => encoder.count_repeated(),
-                ForwardResult::OutOfOrder { .. } => {}
             }
         }
 
         let (ids, repeated_in) = match &result {
             ForwardResult::Forwarded(ids) => (&ids[..], None),
-            _ => (&[][..], Some(partitions[0])),
+            ForwardResult::AlreadyForwarded => (&[][..], Some(partitions[0])),
         };
         self.connection
             .confirm(repeated_in, deadline)
@@ -447,7 +517,7 @@ impl ForwardState {
         let context = &forwarder.shared.context;
         let mut appends = Vec::new();
         let mut payloads = Vec::new();
-        let mut args = 5;
+        let mut args = 7;
         for (m, p) in messages.iter().zip(partitions) {
             let entry = context.entry(m, &mut self.encode_buffers)?;
             let payload = encoder.claim_check().payload(entry.body, *p);
@@ -460,13 +530,15 @@ impl ForwardState {
 
         let out = &mut self.out;
         out.clear();
-        let keys = 2 + payloads.len() + messages.len();
+        let keys = 4 + payloads.len() + messages.len();
         FORWARD.begin(out, mode, keys, args + payloads.len());
 
         // The keys of the script.
         resp::arg(out, forwarder.marks_key.as_bytes());
+        resp::arg(out, forwarder.shared.sources_key.as_bytes());
         let prefix = context.topic.keys.idempotency_prefix(&context.topic.name);
         resp::arg_joined(out, prefix.as_bytes(), &source.dedupe_id);
+        resp::arg_joined(out, prefix.as_bytes(), &source.qualified_dedupe_id());
         for (payload, _) in &payloads {
             payload.encode_key(out);
         }
@@ -477,6 +549,13 @@ impl ForwardState {
         // Its other arguments.
         resp::arg(out, source.name.as_bytes());
         resp::arg(out, source.position.to_string().as_bytes());
+        if let SourceKind::Consumer { name, source_id } = &source.kind {
+            resp::arg(out, name.as_bytes());
+            resp::arg_number(out, *source_id);
+        } else {
+            resp::arg(out, b"");
+            resp::arg(out, b"");
+        }
         resp::arg_number(out, clock::ceil_ms(forwarder.marker_ttl));
         resp::arg_number(out, payloads.len() as u64);
         resp::arg_number(out, encoder.claim_check().ttl_ms());
@@ -501,17 +580,18 @@ impl ForwardState {
     }
 }
 
-fn parse_reply(reply: Value, messages: usize) -> Result<ForwardResult> {
+fn parse_reply(reply: Value, messages: usize) -> Result<ScriptReply> {
     let reply = Reply::from_value(reply);
     let id = |item: &Reply| StreamId::parse(item.text()?);
     let parse = || {
         let (status, rest) = reply.items().split_first()?;
         Some(match (status.text()?, rest) {
             (b"forwarded", _) if rest.len() == messages => {
-                ForwardResult::Forwarded(rest.iter().map(id).collect::<Option<_>>()?)
+                let ids = rest.iter().map(id).collect::<Option<_>>()?;
+                ScriptReply::Done(ForwardResult::Forwarded(ids))
             }
-            (b"already", []) => ForwardResult::AlreadyForwarded,
-            (b"behind", [mark]) => ForwardResult::OutOfOrder { mark: id(mark)? },
+            (b"already", []) => ScriptReply::Done(ForwardResult::AlreadyForwarded),
+            (b"behind", [mark]) => ScriptReply::Behind { mark: id(mark)? },
             _ => return None,
         })
     };
@@ -544,24 +624,28 @@ mod tests {
             (
                 texts(&["forwarded", "1-0"]),
                 1,
-                ForwardResult::Forwarded(vec![id(1)]),
+                ScriptReply::Done(ForwardResult::Forwarded(vec![id(1)])),
             ),
             (
                 texts(&["forwarded", "1-0", "2-0"]),
                 2,
-                ForwardResult::Forwarded(vec![id(1), id(2)]),
+                ScriptReply::Done(ForwardResult::Forwarded(vec![id(1), id(2)])),
             ),
-            (texts(&["already"]), 2, ForwardResult::AlreadyForwarded),
+            (
+                texts(&["already"]),
+                2,
+                ScriptReply::Done(ForwardResult::AlreadyForwarded),
+            ),
             (
                 texts(&["behind", "9-0"]),
                 1,
-                ForwardResult::OutOfOrder { mark: id(9) },
+                ScriptReply::Behind { mark: id(9) },
             ),
             // Other clients may write leading zeros.
             (
                 texts(&["behind", "009-00"]),
                 1,
-                ForwardResult::OutOfOrder { mark: id(9) },
+                ScriptReply::Behind { mark: id(9) },
             ),
         ] {
             assert_eq!(parse_reply(reply, messages).unwrap(), result);

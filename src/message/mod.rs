@@ -6,6 +6,7 @@
 //! [`Json`] is the default codec, and [`Scratch`] holds reusable buffers for JSON.
 
 // The `arena` holds the raw reply, the `index` holds message offsets, and a `view` borrows from both.
+// `source_id` identifies the topic of a message to a forwarder.
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 // Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
@@ -24,6 +25,7 @@ pub(crate) mod message_type;
 #[cfg(feature = "msgpack")]
 mod msgpack;
 mod scratch;
+mod source_id;
 mod tape;
 pub(crate) mod view;
 
@@ -34,6 +36,7 @@ pub(crate) use self::{
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
     message_type::MessageType,
     scratch::{decode_owned, recycle_vec},
+    source_id::SourceId,
     view::{Batch, Message, MessageContext},
 };
 pub use self::{

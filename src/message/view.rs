@@ -13,7 +13,7 @@ use std::{
 
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch};
+use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch, source_id::SourceId};
 use crate::{
     base::fence::Fence,
     error::{Error, ErrorKind, Result},
@@ -26,6 +26,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct MessageContext {
     pub(crate) topic: Arc<str>,
+    pub(crate) source_id: SourceId,
     pub(crate) consumer: Arc<str>,
     pub(crate) partition: u32,
     pub(crate) interrupt: Arc<Interrupt>,
@@ -45,6 +46,7 @@ impl Clone for MessageContext {
     fn clone(&self) -> Self {
         Self {
             topic: Arc::clone(&self.topic),
+            source_id: self.source_id.clone(),
             consumer: Arc::clone(&self.consumer),
             interrupt: Arc::clone(&self.interrupt),
             fence: Arc::clone(&self.fence),
@@ -480,6 +482,11 @@ impl<'a> Message<'a> {
     /// Returns whether the partition is delivered in publish order.
     pub(crate) fn is_in_order(&self) -> bool {
         self.context.in_order
+    }
+
+    /// Returns the topic's source ID. A live reader has none.
+    pub(crate) fn source_id(&self) -> Option<u64> {
+        self.context.source_id.get()
     }
 
     /// Returns the consumer name.

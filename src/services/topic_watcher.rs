@@ -258,7 +258,7 @@ fn refresh_read_only(round: &mut Round, topics: &mut [Arc<Topic>]) {
     );
 }
 
-/// Reloads the retention limits.
+/// Reloads the retention limits, and the source IDs that are missing or have changed.
 fn refresh_limits(
     connection: &mut Connection,
     topics: &mut [WatchedTopic<'_>],
@@ -279,6 +279,12 @@ fn refresh_limits(
                 .limits
                 .apply(connection, count, reply, Deadline::after(timeout));
             errors.check(applied)?;
+
+            let is_id_current =
+                reply.source_id.is_some() && reply.source_id == topic.source_id.get();
+            if topic.has_consumer() && !is_id_current {
+                errors.check(topic.ensure_source_id(connection, timeout))?;
+            }
         }
     }
 

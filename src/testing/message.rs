@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     base::fence::Fence,
-    message::{Batch, Filter, Index, Message, MessageContext},
+    message::{Batch, Filter, Index, Message, MessageContext, SourceId},
     publisher::Record,
     wire::{Entry, StreamId, resp},
 };
@@ -184,6 +184,7 @@ impl TestBatch {
 
         let context = MessageContext {
             topic: Arc::clone(&first.topic),
+            source_id: SourceId::offline(),
             consumer: "test".into(),
             partition: first.partition,
             interrupt: Arc::default(),

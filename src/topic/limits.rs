@@ -22,7 +22,7 @@ use crate::{
         scripts::RAISE_LIMITS,
     },
     wire::{
-        Keys,
+        Keys, decimal,
         topic::{TopicRecord, field},
     },
 };
@@ -182,18 +182,29 @@ impl RetentionRecord {
     /// Reads the record in one round trip. An unknown mode or length keeps all messages. Other invalid values
     /// count as unset.
     pub(crate) fn read(c: &mut Connection, meta: &str, by: Deadline) -> Result<Self> {
-        let (record, _) = Self::request(meta)
+        let reply = Self::request(meta)
             .run(c, by)
             .map_err(|e| e.with_operation("read retention limits"))?;
-        Ok(record)
+        Ok(reply.stored)
     }
 
-    /// Returns the request for the record, and for the topic's partition count and format.
-    fn request(meta: &str) -> Request<(Self, TopicRecord)> {
-        let fields = FIELDS
-            .into_iter()
-            .chain([field::PARTITIONS, field::VERSION]);
-        commands::hmget(meta, fields).map(|values| Self::parse(&values))
+    /// Returns the request for the record, and for the topic's partition count, format and source ID.
+    fn request(meta: &str) -> Request<LimitsReply> {
+        let fields =
+            FIELDS
+                .into_iter()
+                .chain([field::PARTITIONS, field::VERSION, field::SOURCE_ID]);
+        commands::hmget(meta, fields).map(|values| {
+            let (stored, topic) = Self::parse(&values);
+            let source_id = values.last().and_then(Option::as_deref);
+            LimitsReply {
+                stored,
+                known: None,
+                partitions: topic.partitions,
+                source_id: source_id.and_then(decimal::parse),
+                format: EntryFormat::recorded(&topic),
+            }
+        })
     }
 
     fn parse(values: &[Option<Vec<u8>>]) -> (Self, TopicRecord) {
@@ -346,6 +357,7 @@ pub(crate) struct LimitsReply {
     known: Option<RetentionRecord>,
     /// The recorded partition count, which the same command reads.
     pub(crate) partitions: Option<u32>,
+    pub(crate) source_id: Option<u64>,
     format: Option<EntryFormat>,
 }
 
@@ -495,12 +507,7 @@ impl LimitsCache {
     /// The first half of [`refresh`](Self::refresh), for reading many topics in one round trip.
     pub(crate) fn request(&self) -> Request<LimitsReply> {
         let known = self.state.lock().record;
-        RetentionRecord::request(&self.meta).map(move |(stored, topic)| LimitsReply {
-            stored,
-            known,
-            partitions: topic.partitions,
-            format: EntryFormat::recorded(&topic),
-        })
+        RetentionRecord::request(&self.meta).map(move |reply| LimitsReply { known, ..reply })
     }
 
     fn checks_length(&self, stored: RetentionRecord) -> bool {
@@ -704,6 +711,7 @@ mod tests {
                 ..LimitsState::default()
             };
             let reply = LimitsReply {
+                source_id: None,
                 stored,
                 known,
                 partitions: None,

@@ -23,13 +23,15 @@ use super::{
 };
 use crate::{
     background::{ExitGuard, ExitSignal, TaskPool, WAKE, exit_signal},
-    base::{Deadline, LogThrottle, log},
+    base::{Deadline, LogThrottle, log, random},
     config::TopicSettings,
     error::Result,
+    message::SourceId,
     metrics::{PartitionTrims, TrimCounters},
     net::{
         Connection, Interrupt, STOP, Target,
         commands::{self, Request},
+        scripts::ENSURE_SOURCE_ID,
     },
     wire::{
         Keys,
@@ -85,6 +87,8 @@ pub(crate) struct TrimRequest {
 pub(crate) struct Topic {
     pub(crate) name: String,
     pub(crate) id: TopicId,
+    /// Unknown until this process starts a consumer.
+    pub(crate) source_id: SourceId,
     pub(crate) settings: TopicSettings,
     pub(crate) keys: Keys,
     /// The server that stores the metadata.
@@ -133,6 +137,7 @@ impl Topic {
         Self {
             name: topic.name.to_owned(),
             id: TopicId::new(topic.keys, topic.name, &target),
+            source_id: SourceId::default(),
             settings: topic.settings.clone(),
             keys: topic.keys.clone(),
             target,
@@ -206,6 +211,16 @@ impl Topic {
     pub(crate) fn register_again(&self, c: &mut Connection, deadline: Deadline) -> Result<()> {
         self.registered.store(false, Ordering::Relaxed);
         self.register(c, deadline)
+    }
+
+    /// Loads the source ID in one round trip. If none is stored, stores the last known one, or else a new one.
+    pub(crate) fn ensure_source_id(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
+        let new_id = || u64::from_le_bytes(random::bytes()) / 2 + 1;
+        let proposed = self.source_id.get().unwrap_or_else(new_id);
+        let meta = self.keys.topic_meta(&self.name);
+        let stored = ENSURE_SOURCE_ID.invoke(c, &meta, proposed, timeout)?;
+        self.source_id.set(stored);
+        Ok(())
     }
 
     pub(crate) fn note_consumer(&self) {

@@ -64,7 +64,7 @@ key_table! {
          and consumers on first use of a topic, and by `Admin::adopt`.";
     TopicMeta: "m:{T}", "hash", Persistent, Topic,
         "A topic's partition count, entry format, partitioner, retention limits and creation time. \
-         Written by the client that creates the topic or adds partitions.";
+         Written by the client that creates the topic or adds partitions. Its first consumer adds a random source ID.";
     Stream: "s:{T}:p", "stream", Persistent, Topic,
         "A partition's entries and consumer groups. Written by publishers.";
     SpreadStream: "s:T:p", "stream", Persistent, Topic,
@@ -134,7 +134,7 @@ key_table! {
          Written by transactional handlers.";
     State: "{T}:state:NAME", "any", Persistent, User,
         "Outbox state, event store streams, and forwarder high-water marks (if `NAME` \
-         ends in `:high-water`).";
+         ends in `:high-water`) and source IDs (`forward:sources`).";
     View: "{T}:view:NAME", "hash", Persistent, User,
         "The views of a view store, by ID. `NAME` is `<owner>:<view name>`. With \
          `:fence:T:C:p` appended, a write token.";

@@ -37,6 +37,8 @@ pub(crate) mod field {
     /// Allows the next publisher to set a missing partitioner. The value `new` allows it while the
     /// topic is empty, and `rebuilt` at any time.
     pub(crate) const PARTITIONER_OPEN: &str = "partitionerOpen";
+    /// A random decimal number, by which forwarders identify the topic. Its first consumer writes it.
+    pub(crate) const SOURCE_ID: &str = "sourceId";
     /// When the last scan for RedisEvents consumers ended, in Unix milliseconds.
     pub(crate) const SCANNED: &str = "scannedMs";
     /// When the next scan is due, in Unix milliseconds.

@@ -202,7 +202,7 @@ pub fn publish_apis(streams: &Streams, topic: &str) -> Vec<(&'static str, Publis
                 let forwarding = forwarder.forward(&source, &[m.outgoing()])?;
                 match forwarding {
                     ForwardResult::Forwarded(ids) => Ok(ids[0]),
-                    other => panic!("{other:?}"),
+                    ForwardResult::AlreadyForwarded => panic!("the position is new"),
                 }
             }),
         ),

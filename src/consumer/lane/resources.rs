@@ -17,7 +17,7 @@ use crate::{
     config::Delivery,
     error::Error,
     handler::{Action, Failure},
-    message::ArenaPool,
+    message::{ArenaPool, SourceId},
     metrics::gap::Gap,
     services::{ConsumerEnv, ConsumerSet, Context, IsolationLock},
     state::TransactionScope,
@@ -40,6 +40,7 @@ pub(crate) struct Hooks {
 /// hold a handle to the consumer.
 pub(crate) struct LaneResources {
     pub(crate) env: Arc<ConsumerEnv>,
+    pub(crate) source_id: SourceId,
     pub(crate) factory: HandlerFactory,
     pub(crate) hooks: Hooks,
     /// Messages are delivered only while the fence is valid.
@@ -66,10 +67,12 @@ impl LaneResources {
         hooks: Hooks,
         fence: Arc<Fence>,
         histories: Arc<ReadHistories>,
+        source_id: SourceId,
     ) -> Self {
         let settings = &env.settings;
         Self {
             env: Arc::clone(env),
+            source_id,
             factory: on_call_threads(traced(factory, context.trace.clone()), env),
             hooks,
             fence,

@@ -22,6 +22,7 @@ fn reply(entries: &[(&str, &[&[u8]])]) -> Vec<u8> {
 fn context() -> MessageContext {
     MessageContext {
         topic: "orders".into(),
+        source_id: SourceId::default(),
         consumer: "billing".into(),
         partition: 3,
         interrupt: Arc::default(),

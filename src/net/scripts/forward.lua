@@ -1,42 +1,62 @@
--- Publishes messages and updates the source's high-water mark and the dedupe marker. Undoes its
+-- Publishes messages and updates the source's high-water mark and the dedupe marker. Undoes those
 -- writes if an XADD fails. An invalid mark sorts below all IDs.
 --
--- KEYS: 1 high-water mark hash, 2 marker, each external payload, each message's stream.
--- ARGV: 1 source, 2 position, 3 marker TTL in ms, 4 payload count, 5 payload TTL in ms, the bodies,
---   then for each message an argument count and its XADD arguments after the key.
+-- The first source ID to use a name keeps the plain mark and markers, which clients without source
+-- IDs also use. Those of any other end in '@' and the ID.
+--
+-- KEYS: 1 high-water mark hash, 2 hash of first source IDs, 3 plain marker, 4 marker with the source
+--   ID, each external payload, each message's stream.
+-- ARGV: 1 source, 2 position, 3 topic and consumer, 4 source ID (both empty for a custom source),
+--   5 marker TTL in ms, 6 payload count, 7 payload TTL in ms, the bodies, then for each message an
+--   argument count and its XADD arguments after the key.
 -- Reply: {'forwarded', entry IDs...}, {'already'} or {'behind', mark}.
-local mark = redis.call('HGET', KEYS[1], ARGV[1])
-local is_duplicate = redis.call('EXISTS', KEYS[2]) == 1
-if string.find(mark or '', '^%d+%-%d+$') and not id_less(mark, ARGV[2]) then
-  if is_duplicate or not id_less(ARGV[2], mark) then return {'already'} end
+local source = ARGV[1]
+local position = ARGV[2]
+local source_id = ARGV[4]
+local marker = KEYS[3]
+if source_id ~= '' then
+  local first_id = redis.call('HGET', KEYS[2], ARGV[3])
+  if not first_id then
+    redis.call('HSET', KEYS[2], ARGV[3], source_id)
+  elseif first_id ~= source_id then
+    source = source .. '@' .. source_id
+    marker = KEYS[4]
+  end
+end
+
+local mark = redis.call('HGET', KEYS[1], source)
+local is_duplicate = redis.call('EXISTS', marker) == 1
+if string.find(mark or '', '^%d+%-%d+$') and not id_less(mark, position) then
+  if is_duplicate or not id_less(position, mark) then return {'already'} end
   return {'behind', mark}
 end
 
-local payloads = tonumber(ARGV[4])
+local payloads = tonumber(ARGV[6])
+local first_stream = 5 + payloads
 if not is_duplicate then
   -- Run the undo commands as no-ops, to raise any permission error before publishing.
-  redis.call('DEL', KEYS[2])
-  if not mark then redis.call('HDEL', KEYS[1], ARGV[1]) end
-  if #KEYS > 3 + payloads then redis.call('XDEL', KEYS[3 + payloads], '0-0') end
-  for k = 1, payloads do redis.call('SET', KEYS[2 + k], ARGV[5 + k], 'PX', ARGV[5]) end
+  redis.call('DEL', marker)
+  if not mark then redis.call('HDEL', KEYS[1], source) end
+  if #KEYS > first_stream then redis.call('XDEL', KEYS[first_stream], '0-0') end
+  for k = 1, payloads do redis.call('SET', KEYS[4 + k], ARGV[7 + k], 'PX', ARGV[7]) end
 end
 
-redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
+redis.call('HSET', KEYS[1], source, position)
 if is_duplicate then return {'already'} end
 
-redis.call('SET', KEYS[2], '', 'PX', ARGV[3])
+redis.call('SET', marker, '', 'PX', ARGV[5])
 local reply = {'forwarded'}
-local i = 6 + payloads
-for k = 3 + payloads, #KEYS do
+local i = 8 + payloads
+for k = first_stream, #KEYS do
   local arg_count = tonumber(ARGV[i])
   local id = redis.pcall('XADD', KEYS[k], unpack(ARGV, i + 1, i + arg_count))
   if type(id) == 'table' then
-    for j = 2, #reply do redis.call('XDEL', KEYS[payloads + j + 1], reply[j]) end
-    redis.call('DEL', unpack(KEYS, 2, 2 + payloads))
+    for j = 2, #reply do redis.call('XDEL', KEYS[first_stream + j - 2], reply[j]) end
+    redis.call('DEL', marker, unpack(KEYS, 5, 4 + payloads))
     if mark then
-      redis.call('HSET', KEYS[1], ARGV[1], mark)
+      redis.call('HSET', KEYS[1], source, mark)
     else
-      redis.call('HDEL', KEYS[1], ARGV[1])
+      redis.call('HDEL', KEYS[1], source)
     end
     return id
   end

@@ -58,6 +58,7 @@ scripts! {
     RAISE_PARTITIONS = "raise_partitions", [];
     RAISE_LIMITS = "raise_limits", "allow-oom", [];
     RECORD_STREAMS = "record_streams", "allow-oom", [];
+    ENSURE_SOURCE_ID = "ensure_source_id", "allow-oom", [];
     IS_STREAM = "is_stream", "no-writes", [];
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
     MEASURE_RANGE = "measure_range", "no-writes", [];

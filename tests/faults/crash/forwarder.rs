@@ -8,7 +8,7 @@ use std::{
 
 use streamlane::{
     HandlerResult, Message, OrAction, Record, StreamId, Streams,
-    idempotency::{ForwardResult, SourcePosition},
+    idempotency::SourcePosition,
     testing::{PrivateServer, eventually},
 };
 
@@ -141,13 +141,8 @@ fn entry() {
             let out = [Record::new("Ship", m.body()).partition(m.partition())];
             // Share one source name. The default would differ between the two consumers.
             let source = SourcePosition::in_order(format!("{TOPIC}:{}", m.partition()), m.id());
-            match to.forward(&source, &out).or_block()? {
-                ForwardResult::Forwarded(_) | ForwardResult::AlreadyForwarded => Ok(()),
-                // The parent detects this as a missing message.
-                other @ ForwardResult::OutOfOrder { .. } => {
-                    Err(format!("{}: {other:?}", m.id()).into())
-                }
-            }
+            to.forward(&source, &out).or_block()?;
+            Ok(())
         })
         .start()
         .unwrap();

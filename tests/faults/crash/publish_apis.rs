@@ -220,7 +220,6 @@ impl PublishApi {
                     match forwarder.forward(&source, &[message])? {
                         ForwardResult::Forwarded(ids) => Ok(newly_stored(ids[0])),
                         ForwardResult::AlreadyForwarded => Ok(DUPLICATE),
-                        other @ ForwardResult::OutOfOrder { .. } => panic!("{n}: {other:?}"),
                     }
                 })
             }

@@ -132,15 +132,14 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     );
 
     // These have no marker: it expired or never existed.
-    let mark_now = "10-0".parse().unwrap();
     command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:5-0"]);
     for position in ["5-0", "6-0", "9-18446744073709551615"] {
-        let result = shipping.forward(&at(position), &ship("late")).unwrap();
+        let e = shipping.forward(&at(position), &ship("late")).unwrap_err();
         assert_eq!(
-            result,
-            ForwardResult::OutOfOrder { mark: mark_now },
-            "{position}"
+            (e.kind(), e.outcome()),
+            (ErrorKind::OutOfOrder, Outcome::NotApplied)
         );
+        assert!(!e.is_retryable() && e.to_string().contains("10-0"), "{e}");
     }
 
     // The position at the mark counts as forwarded even without a marker.
@@ -151,8 +150,6 @@ fn position_below_mark_is_duplicate_or_out_of_order() {
     );
     assert_eq!(bodies(&server, 0), ["five", "nine", "ten"]);
     assert_eq!(mark(&server, "orders:0"), "10-0");
-    let warnings = warned("event=forward_out_of_order topic=shipping source=orders:0 id=5-0");
-    assert!(warnings.iter().any(|l| l.contains("10-0")), "{warnings:?}");
 }
 
 #[test]
@@ -189,13 +186,14 @@ fn positions_are_compared_numerically() {
                 ],
             );
 
-            let done = shipping.forward(&at(position), &ship("x")).unwrap();
+            let done = shipping.forward(&at(position), &ship("x"));
             let after = mark(&server, "orders:0");
             match done {
-                ForwardResult::Forwarded(_) => assert!(id > below && after == *position),
-                ForwardResult::AlreadyForwarded => assert!(id == below && after == *marked),
-                ForwardResult::OutOfOrder { mark } => {
-                    assert!(id < below && mark == below && after == *marked);
+                Ok(ForwardResult::Forwarded(_)) => assert!(id > below && after == *position),
+                Ok(ForwardResult::AlreadyForwarded) => assert!(id == below && after == *marked),
+                Err(e) => {
+                    assert_eq!(e.kind(), ErrorKind::OutOfOrder);
+                    assert!(id < below && e.to_string().contains(marked) && after == *marked);
                 }
             }
         }
@@ -214,9 +212,12 @@ fn positions_are_compared_numerically() {
     ] {
         command_text(&server, &["HSET", MARKS, "orders:0", marked]);
         command_text(&server, &["DEL", "re:dedupe:{shipping}:orders:0:7-0"]);
-        let done = shipping.forward(&at("7-0"), &ship("x")).unwrap();
+        let done = shipping.forward(&at("7-0"), &ship("x"));
+        if let Err(e) = &done {
+            assert_eq!(e.kind(), ErrorKind::OutOfOrder);
+        }
         assert_eq!(
-            matches!(done, ForwardResult::Forwarded(_)),
+            matches!(done, Ok(ForwardResult::Forwarded(_))),
             forwarded,
             "{marked}: {done:?}"
         );
@@ -507,7 +508,6 @@ fn racing_forwarders_produce_one_copy_in_order() {
                     match shipping.forward(&source, &ship(&n.to_string())).unwrap() {
                         ForwardResult::Forwarded(_) => copies.fetch_add(1, Relaxed),
                         ForwardResult::AlreadyForwarded => duplicates.fetch_add(1, Relaxed),
-                        other @ ForwardResult::OutOfOrder { .. } => panic!("{n}: {other:?}"),
                     };
                 }
             });
@@ -595,9 +595,6 @@ fn disconnect_at_any_command_leaves_one_copy() {
                 match replacement.forward(&source, &ship(&n.to_string())).unwrap() {
                     ForwardResult::Forwarded(_) => copies += 1,
                     ForwardResult::AlreadyForwarded => {}
-                    other @ ForwardResult::OutOfOrder { .. } => {
-                        panic!("{cut:?} {n}: {other:?}")
-                    }
                 }
             }
 

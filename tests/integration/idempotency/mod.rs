@@ -4,3 +4,4 @@
 
 mod claims;
 mod forwarder;
+mod sources;

@@ -226,7 +226,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
 
     want.push(
         "HMGET re:m:{t1} maxLen trim clampReleaseThreshold retentionSeconds whenFull maxBacklog \
-         maxBacklogBytes retentionVersion partitions v"
+         maxBacklogBytes retentionVersion partitions v sourceId"
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));

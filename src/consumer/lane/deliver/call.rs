@@ -117,6 +117,7 @@ impl Caller {
             handlers: Handlers::new(Arc::clone(&resources.factory), partition),
             context: MessageContext {
                 topic: Arc::clone(&spec.topic),
+                source_id: resources.source_id.clone(),
                 consumer: Arc::clone(&spec.consumer),
                 partition: partition.unwrap_or(0),
                 interrupt: Arc::clone(&spec.interrupt),

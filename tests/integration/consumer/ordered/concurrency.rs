@@ -580,7 +580,7 @@ fn unsupported_combinations_are_refused_with_the_reason() {
     let forwarder = case.streams.forwarder("out").unwrap();
 
     let forward = move |m: &Message<'_>| {
-        let _ = forwarder.forward(&SourcePosition::from_message(m), &[Record::new("T", "")])?;
+        forwarder.forward(&SourcePosition::from_message(m), &[Record::new("T", "")])?;
         Ok(())
     };
     assert_eq!(case.consume(|b| b, forward), 1);
