@@ -9,7 +9,7 @@
 //! - **Consuming:** [work queues](work_queues), [concurrency and rate limits](concurrency), [polling],
 //!   [live readers](live_readers), [recipes].
 //! - **Production:** [configuration], [retention], [deployment], [sizing], [security], [failover],
-//!   [Redis Cluster](cluster), [operations], [tracing], [performance].
+//!   [Redis Cluster](cluster), [operations], [changing a running service](changes), [tracing], [performance].
 //! - **Other clients:** [other languages](other_languages), [existing streams](existing_streams),
 //!   [RedisEvents](interoperability).
 //! - **Reference:** [settings](crate::Settings), [log events](log_events), [metrics],
@@ -24,6 +24,7 @@ macro_rules! pages {
         $(#[$title])*
         #[doc = "
 [architecture]: crate::guide::architecture
+[changes]: crate::guide::changes
 [checklist]: crate::guide::checklist
 [cluster]: crate::guide::cluster
 [codecs]: crate::guide::codecs
@@ -97,6 +98,7 @@ pages! {
     failover: "failover.md",
     security: "security.md",
     operations: "operations.md",
+    changes: "changes.md",
     performance: "performance.md",
     sizing: "sizing.md",
     other_languages: "other-languages.md",

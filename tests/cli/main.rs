@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, clippy::unwrap_used)]
 
 mod cancellation;
+mod changes;
 mod cluster;
 mod consumers;
 mod dead_letters;

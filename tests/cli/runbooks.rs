@@ -11,7 +11,7 @@ use streamlane::{
     testing::{PrivateServer, Reply, eventually},
 };
 
-use crate::{harness::PrivateCluster, support::*};
+use crate::{changes::page::Procedure, harness::PrivateCluster, support::*};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_hours(1);
@@ -29,7 +29,6 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("Unblock a partition", stuck),
     ("Free memory", full),
     ("Replay dead letters", dead_letters),
-    ("Move a topic to another server", move_topic),
     ("Migrate to a cluster", cluster),
 ];
 
@@ -172,12 +171,7 @@ fn runbook_commands_work_as_documented() {
             .lines
             .iter()
             .any(|line| line.text.starts_with("redis-cli"));
-        if needs_cli && Command::new("redis-cli").arg("--version").output().is_err() {
-            assert!(
-                std::env::var("CI").as_deref() != Ok("true"),
-                "CI requires redis-cli"
-            );
-            eprintln!("SKIPPED: {title}: redis-cli is not installed");
+        if needs_cli && !has_redis_cli() {
             continue;
         }
 
@@ -359,7 +353,12 @@ fn pause(runbook: &mut Runbook) {
     wait_for(&handled, &[&id]);
 }
 
-fn move_topic(runbook: &mut Runbook) {
+#[test]
+fn move_copies_the_whole_prefix_and_its_check_finds_a_missing_key() {
+    if !has_redis_cli() {
+        return;
+    }
+
     let [old, new] = [(); 2].map(|()| PrivateServer::builder().tcp().start().unwrap());
     let streams = seed_topic(&old, "orders", 2, 0);
     drop(seed_topic(&old, "orders2", 1, 1));
@@ -399,25 +398,32 @@ fn move_topic(runbook: &mut Runbook) {
     .stdout(0);
     let unread = add(&old, 1, "1726000000004-0", "x");
 
-    runbook.names = vec![
-        ("-p 6379", format!("-p {}", old.port())),
-        ("10.0.0.9:6379", format!("127.0.0.1:{}", new.port())),
-        ("10.0.0.9 6379", format!("127.0.0.1 {}", new.port())),
+    let keys: [&[u8]; 3] = [
+        b"re:kv:{balances}:ann",
+        b"re:kv:{balances}:\0\n\xff \"'&\\",
+        b"re:dedupe:{payments}:1",
     ];
-    assert!(runbook.run_unconfirmed(&old, 0, 1).contains("0 member(s)"));
-    assert_eq!(runbook.run_unconfirmed(&old, 1, 0), "OK\n");
-    assert_eq!(runbook.run_unconfirmed(&old, 2, 0), "orders\n");
-    assert!(
-        runbook
-            .run_unconfirmed(&old, 3, 1)
-            .contains("1726000000003-0")
-    );
+    for key in keys {
+        old.command(&[b"SET", key, b"100", b"EX", b"3600"]).unwrap();
+    }
+    query(&old, "SET unrelated 1");
 
-    runbook.preview_and_apply(&old, 4, "--discard");
-    assert_eq!(
-        run(&old, &["topics", "list", "--json"]).object(0)["topic"],
-        "orders2"
-    );
+    let mut page = Procedure::new("By copying keys", &old);
+    page.set_host("10.0.0.2", &new);
+    page.run_until("unassigned");
+    assert_eq!(page.run().replace("NOKEY\n", ""), "OK\n");
+    let check = format!("{}; {}", page.take(), page.take());
+    assert_eq!(page.shell(&check).stdout(0), "");
+
+    for key in keys {
+        assert_eq!(new.command(&[b"GET", key]).unwrap().text(), "100");
+        assert!(new.command(&[b"TTL", key]).unwrap().int() > Some(0));
+    }
+    assert_eq!(number(&new, "XLEN re:s:{orders2}:0"), 1);
+    assert_eq!(number(&new, "EXISTS unrelated"), 0);
+
+    query(&new, "DEL re:kv:{balances}:ann");
+    assert_eq!(page.shell(&check).stdout(0), "\"re:kv:{balances}:ann\"\n");
 
     let streams = Streams::connect(new.url()).unwrap();
     assert!(has_failed(progress(&streams)));

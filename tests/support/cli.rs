@@ -31,6 +31,17 @@ pub(crate) fn program(args: &[&str]) -> Command {
     command
 }
 
+/// Returns whether `redis-cli` is installed. If not, reports that a test is skipped, or fails in CI.
+pub(crate) fn has_redis_cli() -> bool {
+    let is_installed = Command::new("redis-cli").arg("--version").output().is_ok();
+    if !is_installed {
+        let is_ci = std::env::var("CI").as_deref() == Ok("true");
+        assert!(!is_ci, "CI requires redis-cli");
+        eprintln!("SKIPPED: redis-cli is not installed");
+    }
+    is_installed
+}
+
 pub(crate) fn server() -> PrivateServer {
     let builder = PrivateServer::builder().config("save 3600 1");
     builder.start().unwrap()

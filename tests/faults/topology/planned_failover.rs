@@ -1,4 +1,4 @@
-//! The guide's procedures for `SENTINEL FAILOVER` with two replicas.
+//! `SENTINEL FAILOVER` with two replicas, for a topic with `wait_for_replicas`.
 
 use std::thread;
 
