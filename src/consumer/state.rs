@@ -73,10 +73,7 @@ impl ConsumerState {
             Running if signals & PAUSE != 0 => (Paused, Fault::default()),
             Running => match self.topic.mismatch() {
                 Some(reason) => (Refused, described(&reason)),
-                None => match (stats.current_note(), spec.failure_rate.fault()) {
-                    (note, Some(failing)) if failing.cause < note.cause => (Running, failing),
-                    (note, _) => (Running, note),
-                },
+                None => (Running, stats.current_note()),
             },
             Starting => (Starting, stats.current_note()),
             state => (state, reported.fault()),
@@ -103,6 +100,7 @@ impl ConsumerState {
             pending: self.progress.group().and_then(|g| g.pending(spec.id)),
             failures: stats.get(LaneCounter::Failures),
             last_error: stats.last_error(),
+            is_failing: spec.failure_rate.is_failing(),
             filtered: stats.get(LaneCounter::Filtered),
             connects: stats.get(LaneCounter::Connects),
             gaps: stats.get(LaneCounter::Gaps),
@@ -110,6 +108,7 @@ impl ConsumerState {
             unknown_gaps: stats.get(LaneCounter::UnsizedGaps),
             since_gap: stats.since_gap_ms().map(Duration::from_millis),
             since_payload_missing: stats.since_payload_missing_ms().map(Duration::from_millis),
+            since_skip: stats.since_skip_ms().map(Duration::from_millis),
             handler_elapsed: stats.in_call_ms().map(Duration::from_millis),
             attempt: stats.attempt(),
             topic: Arc::clone(&self.env.topic),

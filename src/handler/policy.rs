@@ -76,11 +76,6 @@ impl FailedCall {
         )
     }
 
-    /// Returns `true` if no action was chosen for the error, so that the policy applies.
-    pub(crate) fn is_unexpected(&self) -> bool {
-        self.effective_action() == Action::ApplyPolicy
-    }
-
     /// Returns `true` if a blocked message is retried at a fixed interval, to resume soon after back pressure ends.
     pub(crate) fn skips_backoff(&self) -> bool {
         self.cause == FailureCause::Outage && self.action != Some(Action::Block)

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::{
     base::clock,
-    metrics::{Cause, Fault, LaneCounter, LaneStats},
+    metrics::{LaneCounter, LaneStats},
 };
 
 /// A lane is failing if its last failures of this number have at most `MAX_SUCCESSES` among and after them.
@@ -58,14 +58,13 @@ impl FailureRate {
         }
     }
 
-    /// Returns the problem to report, if the lane is failing.
-    pub(crate) fn fault(&self) -> Option<Fault> {
+    pub(crate) fn is_failing(&self) -> bool {
         let handled = self.stats.get(LaneCounter::Handled);
         let failures = self.failures.lock();
-        let is_recent = failures.get(FAILURES - 1)?.at.elapsed() < MAX_AGE;
-        let is_frequent = handled <= failures[0].handled + MAX_SUCCESSES;
-        (is_recent && is_frequent)
-            .then(|| Fault::new(Cause::Failing, None, "many handler calls fail"))
+        let Some(last) = failures.get(FAILURES - 1) else {
+            return false;
+        };
+        last.at.elapsed() < MAX_AGE && handled <= failures[0].handled + MAX_SUCCESSES
     }
 }
 
@@ -89,7 +88,7 @@ mod tests {
                 rate.stats.add(LaneCounter::Handled, successes_after_each);
             }
             assert_eq!(
-                rate.fault().is_some(),
+                rate.is_failing(),
                 expected,
                 "{calls} {messages} {successes_after_each}"
             );

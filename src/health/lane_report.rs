@@ -1,18 +1,29 @@
 //! The state of lanes as instances store it in Redis for operators, and its stored format.
 //!
 //! An instance has one field in its consumer's state hash. The value is a JSON object with the server time `at` and
-//! the `lanes` that have something to report. Times are in Unix milliseconds. Unknown fields and causes are ignored.
+//! the `lanes` that have something to report. A lane has the fields of its first problem, and lists the `others`.
+//! Times are in Unix milliseconds. Unknown fields are ignored.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    iter, mem,
+    time::{Duration, SystemTime},
+};
 
 use serde_json::{Value, json};
 
+use super::{
+    PartitionStatus,
+    diagnosis::{Problem, diagnose},
+    report::Status,
+};
 use crate::{base::clock, metrics::Cause, topic::Member, wire::StreamId};
 
 /// An instance rewrites an unchanged report at this interval.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// An older report is stale.
 pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
+/// Longer reasons and errors are truncated.
+const MAX_TEXT_CHARS: usize = 500;
 
 /// The state of one lane, as its instance reported it. Times are on the server clock.
 ///
@@ -24,14 +35,10 @@ pub struct LaneReport {
     pub member: Member,
     /// Whether the instance has left or stopped reporting, so that this is only its last known state.
     pub is_stale: bool,
-    /// The lane's problem, or [`Healthy`](Cause::Healthy).
-    pub cause: Cause,
-    /// When the problem began.
-    pub since: SystemTime,
-    /// A description of the problem, only for display.
-    pub reason: String,
-    /// The affected message, if known.
-    pub message_id: Option<StreamId>,
+    /// The problems that the instance has found with [`diagnose`], worst first.
+    pub problems: Vec<ReportedProblem>,
+    /// Whether the lane was paused by [`Consumer::pause`](crate::Consumer::pause), which is not a problem.
+    pub is_paused_by_application: bool,
     /// The time and text of the last handler error.
     pub last_error: Option<(SystemTime, String)>,
     /// Failed handler calls, including each retry.
@@ -44,47 +51,120 @@ pub struct LaneReport {
     pub lost: u64,
 }
 
+/// A [`Problem`] in a [`LaneReport`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ReportedProblem {
+    /// Whether the problem makes the instance degraded or unhealthy.
+    pub status: Status,
+    /// The cause. One that only a newer release knows is [`Failing`](Cause::Failing), and the reason starts with its name.
+    pub cause: Cause,
+    /// When the problem began.
+    pub since: SystemTime,
+    /// A description, only for display. It is updated every 5 s.
+    pub reason: String,
+    /// The affected message, if known.
+    pub message_id: Option<StreamId>,
+}
+
 impl LaneReport {
     /// Returns a report with nothing to report.
     pub(crate) fn new(member: Member) -> Self {
         Self {
             member,
             is_stale: false,
-            cause: Cause::Healthy,
-            since: clock::wall(),
-            reason: String::new(),
+            problems: Vec::new(),
+            is_paused_by_application: false,
             last_error: None,
             failures: 0,
             skipped: 0,
             dead_lettered: 0,
             lost: 0,
-            message_id: None,
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        let counts = [self.skipped, self.dead_lettered, self.lost];
-        self.cause == Cause::Healthy && self.last_error.is_none() && counts == [0; 3]
+    /// Returns the cause of the first problem, or [`Cause::Healthy`].
+    pub fn cause(&self) -> Cause {
+        self.problems.first().map_or(Cause::Healthy, |p| p.cause)
     }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::new(self.member.clone())
+    }
+
+    /// Applies the lane's current status. A problem that continues keeps its reason until the next refresh, because
+    /// a time in the text would otherwise cause a write every second.
+    pub(crate) fn update(&mut self, status: &PartitionStatus, is_refresh: bool) {
+        let mut previous = mem::take(&mut self.problems);
+        for problem in diagnose(status) {
+            let mut new = ReportedProblem::new(&problem);
+            if let Some(index) = previous.iter().position(|old| old.cause == new.cause) {
+                let old = previous.remove(index);
+                new.since = old.since;
+                if !is_refresh && old.message_id == new.message_id {
+                    new.reason = old.reason;
+                }
+            }
+            self.problems.push(new);
+        }
+
+        // The count is lower if a new lane has replaced the previous one.
+        if status.failures != self.failures {
+            let error = (clock::wall(), truncate(&status.last_error));
+            self.last_error = (status.failures > 0).then_some(error);
+        }
+
+        self.is_paused_by_application = status.is_paused_by_application();
+        self.failures = status.failures;
+        self.skipped = status.skipped;
+        self.dead_lettered = status.dead_lettered;
+        self.lost = status.lost + status.missing;
+    }
+}
+
+impl ReportedProblem {
+    fn new(problem: &Problem) -> Self {
+        Self {
+            status: problem.status,
+            cause: problem.cause,
+            since: clock::wall() - problem.duration.unwrap_or_default(),
+            reason: truncate(&problem.reason),
+            message_id: problem.message_id,
+        }
+    }
+}
+
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
 /// Encodes the lanes of an instance, converting their times from the local clock to the server's.
 pub(crate) fn encode_report(lanes: &[(u32, LaneReport)], server_ms: u64) -> String {
     let local_ms = clock::unix_ms(clock::wall());
     let ms = |time| (clock::unix_ms(time) + server_ms).saturating_sub(local_ms);
-    let lanes = lanes.iter().map(|(partition, lane)| {
+    let encode_problem = |problem: &ReportedProblem| {
         json!({
-            "partition": partition,
-            "cause": lane.cause,
-            "since": ms(lane.since),
-            "reason": lane.reason,
-            "error": lane.last_error.as_ref().map(|(at, text)| (ms(*at), text)),
-            "failures": lane.failures,
-            "skipped": lane.skipped,
-            "dead_lettered": lane.dead_lettered,
-            "lost": lane.lost,
-            "message_id": lane.message_id.map(|id| id.to_string()),
+            "cause": problem.cause,
+            "unhealthy": problem.status == Status::Unhealthy,
+            "since": ms(problem.since),
+            "reason": problem.reason,
+            "message_id": problem.message_id.map(|id| id.to_string()),
         })
+    };
+    let no_problem = || json!({ "cause": Cause::Healthy, "since": server_ms });
+
+    let lanes = lanes.iter().map(|(partition, lane)| {
+        let mut problems = lane.problems.iter().map(encode_problem);
+        let mut fields = problems.next().unwrap_or_else(no_problem);
+        fields["others"] = problems.collect();
+        fields["partition"] = json!(partition);
+        fields["paused"] = json!(lane.is_paused_by_application);
+        fields["error"] = json!(lane.last_error.as_ref().map(|(at, text)| (ms(*at), text)));
+        fields["failures"] = json!(lane.failures);
+        fields["skipped"] = json!(lane.skipped);
+        fields["dead_lettered"] = json!(lane.dead_lettered);
+        fields["lost"] = json!(lane.lost);
+        fields
     });
     json!({ "at": server_ms, "lanes": lanes.collect::<Value>() }).to_string()
 }
@@ -95,27 +175,94 @@ pub(crate) fn parse_report(
     bytes: &[u8],
 ) -> Option<(SystemTime, Vec<(u32, LaneReport)>)> {
     let report: Value = serde_json::from_slice(bytes).ok()?;
-    let time = |ms: &Value| Some(StreamId::new(ms.as_u64()?, 0).timestamp());
-    let text = |text: &Value| text.as_str().map(String::from);
     let lanes = report["lanes"].as_array()?.iter().filter_map(|lane| {
         let count = |name: &str| lane[name].as_u64().unwrap_or(0);
-        let cause = Cause::ALL
-            .iter()
-            .find(|cause| lane["cause"] == cause.name());
+        let others = lane["others"].as_array().into_iter().flatten();
+        let problems = iter::once(lane).chain(others);
+        let error = &lane["error"];
         let report = LaneReport {
             member: member.clone(),
             is_stale: false,
-            cause: cause.copied().unwrap_or_default(),
-            since: time(&lane["since"])?,
-            reason: text(&lane["reason"]).unwrap_or_default(),
-            last_error: time(&lane["error"][0]).zip(text(&lane["error"][1])),
+            problems: problems.filter_map(parse_problem).collect(),
+            is_paused_by_application: lane["paused"] == true,
+            last_error: parse_time(&error[0]).zip(error[1].as_str().map(String::from)),
             failures: count("failures"),
             skipped: count("skipped"),
             dead_lettered: count("dead_lettered"),
             lost: count("lost"),
-            message_id: lane["message_id"].as_str().and_then(|id| id.parse().ok()),
         };
         Some((u32::try_from(lane["partition"].as_u64()?).ok()?, report))
     });
-    Some((time(&report["at"])?, lanes.collect()))
+    Some((parse_time(&report["at"])?, lanes.collect()))
+}
+
+fn parse_problem(fields: &Value) -> Option<ReportedProblem> {
+    let name = fields["cause"].as_str()?;
+    let reason = fields["reason"].as_str().unwrap_or_default();
+    let (cause, reason) = match Cause::ALL.iter().find(|cause| cause.name() == name) {
+        Some(Cause::Healthy) => return None,
+        Some(cause) => (*cause, reason.to_owned()),
+        None => (Cause::Failing, format!("{name}: {reason}")),
+    };
+
+    Some(ReportedProblem {
+        status: match fields["unhealthy"].as_bool() {
+            Some(false) => Status::Degraded,
+            Some(true) | None => Status::Unhealthy,
+        },
+        cause,
+        since: parse_time(&fields["since"])?,
+        reason,
+        message_id: fields["message_id"].as_str().and_then(|id| id.parse().ok()),
+    })
+}
+
+fn parse_time(ms: &Value) -> Option<SystemTime> {
+    Some(StreamId::new(ms.as_u64()?, 0).timestamp())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::LaneState;
+
+    fn blocked_after_a_gap(seconds: u64) -> PartitionStatus {
+        PartitionStatus {
+            state: LaneState::Blocked,
+            in_state: Duration::from_secs(301 + seconds),
+            since_gap: Some(Duration::from_secs(seconds)),
+            ..PartitionStatus::default()
+        }
+    }
+
+    #[test]
+    fn stored_report_has_the_whole_diagnosis() {
+        for status in [PartitionStatus::default(), blocked_after_a_gap(1)] {
+            let mut report = LaneReport::new(Member::default());
+            report.update(&status, false);
+            let stored = encode_report(&[(0, report)], 1 << 40);
+            let (_, mut lanes) = parse_report(&Member::default(), stored.as_bytes()).unwrap();
+
+            let (_, lane) = lanes.remove(0);
+            let parsed = lane
+                .problems
+                .into_iter()
+                .map(|p| (p.status, p.cause, p.reason));
+            let found = diagnose(&status)
+                .into_iter()
+                .map(|p| (p.status, p.cause, p.reason));
+            assert!(parsed.eq(found), "{stored}");
+        }
+    }
+
+    #[test]
+    fn passing_time_changes_a_report_only_at_a_refresh() {
+        let mut first = LaneReport::new(Member::default());
+        first.update(&blocked_after_a_gap(1), false);
+        for is_refresh in [false, true] {
+            let mut later = first.clone();
+            later.update(&blocked_after_a_gap(2), is_refresh);
+            assert_eq!(later != first, is_refresh);
+        }
+    }
 }

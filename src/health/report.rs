@@ -75,6 +75,7 @@ pub struct Health {
     pub reasons: Vec<Reason>,
     /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
     pub liveness_failures: Vec<String>,
+    pub(super) is_ready: bool,
 }
 
 /// One detected health problem.
@@ -104,10 +105,14 @@ impl Health {
         self.liveness_failures.is_empty()
     }
 
-    /// Returns `true` if the process has finished starting and is not
-    /// [`Unhealthy`](Status::Unhealthy).
+    /// Returns `true` if the process has started and can use Redis. Served at `/readyz` (feature `http`).
+    ///
+    /// Readiness fails while a consumer starts, while Redis is unreachable or rejects reads or lease renewals, and if
+    /// every consumer has failed to start or was stopped on request. It does not fail because of handler errors, lag
+    /// or a full topic, even if the status is [`Unhealthy`](Status::Unhealthy). Those affect all instances at once,
+    /// so a probe would take the whole service offline.
     pub fn is_ready(&self) -> bool {
-        self.status != Status::Unhealthy && self.reasons.iter().all(|r| r.cause != Cause::Starting)
+        self.is_ready
     }
 }
 

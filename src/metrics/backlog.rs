@@ -110,7 +110,9 @@ impl fmt::Display for Backlog {
 
         write!(f, " ({messages} messages, {bytes} bytes) and ")?;
         match slowest.join(", ").as_str() {
-            "" => f.write_str("no consumer stores its progress; start one")?,
+            "" => f.write_str(
+                "no consumer stores its progress; start one, set when_full = \"drop_oldest\" if the topic has only \
+                 live readers")?,
             names => write!(
                 f,
                 "the slowest consumer is {}; let it catch up",

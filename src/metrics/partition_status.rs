@@ -18,6 +18,7 @@ use crate::{
 /// The `Default` value has no sample and the default thresholds, for use in tests.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct PartitionStatus {
     /// The topic.
     pub topic: Arc<str>,
@@ -32,7 +33,7 @@ pub struct PartitionStatus {
     /// A description of the lane's problem. Empty if it has none, and after the application paused or stopped it.
     pub reason: String,
     /// The cause that a blocked or running lane has reported with the [`reason`](Self::reason), or else
-    /// [`Healthy`](Cause::Healthy). [`evaluate_partition`](crate::health::evaluate_partition) gives the full diagnosis.
+    /// [`Healthy`](Cause::Healthy). [`diagnose`](crate::health::diagnose) gives the full diagnosis.
     pub reported_cause: Cause,
     /// The message that the reason refers to. `None` for a failed batch in which no single message is known to fail.
     pub message_id: Option<StreamId>,
@@ -40,6 +41,8 @@ pub struct PartitionStatus {
     pub message_partition: Option<u32>,
     /// The error of a recent failed handler call, or empty. It is updated at most ten times per second.
     pub last_error: String,
+    /// Whether 10 of the last 50 attempts have failed, the latest within 15 s. Attempts that block do not count.
+    pub is_failing: bool,
     /// The time spent in the current state.
     pub in_state: Duration,
     /// The position up to which messages are processed. Always the default value for a
@@ -127,6 +130,8 @@ pub struct PartitionStatus {
     pub since_gap: Option<Duration>,
     /// The time since a message's external payload (`claim_check_above`) was last found to be missing.
     pub since_payload_missing: Option<Duration>,
+    /// The time since a message was last [skipped](Self::skipped).
+    pub since_skip: Option<Duration>,
     /// The duration of the current handler call, if any.
     pub handler_elapsed: Option<Duration>,
     /// The current or latest local attempt at the in-flight message, starting at 1. It is 0 if no
@@ -140,6 +145,11 @@ impl PartitionStatus {
     /// The partition number of a [queue's](crate::config::Delivery) retry lane, which redelivers messages
     /// from all partitions.
     pub const RETRIES: u32 = u32::MAX;
+
+    /// Returns whether the lane was paused by the application rather than by an operator.
+    pub(crate) fn is_paused_by_application(&self) -> bool {
+        self.state == LaneState::Paused && self.reason.is_empty()
+    }
 
     /// Returns whether the lane was stopped on request rather than by a failure.
     pub(crate) fn was_stopped_on_request(&self) -> bool {

@@ -35,7 +35,8 @@ pub(crate) struct PublishCounts {
 const FAILURE_TTL_MS: u64 = 600_000;
 /// Failures less than this far apart belong to one incident.
 const INCIDENT_GAP_MS: u64 = 10_000;
-/// After this many relapses in one incident, a success no longer counts as recovery.
+/// After this many relapses in one incident, recovery needs more than twice the successes that any relapse
+/// has followed.
 const MAX_RELAPSES: u64 = 3;
 
 /// The latest failure to publish. Recovery is derived from the counters, so a success costs nothing extra.
@@ -46,6 +47,8 @@ struct LastFailure {
     successes: u64,
     /// How often publishing failed again after a success, as when only one partition rejects writes.
     relapses: u64,
+    /// The most successes between two failures of the incident.
+    longest_run: u64,
     reason: String,
 }
 
@@ -53,8 +56,11 @@ impl LastFailure {
     fn update(&mut self, now_ms: u64, successes: u64) {
         if now_ms.saturating_sub(self.at_ms) >= INCIDENT_GAP_MS {
             self.relapses = 0;
+            self.longest_run = 0;
         } else if successes != self.successes {
             self.relapses += 1;
+            let run = successes.saturating_sub(self.successes);
+            self.longest_run = self.longest_run.max(run);
         }
         self.at_ms = now_ms;
         self.successes = successes;
@@ -65,7 +71,8 @@ impl LastFailure {
         if successes == self.successes {
             age < FAILURE_TTL_MS
         } else {
-            self.relapses >= MAX_RELAPSES && age < INCIDENT_GAP_MS
+            let run = successes.saturating_sub(self.successes);
+            self.relapses >= MAX_RELAPSES && run <= 2 * self.longest_run && age < INCIDENT_GAP_MS
         }
     }
 }
@@ -220,6 +227,19 @@ pub struct PublishStats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recurring_failures_end_after_an_unusually_long_run_of_successes() {
+        let now = 1 << 30;
+        for run in [1, 15, 1000] {
+            let mut last = LastFailure::default();
+            for n in 0..=10 {
+                last.update(now, n * run);
+            }
+            assert!(last.is_ongoing(now, 12 * run));
+            assert!(!last.is_ongoing(now, 12 * run + 1));
+        }
+    }
 
     #[test]
     fn a_success_clears_a_failure_unless_failures_keep_recurring() {

@@ -16,7 +16,7 @@ use crate::{
     base::{LogThrottle, OutageLog, clock, log},
     error::{Error, Result},
     health::{
-        LaneHistory, Sampler,
+        Sampler,
         lane_report::{LaneReport, REPORT_INTERVAL, encode_report, parse_report},
     },
     net::{
@@ -43,7 +43,8 @@ pub(super) struct StateExchange {
 
 #[derive(Default)]
 struct InstanceReport {
-    histories: BTreeMap<u32, LaneHistory>,
+    /// The current report of each lane.
+    lanes: BTreeMap<u32, LaneReport>,
     /// The lanes that were last stored. `None` before the first write.
     stored: Option<Vec<(u32, LaneReport)>>,
 }
@@ -185,22 +186,24 @@ impl Participant {
         let status = self.consumer.status();
         let (key, me) = &self.id;
         let report = &mut self.report;
-        let mut previous = mem::take(&mut report.histories);
+        // A consumer that has failed reports the cause once.
+        let is_refresh = is_refresh && status.env_if_running().is_some();
+
+        let mut previous = mem::take(&mut report.lanes);
         let mut lanes = Vec::new();
         for p in status.partitions() {
-            let history = previous.remove(&p.partition);
-            let mut history = history.unwrap_or_else(|| LaneHistory::new(me.clone()));
-            let lane = history.update(&p);
+            let lane = previous.remove(&p.partition);
+            let mut lane = lane.unwrap_or_else(|| LaneReport::new(me.clone()));
+            lane.update(&p, is_refresh);
+
             // Operators need the partition of a blocked retry to inspect or skip it.
             let partition = p.message_partition.unwrap_or(p.partition);
             if !lane.is_empty() {
                 lanes.push((partition, lane.clone()));
             }
-            report.histories.insert(p.partition, history);
+            report.lanes.insert(p.partition, lane);
         }
 
-        // A consumer that has failed reports the cause once.
-        let is_refresh = is_refresh && status.env_if_running().is_some();
         if !is_refresh && report.stored.as_ref() == Some(&lanes) {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use super::{Streams, WeakStreams};
 use crate::{
     base::escape::escape_json,
     error::Result,
-    health::{Health, HttpResponse, HttpServer, PartitionStatus, evaluate_partition},
+    health::{Cause, Health, HttpResponse, HttpServer, PartitionStatus, diagnose},
     topic::Ownership,
     wire::StreamId,
 };
@@ -20,7 +20,7 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const INDEX: &str = "\
 /metrics  Prometheus metrics
 /healthz  liveness: 503 if the process needs a restart
-/readyz   readiness: 503 while starting or unhealthy
+/readyz   readiness: 503 while starting or unable to use Redis
 /status   detailed status as JSON
 ";
 
@@ -33,8 +33,8 @@ impl Streams {
     ///   returned for `degraded_stalled`, or a lagging partition has made no progress for
     ///   `unhealthy_behind` (if set). Redis outages, lag, and blocked or stopped partitions
     ///   do not count, because a restart would not fix them.
-    /// - `/readyz` (readiness): 503 until a partition has been read, and while
-    ///   [`health`](Self::health) is unhealthy.
+    /// - `/readyz` (readiness): 503 until a partition has been read, and while the process cannot use Redis. Handler
+    ///   errors and full topics do not count; see [`Health::is_ready`].
     /// - `/status`: health, partitions, ownership and publish counters as JSON. Fields are named as
     ///   in `streamlane status --json`, but hold the sampled
     ///   values of [`PartitionStatus`]. In particular, `oldest_age_ms` is the estimate in
@@ -132,7 +132,7 @@ fn partition(p: &PartitionStatus) -> Value {
         "consumer": &*p.consumer,
         "partition": if is_partition { json!(p.partition) } else { json!("retry") },
         "lane_state": format!("{:?}", p.state),
-        "cause": evaluate_partition(p).1,
+        "cause": diagnose(p).first().map_or(Cause::Healthy, |problem| problem.cause),
         "reason": p.reason,
         "in_state_ms": ms(Some(p.in_state)),
         "position": (p.position.id != StreamId::MIN).then(|| p.position.id.to_string()),

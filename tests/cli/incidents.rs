@@ -1,4 +1,5 @@
-//! Stages incidents, checks their diagnosis in `status` and the dashboard, and runs every suggested command.
+//! Stages incidents, checks their diagnosis in `status`, the dashboard, health and the metrics, and runs every
+//! suggested command.
 
 use std::{
     env, io,
@@ -16,9 +17,10 @@ use std::{
 use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Record, Settings, Streams,
-    config::{AckDelete, Delivery, OnError, TopicSettings},
+    config::{AckDelete, ConsumerSettings, Delivery, OnError, TopicSettings},
     consumer::ConsumerBuilder,
-    health::Cause,
+    health::{Cause, Status},
+    metrics::Value,
     state::{self, HandlerTransaction},
     testing::{PrivateServer, Relay, eventually},
 };
@@ -42,6 +44,10 @@ struct Incident {
     fault: fn(u32) -> HandlerResult,
     stage: fn(&mut Scene),
     clear: fn(&mut Scene),
+    /// Whether messages keep arriving until the incident is diagnosed.
+    has_traffic: bool,
+    /// Whether the consumer's process can know the cause, so that its health and metrics must name it too.
+    is_known_to_process: bool,
     exit_status: i32,
     /// The start of the first problem.
     first: &'static str,
@@ -58,6 +64,8 @@ const ERROR: Incident = Incident {
     fault: |_| Ok(()),
     stage: Scene::start,
     clear: |_| {},
+    has_traffic: false,
+    is_known_to_process: true,
     exit_status: 1,
     first: "",
     words: &[],
@@ -74,6 +82,7 @@ const BLOCKED: Incident = Incident {
     words: &[
         "the ledger is down",
         " tail orders --partition 0 --id ",
+        "retrying, and resumes by itself",
         " skip orders billing ",
     ],
     ..ERROR
@@ -128,9 +137,18 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "dependency is down",
+        has_traffic: true,
         configure: |b| b.retries(0),
         fault: |_| Ok(fail_if(true)?),
         clear: Scene::restart,
+        first: "error: orders[0] / billing: failing: many handler calls fail",
+        words: &["the ledger is down", " dead-letters list orders billing"],
+        ..ERROR
+    },
+    Incident {
+        name: "handler rejects everything",
+        has_traffic: true,
+        fault: |_| fail_if(true).or_dead_letter(),
         first: "error: orders[0] / billing: failing: many handler calls fail",
         words: &["the ledger is down", " dead-letters list orders billing"],
         ..ERROR
@@ -147,6 +165,13 @@ const INCIDENTS: &[Incident] = &[
     Incident {
         name: "deferred with concurrency",
         configure: |b| b.concurrency(2),
+        clear: |s| {
+            s.consumers.clear();
+            s.start();
+        },
+        exit_status: 0,
+        first: "warning: orders[0] / billing: lagging: message ",
+        words: &[" holds the position", "the ledger is down"],
         ..DEFERRED
     },
     Incident {
@@ -159,6 +184,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "deployment",
+        is_known_to_process: false,
         stage: |s| {
             s.finish_and_stop();
             s.add(50);
@@ -170,6 +196,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "expired lease",
+        is_known_to_process: false,
         configure: |b| b.lease_ttl(Duration::from_secs(3)),
         stage: Scene::start_and_cut_off,
         clear: Scene::restart,
@@ -179,6 +206,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "crashed owner",
+        is_known_to_process: false,
         configure: |b| b.lease_ttl(HOUR),
         stage: Scene::start_and_cut_off,
         clear: |s| {
@@ -191,6 +219,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "abandoned consumer",
+        is_known_to_process: false,
         stage: abandon,
         clear: Scene::start,
         first: "error: orders[0] / billing: unassigned: no instance is running; start one\n",
@@ -222,7 +251,7 @@ const INCIDENTS: &[Incident] = &[
         fault: |_| sleep(),
         stage: |s| {
             s.start();
-            s.wait("a message", || !s.applied.lock().is_empty());
+            s.wait("a message", |s| !s.applied.lock().is_empty());
             s.redis("ACL SETUSER app resetkeys %R~* ~re:[^p]* ~re:p[^:]*");
         },
         clear: |s| s.redis("ACL SETUSER app allkeys"),
@@ -248,15 +277,21 @@ const INCIDENTS: &[Incident] = &[
             queue.retry_backoff(HOUR).retry_backoff_max(HOUR)
         },
         fault: |n| Ok(fail_if(n % 4 == 0)?),
-        clear: |s| s.cli("retries run orders billing --all"),
-        first: "warning: orders / billing: failing: 25 messages are waiting for a retry",
+        clear: |s| {
+            // Stops first, so that no retry is scheduled after the command.
+            s.consumers.clear();
+            s.cli("retries run orders billing --all");
+            s.start();
+        },
+        has_traffic: true,
+        first: "error: orders[0] / billing: failing: many handler calls fail",
         words: &["the ledger is down", " retries list orders billing"],
-        ..WARNING
+        ..ERROR
     },
     Incident {
         name: "slow handler",
         fault: |_| sleep(),
-        first: "warning: orders[0] / billing: lagging: the handler is always busy",
+        first: "warning: orders[0] / billing: lagging: the handler is busy",
         ..WARNING
     },
     Incident {
@@ -286,13 +321,14 @@ const INCIDENTS: &[Incident] = &[
         name: "skipped message",
         configure: |b| b.on_error(OnError::Skip),
         fault: |n| Ok(fail_if(n == 1)?),
-        first: "warning: orders / billing: lost: 1 failed message was skipped",
+        first: "warning: orders[0] / billing: lost: skipped a failed message",
         words: &["the ledger is down"],
         lost: &[1],
         ..WARNING
     },
     Incident {
         name: "dead letter before a restart",
+        is_known_to_process: false,
         fault: |n| fail_if(n == 1).or_dead_letter(),
         stage: |s| {
             s.finish_and_stop();
@@ -310,12 +346,14 @@ const INCIDENTS: &[Incident] = &[
             s.redis(&format!("XTRIM {STREAM} MAXLEN 1"));
             s.start();
         },
-        first: "warning: orders / billing: lost: 2 unread messages were deleted; check whether another client",
+        first: "warning: orders[0] / billing: lost: ",
+        words: &["lost 2 messages", "check whether another client"],
         lost: &[MESSAGES + 1, MESSAGES + 2],
         ..WARNING
     },
     Incident {
         name: "dead group of another client",
+        is_known_to_process: false,
         stage: |s| {
             s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
             s.start();
@@ -325,6 +363,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "pending entry of another client",
+        is_known_to_process: false,
         stage: |s| {
             s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
             s.redis(&format!(
@@ -389,6 +428,8 @@ fn abandon(scene: &mut Scene) {
 struct Scene {
     incident: Incident,
     consumers: Vec<Consumer>,
+    /// The client of the running consumer.
+    streams: Option<Streams>,
     server: PrivateServer,
     is_cleared: Arc<AtomicBool>,
     applied: Arc<Mutex<Vec<u32>>>,
@@ -401,6 +442,7 @@ impl Scene {
         let mut scene = Self {
             incident,
             consumers: Vec::new(),
+            streams: None,
             server: server(),
             is_cleared: Arc::default(),
             applied: Arc::default(),
@@ -445,7 +487,8 @@ impl Scene {
     fn start_at(&mut self, url: &str) {
         let settings = Settings::default().url(format!("{url}?user=app&pass=hunter2"));
         let settings = settings.with_topic("orders", TopicSettings::default().partitions(1));
-        let builder = Streams::open(settings).unwrap().consumer("orders");
+        let streams = self.streams.insert(Streams::open(settings).unwrap());
+        let builder = streams.consumer("orders");
         let is_cleared = Arc::clone(&self.is_cleared);
         let applied = Arc::clone(&self.applied);
         let fault = self.incident.fault;
@@ -491,18 +534,19 @@ impl Scene {
     fn finish_and_stop(&mut self) {
         self.start();
         self.consumers.remove(0).drain(PATIENCE).unwrap();
+        self.streams = None;
     }
 
     fn start_and_cut_off(&mut self) {
         let relay = Relay::to(&self.server).unwrap();
         self.start_at(&relay.url());
-        let report = || query(&self.server, &format!("HGETALL {REPORTS}"));
+        let report = |s: &Self| query(&s.server, &format!("HGETALL {REPORTS}"));
         let is_blocked = |value: &streamlane::testing::Reply| value.text().contains("blocked");
-        self.wait("the report", || report().items().iter().any(is_blocked));
+        self.wait("the report", |s| report(s).items().iter().any(is_blocked));
         drop(relay);
 
         // Makes the last report 20 s older, instead of waiting.
-        let [field, value] = [0, 1].map(|i| report().items()[i].text());
+        let [field, value] = [0, 1].map(|i| report(self).items()[i].text());
         let mut value: serde_json::Value = serde_json::from_str(&value).unwrap();
         value["at"] = (value["at"].as_u64().unwrap() - 20_000).into();
         let set = ["HSET", REPORTS, &field, &value.to_string()];
@@ -524,15 +568,34 @@ impl Scene {
     }
 
     #[track_caller]
-    fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
+    fn wait(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
         let is_met = eventually(PATIENCE, || {
-            if condition() {
+            if condition(self) {
                 return true;
+            }
+            if self.incident.has_traffic && !self.is_cleared.load(Relaxed) {
+                self.add(4);
             }
             thread::sleep(POLL_INTERVAL);
             false
         });
-        assert!(is_met, "{what}: {:?}", self.status());
+        let health = self.streams.as_ref().map(|s| s.health().to_string());
+        assert!(is_met, "{what}: {health:?} {:?}", self.status());
+    }
+
+    /// Returns whether health and the metrics both have this first cause, and the process is ready.
+    fn process_names(&self, cause: &str) -> bool {
+        let streams = self.streams.as_ref().unwrap();
+        let mut exported = Vec::new();
+        streams.metrics().visit(&mut |sample| {
+            if sample.instrument.name == "streams.problems" && sample.value != Value::Gauge(0.0) {
+                exported.push(sample.labels[0].1.to_owned());
+            }
+        });
+
+        let health = streams.health();
+        let is_exported = exported.first().is_some_and(|first| first == cause);
+        is_exported && health.cause.name() == cause && health.is_ready()
     }
 
     fn status(&self) -> CliOutput {
@@ -603,7 +666,7 @@ fn check(incident: Incident) {
     };
 
     let mut text = String::new();
-    scene.wait("the diagnosis", || {
+    scene.wait("the diagnosis", |scene| {
         let output = scene.status();
         text = output.out;
         output.status == incident.exit_status && is_diagnosed(&text)
@@ -620,8 +683,13 @@ fn check(incident: Incident) {
     let blames_message = incident.first.contains(" blocked: ");
     assert_eq!(text.contains(" skip "), blames_message, "{text}");
 
+    if incident.is_known_to_process {
+        let cause = incident.first.split(": ").nth(2).unwrap();
+        scene.wait("health and metrics", |scene| scene.process_names(cause));
+    }
+
     let ui = Dashboard::start(&scene.server);
-    scene.wait("the dashboard", || is_diagnosed(&ui.problems()));
+    scene.wait("the dashboard", |_| is_diagnosed(&ui.problems()));
     drop(ui);
 
     let commands: Vec<_> = text
@@ -641,7 +709,7 @@ fn check(incident: Incident) {
 
     scene.is_cleared.store(true, Relaxed);
     (incident.clear)(&mut scene);
-    scene.wait("all messages", || {
+    scene.wait("all messages", |scene| {
         scene.accounted().len() >= scene.total as usize
     });
     for command in &commands {
@@ -667,6 +735,116 @@ fn each_incident_is_diagnosed_and_its_suggestions_lose_and_repeat_nothing() {
             thread.spawn_scoped(scope, || check(*incident)).unwrap();
         }
     });
+}
+
+#[test]
+fn status_applies_the_lag_limit_of_the_consumer() {
+    let modes: [fn(ConsumerBuilder) -> ConsumerBuilder; 3] = [
+        |b| b,
+        |b| b.concurrency(2),
+        |b| b.delivery(Delivery::WorkQueue).batch_size(1),
+    ];
+    for mode in modes {
+        let scene = Scene::new(ERROR);
+        let consumer = ConsumerSettings::new("orders").name("billing");
+        let settings = Settings::default().url(scene.server.url());
+        let streams = Streams::open(settings.with_consumer(consumer.degraded_lag(HOUR))).unwrap();
+        let builder = mode(streams.consumer("orders")).handler(|_| sleep());
+        let _consumer = builder.start().unwrap();
+        let has_reported = || number(&scene.server, &format!("HLEN {REPORTS}")) == 1;
+        assert!(eventually(TIMEOUT, has_reported));
+
+        let text = scene.status().stdout(0);
+        assert!(text.starts_with("no problems\n"), "{text}");
+    }
+}
+
+#[test]
+fn outage_of_a_dependency_stays_ready_and_suggests_no_skip() {
+    for delivery in [
+        Delivery::Ordered,
+        Delivery::LeasedQueue,
+        Delivery::WorkQueue,
+    ] {
+        let server = server();
+        drop(seed_topic(&server, "orders", 2, 20));
+        let consumer = ConsumerSettings::new("orders").unhealthy_blocked(Duration::ZERO);
+        let settings = Settings::default().url(server.url());
+        let streams = Streams::open(settings.with_consumer(consumer.name("billing"))).unwrap();
+        let builder = streams.consumer("orders").delivery(delivery);
+        let _consumer = builder
+            .handler(|_| fail_if(true).or_block())
+            .start()
+            .unwrap();
+
+        let status = || run(&server, &["status"]).out;
+        let is_blocked = || status().starts_with("error: orders[0,1] / billing: blocked");
+        assert!(eventually(TIMEOUT, is_blocked), "{}", status());
+        let health = streams.health();
+        assert_eq!(
+            (health.status, health.is_ready()),
+            (Status::Unhealthy, true)
+        );
+
+        let text = status();
+        assert!(
+            text.contains("resumes by itself") && !text.contains(" skip "),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn cause_from_a_newer_release_is_a_problem() {
+    let scene = Scene::new(ERROR);
+    let member = "11111111-1111-1111-1111-111111111111|pod#00000001";
+    let (instance, _) = member.split_once('|').unwrap();
+    scene.redis(&format!(
+        "HSET re:o:{{orders}}:billing i:{instance} {member} 0 {member}"
+    ));
+    scene.redis("HSET re:c:{orders} billing positions");
+    let at = (UNIX_EPOCH.elapsed().unwrap() + HOUR).as_millis();
+    let lane = r#"{"partition":0,"cause":"novel","since":1,"reason":"why"}"#;
+    scene.redis(&format!(
+        r#"HSET {REPORTS} {member} {{"at":{at},"lanes":[{lane}]}}"#
+    ));
+
+    let text = scene.status().stdout(1);
+    assert!(text.contains("novel: why"), "{text}");
+}
+
+#[test]
+fn group_that_reads_only_some_partitions_is_a_problem() {
+    for (read, unread) in [(0, 1), (1, 0)] {
+        let server = server();
+        drop(seed_topic(&server, "orders", 2, 20));
+        let stream = format!("re:s:{{orders}}:{read}");
+        query(&server, &format!("XGROUP CREATE {stream} python 0"));
+        query(
+            &server,
+            &format!("XREADGROUP GROUP python w NOACK STREAMS {stream} >"),
+        );
+
+        let text = run(&server, &["status"]).stdout(1);
+        let first =
+            format!("error: orders[{unread}] / python: unassigned: the group does not exist");
+        assert!(text.starts_with(&first), "{text}");
+    }
+}
+
+#[test]
+fn full_topic_without_consumers_mentions_drop_oldest() {
+    let scene = Scene::new(ERROR);
+    scene.cli("topics alter orders --max-backlog 10");
+    let streams = Streams::connect(scene.server.url()).unwrap();
+    let error = streams
+        .publisher("orders")
+        .unwrap()
+        .publish("k", "T", "x")
+        .unwrap_err();
+    for text in [error.to_string(), scene.status().stdout(1)] {
+        assert!(text.contains("drop_oldest"), "{text}");
+    }
 }
 
 /// Starts a proxy that closes each connection on which the server has sent nothing for `idle`. Returns its URL.
@@ -744,7 +922,9 @@ fn healthy_mixed_workload_shows_no_problem() {
 
         let text = run(&server, &["status"]).stdout(0);
         assert!(
-            text.starts_with("orders / ") && text.contains("server memory: "),
+            text.starts_with("no problems\n")
+                && text.lines().count() == 15
+                && text.contains("server memory: "),
             "{text}"
         );
         assert!(is_healthy(), "{} {}", streams.health(), proxied.health());

@@ -304,7 +304,10 @@ fn owners(runbook: &mut Runbook) {
             &format!("HGET re:o:{{orders}}:billing {partition}"),
         );
         let lease = lease.text();
-        let line = text.lines().nth(2 + partition).unwrap();
+        let mut table = text
+            .lines()
+            .skip_while(|line| !line.starts_with("partition"));
+        let line = table.nth(1 + partition).unwrap();
         let (instance, pod) = lease.split_once('|').unwrap();
         let pod = pod.split('#').next().unwrap();
         assert!(

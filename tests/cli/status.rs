@@ -71,7 +71,10 @@ fn status_matches_stored_positions() {
     }
 
     let everything = run(&server, &["status"]).stdout(0);
-    assert!(everything.starts_with("far / billing\n"), "{everything}");
+    assert!(
+        everything.starts_with("no problems\n\nfar / billing: 1 member(s)"),
+        "{everything}"
+    );
     assert_eq!(
         run(&server, &["status", "far", "--json"]).objects(0).len(),
         2
@@ -86,8 +89,9 @@ fn status_matches_stored_positions() {
             .unwrap();
     }
 
-    assert!(eventually(TIMEOUT, || states(&status(&server, "far", 0))
-        == ["paused"; 2]));
+    let is_paused = |line: &Value| line["paused_by_application"] == true && line["state"] == "ok";
+    let are_paused = || status(&server, "far", 0).iter().all(is_paused);
+    assert!(eventually(TIMEOUT, are_paused));
     let lines = status(&server, "far", 0);
     assert_eq!(lines[1]["lag"], 7);
     let all = ids(&server, "re:s:{far}:1");

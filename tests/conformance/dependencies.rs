@@ -35,11 +35,12 @@ fn wait_for_reason(case: &Case, instance: &Instance, cause: Cause, text: &str) {
     });
     wait_until("the lane report", || {
         let progress = case.streams.admin().progress(&case.topic, "c").unwrap();
-        let mut lanes = progress.partitions[0]
+        let lanes = progress.partitions[0]
             .lanes
             .iter()
             .chain(&progress.retry_lanes);
-        lanes.any(|lane| lane.cause == cause && lane.reason.contains(text))
+        let mut problems = lanes.flat_map(|lane| &lane.problems);
+        problems.any(|p| p.cause == cause && p.reason.contains(text))
     });
 }
 
@@ -60,7 +61,7 @@ pub fn failing_calls_are_reported_under_every_policy(mode: Mode) {
             OnError::Skip => b.on_error(policy),
             _ => retrying(policy, 1)(b),
         });
-        wait_for_reason(&case, &instance, Cause::Failing, "handler calls fail");
+        wait_for_reason(&case, &instance, Cause::Failing, "calls fail; last error: ");
         assert!(instance.streams.health().is_live());
     }
 }

@@ -331,7 +331,7 @@ pub fn stored_pause_survives_a_restart_and_is_reported(mode: Mode) {
             .unwrap()
             .partitions
             .iter()
-            .map(|p| p.lanes.iter().any(|lane| lane.cause == Cause::Paused))
+            .map(|p| p.lanes.iter().any(|lane| lane.cause() == Cause::Paused))
             .collect::<Vec<_>>()
     };
 

@@ -27,7 +27,7 @@ use super::{
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
-pub use crate::health::lane_report::LaneReport;
+pub use crate::health::lane_report::{LaneReport, ReportedProblem};
 use crate::{error::Result, net::commands};
 
 impl Admin {

@@ -33,8 +33,6 @@ const COUNT_LIMIT: u64 = 10_000;
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer than another process needs to take over from a crashed scheduler.
 const MIN_OVERDUE: Duration = Duration::from_secs(10);
-/// A partition is lagging if messages wait this long for a busy handler or a rate limit.
-const MIN_LAG: Duration = Duration::from_secs(5);
 
 /// How a consumer stores its progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -184,6 +182,8 @@ pub struct PartitionProgress {
     pub causes: Vec<Cause>,
     /// Whether the position is beyond the end of the stream, which is a case of [`Cause::Stopped`].
     pub is_ahead: bool,
+    /// Whether the messages that follow the position were deleted, which is a case of [`Cause::Lost`].
+    pub has_gap: bool,
     /// The reports of the partition's lanes, sorted by cause. A work queue has a lane in each instance.
     ///
     /// Instances report a change within about a second. Lanes that work normally and have had no failures or losses
@@ -378,6 +378,7 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
         commands::hgetall(keys.states(topic, consumer)),
         Pauses::read(&keys.pauses(topic, consumer)),
     ))?;
+    let mut reporters = Vec::new();
     for (holder, report) in reports {
         let member = Member::from(&LeaseHolder::read(&holder));
         let is_live = progress.members.contains(&member);
@@ -405,67 +406,56 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
         }
         if is_stale {
             progress.silent.push((member, at));
+        } else {
+            reporters.push(member);
         }
     }
     progress.silent.sort_by_key(|(_, at)| Reverse(*at));
 
-    complete_causes(progress, &pauses);
+    complete_causes(progress, &pauses, &reporters);
     Ok(())
 }
 
-/// Adds the causes that follow from the lane reports, the pauses and the age of waiting messages.
-fn complete_causes(progress: &mut ConsumerProgress, pauses: &Pauses) {
+/// Adds the causes that the instances have reported, and those that no instance can report. `reporters` are the
+/// instances that have a current report.
+fn complete_causes(progress: &mut ConsumerProgress, pauses: &Pauses, reporters: &[Member]) {
     let is_silent = |member: &Member| progress.silent.iter().any(|(silent, _)| silent == member);
     let are_all_silent = progress.members.iter().all(is_silent);
-    rank_lanes(&mut progress.retry_lanes, |_| false);
+    let is_foreign_group = progress.kind == ConsumerKind::Group && !progress.registered;
+    let by_cause = |lane: &LaneReport| (lane.is_stale, lane.cause());
+    progress.retry_lanes.sort_by_key(by_cause);
 
     for p in &mut progress.partitions {
-        p.paused = pauses.since(Some(p.partition));
-        let age = |id: Option<StreamId>| progress.at.duration_since(id?.checked_timestamp()?).ok();
-
-        // One message can be in flight, and a queue's pending entries do not wait.
-        let has_waiting = p.lag.or(p.lag_above) > Some(p.pending.is_none().into());
-        let wait = age(p.oldest.max(p.position)).filter(|_| has_waiting);
-        let is_late = |time| time > Some(Thresholds::default().degraded_lag);
-
-        // Workers continue past a message that holds the position.
-        rank_lanes(&mut p.lanes, |lane| {
-            is_late(wait) || wait >= Some(MIN_LAG) && lane.message_id.is_none()
-        });
-        for lane in &p.lanes {
-            if !lane.is_stale && lane.cause != Cause::Healthy {
-                p.causes.push(lane.cause);
-            }
+        p.lanes.sort_by_key(by_cause);
+        for lane in p.lanes.iter().filter(|lane| !lane.is_stale) {
+            p.causes
+                .extend(lane.problems.iter().map(|problem| problem.cause));
         }
 
+        p.paused = pauses.since(Some(p.partition));
         if p.paused.is_some() {
             p.causes.push(Cause::Paused);
         }
-        if !progress.members.is_empty() && p.owner.as_ref().map_or(are_all_silent, is_silent) {
+
+        let owner = p.owner.as_ref();
+        let has_silent_owner =
+            !progress.members.is_empty() && owner.map_or(are_all_silent, is_silent);
+        let lacks_group = is_foreign_group && p.position.is_none() && p.tail.is_some();
+        if has_silent_owner || lacks_group {
             p.causes.push(Cause::Unassigned);
         }
 
-        // Other libraries do not reclaim a forgotten pending entry.
-        if p.causes.is_empty() && (is_late(wait) || !progress.registered && is_late(age(p.oldest)))
-        {
+        // Other libraries store no reports, so the default limit applies to them.
+        let is_reported = owner.map_or(!reporters.is_empty(), |owner| reporters.contains(owner));
+        let oldest = p.oldest.and_then(StreamId::checked_timestamp);
+        let age = oldest.and_then(|oldest| progress.at.duration_since(oldest).ok());
+        if !is_reported && p.causes.is_empty() && age > Some(Thresholds::default().degraded_lag) {
             p.causes.push(Cause::Lagging);
         }
 
         p.causes.sort();
         p.causes.dedup();
     }
-}
-
-/// Sorts the reports of one stream by cause. A busy or rate-limited lane is healthy unless it `is_lagging`.
-fn rank_lanes(lanes: &mut [LaneReport], is_lagging: impl Fn(&LaneReport) -> bool) {
-    for lane in lanes.iter_mut() {
-        if lane.cause == Cause::Lagging && !is_lagging(lane) {
-            lane.cause = Cause::Healthy;
-            lane.reason = String::new();
-            lane.message_id = None;
-        }
-    }
-    lanes.sort_by_key(|lane| (lane.is_stale, lane.cause));
 }
 
 /// Fills in the oldest unprocessed entry of each partition. The field is optional, so error replies
@@ -533,6 +523,7 @@ fn progress_of(
         pending: stored.pending,
         causes,
         is_ahead,
+        has_gap,
         ..PartitionProgress::default()
     }
 }

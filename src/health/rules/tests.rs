@@ -1,6 +1,6 @@
 mod table;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use LaneState::{
     Ahead, Blocked, Disconnected, LeaseExpired, Paused, Refused, Running, Starting, Stopped,
@@ -14,6 +14,13 @@ use crate::{
     config::{Assignment, settings_table},
     wire::{Position, StreamId},
 };
+
+fn first_problem(partition: &PartitionStatus) -> (Status, Cause) {
+    let problems = diagnose(partition);
+    problems
+        .first()
+        .map_or((Healthy, Cause::Healthy), |p| (p.status, p.cause))
+}
 
 /// Cases in which several rules match.
 #[allow(clippy::too_many_lines)]
@@ -162,10 +169,25 @@ fn single_partition_uses_per_partition_rules() {
         (in_state(Stopped, 99_999), Degraded, Cause::Stopped),
         (behind(Running, 3000), Unhealthy, Cause::Stalled),
         (lags(Running, 120_001, Some(1)), Degraded, Cause::Lagging),
+        (
+            with(Running, |p| p.is_failing = true),
+            Degraded,
+            Cause::Failing,
+        ),
+        (
+            with(Running, |p| p.since_skip = Some(s(600))),
+            Degraded,
+            Cause::Lost,
+        ),
+        (
+            with(Running, |p| p.since_skip = Some(s(601))),
+            Healthy,
+            Cause::Healthy,
+        ),
         (idle_partition(0, 99_999_999), Healthy, Cause::Healthy),
     ];
     for (partition, status, cause) in rows {
-        let g = evaluate_partition(&partition);
+        let g = first_problem(&partition);
         assert_eq!(g, (status, cause), "{partition:?}");
     }
 }
@@ -244,7 +266,7 @@ fn description_includes_partition_duration_and_reason() {
     );
     assert_eq!(
         h.description,
-        "orders[3]/billing has been blocked for 301.0 s: why; unhealthy_blocked is 5m"
+        "orders[3]/billing: why; unhealthy_blocked is 5m (blocked for 301.0 s)"
     );
 
     let mut frozen = behind(Running, 3040);
@@ -278,7 +300,7 @@ fn description_includes_partition_duration_and_reason() {
     ];
     assert_eq!(
         description(&all),
-        "orders[3]/billing has been blocked for 1.0 s: why (and 1 more); orders[3]/billing: an unknown number \
+        "orders[3]/billing: why (blocked for 1.0 s) (and 1 more); orders[3]/billing: an unknown number \
          of messages waiting, the oldest for up to 121.0 s; degraded_lag is 2m; orders[3]/billing: found a \
          gap 1.0 s ago; 2 gaps since start lost 85 messages, plus any that cannot be counted"
     );
@@ -304,12 +326,12 @@ fn outage_and_idleness_do_not_fail_liveness() {
     let one = consumers(1, 1);
     let worst = [behind(Running, 9999), in_state(Stopped, 9)];
     assert_eq!(live(&worst, &down()), (true, false), "Redis is unreachable");
-    assert_eq!(live(&worst, &one), (false, false));
+    assert_eq!(live(&worst, &one), (false, true));
 
     // A lane can detect an outage before any connection attempt has failed.
     let disconnected = [behind(Running, 9999), in_state(Disconnected, 0)];
     assert_eq!(live(&disconnected, &one), (true, false));
-    assert_eq!(live(&[in_state(Stopped, 9)], &one), (true, false));
+    assert_eq!(live(&[in_state(Stopped, 9)], &one), (true, true));
     let dead = HealthContext {
         liveness_failures: vec!["its thread has ended".into()],
         ..consumers(1, 1)
@@ -319,7 +341,17 @@ fn outage_and_idleness_do_not_fail_liveness() {
     assert_eq!(live(&[idle_partition(0, 99_999_999)], &one), (true, true));
     assert_eq!(live(&[], &one), (true, true));
     assert_eq!(live(&[in_state(Starting, 0)], &one), (true, false));
-    assert_eq!(live(&[in_state(Blocked, 999)], &one), (true, false));
+    for cause in [
+        Cause::Blocked,
+        Cause::Unreachable,
+        Cause::Refused,
+        Cause::Full,
+        Cause::DeadLetters,
+    ] {
+        let mut blocked = in_state(Blocked, 999);
+        blocked.reported_cause = cause;
+        assert_eq!(live(&[blocked], &one), (true, true), "{cause}");
+    }
     assert_eq!(live(&[in_state(Blocked, 9)], &one), (true, true));
     assert_eq!(
         live(&[stopped_on_request()], &consumers(1, 0)),
@@ -483,7 +515,7 @@ proptest! {
         prop_assert_eq!(h.status == Healthy, h.description.is_empty());
         prop_assert!(h.reasons.windows(2).all(|w| w[0].status >= w[1].status));
         for p in &partitions {
-            prop_assert!(h.status >= evaluate_partition(p).0, "{:?}", p);
+            prop_assert!(h.status >= first_problem(p).0, "{:?}", p);
         }
         prop_assert!(h.is_live() || h.status == Unhealthy);
         prop_assert!(context.connection_error.is_none() || h.is_live());
@@ -492,7 +524,7 @@ proptest! {
         }
         let at = which.index(partitions.len());
         let worse = worsen(&partitions[at], how, by);
-        prop_assert!(evaluate_partition(&worse).0 >= evaluate_partition(&partitions[at]).0, "{:?}", worse);
+        prop_assert!(first_problem(&worse).0 >= first_problem(&partitions[at]).0, "{:?}", worse);
         let mut after = partitions.clone();
         after[at] = worse;
         let then = evaluate(&after, &context);

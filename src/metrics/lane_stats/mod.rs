@@ -190,6 +190,8 @@ pub(crate) struct LaneStats {
     pub(super) deleted_throttle: Mutex<LogThrottle>,
     /// When a payload was last found to be missing, on the coarse clock; 0 if never.
     payload_missing_ms: AtomicU64,
+    /// When a failed message was last skipped, on the coarse clock; 0 if never.
+    skipped_ms: AtomicU64,
     /// When the last wait for the rate limit ends, on the coarse clock; 0 if there was none.
     rate_limited_ms: AtomicU64,
     /// Until this time on the coarse clock, the last empty read shows that the lane is caught up.
@@ -467,6 +469,17 @@ impl LaneStats {
     /// Milliseconds since the lane or one of its workers last found a payload to be missing.
     pub(crate) fn since_payload_missing_ms(&self) -> Option<u64> {
         let at = self.fold(0, |at, s| at.max(s.payload_missing_ms.load(Relaxed)));
+        (at > 0).then(|| clock::coarse_ms().saturating_sub(at))
+    }
+
+    pub(crate) fn record_skipped(&self, messages: u64) {
+        self.add(LaneCounter::Skipped, messages);
+        self.skipped_ms.store(clock::coarse_ms().max(1), Relaxed);
+    }
+
+    /// Milliseconds since the lane or one of its workers last skipped a failed message.
+    pub(crate) fn since_skip_ms(&self) -> Option<u64> {
+        let at = self.fold(0, |at, s| at.max(s.skipped_ms.load(Relaxed)));
         (at > 0).then(|| clock::coarse_ms().saturating_sub(at))
     }
 

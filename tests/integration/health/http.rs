@@ -223,13 +223,13 @@ fn probes_pass_when_idle_paused_or_without_partitions() {
     }
     assert!(silent.partitions()[0].in_state > second && none.owned().is_empty());
 
-    // Lag without progress fails both probes.
+    // Lag without progress fails only liveness.
     publish_to(&idle.streams, "h-silent", 0, &["wait"]);
     let (_, mut response) = probes(&idle);
-    wait_until("both probes to fail", || {
+    wait_until("liveness to fail", || {
         let (status, latest) = probes(&idle);
         response = latest;
-        status == (503, 503)
+        status == (503, 200)
     });
     assert_eq!(response.matches("behind the tail").count(), 2, "{response}");
 

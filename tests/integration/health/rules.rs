@@ -140,7 +140,7 @@ fn stuck_handler_is_unhealthy_only_after_threshold() {
     for part in ["behind the tail", "unhealthy_behind of 3", "wedged[0]/c"] {
         assert!(health.description.contains(part), "{part}: {health}");
     }
-    assert!(!health.is_live() && !health.is_ready());
+    assert!(!health.is_live() && health.is_ready());
 
     // Processing one message resets the timer.
     gate.release(1);
@@ -203,7 +203,7 @@ fn idle_paused_or_slow_consumer_is_never_unhealthy() {
 }
 
 #[test]
-fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
+fn one_stopped_partition_is_degraded_and_all_stopped_is_unhealthy() {
     let server = server();
     let streams = streams(&server, "all-stop", 2, |c| c);
     let builder = streams
@@ -225,9 +225,11 @@ fn one_stopped_partition_is_degraded_and_all_stopped_is_not_ready() {
     );
 
     publish_to(&streams, "all-stop", 0, &["x"]);
-    wait_until("both partitions to stop", || !streams.health().is_ready());
+    wait_until("both partitions to stop", || {
+        is_unhealthy(&streams.health())
+    });
     let health = poller.wait_for(Cause::Stopped);
-    assert_eq!((health.is_live(), health.is_ready()), (true, false));
+    assert_eq!((health.is_live(), health.is_ready()), (true, true));
     consumer.stop();
 
     // The rule stays, because the error policy stopped the lanes before `stop` did.

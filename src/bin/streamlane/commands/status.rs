@@ -20,8 +20,8 @@ use crate::{
         table::Table,
     },
     overview::{
-        Overview, Problem, Severity, TopicStatus, format_memory, lag, last_error, oldest_age,
-        total_lag,
+        Overview, Problem, Severity, TopicStatus, format_memory, lag, lanes, last_error,
+        oldest_age, total_lag,
     },
     suggestion::command_line,
 };
@@ -42,16 +42,17 @@ use crate::{
 ///   blocked       the partition waits for one failing or deferred message
 ///   stopped       the error policy stopped it, or its position is invalid
 ///   stalled       a handler call or a delayed message is overdue
-///   paused        an operator or the application paused it
-///   failing       most recent handler calls failed
-///   lagging       messages wait for a busy handler or a rate limit
+///   paused        an operator paused it
+///   failing       many recent handler calls failed
+///   lagging       messages wait longer than the consumer's degraded_lag
 ///   full          a backlog or the server's memory is at or near its limit
 ///   lost          unprocessed messages were deleted or skipped
 ///   dead_letters  dead letters need a replay, or are at their limit
 ///
 /// `oldest age` is the age of the oldest unprocessed entry, and `backlog` is the
 /// used share of the topic's limit. `skipped`, `dead` (dead-lettered) and `lost`
-/// count from when the partition was assigned to its owner.
+/// count from when the partition was assigned to its owner. Unless you name a
+/// topic, a consumer with nothing to report takes one line.
 ///
 /// Exits with status 1 for an unknown topic or an error, which is a problem that
 /// keeps messages from being processed or published. Warnings exit with 0. Exits
@@ -59,7 +60,8 @@ use crate::{
 ///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
 /// "state", "since", "reason", "message_id", "last_error", "last_error_at",
-/// "stale", "paused", "skipped", "dead_lettered", "lost", "lag" (null if unknown),
+/// "stale", "paused" (when an operator paused it), "paused_by_application",
+/// "skipped", "dead_lettered", "lost", "lag" (null if unknown),
 /// "lag_above" (a lower bound if counting stopped early), "pending" (groups
 /// only), "oldest" (the oldest unprocessed ID), "oldest_age_ms",
 /// "backlog_percent", "position", "tail", "length", "owner" (null, or "instance",
@@ -92,10 +94,11 @@ impl Status {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let admin = global.admin()?.for_monitoring();
         let gather = || Overview::gather(&admin, self.topic.as_deref(), self.consumer.as_deref());
+        let is_brief = self.topic.is_none();
         let mut sample = Ok(gather()?);
         for _ in 1..self.times.unwrap_or(if self.watch { u64::MAX } else { 1 }) {
             match &sample {
-                Ok(overview) => show(out, overview)?,
+                Ok(overview) => show(out, overview, is_brief)?,
                 Err(e) => print_err(format_args!("{}: {e}", format_time(now()))),
             }
             out.line("")?;
@@ -105,18 +108,22 @@ impl Status {
         }
 
         let overview = sample?;
-        show(out, &overview)?;
+        show(out, &overview, is_brief)?;
         Ok(overview.exit_status())
     }
 }
 
 /// Prints the problems and a table per consumer, or one JSON object per partition.
-fn show(out: &mut Output, overview: &Overview) -> Result<()> {
+///
+/// Brief output has one line instead of the table of a consumer with nothing to report.
+fn show(out: &mut Output, overview: &Overview, is_brief: bool) -> Result<()> {
     if overview.topics.is_empty() {
         let adopt = command_line("topics adopt", "", "");
         out.line(format_args!(
             "no registered topics; run `{adopt}` to find topics created by other clients"
         ))?;
+    } else if overview.problems.is_empty() {
+        out.line("no problems")?;
     }
 
     for problem in &overview.problems {
@@ -138,22 +145,39 @@ fn show(out: &mut Output, overview: &Overview) -> Result<()> {
         }
     }
 
-    let mut is_first = overview.problems.is_empty();
+    let mut brief_lines = Vec::new();
     for topic in overview.topics.iter().filter(|t| t.description.is_some()) {
         if topic.consumers.is_empty() {
-            out.line(format_args!("{}: no consumers", topic.name))?;
+            brief_lines.push(format!("{}: no consumers", topic.name));
         }
 
         for progress in &topic.consumers {
-            if !is_first {
-                out.line("")?;
-            }
-            is_first = false;
             for p in &progress.partitions {
                 out.object(&to_json(&overview.problems, topic, progress, p))?;
             }
-            show_consumer(out, topic, progress)?;
+
+            let consumer = &*progress.consumer;
+            let affects = |problem: &Problem| problem.affects(&topic.name, Some(consumer), None);
+            let has_details =
+                overview.problems.iter().any(affects) || lanes(progress).next().is_some();
+            if is_brief && !has_details {
+                brief_lines.push(format!(
+                    "{} / {consumer}: {}",
+                    topic.name,
+                    summary(progress)
+                ));
+            } else {
+                out.line("")?;
+                show_consumer(out, topic, progress)?;
+            }
         }
+    }
+
+    if !brief_lines.is_empty() {
+        out.line("")?;
+    }
+    for line in brief_lines {
+        out.line(line)?;
     }
 
     if let Some(memory) = overview.server_memory() {
@@ -180,6 +204,9 @@ fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgr
     let table = Table::new(&progress.partitions)
         .right("partition", |p| p.partition)
         .left("state", PartitionProgress::cause)
+        .optional("paused by", |p| {
+            is_paused_by_application(p).then(|| "application".to_owned())
+        })
         .right("lag", lag)
         .optional("pending", |p| p.pending.map(with_commas))
         .optional("oldest age", |p| {
@@ -204,8 +231,7 @@ fn show_consumer(out: &mut Output, topic: &TopicStatus, progress: &ConsumerProgr
         out.line(format_args!("members: {}", names.join(", ")))?;
     }
 
-    let lanes = progress.partitions.iter().flat_map(|p| &p.lanes);
-    match last_error(lanes.chain(&progress.retry_lanes)) {
+    match last_error(lanes(progress)) {
         Some((at, error)) => out.line(format_args!("last error, at {}: {error}", format_time(*at))),
         None => Ok(()),
     }
@@ -230,7 +256,7 @@ fn to_json(
             "commands": problem.commands(),
         })
     });
-    let lane = p.lanes.first().filter(|lane| lane.cause != Cause::Healthy);
+    let reported = p.lanes.first().and_then(|lane| lane.problems.first());
     let error = last_error(&p.lanes);
 
     json!({
@@ -238,13 +264,14 @@ fn to_json(
         "consumer": progress.consumer,
         "partition": p.partition,
         "state": p.cause(),
-        "since": lane.map(|lane| format_time(lane.since)),
-        "reason": lane.map(|lane| &lane.reason),
+        "since": reported.map(|problem| format_time(problem.since)),
+        "reason": reported.map(|problem| &problem.reason),
         "last_error": error.map(|(_, error)| error),
         "last_error_at": error.map(|(at, _)| format_time(*at)),
         "stale": p.causes.contains(&Cause::Unassigned) && !progress.silent.is_empty(),
-        "message_id": lane.and_then(|lane| lane.message_id),
+        "message_id": reported.and_then(|problem| problem.message_id),
         "paused": p.paused.map(format_time),
+        "paused_by_application": is_paused_by_application(p),
         "skipped": count(p, |lane| lane.skipped),
         "dead_lettered": count(p, |lane| lane.dead_lettered),
         "lost": count(p, |lane| lane.lost),
@@ -270,6 +297,12 @@ fn to_json(
 
 fn count(p: &PartitionProgress, of: fn(&LaneReport) -> u64) -> u64 {
     p.lanes.iter().map(of).fold(0, u64::saturating_add)
+}
+
+fn is_paused_by_application(p: &PartitionProgress) -> bool {
+    p.lanes
+        .iter()
+        .any(|lane| lane.is_paused_by_application && !lane.is_stale)
 }
 
 fn backlog_percent(topic: &TopicStatus, p: &PartitionProgress) -> Option<u64> {

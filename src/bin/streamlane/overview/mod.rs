@@ -169,9 +169,21 @@ pub(crate) fn first_cause(progress: &ConsumerProgress) -> Cause {
     let retries = progress.retry_lanes.iter().filter(|lane| !lane.is_stale);
     let partitions = progress.partitions.iter().map(PartitionProgress::cause);
     partitions
-        .chain(retries.map(|lane| lane.cause))
+        .chain(retries.map(LaneReport::cause))
         .min()
         .unwrap_or_default()
+}
+
+/// Returns the reports of a consumer's partitions and retry lanes.
+pub(crate) fn lanes(progress: &ConsumerProgress) -> impl Iterator<Item = &LaneReport> {
+    let of_partitions = progress.partitions.iter().flat_map(|p| &p.lanes);
+    of_partitions.chain(&progress.retry_lanes)
+}
+
+/// Returns the number of a consumer's lanes that wait to retry a message.
+fn blocked_lanes(progress: &ConsumerProgress) -> usize {
+    let is_blocked = |lane: &&LaneReport| !lane.is_stale && lane.cause() == Cause::Blocked;
+    lanes(progress).filter(is_blocked).count()
 }
 
 /// Formats the used memory, and its share of `maxmemory`.

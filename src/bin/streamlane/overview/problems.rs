@@ -1,29 +1,31 @@
-//! Finds the problems of a server, its topics and their consumers, and groups effects under their causes.
+//! Groups the problems of a server, its topics and their consumers under their causes, and suggests commands.
+//!
+//! The library decides what is a problem.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::{self, Display},
     time::{Duration, SystemTime},
 };
 
 use streamlane::{
     admin::{
-        consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+        consumers::{
+            ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ReportedProblem,
+        },
         topics::ServerMemory,
     },
     config::WhenFull,
-    health::Cause,
+    health::{Cause, Status},
     metrics::Backlog,
 };
 
-use super::{Overview, TopicStatus, oldest_age};
+use super::{Overview, TopicStatus, blocked_lanes, oldest_age};
 use crate::{
     output::format::{format_duration, with_commas},
     suggestion::command_line,
 };
 
-/// Fewer waiting retries are normal.
-const MANY_RETRIES: u64 = 10;
 /// A consumer that was active more recently is probably being deployed or repaired.
 const MIN_ABANDONED: Duration = Duration::from_hours(1);
 
@@ -297,7 +299,8 @@ fn backlog_problem(topic: &TopicStatus, b: &Backlog) -> Problem {
 /// Names the consumer, and its oldest pending entry, at which a backlog starts.
 fn slowest(topic: &TopicStatus, backlog: &Backlog) -> String {
     let Some(name) = backlog.slowest.first() else {
-        return "no consumer stores its progress".into();
+        return "no consumer stores its progress; start one, or set when_full = \"drop_oldest\" if the topic has only \
+                live readers".into();
     };
     let consumer = topic
         .consumers
@@ -314,7 +317,9 @@ fn slowest(topic: &TopicStatus, backlog: &Backlog) -> String {
 fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Problem> {
     let mut by_cause = BTreeMap::<_, Vec<_>>::new();
     for p in &progress.partitions {
-        for cause in &p.causes {
+        // Any earlier cause explains the lag.
+        let is_shown = |cause: &&Cause| **cause != Cause::Lagging || p.cause() == Cause::Lagging;
+        for cause in p.causes.iter().filter(is_shown) {
             by_cause.entry(*cause).or_default().push(p);
         }
     }
@@ -324,18 +329,21 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
         ..match cause {
             Cause::Unassigned => unassigned(progress, partitions[0]),
             Cause::Paused => paused(progress, partitions),
-            Cause::Lost => lost(topic, progress, "unread messages were"),
+            Cause::Lost => lost(topic, progress, partitions),
             _ => lane_problem(progress, partitions[0], *cause),
         }
     };
     let mut problems: Vec<_> = by_cause.iter().map(explain).collect();
     let lacks = |cause| !by_cause.contains_key(&cause);
-    if let Some(lane) = progress.retry_lanes.first().filter(|lane| !lane.is_stale)
-        && !matches!(lane.cause, Cause::Healthy | Cause::Paused)
-        && lacks(lane.cause)
-    {
-        let summary = format!("the retry lane: {}", describe(progress, lane));
-        problems.push(Problem::of(progress, lane.cause, summary).suggest("pending {T} {C}"));
+
+    // The partitions report a pause.
+    let mut shown = BTreeSet::from([Cause::Paused]);
+    for (lane, found) in reported(&progress.retry_lanes) {
+        if lacks(found.cause) && shown.insert(found.cause) {
+            let mut problem = reported_problem(progress, lane, found);
+            problem.summary.insert_str(0, "the retry lane: ");
+            problems.push(problem.suggest("pending {T} {C}"));
+        }
     }
 
     let warning = |cause, summary| Problem::of(progress, cause, summary).warning_if(true);
@@ -344,38 +352,6 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
             let summary = format!("{member} has not reported for {}", age(progress, *at));
             problems.push(warning(Cause::Unassigned, summary));
         }
-    }
-
-    let lanes = || {
-        progress
-            .partitions
-            .iter()
-            .flat_map(|p| &p.lanes)
-            .chain(&progress.retry_lanes)
-    };
-    let error = last_error(progress, super::last_error(lanes()));
-    if progress.retries >= MANY_RETRIES
-        && progress.kind == ConsumerKind::Group
-        && lacks(Cause::Failing)
-    {
-        let summary = format!(
-            "{} waiting for a retry{error}",
-            count(progress.retries, "message is", "messages are")
-        );
-        problems.push(warning(Cause::Failing, summary).suggest("retries list {T} {C}"));
-    }
-
-    let sum = |of: fn(&LaneReport) -> u64| lanes().map(of).fold(0, u64::saturating_add);
-    let lost_count = sum(|lane| lane.lost);
-    if lost_count > 0 && lacks(Cause::Lost) {
-        let messages = count(lost_count, "unread message was", "unread messages were");
-        problems.push(lost(topic, progress, &messages).warning_if(true));
-    }
-
-    let skipped = sum(|lane| lane.skipped);
-    if skipped > 0 {
-        let messages = count(skipped, "failed message was", "failed messages were");
-        problems.push(warning(Cause::Lost, format!("{messages} skipped{error}")));
     }
 
     if progress.dead_letters > 0 && !progress.is_fully_replayed && lacks(Cause::DeadLetters) {
@@ -397,6 +373,12 @@ fn with_dead_letter_commands(problem: Problem) -> Problem {
 }
 
 fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
+    if progress.kind == ConsumerKind::Group && !progress.registered && p.position.is_none() {
+        let summary =
+            "the group does not exist on this partition; make its client read all partitions";
+        return Problem::of(progress, Cause::Unassigned, summary).suggest("topics describe {T}");
+    }
+
     let is_owner = |(member, _): &&(_, _)| p.owner.as_ref().is_none_or(|owner| owner == member);
     let silent = progress.silent.iter().find(is_owner);
     let mut summary = String::from(match silent {
@@ -405,11 +387,10 @@ fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
         None => "no instance owns the partition; if this lasts, check the assignment settings",
     });
     if let Some((member, at)) = silent {
-        let lane = p
-            .lanes
-            .iter()
-            .find(|lane| lane.member == *member && lane.cause < Cause::Lagging);
-        let reason = lane.map_or(String::new(), |lane| format!(": {}", lane.reason));
+        let lanes = p.lanes.iter().filter(|lane| lane.member == *member);
+        let mut problems = lanes.flat_map(|lane| &lane.problems);
+        let last = problems.find(|problem| problem.cause < Cause::Lagging);
+        let reason = last.map_or(String::new(), |problem| format!(": {}", problem.reason));
         summary = format!(
             "{summary} (last report from {member}, {} ago{reason})",
             age(progress, *at)
@@ -434,7 +415,7 @@ fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Pro
         .iter()
         .find_map(|p| Some((p.partition, p.paused?)))
     else {
-        return problem("the application has paused it".into()).warning_if(true);
+        return problem("its instance has not resumed yet".into()).warning_if(true);
     };
 
     let problem = problem(format!("an operator paused it {} ago", age(progress, at)));
@@ -445,13 +426,24 @@ fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Pro
     problem.suggest(&format!("resume {{T}} {{C}} --partition {p}"))
 }
 
-fn lost(topic: &TopicStatus, progress: &ConsumerProgress, messages: &str) -> Problem {
+fn lost(
+    topic: &TopicStatus,
+    progress: &ConsumerProgress,
+    partitions: &[&PartitionProgress],
+) -> Problem {
+    let has_gap = partitions.iter().any(|p| p.has_gap);
+    let found = reported(&partitions[0].lanes).find(|(_, found)| found.cause == Cause::Lost);
+    let loss = match found {
+        // Nothing is known to be deleted, so the topic's limits are not the remedy.
+        Some((lane, found)) if !has_gap && lane.lost == 0 => {
+            return reported_problem(progress, lane, found);
+        }
+        Some((_, found)) if !has_gap => &found.reason,
+        _ => "unread messages were deleted",
+    };
+
     let problem = |remedy| {
-        Problem::of(
-            progress,
-            Cause::Lost,
-            format!("{messages} deleted; {remedy}"),
-        )
+        Problem::of(progress, Cause::Lost, format!("{loss}; {remedy}")).warning_if(!has_gap)
     };
     match topic.description.as_ref().map(|d| d.limits.when_full) {
         Some(WhenFull::DropOldest) => problem("the topic drops its oldest messages")
@@ -476,13 +468,10 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
         ));
     }
 
-    let lane = p
-        .lanes
-        .iter()
-        .find(|lane| lane.cause == cause && !lane.is_stale);
-    let id = lane.and_then(|lane| lane.message_id);
-    let summary = if let Some(lane) = lane {
-        describe(progress, lane)
+    let found = reported(&p.lanes).find(|(_, found)| found.cause == cause);
+    let id = found.and_then(|(_, found)| found.message_id);
+    let mut problem = if let Some((lane, found)) = found {
+        reported_problem(progress, lane, found)
     } else {
         let state = if p.pending > Some(0) {
             "unacknowledged"
@@ -490,19 +479,22 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
             "unprocessed"
         };
         let age = format_duration(oldest_age(p, progress.at).unwrap_or_default());
-        format!(
-            "message {} is {state} after {age}",
-            p.oldest.unwrap_or_default()
-        )
+        let oldest = p.oldest.unwrap_or_default();
+        let summary = format!("message {oldest} is {state} after {age}");
+        Problem::of(progress, cause, summary).warning_if(true)
     };
-    let problem = Problem::of(progress, cause, summary).warning_if(cause == Cause::Lagging);
+    if cause == Cause::Blocked {
+        problem.summary += "; retrying, and resumes by itself once the error is fixed";
+    }
 
     let show = |problem: Problem| match id.or(p.oldest) {
         Some(id) => problem.suggest(&format!("tail {{T}} --partition {partition} --id {id}")),
         None => problem,
     };
     match (cause, id) {
-        (Cause::Blocked, Some(id)) => {
+        // Several blocked lanes indicate an outage, in which the next message would block too.
+        (Cause::Blocked, Some(id)) if blocked_lanes(progress) <= 1 => {
+            problem.summary += "; use `skip` only if this message is at fault";
             show(problem).suggest(&format!("skip {{T}} {{C}} {id} --partition {partition}"))
         }
         (Cause::Unreachable | Cause::Refused, _) => problem.suggest("doctor {T}"),
@@ -519,14 +511,25 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
     }
 }
 
-fn describe(progress: &ConsumerProgress, lane: &LaneReport) -> String {
-    let error = lane
-        .last_error
-        .as_ref()
-        .filter(|_| lane.cause == Cause::Failing);
-    let since = age(progress, lane.since);
-    let error = last_error(progress, error);
-    format!("{} (for {since} on {}){error}", lane.reason, lane.member)
+/// Returns the problems in the current reports, each with its lane.
+fn reported(lanes: &[LaneReport]) -> impl Iterator<Item = (&LaneReport, &ReportedProblem)> {
+    let current = lanes.iter().filter(|lane| !lane.is_stale);
+    current.flat_map(|lane| lane.problems.iter().map(move |found| (lane, found)))
+}
+
+fn reported_problem(
+    progress: &ConsumerProgress,
+    lane: &LaneReport,
+    found: &ReportedProblem,
+) -> Problem {
+    let is_processing = match found.cause {
+        Cause::Lagging | Cause::Lost => true,
+        Cause::DeadLetters => found.status == Status::Degraded,
+        _ => false,
+    };
+    let since = age(progress, found.since);
+    let summary = format!("{} (for {since} on {})", found.reason, lane.member);
+    Problem::of(progress, found.cause, summary).warning_if(is_processing)
 }
 
 fn count(n: u64, one: &str, many: &str) -> String {
@@ -535,11 +538,4 @@ fn count(n: u64, one: &str, many: &str) -> String {
 
 fn age(progress: &ConsumerProgress, time: SystemTime) -> String {
     format_duration(progress.at.duration_since(time).unwrap_or_default())
-}
-
-/// Describes a handler error as a suffix of a sentence.
-fn last_error(progress: &ConsumerProgress, error: Option<&(SystemTime, String)>) -> String {
-    error.map_or(String::new(), |(at, error)| {
-        format!("; last error, {} ago: {error}", age(progress, *at))
-    })
 }

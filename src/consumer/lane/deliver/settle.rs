@@ -455,8 +455,11 @@ fn report_failure(
     d.tracker.on_failure(failed, failure, decision.next);
     stats.record_error(|| unwind::safe_to_string(failure));
     count_failure(control, decision.next.error_action(), failure);
-    stats.add(LaneCounter::Skipped, skipped as u64);
-    if call.is_unexpected() {
+    if skipped > 0 {
+        stats.record_skipped(skipped as u64);
+    }
+    // A block is reported by the lane's state, and ends with the first success.
+    if decision.next != NextAction::Block {
         control.spec().failure_rate.record(failed.len());
     }
 
@@ -465,16 +468,6 @@ fn report_failure(
     d.log
         .lock()
         .report_failure(control, failure, bytes, failed, decision.next, attempt);
-
-    if skipped > 0 && call.is_live {
-        let id = failed[0].id;
-        let fault = Fault::new(
-            Cause::Lost,
-            Some(id),
-            format!("skipped failed message {id}"),
-        );
-        stats.note(fault, Duration::from_mins(10));
-    }
 }
 
 fn stop_partition(control: &Control, failure: &Failure, id: StreamId) -> Interruption {

@@ -276,7 +276,10 @@ fn consumer_page(snapshot: &Snapshot, scope: &Scope, consumer: &ConsumerProgress
         .iter()
         .map(|lane| ("Retries".into(), lane));
     let lanes: Vec<_> = lanes.chain(retry_lanes).collect();
-    let catch_up = duration(snapshot.rates.catch_up(consumer));
+    let catch_up = match snapshot.rates.catch_up(consumer) {
+        Some(time) if time.is_zero() => "keeps up".into(),
+        time => duration(time),
+    };
     html! {
         (activity(snapshot, scope, "Time to catch up", catch_up))
         (partitions.titled("Partitions"))
@@ -302,10 +305,12 @@ fn lane_report(name: &str, lane: &LaneReport, now: SystemTime) -> Markup {
                 strong { (name) }
                 code { (escape(lane.member.to_string())) }
                 @if lane.is_stale { span.badge.critical { "stale" } }
-                @if lane.cause != Cause::Healthy { (state_badge(lane.cause)) small { "for " (age(lane.since)) } }
+                @if lane.is_paused_by_application { small { "paused by the application" } }
                 @for (n, name) in counts { @if n > 0 { small { (with_commas(n)) " " (name) } } }
             }
-            @if !lane.reason.is_empty() { p { (escape(&lane.reason)) } }
+            @for problem in &lane.problems {
+                p { (state_badge(problem.cause)) " " small { "for " (age(problem.since)) } " " (escape(&problem.reason)) }
+            }
             @if let Some((at, error)) = &lane.last_error {
                 p { small { "Last error, " (age(*at)) " ago: " } (escape(error)) }
             }
