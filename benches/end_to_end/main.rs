@@ -28,6 +28,7 @@ mod options;
 mod overhead;
 mod packed;
 mod publish;
+mod renewals;
 mod report;
 mod round_trips;
 mod scale;
@@ -167,6 +168,7 @@ fn run() -> BenchResult<()> {
     contention::measure(&bench)?;
     round_trips::measure(&bench)?;
     lanes::measure(&bench)?;
+    renewals::measure(&bench)?;
     cluster::measure(&bench)?;
     large_messages::measure(&bench)?;
     overhead::measure(&bench)?;

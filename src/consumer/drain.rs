@@ -40,6 +40,7 @@ pub(super) fn await_drained(
     state: &ConsumerState,
     deadline: Deadline,
 ) -> Result<()> {
+    state.lease.mailbox().watch_members();
     let mut drain = Drain {
         context,
         state,

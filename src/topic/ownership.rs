@@ -34,7 +34,8 @@ pub struct Ownership {
     pub owned: Vec<u32>,
     /// The owner of each partition, indexed by partition number.
     pub owners: Vec<Option<Member>>,
-    /// All live instances.
+    /// All live instances. Among more than 16, a running consumer can see a join or an exit late, by up
+    /// to 250 ms per instance. The owners of partitions, and admin queries, have no such delay.
     pub members: Vec<Member>,
     /// How long there have been unassigned partitions; `None` if there are none.
     pub unowned_for: Option<Duration>,

@@ -121,7 +121,9 @@ pub fn lease_fields(server: &PrivateServer, topic: &str) -> Vec<String> {
         .command(&["HKEYS", &format!("re:o:{{{topic}}}:c")])
         .unwrap();
     let names = all.items().iter().map(testing::Reply::text);
-    names.filter(|name| !name.starts_with("process:")).collect()
+    names
+        .filter(|name| !name.starts_with("process:") && name != "summary")
+        .collect()
 }
 
 /// A member with a slow handler that records the start time of each call.

@@ -34,7 +34,7 @@ pub fn owner_reply(args: &[Vec<u8>]) -> Reply {
     let presence = &args[8];
     let token = &args[9];
     let fields = [&b"0"[..], token, presence, token].map(Reply::bulk);
-    let mut renewal = ["0", "", "", "-1 1 1000"].map(Reply::bulk).to_vec();
+    let mut renewal = ["0", "", "", "-1 1 1000 0 all"].map(Reply::bulk).to_vec();
     renewal.push(Reply::Array(fields.to_vec()));
     Reply::Array(renewal)
 }

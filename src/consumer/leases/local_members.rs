@@ -4,8 +4,11 @@
 //! `process:<incarnation>,<TTL>,<server time at start>`. If it can identify its process, it appends
 //! `:<scope>:<PID>:<start time>`. A restart under the same name therefore changes the length of the
 //! hash, which the older process polls.
+//!
+//! The processes form a ring by start time, in which each polls only its predecessors. A member checks
+//! all processes once when a renewal lists them.
 
-use std::collections::VecDeque;
+use std::{cmp::Reverse, collections::VecDeque};
 
 use crate::{
     base::os,
@@ -15,14 +18,29 @@ use crate::{
 /// The number of released members to remember.
 const MAX_RELEASED: usize = 64;
 
+/// The number of processes to poll. With two, one frozen process does not hide an exit.
+const WATCHED_PROCESSES: usize = 2;
+
+/// Identifies a process on this host. Ordered by start time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(super) struct LocalProcess {
+    start_time: u64,
+    pub(super) pid: u32,
+}
+
+impl LocalProcess {
+    fn has_exited(self) -> bool {
+        os::has_exited(self.pid, self.start_time)
+    }
+}
+
 /// Another member whose PID is valid in this process.
 #[derive(Clone, Debug)]
 pub(super) struct LocalMember {
     pub(super) token: LeaseHolder,
     /// The name of its process field.
     pub(super) field: String,
-    pub(super) pid: u32,
-    start_time: u64,
+    pub(super) process: LocalProcess,
 }
 
 #[derive(Debug, Default)]
@@ -31,6 +49,8 @@ pub(super) struct LocalMembers {
     own_field: String,
     /// The hash of [`os::pid_scope`].
     scope: Option<String>,
+    own_process: LocalProcess,
+    /// The members of other processes: first those that had exited, then the nearest predecessors.
     members: Vec<LocalMember>,
     /// Clones of a VM snapshot share a scope, so a member that seems to have exited may renew
     /// again. It is released only once per connection.
@@ -49,7 +69,12 @@ impl LocalMembers {
         let pid = std::process::id();
         let name = token.process_field(ttl_ms);
         self.scope = os::pid_scope().map(|scope| format!("{:016x}", hash_of(scope.as_bytes())));
-        self.own_field = match (&self.scope, os::start_time(pid)) {
+        let start_time = os::start_time(pid);
+        self.own_process = LocalProcess {
+            start_time: start_time.unwrap_or(0),
+            pid,
+        };
+        self.own_field = match (&self.scope, start_time) {
             (Some(scope), Some(start)) => format!("{name},{server_ms}:{scope}:{pid}:{start}"),
             _ => format!("{name},{server_ms}"),
         };
@@ -68,21 +93,33 @@ impl LocalMembers {
             let member = LocalMember {
                 token: token.clone(),
                 field: field.clone(),
-                pid: parts.next()?.parse().ok()?,
-                start_time: parts.next()?.parse().ok()?,
+                process: LocalProcess {
+                    pid: parts.next()?.parse().ok()?,
+                    start_time: parts.next()?.parse().ok()?,
+                },
             };
             (is_local && !self.released.contains(token)).then_some(member)
         };
 
-        let others = fields.iter().filter(|(field, _)| *field != self.own_field);
-        self.members = others.filter_map(parse).collect();
+        let own = self.own_process;
+        self.members = fields.iter().filter_map(parse).collect();
+        self.members.retain(|member| member.process != own);
+        self.members
+            .sort_by_key(|member| (member.process > own, Reverse(member.process)));
+        self.members
+            .sort_by_cached_key(|member| !member.process.has_exited());
     }
 
-    /// Returns a member whose process has exited.
+    /// Returns one member of each process to poll.
+    fn watched(&self) -> impl Iterator<Item = &LocalMember> {
+        let processes = self.members.chunk_by(|a, b| a.process == b.process);
+        processes.take(WATCHED_PROCESSES).map(|members| &members[0])
+    }
+
+    /// Returns a watched member whose process has exited.
     pub(super) fn find_exited(&self) -> Option<LocalMember> {
-        self.members
-            .iter()
-            .find(|m| os::has_exited(m.pid, m.start_time))
+        self.watched()
+            .find(|member| member.process.has_exited())
             .cloned()
     }
 
@@ -96,6 +133,29 @@ impl LocalMembers {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_process_polls_its_two_predecessors() {
+        // None of these exists, so all rank alike. Each has two members.
+        let pid = i32::MAX.unsigned_abs();
+        let field = |n| {
+            (
+                format!("process:{n}:scope:{pid}:{}", n / 2),
+                LeaseHolder::read(b"b#2"),
+            )
+        };
+        let fields: Vec<_> = (0..200).map(field).collect();
+        for (start_time, expected) in [(0, [99, 98]), (1, [0, 99]), (50, [49, 48])] {
+            let mut members = LocalMembers {
+                scope: Some("scope".into()),
+                own_process: LocalProcess { start_time, pid },
+                ..LocalMembers::default()
+            };
+            members.update(&fields);
+            let watched: Vec<_> = members.watched().map(|m| m.process.start_time).collect();
+            assert_eq!(watched, expected);
+        }
+    }
 
     #[test]
     fn member_has_exited_only_if_its_process_is_gone_from_this_scope() {
@@ -121,6 +181,7 @@ mod tests {
         ] {
             let fields = [(format!("process:2{process}"), other.clone())];
             let mut members = connected();
+            members.own_process = LocalProcess::default(); // It would not be checked.
             members.update(&fields);
             assert_eq!(members.find_exited().is_some(), has_exited, "{case}");
             members.mark_released(other.clone());

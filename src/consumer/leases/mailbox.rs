@@ -67,6 +67,8 @@ pub(super) const RENEW_NOW: u32 = 1 << 1;
 pub(super) const NOTIFY: u32 = 1 << 2;
 /// The consumer is stopping.
 pub(super) const CLOSE: u32 = 1 << 3;
+/// Every renewal lists all members.
+const WATCH_MEMBERS: u32 = 1 << 4;
 
 /// Events for the assignment task, and the ownership map it publishes. No method blocks.
 #[derive(Debug)]
@@ -106,6 +108,15 @@ impl Mailbox {
     /// Requests an immediate renewal, after a lease was found missing or the topic grew.
     pub(crate) fn request_renewal(&self) {
         self.interrupt.set(RENEW_NOW);
+    }
+
+    /// Keeps the list of members current from now on, which is expensive in a large fleet.
+    pub(crate) fn watch_members(&self) {
+        self.interrupt.set(WATCH_MEMBERS | RENEW_NOW);
+    }
+
+    pub(super) fn watches_members(&self) -> bool {
+        self.interrupt.bits() & WATCH_MEMBERS != 0
     }
 
     /// Reports that a revoked partition's lane has exited and committed.

@@ -7,6 +7,7 @@
 //! - `renewer`: renews and releases leases. `renewal_reply` parses the reply.
 //! - `rebalance`: turns a renewal into lane starts and stops.
 //! - `mailbox`: callbacks to the consumer, and events from it.
+//! - `member_list`: remembers the members that a renewal does not list.
 //! - `instance_slot`: the range of partitions that a static instance leases.
 //! - `faults`: gives up partitions that this instance cannot read.
 //! - `local_members`: detects members on this host whose process has exited.
@@ -18,6 +19,7 @@ mod instance_slot;
 mod lease;
 mod local_members;
 mod mailbox;
+mod member_list;
 mod rebalance;
 mod renewal_reply;
 mod renewer;

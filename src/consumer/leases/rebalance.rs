@@ -16,6 +16,10 @@ pub(super) struct RenewalView {
     pub(super) surplus: BTreeSet<u32>,
     /// The members with a heartbeat.
     pub(super) members: BTreeSet<LeaseHolder>,
+    /// Whether the reply listed all members and processes, instead of only the owners.
+    pub(super) lists_all: bool,
+    /// Changes with the streamlane members.
+    pub(super) checksum: u64,
     pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// The names and values of the process fields.
     pub(super) processes: Vec<(String, LeaseHolder)>,
@@ -23,7 +27,7 @@ pub(super) struct RenewalView {
     pub(super) restored: BTreeSet<u32>,
     /// Whether our heartbeat had been deleted.
     pub(super) presence_gone: bool,
-    /// The time until another member's field next expires.
+    /// No field of another member expires before this time has passed.
     pub(super) next_expiry: Option<Duration>,
     /// The `HLEN` of the ownership hash after the renewal.
     pub(super) length: u64,

@@ -53,6 +53,8 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
         next_expiry: Duration::try_from_secs_f64(next_expiry_ms / 1000.0).ok(),
         length: times.next()?.parse().ok()?,
         now_ms: times.next()?.parse().ok()?,
+        checksum: times.next()?.parse().ok()?,
+        lists_all: times.next()? == "all",
     }))
 }
 
@@ -77,7 +79,7 @@ mod tests {
             (&*format!("1{:0300}", 0), None),
         ];
         for (end, next_expiry) in ends {
-            let times = format!("{end} 7 1796031745267");
+            let times = format!("{end} 7 1796031745267 0 all");
             let parts = ["0 2", "2", "p", &times].map(text);
             let reply = [&parts[..], &[Value::Array(Vec::new())]].concat();
             let Some(Renewal::Renewed(view)) = parse_renewal(Value::Array(reply)) else {

@@ -15,6 +15,7 @@ use super::{
     faults::FaultTracker,
     lease::Lease,
     local_members::LocalMembers,
+    member_list::MemberList,
     rebalance::{LeaseTiming, RebalanceActions, Rebalancer, RenewalView},
     renewal_reply::{Renewal, parse_renewal},
     takeover_delay::TakeoverDelay,
@@ -57,6 +58,7 @@ pub(crate) struct Renewer {
     rebalancer: Rebalancer,
     takeover_delay: TakeoverDelay,
     local_members: LocalMembers,
+    member_list: MemberList,
     connection: PooledConnection,
     /// The ID of the connection on which the server was probed; `None` after a connection failure.
     probed: Option<u64>,
@@ -94,6 +96,7 @@ impl Renewer {
             rebalancer: Rebalancer::default(),
             takeover_delay: TakeoverDelay::default(),
             local_members: LocalMembers::default(),
+            member_list: MemberList::default(),
             connection: lease
                 .tasks
                 .connection(&lease.env.target, mailbox.interrupt()),
@@ -316,7 +319,14 @@ impl Renewer {
         self.record_fault_handover(&actions.revoked);
         self.warn_of_orphans(view);
         self.warn_of_missing_instances();
-        actions.next
+        if view.lists_all {
+            return actions.next;
+        }
+
+        // When many members expire in turn, a large fleet must not renew for each of them.
+        let until_refresh = self.member_list.refresh_at().map(clock::until);
+        let next = actions.next.min(until_refresh.unwrap_or(Duration::MAX));
+        next.max(timing.poll_interval())
     }
 
     /// Logs the leases that were restored, lost or revoked.
@@ -573,7 +583,7 @@ impl Renewer {
                      owner={} pid={})",
                     self.lease,
                     Member::from(&token),
-                    member.pid
+                    member.process.pid
                 );
             }
 
@@ -690,19 +700,26 @@ impl Renewer {
             space_separated(&excluded),
             space_separated(&deferred),
         );
-        let args = (args, self.local_members.own_field().to_owned());
+        let wants_members = self.first
+            || self.mailbox().watches_members()
+            || self.member_list.refresh_at().is_some_and(|at| at <= now);
+        let process = self.local_members.own_field().to_owned();
+        let args = (args, process, wants_members);
 
         let sent = RenewalTime::now();
         let requested_ms = clock::boot_ms();
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;
         let invalid = || lease.with_context(Error::script_reply("renew leases"));
-        let renewal = parse_renewal(reply).ok_or_else(invalid)?;
-        if let Renewal::Renewed(view) = &renewal {
+        let mut renewal = parse_renewal(reply).ok_or_else(invalid)?;
+        if let Renewal::Renewed(view) = &mut renewal {
             self.server = ServerClock {
                 ms: view.now_ms,
                 requested_ms,
             };
-            self.local_members.update(&view.processes);
+            self.member_list.complete(view, now);
+            if view.lists_all {
+                self.local_members.update(&view.processes);
+            }
         }
 
         Ok((sent, renewal))

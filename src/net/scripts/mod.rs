@@ -74,7 +74,7 @@ scripts! {
     PUBLISH_DUE = "publish_due", "allow-oom", ["clock"];
 
     // Partition leases
-    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry"];
+    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan"];
     RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"];
     LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"];
 
@@ -172,7 +172,7 @@ mod tests {
     /// Lua resolves names at run time, so loading a script does not detect a missing prelude.
     #[test]
     fn every_script_defines_the_functions_it_calls() {
-        let built_in = "function ipairs pairs pcall select tonumber tostring type unpack";
+        let built_in = "function ipairs next pairs pcall select tonumber tostring type unpack";
         let callbacks = ["f", "on_added"];
         let is_name = |c: char| c.is_alphanumeric() || c == '_' || c == '.';
         for (file, script) in ALL {

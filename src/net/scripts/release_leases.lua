@@ -22,4 +22,6 @@ for i = 2, #ARGV - 1 do
   end
 end
 
+-- The next renewal runs a survey (see renew_leases.lua), and the last member leaves no key behind.
+if released > 0 then delete('summary') end
 return released

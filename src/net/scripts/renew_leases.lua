@@ -1,13 +1,9 @@
 -- Renews this instance's heartbeat and leases, acquires its share of the free partitions, and
--- reports the partitions it should release.
+-- reports the partitions it should release. The steps are at the end.
 --
--- Every member computes the same plan on each renewal. Free partitions go to the least loaded
--- member. Partitions then move from the most to the least loaded member until their loads differ
--- by at most one. A balanced assignment is left unchanged.
---
--- Foreign members (other RedisEvents implementations, whose token has no incarnation) take up to
--- ceil(partitions / members). While one is alive, no member gives up partitions below that share.
--- Once they have left a partition unassigned, the `foreign-full` field ends further offers.
+-- Most renewals read only the leases and this member's fields. A survey also reads all members,
+-- computes the plan and stores a summary. While the summary is valid, only the members that it
+-- names as affected run another survey. A wrong summary can delay a rebalance, but grants no lease.
 --
 -- KEYS: 1 ownership hash, 2 expiry set.
 -- ARGV (lists are separated by spaces):
@@ -24,238 +20,224 @@
 --   11 excluded partitions
 --   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
 --   13 process field (see `LeaseHolder::process_field`)
---   14 deadline, see prelude/deadline.lua
+--   14 `1` to list all members, else `0`
+--   15 deadline, see prelude/deadline.lua
 -- Reply: {'superseded', token} if a newer process holds the presence field. Otherwise:
 --    1 held partitions
 --    2 partitions to release
 --    3 restored partitions, preceded by `p` if the presence field was restored
---    4 ms until another member's field next expires (or -1), HLEN, and the server time
---    5 the fields and values of the ownership hash
+--    4 ms until a field can next expire, HLEN, the server time, a checksum of the members,
+--      and `all` or `owners`
+--    5 the names and values of all fields, or of the leases and their owners' presence fields
 local partitions = tonumber(ARGV[3])
 local presence = ARGV[4]
 local token = ARGV[5]
 local phase = ARGV[6]
 local max = math.min(tonumber(ARGV[7]), partitions)
 local may_acquire = ARGV[8] == '1'
-local process_field = ARGV[13]
-
-local function parse_set(text)
-  local set = {}
-  for p in string.gmatch(text, '%d+') do set[tonumber(p)] = true end
-  return set
-end
-
--- Only streamlane tokens end in an incarnation.
-local function is_native(value) return string.find(value, '#%x%x%x%x%x%x%x%x$') end
-
 local valid = parse_set(ARGV[9])
 local adopted = parse_set(ARGV[10])
 local excluded = ARGV[11]
-if not has_field_ttl then
-  for _, name in ipairs(redis.call('ZRANGEBYSCORE', expiries_key, '-inf', now)) do
-    redis.call('HDEL', owners_key, name)
-    redis.call('ZREM', expiries_key, name)
-  end
+local deferred = ARGV[12]
+local process_field = ARGV[13]
+local wants_members = ARGV[14] == '1'
+
+local limits_field = limits_field_of(presence)
+local limits = (max < partitions or excluded ~= '') and max .. ' ' .. excluded or nil
+
+-- Up to this many members are listed in every reply.
+local MAX_ALWAYS_LISTED = 16
+
+-- This member's fields and the summary by name, and the lease tokens by partition.
+local own = {}
+local owners = {}
+local has_written = false
+
+-- Sets a field of `own` or `owners`, or deletes it if `value` is nil.
+local function write(fields, name, value)
+  if fields[name] == value then return end
+  if value then redis.call('HSET', owners_key, name, value) else delete_field(name) end
+  fields[name] = value
+  has_written = true
 end
 
-local function extend(...) expire_in(ttl, ...) end
-
-local before = to_map(redis.call('HGETALL', owners_key))
-shorten_expiries(before)
-local presence_token = before[presence]
+local function held_partitions()
+  local held = {}
+  for p = 0, partitions - 1 do
+    if owners[p] == token then held[#held + 1] = p end
+  end
+  return held
+end
 
 -- A failover can restore the entries of an earlier process with this instance ID.
 local function is_predecessor(other)
   local pattern = '^process:%x+,%d+,(%d+)'
-  for name, value in pairs(before) do
+  for name, value in pairs(read_all_fields()) do
     local started = value == other and string.match(name, pattern)
     if started then return tonumber(started) < tonumber(string.match(process_field, pattern)) end
   end
 end
 
-local replaces = phase == 'first' or presence_token and presence_token ~= token and is_predecessor(presence_token)
-if presence_token and presence_token ~= token and not replaces then
-  -- Only add missing expiries, in case the newer process has died.
-  for _, name in ipairs(redis.call('HKEYS', owners_key)) do
-    if remaining(name) < 0 then extend(name) end
-  end
-  return {'superseded', presence_token}
-end
-
-if has_field_ttl then redis.call('DEL', expiries_key) end
-if presence_token ~= token then redis.call('HSET', owners_key, presence, token) end
-if not before[process_field] then redis.call('HSETNX', owners_key, process_field, token) end
-extend(presence, process_field)
-
--- Free the leases of an earlier process with this instance ID, which fences its commits. A foreign
+-- Frees the leases of an earlier process with this instance ID, which fences its commits. A foreign
 -- member keeps its leases, because its commits are not fenced.
-if replaces then
+local function free_leases_of_predecessor()
   local instance = string.sub(presence, 3) .. '|'
+  for p, owner in pairs(owners) do
+    if owner ~= token and string.sub(owner, 1, #instance) == instance and incarnation_of(owner) then
+      write(owners, p, nil)
+    end
+  end
+end
+
+-- Restores the leases that were deleted while valid, and returns part 3 of the reply.
+local function restore_leases()
+  local restored = own[presence] and {} or {'p'}
   for p = 0, partitions - 1 do
-    local owner = redis.call('HGET', owners_key, p)
-    if owner and owner ~= token and string.sub(owner, 1, #instance) == instance and is_native(owner) then
-      redis.call('HDEL', owners_key, p)
-      redis.call('ZREM', expiries_key, p)
-      before[tostring(p)] = nil
+    if valid[p] and not owners[p] then
+      write(owners, p, token)
+      restored[#restored + 1] = p
     end
+  end
+  return restored
+end
+
+local function can_adopt()
+  if not may_acquire or not next(adopted) or #held_partitions() >= max then return false end
+  local is_excluded = parse_set(excluded)
+  for p in pairs(adopted) do
+    if not owners[p] and not is_excluded[p] then return true end
   end
 end
 
--- Restore leases that were deleted while valid. Such a renewal neither acquires nor releases,
--- because other members' leases may have been deleted too. Nothing was deleted if a failover has
--- restored the entries of an earlier process, so those leases are not reported.
-local restored = {}
-if phase == 'again' then
-  if not presence_token then restored[1] = 'p' end
+local function needs_survey(summary)
+  return has_written or not summary
+    or now < summary.valid_from or now >= summary.valid_until
+    -- Members learn of new partitions at different times, and must not take turns to survey.
+    or summary.partitions < partitions
+    or summary.length ~= redis.call('HLEN', owners_key)
+    or string.find(summary.affected, incarnation_of(token), 1, true)
+    or can_adopt()
+end
+
+-- Acquires this member's part of the plan, and returns the partitions that it should release.
+local function rebalance(fleet)
+  local me = fleet.by_token[token]
+  local plan = compute_plan(fleet, partitions, owners, me, adopted)
+  local is_deferred = parse_set(fleet.has_foreign and deferred or '')
+  local surplus = {}
   for p = 0, partitions - 1 do
-    if valid[p] and not before[tostring(p)] and redis.call('HSETNX', owners_key, p, token) == 1 then
-      extend(tostring(p))
-      if not replaces then restored[#restored + 1] = p end
-    end
+    if plan[p] == me and not owners[p] and not is_deferred[p] then write(owners, p, token) end
+    if plan[p] ~= me and owners[p] == token then surplus[#surplus + 1] = p end
   end
+  return surplus
 end
 
-may_acquire = may_acquire and not restored[1]
-
--- Publish this member's maximum and excluded partitions.
-local limits_field = 'takes:' .. string.sub(presence, 3)
-if max < partitions or excluded ~= '' then
-  redis.call('HSET', owners_key, limits_field, max .. ' ' .. excluded)
-  extend(limits_field)
-elseif (replaces or before[limits_field]) and redis.call('HDEL', owners_key, limits_field) == 1 then
-  redis.call('ZREM', expiries_key, limits_field)
-end
-
--- Read the members and add missing expiries.
-local fields = {}
-local members = {}
-local by_token = {}
-local has_foreign = false
-local next_expiry = -1
-local all = redis.call('HGETALL', owners_key)
-for i = 1, #all, 2 do
-  local name = all[i]
-  local value = all[i + 1]
-  fields[name] = value
-  if value ~= token and name ~= limits_field and name ~= 'foreign-full' then
-    local ttl_left = remaining(name)
-    if ttl_left < 0 then
-      extend(name)
-      ttl_left = ttl
-    end
-    if next_expiry < 0 or ttl_left < next_expiry then next_expiry = ttl_left end
+-- Lists the members that should acquire or release a partition. They do not know of this member's adoptions.
+local function affected_members(fleet)
+  local affected = {}
+  for p, planned in pairs(compute_plan(fleet, partitions, owners, nil, {})) do
+    if planned.token ~= owners[p] then affected[#affected + 1] = incarnation_of(owners[p] or planned.token) end
   end
-  if string.sub(name, 1, 2) == 'i:' and not by_token[value] then
-    local member = {id = string.sub(name, 3), value = value, load = 0, movable = {}, max = partitions, excluded = {}}
-    members[#members + 1], by_token[value] = member, member
-    member.is_native = is_native(value)
-    has_foreign = has_foreign or not member.is_native
+  return table.concat(affected, ' ')
+end
+
+-- Returns the new summary and the partitions to release.
+local function survey()
+  local fields = read_all_fields()
+  local next_expiry = ttl
+  for name, left in pairs(repair_expiries(fields)) do
+    local is_renewed = fields[name] == token or name == limits_field or name == SUMMARY or name == FOREIGN_FULL
+    if left < next_expiry and not is_renewed then next_expiry = left end
   end
-end
 
-table.sort(members, function(a, b) return a.value < b.value end)
-local foreign_share = has_foreign and math.ceil(partitions / #members) or 0
-for _, member in ipairs(members) do
-  if not member.is_native then
-    member.max = foreign_share
-  elseif fields['takes:' .. member.id] then
-    local limit, rest = string.match(fields['takes:' .. member.id], '^(%d+)(.*)')
-    member.max = tonumber(limit or partitions)
-    member.excluded = parse_set(rest or '')
+  local fleet = parse_fleet(fields, partitions)
+  local surplus = {}
+  local affected = ''
+  -- A work queue has no partitions to assign.
+  if partitions > 0 then
+    limit_foreign_members(fleet, fields, partitions, owners, adopted)
+    if may_acquire then surplus = rebalance(fleet) end
+    affected = affected_members(fleet)
   end
+
+  local summary = {
+    valid_from = now,
+    -- Foreign members move leases without updating the summary.
+    valid_until = fleet.has_foreign and now or now + math.min(next_expiry, ttl / 3),
+    next_expiry = now + next_expiry,
+    length = redis.call('HLEN', owners_key) + (fields[SUMMARY] and 0 or 1),
+    partitions = partitions,
+    members = #fleet.members,
+    checksum = fleet.checksum,
+    affected = affected,
+  }
+  store_summary(summary)
+  return summary, surplus
 end
 
--- The value of `foreign-full` names the partition count and members, so a change allows a new offer.
-local is_foreign_full = false
-if has_foreign or fields['foreign-full'] then
-  local layout = {partitions}
-  for _, member in ipairs(members) do layout[#layout + 1] = member.value end
-  layout = redis.sha1hex(table.concat(layout, ' '))
-  is_foreign_full = fields['foreign-full'] == layout
-  for p in pairs(adopted) do is_foreign_full = is_foreign_full or has_foreign and not fields[tostring(p)] end
-  if is_foreign_full then
-    redis.call('HSET', owners_key, 'foreign-full', layout)
-    extend('foreign-full')
-  elseif redis.call('HDEL', owners_key, 'foreign-full') == 1 then
-    redis.call('ZREM', expiries_key, 'foreign-full')
+-- Lists the leases and their owners' presence fields, in the format of HGETALL.
+local function list_owners()
+  local list = {}
+  local presences = {}
+  local is_seen = {}
+  for p, owner in pairs(owners) do
+    list[#list + 1] = string.format('%d', p)
+    list[#list + 1] = owner
+    if not is_seen[owner] then presences[#presences + 1] = 'i:' .. string.match(owner, '^[^|]*') end
+    is_seen[owner] = true
   end
-end
 
--- Compute the plan.
-local self = by_token[token]
-local plan = {}
-
-local function assign(p, member)
-  plan[p] = member
-  member.load = member.load + 1
-  if member ~= self or not adopted[p] then member.movable[#member.movable + 1] = p end
-end
-
-local function least_loaded(p)
-  local least
-  for _, member in ipairs(members) do
-    if member.load < member.max and not member.excluded[p] and (not least or member.load < least.load) then least = member end
+  for name, value in pairs(read_fields(presences, {})) do
+    list[#list + 1] = name
+    list[#list + 1] = value
   end
-  return least
+  return list
 end
 
-local function move_one_from(member)
-  for i = #member.movable, 1, -1 do
-    local p = member.movable[i]
-    local target = least_loaded(p)
-    if target and (member.excluded[p] or member.load > member.max or member.load > foreign_share and target.load + 2 <= member.load) then
-      member.load = member.load - 1
-      table.remove(member.movable, i)
-      assign(p, target)
-      return true
-    end
-  end
+-- 1. Read this member's fields and the leases.
+delete_expired()
+read_fields({presence, process_field, limits_field, SUMMARY}, own)
+local all_partitions = {}
+for p = 0, partitions - 1 do all_partitions[p + 1] = p end
+read_fields(all_partitions, owners)
+
+-- 2. Of two processes with the same instance ID, the newer one continues.
+local rival = own[presence] ~= token and own[presence]
+if phase == 'first' or rival and is_predecessor(rival) then
+  free_leases_of_predecessor()
+elseif rival then
+  -- The newer process may have died.
+  repair_expiries(read_all_fields())
+  return {'superseded', rival}
 end
 
-for p = 0, partitions - 1 do
-  local member = by_token[fields[tostring(p)]]
-  if member then assign(p, member) end
-end
+-- 3. Write the missing fields. After a deletion, neither acquire nor release, because other members'
+-- leases may have been deleted too. Nothing was deleted if a failover has restored a predecessor.
+local restored = phase == 'again' and restore_leases() or {}
+if rival then restored = {} end
+if restored[1] then may_acquire = false end
+write(own, presence, token)
+write(own, process_field, token)
+write(own, limits_field, limits)
 
-for _, member in ipairs(members) do
-  if is_foreign_full and not member.is_native then member.max = math.min(member.max, member.load) end
-end
-
-for p = 0, partitions - 1 do
-  if not fields[tostring(p)] then
-    local wanted = adopted[p] and self.load < self.max and not self.excluded[p]
-    local member = wanted and self or least_loaded(p)
-    if member then assign(p, member) end
-  end
-end
-
-local balanced = {}
-while true do
-  local most_loaded
-  for _, member in ipairs(members) do
-    if not balanced[member] and (not most_loaded or member.load > most_loaded.load) then most_loaded = member end
-  end
-  if not most_loaded then break end
-  if move_one_from(most_loaded) then balanced = {} else balanced[most_loaded] = true end
-end
-
--- Apply this member's part of the plan.
-local held = {}
+-- 4. Rebalance, unless the summary shows that this member has nothing to do.
+local summary = parse_summary(own[SUMMARY])
 local surplus = {}
-local deferred = parse_set(has_foreign and ARGV[12] or '')
-for p = 0, partitions - 1 do
-  local name = tostring(p)
-  if may_acquire and not fields[name] and plan[p] == self and not deferred[p] then
-    redis.call('HSET', owners_key, name, token)
-    fields[name] = token
-    all[#all + 1], all[#all + 2] = name, token
-  end
-  if fields[name] == token then
-    held[#held + 1] = p
-    if may_acquire and plan[p] ~= self then surplus[#surplus + 1] = p end
-  end
-end
+local surveys = needs_survey(summary)
+if surveys then summary, surplus = survey() end
 
-for i = 1, #held, 1000 do extend(unpack(held, i, math.min(i + 999, #held))) end
-return {table.concat(held, ' '), table.concat(surplus, ' '), table.concat(restored, ' '),
-  string.format('%.0f %.0f %.0f', next_expiry, redis.call('HLEN', owners_key), now), all}
+-- 5. Extend this member's fields. This comes last, because their old expiries show a survey that the
+-- clock was set back.
+local held = held_partitions()
+expire_in(ttl, {presence, process_field, limits and limits_field})
+expire_in(ttl, held)
+
+local lists_all = wants_members or surveys or summary.members <= MAX_ALWAYS_LISTED
+return {
+  table.concat(held, ' '),
+  table.concat(surplus, ' '),
+  table.concat(restored, ' '),
+  string.format('%.0f %.0f %.0f %.0f %s', summary.next_expiry - now, summary.length, now, summary.checksum,
+    lists_all and 'all' or 'owners'),
+  lists_all and redis.call('HGETALL', owners_key) or list_owners(),
+}

@@ -285,3 +285,155 @@ fn failed_deferred_lane_start_is_retried() {
         assert!(eventually(TIMEOUT, || owned(a).len() == 4));
     });
 }
+
+const OWNERS: &str = "re:o:{t}:c";
+const HOUR: Duration = Duration::from_hours(1);
+
+/// Adds `ARGV[1]` members that never renew.
+const ADD_MEMBERS: &str = "
+    for n = 1, ARGV[1] do
+      local token = string.format('%d|pod#%08x', n, n)
+      redis.call('HSET', KEYS[1], 'i:' .. n, token, string.format('process:%08x,3600000,1', n), token)
+    end";
+
+/// Members that renew only when the test calls them.
+struct Fleet {
+    members: Vec<Renewer>,
+    server: PrivateServer,
+}
+
+impl Fleet {
+    fn of(size: usize) -> Self {
+        let mut fleet = Self {
+            members: Vec::new(),
+            server: PrivateServer::start().unwrap(),
+        };
+        for n in 0..size {
+            fleet.join(&n.to_string());
+        }
+        fleet.settle();
+        fleet
+    }
+
+    fn join(&mut self, pod: &str) {
+        let lanes: Arc<dyn RebalanceListener> = Arc::<FakeLanes>::default();
+        let lease = lease(&self.server.url(), pod, HOUR, HOUR / 3);
+        let mut member = Renewer::new(&lease, &lanes);
+        member.renew().unwrap();
+        self.members.push(member);
+    }
+
+    fn remove_an_owner(&mut self) -> Renewer {
+        let is_owner = |m: &Renewer| !owned(m.lease()).is_empty();
+        let index = self.members.iter().position(is_owner).unwrap();
+        self.members.remove(index)
+    }
+
+    fn renew_all(&mut self) {
+        for member in &mut self.members {
+            member.renew().unwrap();
+        }
+    }
+
+    /// Takes one round each to revoke, release, acquire and see the result.
+    fn settle(&mut self) {
+        for _ in 0..4 {
+            self.renew_all();
+        }
+
+        let ownerships = || self.members.iter().map(|m| m.mailbox().ownership());
+        assert!(ownerships().all(|o| o.is_fully_assigned()));
+        let owners = ownerships().filter(|o| !o.owned.is_empty()).count();
+        assert_eq!(owners, self.members.len().min(N as usize));
+    }
+
+    /// Counts the surveys of `action`. Each stores a summary, so this also counts other new fields.
+    fn writes_of(&mut self, action: impl FnOnce(&mut Self)) -> u32 {
+        let before = call_count(&self.server, "hset");
+        action(self);
+        call_count(&self.server, "hset") - before
+    }
+}
+
+#[test]
+fn renewal_without_a_change_does_not_depend_on_the_number_of_members() {
+    let [small, medium, large] = [10, 100, 1000].map(|size: u32| {
+        let Fleet {
+            mut members,
+            server,
+        } = Fleet::of(N as usize);
+        let others = (size - N).to_string();
+        let add = ["EVAL", ADD_MEMBERS, "1", OWNERS, &others];
+        server.command(&add).unwrap();
+        members[0].renew().unwrap();
+
+        server.command(&["CONFIG", "RESETSTAT"]).unwrap();
+        members[0].renew().unwrap();
+        let stats = server.command(&["INFO", "stats"]).unwrap().text();
+        assert_eq!(call_count(&server, "hgetall"), u32::from(size == 10));
+        assert_eq!(
+            members[0].mailbox().ownership().members.len(),
+            size as usize
+        );
+
+        let mut lines = stats.lines();
+        let total = lines.find_map(|line| line.strip_prefix("total_commands_processed:"));
+        total.unwrap().parse::<u32>().unwrap()
+    });
+    assert_eq!([medium, large], [small; 2]);
+    assert!(small <= 10, "{small} commands");
+}
+
+#[test]
+fn only_affected_members_survey_after_a_join_or_an_exit() {
+    let mut fleet = Fleet::of(40);
+    assert_eq!(fleet.writes_of(Fleet::renew_all), 0);
+
+    for n in 0..10 {
+        let join = fleet.writes_of(|fleet| {
+            fleet.join(&format!("new-{n}"));
+            fleet.settle();
+        });
+        assert_eq!(join, 3, "two fields and one survey");
+
+        fleet.remove_an_owner().shut_down(|| {});
+        let exit = fleet.writes_of(Fleet::settle);
+        assert!(exit <= 3, "{exit} writes for one lease and two surveys");
+    }
+}
+
+#[test]
+fn one_member_repeats_an_outdated_survey_for_all() {
+    let mut fleet = Fleet::of(20);
+    // The summary has expired, the clock was set back, or another client has overwritten it.
+    for validity in ["1 2", "9999999999998 9999999999999", "x"] {
+        let summary = fleet.server.command(&["HGET", OWNERS, "summary"]);
+        let summary = summary.unwrap().text();
+        let outdated = format!("{validity} {}", summary.splitn(3, ' ').last().unwrap());
+        let store = ["HSET", OWNERS, "summary", &outdated];
+        fleet.server.command(&store).unwrap();
+        assert_eq!(fleet.writes_of(Fleet::renew_all), 1, "{validity}");
+    }
+}
+
+#[test]
+fn large_fleet_sees_owners_at_once_and_other_members_later() {
+    let mut fleet = Fleet::of(20);
+    let gone = fleet.remove_an_owner();
+    let delete = ["HDEL", OWNERS, &gone.lease().token().presence()];
+    fleet.server.command(&delete).unwrap();
+    fleet.join("new");
+    fleet.members[0].mailbox().watch_members();
+    fleet.renew_all();
+    for member in &fleet.members {
+        assert_eq!(member.mailbox().ownership().orphaned(), owned(gone.lease()));
+    }
+
+    let all = fleet.members[19].mailbox().ownership().members;
+    let knows_all = |m: &Renewer| m.mailbox().ownership().members == all;
+    assert!(knows_all(&fleet.members[0]));
+    assert!(eventually(TIMEOUT, || {
+        fleet.renew_all();
+        fleet.members.iter().all(knows_all)
+    }));
+}

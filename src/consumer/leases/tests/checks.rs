@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     plan::FOREIGN_FULL,
-    world::{DUMP, Field, MemberProfile, N, SLACK, World},
+    world::{DUMP, Field, MemberProfile, N, SLACK, SUMMARY, TIMING, World},
 };
 use crate::{consumer::leases::rebalance::RenewalView, wire::LeaseHolder};
 
@@ -20,6 +20,7 @@ impl World {
             let left = left.text().parse::<i64>().ok();
             server.insert(name.text(), (value.text(), left));
         }
+        server.remove(SUMMARY);
 
         let values = |(name, field): (&String, &Field)| (name.clone(), field.value.clone());
         let model: BTreeMap<_, _> = self.fields.iter().map(values).collect();
@@ -47,7 +48,7 @@ impl World {
         }
     }
 
-    pub(super) fn compare_view(&self, view: &RenewalView, me: &str) {
+    pub(super) fn compare_view(&self, view: &RenewalView, me: &str, has_surveyed: bool) {
         for p in 0..N {
             assert_eq!(view.owners.get(&p).map(LeaseHolder::as_str), self.owner(p));
         }
@@ -55,7 +56,11 @@ impl World {
         let present = self.present_members();
         let members: BTreeSet<&str> = view.members.iter().map(LeaseHolder::as_str).collect();
         assert_eq!(members, present);
-        assert_eq!(view.length, self.fields.len() as u64);
+        assert_eq!(
+            view.length,
+            self.fields.len() as u64 + 1,
+            "with the summary"
+        );
 
         let takes = format!("takes:{}", LeaseHolder::read(me.as_bytes()).instance());
         let others = self
@@ -63,12 +68,10 @@ impl World {
             .iter()
             .filter(|(name, f)| f.value != me && **name != takes && *name != FOREIGN_FULL);
         let end = others.filter_map(|(_, field)| field.expiry).min();
-        assert_eq!(view.next_expiry.is_some(), end.is_some());
-
-        if let (Some(left), Some(end)) = (view.next_expiry, end) {
-            let expected = end.duration_since(self.now);
-            assert!(left <= expected && left + SLACK >= expected, "{left:?}");
-        }
+        let expected = end.map_or(TIMING.ttl, |end| end.duration_since(self.now));
+        let left = view.next_expiry.unwrap();
+        assert!(left <= expected, "{left:?}");
+        assert!(!has_surveyed || left + SLACK >= expected, "{left:?}");
     }
 
     /// Asserts that no two members consider the same lease valid, unless it was deleted externally.

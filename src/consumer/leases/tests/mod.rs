@@ -80,11 +80,12 @@ fn script_after_deadline_has_no_effect() {
         "",
         "",
         "process:0badcafe,60000,1",
+        "0",
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in [
-        (&RENEW_LEASES, &renewal[..], 0, 6),
-        (&RELEASE_LEASES, &release[..], 6, 3),
+        (&RENEW_LEASES, &renewal[..], 0, 7),
+        (&RELEASE_LEASES, &release[..], 7, 3),
     ] {
         let late = run(script, args, now - 60_000).unwrap_err();
         assert!(late.to_string().contains("LATE"), "{late}");

@@ -18,6 +18,7 @@ use crate::{
     wire::{InstanceId, LeaseHolder, PRESENCE},
 };
 
+pub(super) const SUMMARY: &str = "summary";
 pub(super) const N: u32 = 8;
 /// The unit of simulated time, long enough that real elapsed time is negligible.
 pub(super) const TICK: Duration = Duration::from_secs(1000);
@@ -148,11 +149,18 @@ for p = 0, n - 1 do
 end
 return held";
 
-/// Simulates elapsed time by shortening all expiries by `ARGV[1]` ms.
+/// Simulates elapsed time by shortening all expiries, and the times in the summary, by `ARGV[1]` ms.
 pub(super) const SKIP: &str = r"
 local ms = tonumber(ARGV[1])
 for _, name in ipairs(redis.call('ZRANGE', KEYS[2], 0, -1)) do
   redis.call('ZINCRBY', KEYS[2], -ms, name)
+end
+local summary = redis.call('HGET', KEYS[1], 'summary')
+if summary then
+  local left = ARGV[2] == 'f' and redis.call('HPTTL', KEYS[1], 'FIELDS', 1, 'summary')[1]
+  summary = string.gsub(summary, '%d+', function(time) return string.format('%.0f', time - ms) end, 3)
+  redis.call('HSET', KEYS[1], 'summary', summary)
+  if left then redis.call('HPEXPIRE', KEYS[1], left, 'FIELDS', 1, 'summary') end
 end
 if ARGV[2] == 's' then return end
 for _, name in ipairs(redis.call('HKEYS', KEYS[1])) do
@@ -250,6 +258,16 @@ impl World {
         self.compare();
     }
 
+    /// The model has no summary: a renewal must have the same result with and without a survey.
+    fn summary(&mut self) -> Reply {
+        self.client.command(&["HGET", &self.hash, SUMMARY]).unwrap()
+    }
+
+    /// Runs the periodic survey early, after a change that can leave the length of the hash equal.
+    fn expire_summary(&mut self) {
+        self.client.command(&["HDEL", &self.hash, SUMMARY]).unwrap();
+    }
+
     pub(super) fn purge(&mut self) {
         let now = self.now;
         self.fields
@@ -323,7 +341,9 @@ impl World {
             numbers(&self.members[i].profile.excluded),
             String::new(),
             self.members[i].process.clone(),
+            "0".to_owned(),
         ];
+        let summary = self.summary();
         let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
 
@@ -367,7 +387,8 @@ impl World {
         assert_eq!(view.surplus, expected.surplus, "surplus");
 
         self.compare();
-        self.compare_view(&view, me);
+        let has_surveyed = self.summary() != summary;
+        self.compare_view(&view, me, has_surveyed);
 
         // Invariants that do not depend on the model.
         let m = &mut self.members[i];
@@ -493,6 +514,10 @@ impl World {
     pub(super) fn foreign_renew(&mut self, i: usize) {
         let me = self.members[i].value();
         let presence = self.members[i].token.presence();
+        if self.value(&presence) != Some(&me) {
+            self.expire_summary();
+        }
+
         let seconds = TIMING.ttl.as_secs().to_string();
         let n = N.to_string();
         let response = self.run(FOREIGN, &[&me, &seconds, &n, &presence]);
@@ -601,6 +626,9 @@ impl World {
         };
 
         self.client.command(&command).unwrap();
+        if matches!(how, Tampering::Expiry(_) | Tampering::Set) {
+            self.expire_summary();
+        }
         self.compare();
     }
 

@@ -337,3 +337,50 @@ fn trimmed_messages_and_partial_drain_are_logged() {
         "a complete drain is not logged"
     );
 }
+
+#[test]
+fn regained_partition_reports_no_loss_before_its_position_is_loaded() {
+    let configs: [fn(ConsumerBuilder) -> ConsumerBuilder; 3] = [
+        |b| b,
+        |b| b.commit(config::Commit::Message),
+        |b| b.concurrency(2),
+    ];
+    for configure in configs {
+        let server = server();
+        let topic = &*unique_topic();
+        let relay = Relay::to(&server).unwrap();
+        let settings = settings(&relay.url(), topic, 8).sample_interval(SECOND);
+        let streams = Streams::open(settings.instance_name("a")).unwrap();
+        let seen = Seen::default();
+        let builder = configure(streams.consumer(topic).name("c"));
+        let a = recording(builder, &seen).start().unwrap();
+        let wait_for_samples = || {
+            wait_until("a sample of each partition", || {
+                a.partitions().iter().filter(|p| p.sample_is_fresh).count() == 8
+            });
+        };
+        fill(&server, topic, &["0"]);
+        seen.wait_for(8);
+        wait_for_samples();
+
+        let b = join_as(&server.url(), "b", topic, rare_renewals);
+        wait_until("the rebalance", || b.owned_count() == 4);
+        fill(&server, topic, &["1", "2"]);
+        b.seen.wait_for(8);
+        for p in b.lanes() {
+            run_command(&server, &["XTRIM", &stream_key(topic, p), "MAXLEN", "1"]);
+        }
+
+        // The new lanes cannot load their positions, while sampling continues.
+        relay.fault_new(Direction::Replies, Fault::BlackHole);
+        b.consumer.stop();
+        wait_for_samples();
+        let missing: u64 = a.partitions().iter().map(|p| p.missing).sum();
+        relay.heal();
+        assert_eq!(missing, 0);
+        assert_eq!(
+            logged(&[&format!("unread_trimmed topic={topic} ")]),
+            [""; 0]
+        );
+    }
+}
