@@ -110,7 +110,12 @@ impl Committer {
     /// Sets the number of entries ever added up to the cursor.
     pub(super) fn set_base(&mut self, control: &Control, ordinal: Option<u64>) {
         self.base = ordinal;
-        control.stats().set_read_ordinal(ordinal);
+        self.report_base(control);
+    }
+
+    /// Lets the sampler count the unread entries that were trimmed.
+    pub(super) fn report_base(&self, control: &Control) {
+        control.stats().set_read_ordinal(self.base);
     }
 
     /// Sets the in-memory position and leaves the commit to the flusher.
@@ -178,7 +183,7 @@ impl Committer {
     /// Moves the cursor to the position.
     pub(super) fn seek(&mut self, fetcher: &mut Fetcher, control: &Control) {
         let position = self.position();
-        self.set_base(control, position.ordinal);
+        self.base = position.ordinal;
         fetcher.move_to(position.id);
         control.spec().history.record_seek(position.id);
     }

@@ -131,6 +131,8 @@ impl PositionTracker {
             self.session.probation = Some(self.crashes.load(c, control, position, is_reset)?);
         }
 
+        // Until here, the position could be from before another instance owned the partition.
+        self.committer.report_base(control);
         self.is_loaded.set(true);
         self.session.is_open = true;
         Ok(())
