@@ -9,7 +9,8 @@ use std::{collections::HashSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use streamlane::{
-    OrAction, StreamId, Streams,
+    OrAction, Settings, StreamId, Streams,
+    config::{TopicSettings, Trim},
     event_sourcing::{Aggregate, Entity, Projector, RedisViewStore, Repository, ViewStore},
 };
 
@@ -65,7 +66,11 @@ fn statements(views: impl ViewStore<Statement> + 'static) -> Projector<AccountEv
 
 fn main() -> support::Result {
     let sandbox = support::Sandbox::start("accounts")?;
-    let streams = Streams::connect(&sandbox.url)?;
+
+    // A projection that is added or rebuilt later needs every event.
+    let keep_all = TopicSettings::default().trim(Trim::None);
+    let settings = Settings::default().url(&sandbox.url);
+    let streams = Streams::open(settings.with_topic(&sandbox.topic, keep_all))?;
 
     // `execute` loads the account, then stores and publishes its new events in one transaction.
     let accounts = Repository::<Account>::new(streams.event_store(&sandbox.topic)?);

@@ -19,6 +19,7 @@ use streamlane::{
 
 #[derive(Serialize, Deserialize)]
 struct CreditAdded {
+    payment_id: String,
     units: i64,
 }
 
@@ -30,6 +31,7 @@ struct RequestServed {
 #[derive(Serialize, Deserialize)]
 struct CreditExhausted {
     account: String,
+    payment_id: String,
 }
 
 impl MessageType for CreditAdded {
@@ -45,7 +47,11 @@ impl MessageType for CreditExhausted {
 }
 
 fn add_credit(usage: &impl Publish, account: &str, payment_id: &str) -> streamlane::Result<()> {
-    let record = Record::typed(&CreditAdded { units: 100 })?.key(account);
+    let added = CreditAdded {
+        payment_id: payment_id.into(),
+        units: 100,
+    };
+    let record = Record::typed(&added)?.key(account);
     usage.send(&record.dedupe(payment_id, Duration::from_hours(24)))?;
     Ok(())
 }
@@ -54,24 +60,33 @@ fn record_request(usage: &impl Enqueue, account: &str) -> streamlane::Result<()>
     usage.try_enqueue(&Record::typed(&RequestServed { units: 1 })?.key(account))
 }
 
+#[derive(Default, Serialize, Deserialize)]
+struct Credit {
+    units: i64,
+    last_payment_id: String,
+}
+
 /// A table in Redis. Any process can read it with `streams.state_reader(CREDIT).get(account)`.
-const CREDIT: KeyedState<i64> = KeyedState::new("credit");
+const CREDIT: KeyedState<Credit> = KeyedState::new("credit");
 
 fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
-    let change = if let Some(added) = message.typed::<CreditAdded>()? {
-        added.units
+    let account = message.key().as_str()?;
+    let mut credit = tx.get(CREDIT, account)?.unwrap_or_default();
+    let had_credit = credit.units > 0;
+    if let Some(added) = message.typed::<CreditAdded>()? {
+        credit.units += added.units;
+        credit.last_payment_id = added.payment_id;
     } else if let Some(request) = message.typed::<RequestServed>()? {
-        -request.units
+        credit.units -= request.units;
     } else {
         return Ok(());
-    };
+    }
 
-    let account = message.key().as_str()?;
-    let before = tx.get(CREDIT, account)?.unwrap_or(0);
-    tx.set(CREDIT, account, &(before + change))?;
-    if before > 0 && before + change <= 0 {
+    tx.set(CREDIT, account, &credit)?;
+    if had_credit && credit.units <= 0 {
         let alert = CreditExhausted {
             account: account.into(),
+            payment_id: credit.last_payment_id,
         };
         tx.send("alerts", &Record::typed(&alert)?.key(account))?;
     }
@@ -90,7 +105,7 @@ fn notifier(
     let consumer = consumer.name("notifier").concurrency(16);
     consumer.handler(move |message| {
         if let Some(alert) = message.typed::<CreditExhausted>()? {
-            let idempotency_key = format!("{}-{}", message.partition(), message.id());
+            let idempotency_key = format!("exhausted-{}", alert.payment_id);
             webhook(&alert.account, &idempotency_key).or_block()?;
         }
         Ok(())
@@ -166,7 +181,7 @@ mod tests {
         for report in consumer.deliver_all(&messages) {
             assert_eq!(report.disposition, Disposition::Processed, "{report:?}");
         }
-        assert_eq!(consumer.state(CREDIT, "ann")?, Some(-1));
+        assert_eq!(consumer.state(CREDIT, "ann")?.map(|c| c.units), Some(-1));
         let alerts = consumer.published("alerts");
         assert_eq!(alerts.len(), 1);
 
