@@ -47,7 +47,7 @@ roles! {
          xinfo|consumers xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim \
          zadd zcard zrange zrangebyscore zrem zscore";
     LiveReader, "Live reader":
-        "client|setname eval exists getrange hmget info ping pttl strlen xinfo|stream xlen xrange xread \
+        "client|setname eval exists getrange hmget info ping pttl strlen time xinfo|stream xlen xrange xread \
          xrevrange";
     Admin, "Admin API and command-line tool":
         "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \

@@ -422,6 +422,8 @@ pub enum StartFrom {
     /// every start, also set [`Commit::Never`].
     Now,
     /// At the first message published at or after this time.
+    ///
+    /// Starting fails if it is more than a minute in the future by the server's clock.
     Timestamp(SystemTime),
 }
 

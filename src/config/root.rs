@@ -260,6 +260,15 @@ impl Settings {
         given.unwrap_or_else(executable)
     }
 
+    /// Returns `false` if an entry's consumer is named after the executable.
+    pub(crate) fn has_explicit_name(&self, entry: &ConsumerSettings) -> bool {
+        let names = [&entry.name, &entry.table_name, &self.consumer_name];
+        names
+            .into_iter()
+            .flatten()
+            .any(|name| !name.trim().is_empty())
+    }
+
     /// Returns an entry's effective consumer name.
     pub(crate) fn name_of(&self, entry: &ConsumerSettings) -> String {
         let own = entry.name.clone().filter(|name| !name.trim().is_empty());

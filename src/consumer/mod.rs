@@ -26,6 +26,7 @@ mod polling;
 mod position_table;
 mod progress;
 mod queue;
+mod start_checks;
 mod startup;
 mod state;
 mod supervisor;

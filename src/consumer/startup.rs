@@ -9,6 +9,7 @@ use super::{
     name_guard::NameGuard,
     progress::Progress,
     queue::{check_shared_group, reject_other_groups},
+    start_checks,
     state::ConsumerState,
     supervisor::Supervisor,
 };
@@ -65,12 +66,15 @@ pub(super) fn offline_resources(
     handler: HandlerFactory,
     hooks: Hooks,
 ) -> Result<LaneResources> {
+    use crate::base::clock;
+
     validate(&context.settings, entry, &hooks)?;
     let env = describe(
         context,
         entry,
         &LeaseHolder::new(context.instance, &context.pod),
     );
+    start_checks::check_start_time(&env, clock::unix_ms(clock::wall()))?;
     let fence = Arc::new(crate::base::fence::Fence::never_expiring());
     let source_id = if env.is_live() {
         SourceId::default()
@@ -137,11 +141,16 @@ fn join(
         };
 
         // A consumer that is refused after its registration would hold back the topic.
+        start_checks::check_start(env, c)?;
         if let Some(scope) = &hooks.transactions {
             scope.check_source()?;
         }
 
         let (recorded, streams) = prepare(env, c, &partitions)?;
+        if hooks.transactions.is_some() {
+            start_checks::warn_without_progress(env, c, &streams)?;
+        }
+
         let progress = Progress::start(c, env, &lease, &streams)?;
         partitions.update_and_notify(recorded);
         let pauses = if env.is_live() {
@@ -219,6 +228,7 @@ fn join_topic(
         reject_other_groups(env, c, &streams)?;
     }
 
+    start_checks::check_existing_streams(env, c, &streams)?;
     register_consumer(c, keys, name, &env.name, &streams, commit_mode, env.timeout)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {
         partitions.note_streams(count);
@@ -244,7 +254,7 @@ fn find_topic(
 }
 
 /// Fails unless the settings support a transactional handler.
-fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
+fn check_transactional(all: &Settings, entry: &ConsumerSettings) -> Result<()> {
     let reason = if entry.is_live {
         "a named consumer, because a live reader stores no progress"
     } else if entry.delivery.is_queue() {
@@ -253,6 +263,12 @@ fn check_transactional(entry: &ConsumerSettings) -> Result<()> {
         "concurrency to be unset, because it commits the messages of a partition in order"
     } else if entry.commit == Commit::Never {
         "committed positions, because they keep retention from deleting unprocessed messages"
+    } else if !all.has_explicit_name(entry) {
+        &format!(
+            "an explicit name, because renaming the executable would apply every message again; set the \
+             name {:?} to keep any progress",
+            all.name_of(entry)
+        )
     } else {
         return Ok(());
     };
@@ -284,7 +300,7 @@ fn instance_slot(context: &Context, env: &ConsumerEnv) -> Option<InstanceSlot> {
 /// Validates a consumer's names, hooks and settings. The rules of a settings file apply.
 fn validate(all: &Settings, entry: &ConsumerSettings, hooks: &Hooks) -> Result<()> {
     if hooks.transactions.is_some() {
-        check_transactional(entry)?;
+        check_transactional(all, entry)?;
     }
 
     all.check_consumer(entry)?;

@@ -7,6 +7,7 @@ use std::{
 
 use super::{error::StoreError, event::Event, view_store::ViewStore};
 use crate::{
+    base::log,
     handler::failure::{Action, HandlerResult, OrAction},
     message::Message,
 };
@@ -17,6 +18,9 @@ type Projection<E> = dyn Fn(&E, &Message<'_>) -> HandlerResult + Send + Sync;
 ///
 /// Call [`handle`](Self::handle) from the handler of an ordered consumer. Events can be redelivered,
 /// so projections must be idempotent.
+///
+/// A new or rebuilt projection needs every event, so give the topic `trim = "none"`. If the consumer starts at the
+/// beginning of a trimmed partition, the projector logs the error `projection_incomplete`, and continues.
 #[must_use]
 pub struct Projector<E> {
     projections: Vec<Box<Projection<E>>>,
@@ -79,6 +83,17 @@ impl<E: Event> Projector<E> {
     }
 
     fn project(&self, message: &Message<'_>) -> HandlerResult {
+        if let count @ 1.. = message.take_missing_history() {
+            log::error!(
+                "the views will be wrong, because the first {count} events were trimmed from the topic \
+                 (event=projection_incomplete topic={} partition={} consumer={}); build them from the \
+                 event store instead",
+                message.topic(),
+                message.partition(),
+                message.consumer(),
+            );
+        }
+
         if let Some(event) = E::from_parts(message.message_type().as_bytes(), message.body())? {
             for project in &self.projections {
                 project(&event, message)?;

@@ -6,7 +6,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
 };
@@ -38,6 +38,8 @@ pub(crate) struct MessageContext {
     /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
     pub(crate) replay_id: Option<StreamId>,
+    /// How many messages were already trimmed when the lane started at the beginning, until a projector reports them.
+    pub(crate) missing_history: Arc<AtomicU64>,
     /// The `handler_timeout`, and the stats that hold the deadline of the current call.
     pub(crate) timeout: Option<(Duration, Arc<LaneStats>)>,
 }
@@ -52,6 +54,7 @@ impl Clone for MessageContext {
             fence: Arc::clone(&self.fence),
             attempt: self.attempt.load(Ordering::Relaxed).into(),
             was_cancelled: self.was_cancelled.load(Ordering::Relaxed).into(),
+            missing_history: Arc::clone(&self.missing_history),
             timeout: self.timeout.clone(),
             ..*self
         }
@@ -477,6 +480,12 @@ impl<'a> Message<'a> {
     /// that detects duplicates by the highest ID it has seen needs a separate value for replays.
     pub fn replay_id(&self) -> Option<StreamId> {
         self.context.replay_id
+    }
+
+    /// Returns the number of messages that were trimmed before the lane started at the beginning, once per start.
+    #[cfg(feature = "event-sourcing")]
+    pub(crate) fn take_missing_history(&self) -> u64 {
+        self.context.missing_history.swap(0, Ordering::Relaxed)
     }
 
     /// Returns whether the partition is delivered in publish order.

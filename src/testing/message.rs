@@ -193,6 +193,7 @@ impl TestBatch {
             was_cancelled: false.into(),
             in_order: true,
             replay_id: None,
+            missing_history: Arc::default(),
             timeout: None,
         };
 

@@ -21,6 +21,7 @@ mod credit;
 pub(crate) mod delay;
 mod existing;
 mod extra_partitions;
+mod future;
 mod limits;
 mod metadata;
 mod ownership;
@@ -41,6 +42,7 @@ pub(crate) use self::{
     credit::{HandlerScope, Measurement, PartitionCredit, RenewalSignal, Size, TopicId},
     existing::{date_position, read_existing, require_time_ids, warn_of_stream_with_topic_name},
     extra_partitions::{count_streams, has_more_streams},
+    future::reject_future,
     limits::{LimitsCache, RetentionRecord},
     metadata::{ClientRole, StreamKeys, TopicRef, read_metadata, read_positions},
     ownership::{OwnerEntries, Ranges},

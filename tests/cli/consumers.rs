@@ -177,7 +177,9 @@ fn reset_has_a_dry_run_and_requires_confirmation() {
     assert_eq!(to(&middle)["target"], *middle);
     assert_eq!(to("end")["target"], *before[1]);
     assert_eq!(to("1d")["direction"], "rewind");
-    assert_eq!(to("2100-01-01T00:00:00Z")["target"], *before[1]);
+    let past_end = before[1].parse::<streamlane::StreamId>().unwrap().next();
+    assert_eq!(to("2020-01-01T00:00:00Z")["direction"], "rewind");
+    assert_eq!(to(&past_end.to_string())["target"], *before[1]);
     assert_eq!(positions(&server, "moved")[0], "0-0");
 }
 

@@ -24,6 +24,7 @@ mod lifecycle;
 mod limits;
 mod outages;
 mod policies;
+mod progress;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -133,6 +134,8 @@ exceptions! { $
         "docs/error-handling.md", "A rebalance of a leased queue waits for the call of a scheduled retry, even after its timeout.";
     RETRIES_ARE_NOT_RESET: retry_lane pool_retry_lane leased_retry_lane,
         "admin/reset/mod.rs", "Scheduled retries are not affected.";
+    RETRIES_ARE_NOT_COPIED: retry_lane pool_retry_lane leased_retry_lane,
+        "admin/consumers/copy.rs", "has pending messages, retries, replays or unreplayed dead letters";
     RETRIES_ARE_NOT_TRIMMED: retry_lane pool_retry_lane leased_retry_lane,
         "docs/retention.md", "Trimming does not delete scheduled retries.";
 }
@@ -161,6 +164,14 @@ promises! {
     health::blocked_start_is_not_ready except NEEDS_SERVER;
     idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
+
+    progress::copy_resumes_where_the_consumer_stopped except NEEDS_SERVER, RETRIES_ARE_NOT_COPIED;
+    progress::copy_that_could_lose_or_repeat_messages_is_refused except NEEDS_SERVER;
+    progress::forward_reset_repeats_no_committed_message except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    progress::forward_reset_repeats_no_running_call except NEEDS_SERVER, RETRIES_ARE_NOT_RESET, REPEATS_CALLS;
+    progress::forward_reset_repeats_nothing_if_the_instance_stops_before_applying_it except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    progress::forward_reset_needs_no_repeat_if_the_consumer_passes_the_preview except NEEDS_SERVER, RETRIES_ARE_NOT_RESET;
+    progress::start_in_the_future_is_refused_and_stores_nothing;
 
     policies::best_effort_skips_only_the_failed_message;
     policies::failure_logs_are_throttled;

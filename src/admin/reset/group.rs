@@ -7,7 +7,7 @@ use crate::{
     error::Result,
     net::{
         commands::{self, is_group_missing},
-        scripts::DROP_PENDING,
+        scripts::RESET_GROUP,
     },
 };
 
@@ -42,31 +42,20 @@ pub(super) fn reset_group(
     let (unread, exact) = client.count(key, id, stream.last, stream, COUNT_LIMIT, half)?;
     let ordinal = exact.then(|| stream.added - unread);
     let entries_read = ordinal.map_or(-1, u64::cast_signed);
-    let set_id = commands::xgroup_setid(key, group, id, entries_read);
 
-    let moved = if pending == Some(PendingPolicy::Drop) {
-        let args = (group, ACK_CHUNK, id.to_string(), entries_read);
-        loop {
-            match DROP_PENDING.invoke::<u64>(client.connection, key, &args, client.timeout()) {
-                Ok(ACK_CHUNK..) => {}
-                Ok(_) => break Ok(()),
-                Err(e) => break Err(e.with_key(key)),
-            }
-        }
-    } else {
-        client.run(&set_id)
-    };
-
-    match moved {
+    let outcome = match move_group(client, group, reset, entries_read, pending) {
         Err(e) if is_group_missing(&e) => {
             let start = GroupStart::After(id);
             let timeout = client.timeout();
-            if !create_group(client.connection, key.as_bytes(), group, start, timeout)? {
-                // A member created the group concurrently, at a different position.
-                client.run(&set_id)?;
-            }
+            create_group(client.connection, key.as_bytes(), group, start, timeout)?;
+
+            // A member may have created the group first, at a different position.
+            move_group(client, group, reset, entries_read, None)?
         }
-        moved => moved?,
+        outcome => outcome?,
+    };
+    if outcome == GroupMove::Passed {
+        return Ok(());
     }
 
     // Store the checkpoint now, in case the group is lost before a member stores one.
@@ -80,4 +69,42 @@ pub(super) fn reset_group(
     let count = (ordinal_field, format!("{id} {ordinal}"));
     let meta = client.keys.checkpoints(client.topic, group, key.as_bytes());
     client.run(&commands::hset(meta, (checkpoint, count)))
+}
+
+#[derive(PartialEq, Eq)]
+enum GroupMove {
+    Moved,
+    /// The group has read beyond the target of a forward reset, and stays there.
+    Passed,
+}
+
+fn move_group(
+    client: &mut TopicClient<'_>,
+    group: &str,
+    reset: &super::PartitionReset,
+    entries_read: i64,
+    pending: Option<PendingPolicy>,
+) -> Result<GroupMove> {
+    let key = &*reset.key;
+    let chunk = if pending == Some(PendingPolicy::Drop) {
+        ACK_CHUNK
+    } else {
+        0
+    };
+    let args = (
+        group,
+        reset.target.to_string(),
+        entries_read,
+        chunk,
+        reset.checked_arg(),
+    );
+
+    loop {
+        let reply = RESET_GROUP.invoke::<String>(client.connection, key, &args, client.timeout());
+        match &*reply.map_err(|e| e.with_key(key))? {
+            "again" => {}
+            "passed" => return Ok(GroupMove::Passed),
+            _ => return Ok(GroupMove::Moved),
+        }
+    }
 }

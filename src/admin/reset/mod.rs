@@ -28,15 +28,19 @@ use crate::{
     },
     config::StartFrom,
     error::{Error, ErrorKind, Result},
-    net::commands::{self, StreamInfo},
-    topic::{CommitMode, Ranges, register_consumer, require_time_ids},
+    net::{
+        commands::{self, StreamInfo},
+        scripts::RESET_POSITIONS,
+    },
+    topic::{CommitMode, Ranges, register_consumer, reject_future, require_time_ids},
     wire::{InstanceId, MAX_POSITION_BYTES, PositionValue, ResetMarker, StreamId},
 };
 
 /// Default limit on the entries that a preview counts per partition.
 const DEFAULT_COUNT_LIMIT: u64 = 250_000;
 
-/// The target of a reset. A reset clamps it to each stream's last generated ID.
+/// The target of a reset. A reset clamps it to each stream's last generated ID, and refuses one that is more
+/// than a minute in the future by the server's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ResetTo {
@@ -107,9 +111,11 @@ impl Admin {
 ///
 /// A reset atomically writes a position and a reset marker for each partition. A stopped consumer
 /// resumes at the marker when it next starts. A running consumer polls for markers every
-/// `commit_interval`. It then discards prefetched messages, completes the current handler call
-/// without committing it, and resumes at the target. The marker remains until the new position is
-/// committed, so the reset survives a crash.
+/// `commit_interval`. It then discards prefetched messages, completes the current handler call,
+/// and resumes at the target. The marker remains until the new position is committed, so the reset
+/// survives a crash.
+///
+/// Without [`repeat`](Self::repeat), a consumer that has passed the target by then keeps its progress.
 ///
 /// A consumer group (see [`Delivery`](crate::config::Delivery)) is moved immediately, one partition at a
 /// time, and [`keep_pending`](Self::keep_pending) or
@@ -146,6 +152,20 @@ struct PartitionReset {
     pending: Option<u64>,
     stream: StreamInfo,
     target: StreamId,
+    /// Whether the consumer keeps any progress beyond the target.
+    is_forward: bool,
+}
+
+impl PartitionReset {
+    /// Returns the script argument with the position that the checks have seen, or an empty one if any position may be
+    /// moved back.
+    fn checked_arg(&self) -> String {
+        if self.is_forward {
+            self.current.unwrap_or_default().to_string()
+        } else {
+            String::new()
+        }
+    }
 }
 
 impl Reset {
@@ -187,13 +207,15 @@ impl Reset {
         self
     }
 
-    /// Applies the reset even if it rewinds over processed messages.
+    /// Applies the reset even if it rewinds over processed messages, including those that a running consumer processes
+    /// before it applies the reset.
     pub fn repeat(mut self) -> Self {
         self.operation.repeat = true;
         self
     }
 
-    /// Moves no partition beyond its target in `preview`, so that messages that have arrived since are not skipped.
+    /// Moves no partition beyond its target in `preview`, so that messages that have arrived since are not skipped. A
+    /// partition that has passed that target stays where it is.
     pub fn limit_to(mut self, preview: &ResetPreview) -> Self {
         self.limits = preview
             .partitions
@@ -203,8 +225,7 @@ impl Reset {
         self
     }
 
-    /// Applies the reset even if an instance owns a partition. The owner applies it without restarting, and repeats
-    /// the messages after the target that it has processed since its last commit.
+    /// Applies the reset even if an instance owns a partition. The owner applies it without restarting.
     pub fn force(mut self) -> Self {
         self.operation.force = true;
         self
@@ -232,7 +253,7 @@ impl Reset {
     ///
     /// Fails for an unknown consumer without [`create`](Self::create), and for `commit = "never"`.
     /// Also fails if the topic or partition does not exist, `when_missing` is neither `Beginning` nor
-    /// `Now`, or Redis is unreachable or returns an error.
+    /// `Now`, the target is in the future, or Redis is unreachable or returns an error.
     pub fn preview(&self) -> Result<ResetPreview> {
         self.run("preview a reset", |client| {
             let half = Deadline::after(self.operation.timeout() / 2);
@@ -260,7 +281,7 @@ impl Reset {
         self.run("reset", |client| self.plan_checked(client).map(drop))
     }
 
-    /// Applies the reset and returns the new position of each affected partition.
+    /// Applies the reset and returns the target of each affected partition.
     ///
     /// Positions are reset atomically. Consumer groups are reset one partition at a time, and an
     /// error lists the partitions already moved. Blocks for at most the timeout.
@@ -338,6 +359,7 @@ impl Reset {
         let is_new = self.check_consumer(client, &state)?;
 
         let infos = client.stream_infos(&streams)?;
+        let now_ms = client.run(&commands::time())?;
         let mut resets = Vec::with_capacity(streams.len());
         for (i, (partition, key)) in partitions.zip(streams).enumerate() {
             if infos[i].is_none() && self.to == ResetTo::End {
@@ -353,6 +375,9 @@ impl Reset {
                 require_time_ids(keys, key.as_bytes(), &stream)?;
             }
 
+            let requested = self.to.in_stream(stream.last);
+            reject_future("the target of the reset", requested, stream.last, now_ms)?;
+
             let mut owner = state.leases.owners.get(&partition);
             let current = state.partitions[i].position;
             let mut pending = None;
@@ -362,6 +387,16 @@ impl Reset {
             }
 
             let valid = current.filter(|id| stream.is_valid_position(*id));
+            let limit = self
+                .limits
+                .get(&partition)
+                .copied()
+                .unwrap_or(StreamId::MAX);
+            let limit = limit.max(valid.filter(|id| *id <= stream.last).unwrap_or_default());
+
+            // A position that does not belong to the stream, or lies in the future, is no progress to keep.
+            let is_ahead =
+                current != valid || valid.is_some_and(|id| id > stream.last && id.ms() >= now_ms);
             resets.push(PartitionReset {
                 partition,
                 key,
@@ -372,8 +407,8 @@ impl Reset {
                 }),
                 owner: owner.map(|owner| owner.as_str().into()),
                 pending,
-                target: target(self.to, &stream)
-                    .min(*self.limits.get(&partition).unwrap_or(&StreamId::MAX)),
+                target: target(self.to, &stream).min(limit),
+                is_forward: !self.operation.repeat && !is_ahead,
                 stream,
             });
         }
@@ -487,7 +522,7 @@ impl Reset {
             oldest: stream.first,
             newest: stream.newest,
             length: stream.length(),
-            target_trimmed: stream.first.is_some_and(|id| target < id.before())
+            target_trimmed: target < stream.first.map_or(stream.last, StreamId::before)
                 && stream.removed > 0,
             pending: reset.pending,
             owner: reset.owner,
@@ -534,7 +569,7 @@ impl Reset {
         Ok(resets.len())
     }
 
-    /// Writes markers and positions with one `HSET`, so that they become visible together.
+    /// Writes markers and positions with one script, so that they become visible together.
     fn write(&self, client: &mut TopicClient<'_>, resets: &[PartitionReset]) -> Result<()> {
         let operation = &self.operation;
         let now = clock::wall();
@@ -552,8 +587,7 @@ impl Reset {
                 writer: InstanceId::ADMIN,
             };
             let position = position.encode(&mut [0; MAX_POSITION_BYTES]).to_vec();
-            let marker_field = format!("{}{partition}", ResetMarker::FIELD);
-            positions.push((marker_field, marker.to_string(), partition, position));
+            positions.push((partition, marker.to_string(), position, reset.checked_arg()));
 
             let updated = IsoTimestamp(now).to_string();
             let writer = InstanceId::ADMIN.to_string();
@@ -564,10 +598,19 @@ impl Reset {
         let keys = client.keys;
         let topic = client.topic;
         let consumer = operation.consumer();
-        client.run(&commands::hset(keys.positions(topic, consumer), positions))?;
+        let key = keys.positions(topic, consumer);
+        let meta_key = keys.positions_meta(topic, consumer);
+        RESET_POSITIONS
+            .invoke::<()>(
+                client.connection,
+                (&key, &meta_key),
+                positions,
+                client.timeout(),
+            )
+            .map_err(|e| e.with_key(&key))?;
 
         // The metadata is only diagnostic, so a failure here does not fail the reset.
-        if let Err(e) = client.run(&commands::hset(keys.positions_meta(topic, consumer), meta)) {
+        if let Err(e) = client.run(&commands::hset(meta_key, meta)) {
             log::warn!(
                 "reset applied, but writing its metadata failed: {e} \
              (event=reset_metadata_failed {operation})"

@@ -91,6 +91,13 @@ impl fmt::Display for ResetPreview {
             write!(f, "\n{p}")?;
         }
 
+        if self.any_target_trimmed() {
+            f.write_str(
+                "\nWarning: the history is incomplete. Trimmed messages cannot be replayed, so state \
+                 that is rebuilt from this reset will be wrong",
+            )?;
+        }
+
         for p in &self.partitions {
             if let Some(owner) = &p.owner {
                 let n = p.partition;
@@ -199,6 +206,8 @@ mod tests {
              the oldest entry; earlier entries were trimmed)\n\
              \x20 p1  current (none, assuming 0-0) -> 30-0  skip 2 of 400000  oldest 40-0\n\
              \x20 p2  current 30-0 -> 30-0  none 0 of 0  oldest (empty)  pending 5\n\
+             Warning: the history is incomplete. Trimmed messages cannot be replayed, so state that \
+             is rebuilt from this reset will be wrong\n\
              Warning: partition 0 has a live owner, 1b3a|svc-0"
         );
         assert_eq!(preview.total_to_reprocess(), 250_000);

@@ -66,7 +66,7 @@ impl ConsumerBuilder {
     /// Makes a [live reader](crate::Streams::reader) start after these IDs, the first of which is for partition 0.
     ///
     /// Partitions without an ID are read from the beginning. Starting fails if there are more IDs than partitions,
-    /// or if this is not a live reader.
+    /// if an ID is more than a minute in the future by the server's clock, or if this is not a live reader.
     pub fn start_after(self, ids: impl IntoIterator<Item = StreamId>) -> Self {
         let ids = ids.into_iter().collect();
         self.with(move |mut s| {

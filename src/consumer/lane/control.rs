@@ -10,7 +10,7 @@ use std::{
 use super::{
     read::io::LaneIo,
     resources::LaneResources,
-    signals::{INTERRUPTS, PAUSE, RESET},
+    signals::{BY_OPERATOR, INTERRUPTS, LOST, PAUSE, RESET},
     spec::LaneSpec,
 };
 use crate::{
@@ -205,10 +205,16 @@ impl Control {
         self.spec.interrupt.set(RESET);
     }
 
+    /// Returns `true` if the results of handler calls must not move the position, even in memory.
+    pub(crate) fn discards_results(&self) -> bool {
+        let bits = self.spec.interrupt.bits();
+        bits & LOST != 0 || bits & (RESET | BY_OPERATOR) == RESET
+    }
+
     /// Call after the lane has rebuilt its reader.
     pub(super) fn clear_interruption(&self) {
         self.cause.set(None);
-        self.spec.interrupt.clear(RESET);
+        self.spec.interrupt.clear(RESET | BY_OPERATOR);
     }
 
     #[cold]

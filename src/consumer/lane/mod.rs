@@ -52,7 +52,10 @@ pub(crate) use self::{
     reader::{Fetched, Reader},
     resources::{Hooks, LaneResources},
     run_loop::Lane,
-    signals::{CHECK_INTERVAL, INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE, WAKE},
+    signals::{
+        BY_OPERATOR, CHECK_INTERVAL, INTERRUPTS, LOCAL_PAUSE, LOST, PAUSE, RESET, STORED_PAUSE,
+        WAKE,
+    },
     spec::{LaneId, LaneSpec},
     workers::{
         pool::{PoolSender, PooledLane, Task, WorkerPool, wait_until},

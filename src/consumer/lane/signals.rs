@@ -25,5 +25,9 @@ pub(crate) const LOST: u32 = 1 << 4;
 /// Ends an idle read, because the lane has other work. Set it after the work is visible to the lane.
 pub(crate) const WAKE: u32 = 1 << 5;
 
+/// Set with [`RESET`] by an operator's reset. In-flight results are still recorded in memory, because a forward reset
+/// keeps them.
+pub(crate) const BY_OPERATOR: u32 = 1 << 6;
+
 /// The signals that interrupt a lane's waits.
 pub(crate) const INTERRUPTS: u32 = STOP | RESET;

@@ -1,6 +1,9 @@
 //! A lane's identity: its stream, keys and client name.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use super::read::history::{ReadHistories, ReadHistory};
 use crate::{
@@ -65,6 +68,8 @@ pub(crate) struct LaneSpec {
     pub(crate) interrupt: Arc<Interrupt>,
     pub(crate) stats: Arc<LaneStats>,
     pub(crate) history: Arc<ReadHistory>,
+    /// How many messages were already trimmed when the lane started at the beginning, until a projector reports them.
+    pub(crate) missing_history: Arc<AtomicU64>,
     pub(crate) failure_rate: Arc<FailureRate>,
 }
 
@@ -101,6 +106,7 @@ impl LaneSpec {
             interrupt: Arc::default(),
             stats: Arc::clone(&stats),
             history: histories.get_or_create(id.number(), key.as_bytes()),
+            missing_history: Arc::default(),
             failure_rate: Arc::new(FailureRate::new(stats)),
         }
     }

@@ -27,6 +27,7 @@ use crate::{
 };
 
 /// Owns the position of one partition. In the asynchronous modes, the flusher does most commits.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Committer {
     persist: Commit,
     writer: PositionWriter,
@@ -36,6 +37,10 @@ pub(super) struct Committer {
     resets: Arc<LaneResets>,
     /// A reset whose position is not committed yet.
     pending_reset: Option<StoredMarker>,
+    /// Whether the reset of the last load keeps the progress beyond its target.
+    is_forward_reset: bool,
+    /// This lane's position when a reset interrupted it, until that reset is committed.
+    before_reset: Option<ReadPosition>,
     /// In the sync modes, a position that is not committed yet.
     pending_commit: Option<Position>,
     /// Whether a commit succeeded on this connection, which implies that the script is cached.
@@ -64,6 +69,8 @@ impl Committer {
             store,
             pending_reset: resets.applied(),
             resets,
+            is_forward_reset: false,
+            before_reset: None,
             pending_commit: None,
             has_committed: false,
             max_loaded: None,
@@ -150,15 +157,17 @@ impl Committer {
     }
 
     /// Discards uncommitted progress. Moves the in-memory position back to `common` after a failover, and to the target
-    /// of a pending reset.
+    /// of a pending reset. `is_loaded` is whether that position is at least as new as the stored one.
     pub(super) fn rebuild(
         &mut self,
         control: &Control,
         common: Option<StreamId>,
         in_flight: &[IndexEntry],
+        is_loaded: bool,
     ) {
         self.discard_uncommitted();
         if let Some(common) = common {
+            self.before_reset = None;
             let is_unverified = std::mem::take(&mut self.has_unverified_commits);
             let is_behind = common < self.position().id;
             if is_behind {
@@ -172,6 +181,11 @@ impl Committer {
         if let Some(marker) = self.resets.take() {
             let from = self.position().id;
             let to = marker.start().id;
+            if is_loaded && common.is_none() {
+                let ordinal = self.position().ordinal;
+                self.before_reset = Some(ReadPosition { id: from, ordinal });
+            }
+
             // A reset that skips a blocked message keeps its ordinal, so that a gap behind it is counted.
             let target = in_flight.iter().find(|record| record.id == to);
             let ordinal = target.and_then(|record| self.ordinal(record.nth));
@@ -247,8 +261,18 @@ impl Committer {
         self.resets.init(self.pending_reset.as_ref());
         self.checkpoint = None; // Another owner may have overwritten it.
 
+        self.is_forward_reset = match &self.pending_reset {
+            Some(marker) if self.max_loaded.is_none() => {
+                self.store.is_forward(connection, p, marker, slack)?
+            }
+            _ => false,
+        };
+        if !self.is_forward_reset {
+            self.before_reset = None;
+        }
+
         match (&self.pending_reset, loaded.positions[0]) {
-            (Some(marker), _) => {
+            (Some(marker), stored) => {
                 let reset = marker.reset;
                 let start = marker.start();
                 if !was_applied {
@@ -259,6 +283,9 @@ impl Committer {
                 }
                 let known = Some(self.position()).filter(|p| was_applied && p.id == start.id);
                 self.set(start.id, start.ordinal.or(known.and_then(|p| p.ordinal)));
+                if self.is_forward_reset {
+                    self.keep_progress(stored);
+                }
             }
             (None, LoadedPosition::At(stored)) => {
                 if self.max_loaded.is_none() && !self.shares_history(control) {
@@ -288,11 +315,34 @@ impl Committer {
             }
         }
 
-        let is_valid = self.pending_reset.is_none() && self.max_loaded.is_none();
+        let is_rewound = self.pending_reset.is_some() && !self.is_forward_reset;
+        let is_valid = !is_rewound && self.max_loaded.is_none();
         self.pending_commit = None;
         self.max_loaded = None;
         self.seek(fetcher, control);
         Ok(loaded.processed.filter(|_| is_valid).unwrap_or_default())
+    }
+
+    /// Moves the position from the target of a forward reset to the real progress, if that is further.
+    fn keep_progress(&mut self, stored: LoadedPosition) {
+        let stored = match stored {
+            LoadedPosition::At(position) => Some(position),
+            LoadedPosition::Lost | LoadedPosition::Never => None,
+        };
+        for reached in stored.into_iter().chain(self.before_reset) {
+            if reached.id > self.position().id {
+                self.set(reached.id, reached.ordinal);
+            }
+        }
+    }
+
+    pub(super) fn is_forward_reset(&self) -> bool {
+        self.is_forward_reset
+    }
+
+    /// Returns `true` if the last load has kept the progress that this lane had in memory.
+    pub(super) fn has_kept_progress(&self) -> bool {
+        self.before_reset.is_some()
     }
 
     pub(super) fn has_mark(&self) -> bool {
@@ -358,6 +408,7 @@ impl Committer {
         }
 
         self.pending_reset = None;
+        self.before_reset = None;
         self.resets.mark_committed();
         Ok(())
     }

@@ -26,8 +26,8 @@ use crate::{
     config::ResolvedSettings,
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Interruption,
-        LOST, LaneIo, LaneSpec, PoolSender, PooledLane, RESET, RETRY_DELAY, RetryState, Step,
-        StoredDeadLetter, Task, Tracker, WorkerPool, retry,
+        LaneIo, LaneSpec, PoolSender, PooledLane, RETRY_DELAY, RetryState, Step, StoredDeadLetter,
+        Task, Tracker, WorkerPool, retry,
     },
     error::Result,
     message::IndexEntry,
@@ -244,7 +244,7 @@ impl WindowSender {
 
         shared.offer(&self.workers.lane, control);
         let is_valid = !shared.has_expired && control.resources().fence.is_valid_strict();
-        if !is_valid || control.has_signal(RESET | LOST) {
+        if !is_valid || control.discards_results() {
             return;
         }
 

@@ -1,7 +1,7 @@
 //! Periodic checks for problems that reads do not reveal: missing entries, a recreated stream, a
 //! deleted position and a TTL on the stream.
 
-use std::{mem, time::Duration};
+use std::{mem, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use super::{
     committer::Committer,
@@ -259,6 +259,10 @@ impl GapDetector {
             GapCheck::NoGap(ordinal) => {
                 let learned = committer.base().is_none() && ordinal.is_some();
                 let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
+
+                if position.id == StreamId::MIN {
+                    control.spec().missing_history.store(now.removed, Relaxed);
+                }
 
                 // A consumer that was reset to the start has seen the stream before.
                 if starts_late && observed.previous.is_none() && !control.env().is_live() {

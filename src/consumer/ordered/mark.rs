@@ -216,7 +216,7 @@ impl MarkStore {
     /// Returns the mark to resume at, or `None` if it is lost.
     fn choose_start(
         &mut self,
-        stored: Option<Mark>,
+        mut stored: Option<Mark>,
         control: &Control,
         committer: &Committer,
     ) -> Result<Option<Mark>> {
@@ -231,7 +231,18 @@ impl MarkStore {
             };
             let mark = stored.unwrap_or_default();
             if mark.reset != reset {
-                return Ok(Some(Mark { reset, ..mark }.at(position)));
+                let mark = Mark { reset, ..mark };
+                if stored.is_none() || !committer.is_forward_reset() {
+                    return Ok(Some(mark.at(position)));
+                }
+
+                // Beyond the target of a forward reset, the mark takes precedence as usual.
+                let target = marker.start();
+                stored = Some(if mark.id < target.id {
+                    mark.at(target)
+                } else {
+                    mark
+                });
             }
         }
 

@@ -8,6 +8,9 @@
 //!
 //! In the first two stages the flusher does not commit the partition, so that an old position
 //! cannot overwrite the reset.
+//!
+//! A *forward* reset, which an operator has requested without `repeat`, keeps all progress beyond its
+//! target: the stored position, the lane's own position and processed ranges, and the high-water mark.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
@@ -15,7 +18,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::store::StoredMarker;
 use crate::{
-    consumer::lane::{RESET, WAKE},
+    consumer::lane::{BY_OPERATOR, RESET, WAKE},
     net::Interrupt,
     wire::{ResetMarker, StreamId},
 };
@@ -81,7 +84,7 @@ impl Resets {
         let marker = StoredMarker::parse(value)?;
         let reset = marker.reset;
         slot.stage = Stage::Found(marker);
-        lane.abort(RESET);
+        lane.abort(RESET | BY_OPERATOR);
         Some(reset)
     }
 
@@ -134,7 +137,7 @@ impl LaneResets {
     pub(crate) fn take(&self) -> Option<StoredMarker> {
         let mut slot = self.resets.slot(self.partition);
         if let Some(lane) = &slot.lane {
-            lane.clear(RESET);
+            lane.clear(RESET | BY_OPERATOR);
         }
 
         match mem::take(&mut slot.stage) {

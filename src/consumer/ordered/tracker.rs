@@ -108,7 +108,7 @@ impl PositionTracker {
         }
 
         if let Some(window) = &self.window {
-            if self.is_loaded.get() {
+            if self.is_loaded.get() || self.committer.has_kept_progress() {
                 processed.clone_from(&self.committer.store().processed(control.partition()));
             }
             window.open(&mut fetcher.io, control, &mut self.committer, processed)?;
@@ -467,8 +467,12 @@ impl Reader for PositionTracker {
 
     fn rebuild(&mut self, batch: &FetchedBatch, control: &Control, common: Option<StreamId>) {
         let in_flight = (self.session.is_delivering && common.is_none()).then(|| batch.records());
-        self.committer
-            .rebuild(control, common, in_flight.unwrap_or_default());
+        self.committer.rebuild(
+            control,
+            common,
+            in_flight.unwrap_or_default(),
+            self.is_loaded.get(),
+        );
         self.session = Session {
             gaps: self.session.gaps.successor(common.is_some()),
             ..Session::default()

@@ -31,6 +31,7 @@ fn context() -> MessageContext {
         replay_id: None,
         attempt: AtomicU32::new(1),
         was_cancelled: false.into(),
+        missing_history: Arc::default(),
         timeout: None,
     }
 }

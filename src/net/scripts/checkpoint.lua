@@ -31,11 +31,11 @@ local pending = redis.call('XPENDING', KEYS[1], ARGV[1])
 local last = group['last-delivered-id']
 local read = group['entries-read']
 
-local stored_id, ordinal = string.match(redis.call('HGET', KEYS[2], ARGV[3]) or '', '(%S+) (%d+)')
+local stored_id, ordinal = string.match(redis.call('HGET', KEYS[2], ARGV[3]) or '', '^(%d+%-%d+) (%d+)$')
 
 -- A longer number is corrupt, and would reach ENTRIESREAD in exponent notation.
 ordinal = ordinal and #ordinal <= 15 and tonumber(ordinal)
-if stored_id and stored_id ~= last then
+if ordinal and stored_id ~= last then
   ordinal = id_less(stored_id, last) and read and read > ordinal and read
 end
 
@@ -43,7 +43,9 @@ local first = nil
 local lost = tonumber(redis.call('HGET', KEYS[2], ARGV[4]) or 0) or 0
 if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'] > 0 then
   local stream = to_map(redis.call('XINFO', 'STREAM', KEYS[1]))
-  if id_less(stream['last-generated-id'], last) and not string.find(last, '-18446744073709551615', 1, true) then
+  -- A start time has the sequence number of `StreamId::before`.
+  local is_start_time = string.find(last, '%-9223372036854775807$')
+  if id_less(stream['last-generated-id'], last) and not is_start_time then
     return 'ahead ' .. last
   end
   first = stream['first-entry'] and stream['first-entry'][1]

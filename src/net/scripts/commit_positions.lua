@@ -1,5 +1,6 @@
 -- Commits the positions of several partitions. An unchanged position is not rewritten, so positions
--- strictly increase in the server's command log.
+-- strictly increase in the server's command log. A forward reset (see reset_positions.lua) rejects only
+-- the positions before its target, so that the next owner repeats nothing if this one stops first.
 --
 -- KEYS: 1 position hash, 2 metadata hash, 3 ownership hash, 4 expiry set.
 -- ARGV: 1 lease token, 2 expiry mode (see prelude/lease.lua), then for each partition its number,
@@ -54,10 +55,10 @@ for i, partition in ipairs(partitions) do
     results[i] = 'm'
   elseif owners[i] ~= token then
     results[i] = 'o'
-  elseif reset then
+  elseif reset and reset ~= redis.call('HGET', meta_key, partition .. ':forward') then
     results[i] = 'r'
   elseif stored and is_behind(value, stored) then
-    results[i] = 'b'
+    results[i] = reset and 'r' or 'b'
   else
     results[i] = 'd'
     if stored ~= value then

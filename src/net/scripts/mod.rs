@@ -81,6 +81,7 @@ scripts! {
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
     SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
+    RESET_POSITIONS = "reset_positions", "allow-oom", ["stream_id", "position"];
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "memory", "dead_letter", "prune_records"];
     UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "memory", "dead_letter"];
@@ -96,7 +97,7 @@ scripts! {
     SET_PENDING_COUNTS = "set_pending_counts", "allow-oom", ["map", "stream_id"];
     REMOVE_MEMBER = "remove_member", "allow-oom", [];
     CHECKPOINT = "checkpoint", "allow-oom", ["map", "stream_id"];
-    DROP_PENDING = "drop_pending", "allow-oom", [];
+    RESET_GROUP = "reset_group", "allow-oom", ["map", "stream_id"];
     HAS_REPLICA = "has_replica", "no-writes", [];
     COUNT_RETRIES = "count_retries", "no-writes", ["memory"];
 

@@ -163,6 +163,7 @@ fn reset_writes_redis_events_format() {
     assert_eq!(
         meta,
         [
+            format!("1:forward {}|{marker}", ids[1][1]),
             format!("1:instanceId {ADMIN}"),
             format!("1:updatedUtc {marker}")
         ]
@@ -233,10 +234,7 @@ fn preview_counts_entries_up_to_limit() {
     assert!(text.contains("skip ≥498 of 2500"), "{text}");
 
     // A target past the end is clamped to the last entry.
-    for to in [
-        ResetTo::Id(StreamId::MAX),
-        ResetTo::Date(timestamp(1_000_000)),
-    ] {
+    for to in [ResetTo::Id(id(5000)), ResetTo::Date(timestamp(1_000_000))] {
         let preview = admin.reset("counted", "c", to).preview().unwrap();
         assert_eq!(single_partition(&preview).target, id(2999), "{to:?}");
     }

@@ -579,6 +579,7 @@ fn calls_that_need_times_refuse_other_ids() {
         for mode in ALL_MODES {
             assert_refused(recording(dated(*mode, "late"), &seen).start(), NOT_TIMES);
         }
+        assert_eq!(admin.consumers("t").unwrap().len(), early.len());
 
         let reset = admin.reset("t", "earlyOrdered", ResetTo::Date(date));
         assert_refused(reset.force().apply(), NOT_TIMES);

@@ -125,6 +125,7 @@ impl Caller {
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
                 replay_id: None,
+                missing_history: Arc::clone(&spec.missing_history),
                 timeout: control
                     .settings()
                     .handler_timeout

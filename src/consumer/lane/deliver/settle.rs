@@ -22,7 +22,7 @@ use crate::{
     config::OnError,
     consumer::lane::{
         control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
-        signals::{LOST, RESET},
+        signals::{BY_OPERATOR, LOST, RESET},
         spec::LaneId,
     },
     error::{Error, ErrorKind, Outcome},
@@ -81,7 +81,7 @@ impl RetryState {
             .stats()
             .add(LaneCounter::Handled, range.delivered as u64);
         if d.control.has_signal(RESET | LOST) {
-            return abandon_batch(d);
+            return abandon_batch(d, range.delivered);
         }
 
         if self.calls > 0 {
@@ -166,7 +166,7 @@ impl RetryState {
         d.control.stats().add(LaneCounter::Handled, done as u64);
         if d.control.has_signal(RESET | LOST) {
             report_discarded(d, &failure, range);
-            return abandon_batch(d);
+            return abandon_batch(d, done);
         }
         if context.is_cancelled() {
             return on_cancelled(d, context, &failure, range);
@@ -506,9 +506,14 @@ fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure
     errors.count(error_action, failure.type_name());
 }
 
-/// Ends the batch after a call returned to a partition that was reset or lost. Its result is not committed.
+/// Ends the batch after a call returned to a partition that was reset or lost. Only a forward reset commits the
+/// `processed` messages of that call.
 #[cold]
-fn abandon_batch(d: &mut Delivery<'_, impl Tracker>) -> Step {
+fn abandon_batch(d: &mut Delivery<'_, impl Tracker>, processed: usize) -> Step {
+    if d.control.has_signal(BY_OPERATOR) && !d.control.has_signal(LOST) {
+        d.tracker.mark_processed(d.batch, d.next + processed);
+    }
+
     poll_signals(d.tracker, d.io, d.control)?;
     // The signal was cleared just now, but the rest of the batch must still be read again.
     Err(Interruption::Reset)

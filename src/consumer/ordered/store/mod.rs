@@ -197,6 +197,18 @@ impl PositionStore {
         Ok(values.into_iter().map(parse).collect())
     }
 
+    /// Returns `true` if `marker` belongs to a forward reset. Blocks for one round trip.
+    pub(super) fn is_forward(
+        &self,
+        connection: &mut Connection,
+        partition: u32,
+        marker: &StoredMarker,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let get = commands::hmget(self.meta_key(), [format!("{partition}:forward")]);
+        Ok(get.run(connection, timeout)?[0].as_deref() == Some(&*marker.value))
+    }
+
     /// Encodes an `HEXISTS` of the partition's position.
     pub(crate) fn encode_position_exists(&self, out: &mut Vec<u8>, partition: u32) {
         resp::command(out, 3);

@@ -1,0 +1,94 @@
+//! Finds mistakes in where a consumer starts, before it stores anything.
+
+use crate::{
+    base::{Deadline, clock, log},
+    config::StartFrom,
+    error::Result,
+    net::{
+        Connection,
+        commands::{self, StreamInfo},
+    },
+    services::ConsumerEnv,
+    topic::{date_position, reject_future},
+    wire::StreamId,
+};
+
+/// Fails if `start_from` or `start_after` is in the future. A stored start would outlive the setting's correction.
+pub(super) fn check_start(env: &ConsumerEnv, c: &mut Connection) -> Result<()> {
+    let ids = env.settings.start_after.as_deref().unwrap_or_default();
+    if ids.is_empty() && start_time(env).is_none() {
+        return Ok(());
+    }
+
+    let now_ms = match commands::time().run(c, env.timeout) {
+        Err(e) if e.is_denied() => clock::unix_ms(clock::wall()),
+        now_ms => now_ms?,
+    };
+
+    for (partition, id) in (0..).zip(ids).filter(|(_, id)| id.ms() > now_ms) {
+        let key = env.stream_key(partition);
+        let stream = StreamInfo::without_bodies(c, key.as_bytes(), env.timeout)?;
+        reject_future("start_after", *id, stream.last, now_ms)?;
+    }
+    check_start_time(env, now_ms)
+}
+
+pub(super) fn check_start_time(env: &ConsumerEnv, now_ms: u64) -> Result<()> {
+    let start = start_time(env).unwrap_or_default();
+    reject_future("start_from", start, StreamId::MIN, now_ms)
+}
+
+/// Fails if a new consumer starts at a time that cannot be converted to the IDs of its existing streams.
+pub(super) fn check_existing_streams(
+    env: &ConsumerEnv,
+    c: &mut Connection,
+    streams: &[Box<[u8]>],
+) -> Result<()> {
+    let Some(start) = start_time(env).filter(|_| env.topic_settings.has_existing_streams()) else {
+        return Ok(());
+    };
+    if commands::exists(&env.keys.meta).run(c, env.timeout)? {
+        return Ok(());
+    }
+
+    for key in streams {
+        let stream = StreamInfo::without_bodies(c, key, env.timeout)?;
+        date_position(&env.key_names, key, &stream, start)?;
+    }
+    Ok(())
+}
+
+/// Warns if a transactional consumer is new to a topic that has messages, as it is after a rename.
+pub(super) fn warn_without_progress(
+    env: &ConsumerEnv,
+    c: &mut Connection,
+    streams: &[Box<[u8]>],
+) -> Result<()> {
+    if commands::exists(&env.keys.positions).run(c, env.timeout)? {
+        return Ok(());
+    }
+
+    // The lanes report the streams that cannot be read.
+    let lengths = commands::run_each(
+        c,
+        streams.iter().map(commands::xlen),
+        Deadline::after(env.timeout),
+    )?;
+    if lengths.into_iter().flatten().any(|length| length > 0) {
+        log::warn!(
+            "a transactional consumer starts without progress on a topic that has messages; if it was \
+             renamed, messages take effect again or are skipped (event=started_without_progress {env} \
+             start_from={}); to rename a consumer, first run `streamlane consumers copy`",
+            env.settings.start_from,
+        );
+    }
+    Ok(())
+}
+
+/// Returns the last ID before the timestamp of `start_from`.
+fn start_time(env: &ConsumerEnv) -> Option<StreamId> {
+    match env.settings.start_from {
+        StartFrom::Timestamp(time) => Some(StreamId::starting_at(time).before()),
+        StartFrom::Beginning | StartFrom::Now => None,
+    }
+}

@@ -1,0 +1,389 @@
+//! Operators copy and move a consumer's progress without losing or repeating a message.
+
+use std::time::SystemTime;
+
+use streamlane::{admin::reset::ResetTo, config::StartFrom, *};
+
+use crate::{
+    case::{Case, assert_contains, bodies},
+    support::*,
+};
+
+pub fn copy_resumes_where_the_consumer_stopped(mode: Mode) {
+    let case = Case::new(mode, 2);
+    let admin = case.streams.admin();
+    case.publish(0, &["a", "b"]);
+    case.start(|b| b).finish();
+    case.publish(0, &["c"]);
+    case.publish(1, &["d"]);
+    if mode.is_transactional {
+        // After a crash, the position is behind the high-water mark.
+        case.redis(&format!("HSET {} 0 0-0", positions_key(&case.topic)));
+    }
+
+    let copy = admin.copy_consumer(&case.topic, "c", "new");
+    assert_eq!(copy.preview().unwrap(), copy.apply().unwrap());
+    let delete = admin.delete_consumer(&case.topic, "c");
+    delete.discard().repeat().apply().unwrap();
+    assert!(admin.progress(&case.topic, "new").unwrap().registered);
+
+    case.start(|b| b.name("new").start_from(StartFrom::Now))
+        .finish();
+    assert_eq!(bodies(&case.calls.all()), ["a", "b", "c", "d"]);
+    assert_eq!(case.logged(&["WARN", "consumer=new"]), [""; 0]);
+    assert_eq!(logged(&["ERROR", &case.topic]), [""; 0]);
+}
+
+pub fn copy_that_could_lose_or_repeat_messages_is_refused(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let topic = &*case.topic;
+    let admin = case.streams.admin();
+    let assert_refused = |to, reason| {
+        let e = admin.copy_consumer(topic, "c", to).apply().unwrap_err();
+        assert_contains(&e.to_string(), &[reason]);
+        assert!(
+            admin
+                .delete_consumer(topic, "new")
+                .preview()
+                .unwrap()
+                .is_empty()
+        );
+    };
+    assert_refused("new", "no stored progress");
+
+    case.publish(0, &["a", "dead"]);
+    let instance = case.start(|b| b);
+    case.processed.wait_for(1);
+    assert_refused("new", "is running");
+
+    instance.finish();
+    assert_refused("c", "already exists");
+    assert_refused("c:meta", "reserved suffix");
+    assert_refused("new", "1 unreplayed dead letters");
+
+    let letter = case.dead_letters()[0].id;
+    admin.dead_letters(topic, "c").replay(&[letter]).unwrap();
+    assert_refused("new", "1 retries");
+
+    if mode.is_queue() {
+        publish_to(&case.streams, topic, 0, &["b"]);
+        let key = stream_key(topic, 0);
+        case.redis(&format!("XREADGROUP GROUP c gone#0a1b2c3d STREAMS {key} >"));
+        assert_refused("new", "1 pending messages");
+    }
+}
+
+#[test]
+fn copy_keeps_pauses_and_messages_processed_after_the_position() {
+    let case = Case::new(Mode::KEYED, 1);
+    let topic = &*case.topic;
+    case.publish(0, &["later"]);
+    case.send(&Record::new("T", "a").key("other").partition(0));
+    let instance = case.start(|b| b);
+    case.processed.wait_for(1);
+    instance.stop();
+    case.redis(&format!("HSET re:pa:{{{topic}}}:c all 1"));
+
+    let copy = case.streams.admin().copy_consumer(topic, "c", "new");
+    copy.apply().unwrap();
+    let instance = case.start_as("a", |b| b.name("new"), |_| Ok(())).unwrap();
+    instance.wait_for_all(consumer::LaneState::Paused);
+
+    case.redis(&format!("DEL re:pa:{{{topic}}}:new"));
+    case.processed.wait_for(2);
+    instance.finish();
+    assert_eq!(bodies(&case.processed.all()), ["a", "later"]);
+}
+
+#[test]
+fn transactional_consumer_needs_a_name_and_warns_if_it_has_no_progress() {
+    let case = Case::new(Mode::TRANSACTIONAL, 2);
+    let unnamed = case.streams.consumer(&case.topic);
+    let e = unnamed
+        .transactional_handler(|_, _| Ok(()))
+        .start()
+        .unwrap_err();
+    assert_contains(&e.to_string(), &["explicit name"]);
+
+    case.start(|b| b).finish();
+    case.publish(1, &["a"]);
+    for name in ["c", "new", "new"] {
+        case.start(|b| b.name(name)).finish();
+    }
+    let line = case.only_line(&["event=started_without_progress"]);
+    assert_contains(&line, &["WARN", "consumer=new", "consumers copy"]);
+}
+
+/// Resets to the end without `repeat`. Calls `meanwhile` after the target is chosen and checked.
+fn reset_to_end(case: &Case, meanwhile: impl FnOnce()) {
+    let checked = Switch::default();
+    let resumed = Switch::default();
+    let admin = case.streams.admin().on_progress({
+        let checked = checked.clone();
+        let resumed = resumed.clone();
+        move |_| {
+            checked.turn_on();
+            testing::eventually(WAIT_TIMEOUT, || resumed.is_on())
+        }
+    });
+
+    let reset = admin.reset(&case.topic, "c", ResetTo::End);
+    let applied = std::thread::spawn(|| reset.force().discard().drop_pending().apply());
+    wait_until("the checks of the reset", || checked.is_on());
+    meanwhile();
+    resumed.turn_on();
+    applied.join().unwrap().unwrap();
+}
+
+fn wait_until_reset_is_applied(case: &Case) {
+    let marker = format!("HGET {} __reset:0", positions_key(&case.topic));
+    wait_until("the reset", || case.redis(&marker).text().is_empty());
+}
+
+pub fn forward_reset_repeats_no_committed_message(mode: Mode) {
+    for is_stopped in [false, true] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["a"]);
+        let mut instance = case.start(|b| b);
+        instance.wait_until_committed();
+
+        reset_to_end(&case, || {
+            case.publish(0, &["b"]);
+            instance.wait_until_committed();
+            if is_stopped {
+                instance.stop();
+            }
+        });
+        if is_stopped {
+            instance = case.start(|b| b);
+        }
+
+        wait_until_reset_is_applied(&case);
+        case.publish(0, &["c"]);
+        instance.finish();
+        assert_eq!(bodies(&case.calls.all()), ["a", "b", "c"]);
+    }
+}
+
+pub fn forward_reset_repeats_no_running_call(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let instance = case.start(|b| b);
+    reset_to_end(&case, || {
+        case.publish(0, &["a", "hold"]);
+        case.gate.wait_for(0);
+    });
+    if mode.is_queue() {
+        assert!(pending_count(&case.server, &stream_key(&case.topic, 0)) > 0);
+    } else {
+        wait_for_log(&["event=reset_found", &case.topic]);
+    }
+
+    case.gate.open();
+    wait_until_reset_is_applied(&case);
+    case.publish(0, &["z"]);
+    instance.finish();
+    assert_eq!(bodies(&case.processed.all()), ["a", "hold", "z"]);
+}
+
+pub fn forward_reset_repeats_nothing_if_the_instance_stops_before_applying_it(mode: Mode) {
+    let case = Case::new(mode, 1);
+    case.publish(0, &["a"]);
+    let instance = case.start(|b| b.commit_interval(HOUR));
+    case.processed.wait_for(1);
+
+    reset_to_end(&case, || ());
+    case.publish(0, &["b"]);
+    wait_until("both messages", || instance.total(|p| p.handled) == 2);
+    instance.stop();
+
+    case.publish(0, &["c"]);
+    case.start(|b| b).finish();
+    assert_eq!(bodies(&case.calls.all()), ["a", "b", "c"]);
+}
+
+pub fn forward_reset_needs_no_repeat_if_the_consumer_passes_the_preview(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let instance = case.start(|b| b);
+    let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::End);
+    let preview = reset.preview().unwrap();
+
+    let ids = case.publish(0, &["a"]);
+    instance.finish();
+    case.publish(0, &["b"]);
+    assert_eq!(reset.limit_to(&preview).apply().unwrap(), [(0, ids[0])]);
+}
+
+#[test]
+fn forward_reset_keeps_what_workers_processed_behind_a_waiting_message() {
+    let case = Case::new(Mode::KEYED, 1);
+    case.publish(0, &["later skipped"]);
+    let instance = case.start(|b| b);
+    reset_to_end(&case, || {
+        case.publish(0, &["a"]);
+        case.send(&Record::new("T", "b").key("other").partition(0));
+        case.processed.wait_for(1);
+    });
+
+    wait_until_reset_is_applied(&case);
+    instance.finish();
+    assert_eq!(bodies(&case.processed.all()), ["a", "b"]);
+}
+
+#[test]
+fn forward_reset_moves_a_high_water_mark_back_only_after_a_requested_rewind() {
+    for (is_rewound, target, expected) in [
+        (false, 0, &["a", "b", "c", "d"][..]),
+        (false, 2, &["a", "b", "d"]),
+        (true, 0, &["a", "b", "b", "c", "d"]),
+    ] {
+        let case = Case::new(Mode::TRANSACTIONAL, 1);
+        let reset = |to| case.streams.admin().reset(&case.topic, "c", to);
+        let mut ids = case.publish(0, &["a", "b"]);
+        case.start(|b| b).finish();
+        ids.extend(case.publish(0, &["c", "d"]));
+
+        // After a crash, the position is behind the high-water mark.
+        case.redis(&format!("HSET {} 0 0-0", positions_key(&case.topic)));
+        if is_rewound {
+            reset(ResetTo::Start).repeat().apply().unwrap();
+        }
+
+        reset(ResetTo::Id(ids[target])).discard().apply().unwrap();
+        case.start(|b| b).finish();
+        assert_eq!(bodies(&case.calls.all()), expected);
+    }
+}
+
+pub fn start_in_the_future_is_refused_and_stores_nothing(mode: Mode) {
+    let case = Case::new(mode, 1);
+    let future = SystemTime::now() + HOUR;
+    let configure = |b: consumer::ConsumerBuilder| b.start_from(StartFrom::Timestamp(future));
+    let error = if mode.is_double {
+        let complete = |b| mode.set_handler(configure(mode.configure(b)), case.handler());
+        testing::TestConsumer::new(&case.topic, complete).err()
+    } else {
+        case.start_as("a", configure, case.handler()).err()
+    };
+    assert_contains(
+        &error.unwrap().to_string(),
+        &["start_from", "in the future"],
+    );
+
+    let stored = case.streams.admin().delete_consumer(&case.topic, "c");
+    assert!(stored.preview().unwrap().is_empty());
+}
+
+#[test]
+fn future_ids_and_resets_to_the_future_are_refused() {
+    let case = Case::new(Mode::ORDERED, 1);
+    let admin = case.streams.admin();
+    let future = SystemTime::now() + HOUR;
+    let id = StreamId::starting_at(future);
+    let read_after = |id| {
+        case.streams
+            .reader(&case.topic)
+            .start_after([id])
+            .start_polling()
+    };
+    let reset = |to| admin.reset(&case.topic, "c", to).create().apply();
+
+    for error in [
+        read_after(id).err(),
+        read_after(id.before()).err(),
+        reset(ResetTo::Date(future)).err(),
+        reset(ResetTo::Id(id)).err(),
+        reset(ResetTo::Id(StreamId::MAX)).err(),
+    ] {
+        assert_contains(&error.unwrap().to_string(), &["in the future"]);
+    }
+    assert_eq!(admin.consumers(&case.topic).unwrap(), [""; 0]);
+
+    // A stream has such IDs after the clock was set back, or if its writer chooses them.
+    case.redis(&format!("XADD {} {id} t T b a", stream_key(&case.topic, 0)));
+    drop(read_after(id).unwrap());
+    reset(ResetTo::Id(id)).unwrap();
+}
+
+/// Waits until the queue has stored a checkpoint at `id`.
+fn wait_for_checkpoint(case: &Case, id: StreamId) {
+    let get = format!("HGET {}:meta 0:group", positions_key(&case.topic));
+    wait_until("the checkpoint", || {
+        case.redis(&get).text().ends_with(&id.to_string())
+    });
+}
+
+#[test]
+fn queue_whose_start_time_follows_the_last_message_is_not_ahead() {
+    for time in [SystemTime::now() - HOUR, SystemTime::now() + 30 * SECOND] {
+        let case = Case::new(Mode::WORK_QUEUE, 1);
+        let instance = case.start(|b| b.start_from(StartFrom::Timestamp(time)));
+        wait_for_checkpoint(&case, StreamId::starting_at(time).before());
+        instance.wait_for_all(consumer::LaneState::Running);
+    }
+}
+
+#[test]
+fn queue_replaces_a_corrupt_ordinal() {
+    for ordinal in ["1-0 1234567890123456", "x 1", "1 1"] {
+        let case = Case::new(Mode::WORK_QUEUE, 1);
+        case.publish(0, &["a"]);
+        case.start(|b| b).finish();
+        let meta = format!("{}:meta", positions_key(&case.topic));
+        run_command(&case.server, &["HSET", &meta, "0:ordinal", ordinal]);
+
+        let ids = case.publish(0, &["b"]);
+        let _instance = case.start(|b| b);
+        wait_for_checkpoint(&case, ids[0]);
+    }
+}
+
+#[test]
+fn preview_of_a_replay_warns_of_trimmed_history() {
+    let case = Case::new(Mode::ORDERED, 1);
+    case.publish(0, &["a", "b"]);
+    case.start(|b| b).finish();
+    let warns = |to| {
+        let preview = case.streams.admin().reset(&case.topic, "c", to).preview();
+        preview
+            .unwrap()
+            .to_string()
+            .contains("Warning: the history is incomplete")
+    };
+
+    for kept in [2, 1, 0] {
+        case.redis(&format!(
+            "XTRIM {} MAXLEN {kept}",
+            stream_key(&case.topic, 0)
+        ));
+        assert_eq!(warns(ResetTo::Start), kept < 2, "{kept}");
+        assert!(!warns(ResetTo::End), "{kept}");
+    }
+}
+
+#[cfg(feature = "event-sourcing")]
+#[test]
+fn projector_reports_trimmed_history() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    enum Event {
+        Opened,
+    }
+
+    for mode in [Mode::ORDERED, Mode::KEYED, Mode::POLLING] {
+        let case = Case::new(mode, 1);
+        let reports_after_run = |name: &str| {
+            case.publish(0, &["a", "b"]);
+            let projector = event_sourcing::Projector::<Event>::new();
+            case.consume(|b| b.name(name), move |m| projector.handle(m));
+            case.logged(&["ERROR", "event=projection_incomplete"]).len()
+        };
+        assert_eq!(reports_after_run("c"), 0);
+
+        case.redis(&format!("XTRIM {} MAXLEN 1", stream_key(&case.topic, 0)));
+        assert_eq!(reports_after_run("c"), 0);
+        assert_eq!(reports_after_run("new"), 1);
+
+        let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::Start);
+        reset.repeat().apply().unwrap();
+        assert_eq!(reports_after_run("c"), 2);
+    }
+}
