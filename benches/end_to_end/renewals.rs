@@ -11,7 +11,7 @@ use crate::{
 
 const PARTITIONS: u32 = 16;
 const OWNERS: &str = "re:o:{renewals}:c";
-const RENEW: Duration = Duration::from_millis(100);
+const RENEW: Duration = Duration::from_millis(20);
 
 /// Adds `ARGV[1]` members that share `ARGV[2]` partitions. The first renewal adds their expiries.
 const ADD_MEMBERS: &str = "
@@ -52,6 +52,9 @@ fn run(members: u32, window: Duration) -> BenchResult<Vec<f64>> {
         .handler(|_: &Message<'_>| Ok(()))
         .start()?;
 
+    // The first renewals after a join are slower.
+    thread::sleep(10 * window);
+
     let mut results = Vec::new();
     for forces_survey in [false, true] {
         let mut times = Vec::new();
@@ -72,7 +75,7 @@ fn time_next_renewal(server: &PrivateServer, forces_survey: bool) -> BenchResult
         client.command(&["HDEL", OWNERS, "summary"])?;
     }
 
-    for _ in 0..1000 {
+    for _ in 0..10_000 {
         thread::sleep(RENEW / 10);
         let stats = client.command(&["INFO", "commandstats"])?.text();
         let line = stats.lines().find(|l| l.starts_with("cmdstat_evalsha:"));
