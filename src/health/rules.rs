@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     base::Escaped,
-    metrics::{Backlog, Cause, LaneState},
+    metrics::{Cause, LaneState},
     topic::{LeaseState, Ownership},
 };
 
@@ -170,16 +170,14 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
         add(&subject, Problem::new(status, Cause::Full, b.to_string()));
     }
 
-    let memory = context
-        .backlogs
-        .iter()
-        .filter_map(|(b, _)| b.memory_percent);
-    if let Some(used) = memory.max().filter(|n| *n >= Backlog::HIGH_MEMORY_PERCENT) {
-        let trim = Backlog::TRIM_MEMORY_PERCENT;
-        let message = format!(
-            "the server uses {used}% of maxmemory, and processed messages are deleted early from {trim}%"
+    let backlogs = || context.backlogs.iter().map(|(backlog, _)| backlog);
+    let servers = backlogs().filter_map(|b| b.server_memory);
+    if let Some(memory) = servers.filter(|m| m.is_high()).max_by_key(|m| m.percent()) {
+        let trims = backlogs().any(|b| !b.keeps_processed);
+        add(
+            "",
+            Problem::new(Degraded, Cause::Full, memory.describe(trims)),
         );
-        add("", Problem::new(Degraded, Cause::Full, message));
     }
 
     for (topic, loss) in &context.lost_tails {

@@ -1,4 +1,4 @@
-//! The measured backlog of a partition.
+//! The measured backlog of a partition, and the memory of its server.
 
 use std::fmt;
 
@@ -6,6 +6,46 @@ use crate::{
     base::Escaped,
     error::{Error, ErrorKind},
 };
+
+/// The memory of a Redis server, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ServerMemory {
+    /// The used memory that counts towards the limit.
+    pub used: u64,
+    /// `maxmemory`, if it is set.
+    pub limit: Option<u64>,
+    /// Whether the server has an eviction policy, and has evicted keys. Such a server is normally full.
+    pub is_cache: bool,
+}
+
+impl ServerMemory {
+    /// Returns the used share of the limit.
+    pub fn percent(self) -> Option<u64> {
+        self.used.saturating_mul(100).checked_div(self.limit?)
+    }
+
+    /// Returns `true` if health checks warn: from 70% of the limit, unless the server [is a cache](Self::is_cache).
+    pub fn is_high(self) -> bool {
+        !self.is_cache && self.percent() >= Some(Backlog::HIGH_MEMORY_PERCENT)
+    }
+
+    /// Describes the used share, its effects and the remedy. `trims` is whether any topic deletes its processed
+    /// messages to free memory.
+    pub fn describe(self, trims: bool) -> String {
+        let used = self.percent().unwrap_or_default();
+        let full = Backlog::FULL_MEMORY_PERCENT;
+        let deletion = if trims {
+            let from = Backlog::TRIM_MEMORY_PERCENT;
+            format!("processed messages are deleted early from {from}%, and ")
+        } else {
+            String::new()
+        };
+        format!(
+            "{used}% of maxmemory is used; {deletion}publishes can fail from {full}%; raise maxmemory"
+        )
+    }
+}
 
 /// The backlog of one partition of a topic that [rejects](crate::config::WhenFull::Reject) messages when it is full.
 ///
@@ -25,8 +65,8 @@ pub struct Backlog {
     pub percent: u64,
     /// The consumers that are furthest behind. Empty if no consumer stores its progress.
     pub slowest: Vec<String>,
-    /// The used share of the server's `maxmemory`, if it has that limit.
-    pub memory_percent: Option<u64>,
+    /// The memory of the partition's server, if it has `maxmemory`.
+    pub server_memory: Option<ServerMemory>,
     /// Whether the partition, including its processed messages, has used up the
     /// [reserve](crate::guide::retention#server-memory) that it may fill on a nearly full server.
     pub exceeds_reserve: bool,
@@ -44,6 +84,18 @@ impl Backlog {
     /// From this share of `maxmemory`, a partition may only fill its reserve.
     pub const FULL_MEMORY_PERCENT: u64 = 80;
 
+    /// Returns the used share of the server's `maxmemory`, if it has that limit.
+    pub fn memory_percent(&self) -> Option<u64> {
+        self.server_memory?.percent()
+    }
+
+    /// Returns `true` if the backlog is less than 1% of the server's used memory, so that it does not explain a full
+    /// server.
+    pub fn is_negligible(&self) -> bool {
+        self.server_memory
+            .is_some_and(|memory| self.bytes < memory.used / 100)
+    }
+
     /// Returns `true` if health checks warn: from 80% of the backlog limit, or if the server
     /// [is low on memory](Self::is_low_on_memory).
     pub fn is_high(&self) -> bool {
@@ -52,13 +104,13 @@ impl Backlog {
 
     /// Returns `true` if the server uses 75% of `maxmemory`, and the partition has used up its reserve.
     pub fn is_low_on_memory(&self) -> bool {
-        self.exceeds_reserve && self.memory_percent >= Some(Self::TRIM_MEMORY_PERCENT)
+        self.exceeds_reserve && self.memory_percent() >= Some(Self::TRIM_MEMORY_PERCENT)
     }
 
     /// Returns `true` if publishing to the partition fails with [`ErrorKind::TopicFull`].
     pub fn is_full(&self) -> bool {
         self.is_at_limit()
-            || self.exceeds_reserve && self.memory_percent >= Some(Self::FULL_MEMORY_PERCENT)
+            || self.exceeds_reserve && self.memory_percent() >= Some(Self::FULL_MEMORY_PERCENT)
     }
 
     /// Returns `true` if the backlog has reached `max_backlog` or `max_backlog_bytes`.
@@ -85,7 +137,7 @@ impl fmt::Display for Backlog {
             ..
         } = self;
         let memory = self
-            .memory_percent
+            .memory_percent()
             .filter(|_| self.is_low_on_memory() && !self.is_at_limit());
         let limit = if let Some(memory) = memory {
             let full = Self::FULL_MEMORY_PERCENT;
@@ -98,8 +150,12 @@ impl fmt::Display for Backlog {
                     "to keep its processed messages because trim is none, so raise maxmemory",
                 );
             }
-            if *messages == 0 {
-                return f.write_str("no backlog, so raise maxmemory");
+            if self.is_negligible() {
+                return write!(
+                    f,
+                    "a backlog of only {bytes} bytes, so other topics or keys, such as dedupe IDs and state, use \
+                     the memory; raise maxmemory (see `streamlane status`)"
+                );
             }
             f.write_str("a backlog")?;
             "maxmemory"
@@ -129,12 +185,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_server_blames_a_consumer_only_if_it_has_a_backlog() {
-        for (messages, blames) in [(0, false), (1, true)] {
+    fn full_server_blames_a_consumer_only_if_its_backlog_matters() {
+        for (bytes, blames) in [(0, false), (529, false), (900_000, true)] {
             let backlog = Backlog {
-                messages,
+                bytes,
                 slowest: vec!["billing".into()],
-                memory_percent: Some(90),
+                server_memory: Some(ServerMemory {
+                    used: 90_000_000,
+                    limit: Some(100_000_000),
+                    is_cache: false,
+                }),
                 exceeds_reserve: true,
                 ..Backlog::default()
             };

@@ -76,7 +76,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
         "Used share of maxmemory on the partition's server, as of its last measurement; alert at 70.",
         Custom(BY_PARTITION, |snapshot, out| {
             for b in &snapshot.backlogs {
-                if let Some(percent) = b.memory_percent {
+                if let Some(percent) = b.memory_percent() {
                     out.number(&[&b.topic, &b.partition.to_string()], percent);
                 }
             }

@@ -6,7 +6,7 @@
 
 // Recording: `lane_stats`, `publish_stats` and `trim_stats` hold the counters. `loss` counts and logs
 // missing messages, and `gap` describes them for the user. `cause` names the problems.
-// `backlog` describes how full a partition is.
+// `backlog` describes how full a partition and its server are.
 // Reading: `snapshot` and `partition_status` hold copies of them, `instruments` defines each metric,
 // `reader` turns a snapshot into the types in `sample`, and `prometheus` encodes those.
 
@@ -29,7 +29,7 @@ use std::{fmt, sync::Arc};
 
 use self::instruments::INSTRUMENTS;
 pub use self::{
-    backlog::Backlog,
+    backlog::{Backlog, ServerMemory},
     publish_stats::PublishStats,
     sample::{Instrument, InstrumentKind, Sample, Value},
     trim_stats::{TrimReason, TrimStats},

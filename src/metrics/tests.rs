@@ -106,7 +106,11 @@ fn full() -> MetricsSnapshot {
         backlogs: vec![Backlog {
             topic: SPECIAL_CHARS.into(),
             percent: 80,
-            memory_percent: Some(10),
+            server_memory: Some(super::ServerMemory {
+                used: 10,
+                limit: Some(100),
+                is_cache: false,
+            }),
             ..Backlog::default()
         }],
         consumers: vec![ConsumerSnapshot {

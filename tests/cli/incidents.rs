@@ -847,6 +847,57 @@ fn full_topic_without_consumers_mentions_drop_oldest() {
     }
 }
 
+#[test]
+fn memory_of_other_keys_is_not_blamed_on_a_consumer() {
+    let mut scene = Scene::new(ERROR);
+    scene.finish_and_stop();
+    scene.add(5);
+    let streams = Streams::connect(scene.server.url()).unwrap();
+    scene.redis("SETRANGE other 30000000 x");
+    scene.redis("CONFIG SET maxmemory 30000000");
+
+    let status = scene.status().stdout(1);
+    let backlog = streams.admin().backlogs("orders").unwrap()[0].to_string();
+    for text in [status, backlog] {
+        assert!(
+            text.contains("dedupe IDs") && !text.contains("slowest"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn memory_warning_mentions_deletion_only_if_a_topic_trims() {
+    for (trim, deletes) in [("none", false), ("approx", true)] {
+        let mut scene = Scene::new(ERROR);
+        scene.cli(&format!("topics alter orders --trim {trim}"));
+        scene.fill_memory(73);
+        scene.wait("the warning", |scene| scene.process_names("full"));
+
+        let health = scene.streams.as_ref().unwrap().health();
+        for text in [health.description, scene.status().out] {
+            assert_eq!(text.contains("deleted"), deletes, "{text}");
+        }
+    }
+}
+
+#[test]
+fn memory_of_a_cache_is_a_problem_only_until_it_evicts() {
+    let mut scene = Scene::new(ERROR);
+    scene.redis("CONFIG SET maxmemory-policy volatile-lru");
+    scene.fill_memory(85);
+    scene.wait("the warning", |scene| scene.process_names("full"));
+
+    let value = "x".repeat(100_000);
+    for n in 0..100 {
+        scene.redis(&format!("SET cached:{n} {value} EX 3600"));
+    }
+    scene.wait("health", |scene| {
+        let health = scene.streams.as_ref().unwrap().health();
+        health.status == Status::Healthy && scene.status().out.starts_with("no problems")
+    });
+}
+
 /// Starts a proxy that closes each connection on which the server has sent nothing for `idle`. Returns its URL.
 fn impatient_proxy(server: &PrivateServer, idle: Duration) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

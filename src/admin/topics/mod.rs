@@ -19,7 +19,7 @@ pub use crate::topic::RetentionLimits;
 use crate::{
     config::{EntryFormat, TopicSettings},
     error::Result,
-    metrics::Backlog,
+    metrics::{Backlog, ServerMemory},
     net::{
         Connection,
         commands::{self, Request},
@@ -62,23 +62,6 @@ pub struct TopicDescription {
     pub server_memory: Option<ServerMemory>,
 }
 
-/// The memory of a Redis server, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ServerMemory {
-    /// The used memory that counts towards the limit.
-    pub used: u64,
-    /// `maxmemory`, if it is set.
-    pub limit: Option<u64>,
-}
-
-impl ServerMemory {
-    /// Returns the used share of the limit.
-    pub fn percent(self) -> Option<u64> {
-        self.used.saturating_mul(100).checked_div(self.limit?)
-    }
-}
-
 /// The state of one partition's stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -87,6 +70,8 @@ pub struct PartitionDescription {
     pub partition: u32,
     /// The stream key.
     pub key: String,
+    /// In a cluster, the address of the node that stores the stream.
+    pub node: Option<String>,
     /// Whether the stream exists.
     pub exists: bool,
     /// The stream length.
@@ -286,11 +271,15 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
     let infos = client.stream_infos(&layout.streams)?;
     let groups = client.run_all(&layout.streams, commands::xinfo_groups)?;
     let memory = client.run_each(&layout.streams, commands::memory_usage)?;
+    let target = &client.context.target;
+    let node_of = |key: &String| target.for_key(key.as_bytes()).cluster_node();
+    let nodes: Vec<_> = layout.streams.iter().map(node_of).collect();
     let partitions = memory.into_iter().enumerate().map(|(i, memory)| {
         let stream = infos[i].unwrap_or_default();
         PartitionDescription {
             partition: i as u32,
             key: layout.streams[i].clone(),
+            node: nodes[i].as_ref().map(ToString::to_string),
             exists: infos[i].is_some(),
             length: stream.length(),
             first: stream.first,
@@ -316,6 +305,7 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
             .map(|info| ServerMemory {
                 used: info.used,
                 limit: (info.limit > 0).then_some(info.limit),
+                is_cache: info.is_cache,
             }),
         topic: client.topic.into(),
         partitions: partitions.collect(),

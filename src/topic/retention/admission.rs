@@ -60,7 +60,7 @@ pub(crate) fn admit_delayed(
         let message = format!(
             "the server uses {}% of maxmemory, and the delayed messages of {} have used up their reserve; \
              wait until they are due and the consumers catch up, or raise maxmemory",
-            backlog.memory_percent.unwrap_or_default(),
+            backlog.memory_percent().unwrap_or_default(),
             topic.name
         );
         return Err(Error::new(ErrorKind::TopicFull, "publish", message));

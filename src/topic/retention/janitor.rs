@@ -12,7 +12,7 @@ use std::{
 use super::{
     discovery::Discovery,
     expiry::{AgeLimit, deletes_acknowledged, expire_dead_letters, update_deleting_on_ack},
-    memory::Memory,
+    memory::{Memory, Pressure},
     partition::{Partition, grant_if_small},
     plan::{Expiry, has_surplus},
     report_log::ReportLog,
@@ -21,9 +21,9 @@ use super::{
 use crate::{
     background::{Round, RoundErrors},
     base::{LogThrottle, clock, log},
-    config::{AckDelete, AclRole, AclRules, expiry_interval},
+    config::{AckDelete, AclRole, AclRules, Trim, expiry_interval},
     error::Result,
-    metrics::{Backlog, DeadLetterStats},
+    metrics::DeadLetterStats,
     net::{
         Connection,
         commands::{self, StreamInfo, run_each},
@@ -67,7 +67,7 @@ pub(crate) struct Janitor {
 struct Settled {
     length: u64,
     debited: Size,
-    memory_threshold: Option<u64>,
+    pressure: Option<Pressure>,
 }
 
 /// When a topic's periodic work has last run.
@@ -190,10 +190,10 @@ impl Janitor {
 
         let mut is_any_low = false;
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
-            let threshold = check_memory(c, topics, &mut self.memory_log, timeout)?;
-            is_any_low |= threshold.is_some();
+            let pressure = check_memory(c, topics, &mut self.memory_log, timeout)?;
+            is_any_low |= pressure.is_some();
             for ServedTopic { topic, state } in &mut *topics {
-                state.find_work(c, topic, threshold, timeout)?;
+                state.find_work(c, topic, pressure, timeout)?;
             }
 
             let discovery = self.discoveries.entry(c.endpoint().into()).or_default();
@@ -228,13 +228,13 @@ impl Janitor {
     }
 }
 
-/// Returns the highest memory threshold that the server of `topics` has reached, and warns before history is deleted.
+/// Returns the memory pressure on the server of `topics`, and warns before history is deleted.
 fn check_memory(
     c: &mut Connection,
     topics: &[ServedTopic<'_, TopicState>],
     throttle: &mut LogThrottle,
     timeout: Duration,
-) -> Result<Option<u64>> {
+) -> Result<Option<Pressure>> {
     let Some(ServedTopic { topic, .. }) = topics.iter().find(|t| t.state.limits.is_some()) else {
         return Ok(None);
     };
@@ -244,16 +244,16 @@ fn check_memory(
         return Ok(None);
     };
 
-    if memory.percent() >= Backlog::HIGH_MEMORY_PERCENT {
+    if memory.server().is_high() {
+        let mut limits = topics.iter().filter_map(|t| t.state.limits);
+        let trims = limits.any(|limits| limits.trim != Trim::None);
         log::warn_throttled!(
             throttle,
-            "the server uses {}% of maxmemory, and processed messages are deleted early from {}% \
-             (event=memory_high); raise maxmemory{suppressed}",
-            memory.percent(),
-            Backlog::TRIM_MEMORY_PERCENT
+            "{} (event=memory_high){suppressed}",
+            memory.server().describe(trims)
         );
     }
-    Ok(memory.threshold())
+    Ok(memory.pressure())
 }
 
 /// Call this after a failure, because other consumers can appear unnoticed until the next scan succeeds.
@@ -350,10 +350,10 @@ impl TopicState {
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        memory_threshold: Option<u64>,
+        pressure: Option<Pressure>,
         timeout: Duration,
     ) -> Result<()> {
-        let measured = self.find_large(c, topic, memory_threshold, timeout);
+        let measured = self.find_large(c, topic, pressure, timeout);
         if measured.is_err() {
             self.settled.clear();
         }
@@ -382,7 +382,7 @@ impl TopicState {
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        memory_threshold: Option<u64>,
+        pressure: Option<Pressure>,
         timeout: Duration,
     ) -> Result<()> {
         let partitions = mem::take(&mut self.selected);
@@ -402,7 +402,7 @@ impl TopicState {
             let state = Settled {
                 length,
                 debited,
-                memory_threshold,
+                pressure,
             };
             let previous = self.settled.insert(partition, state);
             if previous == Some(state) {

@@ -8,7 +8,7 @@
 use crate::{
     base::Deadline,
     error::Result,
-    metrics::Backlog,
+    metrics::{Backlog, ServerMemory},
     net::{
         Connection,
         commands::{self, if_available},
@@ -31,8 +31,17 @@ pub(super) struct Memory {
     used: u64,
     limit: u64,
     free: u64,
+    is_cache: bool,
     /// The number of the topic's partitions.
     partitions: u64,
+}
+
+/// The facts about a server's memory whose change requires a new measurement of its partitions.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) struct Pressure {
+    /// The highest threshold that the server has reached.
+    threshold: u64,
+    is_cache: bool,
 }
 
 impl Memory {
@@ -52,6 +61,7 @@ impl Memory {
             used,
             limit,
             free,
+            is_cache: false,
             partitions: partitions.max(1),
         }
     }
@@ -65,22 +75,36 @@ impl Memory {
     ) -> Result<Option<Self>> {
         let reply = if_available(commands::server_memory(key).run(c, by))?;
         let limited = reply.filter(|info| info.limit > 0);
-        Ok(limited.map(|info| Self::new(info.used, info.limit, info.evicts, partitions)))
+        Ok(limited.map(|info| Self {
+            is_cache: info.is_cache,
+            ..Self::new(info.used, info.limit, info.evicts, partitions)
+        }))
     }
 
     pub(super) fn percent(self) -> u64 {
         self.used.saturating_mul(100) / self.limit
     }
 
-    /// Returns the highest threshold that the server has reached.
-    pub(super) fn threshold(self) -> Option<u64> {
+    pub(super) fn server(self) -> ServerMemory {
+        ServerMemory {
+            used: self.used,
+            limit: Some(self.limit),
+            is_cache: self.is_cache,
+        }
+    }
+
+    /// Returns `None` if the server is below all thresholds.
+    pub(super) fn pressure(self) -> Option<Pressure> {
         let thresholds = [
             Backlog::FULL_MEMORY_PERCENT,
             Backlog::TRIM_MEMORY_PERCENT,
             Backlog::HIGH_MEMORY_PERCENT,
             Self::WINDOW_PERCENT,
         ];
-        thresholds.into_iter().find(|t| self.percent() >= *t)
+        Some(Pressure {
+            threshold: thresholds.into_iter().find(|t| self.percent() >= *t)?,
+            is_cache: self.is_cache,
+        })
     }
 
     pub(super) fn is_full(self) -> bool {

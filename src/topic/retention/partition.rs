@@ -261,7 +261,7 @@ impl Partition {
                 topic.memory_log.lock(),
                 "deleted processed messages before max_len, because the server uses {}% of maxmemory \
                  (event=memory_trimmed topic={} count={deleted}); to keep them, raise maxmemory{suppressed}",
-                self.backlog.memory_percent.unwrap_or_default(),
+                self.backlog.memory_percent().unwrap_or_default(),
                 topic.name
             );
         }

@@ -191,7 +191,7 @@ impl Usage {
             bytes: unprocessed.bytes,
             percent: unprocessed.percent(limits),
             slowest: names.map(String::from).collect(),
-            memory_percent: self.memory.map(Memory::percent),
+            server_memory: self.memory.map(Memory::server),
             exceeds_reserve: self
                 .memory
                 .is_some_and(|m| self.stored.bytes >= m.reserve()),

@@ -12,10 +12,10 @@ use streamlane::{
     admin::{
         Admin,
         consumers::{ConsumerProgress, LaneReport, PartitionProgress},
-        topics::{ServerMemory, TopicDescription},
+        topics::TopicDescription,
     },
     health::Cause,
-    metrics::Backlog,
+    metrics::{Backlog, ServerMemory},
 };
 
 pub(crate) use self::problems::{Problem, Severity};

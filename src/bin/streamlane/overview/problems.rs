@@ -13,7 +13,7 @@ use streamlane::{
         consumers::{
             ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress, ReportedProblem,
         },
-        topics::ServerMemory,
+        topics::PartitionDescription,
     },
     config::WhenFull,
     health::{Cause, Status},
@@ -22,7 +22,7 @@ use streamlane::{
 
 use super::{Overview, TopicStatus, blocked_lanes, oldest_age};
 use crate::{
-    output::format::{format_duration, with_commas},
+    output::format::{format_bytes, format_duration, with_commas},
     suggestion::command_line,
 };
 
@@ -184,35 +184,75 @@ pub(super) fn find(overview: &Overview) -> Vec<Problem> {
 }
 
 fn memory_problem(overview: &Overview) -> Option<Problem> {
-    // The partitions of a spread topic are on further servers.
-    let backlogs = overview.topics.iter().flat_map(|topic| &topic.backlogs);
-    let first = overview.server_memory().and_then(ServerMemory::percent);
-    let percent = backlogs.map(|b| b.memory_percent).fold(first, Option::max);
-    let used = percent.filter(|used| *used >= Backlog::HIGH_MEMORY_PERCENT)?;
-    let trim = Backlog::TRIM_MEMORY_PERCENT;
-    let full = Backlog::FULL_MEMORY_PERCENT;
-
-    let summary = format!(
-        "{used}% of maxmemory is used; history is deleted from {trim}%, and publishes can fail from {full}%; raise maxmemory"
-    );
-    let problem = Problem::new("", None, Cause::Full, summary).warning_if(used < full);
-    let mut problem = problem.suggest("topics list").suggest("doctor");
+    let mut scarce = Vec::new();
     for topic in &overview.topics {
-        if let Some(b) = topic
-            .backlogs
-            .iter()
-            .find(|b| b.is_full() && b.percent < 100)
-        {
-            let summary = if b.keeps_processed {
-                "publishes are rejected; processed messages are kept because trim is none".into()
-            } else {
-                format!("publishes are rejected; {}", slowest(topic, b))
-            };
-            problem.add_effect(Problem::new(&topic.name, None, Cause::Full, summary));
+        let Some(description) = &topic.description else {
+            continue;
+        };
+        let first = description.server_memory.filter(|memory| memory.is_high());
+        scarce.extend(first.zip(description.partitions.first()));
+
+        // The partitions of a spread topic are on further servers, and even a cache can reject a partition.
+        for (backlog, partition) in topic.backlogs.iter().zip(&description.partitions) {
+            if let Some(memory) = backlog.server_memory
+                && (memory.is_high() || backlog.is_low_on_memory())
+            {
+                scarce.push((memory, partition));
+            }
         }
     }
+    let (memory, partition) = scarce
+        .into_iter()
+        .max_by_key(|(memory, _)| memory.percent())?;
 
+    let mut backlogs = overview.topics.iter().flat_map(|topic| &topic.backlogs);
+    let mut summary = memory.describe(backlogs.any(|b| !b.keeps_processed));
+    if let Some(streams) = stream_bytes_on_server_of(overview, partition) {
+        summary = format!(
+            "{summary}; the topics shown use {}, and other keys, such as dedupe IDs, state and dead letters, about {}",
+            format_bytes(Some(streams)),
+            format_bytes(Some(memory.used.saturating_sub(streams)))
+        );
+    }
+
+    let mut problem = Problem::new("", None, Cause::Full, summary)
+        .warning_if(memory.percent() < Some(Backlog::FULL_MEMORY_PERCENT))
+        .suggest("topics list")
+        .suggest("doctor");
+    for effect in overview.topics.iter().filter_map(rejection_by_server) {
+        problem.add_effect(effect);
+    }
     Some(problem)
+}
+
+/// Returns the size of all streams that share a server with `partition`, if it is known.
+fn stream_bytes_on_server_of(overview: &Overview, partition: &PartitionDescription) -> Option<u64> {
+    let descriptions = overview
+        .topics
+        .iter()
+        .filter_map(|t| t.description.as_ref());
+    descriptions
+        .flat_map(|description| &description.partitions)
+        .filter(|p| p.exists && p.node == partition.node)
+        .map(|p| p.memory)
+        .sum()
+}
+
+/// Reports a topic that rejects publishes because its server is full.
+fn rejection_by_server(topic: &TopicStatus) -> Option<Problem> {
+    let rejected = topic
+        .backlogs
+        .iter()
+        .filter(|b| b.is_full() && b.percent < 100);
+    let backlog = rejected.max_by_key(|b| b.bytes)?;
+    let summary = if backlog.keeps_processed {
+        "publishes are rejected; processed messages are kept because trim is none".into()
+    } else if backlog.is_negligible() {
+        "publishes are rejected".into()
+    } else {
+        format!("publishes are rejected; {}", slowest(topic, backlog))
+    };
+    Some(Problem::new(&topic.name, None, Cause::Full, summary))
 }
 
 fn topic_problems(topic: &TopicStatus) -> Vec<Problem> {
