@@ -288,12 +288,12 @@ pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
 pub fn dead_letters_degrade_health_and_their_log_is_throttled(mode: Mode) {
     let mut case = Case::new(mode, 1);
     case.settings = case.settings.clone().sample_interval(SAMPLE_INTERVAL);
-    let instance = case.start(|b| b.degraded_dead_letters(20));
-    case.publish(0, &["dead"; 20]);
+    let instance = case.start(|b| b.degraded_dead_letters(9));
+    case.publish(0, &["dead"; 9]); // With more, the first cause is `failing`.
     instance.wait_for_cause(Cause::DeadLetters);
     instance.finish();
     case.only_line(&["ERROR", "event=message_dead_lettered"]);
-    case.only_line(&["WARN", "event=dead_letters_suppressed", "count=19)"]);
+    case.only_line(&["WARN", "event=dead_letters_suppressed", "count=8)"]);
 }
 
 pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
