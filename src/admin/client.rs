@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    context::{AdminContext, ScanExtent, ScanResult},
+    context::{AdminContext, MemoryCache, ScanExtent, ScanResult},
     paging::{INITIAL_COUNT, fields_size, next_count},
 };
 use crate::{
@@ -23,12 +23,12 @@ use crate::{
     metrics::Backlog,
     net::{
         Connection, Interrupt,
-        commands::{self, GroupInfo, Request, StreamInfo},
+        commands::{self, GroupInfo, MemoryInfo, Request, StreamInfo},
     },
     topic::{
         ClientRole, CommitMode, ConsumerScan, Registry, RetentionLimits, RetentionRecord,
         ScanRecord, TopicRef, count_streams, infer_partition_count, read_positions,
-        retention::{PartitionReader, measure, readers},
+        retention::{PartitionReader, measure, read_partitions, readers},
     },
     wire::{
         ExistingStreams, FieldMap, Keys, PartitionStream, StreamId, slot_of,
@@ -40,7 +40,7 @@ use crate::{
 pub(super) const MAX_SCAN_AGE: Duration = Duration::from_mins(1);
 /// Requests per round trip.
 const PIPELINE_SIZE: usize = 64;
-/// Requests per round trip if their replies include whole entries.
+/// Requests per round trip if the server reads whole entries for them.
 pub(super) const ENTRY_PIPELINE_SIZE: usize = 32;
 
 /// The layout of a topic as stored in Redis.
@@ -154,7 +154,10 @@ impl<'a> TopicClient<'a> {
             return self.run(request);
         }
         let deadline = self.deadline();
-        request.run(&mut self.context.connect_to_registry(deadline)?, deadline)
+        let mut connection = self.context.connect_to_registry(deadline)?;
+        let reply = request.run(&mut connection, deadline)?;
+        self.context.release(connection);
+        Ok(reply)
     }
 
     /// Loads the layout of the topic in a few round trips.
@@ -286,19 +289,22 @@ impl<'a> TopicClient<'a> {
         let mut infos = Vec::with_capacity(streams.len());
         for chunk in streams.chunks(ENTRY_PIPELINE_SIZE) {
             let timeout = self.timeout();
-            infos.extend(StreamInfo::fetch_all(self.connection, chunk, timeout)?);
+            infos.extend(StreamInfo::all_without_bodies(
+                self.connection,
+                chunk,
+                timeout,
+            )?);
         }
         Ok(infos)
     }
 
     pub(super) fn stream_info(&mut self, stream: &str) -> Result<StreamInfo> {
-        StreamInfo::fetch(self.connection, stream.as_bytes(), self.timeout())
+        StreamInfo::without_bodies(self.connection, stream.as_bytes(), self.timeout())
     }
 
     /// Returns the number of messages in a stream, without transferring any.
     pub(super) fn length(&mut self, stream: &str) -> Result<u64> {
-        let timeout = self.timeout();
-        Ok(StreamInfo::without_bodies(self.connection, stream.as_bytes(), timeout)?.length())
+        Ok(self.stream_info(stream)?.length())
     }
 
     /// Returns the named group of each stream.
@@ -313,7 +319,24 @@ impl<'a> TopicClient<'a> {
     }
 
     pub(super) fn registered(&mut self) -> Result<BTreeMap<String, CommitMode>> {
-        Ok(Registry::read(self.connection, self.keys, self.topic, self.timeout())?.modes)
+        Ok(self.registry()?.modes)
+    }
+
+    pub(super) fn registry(&mut self) -> Result<Registry> {
+        Registry::read(self.connection, self.keys, self.topic, self.timeout())
+    }
+
+    /// Returns the memory of the server that has `key`, unless the server does not report it.
+    pub(super) fn server_memory(
+        &mut self,
+        key: &str,
+        cache: &MemoryCache,
+    ) -> Result<Option<MemoryInfo>> {
+        let key = key.as_bytes();
+        let node = self.context.target.for_key(key).cluster_node();
+        cache.get_or_load(node, self.deadline(), || {
+            commands::if_available(self.run(&commands::server_memory(key)))
+        })
     }
 
     /// Returns the progress of a partition's registered consumers and of those in `scanned`.
@@ -332,30 +355,37 @@ impl<'a> TopicClient<'a> {
         readers(self.connection, self.keys, location, scanned, timeout)
     }
 
-    /// Measures the backlog that `readers` have in a partition. Its reserve depends on the number of `partitions`.
-    pub(super) fn backlog(
+    /// Measures the backlogs of the partitions from `first` on. Their reserves depend on the number of `streams`.
+    pub(super) fn backlogs(
         &mut self,
-        partition: u32,
-        stream: &str,
-        readers: &[PartitionReader],
+        first: u32,
+        streams: &[String],
+        registry: &Registry,
         limits: &RetentionLimits,
-        partitions: usize,
-    ) -> Result<Backlog> {
-        let location = PartitionStream {
-            topic: self.topic,
-            partition,
-            key: stream.as_bytes(),
-        };
-        let deadline = self.deadline();
+        memory: &MemoryCache,
+    ) -> Result<Vec<Backlog>> {
+        let mut locations = Vec::new();
+        let mut servers = Vec::new();
+        for (partition, stream) in (first..).zip(streams) {
+            servers.push(self.server_memory(stream, memory)?);
+            locations.push(PartitionStream {
+                topic: self.topic,
+                partition,
+                key: stream.as_bytes(),
+            });
+        }
 
-        measure(
-            self.connection,
-            location,
-            readers,
-            limits,
-            partitions as u64,
-            deadline,
-        )
+        let count = streams.len() as u64;
+        let mut backlogs = Vec::new();
+        let chunks = locations.chunks(ENTRY_PIPELINE_SIZE);
+        for (locations, servers) in chunks.zip(servers.chunks(ENTRY_PIPELINE_SIZE)) {
+            let by = self.deadline();
+            let c = &mut *self.connection;
+            let partitions = read_partitions(c, self.keys, locations, registry, by.remaining())?;
+            backlogs.extend(measure(c, &partitions, servers, limits, count, by)?);
+        }
+
+        Ok(backlogs)
     }
 
     /// Returns a consumer's position in each partition.
@@ -447,15 +477,15 @@ impl<'a> TopicClient<'a> {
             }
 
             let requested = page.min(usize::try_from(cap - found).unwrap_or(page));
-            let entries = self.run(&commands::xrange(key, after.next(), upto, requested))?;
+            let entries = self.run(&commands::xrange_ids(key, after.next(), upto, requested))?;
             found += entries.len() as u64;
-            match entries.last() {
-                Some((last, _)) if entries.len() == requested => after = *last,
-                _ => break,
-            }
+            let Some((last, _)) = entries.last() else {
+                break;
+            };
+            after = *last;
 
             let bytes = entries.iter().map(|(_, fields)| fields_size(fields)).sum();
-            page = next_count(bytes, requested);
+            page = next_count(bytes, entries.len());
         }
 
         Ok((found, true))
@@ -500,9 +530,11 @@ impl<'a> TopicClient<'a> {
 
     /// Returns the RedisEvents consumers for a listing. Waits for a complete scan only if the topic is known to be
     /// shared with RedisEvents, which includes that a background scan has found such a consumer.
-    pub(super) fn discover_consumers(&mut self) -> Result<BTreeSet<String>> {
-        let record = ScanRecord::read(self.connection, self.keys, self.topic, self.timeout())?;
-        if record.is_shared || self.context.settings.has_redis_events_defaults {
+    pub(super) fn discover_consumers(&mut self, registry: &Registry) -> Result<BTreeSet<String>> {
+        let record = self.run(&ScanRecord::request(self.keys, self.topic))?;
+        if record.with_registry(registry).is_shared
+            || self.context.settings.has_redis_events_defaults
+        {
             return self.scan_for_listing(ScanExtent::Complete);
         }
         self.scan_for_listing(ScanExtent::OneStep)
@@ -522,17 +554,9 @@ impl<'a> TopicClient<'a> {
         };
 
         let key = (self.connection.endpoint().to_owned(), extent);
-        let cached = cache.scans.lock().get(&key).cloned();
-        let found = if let Some((_, found)) = cached.filter(|(at, _)| at.elapsed() < MAX_SCAN_AGE) {
-            found
-        } else {
-            let found = Arc::new(self.scan_or_log(None, extent)?);
-            cache
-                .scans
-                .lock()
-                .insert(key, (clock::now(), Arc::clone(&found)));
-            found
-        };
+        let found = cache.scans.get_or_load(key, self.deadline(), || {
+            self.scan_or_log(None, extent).map(Arc::new)
+        })?;
 
         Ok(found.get(topic).cloned().unwrap_or_default())
     }

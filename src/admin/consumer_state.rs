@@ -51,24 +51,21 @@ impl<'a> ConsumerLoader<'a> {
         first: u32,
         streams: &'a [String],
     ) -> Result<Self> {
-        Ok(Self {
-            partitions: first..first + streams.len() as u32,
-            streams,
-            registry: client.registered()?,
-            groups: None,
-        })
+        Ok(Self::with_registry(client.registered()?, first, streams))
     }
 
-    /// Returns the names of the registered consumers and of all groups. A name can repeat.
-    pub(super) fn names(&mut self, client: &mut TopicClient<'_>) -> Result<Vec<String>> {
-        let mut names: Vec<_> = self.registry.keys().cloned().collect();
-        names.extend(
-            self.groups(client)?
-                .iter()
-                .flatten()
-                .map(GroupInfo::display_name),
-        );
-        Ok(names)
+    /// Like [`new`](Self::new), for a caller that has read the registry.
+    pub(super) fn with_registry(
+        registry: BTreeMap<String, CommitMode>,
+        first: u32,
+        streams: &'a [String],
+    ) -> Self {
+        Self {
+            partitions: first..first + streams.len() as u32,
+            streams,
+            registry,
+            groups: None,
+        }
     }
 
     pub(super) fn load(

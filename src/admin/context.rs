@@ -3,17 +3,20 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use parking_lot::Mutex;
-
+use super::cache::Cache;
 use crate::{
     base::{Deadline, clock},
-    config::{AclRole, AclRules, Settings},
+    config::{AclRole, AclRules, Address, Settings},
     error::Result,
     metrics::{DeadLetterStats, TrimCounters},
-    net::{Connection, Pool, Target, commands, follow_redirects},
+    net::{
+        Connection, Pool, Target,
+        commands::{self, MemoryInfo},
+        follow_redirects,
+    },
     wire::{Keys, slot_of},
 };
 
@@ -42,8 +45,18 @@ pub(super) struct AdminContext {
 /// The connections and costly results that repeated calls share.
 pub(super) struct MonitoringCache {
     pub(super) pool: Arc<Pool>,
-    /// By server: the time of the last scan, and the topics and consumers that it found.
-    pub(super) scans: Mutex<BTreeMap<(String, ScanExtent), CachedScan>>,
+    /// The consumers that the last scan of each server found.
+    pub(super) scans: Cache<(String, ScanExtent), Arc<ScanResult>>,
+}
+
+/// The memory of each cluster node, or of the only server. A value is `None` if it is unavailable.
+pub(super) type MemoryCache = Cache<Option<Address>, Option<MemoryInfo>>;
+
+impl Default for MemoryCache {
+    /// The values do not expire, because a cache serves only one call or sample.
+    fn default() -> Self {
+        Self::new(Duration::MAX)
+    }
 }
 
 /// The names of consumers by topic.
@@ -118,11 +131,8 @@ impl AdminContext {
     }
 }
 
-/// The result of a scan, and when it ended.
-type CachedScan = (Instant, Arc<ScanResult>);
-
 /// How much of the keyspace a scan for consumers covers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum ScanExtent {
     /// About 10,000 keys or 100 ms, which is all of a small server.
     OneStep,

@@ -7,7 +7,7 @@
 //! `apply`. See the [operations guide](crate::guide::operations).
 
 // Shared by the public modules:
-// - `context`: settings and connections.
+// - `context`: settings and connections. `cache`: results that calls share.
 // - `operation`: the options that all builders have, and `run`.
 // - `client`: queries about one topic.
 // - `members`, `unprocessed`: find running instances and messages that a deletion would discard.
@@ -15,6 +15,7 @@
 // - `session`: runs arbitrary commands.
 // - `paging`: reply and page sizes.
 
+mod cache;
 mod client;
 mod consumer_state;
 pub mod consumers;
@@ -29,15 +30,18 @@ pub mod reset;
 pub mod scheduled;
 mod session;
 pub mod state;
+pub mod status;
 pub mod topics;
 pub mod trim;
 mod unprocessed;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
-
-use self::context::{AdminContext, DEFAULT_TIMEOUT, MonitoringCache};
+use self::{
+    cache::Cache,
+    client::MAX_SCAN_AGE,
+    context::{AdminContext, DEFAULT_TIMEOUT, MonitoringCache},
+};
 pub use self::{paging::Page, session::Session};
 use crate::{net::Pool, services::Context, wire::client_name};
 
@@ -96,7 +100,7 @@ impl Admin {
     pub fn for_monitoring(&self) -> Self {
         let cache = MonitoringCache {
             pool: Pool::new(&self.context.client_name),
-            scans: Mutex::default(),
+            scans: Cache::new(MAX_SCAN_AGE),
         };
         self.with(|context| context.cache = Some(Arc::new(cache)))
     }

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use super::{
     Admin,
     client::{MAX_SCAN_AGE, StoredLayout, TopicClient},
+    context::MemoryCache,
 };
 use crate::{
     base::clock,
@@ -68,12 +69,17 @@ pub(super) fn replay_allowance(
 ) -> Result<u64> {
     let limits = client.retention()?.limits();
     if limits.rejects() {
-        let readers = client.readers(partition, stream, &BTreeSet::new())?;
-        let mut backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
+        let streams = [stream.to_owned()];
+        let memory = MemoryCache::default();
+        let mut registry = client.registry()?;
+        let mut backlog = client
+            .backlogs(partition, &streams, &registry, &limits, &memory)?
+            .remove(0);
         if backlog.is_full() && backlog.slowest.is_empty() {
-            let scanned = scan.consumers(client)?;
-            let readers = client.readers(partition, stream, &scanned)?;
-            backlog = client.backlog(partition, stream, &readers, &limits, 1)?;
+            registry.add_scanned(&scan.consumers(client)?);
+            backlog = client
+                .backlogs(partition, &streams, &registry, &limits, &memory)?
+                .remove(0);
         }
 
         if backlog.is_full() {

@@ -184,6 +184,15 @@ impl Registry {
 
         Ok(registry)
     }
+
+    /// Adds the consumers that a scan has found but not registered.
+    pub(crate) fn add_scanned(&mut self, names: &BTreeSet<String>) {
+        for name in names {
+            if !self.modes.contains_key(name) {
+                self.found.entry(name.clone()).or_insert(true);
+            }
+        }
+    }
 }
 
 #[cfg(all(test, not(loom)))]

@@ -115,22 +115,32 @@ impl ScanRecord {
         topic: &str,
         timeout: Duration,
     ) -> Result<Self> {
+        let record = Self::request(keys, topic).run(c, timeout)?;
+        Ok(record.with_registry(&Registry::read(c, keys, topic, timeout)?))
+    }
+
+    /// Reads the stored fields. Complete the result with [`Self::with_registry`].
+    pub(crate) fn request(keys: &Keys, topic: &str) -> commands::Request<Self> {
         let fields = [
             field::SCANNED,
             field::NEXT_SCAN,
             field::PARTITIONER,
             field::PARTITIONER_OPEN,
         ];
-        let values = commands::hmget(keys.topic_meta(topic), fields).run(c, timeout)?;
-        let registry = Registry::read(c, keys, topic, timeout)?;
-
-        let time = |i: usize| decimal::parse(values[i].as_deref()?);
-        let has_foreign_metadata = values[2..].iter().all(Option::is_none);
-        Ok(Self {
-            scanned_ms: time(0),
-            next_ms: time(1).unwrap_or(0),
-            is_shared: has_foreign_metadata || !registry.found.is_empty(),
+        commands::hmget(keys.topic_meta(topic), fields).map(|values| {
+            let time = |i: usize| decimal::parse(values[i].as_deref()?);
+            let has_foreign_metadata = values[2..].iter().all(Option::is_none);
+            Self {
+                scanned_ms: time(0),
+                next_ms: time(1).unwrap_or(0),
+                is_shared: has_foreign_metadata,
+            }
         })
+    }
+
+    pub(crate) fn with_registry(mut self, registry: &Registry) -> Self {
+        self.is_shared |= !registry.found.is_empty();
+        self
     }
 
     pub(crate) fn write(

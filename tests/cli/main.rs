@@ -20,6 +20,7 @@ mod scheduled;
 mod sentinel;
 mod state;
 mod status;
+mod status_cost;
 mod tail;
 mod tls;
 mod topics;

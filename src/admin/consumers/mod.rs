@@ -14,6 +14,7 @@ mod skip;
 
 use std::collections::BTreeSet;
 
+pub(super) use self::progress::load_progress;
 pub use self::{
     copy::{CopyConsumer, CopyConsumerReport},
     delete::{DeleteConsumer, DeleteConsumerReport},
@@ -22,13 +23,41 @@ pub use self::{
 };
 use super::{
     Admin,
-    consumer_state::ConsumerLoader,
+    client::TopicClient,
     context::ScanExtent,
     members::{Leases, MAX_LISTED_MEMBERS, active_foreign_members},
     operation::Operation,
 };
 pub use crate::health::lane_report::{LaneReport, ReportedProblem};
-use crate::{error::Result, net::commands};
+use crate::{
+    error::Result,
+    net::commands::{self, GroupInfo},
+    topic::Registry,
+};
+
+/// The consumers of a topic.
+pub(super) struct ConsumerList {
+    /// The sorted names of the registered consumers, the groups and the consumers that a scan has found.
+    pub(super) names: Vec<String>,
+    /// Includes the consumers that the scan has found.
+    pub(super) registry: Registry,
+}
+
+impl ConsumerList {
+    pub(super) fn read(client: &mut TopicClient<'_>, streams: &[String]) -> Result<Self> {
+        let mut registry = client.registry()?;
+        let groups = client.run_all(streams, commands::xinfo_groups)?;
+        let mut names = client.discover_consumers(&registry)?;
+        registry.add_scanned(&names);
+
+        names.extend(registry.modes.keys().cloned());
+        names.extend(groups.iter().flatten().map(GroupInfo::display_name));
+        Ok(Self {
+            names: names.into_iter().collect(),
+            registry,
+        })
+    }
+}
 
 impl Admin {
     /// Returns the sorted names of a topic's registered consumers, consumer groups and `RedisEvents` consumers.
@@ -44,10 +73,7 @@ impl Admin {
     pub fn consumers(&self, topic: impl AsRef<str>) -> Result<Vec<String>> {
         Operation::new(self, topic.as_ref()).run("list consumers", |client| {
             let streams = client.streams()?;
-            let known = ConsumerLoader::new(client, 0, &streams)?.names(client)?;
-            let mut names = client.discover_consumers()?;
-            names.extend(known);
-            Ok(names.into_iter().collect())
+            Ok(ConsumerList::read(client, &streams)?.names)
         })
     }
 

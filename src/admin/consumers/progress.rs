@@ -8,7 +8,7 @@ use std::{
 use crate::{
     admin::{
         Admin,
-        client::{ENTRY_PIPELINE_SIZE, TopicClient},
+        client::{ENTRY_PIPELINE_SIZE, StoredLayout, TopicClient},
         consumer_state::{ConsumerLoader, ConsumerState, StoredProgress},
         members::{MAX_LISTED_MEMBERS, MAX_MEMBER_IDLE},
         operation::Operation,
@@ -24,7 +24,7 @@ use crate::{
         lane_report::{LaneReport, MAX_REPORT_AGE, parse_report},
     },
     net::commands::{self, StreamInfo},
-    topic::{CommitMode, Member, Pauses},
+    topic::{CommitMode, Member, Pauses, Registry},
     wire::{LeaseHolder, StreamId},
 };
 
@@ -231,18 +231,25 @@ impl Admin {
     ) -> Result<ConsumerProgress> {
         let operation = Operation::new(self, topic.as_ref()).with_consumer(consumer.as_ref());
         operation.run("read consumer progress", |client| {
-            load_progress(client, consumer.as_ref())
+            let layout = client.layout()?;
+            let registry = client.registry()?;
+            load_progress(client, consumer.as_ref(), &layout, &registry)
         })
     }
 }
 
-fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<ConsumerProgress> {
+pub(in crate::admin) fn load_progress(
+    client: &mut TopicClient<'_>,
+    consumer: &str,
+    layout: &StoredLayout,
+    registry: &Registry,
+) -> Result<ConsumerProgress> {
     let keys = client.keys;
     let topic = client.topic;
-    let layout = client.layout()?;
-    let first_due = unprocessed::first_due_ms(client, &layout)?;
-    let streams = layout.streams;
-    let state = ConsumerLoader::new(client, 0, &streams)?.load(client, consumer)?;
+    let first_due = unprocessed::first_due_ms(client, layout)?;
+    let streams = &layout.streams;
+    let mut loader = ConsumerLoader::with_registry(registry.modes.clone(), 0, streams);
+    let state = loader.load(client, consumer)?;
 
     // After the partitions, so that a message that fails in between is not missed in both places.
     let (scheduled, due, dead_letters, now) = client.pipeline((
@@ -252,7 +259,7 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         commands::time(),
     ))?;
     let retries = scheduled + due;
-    let last_seen = last_seen(client, consumer, &state, &streams)?;
+    let last_seen = last_seen(client, consumer, &state, streams)?;
     let kind = match state.mode {
         CommitMode::Untracked => ConsumerKind::Ephemeral,
         CommitMode::Group | CommitMode::DeletingGroup => ConsumerKind::Group,
@@ -264,10 +271,10 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
     let stored = state.partitions;
     let members: Vec<_> = leases.members.iter().map(Member::from).collect();
 
-    let infos = client.stream_infos(&streams)?;
+    let infos = client.stream_infos(streams)?;
     let until = Deadline::after(COUNT_TIMEOUT);
     let mut partitions = Vec::with_capacity(streams.len());
-    for (((p, stream), stored), info) in (0..).zip(&streams).zip(stored).zip(infos) {
+    for (((p, stream), stored), info) in (0..).zip(streams).zip(stored).zip(infos) {
         let owner = leases.owners.get(&p).map(Member::from);
         let is_assigned = if !is_group || !leases.owners.is_empty() {
             owner.as_ref().is_some_and(|o| !o.is_gone(&members))
@@ -284,7 +291,7 @@ fn load_progress(client: &mut TopicClient<'_>, consumer: &str) -> Result<Consume
         }
         partitions.push(progress);
     }
-    find_oldest(client, consumer, &mut partitions, &streams)?;
+    find_oldest(client, consumer, &mut partitions, streams)?;
 
     // Other libraries have no heartbeats, and Redis 7.0 does not count an empty read as activity.
     let is_recent =

@@ -14,7 +14,14 @@ pub use self::{
     delete::{DeletePreview, DeleteTopic},
     grow::{GrowPreview, GrowTopic},
 };
-use super::{Admin, Page, client::TopicClient, operation::Operation, unprocessed};
+use super::{
+    Admin, Page,
+    client::{StoredLayout, TopicClient},
+    consumers::ConsumerList,
+    context::MemoryCache,
+    operation::Operation,
+    unprocessed,
+};
 pub use crate::topic::RetentionLimits;
 use crate::{
     config::{EntryFormat, TopicSettings},
@@ -141,13 +148,16 @@ impl Admin {
     ///
     /// Fails if the topic name is invalid, or if Redis is unreachable or returns an error.
     pub fn describe(&self, topic: impl AsRef<str>) -> Result<Option<TopicDescription>> {
-        Operation::new(self, topic.as_ref()).run("describe a topic", describe)
+        Operation::new(self, topic.as_ref()).run("describe a topic", |client| {
+            let layout = client.layout()?;
+            describe(client, &layout, &MemoryCache::default())
+        })
     }
 
     /// Measures the backlog of each partition of a topic.
     ///
     /// The result is empty if the topic does not exist or does not [reject](crate::config::WhenFull::Reject) messages
-    /// when it is full. Blocks for a few round trips per partition and a `SCAN` for [consumers](Self::consumers).
+    /// when it is full. Blocks for a few round trips for every 32 partitions, and a `SCAN` for [consumers](Self::consumers).
     ///
     /// # Errors
     ///
@@ -160,12 +170,8 @@ impl Admin {
             }
 
             let streams = client.streams()?;
-            let scanned = client.discover_consumers()?;
-            let measure = |(partition, stream): (u32, &String)| {
-                let readers = client.readers(partition, stream, &scanned)?;
-                client.backlog(partition, stream, &readers, &limits, streams.len())
-            };
-            (0..).zip(&streams).map(measure).collect()
+            let registry = ConsumerList::read(client, &streams)?.registry;
+            client.backlogs(0, &streams, &registry, &limits, &MemoryCache::default())
         })
     }
 
@@ -262,8 +268,11 @@ fn register_topic(keys: &Keys, topic: &str) -> Request<u64> {
     commands::zadd(keys.topics(), (0, topic))
 }
 
-fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
-    let layout = client.layout()?;
+pub(super) fn describe(
+    client: &mut TopicClient<'_>,
+    layout: &StoredLayout,
+    servers: &MemoryCache,
+) -> Result<Option<TopicDescription>> {
     if layout.partitions == 0 {
         return Ok(None);
     }
@@ -296,8 +305,7 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
         Err(e) if e.is_connection_reusable() => false, // this field is only informational
         score => score?.is_some(),
     };
-    let server =
-        commands::if_available(client.run(&commands::server_memory(layout.streams[0].as_bytes())))?;
+    let server = client.server_memory(&layout.streams[0], servers)?;
 
     Ok(Some(TopicDescription {
         server_memory: server
@@ -309,13 +317,13 @@ fn describe(client: &mut TopicClient<'_>) -> Result<Option<TopicDescription>> {
             }),
         topic: client.topic.into(),
         partitions: partitions.collect(),
-        delayed: unprocessed::delayed(client, &layout)?,
+        delayed: unprocessed::delayed(client, layout)?,
         has_metadata: layout.has_metadata,
         listed,
         co_located: layout.co_located,
         format: layout.format,
         created: layout.created,
-        partitioner: layout.partitioner,
+        partitioner: layout.partitioner.clone(),
         max_len: layout.max_len,
         // Corrupt metadata counts as missing, as in the layout.
         limits: if layout.has_metadata {

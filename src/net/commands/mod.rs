@@ -45,13 +45,13 @@ pub(crate) use self::{
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
     server::{
-        client_kill, client_list, client_list_id, config_get, discard, info, ping, server_memory,
-        time, unwatch,
+        MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, info, ping,
+        server_memory, time, unwatch,
     },
     sorted_set::{zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{
-        StreamEntry, first_id, id_args, last_id, measure_stream, xdel, xlen, xrange, xread,
-        xrevrange,
+        RangeSize, StreamEntry, first_id, id_args, last_id, measure_range, measure_stream, xdel,
+        xlen, xrange, xrange_ids, xread, xrevrange,
     },
     stream_info::{StreamInfo, has_reached},
     xinfo::{GroupInfo, MemberInfo, parse_groups, xinfo_consumers, xinfo_groups},

@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use super::{
     request::{Request, request},
-    stream::{StreamEntry, first_entry, first_packed_id, xlen, xrange, xrevrange},
+    stream::{StreamEntry, first_entry_without_body, first_packed_id, xlen, xrange, xrevrange},
     stream_info::StreamInfo,
 };
 use crate::{
@@ -43,7 +43,9 @@ pub(crate) fn count_packed(
         if id >= info.last {
             return Ok(Some(info.added));
         }
-        let Some((next, entry)) = first_entry(key, id.next(), info.last).run(c, timeout)? else {
+        let Some((next, entry)) =
+            first_entry_without_body(key, id.next(), info.last).run(c, timeout)?
+        else {
             return Ok(Some(info.added));
         };
         Ok(first_packed_id(&entry).map(|_| next.seq() - 1))
@@ -64,7 +66,7 @@ pub(crate) fn read_packed(
 ) -> Result<Vec<StreamEntry>> {
     let (min, max) = range.into_inner();
     // The entry that contains `max` has the ID of its last message, which can be higher.
-    let containing = first_entry(key, max, max).run(c, by)?;
+    let containing = first_entry_without_body(key, max, max).run(c, by)?;
     let mut from = min;
     let mut to = containing.map_or(max, |(_, (id, _))| id);
 

@@ -17,6 +17,8 @@ pub(super) type Parsed<T> = Result<T, String>;
 #[must_use]
 pub(crate) struct Request<T> {
     cmd: Cmd,
+    /// Runs instead if the server permanently rejects `cmd`.
+    fallback: Option<Cmd>,
     parse: Box<dyn Fn(Value) -> Parsed<T>>,
     if_missing: Option<fn() -> T>,
 }
@@ -25,6 +27,7 @@ pub(crate) struct Request<T> {
 pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> Request<T> {
     Request {
         cmd: redis::cmd(name).arg(args).take(),
+        fallback: None,
         parse: Box::new(|reply| redis::from_redis_value(reply).map_err(|e| e.to_string())),
         if_missing: None,
     }
@@ -33,8 +36,18 @@ pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> 
 impl<T: 'static> Request<T> {
     /// Runs the command in one round trip. See [`Connection::call`] for errors.
     pub(crate) fn run(&self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<T> {
+        let deadline = deadline.into();
         let reply = c.call(&self.cmd, deadline);
-        self.parse_reply(c, reply)
+        self.finish(c, reply, deadline)
+    }
+
+    /// Sends `script` instead, whose reply has the same form. If that is denied, the command takes another round trip.
+    pub(super) fn prefer(self, script: Request<Value>) -> Self {
+        Self {
+            cmd: script.cmd,
+            fallback: Some(self.cmd),
+            ..self
+        }
     }
 
     /// Returns the default value instead of an error if the stream or group does not exist. Call
@@ -56,6 +69,7 @@ impl<T: 'static> Request<T> {
         debug_assert!(self.if_missing.is_none());
         Request {
             cmd: self.cmd,
+            fallback: self.fallback,
             parse: Box::new(move |reply| f((self.parse)(reply)?)),
             if_missing: None,
         }
@@ -71,7 +85,13 @@ impl<T: 'static> Request<T> {
         self.cmd
     }
 
-    fn parse_reply(&self, c: &Connection, reply: Result<Value>) -> Result<T> {
+    /// Runs the fallback if necessary, and parses the reply.
+    fn finish(&self, c: &mut Connection, reply: Result<Value>, deadline: Deadline) -> Result<T> {
+        let reply = match (reply, &self.fallback) {
+            (Err(e), Some(fallback)) if e.is_permanent_rejection() => c.call(fallback, deadline),
+            (reply, _) => reply,
+        };
+
         match (reply, self.if_missing) {
             (Err(e), Some(default)) if is_group_missing(&e) => Ok(default()),
             (reply, _) => (self.parse)(reply?).map_err(|text| c.protocol_error(&self.cmd, text)),
@@ -94,10 +114,13 @@ pub(crate) fn run_each<T: 'static>(
     requests: impl IntoIterator<Item = Request<T>>,
     deadline: impl Into<Deadline>,
 ) -> Result<Vec<Result<T>>> {
+    let deadline = deadline.into();
     let requests: Vec<_> = requests.into_iter().collect();
     let cmds: Vec<_> = requests.iter().map(|r| r.cmd.clone()).collect();
     let replies = requests.iter().zip(c.pipeline(&cmds, deadline)?);
-    Ok(replies.map(|(r, reply)| r.parse_reply(c, reply)).collect())
+    Ok(replies
+        .map(|(r, reply)| r.finish(c, reply, deadline))
+        .collect())
 }
 
 /// Like [`run_each`], but fails if any request fails.
@@ -123,9 +146,10 @@ macro_rules! impl_pipeline {
             type Replies = ($($T,)+);
 
             fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies> {
+                let deadline = deadline.into();
                 let cmds = [$(self.$i.cmd.clone()),+];
                 let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
-                Ok(($(self.$i.parse_reply(c, replies.next().unwrap_or(Ok(Value::Nil)))?,)+))
+                Ok(($(self.$i.finish(c, replies.next().unwrap_or(Ok(Value::Nil)), deadline)?,)+))
             }
         }
     };

@@ -27,6 +27,7 @@ pub(crate) fn info() -> Request<HashMap<String, String>> {
 }
 
 /// The memory of one server, in bytes.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryInfo {
     pub(crate) used: u64,
     /// `maxmemory`, or 0 if it is unset or unknown.

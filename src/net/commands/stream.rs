@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::request::{Parsed, Request, request};
 use crate::{
     base::clock,
-    net::scripts::MEASURE_STREAM,
+    net::scripts::{MEASURE_RANGE, MEASURE_STREAM, RANGE_IDS},
     wire::{StreamId, packed},
 };
 
@@ -29,6 +29,19 @@ pub(crate) fn xrange(
     request("XRANGE", args).try_map(parse_entries)
 }
 
+/// Like [`xrange`], but omits the bodies unless scripts are denied. Can return fewer entries than the range has, but at
+/// least one.
+pub(crate) fn xrange_ids(
+    key: impl AsRef<[u8]>,
+    min: StreamId,
+    max: StreamId,
+    count: usize,
+) -> Request<Vec<StreamEntry>> {
+    let key = key.as_ref();
+    let args = (RANGE_IDS.text, 1, key, bound(min), bound(max), count);
+    xrange(key, min, max, count).prefer(request("EVAL", args))
+}
+
 pub(crate) fn xrevrange(
     key: impl AsRef<[u8]>,
     max: StreamId,
@@ -45,7 +58,7 @@ pub(crate) fn first_id(
     min: StreamId,
     max: StreamId,
 ) -> Request<Option<StreamId>> {
-    first_entry(key, min, max).map(|found| found.map(|(id, _)| id))
+    first_entry_without_body(key, min, max).map(|found| found.map(|(id, _)| id))
 }
 
 /// Like [`first_id`], and also returns the entry that contains the message.
@@ -54,12 +67,31 @@ pub(super) fn first_entry(
     min: StreamId,
     max: StreamId,
 ) -> Request<Option<(StreamId, StreamEntry)>> {
-    // The ID of a packed entry can be above `max`, but has the same millisecond.
-    xrange(key, min, StreamId::new(max.ms(), u64::MAX), 1).map(move |mut entries| {
-        let entry = entries.pop()?;
-        let id = first_packed_id(&entry).map_or(entry.0, |first| first.max(min));
-        (id <= max).then_some((id, entry))
-    })
+    xrange(key, min, packed_bound(max), 1).map(move |entries| first_message(entries, min, max))
+}
+
+/// Like [`first_entry`], with the fields that [`xrange_ids`] returns.
+pub(super) fn first_entry_without_body(
+    key: impl AsRef<[u8]>,
+    min: StreamId,
+    max: StreamId,
+) -> Request<Option<(StreamId, StreamEntry)>> {
+    xrange_ids(key, min, packed_bound(max), 1).map(move |entries| first_message(entries, min, max))
+}
+
+/// The ID of the packed entry that contains `max` can be above it, but has the same millisecond.
+fn packed_bound(max: StreamId) -> StreamId {
+    StreamId::new(max.ms(), u64::MAX)
+}
+
+fn first_message(
+    entries: Vec<StreamEntry>,
+    min: StreamId,
+    max: StreamId,
+) -> Option<(StreamId, StreamEntry)> {
+    let entry = entries.into_iter().next()?;
+    let id = first_packed_id(&entry).map_or(entry.0, |first| first.max(min));
+    (id <= max).then_some((id, entry))
 }
 
 /// Returns the ID of the first message if the entry is packed.
@@ -73,6 +105,33 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
 pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<(u64, StreamId)> {
     request("EVAL", (MEASURE_STREAM.text, 1, key.as_ref()))
         .try_map(|(bytes, id): (u64, Vec<u8>)| Ok((bytes, parse_id(&id)?)))
+}
+
+/// The size of the first entries of a range.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RangeSize {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+    /// Whether those entries are the whole range.
+    pub(crate) is_complete: bool,
+}
+
+/// Measures about `count` entries with `command`, which is `XRANGE` or `XREVRANGE`.
+pub(crate) fn measure_range(
+    key: &[u8],
+    command: &str,
+    from: StreamId,
+    to: StreamId,
+    count: u32,
+) -> Request<RangeSize> {
+    let args = (command, from.to_string(), to.to_string(), count);
+    request("EVAL", (MEASURE_RANGE.text, 1, key, args)).map(|(messages, bytes, is_complete)| {
+        RangeSize {
+            messages,
+            bytes,
+            is_complete,
+        }
+    })
 }
 
 /// Returns the ID of the newest entry.

@@ -226,18 +226,31 @@ impl StreamInfo {
         key: &[u8],
         timeout: Duration,
     ) -> Result<Self> {
+        let mut infos = Self::all_without_bodies(connection, &[key], timeout)?;
+        Ok(infos.pop().flatten().unwrap_or_default())
+    }
+
+    /// Like [`Self::without_bodies`], for several streams in one round trip. A missing stream is `None`.
+    pub(crate) fn all_without_bodies<K: AsRef<[u8]>>(
+        connection: &mut Connection,
+        keys: &[K],
+        timeout: Duration,
+    ) -> Result<Vec<Option<Self>>> {
         let encode = |out: &mut Vec<u8>| {
-            Self::encode_without_bodies(out, key);
-            1
+            for key in keys {
+                Self::encode_without_bodies(out, key.as_ref());
+            }
+            keys.len()
         };
 
-        let mut info = Ok(None);
+        let mut infos = Vec::with_capacity(keys.len());
         connection.exchange_without_long_strings(timeout, encode, |_, reply| {
-            info = Self::from_reply(reply.bytes());
+            infos.push(Self::from_reply(reply.bytes()));
             Ok(())
         })?;
-        info.map(Option::unwrap_or_default)
-            .or_else(|_| Self::fetch(connection, key, timeout))
+
+        let infos: Result<_> = infos.into_iter().collect();
+        infos.or_else(|_| Self::fetch_all(connection, keys, timeout))
     }
 
     /// Parses the stored form.

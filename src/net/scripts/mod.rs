@@ -62,6 +62,7 @@ scripts! {
     IS_STREAM = "is_stream", "no-writes", [];
     REGISTER_CONSUMER = "register_consumer", "allow-oom", [];
     MEASURE_RANGE = "measure_range", "no-writes", [];
+    RANGE_IDS = "range_ids", "no-writes", [];
     MEASURE_STREAM = "measure_stream", "no-writes", [];
     SERVER_MEMORY = "server_memory", "no-writes", ["memory"];
     TRIM_PROCESSED = "trim_processed", "allow-oom", [];

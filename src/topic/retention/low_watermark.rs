@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use redis::Value;
+use redis::{Cmd, Value};
 
 use crate::{
     error::Result,
     net::{
         Connection,
-        commands::{self, GroupInfo, StreamInfo},
+        commands::{self, GroupInfo, Request, StreamInfo},
     },
     topic::{CommitMode, Registry, Topic, read_existing, stream_users},
     wire::{Keys, Ordinal, PartitionStream, PositionValue, StreamId},
@@ -40,6 +40,13 @@ impl PartitionReader {
     }
 }
 
+/// The readers of a partition, and the state of its stream after their progress was read.
+pub(crate) struct ReadPartition<'a> {
+    pub(super) location: PartitionStream<'a>,
+    pub(super) readers: Vec<PartitionReader>,
+    pub(super) info: StreamInfo,
+}
+
 /// A consumer whose stored position must be read.
 struct PositionLookup<'a> {
     name: &'a str,
@@ -59,53 +66,88 @@ pub(crate) fn readers(
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
-    let PartitionStream {
-        topic, key: stream, ..
-    } = location;
+    let topic = location.topic;
     commands::require_stable_slot(connection, &keys.topic_meta(topic), timeout)?;
     let mut registry = Registry::read(connection, keys, topic, timeout)?;
-    for name in unregistered
-        .iter()
-        .filter(|n| !registry.modes.contains_key(*n))
-    {
-        registry.found.entry(name.clone()).or_insert(true);
-    }
+    registry.add_scanned(unregistered);
 
-    let groups = commands::xinfo_groups(stream).run(connection, timeout)?;
-    let search = ReaderSearch {
+    let mut partitions = read_partitions(connection, keys, &[location], &registry, timeout)?;
+    Ok(partitions.remove(0).readers)
+}
+
+/// Like [`readers`], for several partitions of one topic. They share each round trip, except those that find the other
+/// users of an existing stream.
+pub(crate) fn read_partitions<'a>(
+    c: &mut Connection,
+    keys: &Keys,
+    locations: &[PartitionStream<'a>],
+    registry: &Registry,
+    timeout: Duration,
+) -> Result<Vec<ReadPartition<'a>>> {
+    let streams: Vec<_> = locations.iter().map(|location| location.key).collect();
+    let groups = commands::run_all(c, streams.iter().map(commands::xinfo_groups), timeout)?;
+    let search = |(&location, groups)| ReaderSearch {
         keys,
         location,
         registry,
         groups,
         timeout,
     };
-    let mut readers = search.readers_without_progress();
-    readers.extend(search.position_readers(connection)?);
-    readers.extend(search.group_readers(connection)?);
-    readers.extend(search.readers_of_other_topics(connection)?);
+    let searches: Vec<_> = locations.iter().zip(groups).map(search).collect();
+    let Some(lowest) = searches.first() else {
+        return Ok(Vec::new());
+    };
 
-    // An unregistered group may not exist yet on a partition that was added later.
-    for name in search.groups_of_first_partition(connection)? {
-        if readers.iter().all(|reader| reader.name != name) {
-            readers.push(PartitionReader::new(name, ReaderProgress::Missing));
+    let requests: Vec<_> = searches
+        .iter()
+        .flat_map(ReaderSearch::position_requests)
+        .collect();
+    let mut positions = c.pipeline(&requests, timeout)?.into_iter();
+    let requests = searches.iter().flat_map(ReaderSearch::pending_requests);
+    let mut oldest_pending = commands::run_all(c, requests, timeout)?.into_iter();
+    let first_groups = lowest.groups_of_first_partition(c)?;
+
+    let mut found = Vec::new();
+    for search in &searches {
+        let mut readers = search.readers_without_progress();
+        readers.extend(search.position_readers(&mut positions)?);
+        readers.extend(search.group_readers(&mut oldest_pending));
+        readers.extend(search.readers_of_other_topics(c)?);
+
+        // An unregistered group may not exist yet on a partition that was added later.
+        for name in &first_groups {
+            if readers.iter().all(|reader| reader.name != *name) {
+                readers.push(PartitionReader::new(name, ReaderProgress::Missing));
+            }
         }
+        found.push(readers);
     }
 
-    // Query the stream last, so that a concurrent commit does not appear to be beyond its end.
-    let info = StreamInfo::without_bodies(connection, stream, timeout)?;
-    for reader in &mut readers {
-        if matches!(reader.progress, ReaderProgress::At(id, _) if !info.is_valid_position(id)) {
-            reader.progress = ReaderProgress::Missing;
+    // Query the streams last, so that a concurrent commit does not appear to be beyond their end.
+    let infos = StreamInfo::all_without_bodies(c, &streams, timeout)?;
+    let mut partitions = Vec::new();
+    for ((&location, mut readers), info) in locations.iter().zip(found).zip(infos) {
+        let info = info.unwrap_or_default();
+        for reader in &mut readers {
+            if matches!(reader.progress, ReaderProgress::At(id, _) if !info.is_valid_position(id)) {
+                reader.progress = ReaderProgress::Missing;
+            }
         }
+        partitions.push(ReadPartition {
+            location,
+            readers,
+            info,
+        });
     }
-    Ok(readers)
+
+    Ok(partitions)
 }
 
-/// The steps of [`readers`].
+/// The steps of [`read_partitions`] for one partition.
 struct ReaderSearch<'a> {
     keys: &'a Keys,
     location: PartitionStream<'a>,
-    registry: Registry,
+    registry: &'a Registry,
     /// The groups on the partition's stream.
     groups: Vec<GroupInfo>,
     timeout: Duration,
@@ -129,11 +171,8 @@ impl ReaderSearch<'_> {
         readers
     }
 
-    /// Reads the positions of the registered and the discovered consumers, in one round trip.
-    fn position_readers(&self, c: &mut Connection) -> Result<Vec<PartitionReader>> {
-        let PartitionStream {
-            topic, partition, ..
-        } = self.location;
+    /// Returns the registered and the discovered consumers that can have a position.
+    fn position_lookups(&self) -> Vec<PositionLookup<'_>> {
         let mut lookups = Vec::new();
         for (name, mode) in &self.registry.modes {
             if *mode == CommitMode::Positions {
@@ -151,9 +190,15 @@ impl ReaderSearch<'_> {
                 is_new,
             });
         }
+        lookups
+    }
 
+    fn position_requests(&self) -> Vec<Cmd> {
+        let PartitionStream {
+            topic, partition, ..
+        } = self.location;
         let mut requests = Vec::new();
-        for &PositionLookup { name, is_new, .. } in &lookups {
+        for PositionLookup { name, is_new, .. } in self.position_lookups() {
             let key = self.keys.positions(topic, name);
             let meta = self.keys.positions_meta(topic, name);
             // A consumer holds leases before it stores its first position.
@@ -165,10 +210,16 @@ impl ReaderSearch<'_> {
                 commands::hget::<Value>(meta, format!("{partition}:ordinal")).into_cmd(),
             ]);
         }
-        let mut replies = c.pipeline(&requests, self.timeout)?.into_iter();
+        requests
+    }
 
+    /// Consumes the replies to [`Self::position_requests`].
+    fn position_readers(
+        &self,
+        replies: &mut impl Iterator<Item = Result<Value>>,
+    ) -> Result<Vec<PartitionReader>> {
         let mut readers = Vec::new();
-        for lookup in lookups {
+        for lookup in self.position_lookups() {
             let mut reply = || replies.next().unwrap_or(Ok(Value::Nil));
             let exists = matches!(reply()?, Value::Int(1..));
             let position = reply()?;
@@ -184,13 +235,38 @@ impl ReaderSearch<'_> {
         Ok(readers)
     }
 
-    fn group_readers(&self, c: &mut Connection) -> Result<Vec<PartitionReader>> {
+    /// Requests the oldest pending entry of each group that has any.
+    fn pending_requests(&self) -> Vec<Request<Option<StreamId>>> {
+        let request = |group: &GroupInfo| {
+            commands::xpending_summary(self.location.key, &group.name).map(|summary| summary.first)
+        };
+        self.groups
+            .iter()
+            .filter(|group| group.pending > 0)
+            .map(request)
+            .collect()
+    }
+
+    /// Consumes the replies to [`Self::pending_requests`]. A group's progress ends before its oldest pending or
+    /// undelivered entry.
+    fn group_readers(
+        &self,
+        replies: &mut impl Iterator<Item = Option<StreamId>>,
+    ) -> Vec<PartitionReader> {
         let mut readers = Vec::new();
         for group in &self.groups {
-            let progress = group_progress(c, self.location.key, group, self.timeout)?;
+            let mut at = group.delivered;
+            if group.pending > 0
+                && let Some(oldest) = replies.next().flatten()
+            {
+                at = at.min(oldest.before());
+            }
+
+            let ordinal = group.read.map(|read| read.saturating_sub(group.pending));
+            let progress = ReaderProgress::At(at, ordinal);
             readers.push(PartitionReader::new(group.display_name(), progress));
         }
-        Ok(readers)
+        readers
     }
 
     /// Returns the consumers of other topics that list the same existing stream.
@@ -220,7 +296,7 @@ impl ReaderSearch<'_> {
         Ok(readers)
     }
 
-    /// Returns the names of the groups on partition 0, unless that is this partition.
+    /// Returns the names of the groups on partition 0.
     fn groups_of_first_partition(&self, c: &mut Connection) -> Result<Vec<String>> {
         let PartitionStream {
             topic,
@@ -228,7 +304,7 @@ impl ReaderSearch<'_> {
             key,
         } = self.location;
         if partition == 0 {
-            return Ok(Vec::new());
+            return Ok(self.groups.iter().map(GroupInfo::display_name).collect());
         }
 
         let mut first = self.keys.first_stream(topic, partition, key);
@@ -242,24 +318,6 @@ impl ReaderSearch<'_> {
         let groups = commands::xinfo_groups(first).run(c, self.timeout)?;
         Ok(groups.iter().map(GroupInfo::display_name).collect())
     }
-}
-
-/// Returns the position before a group's oldest pending or undelivered entry.
-fn group_progress(
-    c: &mut Connection,
-    stream: &[u8],
-    group: &GroupInfo,
-    timeout: Duration,
-) -> Result<ReaderProgress> {
-    let mut at = group.delivered;
-    let summary = commands::xpending_summary(stream, &group.name);
-    if group.pending > 0
-        && let Some(first) = summary.run(c, timeout)?.first
-    {
-        at = at.min(first.before());
-    }
-    let ordinal = group.read.map(|read| read.saturating_sub(group.pending));
-    Ok(ReaderProgress::At(at, ordinal))
 }
 
 /// Parses a stored position and its ordinal. Returns `None` if the position is missing or invalid.

@@ -11,7 +11,7 @@ use crate::{
     metrics::{Backlog, ServerMemory},
     net::{
         Connection,
-        commands::{self, if_available},
+        commands::{self, MemoryInfo, if_available},
     },
 };
 
@@ -74,11 +74,15 @@ impl Memory {
         by: Deadline,
     ) -> Result<Option<Self>> {
         let reply = if_available(commands::server_memory(key).run(c, by))?;
-        let limited = reply.filter(|info| info.limit > 0);
-        Ok(limited.map(|info| Self {
+        Ok(reply.and_then(|info| Self::from_info(info, partitions)))
+    }
+
+    /// Returns `None` if the server has no limit.
+    pub(super) fn from_info(info: MemoryInfo, partitions: u64) -> Option<Self> {
+        (info.limit > 0).then(|| Self {
             is_cache: info.is_cache,
             ..Self::new(info.used, info.limit, info.evicts, partitions)
-        }))
+        })
     }
 
     pub(super) fn percent(self) -> u64 {

@@ -29,7 +29,7 @@ pub(crate) use self::{
     admission::{FULL_POLL_INTERVAL, admit, admit_delayed, is_at_limit},
     expiry::start_deleting_on_ack,
     janitor::{Check, Janitor, OwnedPartitions},
-    low_watermark::{PartitionReader, readers, slowest},
+    low_watermark::{PartitionReader, read_partitions, readers, slowest},
     partition::trim_processed,
     plan::expiry_cutoff,
     renewal::grant_first_credit,

@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    low_watermark::{PartitionReader, ReaderProgress, slowest},
+    low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
     memory::Memory,
 };
 use crate::{
@@ -16,11 +16,12 @@ use crate::{
     metrics::Backlog,
     net::{
         Connection, Target,
-        commands::{self, StreamInfo, if_available, run_each},
-        scripts::MEASURE_RANGE,
+        commands::{
+            self, MemoryInfo, RangeSize, Request, StreamInfo, if_available, run_all, run_each,
+        },
     },
     topic::{RetentionLimits, Size, Topic},
-    wire::{PartitionStream, StreamId},
+    wire::StreamId,
 };
 
 /// More than a stream node of the default size, which trimming can leave behind.
@@ -135,45 +136,27 @@ impl Usage {
         readers: &[PartitionReader],
         timeout: Duration,
     ) -> Result<Size> {
-        let low = slowest(readers).map_or(StreamId::MIN, |(low, _)| low);
-        if self.is_processed(low) {
-            return Ok(Size::default());
-        }
-        if low == StreamId::MIN {
-            return Ok(self.stored);
+        let low = low_watermark(readers);
+        if let Some(size) = self.all_or_nothing(low) {
+            return Ok(size);
         }
 
-        let info = StreamInfo::without_bodies(c, stream, timeout)?;
-        let mut read = |command, from: StreamId, to: StreamId| -> Result<(Size, bool)> {
-            let args = (command, from.to_string(), to.to_string(), SHORT_RANGE);
-            let (messages, bytes, is_all) = MEASURE_RANGE.invoke(c, stream, args, timeout)?;
-            Ok((Size { messages, bytes }, is_all))
+        let part = UnprocessedPart {
+            stream,
+            info: StreamInfo::without_bodies(c, stream, timeout)?,
+            stored: self.stored,
+            readers,
+            low,
         };
-        let (mut size, is_all) = read("XREVRANGE", info.last, low.next())?;
-        if !is_all {
-            size = if let (processed, true) = read("XRANGE", StreamId::MIN, low)? {
-                Size {
-                    messages: self.stored.messages.saturating_sub(processed.messages),
-                    bytes: self.stored.bytes.saturating_sub(processed.bytes),
-                }
-            } else {
-                let ordinal = readers.iter().find_map(|reader| match reader.progress {
-                    ReaderProgress::At(id, ordinal) if id == low => ordinal,
-                    _ => None,
-                });
-                let messages = info
-                    .entries_after(low, ordinal)
-                    .unwrap_or(self.stored.messages);
-                let bytes = messages.saturating_mul(size.mean()).min(self.stored.bytes);
-                Size { messages, bytes }
-            };
-        }
+        Ok(measure_parts(c, &[part], timeout)?.remove(0))
+    }
 
-        if info.is_packed {
-            // The ranges consist of whole entries, but `low` can be within one.
-            size.messages = info.entries_after(low, None).unwrap_or(size.messages);
+    /// Returns the unprocessed size if the low watermark is at one end of the partition.
+    fn all_or_nothing(&self, low: StreamId) -> Option<Size> {
+        if self.is_processed(low) {
+            return Some(Size::default());
         }
-        Ok(size)
+        (low == StreamId::MIN).then_some(self.stored)
     }
 
     pub(super) fn describe(
@@ -200,6 +183,109 @@ impl Usage {
     }
 }
 
+fn low_watermark(readers: &[PartitionReader]) -> StreamId {
+    slowest(readers).map_or(StreamId::MIN, |(low, _)| low)
+}
+
+/// The messages after a low watermark that is within a partition.
+struct UnprocessedPart<'a> {
+    stream: &'a [u8],
+    info: StreamInfo,
+    stored: Size,
+    readers: &'a [PartitionReader],
+    low: StreamId,
+}
+
+impl UnprocessedPart<'_> {
+    fn measure_newest(&self) -> Request<RangeSize> {
+        commands::measure_range(
+            self.stream,
+            "XREVRANGE",
+            self.info.last,
+            self.low.next(),
+            SHORT_RANGE,
+        )
+    }
+
+    fn measure_processed(&self) -> Request<RangeSize> {
+        commands::measure_range(self.stream, "XRANGE", StreamId::MIN, self.low, SHORT_RANGE)
+    }
+
+    /// `processed` is only measured if `newest` is incomplete.
+    fn size(&self, newest: RangeSize, processed: Option<RangeSize>) -> Size {
+        let newest = Size {
+            messages: newest.messages,
+            bytes: newest.bytes,
+        };
+        let mut size = match processed {
+            None => newest,
+            Some(processed) if processed.is_complete => Size {
+                messages: self.stored.messages.saturating_sub(processed.messages),
+                bytes: self.stored.bytes.saturating_sub(processed.bytes),
+            },
+            Some(_) => self.extrapolate(newest),
+        };
+
+        if self.info.is_packed {
+            // The ranges consist of whole entries, but `low` can be within one.
+            size.messages = self
+                .info
+                .entries_after(self.low, None)
+                .unwrap_or(size.messages);
+        }
+        size
+    }
+
+    fn extrapolate(&self, newest: Size) -> Size {
+        let ordinal = self
+            .readers
+            .iter()
+            .find_map(|reader| match reader.progress {
+                ReaderProgress::At(id, ordinal) if id == self.low => ordinal,
+                _ => None,
+            });
+        let messages = self
+            .info
+            .entries_after(self.low, ordinal)
+            .unwrap_or(self.stored.messages);
+        let bytes = messages
+            .saturating_mul(newest.mean())
+            .min(self.stored.bytes);
+        Size { messages, bytes }
+    }
+}
+
+/// Returns the size of each part, in up to two round trips.
+fn measure_parts(
+    c: &mut Connection,
+    parts: &[UnprocessedPart<'_>],
+    timeout: Duration,
+) -> Result<Vec<Size>> {
+    let newest = run_all(
+        c,
+        parts.iter().map(UnprocessedPart::measure_newest),
+        timeout,
+    )?;
+
+    let long = parts
+        .iter()
+        .zip(&newest)
+        .filter(|(_, newest)| !newest.is_complete);
+    let requests = long.map(|(part, _)| part.measure_processed());
+    let mut replies = run_all(c, requests, timeout)?.into_iter();
+
+    let mut sizes = Vec::new();
+    for (part, newest) in parts.iter().zip(newest) {
+        let processed = if newest.is_complete {
+            None
+        } else {
+            replies.next()
+        };
+        sizes.push(part.size(newest, processed));
+    }
+    Ok(sizes)
+}
+
 /// Returns the size of a partition's delay queue, or the maximum if the server does not report it.
 fn measure_delay_queue(
     c: &mut Connection,
@@ -216,29 +302,52 @@ fn measure_delay_queue(
     Ok(bytes.unwrap_or(u64::MAX))
 }
 
-/// Measures the backlog that `readers` have in one of a topic's `partitions`.
+/// Measures the backlogs of some of a topic's `count` partitions, in up to three round trips. `servers` has the memory of
+/// the server of each.
 pub(crate) fn measure(
     c: &mut Connection,
-    location: PartitionStream<'_>,
-    readers: &[PartitionReader],
+    partitions: &[ReadPartition<'_>],
+    servers: &[Option<MemoryInfo>],
     limits: &RetentionLimits,
-    partitions: u64,
+    count: u64,
     by: Deadline,
-) -> Result<Backlog> {
-    let PartitionStream {
-        topic,
-        partition,
-        key,
-    } = location;
-    let messages = StreamInfo::without_bodies(c, key, by.remaining())?.length();
-    let (bytes, newest) = commands::measure_stream(key).run(c, by)?;
-    let usage = Usage {
-        partition,
-        stored: Size { messages, bytes },
-        newest: Some(newest),
-        memory: Memory::read(c, key, partitions, by)?,
-        ..Usage::default()
-    };
-    let unprocessed = usage.unprocessed(c, key, readers, by.remaining())?;
-    Ok(usage.describe(topic, unprocessed, readers, limits))
+) -> Result<Vec<Backlog>> {
+    let requests = partitions
+        .iter()
+        .map(|p| commands::measure_stream(p.location.key));
+    let streams = run_all(c, requests, by)?;
+
+    let mut usages = Vec::new();
+    let mut parts = Vec::new();
+    for ((p, server), (bytes, newest)) in partitions.iter().zip(servers).zip(streams) {
+        let messages = p.info.length();
+        let usage = Usage {
+            partition: p.location.partition,
+            stored: Size { messages, bytes },
+            newest: Some(newest),
+            memory: server.and_then(|info| Memory::from_info(info, count)),
+            ..Usage::default()
+        };
+        usages.push(usage);
+
+        let low = low_watermark(&p.readers);
+        if usage.all_or_nothing(low).is_none() {
+            parts.push(UnprocessedPart {
+                stream: p.location.key,
+                info: p.info,
+                stored: usage.stored,
+                readers: &p.readers,
+                low,
+            });
+        }
+    }
+
+    let mut measured = measure_parts(c, &parts, by.remaining())?.into_iter();
+    let mut backlogs = Vec::new();
+    for (p, usage) in partitions.iter().zip(usages) {
+        let known = usage.all_or_nothing(low_watermark(&p.readers));
+        let size = known.or_else(|| measured.next()).unwrap_or(usage.stored);
+        backlogs.push(usage.describe(p.location.topic, size, &p.readers, limits));
+    }
+    Ok(backlogs)
 }

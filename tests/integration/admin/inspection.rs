@@ -382,9 +382,9 @@ fn group_lag_is_counted_after_trim_or_delete() {
     let lag = read_lag();
     assert!(matches!(lag, (None, Some(1..=10_000))), "{lag:?}");
 
-    let before = call_count(&server, "xrange");
+    let before = call_count(&server, "eval");
     read_lag();
-    let reads = call_count(&server, "xrange") - before;
+    let reads = call_count(&server, "eval") - before;
     assert!(
         reads <= 15,
         "pages should hold 1,000 entries: {reads} reads"

@@ -1,7 +1,8 @@
 //! Gathers the state of topics and consumers, without printing it.
 //!
-//! `problems` finds the problems in one sample, and `rates` compares successive samples.
+//! `parallel` reads several topics at a time, `problems` finds the problems in one sample, and `rates` compares successive samples.
 
+mod parallel;
 pub(crate) mod problems;
 pub(crate) mod rates;
 
@@ -12,6 +13,7 @@ use streamlane::{
     admin::{
         Admin,
         consumers::{ConsumerProgress, LaneReport, PartitionProgress},
+        status::StatusReader,
         topics::TopicDescription,
     },
     health::Cause,
@@ -58,26 +60,32 @@ impl Overview {
             None => topic_names(admin)?,
         };
 
-        let mut overview = Self::default();
-        for name in names {
+        let reader = admin.status_reader();
+        let parts = parallel::read_topics(&names, |name| {
+            let mut part = Self::default();
             let mut status = TopicStatus {
-                name,
+                name: name.into(),
                 ..TopicStatus::default()
             };
-            match status.read(admin, consumer, &mut overview.problems) {
+            match status.read(&reader, consumer, &mut part.problems) {
                 Err(e) if topic.is_some() => return Err(e),
                 // The topic was deleted, but is still registered.
-                Err(CliError::NotFound(_)) => continue,
+                Err(CliError::NotFound(_)) => return Ok(part),
                 Err(e) => {
                     // If the server no longer replies, each remaining topic would wait for its own timeout.
                     admin.topics(None, 1)?;
-                    overview
-                        .problems
-                        .push(Problem::failed_query(&status.name, None, &e));
+                    part.problems.push(Problem::failed_query(name, None, &e));
                 }
                 Ok(()) => {}
             }
-            overview.topics.push(status);
+            part.topics.push(status);
+            Ok(part)
+        })?;
+
+        let mut overview = Self::default();
+        for part in parts {
+            overview.topics.extend(part.topics);
+            overview.problems.extend(part.problems);
         }
 
         overview.problems.extend(problems::find(&overview));
@@ -114,7 +122,7 @@ impl TopicStatus {
     /// Adds the errors that affect only a part of the topic to `problems`.
     fn read(
         &mut self,
-        admin: &Admin,
+        reader: &StatusReader,
         only: Option<&str>,
         problems: &mut Vec<Problem>,
     ) -> Result<()> {
@@ -128,21 +136,23 @@ impl TopicStatus {
             }
         };
 
-        let description = admin.describe(topic)?;
-        self.description = Some(description.ok_or_else(|| CliError::no_topic(topic))?);
+        let reader = reader
+            .topic(topic)?
+            .ok_or_else(|| CliError::no_topic(topic))?;
+        self.description = Some(reader.description().clone());
         let names = match only {
             Some(name) => vec![name.into()],
-            None => admin.consumers(topic)?,
+            None => reader.consumers().to_vec(),
         };
         for name in &names {
-            match admin.progress(topic, name) {
+            match reader.progress(name) {
                 Ok(progress) => self.consumers.push(progress),
                 Err(e) if only.is_some() => return Err(e.into()),
                 Err(e) => check(Some(&**name), e)?,
             }
         }
 
-        match admin.backlogs(topic) {
+        match reader.backlogs() {
             Ok(backlogs) => self.backlogs = backlogs,
             Err(e) => problems.push(Problem::failed_query(topic, None, &e)),
         }

@@ -47,8 +47,6 @@ pub(super) struct Snapshot {
 }
 
 /// Refreshes `snapshot` from each request until `idle_after` has passed without another.
-///
-/// A read can be large, because `XINFO STREAM` returns the first and last message of a partition.
 pub(super) fn run(
     connect: &dyn Fn() -> streamlane::Result<Admin>,
     snapshot: &RwLock<Snapshot>,
