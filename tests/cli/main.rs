@@ -35,6 +35,8 @@ mod harness;
 #[allow(dead_code, unreachable_pub, clippy::disallowed_types)]
 #[path = "../support/logs.rs"]
 mod logs;
+#[path = "../support/prometheus.rs"]
+mod prometheus;
 #[path = "../support/cli.rs"]
 mod support;
 #[allow(dead_code, unreachable_pub)]

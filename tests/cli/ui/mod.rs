@@ -1,6 +1,7 @@
 //! The web dashboard. `incidents` checks the problems that it shows, and `browser` controls Chromium.
 
 mod browser;
+mod metrics;
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -164,6 +165,7 @@ fn requests_need_a_known_host_the_token_and_valid_parameters() {
         let credentials = BASE64_STANDARD.encode(format!("user:{password}"));
         let headers = format!("Host: {host}\r\nAuthorization: Basic {credentials}");
         check(&remote, "GET /?style.css", &headers, status);
+        check(&remote, "GET /metrics", &headers, status);
     }
 
     check(&remote, "GET /", "Host: localhost", "401");

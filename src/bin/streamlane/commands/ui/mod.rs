@@ -1,11 +1,13 @@
 //! `streamlane ui`: serves a read-only web dashboard.
 //!
 //! `access` and `route` validate a request. `monitor` and `lists` read from Redis at rates that do
-//! not depend on the number of viewers. `pages` renders the data with `widgets` and `chart`.
+//! not depend on the number of viewers. `pages` renders the data with `widgets` and `chart`,
+//! and `metrics` renders it for Prometheus.
 
 mod access;
 mod chart;
 mod lists;
+mod metrics;
 mod monitor;
 mod pages;
 mod route;
@@ -46,6 +48,8 @@ pub(super) const DEFAULT_ADDRESS: &str = "127.0.0.1:7380";
 const MAX_CONNECTIONS: usize = 256;
 /// Longer than browsers keep an unused connection, on which they would read the timeout response.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// Shorter than the default timeout of Prometheus.
+const MAX_SCRAPE_WAIT: Duration = Duration::from_secs(8);
 const HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -66,7 +70,11 @@ const HEADERS: [(&str, &str); 5] = [
 ///
 /// Shows problems, throughput, lag, partitions and messages. Runs until it is
 /// interrupted, even if Redis is down, and reads from Redis only while a page is
-/// open. To see it with sample data, run `streamlane demo --ui`.
+/// open or /metrics is scraped. To see it with sample data, run
+/// `streamlane demo --ui`.
+///
+/// /metrics exports the lag and state of every consumer for Prometheus, even if
+/// none of its instances is running.
 ///
 /// A non-loopback address or --allow-host requires a secret of at least 16
 /// characters in STREAMLANE_UI_TOKEN. Enter it as the password in the browser,
@@ -97,7 +105,7 @@ struct Dashboard {
     access: Access,
     snapshot: Arc<RwLock<Snapshot>>,
     lists: Lists,
-    /// Notifies the monitor of each request for a page.
+    /// Notifies the monitor of each request for a page or the metrics.
     requests: Sender<()>,
 }
 
@@ -188,23 +196,45 @@ impl Dashboard {
         &self,
         request: &Request<Body>,
     ) -> std::result::Result<(StatusCode, Content), Rejection> {
-        // The path is ignored, because a proxy can add any prefix.
+        // Only the end of the path can matter, because a proxy can add any prefix.
         let (content_type, body) = match request.uri().query().unwrap_or_default() {
             "style.css" => ("text/css", include_str!("style.css")),
             "live.js" => ("text/javascript", include_str!("live.js")),
             "icon.svg" => ("image/svg+xml", include_str!("icon.svg")),
+            "" if request.uri().path().ends_with("/metrics") => return self.metrics(),
             query => return self.page(query),
         };
         Ok((StatusCode::OK, (content_type, body.into())))
+    }
+
+    /// Fails rather than serve outdated values, so that Prometheus marks the series as stale.
+    fn metrics(&self) -> std::result::Result<(StatusCode, Content), Rejection> {
+        self.request_status(MAX_SCRAPE_WAIT);
+
+        let snapshot = self.snapshot.read();
+        let current = snapshot.latest.as_ref().filter(|_| snapshot.is_connected());
+        let (overview, _) = current.ok_or((
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Cannot read from Redis. The dashboard shows the cause.",
+        ))?;
+        Ok((
+            StatusCode::OK,
+            (metrics::CONTENT_TYPE, metrics::render(overview)),
+        ))
+    }
+
+    /// Keeps the monitor reading. If it was idle, blocks for at most `timeout`.
+    fn request_status(&self, timeout: Duration) {
+        // A full channel has the same effect.
+        let _ = self.requests.try_send(());
+        monitor::wait_for_first_read(&self.snapshot, timeout);
     }
 
     fn page(&self, query: &str) -> std::result::Result<(StatusCode, Content), Rejection> {
         let route::PageAddress { scope, list, find } =
             route::parse(query).ok_or((StatusCode::BAD_REQUEST, "Invalid parameters."))?;
 
-        // A full channel has the same effect.
-        let _ = self.requests.try_send(());
-        monitor::wait_for_first_read(&self.snapshot);
+        self.request_status(monitor::INTERVAL);
 
         let admin = self.snapshot.read().admin_for(&scope);
         let busy = (

@@ -107,10 +107,10 @@ fn refresh(
     Ok(interval)
 }
 
-/// Blocks until there is a status or an error to show, for at most [`INTERVAL`].
-pub(super) fn wait_for_first_read(snapshot: &RwLock<Snapshot>) {
+/// Blocks until there is a status or an error to show, for at most `timeout`.
+pub(super) fn wait_for_first_read(snapshot: &RwLock<Snapshot>, timeout: Duration) {
     let is_empty = |snapshot: &Snapshot| snapshot.latest.is_none() && snapshot.error.is_none();
-    let until_ns = clock::now_ns() + INTERVAL.as_nanos() as u64;
+    let until_ns = clock::now_ns() + timeout.as_nanos() as u64;
     while is_empty(&snapshot.read()) && clock::now_ns() < until_ns {
         clock::sleep(INTERVAL / 100);
     }
