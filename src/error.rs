@@ -195,8 +195,10 @@ struct Repr {
     key: Option<Box<str>>,
     endpoint: Option<Box<str>>,
     message: Cow<'static, str>,
-    /// How to grant a missing ACL permission. Displayed last, so that it can be copied.
-    acl_advice: Option<Box<str>>,
+    /// Whether the message makes the text of the source redundant.
+    hides_source: bool,
+    /// A remedy, such as an ACL rule. Displayed last, so that it can be copied. It is not part of the `reason`.
+    advice: Option<Box<str>>,
     is_node_failure: bool,
     /// The server's error reply. Unlike `message`, it is never reworded.
     reply: Option<(ServerErrorKind, Box<str>)>,
@@ -331,7 +333,8 @@ impl Error {
             endpoint: None,
             message: message.into(),
             reply: None,
-            acl_advice: None,
+            hides_source: false,
+            advice: None,
             is_node_failure: false,
             source: None,
             details: None,
@@ -367,7 +370,13 @@ impl Error {
             .unwrap_or_default();
         let cause = text.strip_prefix("EXECABORT Transaction discarded because of: ");
         let text = cause.unwrap_or(text).trim_end();
-        let mut e = Self::new(ErrorKind::Server, operation, text.to_owned());
+        // The hash and the line of a script do not help an operator.
+        let message = match text.rsplit_once(" script: ") {
+            Some((cause, location)) if location.contains(", on @user_script:") => cause,
+            _ => text,
+        };
+
+        let mut e = Self::new(ErrorKind::Server, operation, message.to_owned());
         e.0.reply = Some((ServerErrorKind::classify(text.as_bytes()), text.into()));
         e
     }
@@ -384,6 +393,7 @@ impl Error {
         };
         let timed_out = kind == ErrorKind::Timeout;
         let mut e = Self::new(kind, operation, message);
+        e.0.hides_source = source.kind() == Io::UnexpectedEof;
         if !timed_out {
             // Timeouts have no source, because the EAGAIN text would be misleading.
             e.0.source = Some(Arc::new(source));
@@ -478,6 +488,13 @@ impl Error {
         self
     }
 
+    /// Like [`with_message`](Self::with_message), but the source is no longer displayed after the message.
+    #[must_use]
+    pub(crate) fn with_reason(mut self, reason: impl Into<Cow<'static, str>>) -> Self {
+        self.0.hides_source = true;
+        self.with_message(reason)
+    }
+
     #[must_use]
     pub(crate) fn with_source(
         mut self,
@@ -519,13 +536,13 @@ impl Error {
             && self.outcome() != Outcome::Applied
     }
 
-    pub(crate) fn has_acl_advice(&self) -> bool {
-        self.0.acl_advice.is_some()
+    pub(crate) fn has_advice(&self) -> bool {
+        self.0.advice.is_some()
     }
 
     #[must_use]
-    pub(crate) fn with_acl_advice(mut self, advice: String) -> Self {
-        self.0.acl_advice = Some(advice.into());
+    pub(crate) fn with_advice(mut self, advice: String) -> Self {
+        self.0.advice = Some(advice.into());
         self
     }
 
@@ -549,7 +566,9 @@ impl Error {
     pub(crate) fn reason(&self) -> impl fmt::Display {
         fmt::from_fn(|f| {
             f.write_str(&self.0.message)?;
-            if let Some(source) = &self.0.source {
+            if let Some(source) = &self.0.source
+                && !self.0.hides_source
+            {
                 write!(f, ": {source}")?;
             }
             Ok(())
@@ -577,7 +596,7 @@ impl fmt::Display for Error {
             Outcome::Unknown => f.write_str(" (it may have been applied)")?,
         }
 
-        if let Some(advice) = &e.acl_advice {
+        if let Some(advice) = &e.advice {
             write!(f, "; {advice}")?;
         }
         Ok(())
@@ -700,6 +719,29 @@ mod tests {
                 port: 6381,
             });
             assert_eq!(e.redirect(), expected, "{reply}");
+        }
+    }
+
+    #[test]
+    fn reason_omits_text_that_does_not_help_an_operator() {
+        let server = |reply: &str| Error::server("read", reply.as_bytes());
+        let closed = Error::io("read", std::io::ErrorKind::UnexpectedEof.into());
+        for (e, reason) in [
+            (closed, "the server closed the connection"),
+            (
+                server("WRONGTYPE no hash script: 82f9, on @user_script:45."),
+                "WRONGTYPE no hash",
+            ),
+            (
+                server("ERR ACL failure in script: no set"),
+                "ERR ACL failure in script: no set",
+            ),
+            (
+                server("NOPERM no").with_advice("grant it".into()),
+                "NOPERM no",
+            ),
+        ] {
+            assert_eq!(e.reason().to_string(), reason);
         }
     }
 

@@ -91,7 +91,7 @@ impl Operation {
 
         let effects = refused.join(", and ");
         let message = format!("nothing was changed ({subject}), because this would {effects}");
-        Err(Error::new(ErrorKind::Argument, "check a change", message))
+        Err(Error::new(ErrorKind::Argument, "safety check", message))
     }
 
     /// Fails unless a streamlane instance of the consumer has run, and the consumer was not deleted since.

@@ -225,7 +225,7 @@ impl AclRules {
         };
 
         let rules = self.list();
-        e.with_acl_advice(format!(
+        e.with_advice(format!(
             "grant everything needed{note} with ACL SETUSER <user> {rules}"
         ))
     }
@@ -233,7 +233,7 @@ impl AclRules {
     /// Adds these rules and those for a cluster to a permission error, unless it already has rules.
     #[cold]
     pub(crate) fn advise_once(&self, e: Error, is_in_cluster: bool) -> Error {
-        if !e.is_denied() || e.has_acl_advice() {
+        if !e.is_denied() || e.has_advice() {
             return e;
         }
         self.clone().with(AclRole::Cluster, is_in_cluster).advise(e)

@@ -360,8 +360,8 @@ impl Forwarder {
 
         result.map_err(|e| {
             let description = format!(
-                "{}, from {} at {}",
-                e.message(),
+                "{} (source {} at {})",
+                e.reason(),
                 source.name,
                 source.position
             );
@@ -373,7 +373,7 @@ impl Forwarder {
 
             context
                 .target
-                .add_context(e.with_message(description).with_operation("forward"))
+                .add_context(e.with_reason(description).with_operation("forward"))
         })
     }
 

@@ -182,11 +182,8 @@ impl Doubt {
         if let Some(ack) = self.ack {
             return not_durable(&self.error, &[ack.id], None);
         }
-        let message = format!(
-            "{}; cannot find out whether the message was stored: {reason}",
-            self.error.message()
-        );
-        self.error.clone().with_message(message)
+        let reason = format!("no reply arrived, and the search for the message failed: {reason}");
+        self.error.clone().with_reason(reason)
     }
 
     pub(super) fn wanted(&self) -> Wanted {

@@ -512,9 +512,11 @@ impl TopicWriter {
                 .or_insert_with(|| match result {
                     SendResult::Unsent(e) if e.outcome() == Outcome::NotApplied => e.clone(),
                     _ => {
-                        let reason = "not sent, because an earlier message may not be stored";
-                        let e =
-                            Error::new(ErrorKind::Io, "publish", reason).with_source(cause.clone());
+                        let message = "not sent, because an earlier message may not be stored";
+                        // The outcome of the earlier message does not apply to this one.
+                        let e = Error::new(ErrorKind::Io, "publish", message)
+                            .with_source(cause.clone())
+                            .with_reason(format!("{message}: {}", cause.reason()));
                         encoder.add_context(e, *partition)
                     }
                 });

@@ -47,18 +47,14 @@ pub fn dead_letter_has_the_message_and_its_history(mode: Mode) {
         assert!(times.is_sorted(), "{times:?}");
 
         let line = case.only_line(&["ERROR", "event=message_dead_lettered"]);
-        let command = format!(
-            "streamlane dead-letters show {} c {}",
-            case.topic, letter.id
-        );
-        let fields = format!(
-            "id={id} type=T dead_letter={} reason=retries attempt=3",
-            letter.id
-        );
+        let command = format!(" dead-letters show {} c {}`", case.topic, letter.id);
+        let fields = format!("id={id} type=T dead_letter={} attempt=3", letter.id);
         assert_contains(
             &line,
             &[
                 &fields,
+                "after its last retry",
+                "`streamlane --url=",
                 "the ledger is down",
                 &command,
                 "then replay or delete",

@@ -14,7 +14,7 @@ use crate::{
     base::{Deadline, Escaped, log},
     error::Result,
     net::commands,
-    topic::{CommitMode, leave_streams},
+    topic::{CommitMode, Member, leave_streams},
     wire::{Keys, StreamId},
 };
 
@@ -110,14 +110,14 @@ impl fmt::Display for DeleteConsumerReport {
         }
 
         for key in &self.keys {
-            writeln!(f, "key {}", Escaped(key))?;
+            writeln!(f, "deletes the key {}", Escaped(key))?;
         }
 
         let groups = self.groups.len();
         let dead_letters = self.dead_letters;
         write!(
             f,
-            "groups in {groups} partitions, {dead_letters} dead letters"
+            "the consumer has a group in {groups} partition(s), and {dead_letters} dead letter(s)"
         )?;
         write_warnings(f, self.effects())
     }
@@ -221,7 +221,10 @@ impl DeleteConsumer {
         let topic = client.topic;
         let name = self.operation.consumer();
         let members = Leases::load(client, name)?.members;
-        let mut alive: Vec<_> = members.iter().map(|m| m.as_str().to_owned()).collect();
+        let mut alive: Vec<_> = members
+            .iter()
+            .map(|m| Member::from(m).to_string())
+            .collect();
 
         let mut groups = Vec::new();
         let mut pending = 0;

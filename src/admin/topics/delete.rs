@@ -19,7 +19,7 @@ use crate::{
         Connection,
         commands::{self, StreamInfo},
     },
-    topic::{Ranges, leave_streams},
+    topic::{Member, Ranges, leave_streams},
     wire::{KeyKind, KeyName, KeyOwner, KeyRow, Keys, escape_glob},
 };
 
@@ -77,9 +77,9 @@ pub struct DeletePreview {
     pub entries: u64,
     /// The number of entries pending in consumer groups.
     pub pending: u64,
-    /// The number of keys to delete, by key pattern.
+    /// The number of keys to delete, by their purpose, such as `partitions`.
     pub deleted: Vec<(String, u64)>,
-    /// The number of keys to keep, by key pattern: existing streams (`stream_keys`), application keys
+    /// The number of keys to keep, by their purpose: existing streams (`stream_keys`), application keys
     /// and, by default, dead letters.
     pub kept: Vec<(String, u64)>,
     /// Active consumers, as `consumer: member`. They prevent deletion unless
@@ -120,13 +120,13 @@ impl fmt::Display for DeletePreview {
             "delete {topic}  {partitions} partitions, {entries} entries, {pending} pending, {} keys",
             self.keys()
         )?;
-        for (kind, n) in &self.deleted {
-            write!(f, "\n  {kind}  {n}")?;
+        for (verb, keys) in [("deletes", &self.deleted), ("keeps", &self.kept)] {
+            for (purpose, n) in keys {
+                let unit = if *n == 1 { "key" } else { "keys" };
+                write!(f, "\n  {verb} {} ({n} {unit})", Escaped(purpose))?;
+            }
         }
 
-        for (kind, n) in &self.kept {
-            write!(f, "\n  kept: {}  {n}", Escaped(kind))?;
-        }
         write_warnings(f, self.effects())
     }
 }
@@ -240,13 +240,14 @@ impl DeleteTopic {
             Ok(true)
         })?;
 
-        let patterns = |deleted| -> Vec<_> {
-            let kinds = key_counts
-                .iter()
-                .filter(|(kind, _)| self.deletes(**kind) == deleted);
-            kinds
-                .map(|(kind, n)| (KeyRow::for_kind(*kind).pattern.into(), *n))
-                .collect()
+        let purposes = |deleted| -> Vec<_> {
+            let mut counts = BTreeMap::<String, u64>::new();
+            for (kind, n) in &key_counts {
+                if self.deletes(*kind) == deleted {
+                    *counts.entry(purpose(*kind).into()).or_default() += n;
+                }
+            }
+            counts.into_iter().collect()
         };
 
         let existing = layout
@@ -258,10 +259,10 @@ impl DeleteTopic {
             partitions: layout.partitions,
             entries: 0,
             pending: 0,
-            deleted: patterns(true),
+            deleted: purposes(true),
             kept: existing
                 .map(|key| (key.clone(), 1))
-                .chain(patterns(false))
+                .chain(purposes(false))
                 .collect(),
             alive: Vec::new(),
             unprocessed: Vec::new(),
@@ -301,7 +302,7 @@ impl DeleteTopic {
             let holders = leases.owners.values().chain(&leases.members);
             preview
                 .alive
-                .extend(holders.map(|holder| format!("{consumer}: {}", holder.as_str())));
+                .extend(holders.map(|holder| format!("{consumer}: {}", Member::from(holder))));
         }
 
         let own = if layout.has_existing_streams() {
@@ -393,6 +394,24 @@ impl DeleteTopic {
         n += client.run(&commands::unlink(keys.topic_meta(client.topic)))?;
         client.run_on_registry(&commands::zrem(keys.topics(), client.topic))?;
         Ok(n)
+    }
+}
+
+/// Describes a kind of key to an operator.
+fn purpose(kind: KeyKind) -> &'static str {
+    match kind {
+        KeyKind::Stream | KeyKind::SpreadStream => "partitions",
+        KeyKind::TopicMeta | KeyKind::Consumers => "topic metadata",
+        KeyKind::Positions | KeyKind::PositionsMeta | KeyKind::Checkpoints | KeyKind::Mark => {
+            "consumer progress"
+        }
+        KeyKind::Retries | KeyKind::RetryQueue | KeyKind::RetryItems => "retries",
+        KeyKind::DeadLetters | KeyKind::DeadLettersMeta => "dead letters",
+        KeyKind::Payload => "externally stored bodies",
+        KeyKind::DedupeMarker => "dedupe IDs",
+        KeyKind::Delays | KeyKind::DelayItems => "delayed messages",
+        _ if KeyRow::for_kind(kind).owner == KeyOwner::User => "application state",
+        _ => "leases, pauses and other coordination data",
     }
 }
 
@@ -489,17 +508,17 @@ mod tests {
             partitions: 2,
             entries: 30,
             pending: 1,
-            deleted: vec![("m:{T}".into(), 1), ("s:{T}:p".into(), 2)],
-            kept: vec![("d:{T}:C".into(), 1)],
-            alive: vec!["billing: 1b3a|svc-0".into()],
+            deleted: vec![("topic metadata".into(), 1), ("partitions".into(), 2)],
+            kept: vec![("dead letters".into(), 1)],
+            alive: vec!["billing: svc-0(1b3a)".into()],
             unprocessed: Vec::new(),
             repeated: Vec::new(),
         };
         assert_eq!(
             preview.to_string(),
             "delete orders  2 partitions, 30 entries, 1 pending, 3 keys\n\
-             \x20 m:{T}  1\n  s:{T}:p  2\n  kept: d:{T}:C  1\n\
-             Warning: in use by billing: 1b3a|svc-0"
+             \x20 deletes topic metadata (1 key)\n  deletes partitions (2 keys)\n  keeps dead letters (1 key)\n\
+             Warning: in use by billing: svc-0(1b3a)"
         );
     }
 }

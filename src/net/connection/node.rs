@@ -219,7 +219,7 @@ impl NodeConnection {
         match e.kind() {
             _ if closed_locally => {}
             ErrorKind::Timeout if timeout < MIN_SILENCE => {}
-            ErrorKind::Timeout => self.breaker.on_timeout(e.to_string()),
+            ErrorKind::Timeout => self.breaker.on_timeout(e.reason().to_string()),
             _ => self.breaker.on_connection_lost(),
         }
 

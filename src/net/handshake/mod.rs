@@ -295,9 +295,12 @@ impl Handshake<'_> {
             std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset
                 if step == "HELLO" && self.options.tls.is_none() =>
             {
-                "the connection was closed before the reply to HELLO; the server may be restarting, require TLS \
-                 (rediss://), or be a proxy without stream commands, such as twemproxy"
-                    .to_owned()
+                let advice = "unless it is restarting, check whether it requires TLS (rediss://) or is a proxy \
+                              without stream commands, such as twemproxy";
+                return Error::io("connect", source)
+                    .with_kind(ErrorKind::Connect)
+                    .with_reason("the server closed the connection before the reply to HELLO")
+                    .with_advice(advice.into());
             }
             _ => format!("the connection was lost before the reply to {step}"),
         };
@@ -607,7 +610,7 @@ mod tests {
         let e = run_handshake("redis://h", "", "").0.unwrap_err();
         assert_eq!(e.kind(), ErrorKind::Connect);
         for cause in ["restarting", "rediss://", "twemproxy"] {
-            assert!(e.message().contains(cause), "{e}");
+            assert!(e.to_string().contains(cause), "{e}");
         }
 
         let e = run_handshake("redis://h", &format!("{MASTER}+O"), "")

@@ -11,7 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use super::interrupt::Interrupt;
@@ -49,7 +49,6 @@ struct DialLimiter {
 #[derive(Debug)]
 struct ServerOutage {
     since: Instant,
-    since_wall: SystemTime,
     failures: u64,
     last_error: Error,
 }
@@ -112,7 +111,6 @@ impl DialLimiter {
 
         let down = self.down.get_or_insert_with(|| ServerOutage {
             since: started_at,
-            since_wall: clock::wall(),
             failures: 0,
             last_error: error.clone(),
         });
@@ -161,6 +159,13 @@ struct BreakerState {
     last_timeout: Option<(Instant, String)>,
     log: OutageLog,
     last_attempt: Instant,
+}
+
+impl BreakerState {
+    fn recent_timeout(&self, now: Instant) -> Option<&str> {
+        let (at, reason) = self.last_timeout.as_ref()?;
+        (now.saturating_duration_since(*at) < TIMEOUT_PENALTY).then_some(reason)
+    }
 }
 
 impl CircuitBreaker {
@@ -238,24 +243,29 @@ impl CircuitBreaker {
         let now = clock::now();
         let state = self.state.lock();
         let Some(down) = &state.limiter.down else {
-            let (at, reason) = state.last_timeout.as_ref()?;
-            let fresh = now.saturating_duration_since(*at) < TIMEOUT_PENALTY;
-            return fresh.then(|| reason.clone());
+            let reason = state.recent_timeout(now)?;
+            return Some(format!("{}: {reason}", self.endpoint));
         };
 
         let seconds = now.saturating_duration_since(down.since).as_secs_f64();
         Some(format!(
             "{} has been unreachable for {seconds:.1} s: {}",
-            self.endpoint, down.last_error
+            self.endpoint,
+            down.last_error.reason()
         ))
     }
 
-    /// Returns the error for a caller that cannot wait for the next attempt, if the last one has failed.
+    /// Returns the error for a caller that cannot wait for the next attempt, if the last one has failed or a
+    /// request has just timed out.
     pub(in crate::net) fn outage_error(&self) -> Option<Error> {
         let now = clock::now();
         let state = self.state.lock();
-        let is_down = state.limiter.down.is_some();
-        is_down.then(|| self.timeout_error(&state.limiter, now, now))
+        if state.limiter.down.is_some() {
+            return Some(self.timeout_error(&state.limiter, now, now));
+        }
+
+        let reason = state.recent_timeout(now)?.to_owned();
+        Some(Error::new(ErrorKind::Connect, "connect", reason).with_endpoint(&*self.endpoint))
     }
 
     /// Records a lost connection, so that other attempts wait for the next one.
@@ -363,11 +373,8 @@ impl CircuitBreaker {
         let waited = clock::ceil_ms(now - started_at);
         let message = match &limiter.down {
             Some(down) => format!(
-                "the server has been down for {:.1} s, since {}; failed attempts: {}, last \
-                 error: {}",
+                "the server has been down for {:.1} s: {}",
                 now.saturating_duration_since(down.since).as_secs_f64(),
-                clock::IsoTimestamp(down.since_wall),
-                down.failures,
                 down.last_error.reason(),
             ),
             None => format!(
@@ -757,7 +764,7 @@ mod tests {
         };
         dial();
         breaker.on_timeout("no answer".to_owned());
-        assert_eq!(breaker.outage().as_deref(), Some("no answer"));
+        assert_eq!(breaker.outage().as_deref(), Some("h:1: no answer"));
         assert!(!breaker.is_healthy());
 
         dial();

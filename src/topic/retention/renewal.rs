@@ -197,6 +197,15 @@ fn renew_large(c: &mut Connection, topic: &Topic, usage: Usage, timeout: Duratio
     }
     let partition = Partition::measure(c, topic, usage.partition, timeout.into())?;
     let until = clock::after(MAX_TRIM_TIME);
-    partition.trim_and_grant(c, topic, Expiry::default(), Some(until), timeout)?;
-    Ok(())
+    match partition.trim_and_grant(c, topic, Expiry::default(), Some(until), timeout) {
+        // A publisher receives this error, although it has not requested a trim.
+        Err(e) if e.is_denied() => {
+            let cause = e.message();
+            let message = format!(
+                "the server is low on memory, and processed messages cannot be deleted: {cause}"
+            );
+            Err(e.with_message(message))
+        }
+        trimmed => trimmed.map(drop),
+    }
 }

@@ -426,28 +426,30 @@ fn delete_removes_only_keys_of_topic() {
     assert_eq!(preview.entries, 3);
     assert!(preview.alive.is_empty(), "{preview}");
 
+    let stored = |start: &str| {
+        let start = format!("{start}{}}}", preview.topic);
+        all.iter().filter(|key| key.starts_with(&start)).count() as u64
+    };
     let key_count = |kind: &str| {
         let all = preview.deleted.iter().chain(&preview.kept);
         let found = all.clone().find(|(k, _)| k == kind);
         found.map_or(0, |(_, n)| *n)
     };
     for (kind, n) in [
-        ("s:{T}:p", 2),
-        ("m:{T}", 1),
-        ("c:{T}", 1),
-        ("p:{T}:C", 1),
-        ("x:{T*}:ID", 1),
-        ("once:{T*}:ID", 2), // One is the marker of the delayed message.
-        ("dl:{T*}", 1),
-        ("di:{T*}", 1),
-        ("d:{T}:C", 2),
-        ("{T}:state:NAME", 1),
+        ("partitions", 2),
+        ("topic metadata", 2),
+        ("consumer progress", stored("re:p:{")),
+        ("externally stored bodies", 1),
+        ("dedupe IDs", 2), // One is the marker of the delayed message.
+        ("delayed messages", 2),
+        ("dead letters", stored("re:d:{")),
+        ("application state", 1),
     ] {
         assert_eq!(key_count(kind), n, "{kind} in\n{preview}");
     }
 
     let kept: Vec<_> = preview.kept.iter().map(|(kind, _)| &**kind).collect();
-    assert_eq!(kept, ["d:{T}:C", "d:{T}:C:meta", "{T}:state:NAME"]);
+    assert_eq!(kept, ["application state", "dead letters"]);
 
     assert_eq!(delete.apply().unwrap(), preview.keys());
     let mut stays = before.clone();
@@ -499,7 +501,7 @@ fn deleting_topic_with_live_consumers_requires_force() {
         let delete = operator.delete("in-use");
         let alive = delete.preview().unwrap().alive;
         assert_eq!(alive.len(), 1, "{alive:?}");
-        assert!(alive[0].starts_with(&format!("{name}: ")) && alive[0].contains("|svc-7#"));
+        assert!(alive[0].starts_with(&format!("{name}: ")) && alive[0].contains(" svc-7("));
 
         let before = keys(&server);
         let e = delete.apply().unwrap_err();

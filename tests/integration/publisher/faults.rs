@@ -324,3 +324,24 @@ fn health_is_degraded_while_delayed_messages_are_rejected() {
         wait_until(fault, || is_failing(&streams));
     }
 }
+
+#[test]
+fn error_in_an_outage_names_its_cause_once() {
+    for fault in [Fault::CutAfter(0), Fault::Swallow] {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        let streams = open_with_timeout(&relay.url(), "t", 2 * SECOND);
+        let publisher = streams.publisher("t").unwrap();
+        publisher.publish("k", "T", "x").unwrap();
+        relay.fault(Direction::Replies, fault);
+
+        // Only the first message is sent.
+        for _ in 0..2 {
+            let text = publisher.publish("k", "T", "x").unwrap_err().to_string();
+            assert!(text.matches(": ").count() <= 3, "{text}");
+            for part in ["; ", "127.0.0.1", "reset by peer", "closed the", "within"] {
+                assert!(text.matches(part).count() <= 1, "{text}");
+            }
+        }
+    }
+}

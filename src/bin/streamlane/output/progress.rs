@@ -107,7 +107,9 @@ impl Job {
         let total = with_commas(total);
         result.map_err(|e| match completed {
             0 => e.into(),
-            _ => CliError::failed(format!("{e}; completed {done} of {total} {unit}")),
+            _ => CliError::failed(format!(
+                "completed {done} of {total} {unit}, then failed: {e}"
+            )),
         })
     }
 

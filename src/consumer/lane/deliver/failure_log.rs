@@ -11,6 +11,7 @@ use crate::{
     handler::{Failure, NextAction},
     message::IndexEntry,
     metrics::LaneCounter,
+    wire::DeadLetterReason,
 };
 
 const MAX_LOGGED_TYPE_BYTES: usize = 200;
@@ -99,7 +100,7 @@ impl FailureLog {
         let trimmed = stored.trimmed;
         let record = message.record;
         let failures = message.failures;
-        let reason = message.reason();
+        let reason = explain(message.reason(), attempt);
         control.stats().add(LaneCounter::DeadLettered, 1);
         control
             .stats()
@@ -124,14 +125,20 @@ impl FailureLog {
         let message_type = logged_type(&record, bytes);
         let topic = &control.spec().topic;
         let consumer = &control.spec().consumer;
+        let commands = &control.env().key_names.commands;
         log::log!(
             level,
-            "message dead-lettered: {} (event=message_dead_lettered {control} id={} type={message_type} \
-             dead_letter={letter} reason={reason} attempt={attempt}){}; inspect it with streamlane \
-             dead-letters show {topic} {consumer} {letter}, then replay or delete it",
+            "message dead-lettered {reason}: {} (event=message_dead_lettered {control} id={} \
+             type={message_type} dead_letter={letter} attempt={attempt}){}; inspect it with `{}`, then replay or \
+             delete it",
             failures.error,
             record.id,
             Suppressed(permit.unwrap_or(0)),
+            commands.build(
+                &format!("dead-letters show {{T}} {{C}} {letter}"),
+                topic,
+                consumer
+            ),
         );
     }
 
@@ -180,5 +187,21 @@ impl fmt::Display for Ids<'_> {
             [first, .., last] => write!(f, "{}..{}", first.id, last.id),
             [] => Ok(()),
         }
+    }
+}
+
+/// Completes the phrase "message dead-lettered".
+fn explain(reason: DeadLetterReason, attempt: u32) -> &'static str {
+    match reason {
+        DeadLetterReason::Retries if attempt <= 1 => {
+            "after one failure, because no retry is allowed"
+        }
+        DeadLetterReason::Retries => "after its last retry",
+        DeadLetterReason::Deliveries => "at max_deliveries",
+        DeadLetterReason::Handler => "because its failure is permanent",
+        DeadLetterReason::Malformed | DeadLetterReason::PayloadMissing => {
+            "because it cannot be read"
+        }
+        DeadLetterReason::Operator => "on request",
     }
 }

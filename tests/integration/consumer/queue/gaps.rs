@@ -555,3 +555,23 @@ fn trim_during_idle_scan_keeps_in_flight_entry_pending() {
         assert_eq!(lost(&[&scanner.consumer, &owner]), 0, "{topic}");
     }
 }
+
+/// The guarantees name this limit.
+#[test]
+fn unread_message_that_is_deleted_after_a_retained_one_is_not_reported() {
+    let server = server();
+    let topic = "deleted-between";
+    let streams = open(&server.url(), topic, 1);
+    let first = Member::start(worker(&streams, topic), || {});
+    publish_batch(&streams, topic, 0..1);
+    first.consumer.drain(WAIT_TIMEOUT).unwrap();
+
+    publish_batch(&streams, topic, 1..4);
+    let (id, _) = &entries(&server, topic, 0)[2];
+    run_command(&server, &["XDEL", &stream_key(topic, 0), id]);
+
+    let second = Member::start(worker(&streams, topic), || {});
+    second.consumer.drain(WAIT_TIMEOUT).unwrap();
+    assert_eq!(second.seen.all(), ["1", "3"]);
+    assert_eq!(second.gaps.len(), 0);
+}

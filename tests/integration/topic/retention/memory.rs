@@ -421,3 +421,33 @@ fn run_pipeline(policy: &str) {
     });
     assert_no_oom(&server);
 }
+
+/// `TopicFull` would suggest waiting for a consumer that has already caught up.
+#[test]
+fn publisher_that_may_not_trim_a_full_server_reports_the_permission() {
+    let (server, streams) = small_server();
+    run_command(&server, &["ACL", "SETUSER", "default", "-xtrim"]);
+    let consumer = streams.consumer("denied").handler(|_| Ok(()));
+    let _consumer = consumer.start().unwrap();
+    let publisher = streams.publisher("denied").unwrap();
+    let body = BODY.repeat(10);
+
+    wait_up_to(3 * WAIT_TIMEOUT, "the permission error", || {
+        let mut results = std::iter::repeat_with(|| publisher.publish("k", "T", &body));
+        let e = results.find_map(Result::err).unwrap();
+        if e.kind() == ErrorKind::TopicFull {
+            return false;
+        }
+
+        assert_eq!(
+            e.server_error_kind(),
+            Some(ServerErrorKind::NoPermission),
+            "{e}"
+        );
+        assert_eq!(e.outcome(), Outcome::NotApplied);
+        for part in ["low on memory", "+xtrim"] {
+            assert!(e.to_string().contains(part), "{e}");
+        }
+        true
+    });
+}

@@ -45,7 +45,7 @@ pub(crate) struct Alter {
     /// How partitions are trimmed: `approx`, `exact` or `none`
     #[arg(long, value_name = "MODE")]
     trim: Option<Trim>,
-    /// Age limit, such as 7d, or `none`; enforced by services that set `retention`
+    /// Age limit, such as 7d, or `none`; enforced by every process that uses the topic
     #[arg(long, value_name = "DURATION", value_parser = parse_age_limit)]
     retention: Option<AgeLimit>,
     /// Fraction of --max-len at which the age limit also deletes unprocessed messages
