@@ -513,7 +513,8 @@ impl Error {
     pub(crate) fn undecodable_state(
         source: impl Into<Box<dyn error::Error + Send + Sync>>,
     ) -> Self {
-        let reason = "cannot decode the stored value; if its type has a new field, add #[serde(default)] or roll back";
+        let reason = "cannot decode the stored value; if its type has a new field, add #[serde(default)] \
+                      (after a rollback, the old type drops that field from each value that it rewrites)";
         Self::new(ErrorKind::Malformed, "read state", reason)
             .with_details(UndecodableState)
             .with_source(source.into())

@@ -3,6 +3,7 @@
 //! - `consumers`: the started consumers and the shutdown signal.
 //! - `consumer_env`: the names, settings and keys of one running consumer.
 //! - `isolation`: the lock that suspected poison messages take.
+//! - `reservations`: the keys that transactional lanes reserve after repeated conflicts.
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
@@ -16,6 +17,7 @@ mod counters;
 mod durability_check;
 mod isolation;
 mod registrations;
+mod reservations;
 mod setup_queue;
 mod state_exchange;
 mod topic_watcher;
@@ -32,6 +34,7 @@ pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
     isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
+    reservations::{Reservation, Reservations},
     setup_queue::{SetUp, SetupQueue, background_setup_deadline},
 };
 use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher::TopicWatcher};
@@ -62,6 +65,7 @@ pub(crate) struct Context {
     pub(crate) pod: String,
     pub(crate) consumers: Arc<ConsumerSet>,
     pub(crate) isolation: Arc<IsolationLock>,
+    pub(crate) reservations: Arc<Reservations>,
     pub(crate) topics: Arc<ActiveTopics>,
     /// Identifies this client in background locks and in the IDs of delayed messages (16 hex digits).
     pub(crate) token: Arc<str>,
@@ -156,6 +160,7 @@ impl Context {
             pod,
             target,
             isolation: Arc::default(),
+            reservations: Arc::default(),
             trace: Tracing::default(),
             settings,
         };

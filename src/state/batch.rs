@@ -1,12 +1,13 @@
 //! Collects the effects of several consumed messages, and commits them in one `MULTI`/`EXEC`.
 
-use std::sync::Arc;
+use std::{collections::HashMap, mem, sync::Arc};
 
 use super::{
     command::{Command, Reply},
     condition::Condition,
     exec_reply::protocol_error,
     keyed_state::StateKey,
+    load_plan::ValueSize,
     state_cache::{StateCache, StateValue},
     transaction::{begin, discard},
 };
@@ -14,7 +15,7 @@ use crate::{
     base::Deadline,
     config::{AclRole, AclRules},
     error::{Error, ErrorKind, Result},
-    net::{Connection, Target, add_encoded_context},
+    net::{Connection, Target, add_encoded_context, commands},
     publisher::{
         DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT, PublishContext, Record,
         release_if_large,
@@ -128,6 +129,10 @@ pub(crate) struct BatchTransaction {
     current: Effects,
     completed: Effects,
     state: StateCache,
+    /// By the hash of a table's key prefix.
+    value_sizes: HashMap<u64, ValueSize>,
+    /// Whether a load may have left keys watched.
+    is_watching: bool,
     encode_buffers: EncodeBuffers,
     /// A larger transaction needs a [trial](Self::check_size).
     accepted_bytes: usize,
@@ -151,6 +156,8 @@ impl BatchTransaction {
             current: Effects::default(),
             completed: Effects::default(),
             state: StateCache::default(),
+            value_sizes: HashMap::new(),
+            is_watching: false,
             encode_buffers: EncodeBuffers::default(),
             accepted_bytes: MIN_SERVER_LIMIT,
         })
@@ -179,6 +186,12 @@ impl BatchTransaction {
                 .keys()
                 .map(hash_of)
                 .any(|key| written.args.contains(&key))
+    }
+
+    /// Returns the hashes of the keys that the completed messages write.
+    pub(crate) fn written_keys(&self) -> impl Iterator<Item = u64> {
+        let raw = self.completed.keys.iter().copied();
+        raw.chain(self.state.written_keys().map(hash_of))
     }
 
     pub(crate) fn completed_bytes(&self) -> usize {
@@ -214,7 +227,8 @@ impl BatchTransaction {
         Ok(())
     }
 
-    /// Loads a value of keyed state unless it is cached. The same round trip loads that state for the keys `others`.
+    /// Loads a value of keyed state unless it is cached. The same round trip can load that state for the first
+    /// keys of `others`.
     pub(crate) fn load_state(
         &mut self,
         key: &StateKey,
@@ -227,27 +241,51 @@ impl BatchTransaction {
 
         self.check_slot(key.prefix())?;
         let deadline = self.deadline();
+        let size = self.value_sizes.entry(hash_of(key.prefix())).or_default();
+        let plan = size.plan();
+
         let state = &mut self.state;
+        let others = others.take(plan.ahead);
         let others = others.map(|other| state.index(&[key.prefix(), other.as_ref()].concat()));
         let mut missing: Vec<_> = others.chain([index]).collect();
         missing.retain(|index| state.peek(*index).is_none());
         missing.sort_unstable();
         missing.dedup();
 
-        let reply = self.connection.request(deadline, |out| {
+        let encode = |out: &mut Vec<u8>| {
+            if plan.is_watched {
+                resp::encode_command(out, &[b"WATCH", &key.bytes]);
+            }
             resp::command(out, 1 + missing.len());
             resp::arg(out, b"MGET");
             for index in &missing {
                 resp::arg(out, state.key(*index));
             }
-        })?;
+            1 + usize::from(plan.is_watched)
+        };
+        self.is_watching |= plan.is_watched;
+        let c = &mut self.connection;
+        c.exchange(deadline, encode, |_, reply| reply.check())?;
 
-        let mut values = vec![None; missing.len()];
+        let reply = c.last_reply();
+        let mut values: Vec<StateValue> = vec![None; missing.len()];
         reply.for_each_value(missing.len(), |i, value| values[i] = Some(value.into()))?;
-        for (index, value) in missing.into_iter().zip(values) {
-            state.set_stored(index, value);
+        for (loaded, value) in missing.into_iter().zip(values) {
+            size.record(value.as_ref().map_or(0, Vec::len));
+            state.set_stored(loaded, value, plan.is_watched && loaded == index);
         }
         Ok(())
+    }
+
+    /// Stops watching the loaded values. Blocks for a round trip if there are any.
+    fn unwatch(&mut self) -> Result<()> {
+        if !mem::take(&mut self.is_watching) {
+            return Ok(());
+        }
+
+        self.state.forget_watches();
+        let (c, deadline) = self.connection();
+        commands::unwatch().run(c, deadline)
     }
 
     /// Returns a value after [`load_state`](Self::load_state), and adds it as a condition.
@@ -259,7 +297,7 @@ impl BatchTransaction {
     pub(crate) fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
         self.check_slot(key.prefix())?;
         let index = self.state.index(&key.bytes);
-        self.state.write(index, value);
+        self.state.write(index, value, key.ttl);
         Ok(())
     }
 
@@ -336,6 +374,9 @@ impl BatchTransaction {
         context.check_transactions()?;
         self.check_slot(context.topic.stream(0).as_bytes())?;
 
+        // In a cluster, a connection that watches keys does not reach other nodes, such as that of the topic registry.
+        self.unwatch()?;
+
         let (connection, deadline) = self.connection();
         let settings = &context.topic.settings;
         if settings.is_durable() {
@@ -364,13 +405,14 @@ impl BatchTransaction {
         current.clear_writes();
     }
 
-    /// Discards all effects.
-    pub(crate) fn clear(&mut self) {
+    /// Discards all effects. Drop the transaction after an error.
+    pub(crate) fn clear(&mut self) -> Result<()> {
         self.state.clear();
         for effects in [&mut self.current, &mut self.completed] {
             effects.reads.clear();
             effects.clear_writes();
         }
+        self.unwatch()
     }
 
     /// Returns `true` if the completed messages have neither reads nor writes.
@@ -446,6 +488,10 @@ impl BatchTransaction {
         let c = &mut self.connection;
         let effects = &self.completed;
         let begun = begin(c, &effects.reads, deadline)?;
+
+        // Both `EXEC` and `DISCARD` end all watches.
+        self.is_watching = false;
+        self.state.forget_watches();
         if !matches!(begun.holds, Ok(true)) {
             let discarded = discard(c, begun.in_multi, deadline);
             let discarded = discarded.map_err(|e| e.with_kind(ErrorKind::Io));

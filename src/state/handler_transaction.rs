@@ -56,8 +56,8 @@ impl<'a> HandlerTransaction<'a> {
     /// The result includes all earlier writes, also those of this message. If another writer changes the value before
     /// the commit, the handler is called again.
     ///
-    /// The first call with the message's own key loads the values for all messages of the batch. Any other key can
-    /// take a round trip, once per batch. Each blocks for at most `publish_timeout`.
+    /// The first call with the message's own key loads the values for the following messages too, up to about 128 KiB.
+    /// Any other key can take a round trip, once per batch. Each blocks for at most `publish_timeout`.
     ///
     /// # Errors
     ///
@@ -73,7 +73,7 @@ impl<'a> HandlerTransaction<'a> {
         key.decode(self.backend.read_state(&key)?)
     }
 
-    /// Sets the value of `state` for `key`. Does not block.
+    /// Sets the value of `state` for `key`, and restarts its [`ttl`](KeyedState::ttl). Does not block.
     ///
     /// # Errors
     ///
@@ -108,6 +108,7 @@ impl<'a> HandlerTransaction<'a> {
     ///
     /// The reply includes the writes of earlier messages, but not those of this message. Blocks for one round trip,
     /// and for a commit if an earlier message of the batch has written the key. Each takes at most `publish_timeout`.
+    /// The commit can also [wait for another handler](crate::guide::exactly_once#shared-values).
     /// Name every key with [`Command::key`], because only those are watched for other writers.
     ///
     /// # Errors

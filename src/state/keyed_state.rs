@@ -1,6 +1,6 @@
 //! Typed values by key, which transactional handlers update and any client can read.
 
-use std::{fmt, marker::PhantomData, sync::Arc};
+use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -16,13 +16,15 @@ use crate::{
     wire::{Keys, hash_of},
 };
 
+/// Redis rejects an expiry time that overflows, and would apply the rest of the transaction.
+const MAX_TTL: Duration = Duration::from_hours(100 * 366 * 24);
 pub(crate) const INVALID_NAME: &str =
     "the name of a state must not be empty, or contain braces or control characters";
 
 /// The name and value type of a table that [transactional handlers](crate::guide::exactly_once) update.
 ///
-/// Each value is a Redis string with JSON, at `re:kv:{NAME}:KEY` for the default `key_prefix`. It never expires. All
-/// consumers that use the same name share the values.
+/// Each value is a Redis string with JSON, at `re:kv:{NAME}:KEY` for the default `key_prefix`. It expires only with a
+/// [`ttl`](Self::ttl). All consumers that use the same name share the values.
 ///
 /// ```
 /// use streamlane::state::{HandlerTransaction, KeyedState};
@@ -37,6 +39,7 @@ pub(crate) const INVALID_NAME: &str =
 /// ```
 pub struct KeyedState<T> {
     name: &'static str,
+    ttl: Option<Duration>,
     value: PhantomData<fn(T) -> T>,
 }
 
@@ -50,8 +53,36 @@ impl<T> KeyedState<T> {
         assert!(is_valid_name(name), "{}", INVALID_NAME);
         Self {
             name,
+            ttl: None,
             value: PhantomData,
         }
+    }
+
+    /// Makes each value expire this long after the commit of its last write. By default, values never expire.
+    ///
+    /// Reads do not extend the time. It passes on the server's clock, **also while consumers are stopped or behind**.
+    /// A change applies to a value at its next write, and a write without a `ttl` makes the value permanent.
+    ///
+    /// The server needs `maxmemory-policy noeviction`. The `volatile-*` policies delete such values early.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use streamlane::state::KeyedState;
+    ///
+    /// const REQUESTS: KeyedState<()> = KeyedState::new("requests").ttl(Duration::from_hours(7 * 24));
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `ttl` is between 1 ms and 100 years. In a constant, that is a compile error.
+    #[must_use]
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        assert!(
+            ttl.as_millis() >= 1 && ttl.as_millis() <= MAX_TTL.as_millis(),
+            "the ttl of a state must be between 1 ms and 100 years"
+        );
+        self.ttl = Some(ttl);
+        self
     }
 
     pub(crate) fn key(self, keys: &Keys, key: &[u8]) -> Result<StateKey> {
@@ -61,7 +92,11 @@ impl<T> KeyedState<T> {
         }
         let bytes = keys.keyed_state(self.name, key);
         let prefix_len = bytes.len() - key.len();
-        Ok(StateKey { bytes, prefix_len })
+        Ok(StateKey {
+            bytes,
+            prefix_len,
+            ttl: self.ttl,
+        })
     }
 }
 
@@ -96,6 +131,8 @@ pub(crate) fn key_hash(key: &[u8]) -> String {
 pub(crate) struct StateKey {
     pub(crate) bytes: Vec<u8>,
     prefix_len: usize,
+    /// The time to live that a write sets.
+    pub(crate) ttl: Option<Duration>,
 }
 
 impl StateKey {
@@ -109,12 +146,22 @@ impl StateKey {
         &self.bytes[self.prefix_len..]
     }
 
-    /// An error names only the state, because the key can be part of a message.
     pub(crate) fn decode<T: DeserializeOwned>(&self, value: Option<&[u8]>) -> Result<Option<T>> {
         value
             .map(decode_owned)
             .transpose()
-            .map_err(|e| Error::undecodable_state(e).with_key(self.prefix()))
+            .map_err(|e| self.add_context(Error::undecodable_state(e)))
+    }
+
+    /// Adds the state and the hash of the key to an error.
+    #[cold]
+    fn add_context(&self, e: Error) -> Error {
+        let hash = key_hash(self.suffix());
+        let message = format!(
+            "key_hash {hash} in `streamlane state export`: {}",
+            e.message()
+        );
+        e.with_message(message).with_key(self.prefix())
     }
 }
 

@@ -10,7 +10,8 @@
 // `outbox` collects `command`s, `condition`s and messages, and `event_store` builds on it.
 // `transaction` sends them, interprets the replies with `exec_reply`, and returns a `commit_result`.
 // `batch` commits the `handler_transaction`s of several consumed messages with the same two round trips.
-// `state_cache` holds their `keyed_state`. `prefix_client` runs single commands outside a transaction.
+// `state_cache` holds their `keyed_state`, which is loaded according to a `load_plan`.
+// `prefix_client` runs single commands outside a transaction.
 
 mod batch;
 mod command;
@@ -20,6 +21,7 @@ mod event_store;
 mod exec_reply;
 mod handler_transaction;
 mod keyed_state;
+mod load_plan;
 mod outbox;
 mod prefix_client;
 mod state_cache;

@@ -1,11 +1,12 @@
 //! The keyed state that one batch has loaded and changed.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
 use super::{
     command::{Command, Reply},
     condition::Condition,
 };
+use crate::base::clock;
 
 /// `None` if the key does not exist.
 pub(crate) type StateValue = Option<Vec<u8>>;
@@ -16,9 +17,14 @@ pub(super) struct StateCache {
     indexes: HashMap<Vec<u8>, usize>,
     entries: Vec<Entry>,
     current_reads: Vec<usize>,
-    current_writes: Vec<(usize, StateValue)>,
+    current_writes: Vec<(usize, Write)>,
     /// The approximate size of the completed changes.
     written_bytes: usize,
+}
+
+struct Write {
+    value: StateValue,
+    ttl: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -27,9 +33,11 @@ struct Entry {
     /// The value in Redis, if known.
     stored: Option<StateValue>,
     /// The last value that a completed message has written.
-    written: Option<StateValue>,
+    written: Option<Write>,
     /// Whether a completed message has read the key. A value that was only loaded cannot cause a conflict.
     is_read: bool,
+    /// Whether the connection has watched the key since before `stored` was loaded. The commit need not compare it then.
+    is_watched: bool,
 }
 
 impl StateCache {
@@ -54,13 +62,21 @@ impl StateCache {
     pub(super) fn peek(&self, index: usize) -> Option<&StateValue> {
         let own = self.current_writes.iter().rfind(|(i, _)| *i == index);
         let entry = &self.entries[index];
-        own.map(|(_, value)| value)
-            .or(entry.written.as_ref())
-            .or(entry.stored.as_ref())
+        let write = own.map(|(_, write)| write).or(entry.written.as_ref());
+        write.map(|write| &write.value).or(entry.stored.as_ref())
     }
 
-    pub(super) fn set_stored(&mut self, index: usize, value: StateValue) {
-        self.entries[index].stored = Some(value);
+    pub(super) fn set_stored(&mut self, index: usize, value: StateValue, is_watched: bool) {
+        let entry = &mut self.entries[index];
+        entry.stored = Some(value);
+        entry.is_watched = is_watched;
+    }
+
+    /// Makes the next commit compare all values that were read. Call it when the connection stops watching.
+    pub(super) fn forget_watches(&mut self) {
+        for entry in &mut self.entries {
+            entry.is_watched = false;
+        }
     }
 
     /// Returns a loaded value, and makes the commit depend on it unless the current message has written it.
@@ -71,8 +87,8 @@ impl StateCache {
         self.peek(index)?.as_deref()
     }
 
-    pub(super) fn write(&mut self, index: usize, value: StateValue) {
-        self.current_writes.push((index, value));
+    pub(super) fn write(&mut self, index: usize, value: StateValue, ttl: Option<Duration>) {
+        self.current_writes.push((index, Write { value, ttl }));
     }
 
     /// Completes the current message. A failed one keeps only its reads, which decided the failure.
@@ -85,13 +101,19 @@ impl StateCache {
             return;
         }
 
-        for (index, value) in self.current_writes.drain(..) {
-            let bytes = value.as_ref().map_or(0, Vec::len);
-            let previous = self.entries[index].written.replace(value);
+        for (index, write) in self.current_writes.drain(..) {
+            let bytes = write.value.as_ref().map_or(0, Vec::len);
+            let previous = self.entries[index].written.replace(write);
             if previous.is_none() {
                 self.written_bytes += bytes;
             }
         }
+    }
+
+    /// Returns the keys that the completed messages have written.
+    pub(super) fn written_keys(&self) -> impl Iterator<Item = &[u8]> {
+        let written = self.entries.iter().filter(|entry| entry.written.is_some());
+        written.map(|entry| &*entry.key)
     }
 
     pub(super) fn written_bytes(&self) -> usize {
@@ -111,9 +133,11 @@ impl StateCache {
         let mut get = Command::new("MGET");
         let mut set = Command::new("MSET");
         let mut delete = Command::new("DEL");
+        let mut writes = Vec::new();
         let mut expected = Vec::new();
         for entry in &mut self.entries {
             if entry.is_read
+                && !entry.is_watched
                 && let Some(stored) = &entry.stored
             {
                 get = get.key(&entry.key);
@@ -125,20 +149,22 @@ impl StateCache {
                 continue;
             };
 
-            match &written {
-                Some(value) => set = set.key(&entry.key).arg(value),
-                None => delete = delete.key(&entry.key),
+            match (&written.value, written.ttl) {
+                (Some(value), Some(ttl)) => {
+                    let expiring = Command::new("SET").key(&entry.key).arg(value);
+                    writes.push(expiring.arg("PX").arg(clock::ceil_ms(ttl)));
+                }
+                (Some(value), None) => set = set.key(&entry.key).arg(value),
+                (None, _) => delete = delete.key(&entry.key),
             }
-            entry.stored = Some(written);
+            entry.stored = Some(written.value);
         }
 
         self.written_bytes = 0;
         let has_keys = |command: &Command| command.keys().next().is_some();
         let condition = has_keys(&get).then(|| Condition::unchanged(get, Reply::Array(expected)));
-        (
-            condition,
-            [set, delete].into_iter().filter(has_keys).collect(),
-        )
+        writes.extend([set, delete].into_iter().filter(has_keys));
+        (condition, writes)
     }
 
     /// Forgets everything, because other writers can change the values between two batches.

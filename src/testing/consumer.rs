@@ -186,6 +186,11 @@ impl TestConsumer {
         Ok(())
     }
 
+    /// Lets `time` pass for the values that have a [`ttl`](KeyedState::ttl). They never expire otherwise. Does not block.
+    pub fn age_state(&mut self, time: Duration) {
+        self.transactions.age_state(time);
+    }
+
     /// Sets the reply that a transactional handler receives for a raw read. Other
     /// raw reads fail. Commands are recorded but not executed, so they do not change the reply.
     pub fn set_reply(&mut self, read: &Command, reply: Reply) {

@@ -1,6 +1,6 @@
 //! Records the effects of a transactional handler in a test consumer.
 
-use std::{collections::BTreeMap, mem};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use super::{message::TestMessage, publisher::MemoryPublisher};
 use crate::{
@@ -17,16 +17,33 @@ pub(super) struct MemoryTransactions {
     pub(super) replies: BTreeMap<String, Reply>,
     pub(super) commands: Vec<String>,
     pub(super) topics: BTreeMap<String, MemoryPublisher>,
-    state: BTreeMap<Vec<u8>, StateValue>,
-    new_state: BTreeMap<Vec<u8>, StateValue>,
+    state: BTreeMap<Vec<u8>, StoredValue>,
+    new_state: BTreeMap<Vec<u8>, StoredValue>,
     new_commands: Vec<String>,
     new_messages: Vec<(MemoryPublisher, TestMessage)>,
 }
 
+struct StoredValue {
+    value: StateValue,
+    /// The time until it expires.
+    ttl: Option<Duration>,
+}
+
 impl MemoryTransactions {
+    /// Deletes the values that expire within `time`, and brings the others closer to their expiry.
+    pub(super) fn age_state(&mut self, time: Duration) {
+        self.state.retain(|_, stored| {
+            stored.ttl = stored.ttl.map(|ttl| ttl.saturating_sub(time));
+            stored.ttl != Some(Duration::ZERO)
+        });
+    }
+
     pub(super) fn value(&self, key: &StateKey) -> Option<&[u8]> {
         let value = self.new_state.get(&key.bytes);
-        value.or_else(|| self.state.get(&key.bytes))?.as_deref()
+        value
+            .or_else(|| self.state.get(&key.bytes))?
+            .value
+            .as_deref()
     }
 
     /// Commits or discards the effects of the current message.
@@ -52,7 +69,11 @@ impl TransactionBackend for MemoryTransactions {
     }
 
     fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
-        self.new_state.insert(key.bytes.clone(), value);
+        let stored = StoredValue {
+            value,
+            ttl: key.ttl,
+        };
+        self.new_state.insert(key.bytes.clone(), stored);
         Ok(())
     }
 

@@ -131,7 +131,7 @@ key_table! {
          message is due soon.";
     KeyedState: "kv:{STATE}:ID", "string", Persistent, User,
         "A value of the `KeyedState` named `STATE`, as JSON. `ID` is usually a message's key. \
-         Written by transactional handlers.";
+         Written by transactional handlers. Expires if the state has a `ttl`.";
     State: "{T}:state:NAME", "any", Persistent, User,
         "Outbox state, event store streams, and forwarder high-water marks (if `NAME` \
          ends in `:high-water`) and source IDs (`forward:sources`).";

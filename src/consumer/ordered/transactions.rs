@@ -1,10 +1,10 @@
 //! Runs a transactional handler: calls it for consecutive messages and commits their effects together.
 //!
 //! After a conflict, the dispatcher delivers the uncommitted messages again. A lane with repeated conflicts takes the
-//! consumer's *priority lock*, which blocks the commits of all other partitions. If that does not help, it commits fewer
-//! messages at a time.
+//! consumer's *priority lock*, which blocks the commits of all other partitions. It also reserves the keys that it reads,
+//! which delays their writers in the client's other consumers. If that does not help, it commits fewer messages at a time.
 
-use std::{ops::Range, slice, time::Duration};
+use std::{ops::Range, slice, sync::Arc, time::Duration};
 
 use super::{
     gap_check::ReadPosition,
@@ -17,6 +17,7 @@ use crate::{
     handler::{Action, Failure, HandlerResult},
     net::commands,
     publisher::{MIN_SERVER_LIMIT, Record, requires_reconnect},
+    services::{Reservation, Reservations},
     state::{
         BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
         TransactionScope, conflict_backoff,
@@ -30,10 +31,14 @@ const MAX_BYTES: usize = 512 * 1024;
 /// The time that Redis needs for `WATCH` grows with the square of the number of keys.
 const MAX_MESSAGES: usize = 1000;
 const CONFLICTS_BEFORE_LOCK: u32 = 3;
+/// After this many conflicts, a reservation only delays the other consumers, so the lane releases it.
+const MAX_CONFLICTS_WITH_RESERVATION: u32 = 10;
 /// After this many conflicts, the cause is a writer that ignores the lock. The lane releases it and reports the message.
 const MAX_CONFLICTS: u32 = 20;
-/// The priority lock lasts this long, plus twice the duration of the last attempt.
+/// The priority lock and the reservation last this long, plus twice the duration of the last attempt.
 const MIN_LOCK_TTL: Duration = Duration::from_millis(100);
+const KEEPS_CHANGING: &str = "another client keeps changing a value that the handler reads; \
+    shorten the handler, or run it with the same Streams as the consumer that writes the value";
 const ENDED: &str = "the transaction has ended, and the message will be delivered again";
 
 /// The transactions of one lane.
@@ -41,6 +46,9 @@ pub(super) struct Transactions {
     pub(super) marks: MarkStore,
     lock_key: String,
     lock_token: String,
+    reservations: Arc<Reservations>,
+    /// Kept between attempts, because a commit that is already in flight can still defeat the first one.
+    reservation: Option<Reservation>,
     /// The number of messages that the next transaction may have.
     limit: usize,
     /// Consecutive attempts that ended in a conflict.
@@ -64,6 +72,8 @@ impl Transactions {
             marks: MarkStore::new(scope, control),
             lock_key: env.key_names.priority_lock(&env.topic, &env.name),
             lock_token: hex::encode(random::bytes::<8>()),
+            reservations: Arc::clone(&scope.context.reservations),
+            reservation: None,
             limit: MAX_MESSAGES,
             conflicts: 0,
             last_attempt: Duration::ZERO,
@@ -94,6 +104,12 @@ impl Transactions {
             }
         }
 
+        if self.needs_reservation() {
+            let ttl = self.priority_ttl();
+            let open = || self.reservations.open();
+            self.reservation.get_or_insert_with(open).renew(ttl);
+        }
+
         let started_ms = clock::coarse_ms();
         let mut attempt = Attempt {
             next: self.marks.mark(),
@@ -116,17 +132,23 @@ impl Transactions {
         let is_stuck = committed == 0 && matches!(end, Some(End::Conflict));
         self.conflicts = if is_stuck { self.conflicts + 1 } else { 0 };
         if self.conflicts == MAX_CONFLICTS {
-            let e = conflict("another client keeps changing a value that the handler reads");
+            let e = conflict(KEEPS_CHANGING);
             self.conflicts = 0;
             end = Some(End::Failed(block(control, e)));
         }
 
+        if !self.needs_reservation() {
+            self.reservation = None;
+        }
         if let Ok(transaction) = self.marks.transaction() {
-            transaction.clear();
             if needs_lock && self.conflicts == 0 {
                 let (c, deadline) = transaction.connection();
                 // The lock also expires, and the next commit reports a broken connection.
                 let _ = commands::lock::release(&self.lock_key, &self.lock_token).run(c, deadline);
+            }
+            if let Err(e) = transaction.clear() {
+                self.marks.interrupt(control, &e);
+                end = Some(End::Interrupted);
             }
         }
 
@@ -150,10 +172,45 @@ impl Transactions {
         }
     }
 
+    fn needs_reservation(&self) -> bool {
+        (CONFLICTS_BEFORE_LOCK..MAX_CONFLICTS_WITH_RESERVATION).contains(&self.conflicts)
+    }
+
+    fn priority_ttl(&self) -> Duration {
+        MIN_LOCK_TTL + 2 * self.last_attempt
+    }
+
+    /// Adds a key that the handler is about to read to the reservation, if there is one.
+    fn reserve(&self, key: &[u8]) {
+        if let Some(reservation) = &self.reservation {
+            reservation.add(key);
+        }
+    }
+
+    /// Waits while another lane has reserved a key that the next commit writes. Renewals and later reservations do not
+    /// extend the deadline, so readers cannot starve a writer.
+    fn wait_for_readers(&mut self, control: &Control) {
+        let Ok(transaction) = self.marks.transaction() else {
+            return;
+        };
+        let own = self.reservation.as_ref();
+        let reserved_until = || {
+            self.reservations
+                .reserved_until(own, transaction.written_keys())
+        };
+        let Some(deadline) = reserved_until() else {
+            return;
+        };
+
+        while control.may_deliver() && clock::now() < deadline && reserved_until().is_some() {
+            control.sleep(conflict_backoff(CONFLICTS_BEFORE_LOCK));
+        }
+    }
+
     /// Acquires or renews the priority lock. Returns `false` if the lane is interrupted first.
     #[cold]
     fn wait_for_lock(&mut self, control: &Control) -> Result<bool> {
-        let ttl = MIN_LOCK_TTL + 2 * self.last_attempt;
+        let ttl = self.priority_ttl();
         let acquire = commands::lock::acquire(&self.lock_key, &self.lock_token, ttl);
         while control.may_deliver() {
             let (c, deadline) = self.marks.transaction()?.connection();
@@ -255,6 +312,8 @@ impl Attempt<'_> {
             return Ok(());
         }
 
+        lane.wait_for_readers(self.control);
+
         // `handler_timeout` discards a late result. The mark does so only after the next owner has claimed it.
         if self.control.has_signal(LOST) && self.control.settings().handler_timeout.is_some() {
             self.end = Some(End::Interrupted);
@@ -338,6 +397,7 @@ impl TransactionBackend for Attempt<'_> {
             self.check_read(&Command::new("GET").key(&key.bytes))?;
         }
 
+        self.lane.reserve(&key.bytes);
         let batch = self.batch;
         let remaining = self.remaining.clone();
         let mut keys = batch.records()[remaining]
@@ -359,6 +419,10 @@ impl TransactionBackend for Attempt<'_> {
             self.commit()?;
         }
         self.check_read(command)?;
+
+        for key in command.keys() {
+            self.lane.reserve(key);
+        }
         self.with_transaction(|t| t.read(command))
     }
 

@@ -186,7 +186,7 @@ fn unreadable_events_fail_the_save_and_the_load() {
     run_command(&server, &["XADD", KEY, "5-1", "b", "{}", "t", "Future"]);
     assert_eq!(
         carts.load("42").unwrap_err().to_string(),
-        r#"invalid event 5-1 (Future) of Cart "42": read state: cannot decode the stored value; if its type has a new field, add #[serde(default)] or roll back: unknown event type"#
+        r#"invalid event 5-1 (Future) of Cart "42": read state: cannot decode the stored value; if its type has a new field, add #[serde(default)] (after a rollback, the old type drops that field from each value that it rewrites): unknown event type"#
     );
     assert!(
         Item::from_parts(b"Id", b"7")

@@ -1,8 +1,11 @@
 //! Typed state by key, on a server and in the test consumer.
 
+use std::{thread, time::Duration};
+
 use streamlane::testing::{Disposition, PrivateServer, TestConsumer, TestMessage};
 
 use super::*;
+use crate::support::case::assert_contains;
 
 /// Runs the words of the body on the balance of the message's key, and publishes the resulting balance.
 fn wallet(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
@@ -172,7 +175,10 @@ fn batch_loads_and_writes_its_keys_once_however_they_repeat() {
         // A slow machine commits more than once per batch.
         let commits = call_count(&server, "mset");
         assert!((3..30).contains(&commits), "{commits}");
-        assert_eq!(call_count(&server, "mget"), 2 * commits);
+
+        // The first value is loaded alone, because its size is unknown.
+        let reads = call_count(&server, "mget");
+        assert!((2 * commits..=2 * commits + 1).contains(&reads), "{reads}");
     }
 }
 
@@ -219,5 +225,191 @@ fn state_name_must_be_a_valid_hash_tag() {
     ] {
         let state = std::panic::catch_unwind(|| KeyedState::<u8>::new(name));
         assert_eq!(state.is_ok(), is_valid, "{name:?}");
+    }
+}
+
+const TEXTS: KeyedState<String> = KeyedState::new("texts");
+
+/// Stores a text of `bytes` for each key.
+fn store_texts(server: &PrivateServer, keys: &[String], bytes: usize) {
+    let json = format!("\"{}\"", "x".repeat(bytes));
+    for key in keys {
+        run_command(server, &["SET", &format!("re:kv:{{texts}}:{key}"), &json]);
+    }
+}
+
+#[test]
+fn large_values_are_read_about_once() {
+    // Values of medium size are loaded ahead, and read again by the commit.
+    let mut excessive = Vec::new();
+    for (bytes, count, body, max_percent) in [
+        (200_000, 40, "write", 120),
+        (200_000, 40, "read", 120),
+        (200_000, 20, "slow", 120),
+        (20_000, 200, "write", 300),
+    ] {
+        let server = server();
+        let bank = Bank::open(&server.url());
+        let keys = numbers(0..count);
+        store_texts(&server, &keys, bytes);
+        send(&bank, keys.iter().map(|key| (&**key, body)));
+
+        let consumer = bank.start(|m, tx| {
+            let text = tx.get(TEXTS, m.key())?.ok_or("no text")?;
+            match m.body() {
+                b"write" => tx.set(TEXTS, m.key(), &(text + "y"))?,
+                b"slow" => thread::sleep(ms(60)),
+                _ => {}
+            }
+            wallet(&TestMessage::new("total", "T", "1").message(), tx)
+        });
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(receipts(&server).len(), keys.len());
+
+        let total = (bytes * keys.len()) as u64;
+        let percent = 100 * server_stat(&server, "total_net_output_bytes") / total;
+        if percent > max_percent {
+            excessive.push(format!("{body} of {bytes} bytes: {percent} %"));
+        }
+    }
+    assert!(excessive.is_empty(), "{excessive:?}");
+}
+
+#[test]
+fn change_of_a_large_value_reruns_the_handler_whatever_follows_the_read() {
+    for body in ["nothing", "commit", "new-topic", "fail"] {
+        let server = server();
+        let bank = Bank::open(&server.url());
+        store_texts(&server, &numbers(0..2), 50_000);
+        send(&bank, [("0", "nothing"), ("1", body)]);
+
+        let client = parking_lot::Mutex::new(server.client().unwrap());
+        let consumer = bank.start(move |m, tx| {
+            let len = tx.get(TEXTS, m.key())?.ok_or("no text")?.len();
+            match m.body() {
+                b"commit" => drop(tx.read(&Command::new("XLEN").key(stream_key("payments", 0)))?),
+                b"new-topic" => tx.send("audit", &Record::new("T", ""))?,
+                _ => {}
+            }
+
+            if m.key() == "1" && len > 3 {
+                client
+                    .lock()
+                    .command(&["SET", "re:kv:{texts}:1", "\"new\""])?;
+                if m.body() == b"fail" {
+                    return Err("too long".into());
+                }
+            }
+            Ok(tx.send("payments", &Record::json("Length", &len)?)?)
+        });
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(receipts(&server), ["50000", "3"], "{body}");
+    }
+}
+
+#[test]
+fn decoding_error_identifies_the_value_without_its_key() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    run_command(&server, &["SET", &key_of("secret"), "{}"]);
+    send(&bank, [("ann", "@secret 1")]);
+    let _consumer = bank.start(wallet);
+
+    let entry = bank.streams.admin().state_value("balances", "secret");
+    let hash = entry.unwrap().unwrap().key_hash();
+    let read = bank.streams.state_reader(BALANCES).get("secret");
+    for text in [
+        bank.wait_for_state(LaneState::Blocked),
+        read.unwrap_err().to_string(),
+    ] {
+        assert_contains(&text, &["{balances}", &hash, "state export", "drops"]);
+        assert!(!text.contains("secret"), "{text}");
+    }
+}
+
+/// Reads the balance of the message's key, and then writes it with the lifetimes that the body names.
+fn renew(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
+    tx.get(BALANCES.ttl(HOUR), m.key())?;
+    for word in body_text(m).split_whitespace() {
+        match word {
+            "fail" => return Err("no".into()),
+            "delete" => tx.delete(BALANCES.ttl(HOUR), m.key())?,
+            "permanent" => tx.set(BALANCES, m.key(), &1)?,
+            hours => tx.set(BALANCES.ttl(HOUR * hours.parse::<u32>()?), m.key(), &1)?,
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn last_successful_write_sets_the_time_to_live() {
+    // The key, its messages, and its remaining hours. Each value starts with two hours.
+    let cases: [(&str, &[&str], Option<u64>); 7] = [
+        ("read", &[""], Some(2)),
+        ("renewed", &["3"], Some(3)),
+        ("shortened", &["3", "4 1"], Some(1)),
+        ("failed", &["3", "permanent fail"], Some(3)),
+        ("limited", &["permanent", "1"], Some(1)),
+        ("permanent", &["1", "permanent"], None),
+        ("deleted", &["1", "delete"], Some(0)),
+    ];
+
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let mut double = TestConsumer::new("orders", |b| b.transactional_handler(renew)).unwrap();
+    for (key, bodies, _) in cases {
+        run_command(&server, &["SET", &key_of(key), "1", "EX", "7200"]);
+        send(&bank, bodies.iter().map(|body| (key, *body)));
+
+        double.set_state(BALANCES.ttl(2 * HOUR), key, &1).unwrap();
+        for body in bodies {
+            let _ = double.deliver(&TestMessage::new(key, "T", *body));
+        }
+    }
+
+    bank.start(renew).drain(WAIT_TIMEOUT).unwrap();
+    for (key, _, hours) in cases {
+        let seconds = command_int(&server, &["TTL", &key_of(key)]);
+        let remaining = (seconds != -1).then(|| seconds.max(0).unsigned_abs().div_ceil(3600));
+        assert_eq!(remaining, hours, "{key}");
+    }
+
+    for passed in 0..5 {
+        for (key, _, hours) in cases {
+            let exists = double.state(BALANCES, key).unwrap().is_some();
+            assert_eq!(exists, hours.is_none_or(|h| h > passed), "{key} {passed}");
+        }
+        double.age_state(HOUR);
+    }
+
+    for invalid in [Duration::ZERO, Duration::from_micros(999), Duration::MAX] {
+        assert!(std::panic::catch_unwind(|| BALANCES.ttl(invalid)).is_err());
+    }
+}
+
+#[test]
+fn value_that_expires_before_the_commit_reruns_the_handler() {
+    for bytes in [1, 50_000] {
+        let server = server();
+        let bank = Bank::open(&server.url());
+        store_texts(&server, &numbers(0..2), bytes);
+        send(&bank, [("0", ""), ("1", "")]);
+
+        let client = parking_lot::Mutex::new(server.client().unwrap());
+        let consumer = bank.start(move |m, tx| {
+            let expires = m.key() == "1";
+            if expires {
+                client
+                    .lock()
+                    .command(&["PEXPIRE", "re:kv:{texts}:1", "200"])?;
+            }
+            let exists = tx.get(TEXTS, m.key())?.is_some();
+            if expires && exists {
+                thread::sleep(ms(210));
+            }
+            Ok(tx.send("payments", &Record::json("Exists", &exists)?)?)
+        });
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        assert_eq!(receipts(&server), ["true", "false"]);
     }
 }

@@ -1,0 +1,111 @@
+//! Consumers that use the same values.
+
+use std::thread;
+
+use super::*;
+
+#[derive(Clone, Copy)]
+enum Counter {
+    Keyed(&'static str),
+    Raw(&'static str),
+}
+
+impl Counter {
+    fn get(self, tx: &mut HandlerTransaction<'_>) -> streamlane::Result<i64> {
+        let value = match self {
+            Self::Keyed(key) => tx.get(BALANCES, key)?,
+            Self::Raw(key) => tx.read(&Command::new("GET").key(key))?.int(),
+        };
+        Ok(value.unwrap_or(0))
+    }
+
+    fn set(self, tx: &mut HandlerTransaction<'_>, value: i64) -> streamlane::Result<()> {
+        match self {
+            Self::Keyed(key) => tx.set(BALANCES, key, &value),
+            Self::Raw(key) => tx.command(Command::new("SET").key(key).arg(value)),
+        }
+    }
+}
+
+/// Runs a slow handler that reads `counter`, while `writers` other consumers increment it without a pause.
+fn assert_all_progress(counter: Counter, writers: usize) {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let topics: Vec<_> = (0..writers).map(|i| format!("ticks-{i}")).collect();
+    let mut consumers = Vec::new();
+    for topic in &topics {
+        publish_to(&bank.streams, topic, 0, &["0"]);
+        let builder = bank.streams.consumer(topic).name("writer");
+        let topic = topic.clone();
+        let builder = builder.transactional_handler(move |_, tx| {
+            let next = counter.get(tx)? + 1;
+            counter.set(tx, next)?;
+            Ok(tx.send(&topic, &Record::json("Tick", &next)?.partition(0))?)
+        });
+        consumers.push(builder.start().unwrap());
+    }
+
+    wait_until("the first write", || stream_len(&server, &topics[0], 0) > 1);
+    bank.order(&numbers(0..6));
+    let _reader = bank.start(move |m, tx| {
+        counter.get(tx)?;
+        thread::sleep(ms(50));
+        book(m, tx)
+    });
+    bank.assert_booked(&numbers(0..6));
+
+    for topic in &topics {
+        let before = stream_len(&server, topic, 0);
+        wait_until("more writes", || stream_len(&server, topic, 0) > before);
+    }
+    drop(consumers);
+
+    // Each increment has seen the previous one.
+    let ticks = topics
+        .iter()
+        .flat_map(|topic| stored_bodies(&server, topic, 0).split_off(1));
+    let ticks = sorted(
+        ticks
+            .map(|n| n.parse::<usize>().unwrap())
+            .collect::<Vec<_>>(),
+    );
+    assert!(ticks.iter().copied().eq(1..=ticks.len()));
+}
+
+#[test]
+fn slow_reader_of_keyed_state_and_its_writer_both_progress() {
+    assert_all_progress(Counter::Keyed("price"), 1);
+}
+
+#[test]
+fn slow_reader_of_a_raw_key_and_its_writer_both_progress() {
+    assert_all_progress(Counter::Raw("price"), 1);
+}
+
+#[test]
+fn slow_reader_and_several_writers_all_progress() {
+    assert_all_progress(Counter::Keyed("price"), 3);
+}
+
+#[test]
+fn conflict_with_another_client_is_reported_as_the_cause() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    let client = parking_lot::Mutex::new(server.client().unwrap());
+    let is_quiet = Switch::default();
+    let quiet = is_quiet.clone();
+    bank.order(&["a"]);
+
+    let consumer = bank.start(move |m, tx| {
+        tx.get(BALANCES, "price")?;
+        if !quiet.is_on() {
+            client.lock().command(&["INCR", "re:kv:{balances}:price"])?;
+        }
+        book(m, tx)
+    });
+    let status = wait_for_state(&consumer, 0, LaneState::Blocked);
+    assert_eq!(status.reported_cause.name(), "conflict");
+
+    is_quiet.turn_on();
+    bank.assert_booked(&["a"]);
+}
