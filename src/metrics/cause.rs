@@ -41,6 +41,8 @@ causes! {
     Starting = "starting",
     /// No live instance owns a partition.
     Unassigned = "unassigned",
+    /// A handler cannot commit, because another client keeps changing the state that it reads.
+    Conflict = "conflict",
     /// A partition waits for one message that keeps failing or is deferred.
     Blocked = "blocked",
     /// A consumer or partition has stopped, and needs a restart or a reset.
@@ -74,6 +76,14 @@ impl Cause {
             (ErrorKind::TopicFull, _) | (_, Some("OOM")) => Self::Full,
             (ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout, _) => Self::Unreachable,
             _ => Self::Refused,
+        }
+    }
+
+    /// Like [`of`](Self::of), for a request of a handler. Only there is a conflict about the application's state.
+    pub(crate) fn of_handler_request(e: &Error) -> Self {
+        match e.kind() {
+            ErrorKind::Conflict => Self::Conflict,
+            _ => Self::of(e),
         }
     }
 }

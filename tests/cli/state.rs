@@ -6,6 +6,7 @@ use serde_json::json;
 use streamlane::{
     Settings, Streams,
     config::AclRole,
+    health::Cause,
     state::KeyedState,
     testing::{PrivateServer, eventually},
 };
@@ -155,4 +156,26 @@ fn export_keeps_each_value_exact_and_on_one_line() {
         cli(&url, "state delete t -y --discard --json").object(0)["values"],
         6
     );
+}
+
+#[test]
+fn health_and_status_name_a_conflict_with_another_client() {
+    let server = server();
+    let streams = fill_topic(&server, "orders", 1);
+    let client = parking_lot::Mutex::new(server.client().unwrap());
+    let builder = streams.consumer("orders").name("payments");
+    let builder = builder.transactional_handler(move |_, tx| {
+        tx.get(BALANCES, "ann")?;
+        client.lock().command(&["INCR", "re:kv:{balances}:ann"])?;
+        Ok(())
+    });
+    let _consumer = builder.start().unwrap();
+
+    let mut status = String::new();
+    let is_named = eventually(TIMEOUT, || {
+        status = cli(&server.url(), "status").out;
+        status.contains("error: orders[0] / payments: conflict: ")
+    });
+    assert!(is_named && !status.contains("skip"), "{status}");
+    assert_eq!(streams.health().cause, Cause::Conflict);
 }

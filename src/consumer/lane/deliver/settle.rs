@@ -310,7 +310,7 @@ impl RetryState {
         let request_error = failure
             .blocking_error()
             .filter(|e| !e.is_undecodable_state());
-        let cause = request_error.map_or(Cause::Blocked, Cause::of);
+        let cause = request_error.map_or(Cause::Blocked, Cause::of_handler_request);
         control.stats().block(failed.fault(cause, "", failure));
 
         if call.skips_backoff() {

@@ -589,6 +589,12 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Cause::Failing,
         ),
         (
+            vec![with(Blocked, |p| p.reported_cause = Cause::Conflict)],
+            one(),
+            Degraded,
+            Cause::Conflict,
+        ),
+        (
             vec![with(Blocked, |p| p.reported_cause = Cause::Full)],
             one(),
             Degraded,
