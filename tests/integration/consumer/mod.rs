@@ -5,6 +5,7 @@
 
 mod basics;
 mod faults;
+mod fleet;
 mod leases;
 mod lifecycle;
 mod live;

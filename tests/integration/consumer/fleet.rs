@@ -1,0 +1,180 @@
+//! The load that an instance puts on Redis does not depend on the number of instances.
+
+use std::{thread, time::Duration};
+
+use streamlane::{
+    config::{Delivery, TopicSettings},
+    consumer::ConsumerBuilder,
+    testing::PrivateServer,
+    *,
+};
+
+use crate::support::*;
+
+const TOPIC: &str = "fleet";
+const PARTITIONS: u32 = 2;
+const LOCK: &str = "re:ql:{fleet}:c";
+/// Several periods of each poll.
+const WINDOW: Duration = Duration::from_secs(3);
+
+/// The instances of one consumer, on their own server.
+struct Fleet {
+    instances: Vec<Consumer>,
+    seen: Seen<String>,
+    server: PrivateServer,
+}
+
+impl Fleet {
+    fn start(size: usize, configure: impl Fn(ConsumerBuilder) -> ConsumerBuilder) -> Self {
+        let server = server();
+        let seen = Seen::default();
+        let start = |n| {
+            let topic = TopicSettings::default().partitions(PARTITIONS).max_len(10);
+            let settings = Settings::default()
+                .url(server.url())
+                .with_topic(TOPIC, topic)
+                .instance_name(format!("pod{n}"))
+                .topic_refresh(SECOND)
+                .sample_interval(SECOND);
+            let streams = Streams::open(settings).unwrap();
+            let builder = streams.consumer(TOPIC).name("c").lease_ttl(HOUR);
+            recording(configure(builder), &seen).start().unwrap()
+        };
+
+        Self {
+            instances: (0..size).map(start).collect(),
+            seen,
+            server,
+        }
+    }
+
+    fn reset_stats(&self) {
+        run_command(&self.server, &["CONFIG", "RESETSTAT"]);
+    }
+
+    fn per_instance(&self, stat: &str) -> u64 {
+        server_stat(&self.server, stat) / self.instances.len() as u64
+    }
+
+    /// Returns the instance that does the shared work of a queue.
+    fn elected(&self) -> &Consumer {
+        let mut elected = None;
+        wait_until("an instance to be elected", || {
+            let token = command_text(&self.server, &["GET", LOCK]);
+            elected = (0..self.instances.len()).find(|n| token.contains(&format!("|pod{n}#")));
+            elected.is_some() && command_int(&self.server, &["PTTL", LOCK]) > 500
+        });
+        &self.instances[elected.unwrap()]
+    }
+}
+
+/// Both fleets run at once, so that a busy machine slows them alike.
+fn idle_cost_per_instance_is_constant(Mode { delivery, .. }: Mode) {
+    let fleets = [3, 24].map(|n| Fleet::start(n, |b| b.delivery(delivery).lease_renew(SECOND)));
+    wait_until("the cost per instance to be the same", || {
+        fleets.iter().for_each(Fleet::reset_stats);
+        thread::sleep(WINDOW);
+
+        let stats = ["total_net_output_bytes", "total_commands_processed"];
+        stats.iter().all(|stat| {
+            let [small, large] = fleets.each_ref().map(|fleet| fleet.per_instance(stat));
+            eprintln!("{stat} per instance: {small} and {large}");
+            2 * large <= 3 * small
+        })
+    });
+}
+in_modes!(idle_cost_per_instance_is_constant: ordered, work_queue, leased_queue);
+
+fn one_instance_checks_each_stream(Mode { delivery, .. }: Mode) {
+    let fleet = Fleet::start(8, |b| match delivery {
+        Delivery::Ordered => b,
+        _ => b.delivery(delivery).claim_interval(SECOND),
+    });
+    let key = stream_key(TOPIC, 0);
+    let retries = "re:rt:{fleet}:c";
+
+    wait_until("one instance to do the shared work", || {
+        let monitor = Monitor::of(&fleet.server);
+        thread::sleep(WINDOW);
+        let commands = monitor.commands(&fleet.server, &[]);
+        let count = |start: &[&str]| {
+            let matches = |c: &&Vec<String>| c.iter().take(start.len()).eq(start);
+            commands.iter().filter(matches).count()
+        };
+
+        // Each instance checks its registration at the same interval.
+        let refreshes = count(&["HGET", "re:c:{fleet}"]);
+        let shared = [
+            count(&["XLEN", &key]),
+            count(&["XINFO", "CONSUMERS", retries]),
+            count(&["XAUTOCLAIM", retries]),
+        ];
+        eprintln!("{shared:?} in {refreshes} refreshes");
+        shared.iter().all(|calls| calls * 4 < refreshes)
+    });
+}
+in_modes!(one_instance_checks_each_stream: ordered, work_queue, leased_queue);
+
+/// The summary of `XPENDING` lists every member that has a job.
+#[test]
+fn busy_work_queue_is_trimmed_without_listing_its_members() {
+    let fleet = Fleet::start(3, |b| b.delivery(Delivery::WorkQueue));
+    fleet.elected().stop();
+
+    let monitor = Monitor::of(&fleet.server);
+    add_many(&fleet.server, &stream_key(TOPIC, 0), 0..300);
+    wait_until("a trim", || stream_len(&fleet.server, TOPIC, 0) < 300);
+
+    let mut summaries = monitor.commands(&fleet.server, &["XPENDING"]);
+    summaries.retain(|command| command.len() == 3);
+    assert!(summaries.is_empty(), "{summaries:?}");
+}
+
+#[test]
+fn jobs_are_claimed_although_the_elected_instance_is_paused() {
+    // A dead member, and another client that has exceeded `claim_idle`.
+    for (owner, claim_idle) in [("gone#0a1b2c3d", HOUR), ("tool", SECOND)] {
+        let fleet = Fleet::start(3, |b| {
+            let builder = b.delivery(Delivery::WorkQueue);
+            builder.claim_idle(claim_idle).claim_interval(SHORT)
+        });
+        fleet.elected().pause();
+
+        queue::add_pending_for(&fleet.server, &stream_key(TOPIC, 0), owner, 0..1);
+        assert_eq!(fleet.seen.wait_for(1), ["0"], "{owner}");
+    }
+}
+
+fn monitoring_transfers_no_bodies(mode: Mode) {
+    const BODY_BYTES: u64 = 1_000_000;
+
+    let server = server();
+    let topic = &*unique_topic();
+    let limits = TopicSettings::default().partitions(1).retention(SECOND);
+    let settings = Settings::default()
+        .url(server.url())
+        .with_topic(topic, limits.background_trim_interval(SECOND))
+        .topic_refresh(SECOND)
+        .sample_interval(SECOND);
+    let streams = Streams::open(settings).unwrap();
+
+    // A stopped consumer keeps the message beyond its age limit, which the janitor reports.
+    let stopped = streams.consumer(topic).name("stopped");
+    stopped.handler(|_| Ok(())).start().unwrap().stop();
+
+    let seen = Seen::default();
+    let builder = mode.configure(streams.consumer(topic));
+    let consumer = recording(builder, &seen).start().unwrap();
+    wait_until_running(&consumer);
+    publish_to(&streams, topic, 0, &[&"x".repeat(BODY_BYTES as usize)]);
+    seen.wait_for(1);
+
+    let before = server_stat(&server, "total_net_output_bytes");
+    thread::sleep(WINDOW);
+    wait_until("a sample", || {
+        consumer.partitions()[0].stream_length == Some(1)
+    });
+    let sent = server_stat(&server, "total_net_output_bytes") - before;
+    assert!(sent < BODY_BYTES, "{sent}");
+}
+in_modes!(monitoring_transfers_no_bodies: ordered, work_queue, leased_queue);
