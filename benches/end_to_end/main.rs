@@ -16,6 +16,7 @@ mod buffered;
 mod cluster;
 mod contention;
 mod drain;
+mod fleet;
 #[path = "../../tests/support/harness/mod.rs"]
 mod harness;
 mod lanes;
@@ -160,6 +161,7 @@ fn run() -> BenchResult<()> {
 
     let bench = Bench::open(options)?;
     scale::measure(&bench)?;
+    fleet::measure(&bench)?;
     drain::measure(&bench)?;
     publish::measure(&bench)?;
     buffered::measure(&bench)?;

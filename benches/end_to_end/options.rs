@@ -15,6 +15,7 @@ Compares streamlane with a bare socket on one private server.
   --counts A,B     batch sizes (default 100,1000)
   --threads A,B    threads that share a publisher (default 1,2,4,8,16)
   --lanes A,B      partitions that are read at once (default 1,4,16,64)
+  --fleets A,B     instances of one consumer (default 10,40,100)
   --entries N      messages in a drained stream of 100 B bodies (default 300000)
   --only TEXT      only rows whose title and label contain TEXT, such as 'scale:', '100 B' or 'batch handler'
   --smoke          run every benchmark briefly, as does `cargo test --benches`
@@ -31,6 +32,7 @@ pub(crate) struct Options {
     pub(crate) counts: Vec<u32>,
     pub(crate) threads: Vec<usize>,
     pub(crate) lanes: Vec<u32>,
+    pub(crate) fleets: Vec<usize>,
     pub(crate) only: Option<String>,
     /// The length of a drained stream. Bodies over 512 bytes use a third of it.
     pub(crate) entries: u64,
@@ -59,6 +61,7 @@ impl Default for Options {
             counts: vec![100, 1000],
             threads: vec![1, 2, 4, 8, 16],
             lanes: vec![1, 4, 16, 64],
+            fleets: vec![10, 40, 100],
             only: None,
             entries: 300_000,
             window: Duration::from_millis(300),
@@ -80,6 +83,7 @@ impl Options {
             window: Duration::from_millis(5),
             paced: 500,
             delayed_calls: 2,
+            fleets: vec![2],
             idle_consumers: 3,
             idle_window: Duration::from_millis(50),
             ..Self::default()
@@ -112,6 +116,7 @@ impl Options {
                 "--counts" => options.counts = list(&value()?)?,
                 "--threads" => options.threads = list(&value()?)?,
                 "--lanes" => options.lanes = list(&value()?)?,
+                "--fleets" => options.fleets = list(&value()?)?,
                 "--entries" => options.entries = value()?.parse()?,
                 "--only" => options.only = Some(value()?),
                 _ => return Err(format!("{arg}: no such option; see --help").into()),
@@ -120,6 +125,9 @@ impl Options {
 
         if options.rounds == 0 || options.threads.contains(&0) || options.lanes.contains(&0) {
             return Err("--rounds, --threads and --lanes must be at least 1".into());
+        }
+        if options.fleets.contains(&0) {
+            return Err("--fleets must be at least 1".into());
         }
         if options.tls && options.unix {
             return Err("--tls cannot be combined with --unix".into());

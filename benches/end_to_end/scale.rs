@@ -155,7 +155,10 @@ fn idle_cost(bench: &Bench) -> BenchResult<()> {
     Ok(())
 }
 
-fn info<const N: usize>(server: &PrivateServer, names: [&str; N]) -> BenchResult<[f64; N]> {
+pub(crate) fn info<const N: usize>(
+    server: &PrivateServer,
+    names: [&str; N],
+) -> BenchResult<[f64; N]> {
     let text = server.command(&["INFO"])?.text();
     let mut values = [0.0; N];
     for (name, value) in names.into_iter().zip(&mut values) {
@@ -168,7 +171,7 @@ fn info<const N: usize>(server: &PrivateServer, names: [&str; N]) -> BenchResult
 }
 
 /// Lists the most frequent commands with their calls per second.
-fn frequent_commands(server: &PrivateServer, elapsed: Duration) -> BenchResult<String> {
+pub(crate) fn frequent_commands(server: &PrivateServer, elapsed: Duration) -> BenchResult<String> {
     let text = server.command(&["INFO", "commandstats"])?.text();
     let counts = text.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
