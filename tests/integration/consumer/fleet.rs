@@ -115,19 +115,53 @@ fn one_instance_checks_each_stream(Mode { delivery, .. }: Mode) {
 }
 in_modes!(one_instance_checks_each_stream: ordered, work_queue, leased_queue);
 
-/// The summary of `XPENDING` lists every member that has a job.
 #[test]
-fn busy_work_queue_is_trimmed_without_listing_its_members() {
+fn work_queue_is_trimmed_after_its_elected_instance_stops() {
     let fleet = Fleet::start(3, |b| b.delivery(Delivery::WorkQueue));
+    thread::sleep(WINDOW); // Every instance trims until its first refresh.
     fleet.elected().stop();
 
-    let monitor = Monitor::of(&fleet.server);
     add_many(&fleet.server, &stream_key(TOPIC, 0), 0..300);
     wait_until("a trim", || stream_len(&fleet.server, TOPIC, 0) < 300);
+}
 
-    let mut summaries = monitor.commands(&fleet.server, &["XPENDING"]);
+/// The summary form of `XPENDING` lists every member that has a job.
+#[test]
+fn jobs_are_acknowledged_without_listing_the_members() {
+    let fleet = Fleet::start(1, |b| b.delivery(Delivery::WorkQueue).batch_size(20));
+    let server = &fleet.server;
+    let key = stream_key(TOPIC, 0);
+    for n in 0..100 {
+        run_command(
+            server,
+            &["XGROUP", "CREATECONSUMER", &key, "c", &n.to_string()],
+        );
+    }
+
+    let monitor = Monitor::of(server);
+    add_many(server, &key, 0..300);
+    wait_until("a trim", || stream_len(server, TOPIC, 0) < 300);
+
+    let mut summaries = monitor.commands(server, &["XPENDING"]);
     summaries.retain(|command| command.len() == 3);
     assert!(summaries.is_empty(), "{summaries:?}");
+}
+
+#[test]
+fn takeover_does_not_wait_for_the_lock_of_a_dead_member() {
+    let fleet = Fleet::start(3, |b| b.delivery(Delivery::WorkQueue).claim_interval(SHORT));
+    let server = &fleet.server;
+    let token = "1b3a45ca-59c5-d080-8e1c-02429c2efc50|gone#0a1b2c3d";
+
+    // The lock is restored before it can expire.
+    let restore = || run_command(server, &["SET", LOCK, token]);
+    restore();
+    let (_, member) = token.split_once('|').unwrap();
+    queue::add_pending_for(server, &stream_key(TOPIC, 0), member, 0..1);
+    wait_until("the takeover", || {
+        restore();
+        fleet.seen.len() == 1
+    });
 }
 
 #[test]
@@ -150,7 +184,10 @@ fn monitoring_transfers_no_bodies(mode: Mode) {
 
     let server = server();
     let topic = &*unique_topic();
-    let limits = TopicSettings::default().partitions(1).retention(SECOND);
+    let limits = TopicSettings::default()
+        .partitions(1)
+        .max_len(100)
+        .retention(SECOND);
     let settings = Settings::default()
         .url(server.url())
         .with_topic(topic, limits.background_trim_interval(SECOND))
