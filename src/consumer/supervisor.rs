@@ -307,6 +307,7 @@ impl Supervisor {
         let this = Arc::clone(self);
         let reclaimer = Reclaimer::new(
             Arc::clone(group),
+            Arc::clone(&state.topic),
             Arc::clone(&state.lease),
             self.workers.clone(),
             pool.connection(&state.env.target, &self.flush_interrupt),

@@ -25,8 +25,8 @@ use crate::{
 
 /// How often to record local progress and check for due samples.
 const TICK: Duration = Duration::from_secs(1);
-/// The maximum and initial number of streams per round trip. Each `XINFO STREAM` reply includes two
-/// full entries, which can be large.
+/// The maximum and initial number of streams per round trip. For each, the server copies two
+/// entries, which can be large.
 const MAX_PIPELINE: usize = 64;
 const INITIAL_PIPELINE: usize = 4;
 /// Round-trip times that halve or double the number of streams per round trip.
@@ -73,8 +73,6 @@ pub(crate) struct Sampler {
     requests: Vec<u8>,
     /// The number of streams in the next round trip.
     pipeline_size: usize,
-    /// Set when even the reply for a single stream is cut off; see [`StreamInfo::encode_without_bodies`].
-    strip_bodies: bool,
     throttle: LogThrottle,
 }
 
@@ -121,7 +119,6 @@ impl Sampler {
             interval,
             requests: Vec::new(),
             pipeline_size: INITIAL_PIPELINE,
-            strip_bodies: false,
             throttle: LogThrottle::default(),
         }
     }
@@ -139,7 +136,6 @@ impl Sampler {
             let (chunk, more) = rest.split_at(self.pipeline_size.min(rest.len()));
             if let Err(e) = self.sample_chunk(connection, chunk, timeout) {
                 if !e.is_connection_reusable() {
-                    self.strip_bodies |= self.pipeline_size == 1 && e.kind() == ErrorKind::Io;
                     self.pipeline_size = 1;
                     return Err(e);
                 }
@@ -163,7 +159,7 @@ impl Sampler {
         let mut sent = Vec::new();
         for (i, target) in chunk.iter().enumerate() {
             let on_sent = |request| sent.push((i, request));
-            encode_requests(&mut self.requests, target, self.strip_bodies, on_sent);
+            encode_requests(&mut self.requests, target, on_sent);
         }
 
         let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
@@ -172,7 +168,7 @@ impl Sampler {
             out.extend_from_slice(&self.requests);
             sent.len()
         };
-        let result = connection.exchange_without_long_strings(timeout, encode, |n, reply| {
+        let result = connection.exchange(timeout, encode, |n, reply| {
             let (i, request) = sent[n];
             replies[i].on_reply(request, reply.bytes(), &chunk[i]);
             Ok(())
@@ -189,7 +185,16 @@ impl Sampler {
 
         let interval_ms = self.interval.as_millis() as u64;
         let mut retryable = None;
-        for (target, parsed) in chunk.iter().zip(replies) {
+        for (target, mut parsed) in chunk.iter().zip(replies) {
+            if let Some(e) = parsed.error.take() {
+                parsed.set_stream(StreamInfo::or_fetch(
+                    Err(e),
+                    connection,
+                    &target.key,
+                    timeout,
+                )?);
+            }
+
             let endpoint = connection.endpoint();
             let add_context = |e: Error| e.with_key(&*target.key).with_endpoint(endpoint);
             let tracker = &target.lag_tracker;
@@ -198,8 +203,6 @@ impl Sampler {
                 Some(e) if e.is_retryable() || !e.is_connection_reusable() => {
                     retryable = Some(add_context(e));
                 }
-                // Scripts may be forbidden; use plain XINFO on the next tick.
-                Some(_) if self.strip_bodies => self.strip_bodies = false,
                 Some(e) => {
                     let is_first = tracker.record_rejection(due_ms);
                     if is_first {
@@ -247,12 +250,7 @@ enum SampleRequest {
 
 /// Encodes the requests for a partition and passes each to `sent`. `XINFO STREAM` comes last, so
 /// that it includes every entry delivered to the group.
-fn encode_requests(
-    out: &mut Vec<u8>,
-    target: &SampleTarget,
-    strip_bodies: bool,
-    mut sent: impl FnMut(SampleRequest),
-) {
+fn encode_requests(out: &mut Vec<u8>, target: &SampleTarget, mut sent: impl FnMut(SampleRequest)) {
     let key = &*target.key;
     let group = target.consumer.as_bytes();
     if let Some(dead_letters) = &target.dead_letters {
@@ -267,11 +265,7 @@ fn encode_requests(
         sent(SampleRequest::Groups);
     }
 
-    if strip_bodies {
-        StreamInfo::encode_without_bodies(out, key);
-    } else {
-        StreamInfo::encode_request(out, key);
-    }
+    StreamInfo::encode_without_bodies(out, key);
     sent(SampleRequest::Stream);
 }
 
@@ -286,12 +280,16 @@ struct SampleReply {
 }
 
 impl SampleReply {
+    fn set_stream(&mut self, info: Result<Option<StreamInfo>>) {
+        match info {
+            Ok(stream) => self.sample.stream = stream,
+            Err(e) => self.error = Some(e),
+        }
+    }
+
     fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
         match request {
-            SampleRequest::Stream => match StreamInfo::from_reply(reply) {
-                Ok(stream) => self.sample.stream = stream,
-                Err(e) => self.error = Some(e),
-            },
+            SampleRequest::Stream => self.set_stream(StreamInfo::from_reply(reply)),
             SampleRequest::DeadLetters => self.sample.dead_letters = decode(reply),
             SampleRequest::Groups => {
                 let is_error = self.check_error(request, reply);

@@ -148,9 +148,11 @@ impl TopicWatcher {
         let mut owned = OwnedPartitions::new();
         for consumer in self.consumers.all() {
             if let Some(env) = consumer.status().env_if_running() {
-                let lanes = consumer.status().partitions();
                 let partitions = owned.entry(env.topic.to_string()).or_default();
-                partitions.extend(lanes.iter().map(|lane| lane.partition));
+                if !env.cleanup.is_delegated() {
+                    let lanes = consumer.status().partitions();
+                    partitions.extend(lanes.iter().map(|lane| lane.partition));
+                }
             }
         }
         owned

@@ -14,6 +14,7 @@ pub(crate) struct Cleanup {
     pub(crate) ack_delete: AckDelete,
     pub(crate) dead_letters_max_age: Option<Duration>,
     deletes_on_ack: AtomicBool,
+    is_delegated: AtomicBool,
 }
 
 impl Cleanup {
@@ -28,7 +29,17 @@ impl Cleanup {
             },
             dead_letters_max_age: Some(settings.dead_letters_max_age).filter(|age| !age.is_zero()),
             deletes_on_ack: AtomicBool::new(false),
+            is_delegated: AtomicBool::new(false),
         }
+    }
+
+    /// Returns `true` while another member of the work queue trims its partitions.
+    pub(crate) fn is_delegated(&self) -> bool {
+        self.is_delegated.load(Relaxed)
+    }
+
+    pub(crate) fn set_delegated(&self, is_delegated: bool) {
+        self.is_delegated.store(is_delegated, Relaxed);
     }
 
     /// Returns `true` under [`AckDelete::Immediate`] while the topic is known to have no other consumer.

@@ -107,6 +107,8 @@ key_table! {
          milliseconds). Written by its instances.";
     RetryItems: "ri:{T}:C", "hash", Persistent, Consumer,
         "The messages of scheduled retries, by ID.";
+    QueueLock: "ql:{T}:C", "string", Expires, Consumer,
+        "Held by the instance of a queue that searches for abandoned jobs, if there are several instances.";
     RateLimit: "rl:{T}:C", "string", Expires, Consumer,
         "The earliest time of the next handler call under `rate_limit` (server clock, \
          microseconds). Written by the consumer.";
@@ -357,6 +359,7 @@ mod tests {
             (keys.retries("a:b", "c"), KeyKind::Retries, "c", None),
             (keys.retry_queue("a:b", "c"), KeyKind::RetryQueue, "c", None),
             (keys.retry_items("a:b", "c"), KeyKind::RetryItems, "c", None),
+            (keys.queue_lock("a:b", "c"), KeyKind::QueueLock, "c", None),
             (keys.rate_limit("a:b", "c"), KeyKind::RateLimit, "c", None),
             (
                 keys.dead_letters("a:b", "c"),

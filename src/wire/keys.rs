@@ -50,6 +50,7 @@ pub(crate) struct ConsumerKeys {
     pub(crate) states: String,
     pub(crate) pauses: String,
     pub(crate) rate_limit: String,
+    pub(crate) queue_lock: String,
 }
 
 impl Keys {
@@ -145,6 +146,7 @@ impl Keys {
             states: self.states(topic, consumer),
             pauses: self.pauses(topic, consumer),
             rate_limit: self.rate_limit(topic, consumer),
+            queue_lock: self.queue_lock(topic, consumer),
         }
     }
 
@@ -210,6 +212,11 @@ impl Keys {
     /// The time of a consumer's next handler call under its rate limit.
     pub(crate) fn rate_limit(&self, topic: &str, consumer: &str) -> String {
         format!("{}rl:{{{topic}}}:{consumer}", self.prefix)
+    }
+
+    /// The lock of the member that does a queue's shared work.
+    pub(crate) fn queue_lock(&self, topic: &str, consumer: &str) -> String {
+        format!("{}ql:{{{topic}}}:{consumer}", self.prefix)
     }
 
     /// A consumer's dead-letter stream.

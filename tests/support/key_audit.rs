@@ -13,7 +13,7 @@ enum Expiry {
 }
 
 /// Key patterns: `T` is the topic, `C` the consumer and `N` a number.
-const KEY_PATTERNS: [(&str, Expiry); 15] = [
+const KEY_PATTERNS: [(&str, Expiry); 16] = [
     // Topic registry and metadata.
     ("re:topics", Expiry::Never),
     ("re:m:{T}", Expiry::Never),
@@ -35,6 +35,8 @@ const KEY_PATTERNS: [(&str, Expiry); 15] = [
     ("re:rt:{T}:C", Expiry::Never),
     ("re:r:{T}:C", Expiry::WhenEmpty),
     ("re:ri:{T}:C", Expiry::WhenEmpty),
+    // Lock of the elected member.
+    ("re:ql:{T}:C", Expiry::Ttl),
     // Lease of the delay scheduler.
     ("re:dl:{T}:mover", Expiry::Ttl),
     // External payloads (claim check).

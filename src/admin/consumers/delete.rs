@@ -294,6 +294,7 @@ impl DeleteConsumer {
             keys.retry_queue(topic, name),
             keys.retry_items(topic, name),
             keys.rate_limit(topic, name),
+            keys.queue_lock(topic, name),
         ];
         let checkpoints = streams
             .iter()

@@ -66,7 +66,7 @@ pub(super) struct GapDetector {
 }
 
 struct CheckReplies {
-    info: Result<StreamInfo>,
+    info: Result<Option<StreamInfo>>,
     /// The stream's TTL in milliseconds, if it has one.
     ttl: Option<u64>,
     /// Whether the stored position exists; `None` if not queried or unknown.
@@ -151,7 +151,7 @@ impl GapDetector {
 
         self.schedule_next(began_ms);
         self.check_ttl(control, results.ttl);
-        match results.info {
+        match results.info.map(Option::unwrap_or_default) {
             Ok(now) => {
                 self.unavailable = false;
                 if self.last_info.is_some_and(|earlier| earlier != now) {
@@ -192,7 +192,7 @@ impl GapDetector {
         let store = committer.store();
         let settings = control.settings();
         let encode = |out: &mut Vec<u8>| {
-            StreamInfo::encode_request(out, control.key());
+            StreamInfo::encode_without_bodies(out, control.key());
             resp::encode_command(out, &[b"PTTL", control.key()]);
             if settings.commit == Commit::Never {
                 return 2;
@@ -208,22 +208,19 @@ impl GapDetector {
         };
 
         let mut results = CheckReplies {
-            info: Ok(StreamInfo::default()),
+            info: Ok(None),
             ttl: None,
             is_stored: None,
             saved_info: None,
         };
         let connection = io.connection("check the stream")?;
 
-        // `XINFO STREAM` includes entries, which can be large.
         connection
-            .exchange_without_long_strings(settings.read_timeout, encode, |i, reply| {
+            .exchange(settings.read_timeout, encode, |i, reply| {
                 let text = reply.contents();
                 let reply = reply.bytes();
                 match i {
-                    0 => {
-                        results.info = StreamInfo::from_reply(reply).map(Option::unwrap_or_default);
-                    }
+                    0 => results.info = StreamInfo::from_reply(reply),
                     1 => results.ttl = decimal::parse(text), // PTTL is negative without a TTL.
                     2 => results.is_stored = decimal::parse(text).map(|n| n != 0),
                     _ => results.saved_info = StreamInfo::parse(text),
@@ -232,6 +229,13 @@ impl GapDetector {
                 Ok(())
             })
             .map_err(|e| control.error_at(control.key(), e))?;
+
+        results.info = StreamInfo::or_fetch(
+            results.info,
+            connection,
+            control.key(),
+            settings.read_timeout,
+        )?;
         Ok(results)
     }
 

@@ -93,9 +93,13 @@ impl InFlight {
         &self.fields
     }
 
+    pub(super) fn can_read(&self) -> bool {
+        !self.spec.stats.cannot_read()
+    }
+
     /// Returns `true` if the lane could process claimed entries now. Otherwise they are left for other members.
     pub(super) fn can_take_more(&self) -> bool {
-        if self.spec.interrupt.bits() & PAUSE != 0 || self.spec.stats.cannot_read() {
+        if self.spec.interrupt.bits() & PAUSE != 0 || !self.can_read() {
             return false;
         }
         let entries = self.entries.lock();

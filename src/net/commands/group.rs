@@ -49,6 +49,24 @@ pub(crate) fn xpending(
     request("XPENDING", args).try_map(move |all: Vec<_>| all.into_iter().map(parse).collect())
 }
 
+/// Returns the ID of the oldest pending entry that has been idle for at least `min_idle`.
+pub(crate) fn first_pending(
+    key: impl AsRef<[u8]>,
+    group: impl AsRef<[u8]>,
+    min_idle: Duration,
+) -> Request<Option<StreamId>> {
+    let idle = ("IDLE", min_idle.as_millis() as u64);
+    let parse = |entries: Vec<(Vec<u8>, Value, Value, Value)>| {
+        entries.first().map(|(id, ..)| parse_id(id)).transpose()
+    };
+    request(
+        "XPENDING",
+        (key.as_ref(), group.as_ref(), idle, "-", "+", 1),
+    )
+    .try_map(parse)
+}
+
+/// The cost grows with the number of members in the group.
 pub(crate) fn xpending_summary(
     key: impl AsRef<[u8]>,
     group: impl AsRef<[u8]>,

@@ -30,7 +30,8 @@ mod xtrim;
 
 pub(crate) use self::{
     group::{
-        PendingEntry, xack, xgroup_create, xgroup_destroy, xgroup_setid, xpending, xpending_summary,
+        PendingEntry, first_pending, xack, xgroup_create, xgroup_destroy, xgroup_setid, xpending,
+        xpending_summary,
     },
     hash::{hdel, hget, hgetall, hkeys, hlen, hmget, hpttl, hset, hsetnx},
     history::{

@@ -253,6 +253,31 @@ impl StreamInfo {
         infos.or_else(|_| Self::fetch_all(connection, keys, timeout))
     }
 
+    /// Takes the result of [`Self::encode_without_bodies`], and repeats the request as plain `XINFO` if the server has
+    /// rejected the script. The outer error is a connection failure.
+    pub(crate) fn or_fetch(
+        result: Result<Option<Self>>,
+        connection: &mut Connection,
+        key: &[u8],
+        timeout: Duration,
+    ) -> Result<Result<Option<Self>>> {
+        let is_rejection = |e: &Error| e.kind() == ErrorKind::Server && !e.is_retryable();
+        if !result.as_ref().is_err_and(is_rejection) {
+            return Ok(result);
+        }
+
+        let encode = |out: &mut Vec<u8>| {
+            Self::encode_request(out, key);
+            1
+        };
+        let mut info = Ok(None);
+        connection.exchange_without_long_strings(timeout, encode, |_, reply| {
+            info = Self::from_reply(reply.bytes());
+            Ok(())
+        })?;
+        Ok(info)
+    }
+
     /// Parses the stored form.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let mut words = std::str::from_utf8(text).ok()?.split(' ');

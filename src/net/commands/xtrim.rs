@@ -83,7 +83,7 @@ pub(crate) fn trim(
     // If a node ends with entries that `XDEL` removed and an exact trim removes the rest, some servers keep the empty
     // node and then cannot load their own dump.
     if let TrimStrategy::MinId(id) = strategy
-        && StreamInfo::fetch(connection, stream, timeout)?.deleted >= Some(id)
+        && StreamInfo::without_bodies(connection, stream, timeout)?.deleted >= Some(id)
     {
         loop {
             let done = delete_oldest(connection, stream, id, MAX_XDEL_IDS, timeout)?;

@@ -7,11 +7,6 @@
 local count = #ARGV - 6
 local first = ARGV[7]
 local last = ARGV[#ARGV]
-local members = redis.call('XPENDING', stream, group)[4] or {}
-local owned_count = 0
-for _, other in ipairs(members) do
-  if other[1] == member then owned_count = tonumber(other[2]) end
-end
 
 local function list_owned(from, to, limit)
   return redis.call('XPENDING', stream, group, from, to, limit, member)
@@ -27,15 +22,31 @@ local function acknowledge(ids, from)
   return acked
 end
 
+-- Querying a member costs about as much as listing this many entries.
+local QUERY_COST = 8
+
+local function group_size()
+  for _, info in ipairs(redis.pcall('XINFO', 'GROUPS', stream)) do
+    if info[2] == group then return info[4] end
+  end
+  return 0
+end
+
+-- Returns false if the check would cost more than listing the entries.
 local function is_only_owner()
-  -- Querying a member costs about as much as listing a few entries.
-  if owned_count == 0 or (#members - 1) * 8 > count then return false end
-  for _, other in ipairs(members) do
-    if other[1] ~= member and redis.call('XPENDING', stream, group, first, last, 1, other[1])[1] then
+  if count < QUERY_COST or group_size() > count then return false end
+  local owners = redis.call('XPENDING', stream, group)[4] or {}
+  if (#owners - 1) * QUERY_COST > count then return false end
+
+  local is_owner = false
+  for _, owner in ipairs(owners) do
+    if owner[1] == member then
+      is_owner = true
+    elseif redis.call('XPENDING', stream, group, first, last, 1, owner[1])[1] then
       return false
     end
   end
-  return true
+  return is_owner
 end
 
 if is_only_owner() then

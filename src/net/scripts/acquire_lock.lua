@@ -1,12 +1,17 @@
 -- Acquires or renews a single-key lock.
 --
--- KEYS: 1 lock.
+-- KEYS: 1 lock, 2 optionally an ownership hash. The tokens are then lease tokens, and a holder loses the lock
+--   with its presence field.
 -- ARGV: 1 token, 2 TTL in ms.
 -- Reply: 1 if the token holds the lock, else 0.
 local holder = redis.call('GET', KEYS[1])
+local function is_member()
+  return not KEYS[2] or redis.call('HGET', KEYS[2], 'i:' .. string.match(holder, '^[^|]*')) == holder
+end
+
 if holder == ARGV[1] then
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
-elseif holder then
+elseif holder and is_member() then
   -- The lock outlasts its TTL if the server's clock was set back.
   redis.call('PEXPIRE', KEYS[1], ARGV[2], 'LT')
   return 0

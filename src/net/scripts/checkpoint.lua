@@ -27,7 +27,7 @@ if not group then return redis.error_reply('NOGROUP the consumer group does not 
 local has_delivered_entries = group['lag'] and group['lag'] < redis.call('XLEN', KEYS[1])
 if has_delivered_entries and ARGV[5] == 'q' then return '' end
 
-local pending = redis.call('XPENDING', KEYS[1], ARGV[1])
+local oldest_pending = redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1)[1] or {}
 local last = group['last-delivered-id']
 local read = group['entries-read']
 
@@ -62,6 +62,6 @@ if not has_delivered_entries or not ordinal or stored_id ~= last and group['lag'
 end
 
 if ordinal and read ~= ordinal then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], last, 'ENTRIESREAD', ordinal) end
-store(ARGV[2], (pending[2] or '') .. ' ' .. last)
+store(ARGV[2], (oldest_pending[1] or '') .. ' ' .. last)
 store(ARGV[3], last .. ' ' .. (ordinal and string.format('%.0f', ordinal) or '?'))
-return table.concat({pending[1], pending[2] or '-', last, string.format('%.0f', lost), first or '-'}, ' ')
+return table.concat({group['pending'], oldest_pending[1] or '-', last, string.format('%.0f', lost), first or '-'}, ' ')

@@ -77,7 +77,7 @@ scripts! {
     // Partition leases
     RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan"];
     RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"];
-    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock", "lease"];
+    LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock"];
 
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];

@@ -46,7 +46,8 @@ pub(crate) enum Check {
     All,
 }
 
-/// The partitions that this process reads, for each topic that has a running consumer here.
+/// The partitions that this process owns, for each topic that has a running consumer here. Those of a work queue belong
+/// to its elected member.
 pub(crate) type OwnedPartitions = BTreeMap<String, BTreeSet<u32>>;
 
 /// Deletes the messages and dead letters of all active topics.

@@ -238,7 +238,7 @@ impl ReaderSearch<'_> {
     /// Requests the oldest pending entry of each group that has any.
     fn pending_requests(&self) -> Vec<Request<Option<StreamId>>> {
         let request = |group: &GroupInfo| {
-            commands::xpending_summary(self.location.key, &group.name).map(|summary| summary.first)
+            commands::first_pending(self.location.key, &group.name, Duration::ZERO)
         };
         self.groups
             .iter()

@@ -194,6 +194,15 @@ fn use_everything(server: &PrivateServer, mut has_scanned: impl FnMut(&str) -> b
     });
     let leased = leased.start().unwrap();
 
+    // A queue with several instances elects one.
+    let members = ["a", "b"].map(|pod| {
+        let streams = Streams::open(streams.settings().clone().instance_name(pod)).unwrap();
+        let member = worker(&streams, "used").name("shared");
+        member.handler(|_| Ok(())).start().unwrap()
+    });
+    wait_until("the queue lock", || has_scanned("ql:{T}:C"));
+    drop(members);
+
     // State keys, high-water marks and dedupe markers.
     let outbox = streams.outbox("used").unwrap();
     let state = format!("{PREFIX}{{used}}:state:mine");

@@ -2,7 +2,7 @@
 //! of dead members. During a stop, it also sends the acknowledgements of threads that are still in a call.
 //! It never reads messages or calls handlers.
 //!
-//! `orphans` claims entries, and `client` is its connection.
+//! `orphans` claims entries, `election` selects the member that searches for them, and `client` is the connection.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -11,6 +11,7 @@ use std::{
 
 use self::{
     client::{ReclaimerClient, ignore_missing},
+    election::{HANDOVER_DELAY, Role},
     orphans::OrphanClaimer,
 };
 use super::{
@@ -29,10 +30,12 @@ use crate::{
         scripts::{ACK, EvalMode, KEEP_ALIVE},
     },
     services::MAX_BRIEF_BLOCK,
+    topic::Topic,
     wire::StreamId,
 };
 
 mod client;
+mod election;
 mod orphans;
 
 /// The interval for membership checks and checkpoints.
@@ -48,10 +51,12 @@ const MAX_REFRESH_MS: u64 = 8000;
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
     client: ReclaimerClient,
+    topic: Arc<Topic>,
     lease: Arc<Lease>,
     workers: Option<Arc<WorkerPool>>,
     /// Returns `true` once the consumer has stopped.
     is_done: Box<dyn Fn() -> bool + Send>,
+    role: Role,
     orphans: OrphanClaimer,
     next_check: Instant,
     log_throttle: LogThrottle,
@@ -60,6 +65,7 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     pub(crate) fn new(
         group: Arc<GroupContext>,
+        topic: Arc<Topic>,
         lease: Arc<Lease>,
         workers: Option<Arc<WorkerPool>>,
         connection: PooledConnection,
@@ -67,9 +73,11 @@ impl Reclaimer {
     ) -> Self {
         Self {
             client: ReclaimerClient { group, connection },
+            topic,
             lease,
             workers,
             is_done: Box::new(is_done),
+            role: Role::Follower,
             orphans: OrphanClaimer::default(),
             next_check: clock::now(),
             log_throttle: LogThrottle::default(),
@@ -77,7 +85,7 @@ impl Reclaimer {
     }
 
     fn run_once(&mut self) -> Result<()> {
-        let lanes = self.client.group.lanes.all();
+        let mut lanes = self.client.group.lanes.all();
         for in_flight in &lanes {
             if self.lease.mailbox().is_closing()
                 && let Err(e) = acknowledge_buffered(&mut self.client, in_flight)
@@ -89,20 +97,52 @@ impl Reclaimer {
         }
 
         let now = clock::now();
-        if now >= self.next_check {
+        let is_check_due = now >= self.next_check;
+        if is_check_due {
             self.next_check = now + CHECK_INTERVAL;
             for lane in &lanes {
                 skip_node_failure(self.checkpoint(lane))?;
             }
-            self.orphans.check_members(
-                &mut self.client,
-                &lanes,
-                now,
-                self.lease.mailbox().is_only_member(),
-            )?;
+
+            self.role = election::elect(&mut self.client, &self.lease)?;
+            let env = &self.client.group.env;
+            env.cleanup
+                .set_delegated(env.is_work_queue() && self.role == Role::Follower);
         }
 
-        self.orphans.scan_pending(&mut self.client)
+        lanes.retain(|lane| lane.can_read());
+        let searched = match self.search(&lanes, is_check_due) {
+            Err(e) if !e.is_connection_reusable() => return Err(e),
+            searched => searched,
+        };
+
+        // Other members take the entries that this one could not take or find, and their share of later ones.
+        let has_found = self.orphans.take_found();
+        let is_incomplete = searched.is_err() || !self.has_all_shared_lanes(&lanes);
+        if self.role == Role::Elected && (has_found || is_incomplete) {
+            self.role = Role::Independent;
+            self.next_check += HANDOVER_DELAY; // A member that always checks just after this one gets its turn.
+            election::resign(&mut self.client, &self.lease)?;
+        }
+        searched
+    }
+
+    fn search(&mut self, lanes: &[Arc<InFlight>], checks_members: bool) -> Result<()> {
+        if checks_members {
+            self.orphans
+                .check_members(&mut self.client, lanes, &self.lease, self.role)?;
+        }
+        self.orphans
+            .scan_pending(&mut self.client, lanes, self.role)
+    }
+
+    fn has_all_shared_lanes(&self, lanes: &[Arc<InFlight>]) -> bool {
+        let mut expected = 1; // The retry stream.
+        if self.client.group.env.is_work_queue() {
+            expected += self.topic.readable() as usize;
+        }
+        let shared = lanes.iter().filter(|l| self.client.is_shared(l.lane()));
+        shared.count() >= expected
     }
 
     /// Returns `true` if a new job would wait for a worker here, although another member could read it.

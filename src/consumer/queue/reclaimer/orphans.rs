@@ -7,11 +7,12 @@ use std::{
     time::Instant,
 };
 
-use super::client::ReclaimerClient;
+use super::{client::ReclaimerClient, election::Role};
 use crate::{
     base::{LogThrottle, clock, log},
     consumer::{
         lane::LaneId,
+        leases::Lease,
         queue::{
             checkpoint::missed_field,
             context::LaneStream,
@@ -28,6 +29,7 @@ use crate::{
         commands::{self, StreamInfo},
         scripts::{CLAIM_IDLE, LIVE_MEMBERS, REMOVE_MEMBER},
     },
+    topic::Member,
     wire::{LeaseHolder, StreamId},
 };
 
@@ -47,6 +49,10 @@ const MAX_TRIMMED_IDS: usize = 2000;
 pub(super) struct OrphanClaimer {
     /// The live members at the last check.
     live: BTreeSet<String>,
+    /// The members that the assignment task knew at the last check as a follower.
+    announced: Vec<Member>,
+    /// Whether a shared stream had entries to claim.
+    has_found: bool,
     /// Whether membership changed during a round.
     has_changed: bool,
     /// When each dead member was first noticed.
@@ -65,19 +71,41 @@ pub(super) struct OrphanClaimer {
 }
 
 impl OrphanClaimer {
-    /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them.
+    /// Returns whether a shared stream had entries to claim since the last call, even if its lane could not take them.
+    pub(super) fn take_found(&mut self) -> bool {
+        mem::take(&mut self.has_found)
+    }
+
+    /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them. A follower
+    /// checks only the partitions that it owns.
     pub(super) fn check_members(
         &mut self,
         client: &mut ReclaimerClient,
         lanes: &[Arc<InFlight>],
-        now: Instant,
-        is_only_member: bool,
+        lease: &Lease,
+        role: Role,
     ) -> Result<()> {
+        let mut lanes = lanes.to_vec();
+        if role == Role::Follower {
+            lanes.retain(|in_flight| !client.is_shared(in_flight.lane()));
+            self.scanned.retain(|lane| !client.is_shared(*lane));
+        }
+        if lanes.is_empty() {
+            return Ok(());
+        }
+
+        let now = clock::now();
         let due = Some(now) >= self.next_search;
-        // The assignment task detects a second member.
-        let may_have_changed = due || !is_only_member || self.live.len() != 1;
+        let may_have_changed = if role == Role::Follower {
+            let earlier = mem::replace(&mut self.announced, lease.mailbox().ownership().members);
+            earlier != self.announced
+        } else {
+            // The assignment task detects a second member.
+            !lease.mailbox().is_only_member() || self.live.len() != 1
+        };
+
         let mut changed = false;
-        if may_have_changed {
+        if due || may_have_changed {
             changed = self.refresh_members(client)?;
         }
         changed |= mem::take(&mut self.has_changed);
@@ -91,9 +119,9 @@ impl OrphanClaimer {
         let mut connected = None;
         let was_dead = !self.dead.is_empty();
         self.saw_dead = false;
-        for in_flight in lanes {
+        for in_flight in &lanes {
             let lane = in_flight.lane();
-            if !in_flight.can_take_more() {
+            if !client.is_shared(lane) && !in_flight.can_take_more() {
                 continue;
             }
             if was_dead || !self.scanned.contains(&lane) {
@@ -122,6 +150,7 @@ impl OrphanClaimer {
         let name = |token: &Vec<u8>| LeaseHolder::read(token).member_name();
         let live: BTreeSet<String> = tokens.iter().map(name).collect();
         let changed = live != self.live;
+        self.dead.retain(|name, _| !live.contains(name));
         self.live = live;
         Ok(changed)
     }
@@ -137,6 +166,7 @@ impl OrphanClaimer {
         let stream = in_flight.stream();
         let group = Arc::clone(&client.group);
         let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
+        let mut is_refreshed = false;
         for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
             let is_own = *name == *group.env.member;
             // A read on a lost connection, of a previous owner or of this member, can still receive entries.
@@ -159,9 +189,10 @@ impl OrphanClaimer {
                 continue;
             }
 
-            if !self.dead.contains_key(&name) {
+            if !is_refreshed && !self.dead.contains_key(&name) {
                 // The member may have joined since the last check.
                 self.has_changed |= self.refresh_members(client)?;
+                is_refreshed = true;
                 if self.live.contains(&name) {
                     continue;
                 }
@@ -209,13 +240,18 @@ impl OrphanClaimer {
         Ok(())
     }
 
-    /// Claims the pending entries of the dead member `name`, and signals the lane to read them.
+    /// Claims the pending entries of the dead member `name` if the lane can take them, and signals it to read them.
     fn claim_from_member(
         &mut self,
         client: &mut ReclaimerClient,
         in_flight: &InFlight,
         name: &str,
     ) -> Result<()> {
+        self.has_found = true;
+        if !in_flight.can_take_more() {
+            return Ok(());
+        }
+
         let group = Arc::clone(&client.group);
         let lane = in_flight.lane();
         let source = LaneStream {
@@ -265,20 +301,40 @@ impl OrphanClaimer {
 
     /// Scans each shared stream's whole pending list once per claim interval. A lane has a cursor while its scan is
     /// incomplete, so a long scan continues on the next turn.
-    pub(super) fn scan_pending(&mut self, client: &mut ReclaimerClient) -> Result<()> {
+    pub(super) fn scan_pending(
+        &mut self,
+        client: &mut ReclaimerClient,
+        lanes: &[Arc<InFlight>],
+        role: Role,
+    ) -> Result<()> {
         let now = clock::now();
-        for in_flight in client.group.lanes.all() {
+        let next_scan = now + client.settings().claim_interval;
+        for in_flight in lanes {
             let lane = in_flight.lane();
-            if !client.is_shared(lane) || !in_flight.can_take_more() {
+            if !client.is_shared(lane) {
                 continue;
             }
 
-            if let Some(cursor) = self.cursors.remove(&lane) {
-                self.claim_idle(client, &in_flight, cursor)?;
-            } else if self.next_scans.get(&lane).is_none_or(|next| now >= *next) {
-                self.next_scans
-                    .insert(lane, now + client.settings().claim_interval);
-                self.claim_idle(client, &in_flight, StreamId::MIN)?;
+            let is_due = self.next_scans.get(&lane).is_none_or(|next| now >= *next);
+            if in_flight.can_take_more() {
+                if let Some(cursor) = self.cursors.remove(&lane) {
+                    self.claim_idle(client, in_flight, cursor)?;
+                } else if is_due && role != Role::Follower {
+                    self.next_scans.insert(lane, next_scan);
+                    self.claim_idle(client, in_flight, StreamId::MIN)?;
+                }
+            } else if is_due && role == Role::Elected {
+                let env = &client.group.env;
+                let idle = commands::first_pending(
+                    in_flight.stream(),
+                    &*env.name,
+                    env.settings.claim_idle,
+                );
+                if client.query(&idle)?.flatten().is_some() {
+                    self.has_found = true;
+                } else {
+                    self.next_scans.insert(lane, next_scan);
+                }
             }
         }
 
@@ -307,7 +363,7 @@ impl OrphanClaimer {
         let min_live = self.min_live_id(client, stream)?;
         let mut total = 0;
         for _ in 0..MAX_SCAN_CALLS {
-            let Some((next, claimed)) = Self::claim_page(client, in_flight, cursor, min_live)?
+            let Some((next, claimed)) = self.claim_page(client, in_flight, cursor, min_live)?
             else {
                 return Ok(());
             };
@@ -324,6 +380,7 @@ impl OrphanClaimer {
 
     /// Runs one `XAUTOCLAIM`. Returns the next cursor and the number of claimed entries, or `None` at the end.
     fn claim_page(
+        &mut self,
         client: &mut ReclaimerClient,
         in_flight: &InFlight,
         cursor: StreamId,
@@ -360,6 +417,7 @@ impl OrphanClaimer {
                 claimed.len(),
                 client.settings().claim_idle
             );
+            self.has_found = true;
             in_flight.signal_claimed();
         }
 

@@ -539,6 +539,11 @@ fn trim_during_idle_scan_keeps_in_flight_entry_pending() {
         started.turn_on();
         scans.wait_for(1);
 
+        // Without a usable lock, the scanner continues after another member has joined.
+        run_command(
+            &server,
+            &["HSET", &format!("re:ql:{{{topic}}}:c"), "a", "b"],
+        );
         let streams = open_as_pod(&server, topic, 1, "b");
         let handler = HandlerGate::default();
         let owner = handler.on(worker(&streams, topic)).start().unwrap();

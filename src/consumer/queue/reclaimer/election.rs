@@ -1,0 +1,64 @@
+//! Elects the member that searches a queue's shared streams on behalf of all.
+//!
+//! The lock only avoids repeated work, so several members may briefly be elected. It ends with the heartbeat of its
+//! holder, so a takeover is not slower if that member stops or crashes.
+
+use std::{sync::Arc, time::Duration};
+
+use super::client::ReclaimerClient;
+use crate::{
+    base::{clock, log},
+    consumer::leases::Lease,
+    error::Result,
+    net::scripts::ACQUIRE_LOCK,
+};
+
+/// Must exceed the interval of membership checks.
+const LOCK_TTL: Duration = Duration::from_millis(1500);
+
+/// How long the lock lasts after its holder resigns. Limits the rate of searches while no member can take an entry.
+pub(super) const HANDOVER_DELAY: Duration = Duration::from_millis(100);
+
+/// The result of an election, until the next one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Role {
+    /// Holds the lock.
+    Elected,
+    /// Searches without the lock. This is the only member, it has just resigned, or the lock is unusable.
+    Independent,
+    /// Another member holds the lock.
+    Follower,
+}
+
+/// Acquires or renews the lock, if there are other members.
+pub(super) fn elect(client: &mut ReclaimerClient, lease: &Lease) -> Result<Role> {
+    if lease.mailbox().is_only_member() {
+        return Ok(Role::Independent);
+    }
+
+    match lock(client, lease, LOCK_TTL) {
+        Ok(Some(true)) => Ok(Role::Elected),
+        Ok(Some(false)) => Ok(Role::Follower),
+        Ok(None) => Ok(Role::Independent),
+        Err(e) if e.is_permanent_rejection() => {
+            log::debug!("cannot elect a member: {e} ({client})");
+            Ok(Role::Independent)
+        }
+        Err(e) => Err(e),
+    }
+}
+
+/// Lets another member win the next election.
+pub(super) fn resign(client: &mut ReclaimerClient, lease: &Lease) -> Result<()> {
+    lock(client, lease, HANDOVER_DELAY).map(drop)
+}
+
+fn lock(client: &mut ReclaimerClient, lease: &Lease, ttl: Duration) -> Result<Option<bool>> {
+    let env = Arc::clone(&client.group.env);
+    let keys = [
+        env.keys.queue_lock.as_bytes(),
+        env.keys.ownership.as_bytes(),
+    ];
+    let ttl_ms = clock::ceil_ms(ttl).to_string();
+    client.run_script(&ACQUIRE_LOCK, &keys, &[lease.token().as_str(), &ttl_ms])
+}
