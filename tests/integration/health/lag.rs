@@ -432,7 +432,10 @@ fn one_slow_reply_does_not_suspend_lag_samples_or_gap_checks() {
             let started = started.clone();
             let checks = checks.clone();
             move |args, _| {
-                if started.is_on() && proxy::has_arg(args, "STREAM") {
+                let is_check = args
+                    .iter()
+                    .any(|arg| String::from_utf8_lossy(arg).contains("'XINFO', 'STREAM'"));
+                if started.is_on() && is_check {
                     checks.push(topic);
                     if checks.len() == 2 {
                         thread::sleep(ms(500));

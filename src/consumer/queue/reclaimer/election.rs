@@ -24,7 +24,9 @@ pub(super) const HANDOVER_DELAY: Duration = Duration::from_millis(100);
 pub(super) enum Role {
     /// Holds the lock.
     Elected,
-    /// Searches without the lock. This is the only member, it has just resigned, or the lock is unusable.
+    /// Has given up the lock, and claims nothing, so that other members get a share.
+    Resigned,
+    /// Searches without the lock, because this is the only member or the lock is unusable.
     Independent,
     /// Another member holds the lock.
     Follower,

@@ -120,7 +120,7 @@ impl Reclaimer {
         let has_found = self.orphans.take_found();
         let is_incomplete = searched.is_err() || !self.has_all_shared_lanes(&lanes);
         if self.role == Role::Elected && (has_found || is_incomplete) {
-            self.role = Role::Independent;
+            self.role = Role::Resigned;
             self.next_check += HANDOVER_DELAY; // A member that always checks just after this one gets its turn.
             election::resign(&mut self.client, &self.lease)?;
         }
@@ -128,6 +128,10 @@ impl Reclaimer {
     }
 
     fn search(&mut self, lanes: &[Arc<InFlight>], checks_members: bool) -> Result<()> {
+        if self.role == Role::Resigned {
+            return Ok(());
+        }
+
         if checks_members {
             self.orphans
                 .check_members(&mut self.client, lanes, &self.lease, self.role)?;
