@@ -18,7 +18,7 @@ pub(super) struct RenewalView {
     pub(super) members: BTreeSet<LeaseHolder>,
     /// Whether the reply listed all members and processes, instead of only the owners.
     pub(super) lists_all: bool,
-    /// Changes with the streamlane members.
+    /// Changes with the streamlane members, and with the number of foreign ones.
     pub(super) checksum: u64,
     pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// The names and values of the process fields.

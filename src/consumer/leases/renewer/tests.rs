@@ -437,3 +437,19 @@ fn large_fleet_sees_owners_at_once_and_other_members_later() {
         fleet.members.iter().all(knows_all)
     }));
 }
+
+#[test]
+fn large_fleet_sees_the_exit_of_the_last_foreign_member() {
+    let mut fleet = Fleet::of(20);
+    let count = |m: &Renewer| m.mailbox().ownership().members.len();
+    let join = ["HSET", OWNERS, "i:peer", "peer|pod"];
+    fleet.server.command(&join).unwrap();
+    fleet.renew_all();
+    assert!(fleet.members.iter().all(|m| count(m) == 21));
+
+    fleet.server.command(&["HDEL", OWNERS, "i:peer"]).unwrap();
+    assert!(eventually(TIMEOUT, || {
+        fleet.renew_all();
+        fleet.members.iter().all(|m| count(m) == 20)
+    }));
+}

@@ -28,6 +28,7 @@ local function parse_fleet(fields, partitions)
           member.excluded = parse_set(excluded)
         end
       else
+        fleet.checksum = fleet.checksum + 1
         fleet.has_foreign = true
       end
       fleet.by_token[token] = member
