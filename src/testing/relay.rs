@@ -41,7 +41,7 @@ pub enum Fault {
     Swallow,
     /// Delays each chunk by this duration. Later data queues behind it.
     Delay(Duration),
-    /// Forwards one byte per interval.
+    /// Forwards one byte per interval. If the relay's thread runs late, it forwards the overdue bytes together.
     Trickle(Duration),
     /// Forwards this many more bytes per connection, then closes both sides. With 0, closes as soon
     /// as data arrives.
@@ -345,7 +345,10 @@ impl RelayState {
                     continue;
                 }
                 Fault::Delay(d) => (*d, len),
-                Fault::Trickle(d) => (*d, 1),
+                Fault::Trickle(d) => {
+                    let due = since.elapsed().as_nanos().checked_div(d.as_nanos());
+                    (*d, due.unwrap_or(1).max(1).min(len as u128) as usize)
+                }
             };
 
             if since.elapsed() >= wait {

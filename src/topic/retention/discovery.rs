@@ -15,7 +15,8 @@ use crate::{
     wire::Keys,
 };
 
-/// Below the shortest interval of trims by age and acknowledgement, so that a small server is scanned before each.
+/// Below the shortest interval of trims by age and acknowledgement, so that a small server is normally scanned
+/// before each.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(900);
 /// How far ahead a running scan postpones those of other processes. They take over if this process exits.
 const CLAIM_MS: u64 = 10_000;

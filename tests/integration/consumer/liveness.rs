@@ -206,7 +206,7 @@ fn slow_link_delivers_messages_from_partial_replies() {
     relay.fault(Direction::Replies, Fault::Trickle(Duration::from_millis(1)));
     consumer.resume();
 
-    // The relay slows down on a busy machine, so each message gets its own timeout.
+    // Stream checks time out on this link and delay the reads, so each message gets its own timeout.
     for n in 1..=10 {
         seen.wait_for(n);
     }

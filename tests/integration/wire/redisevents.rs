@@ -182,8 +182,14 @@ fn retention_keeps_entries_for_a_foreign_consumer_that_starts_later() {
         .unwrap();
     wait_until("the first sweep", || stream_len(&server, topic, 0) == 0);
 
+    // A sweep relies on a scan from the last 900 ms, so let the first scan become outdated.
     run(&server, topic, "HSET re:p:@:peer 0 1-4");
-    fill(&server, topic);
+    thread::sleep(second);
+
+    // The entries have already expired, so no sweep may run between them.
+    let add_entries =
+        "for n = 1, 10 do redis.call('XADD', KEYS[1], '1-' .. n, 'b', 'x', 't', 'T') end";
+    run_command(&server, &["EVAL", add_entries, "1", &stream_key(topic, 0)]);
     wait_until("another sweep", || stream_len(&server, topic, 0) <= 7);
     assert_eq!(stream_len(&server, topic, 0), 7);
 }

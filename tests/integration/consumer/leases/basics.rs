@@ -117,11 +117,9 @@ fn disconnected_instance_stops_before_takeover() {
     wait_until("the takeover of all partitions", || {
         b.owned_count() == 8 && b.lanes().len() == 8
     });
-    assert_eq!(
-        (a.owned_count(), a.lanes()),
-        (0, vec![]),
-        "the old owner stops first"
-    );
+    assert_eq!(a.owned_count(), 0, "the old owner stops first");
+    // The fence has ended delivery, but a lane is listed until its thread has exited.
+    wait_until("the old lanes to exit", || a.lanes().is_empty());
     assert_eq!(a.consumer.ownership().lease_state, LeaseState::LeaseExpired);
     let health = a.streams.health();
     assert_eq!(health.status, Status::Unhealthy, "{health}");
