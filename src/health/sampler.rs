@@ -187,7 +187,7 @@ impl Sampler {
         let mut retryable = None;
         for (target, mut parsed) in chunk.iter().zip(replies) {
             if let Some(e) = parsed.error.take() {
-                parsed.set_stream(StreamInfo::or_fetch(
+                parsed.set_stream(StreamInfo::fetch_if_rejected(
                     Err(e),
                     connection,
                     &target.key,

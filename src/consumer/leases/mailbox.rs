@@ -67,7 +67,7 @@ pub(super) const RENEW_NOW: u32 = 1 << 1;
 pub(super) const NOTIFY: u32 = 1 << 2;
 /// The consumer is stopping.
 pub(super) const CLOSE: u32 = 1 << 3;
-/// Every renewal lists all members.
+/// Makes every renewal list all members. Set by a drain, until the consumer stops.
 const WATCH_MEMBERS: u32 = 1 << 4;
 
 /// Events for the assignment task, and the ownership map it publishes. No method blocks.

@@ -31,7 +31,7 @@ impl MemberList {
     }
 
     /// Records the members of a renewal, and adds the known ones that it does not list.
-    pub(super) fn complete(&mut self, view: &mut RenewalView, now: Instant) {
+    pub(super) fn merge(&mut self, view: &mut RenewalView, now: Instant) {
         if view.lists_all {
             self.members.clone_from(&view.members);
             self.checksum = view.checksum;

@@ -24,7 +24,7 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
         return (tag == b"superseded").then(|| Renewal::Superseded(LeaseHolder::read(successor)));
     }
 
-    let (held, surplus, restored, times, fields): (String, String, String, String, Value) =
+    let (held, surplus, restored, summary, fields): (String, String, String, String, Value) =
         redis::from_redis_value(reply).ok()?;
     let fields: Vec<(Vec<u8>, Vec<u8>)> = redis::from_redis_value(fields).ok()?;
     let processes = fields
@@ -38,8 +38,8 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
         })
         .collect();
     let OwnerEntries { owners, members } = OwnerEntries::parse(fields);
-    let mut times = times.split(' ');
-    let next_expiry_ms: f64 = times.next()?.parse().ok()?;
+    let mut summary = summary.split(' ');
+    let next_expiry_ms: f64 = summary.next()?.parse().ok()?;
 
     Some(Renewal::Renewed(RenewalView {
         held: parse_partitions(&held)?,
@@ -51,10 +51,10 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
         presence_gone: restored.starts_with('p'),
         // Also None if the expiry is too large to represent.
         next_expiry: Duration::try_from_secs_f64(next_expiry_ms / 1000.0).ok(),
-        length: times.next()?.parse().ok()?,
-        now_ms: times.next()?.parse().ok()?,
-        checksum: times.next()?.parse().ok()?,
-        lists_all: times.next()? == "all",
+        length: summary.next()?.parse().ok()?,
+        now_ms: summary.next()?.parse().ok()?,
+        checksum: summary.next()?.parse().ok()?,
+        lists_all: summary.next()? == "all",
     }))
 }
 
@@ -79,8 +79,8 @@ mod tests {
             (&*format!("1{:0300}", 0), None),
         ];
         for (end, next_expiry) in ends {
-            let times = format!("{end} 7 1796031745267 0 all");
-            let parts = ["0 2", "2", "p", &times].map(text);
+            let summary = format!("{end} 7 1796031745267 0 all");
+            let parts = ["0 2", "2", "p", &summary].map(text);
             let reply = [&parts[..], &[Value::Array(Vec::new())]].concat();
             let Some(Renewal::Renewed(view)) = parse_renewal(Value::Array(reply)) else {
                 panic!("{end}");

@@ -716,7 +716,7 @@ impl Renewer {
                 ms: view.now_ms,
                 requested_ms,
             };
-            self.member_list.complete(view, now);
+            self.member_list.merge(view, now);
             if view.lists_all {
                 self.local_members.update(&view.processes);
             }

@@ -230,7 +230,7 @@ impl GapDetector {
             })
             .map_err(|e| control.error_at(control.key(), e))?;
 
-        results.info = StreamInfo::or_fetch(
+        results.info = StreamInfo::fetch_if_rejected(
             results.info,
             connection,
             control.key(),

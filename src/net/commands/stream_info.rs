@@ -255,7 +255,7 @@ impl StreamInfo {
 
     /// Takes the result of [`Self::encode_without_bodies`], and repeats the request as plain `XINFO` if the server has
     /// rejected the script. The outer error is a connection failure.
-    pub(crate) fn or_fetch(
+    pub(crate) fn fetch_if_rejected(
         result: Result<Option<Self>>,
         connection: &mut Connection,
         key: &[u8],

@@ -223,8 +223,8 @@ write(own, limits_field, limits)
 -- 4. Rebalance, unless the summary shows that this member has nothing to do.
 local summary = parse_summary(own[SUMMARY])
 local surplus = {}
-local surveys = needs_survey(summary)
-if surveys then summary, surplus = survey() end
+local runs_survey = needs_survey(summary)
+if runs_survey then summary, surplus = survey() end
 
 -- 5. Extend this member's fields. This comes last, because their old expiries show a survey that the
 -- clock was set back.
@@ -232,7 +232,7 @@ local held = held_partitions()
 expire_in(ttl, {presence, process_field, limits and limits_field})
 expire_in(ttl, held)
 
-local lists_all = wants_members or surveys or summary.members <= MAX_ALWAYS_LISTED
+local lists_all = wants_members or runs_survey or summary.members <= MAX_ALWAYS_LISTED
 return {
   table.concat(held, ' '),
   table.concat(surplus, ' '),

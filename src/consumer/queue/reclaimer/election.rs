@@ -13,7 +13,7 @@ use crate::{
     net::scripts::ACQUIRE_LOCK,
 };
 
-/// Must exceed the interval of membership checks.
+/// Must exceed the interval between elections.
 const LOCK_TTL: Duration = Duration::from_millis(1500);
 
 /// How long the lock lasts after its holder resigns. Limits the rate of searches while no member can take an entry.

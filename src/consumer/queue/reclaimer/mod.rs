@@ -38,7 +38,7 @@ mod client;
 mod election;
 mod orphans;
 
-/// The interval for membership checks and checkpoints.
+/// The interval for elections, membership checks and checkpoints.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of entries per keep-alive request, to avoid blocking the server.
@@ -117,9 +117,9 @@ impl Reclaimer {
         };
 
         // Other members take the entries that this one could not take or find, and their share of later ones.
-        let has_found = self.orphans.take_found();
+        let has_found_entries = self.orphans.take_has_found_entries();
         let is_incomplete = searched.is_err() || !self.has_all_shared_lanes(&lanes);
-        if self.role == Role::Elected && (has_found || is_incomplete) {
+        if self.role == Role::Elected && (has_found_entries || is_incomplete) {
             self.role = Role::Resigned;
             self.next_check += HANDOVER_DELAY; // A member that always checks just after this one gets its turn.
             election::resign(&mut self.client, &self.lease)?;

@@ -50,9 +50,9 @@ pub(super) struct OrphanClaimer {
     /// The live members at the last check.
     live: BTreeSet<String>,
     /// The members that the assignment task knew at the last check as a follower.
-    announced: Vec<Member>,
+    last_known_members: Vec<Member>,
     /// Whether a shared stream had entries to claim.
-    has_found: bool,
+    has_found_entries: bool,
     /// Whether membership changed during a round.
     has_changed: bool,
     /// When each dead member was first noticed.
@@ -72,8 +72,8 @@ pub(super) struct OrphanClaimer {
 
 impl OrphanClaimer {
     /// Returns whether a shared stream had entries to claim since the last call, even if its lane could not take them.
-    pub(super) fn take_found(&mut self) -> bool {
-        mem::take(&mut self.has_found)
+    pub(super) fn take_has_found_entries(&mut self) -> bool {
+        mem::take(&mut self.has_found_entries)
     }
 
     /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them. A follower
@@ -97,8 +97,11 @@ impl OrphanClaimer {
         let now = clock::now();
         let due = Some(now) >= self.next_search;
         let may_have_changed = if role == Role::Follower {
-            let earlier = mem::replace(&mut self.announced, lease.mailbox().ownership().members);
-            earlier != self.announced
+            let earlier = mem::replace(
+                &mut self.last_known_members,
+                lease.mailbox().ownership().members,
+            );
+            earlier != self.last_known_members
         } else {
             // The assignment task detects a second member.
             !lease.mailbox().is_only_member() || self.live.len() != 1
@@ -247,7 +250,7 @@ impl OrphanClaimer {
         in_flight: &InFlight,
         name: &str,
     ) -> Result<()> {
-        self.has_found = true;
+        self.has_found_entries = true;
         if !in_flight.can_take_more() {
             return Ok(());
         }
@@ -331,7 +334,7 @@ impl OrphanClaimer {
                     env.settings.claim_idle,
                 );
                 if client.query(&idle)?.flatten().is_some() {
-                    self.has_found = true;
+                    self.has_found_entries = true;
                 } else {
                     self.next_scans.insert(lane, next_scan);
                 }
@@ -417,7 +420,7 @@ impl OrphanClaimer {
                 claimed.len(),
                 client.settings().claim_idle
             );
-            self.has_found = true;
+            self.has_found_entries = true;
             in_flight.signal_claimed();
         }
 
