@@ -1,4 +1,4 @@
-//! The operator API: inspects and manages topics, consumers and dead letters.
+//! The operator API: inspects and manages topics, consumers, dead letters and keyed state.
 //!
 //! Get an [`Admin`] from [`Streams::admin`](crate::Streams::admin). It reads its data from Redis,
 //! so it also covers consumers in other processes. The submodules hold its builders and results.

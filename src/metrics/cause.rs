@@ -49,7 +49,7 @@ causes! {
     Stopped = "stopped",
     /// A handler call, a pending message or a position has exceeded its time limit.
     Stalled = "stalled",
-    /// A consumer or partition is paused.
+    /// An operator has paused a consumer or partition.
     Paused = "paused",
     /// Handler calls or publishes keep failing.
     Failing = "failing",

@@ -1,4 +1,4 @@
-//! Topic metadata, and validation of the configured partition count and partitioner against it.
+//! Topic metadata, and validation of its version and partitioner.
 
 use std::num::IntErrorKind;
 

@@ -27,6 +27,7 @@ impl ConsumerBuilder {
     /// Sets the consumer name, under which positions are stored, and selects the `consumers` entry with that name.
     ///
     /// Default: the name of the topic's only entry, then `consumer_name`, then the name of the executable.
+    /// A [transactional handler](Self::transactional_handler) refuses the last of these.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self

@@ -39,6 +39,7 @@ use crate::{
 ///   unreachable   the owner has no connection to the partition's server
 ///   refused       Redis rejects a read, a commit or the handler's output
 ///   unassigned    no live instance owns the partition
+///   conflict      another client keeps changing state that the handler reads
 ///   blocked       the partition waits for one failing or deferred message
 ///   stopped       the error policy stopped it, or its position is invalid
 ///   stalled       a handler call or a delayed message is overdue
