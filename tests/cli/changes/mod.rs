@@ -7,7 +7,7 @@ mod service;
 use std::{fs, ops::Range};
 
 use streamlane::{
-    Record, Streams,
+    ErrorKind, Record, Streams,
     testing::{Aof, PrivateServer, eventually},
 };
 
@@ -99,13 +99,13 @@ impl Site {
 
     fn deploy(&mut self, release: Release) {
         self.service.release = release;
-        self.ledger.under_load(|| self.service.deploy());
+        self.ledger.under_load(|| self.service.deploy().unwrap());
     }
 
     fn deploy_url(&mut self, url: String) {
         self.ledger.start_publisher(&url);
         self.service.url = url;
-        self.ledger.under_load(|| self.service.deploy());
+        self.ledger.under_load(|| self.service.deploy().unwrap());
     }
 
     #[track_caller]
@@ -164,7 +164,15 @@ impl Site {
     fn fail_over(&mut self, replica: PrivateServer, page: &mut Procedure) {
         let old_port = self.primary.port();
         let new_port = replica.port();
-        self.deploy_url(format!("redis://127.0.0.1:{old_port},127.0.0.1:{new_port}"));
+        self.service.url = format!("redis://127.0.0.1:{old_port},127.0.0.1:{new_port}");
+        self.ledger.start_publisher(&self.service.url);
+        self.ledger.under_load(|| {
+            // The page's limit: after a server gets its first replica, a final commit can be refused.
+            if let Err(e) = self.service.deploy() {
+                println!("after the first replica: {e}");
+                assert_eq!(e.kind(), ErrorKind::Stopped);
+            }
+        });
         self.check();
 
         page.set_host("10.0.0.2", &replica);
@@ -334,6 +342,13 @@ fn fail_over_to_replica(site: &mut Site, page: &mut Procedure) {
     site.fail_over(replica, page);
 }
 
+fn replication_offset(info: &str) -> u64 {
+    let offset = info
+        .lines()
+        .find_map(|l| l.strip_prefix("master_repl_offset:"));
+    offset.unwrap().parse().unwrap()
+}
+
 fn fail_over_with_sentinel(site: &mut Site, page: &mut Procedure) {
     let replica = site.replica.take().unwrap();
     let monitor = format!(
@@ -352,9 +367,10 @@ fn fail_over_with_sentinel(site: &mut Site, page: &mut Procedure) {
     page.set_host("10.0.0.3", &sentinel);
     site.ledger.under_load(|| {
         assert_eq!(page.run(), "OK\n");
-        let info = page.run();
-        let offset = info.lines().find(|l| l.starts_with("master_repl_offset:"));
-        page.run_until(offset.unwrap());
+        let paused_at = replication_offset(&page.run());
+        let info = page.take();
+        let has_caught_up = || replication_offset(&page.shell(&info).out) >= paused_at;
+        assert!(eventually(TIMEOUT, has_caught_up));
 
         page.run_until("OK");
         page.run_until(&replica.port().to_string());

@@ -158,11 +158,11 @@ impl Service {
         self.instance.take().unwrap().streams.stop().unwrap();
     }
 
-    /// Starts a new instance, and then stops the old one.
-    pub(super) fn deploy(&mut self) {
+    /// Starts a new instance, and then stops the old one. Returns the result of that stop.
+    pub(super) fn deploy(&mut self) -> streamlane::Result<()> {
         let old = self.instance.take().unwrap();
         self.deployments += 1;
         self.start();
-        old.streams.stop().unwrap();
+        old.streams.stop()
     }
 }
