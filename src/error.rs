@@ -524,7 +524,7 @@ impl Error {
         self.details::<UndecodableState>().is_some()
     }
 
-    /// Returns `true` if only an operator can fix the cause, and repeating the call is then safe.
+    /// Returns `true` if only an operator can fix the cause, and the call is not known to have taken effect.
     pub(crate) fn is_setup_fault(&self) -> bool {
         let is_config = self.kind() == ErrorKind::Config && self.details::<InvalidName>().is_none();
         let is_refused = self.is_denied()

@@ -529,7 +529,7 @@ impl<'a> TopicClient<'a> {
     }
 
     /// Returns the RedisEvents consumers for a listing. Waits for a complete scan only if the topic is known to be
-    /// shared with RedisEvents, which includes that a background scan has found such a consumer.
+    /// shared with RedisEvents, for example because a background scan has found such a consumer.
     pub(super) fn discover_consumers(&mut self, registry: &Registry) -> Result<BTreeSet<String>> {
         let record = self.run(&ScanRecord::request(self.keys, self.topic))?;
         if record.with_registry(registry).is_shared

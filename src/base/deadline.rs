@@ -86,8 +86,8 @@ impl Deadline {
         (self.timeout / 4).min(Duration::from_secs(1))
     }
 
-    /// Returns the deadline for an attempt that is repeated if it gets no reply. An early attempt gets the
-    /// [`attempt_timeout`], and a later one all the remaining time.
+    /// Returns the deadline for an attempt that is repeated if it gets no reply. An attempt that starts in the first
+    /// quarter of the timeout gets the [`attempt_timeout`]. A later one gets all the remaining time.
     #[inline]
     pub(crate) fn for_attempt(self) -> Self {
         let timeout = attempt_timeout(self.timeout);

@@ -9,7 +9,7 @@ use crate::{config::OnError, metrics::ErrorAction, wire::DeadLetterReason};
 /// What the library knows about the cause of a failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FailureCause {
-    /// Nothing: the message and the handler's dependencies are both possible.
+    /// The cause is unknown. It can be the message or a dependency of the handler.
     Handler,
     /// A request of this library had no effect, and may succeed at any moment.
     Outage,

@@ -13,7 +13,8 @@ use crate::{
     metrics::{LaneCounter, LaneStats},
 };
 
-/// A lane is failing if its last failures of this number have at most `MAX_SUCCESSES` among and after them.
+/// A lane is failing if it has handled at most `MAX_SUCCESSES` messages since the oldest of its last `FAILURES`
+/// failures.
 const FAILURES: usize = 10;
 const MAX_SUCCESSES: u64 = 40;
 

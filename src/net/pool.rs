@@ -15,7 +15,8 @@ use crate::{
 /// How long the additional connections and threads of a busy period stay unused before they are released.
 pub(crate) const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection that had a reply this recently survives the failure of another, which may only have had a short timeout.
+/// A connection that had a reply within this time stays open when another one fails. That failure may only have been a
+/// short timeout.
 const RECENT_USE_MS: u64 = 1000;
 
 /// Idle connections to any servers of one deployment. Most callers use it through a [`PooledConnection`].

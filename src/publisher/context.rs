@@ -202,7 +202,8 @@ impl PublishContext {
         check_partition(p, partitions).map_err(|e| self.add_context(e))
     }
 
-    /// Connects to `target`. See [`Target::dial`]. Only a library thread has an `interrupt`, and it needs no other thread.
+    /// Connects to `target`. A library thread passes its `interrupt` and connects directly. Other callers use
+    /// [`Target::dial`], which can connect in the background.
     ///
     /// The client name gets a unique suffix, which identifies the connection before it is killed.
     pub(crate) fn dial(

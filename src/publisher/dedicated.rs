@@ -36,7 +36,7 @@ pub struct DedicatedPublisher {
 impl DedicatedPublisher {
     pub(super) fn new(context: Arc<PublishContext>, timeout: Duration) -> Self {
         if !context.topic.setup.is_done() && !context.target.process().is_forked() {
-            // The set-up of the shared publisher ends when that is dropped.
+            // Queue a separate set-up, because dropping the shared publisher cancels its own.
             context.setups.defer(&context);
         }
 

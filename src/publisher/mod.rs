@@ -16,7 +16,7 @@
 // Publishers: `shared` (over the `multiplexer`), `dedicated` and `buffered`. All topics share
 // the `connections`. Blocking calls that are not multiplexed use a `topic_writer`. It and the buffered
 // sender run a `pipeline` on a `topic_connection`, and use `recovery` before they resend.
-// It runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
+// `recovery` runs a `search`. The callers of a multiplexer run one together, in `shared_search`.
 // `call_slots` limits the concurrent calls of a handle.
 // Input: `record` and `body`, validated by `context` and `marker`. `routing` selects the
 // partition.

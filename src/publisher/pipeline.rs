@@ -559,7 +559,7 @@ struct Replies<'a> {
     encoder: &'a Encoder,
     /// Extended after a cluster node has used it up.
     deadline: &'a mut Deadline,
-    /// A call with a short timeout only reads the replies that have already arrived.
+    /// Whether `deadline` may be extended. If not, only the replies that have already arrived are read after it.
     may_extend: bool,
     mode: SendMode,
     /// The mode for the commands that are left without a result.

@@ -193,7 +193,7 @@ impl Doubt {
         }
     }
 
-    /// Returns and counts the message if a search has found it. Otherwise returns its result.
+    /// Returns the result of the message after a search, and counts it if it was stored or may be duplicated.
     pub(super) fn decide(
         &self,
         encoder: &Encoder,

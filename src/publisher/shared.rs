@@ -131,9 +131,9 @@ impl Publisher {
     /// other RedisEvents clients, although a [buffered](crate::publisher::BufferedPublisher) publisher rejects
     /// that.
     ///
-    /// Blocks for one round trip. During a restart, failover or
-    /// network outage, blocks for up to `publish_timeout` (default 5 s), and resends the message only if Redis has
-    /// not stored it; see [reliable publishing](crate::guide::publishing#reliable-publishing).
+    /// Blocks for one round trip. During a restart, failover or network outage, blocks for up to `publish_timeout`
+    /// (default 5 s), and resends the message only if Redis has not stored it; see [reliable
+    /// publishing](crate::guide::publishing#reliable-publishing).
     ///
     /// # Errors
     ///
@@ -320,7 +320,7 @@ impl PublisherShared {
             .unwrap_or_else(|e| RoutedResult::new(0, SendResult::Unsent(e)))
     }
 
-    /// An error means that nothing was sent.
+    /// The steps of [`Self::attempt`]. An error means that nothing was sent.
     fn try_publish(
         &self,
         record: &Record<'_>,

@@ -110,7 +110,7 @@ impl PartitionSearch {
         doubt: &Doubt,
         deadline: Deadline,
     ) -> Result<CompletedSearch> {
-        // An idle connection has probably failed too.
+        // Use a new connection, because the idle ones have probably failed too.
         let context = encoder.context();
         let partition = doubt.stamp.partition;
         let target = encoder.target(partition);

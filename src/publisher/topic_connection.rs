@@ -319,7 +319,7 @@ impl TopicConnection {
 
         let mut encoder = match self.encoder.take() {
             Some(encoder) => encoder,
-            // A background thread has no caller to release early.
+            // No caller waits for a background thread, so it runs the set-up itself.
             None if self.interrupt.is_some() => {
                 self.load(background_setup_deadline(self.context.connect_timeout))?
             }
@@ -379,7 +379,7 @@ impl TopicConnection {
     /// socket of the first caller, so that no caller's deadline cancels it.
     fn wait_for_setup(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         let context = Arc::clone(&self.context);
-        let (give_back, given_back) = crossbeam_channel::bounded(1);
+        let (socket_sender, socket_receiver) = crossbeam_channel::bounded(1);
         let start = || {
             let mut helper = Self::new(Arc::clone(&context));
             helper.connection = self.connection.take();
@@ -387,7 +387,7 @@ impl TopicConnection {
                 let deadline = background_setup_deadline(helper.context.connect_timeout);
                 let result = unwind::catch(|| helper.load(deadline));
                 if result.is_ok() {
-                    let _ = give_back.send(helper.connection.take());
+                    let _ = socket_sender.send(helper.connection.take());
                 }
                 helper
                     .context
@@ -400,7 +400,7 @@ impl TopicConnection {
         };
 
         let result = context.topic.setup.wait(deadline, start);
-        if let Ok(connection) = given_back.recv_timeout(deadline.remaining()) {
+        if let Ok(connection) = socket_receiver.recv_timeout(deadline.remaining()) {
             self.connection = connection;
         }
         result.map_err(|e| context.target.add_context(e))?;

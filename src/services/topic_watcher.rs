@@ -47,7 +47,7 @@ pub(super) struct TopicWatcher {
     /// The consumers to notify of new partitions and replays.
     pub(super) consumers: Arc<ConsumerSet>,
     pub(super) counters: TopicCounters,
-    /// Their surplus connections are closed in each round.
+    /// The connection pools of all handles. Each refresh closes their dead and surplus connections.
     pub(super) handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
 }
 

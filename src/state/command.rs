@@ -147,9 +147,9 @@ impl Command {
     pub(crate) fn check_standalone(&self) -> Result<(), Error> {
         let name = self.name();
         let subcommand = self.args().nth(1).unwrap_or_default();
-        let is_about_others =
+        let is_list_or_kill =
             subcommand.eq_ignore_ascii_case(b"LIST") || subcommand.eq_ignore_ascii_case(b"KILL");
-        if name == "CLIENT" && is_about_others {
+        if name == "CLIENT" && is_list_or_kill {
             return Ok(());
         }
 

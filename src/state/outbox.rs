@@ -286,8 +286,7 @@ impl Transaction {
 
     /// Executes the transaction if all its conditions hold.
     ///
-    /// Blocks for two round trips.
-    /// The total, including any wait for an unreachable server, is limited by
+    /// Blocks for two round trips. The total, including any wait for an unreachable server, is limited by
     /// `publish_timeout` (default 5 s). The transaction is never executed twice.
     ///
     /// # Errors

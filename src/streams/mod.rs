@@ -117,8 +117,8 @@ impl Streams {
 
     /// Creates a publisher for a topic.
     ///
-    /// Uses the topic's entry in `topics`, or defaults. The publishers of all
-    /// topics share their connections, which close when the last publisher is dropped.
+    /// Uses the topic's entry in `topics`, or defaults. The publishers of all topics share their connections, which
+    /// close when the last publisher is dropped.
     ///
     /// Blocks for up to `connect_timeout` (default 5 s) to connect and to create the topic, so that the first call
     /// takes one round trip. During an outage it succeeds, and the [set-up](crate::guide::publishing#creating-a-handle)
@@ -150,8 +150,7 @@ impl Streams {
     ///
     /// # Errors
     ///
-    /// Fails like `publisher`, or if the
-    /// sender thread cannot be spawned.
+    /// Fails like `publisher`, or if the sender thread cannot be spawned.
     pub fn buffered(&self, topic: impl Into<String>) -> Result<BufferedPublisher> {
         let topic = topic.into();
         let settings = self.settings().publisher_for(&topic);

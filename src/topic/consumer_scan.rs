@@ -108,7 +108,7 @@ impl ScanRecord {
     /// How long a scan counts as recent. It allows for the duration of the next one.
     const MAX_AGE: Duration = Duration::from_mins(15);
 
-    /// Blocks for two round trips.
+    /// Reads the stored fields and the topic's registry, in two round trips.
     pub(crate) fn read(
         c: &mut Connection,
         keys: &Keys,
@@ -157,7 +157,7 @@ impl ScanRecord {
         Ok(())
     }
 
-    /// A time that is too far ahead comes from a wrong clock, and counts as due.
+    /// Returns whether the next scan is due. A time that is too far ahead comes from a wrong clock, and counts as due.
     pub(crate) fn is_due(self) -> bool {
         let wait_ms = self.next_ms.saturating_sub(clock::unix_ms(clock::wall()));
         wait_ms == 0 || wait_ms > clock::ceil_ms(Self::MAX_AGE)

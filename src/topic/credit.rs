@@ -237,8 +237,8 @@ impl PartitionCredit {
         self.renewals.lock().count
     }
 
-    /// Requests a renewal, and waits until more than `seen` have ended. Returns the error of the last one, unless
-    /// it started before `since` and its cause may be gone.
+    /// Requests a renewal, and waits up to `timeout` until more than `seen` have ended. Returns the error of the last
+    /// one if it started at or after `since`. The cause of an older error may be gone.
     pub(crate) fn wait_for_renewal(
         &self,
         seen: u64,

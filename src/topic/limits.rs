@@ -52,7 +52,7 @@ const FULL_MODES: [(WhenFull, &str); 2] = [
     (WhenFull::Reject, "Reject"),
 ];
 
-/// An unknown value counts as the mode that keeps the most messages.
+/// Parses a stored mode. An unknown value counts as the last of `modes`, which must keep the most messages.
 fn parse_mode<T: Copy>(modes: &[(T, &str)], text: &str) -> Option<T> {
     let known = modes.iter().find(|(_, name)| *name == text);
     let safest = modes.last().filter(|_| !text.is_empty());

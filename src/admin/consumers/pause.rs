@@ -78,7 +78,7 @@ impl Admin {
                 }
             }
 
-            // The hash also holds the skip requests.
+            // The hash also holds skip requests and refusals, so it cannot be deleted as a whole.
             let mut fields = vec![Pauses::field(partition)];
             if partition.is_none() {
                 fields.extend(pauses.fields());

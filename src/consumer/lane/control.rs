@@ -81,7 +81,7 @@ enum Role {
     Worker {
         /// The history generation in which its messages were read.
         generation: u64,
-        /// Whether its lane's server was unreachable since it took them.
+        /// Whether the lane's server has been unreachable since the worker took those messages.
         is_unreachable: bool,
     },
 }

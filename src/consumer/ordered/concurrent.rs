@@ -44,7 +44,7 @@ const LOOK_AHEAD_PER_WORKER: usize = 4;
 /// Spreads the retries of dead letters that do not fit, so that each waiting message adds up to this delay.
 const DEAD_LETTER_SPACING_MS: u64 = 5;
 
-/// Stands for a replay among the blocked messages.
+/// The sequence number under which a replay is listed among the blocked messages.
 const REPLAY_SEQUENCE: u64 = u64::MAX;
 
 /// The state that a lane shares with the workers.

@@ -91,8 +91,8 @@ impl fmt::Display for CrashRecord {
     }
 }
 
-/// The time in which a lane counts its reads: until their first is processed or the backlog is read, and longer after
-/// a crash.
+/// The period in which a lane counts its reads. It ends when the first read is processed or the backlog is read. After
+/// a crash, it lasts for at least [`PROBATION_INTERVALS`] commit intervals.
 pub(super) struct Probation {
     /// After a crash, each read is also committed before the next. The range then contains only one read.
     pub(super) follows_crash: bool,

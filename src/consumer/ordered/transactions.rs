@@ -314,7 +314,8 @@ impl Attempt<'_> {
 
         lane.wait_for_readers(self.control);
 
-        // `handler_timeout` discards a late result. The mark does so only after the next owner has claimed it.
+        // With `handler_timeout`, a late result must not be committed. The mark prevents that only after the next owner
+        // has claimed it.
         if self.control.has_signal(LOST) && self.control.settings().handler_timeout.is_some() {
             self.end = Some(End::Interrupted);
             return Err(conflict(ENDED));

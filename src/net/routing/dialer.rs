@@ -27,7 +27,7 @@ struct Attempts {
     finished: Receiver<FinishedAttempt>,
     /// The number of the latest attempt.
     latest: u64,
-    /// An attempt can hang although the server is back, so another one joins it at this time.
+    /// When the next attempt starts, even if the latest is still running. An attempt can hang after the server is back.
     next_start: Instant,
     last_error: Option<Error>,
 }
@@ -55,7 +55,7 @@ impl Dialer {
                 return Some(Err(e));
             }
 
-            // A caller without time could not use a connection.
+            // After its deadline, the caller could not use a connection. Leave any result for the next call.
             if clock::now() >= deadline {
                 return None;
             }

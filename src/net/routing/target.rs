@@ -238,7 +238,8 @@ impl Target {
         let connect = move || target.connect(&name, None, connect_timeout);
 
         // A request that is sent too late times out, which could close each new connection in turn.
-        let reserve = deadline.timeout() / if deadline.is_short() { 2 } else { 8 };
+        let divisor = if deadline.is_short() { 2 } else { 8 };
+        let reserve = deadline.timeout() / divisor;
         loop {
             let Some(result) = dialer.wait(deadline.remaining().saturating_sub(reserve), &connect)
             else {
@@ -270,14 +271,14 @@ impl Target {
         let mut last_error = None;
         loop {
             // The last attempt may be too short to find the cause.
-            let is_short = deadline.remaining() < deadline.timeout() / 8;
+            let is_near_deadline = deadline.remaining() < deadline.timeout() / 8;
             match self.connect(
                 client_name,
                 interrupt,
                 deadline.remaining().min(connect_timeout),
             ) {
                 Err(e) if e.is_retryable() => {
-                    let e = last_error.filter(|_| is_short).unwrap_or(e);
+                    let e = last_error.filter(|_| is_near_deadline).unwrap_or(e);
                     if deadline.remaining().is_zero() {
                         return Err(e);
                     }

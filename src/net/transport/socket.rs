@@ -260,7 +260,8 @@ impl Socket {
         self.shut_down.load(Ordering::Acquire)
     }
 
-    /// Makes a read block for seven eighths of `timeout`. Costs a system call only when the value changes.
+    /// Makes a read block for seven eighths of `timeout`, because the kernel can add an eighth. Costs a system call
+    /// only when the value changes.
     fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         let micros = timeout.as_micros().min(1 << 50) as u64 / 8 * 7;
         if self.read_timeout.load(Ordering::Relaxed) != micros {

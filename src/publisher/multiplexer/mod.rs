@@ -20,7 +20,7 @@
 //!   that write.
 //! - A caller that times out leaves its request in place, so that its reply is discarded.
 //! - The reader fails the connection once requests have waited for `max_silence` without any reply. The
-//!   deadlines of the callers have no part in that.
+//!   deadlines of the callers do not affect this limit.
 //!
 //! `state` has the data under the lock, and `waiter` the slot in which a caller parks.
 

@@ -113,7 +113,8 @@ fn wait_for_credit(
     }
 }
 
-/// A cluster node that is down must not hold up the messages of a batch for other nodes.
+/// Returns whether to wait for another renewal after `e`. A cluster node that is down must not delay the messages of a
+/// batch for other nodes.
 fn should_wait_after(e: &Error) -> bool {
     e.is_retryable() && !e.is_node_failure()
 }

@@ -1,4 +1,5 @@
-//! The parts of `retention`, `ack_delete` and `dead_letters_max_age` that are not cuts below the low watermark.
+//! Trims `drop_oldest` topics by age, expires dead letters, and decides whether a consumer may delete as it
+//! acknowledges. All other deletions are decided in `plan`.
 
 use std::{collections::BTreeSet, time::Duration};
 

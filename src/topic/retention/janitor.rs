@@ -378,7 +378,8 @@ impl TopicState {
         Ok(())
     }
 
-    /// Measures the selected partitions that have changed, and adds those to the work whose readers matter.
+    /// Measures the selected partitions that have changed. Adds a partition to the work if it is near a limit or has
+    /// messages to trim.
     fn find_large(
         &mut self,
         c: &mut Connection,
@@ -428,7 +429,7 @@ impl TopicState {
         Ok(())
     }
 
-    /// Adds the partitions to the work that may have acknowledged or expired messages, if that is due.
+    /// If a deletion by acknowledgement or age is due, adds the partitions that it may affect to the work.
     fn find_expired(&mut self, c: &mut Connection, topic: &Topic, timeout: Duration) -> Result<()> {
         let by_ack = is_due(self.last.acknowledged_due(topic));
         if by_ack {
@@ -497,7 +498,7 @@ impl TopicState {
         Ok(())
     }
 
-    /// Returns whether the partition needs no more work until it changes.
+    /// Trims one partition. Returns whether it needs no more work until it changes.
     fn trim(
         &mut self,
         c: &mut Connection,

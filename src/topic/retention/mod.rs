@@ -5,7 +5,7 @@
 //! - `usage`: measures partitions and their server. `memory` has the thresholds of a nearly full server.
 //! - `admission`: admits or rejects an append without credit. `renewal` renews credit in the background.
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
-//! - `expiry`: expires dead letters, and decides whether a consumer may delete as it acknowledges.
+//! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 //! - `sweep`: trims by age as RedisEvents does, for `drop_oldest` topics and on request. `trim_bound` decides how far,
 //!   and `report_log` logs the result.
 //!

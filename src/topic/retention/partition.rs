@@ -133,8 +133,8 @@ impl Partition {
         self.limits.rejects() && self.backlog.is_full() && !self.backlog.is_at_limit()
     }
 
-    /// Deletes what the rule allows, stopping at `until`, and renews the credit. Returns whether the partition needs
-    /// no more work until it grows.
+    /// Applies the cuts of `plan`, stopping at `until`, and renews the credit. Returns whether the partition needs no
+    /// more work until it grows.
     pub(super) fn trim_and_grant(
         &self,
         c: &mut Connection,
@@ -214,7 +214,7 @@ impl Partition {
         self.lacks_memory() && memory.is_some_and(|m| self.backlog.bytes < m.reserve())
     }
 
-    /// Returns the number of deleted messages.
+    /// Applies one cut, and returns the number of deleted messages.
     fn apply(
         &self,
         c: &mut Connection,

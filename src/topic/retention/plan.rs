@@ -18,7 +18,7 @@ const WINDOW_DIVISOR: u64 = 4;
 /// Limits the resend window and the default history of a partition.
 const MAX_HISTORY_BYTES: u64 = 64 << 20;
 
-/// Everything that decides about the messages of one partition.
+/// The inputs of the rule for one partition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts {
     pub(super) usage: Usage,

@@ -88,7 +88,8 @@ pub(super) fn start_renewer(topic: &Arc<Topic>, partition: u32) -> Result<()> {
     Ok(())
 }
 
-/// The janitor trims, and scans for the unknown consumers of a partition that appears to be full.
+/// Requests a trim if the partition has a surplus or is near a limit. The janitor then also scans for consumers, if
+/// that is due.
 fn notify_janitor(topic: &Arc<Topic>, usage: &Usage) {
     let limits = topic.limits.current();
     if has_surplus(usage, &limits) || !usage.is_small(&limits) {
@@ -166,7 +167,8 @@ impl CreditRenewer {
         Ok(failures)
     }
 
-    /// An idle connection can have gone silent. It is replaced early, while callers can still wait for another.
+    /// Measures the partitions. An idle connection may be silent, so it gets a short timeout. That leaves time to
+    /// reconnect while callers still wait.
     fn measure(
         &mut self,
         topic: &Topic,
@@ -185,6 +187,7 @@ impl CreditRenewer {
     }
 }
 
+/// Renews the credit of a partition that is near a limit. On a full server, also trims it briefly.
 fn renew_large(c: &mut Connection, topic: &Topic, usage: Usage, timeout: Duration) -> Result<()> {
     if usage.memory.is_none_or(|m| !m.is_full()) {
         Partition::with_usage(c, topic, usage, timeout)?.grant_before_trim(topic);

@@ -59,7 +59,7 @@ impl Ticket<'_> {
         }
     }
 
-    /// Uncounts the call before another suspect can start.
+    /// Releases the permit and locks. The call is uncounted before another suspect can start.
     #[inline(always)]
     pub(super) fn release(self, d: &mut Delivery<'_, impl Tracker>) {
         drop(self.permit);
@@ -96,7 +96,7 @@ impl CallRange {
     }
 }
 
-/// What a handler call has returned.
+/// The result of a handler call, and the messages that it applies to.
 pub(super) struct CallOutcome {
     pub(super) result: HandlerResult,
     pub(super) range: CallRange,

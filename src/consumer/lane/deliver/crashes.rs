@@ -145,8 +145,8 @@ pub(crate) fn set_counted(
     }
 }
 
-/// Records that the next message is refused and holds its partition, so that an operator can resume it. Returns that
-/// remedy.
+/// Records that the next message is refused and holds its partition, so that an operator can resume it. Returns the
+/// instructions for that, to append to the error.
 pub(super) fn store_refusal(d: &mut Delivery<'_, impl Tracker>) -> Step<String> {
     let env = d.control.env();
     let key = &env.keys.pauses;

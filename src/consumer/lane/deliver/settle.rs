@@ -235,7 +235,7 @@ impl RetryState {
     ) -> Step {
         let control = d.control;
         let retries = d.plan().retries;
-        let failed = Failed::new(d, context, call);
+        let failed = FailedRange::new(d, context, call);
         let decision = decide(call);
         self.calls += 1;
         self.failed_since.get_or_insert_with(clock::now);
@@ -300,7 +300,7 @@ impl RetryState {
     fn block(
         &mut self,
         control: &Control,
-        failed: Failed,
+        failed: FailedRange,
         failure: &Failure,
         call: &FailedCall,
     ) -> Duration {
@@ -321,7 +321,13 @@ impl RetryState {
     }
 
     /// Reports messages whose retries hold their partition for long. Workers hold only a key.
-    fn note_wait(&mut self, control: &Control, failed: Failed, failure: &Failure, delay: Duration) {
+    fn note_wait(
+        &mut self,
+        control: &Control,
+        failed: FailedRange,
+        failure: &Failure,
+        delay: Duration,
+    ) {
         let waited = self.failed_since.map(|at| at.elapsed()).unwrap_or_default();
         if waited.saturating_add(delay) >= MIN_REPORTED_WAIT && !control.is_worker() {
             let fault = failed.fault(Cause::Blocked, " waits for its next attempt", failure);
@@ -401,14 +407,14 @@ impl RetryState {
 
 /// The unprocessed messages that a failure applies to.
 #[derive(Clone, Copy)]
-struct Failed {
+struct FailedRange {
     partition: u32,
-    /// The last message of the call, if the handler has marked all as done.
+    /// The first failed message. If `count` is 0, the handler has marked all as done, and this is the last of them.
     first: StreamId,
     count: usize,
 }
 
-impl Failed {
+impl FailedRange {
     fn new(d: &Delivery<'_, impl Tracker>, context: &MessageContext, call: &FailedCall) -> Self {
         let records = range_of(call).failed(d.remaining());
         let is_all_done = call.done == Some(call.delivered);
@@ -419,7 +425,8 @@ impl Failed {
         }
     }
 
-    /// The fault has a message ID only if that message is known to fail, because operators are advised to skip it.
+    /// Describes the failure. The fault has a message ID only if that message is known to fail, because operators are
+    /// advised to skip it.
     fn fault(self, cause: Cause, state: &str, failure: &Failure) -> Fault {
         let Self { first, count, .. } = self;
         let error = unwind::safe_to_string(failure);
