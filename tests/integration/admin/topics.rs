@@ -510,7 +510,11 @@ fn deleting_topic_with_live_consumers_requires_force() {
             (ErrorKind::Argument, Outcome::NotApplied)
         );
         assert!(e.to_string().contains("svc-7"), "{e}");
-        assert_eq!(keys(&server), before);
+
+        // The running consumer can add keys at any time.
+        let mut kept = keys(&server);
+        kept.retain(|key| before.contains(key));
+        assert_eq!(kept, before);
         consumer.drain(WAIT_TIMEOUT).unwrap();
     }
 
