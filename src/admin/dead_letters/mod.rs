@@ -504,7 +504,7 @@ impl DeadLetters {
     /// Fails if Redis is unreachable or returns an error. Safe to retry.
     ///
     /// Returns [`ErrorKind::NotFound`] at the first dead letter whose partition no longer exists, because the topic was
-    /// deleted or recreated with fewer partitions.
+    /// deleted or recreated with fewer partitions. To replay the others, select their [`partition`](Self::partition).
     ///
     /// A replay to the consumer returns [`ErrorKind::NotFound`] if the consumer was deleted. [`Admin::skip`] withdraws
     /// a replay.

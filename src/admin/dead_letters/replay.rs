@@ -49,9 +49,10 @@ pub(super) enum ReplayResult {
     PayloadMissing,
 }
 
-/// The number of replays that each partition accepts before its backlog is checked again.
+/// Checks that partitions can accept replays, and caches the results for one call.
 #[derive(Default)]
 pub(super) struct ReplayBudget {
+    /// The number of replays that each partition accepts before its backlog is checked again.
     left: BTreeMap<u32, u64>,
     layout: Option<StoredLayout>,
 }

@@ -96,7 +96,7 @@ fn move_group(
         reset.target.to_string(),
         entries_read,
         chunk,
-        reset.checked_arg(),
+        reset.checked_position(),
     );
 
     loop {

@@ -159,7 +159,7 @@ struct PartitionReset {
 impl PartitionReset {
     /// Returns the script argument with the position that the checks have seen, or an empty one if any position may be
     /// moved back.
-    fn checked_arg(&self) -> String {
+    fn checked_position(&self) -> String {
         if self.is_forward {
             self.current.unwrap_or_default().to_string()
         } else {
@@ -587,7 +587,12 @@ impl Reset {
                 writer: InstanceId::ADMIN,
             };
             let position = position.encode(&mut [0; MAX_POSITION_BYTES]).to_vec();
-            positions.push((partition, marker.to_string(), position, reset.checked_arg()));
+            positions.push((
+                partition,
+                marker.to_string(),
+                position,
+                reset.checked_position(),
+            ));
 
             let updated = IsoTimestamp(now).to_string();
             let writer = InstanceId::ADMIN.to_string();
