@@ -2,7 +2,11 @@
 
 use std::time::SystemTime;
 
-use streamlane::{admin::reset::ResetTo, config::StartFrom, *};
+use streamlane::{
+    admin::reset::ResetTo,
+    config::{StartFrom, TopicSettings},
+    *,
+};
 
 use crate::{
     case::{Case, assert_contains, bodies},
@@ -93,6 +97,58 @@ fn copy_keeps_pauses_and_messages_processed_after_the_position() {
     case.processed.wait_for(2);
     instance.finish();
     assert_eq!(bodies(&case.processed.all()), ["a", "later"]);
+}
+
+#[test]
+fn copy_resumes_on_spread_and_existing_streams_of_a_cluster() {
+    capture_logs();
+    let cluster = harness::PrivateCluster::start(3, 0).unwrap();
+    for mode in [Mode::ORDERED, Mode::WORK_QUEUE] {
+        for is_existing in [false, true] {
+            let topic = unique_topic();
+            let prefix = if is_existing { "app" } else { "re:s" };
+            let keys = [0, 1, 2, 3].map(|p| format!("{prefix}:{topic}:{p}"));
+            let settings = TopicSettings::default();
+            let settings = if is_existing {
+                settings.stream_keys(&keys).body_field("b")
+            } else {
+                settings.partitions(4).co_locate_partitions(false)
+            };
+            let streams = open_with_topic(&cluster.url(), &topic, settings.clone());
+            let admin = streams.admin();
+
+            let append = |body| {
+                for key in &keys {
+                    let node = cluster.owner(key).unwrap();
+                    run_command(node, &["XADD", key, "*", "b", body, "t", "T"]);
+                }
+            };
+            let consume = |name, start| {
+                let seen = Seen::default();
+                let builder = mode.builder(&streams, &topic).name(name).start_from(start);
+                let consumer = recording(builder, &seen).start().unwrap();
+                consumer.drain(WAIT_TIMEOUT).unwrap();
+                seen.all()
+            };
+
+            if !is_existing {
+                admin.create(&topic, settings).unwrap();
+            }
+            append("a");
+            assert_eq!(consume("c", StartFrom::Beginning), ["a"; 4]);
+            append("b");
+
+            // A rename, and its rollback.
+            for (from, to) in [("c", "new"), ("new", "c")] {
+                admin.copy_consumer(&topic, from, to).apply().unwrap();
+                let delete = admin.delete_consumer(&topic, from);
+                delete.discard().repeat().apply().unwrap();
+                assert_eq!(consume(to, StartFrom::Now), ["b"; 4]);
+                append("b");
+            }
+            assert_eq!(logged(&["ERROR", &format!("topic={topic} ")]), [""; 0]);
+        }
+    }
 }
 
 #[test]
@@ -199,6 +255,37 @@ pub fn forward_reset_repeats_nothing_if_the_instance_stops_before_applying_it(mo
     case.publish(0, &["c"]);
     case.start(|b| b).finish();
     assert_eq!(bodies(&case.calls.all()), ["a", "b", "c"]);
+}
+
+#[test]
+fn stop_during_a_reset_commits_the_running_call_unless_it_is_rewound() {
+    for mode in [Mode::ORDERED, Mode::BATCH, Mode::KEYED, Mode::POLLING] {
+        for is_rewound in [false, true] {
+            let case = Case::new(mode, 1);
+            let until_stop = |m: &Message<'_>| {
+                wait_until("the stop", || m.is_cancelled());
+                Ok(())
+            };
+            let instance = case.start_as("a", |b| b, until_stop).unwrap();
+            let start_call = || {
+                case.publish(0, &["a"]);
+                case.calls.wait_for(1);
+            };
+
+            if is_rewound {
+                start_call();
+                let reset = case.streams.admin().reset(&case.topic, "c", ResetTo::Start);
+                reset.force().repeat().apply().unwrap();
+            } else {
+                reset_to_end(&case, start_call);
+            }
+            wait_for_log(&["event=reset_found", &format!("topic={} ", case.topic)]);
+            instance.stop();
+
+            assert_eq!(case.processed.len(), 1);
+            assert_eq!(case.restart().len(), usize::from(is_rewound));
+        }
+    }
 }
 
 pub fn forward_reset_needs_no_repeat_if_the_consumer_passes_the_preview(mode: Mode) {

@@ -1,6 +1,6 @@
 //! A lane's position: advances it in memory and commits it on the lane's own connection.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     checkpoint::PositionCheckpoint,
@@ -14,7 +14,7 @@ use crate::{
     config::Commit,
     consumer::{
         lane::{
-            Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter,
+            BY_OPERATOR, Control, FetchResult, FetchedBatch, Fetcher, LaneIo, PendingDeadLetter,
             StoredDeadLetter,
         },
         position_table::PositionWriter,
@@ -411,6 +411,31 @@ impl Committer {
         self.before_reset = None;
         self.resets.mark_committed();
         Ok(())
+    }
+
+    /// Commits the progress of a lane that stops during a reset, which the flusher does not. Redis accepts it only
+    /// beyond the target of a forward reset. `is_loaded` is as for [`rebuild`](Self::rebuild).
+    pub(super) fn commit_during_reset(
+        &mut self,
+        io: &LaneIo,
+        control: &Control,
+        is_loaded: bool,
+        timeout: Duration,
+    ) -> Result<()> {
+        let position = match self.before_reset {
+            Some(ReadPosition { id, ordinal }) => Position {
+                id,
+                ordinal,
+                version: 0,
+            },
+            None if is_loaded && control.has_signal(BY_OPERATOR) => self.position(),
+            None => return Ok(()),
+        };
+
+        let mut connection = control.dial_separate(io, timeout)?;
+        let positions = [(control.partition(), position)];
+        self.store
+            .commit(&mut connection, &positions, timeout, |_, _| {})
     }
 
     /// Moves the position backwards and commits it.

@@ -7,7 +7,7 @@
 //! 3. Committed: before its next read, the lane has stored the new position and deleted the marker.
 //!
 //! In the first two stages the flusher does not commit the partition, so that an old position
-//! cannot overwrite the reset.
+//! cannot overwrite the reset. A lane that stops then makes the final commit itself.
 //!
 //! A *forward* reset, which an operator has requested without `repeat`, keeps all progress beyond its
 //! target: the stored position, the lane's own position and processed ranges, and the high-water mark.

@@ -33,7 +33,7 @@ use crate::{
     wire::StreamId,
 };
 
-/// Timeout for undoing the count during shutdown.
+/// Timeout for each write of the lane during shutdown.
 const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tracks and commits the position of one partition.
@@ -450,7 +450,7 @@ impl Reader for PositionTracker {
             Interruption::Exit(_) if control.has_signal(LOST) => {
                 self.committer.discard_uncommitted();
             }
-            // The flusher commits the final position.
+            // The flusher commits the final position, except during a reset.
             Interruption::Exit(_) => {
                 let _ = self.update_mark(control, false); // Otherwise the next owner skips the same messages again.
                 // The stop signal has closed the lane's own connection.
@@ -459,6 +459,17 @@ impl Reader for PositionTracker {
                 let connect = || control.dial_separate(io, timeout);
                 if let Err(e) = self.crashes.undo(control, position, timeout, connect) {
                     log::debug!("cannot undo a delivery count: {e} ({control})");
+                }
+
+                let is_loaded = self.is_loaded.get();
+                if let Err(e) = self
+                    .committer
+                    .commit_during_reset(io, control, is_loaded, timeout)
+                {
+                    log::warn!(
+                        "stopped during a reset, and the last messages may be redelivered: {e} \
+                         (event=final_commit_failed {control})"
+                    );
                 }
             }
             _ => {}
