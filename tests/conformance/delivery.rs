@@ -35,7 +35,7 @@ pub fn every_message_is_delivered_once_and_committed(mode: Mode) {
     publish_numbers(&case, 3, 60);
     assert_eq!(case.expect(|b| b.batch_size(7), &[Processed; 60]), 0);
     assert_eq!(case.calls.len(), 60);
-    assert_eq!(case.logged(&["WARN"]), [""; 0]);
+    assert_eq!(case.unexpected_warnings(), [""; 0]);
 }
 
 pub fn each_partition_is_delivered_in_order(mode: Mode) {

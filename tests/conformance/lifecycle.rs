@@ -83,7 +83,7 @@ pub fn stop_commits_processed_messages_and_starts_no_more_calls(mode: Mode) {
 
     let all = [case.calls.all(), case.restart()].concat();
     assert_eq!(bodies(&all), sorted(numbers(0..240)));
-    assert_eq!(case.logged(&["WARN"]), [""; 0]);
+    assert_eq!(case.unexpected_warnings(), [""; 0]);
 }
 
 /// Each round has more messages than the look-ahead of 32 reads.

@@ -145,7 +145,7 @@ pub fn waiting_for_the_rate_limit_is_no_stall_or_delivery(mode: Mode) {
 
     // Redis counts one read of a queue that a stop cuts off.
     assert!(attempts.iter().all(|n| *n <= 2), "{attempts:?}");
-    assert_eq!(case.logged(&["WARN"]), [""; 0]);
+    assert_eq!(case.unexpected_warnings(), [""; 0]);
 }
 
 pub fn no_call_starts_while_the_rate_limit_cannot_be_checked(mode: Mode) {
