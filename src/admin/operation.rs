@@ -26,6 +26,10 @@ pub(super) struct Operation {
     per_round_trip: bool,
 }
 
+/// Explains why a consumer can be in use although none of its processes exists.
+pub(super) const CRASHED_INSTANCES: &str =
+    "a crashed instance counts as running until its lease_ttl has passed (30 s by default)";
+
 /// Descriptions of the effects that a change may have only on request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Effects<'a> {
@@ -75,6 +79,7 @@ impl Operation {
 
     /// Like [`check`](Self::check), with the log keys of the subject.
     pub(super) fn check_subject(&self, subject: &str, effects: Effects<'_>) -> Result<()> {
+        let is_in_use = !effects.users.is_empty() && !self.force;
         let effects = [
             (effects.users, self.force, "affect the running", "--force"),
             (effects.discarded, self.discard, "discard", "--discard"),
@@ -90,7 +95,10 @@ impl Operation {
         }
 
         let effects = refused.join(", and ");
-        let message = format!("nothing was changed ({subject}), because this would {effects}");
+        let mut message = format!("nothing was changed ({subject}), because this would {effects}");
+        if is_in_use {
+            message = format!("{message}; {CRASHED_INSTANCES}");
+        }
         Err(Error::new(ErrorKind::Argument, "safety check", message))
     }
 

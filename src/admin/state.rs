@@ -372,7 +372,7 @@ impl<'a> TableClient<'a> {
             let mut client = TopicClient::new(context, &topic, connection, deadline, false);
             if Leases::load(&mut client, &consumer)?.exist {
                 running.push(format!(
-                    "consumer {consumer} of topic {topic}, if it uses this table"
+                    "consumer {consumer} of topic {topic}, which is transactional and may write to any table"
                 ));
             }
         }

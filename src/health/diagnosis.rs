@@ -196,7 +196,11 @@ fn check_stalls(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
 fn check_failures(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) {
     if let Some(error) = &p.commit_error {
         let reason = format!("cannot commit the position: {error}");
-        degrade(Cause::Refused, reason);
+        let cause = match p.commit_cause {
+            Cause::Unreachable => Cause::Unreachable,
+            _ => Cause::Refused,
+        };
+        degrade(cause, reason);
     }
 
     if p.is_failing && is_reading(p) {

@@ -53,6 +53,8 @@ pub struct PartitionStatus {
     pub held_by: Option<StreamId>,
     /// Why the position is not stored in Redis, while background commits fail.
     pub commit_error: Option<String>,
+    /// The cause of `commit_error`.
+    pub(crate) commit_cause: Cause,
     /// Whether a message has waited for the consumer's `rate_limit` within the last 2 s.
     pub is_rate_limited: bool,
     /// The time since the position changed, checked once per second. Queue modes use the group's

@@ -240,6 +240,13 @@ fn reset_with_pending_messages_requires_pending_flag() {
         "--force",
         "--discard",
     ];
+    query(&server, "ZADD re:r:{hands}:sender 99999999999999 item");
+    let preview = run(&server, &[&args[..5], &["--dry-run"]].concat()).stdout(0);
+    assert!(
+        preview.contains("keeps 1 retry;") && preview.contains("retries cancel hands sender"),
+        "{preview}"
+    );
+
     let refused = run(&server, &args);
     assert!(
         refused.status == 2
@@ -279,4 +286,64 @@ fn copy_has_a_dry_run_and_requires_confirmation() {
         serde_json::json!(positions(&server, "renamed"))
     );
     assert!(copy("--yes").stderr(2).contains("already exists"));
+}
+
+#[test]
+fn list_shows_the_age_of_a_single_pending_message() {
+    let server = server();
+    topic(&server, "t", 1);
+    query(&server, "XADD re:s:{t}:0 1700000000000-0 b x");
+    query(&server, "XGROUP CREATE re:s:{t}:0 c 0");
+    query(&server, "XREADGROUP GROUP c m STREAMS re:s:{t}:0 >");
+
+    let text = run(&server, &["consumers", "list", "t"]).stdout(0);
+    assert!(text.contains("before 1700000000000-0"), "{text}");
+    let line = run(&server, &["consumers", "list", "t", "--json"]).object(0);
+    assert!(line["behind_ms"].as_u64() > Some(60_000), "{line}");
+}
+
+#[test]
+fn refusals_mention_crashes_and_status_resumes_each_partition() {
+    let server = server();
+    let streams = seed_topic(&server, "t", 3, 10);
+    let _consumer = consume(&streams, "t", "c", 10);
+    let cli = |line: &str| run(&server, &line.split(' ').collect::<Vec<_>>());
+    for line in [
+        "consumers copy t c d -y",
+        "consumers delete t c -y",
+        "reset t c --to end -y",
+        "topics delete t -y",
+    ] {
+        let output = cli(line);
+        assert!(output.err.contains("lease_ttl"), "{output:?}");
+    }
+
+    cli("pause t c --partition 1").stdout(0);
+    cli("pause t c --partition 2").stdout(0);
+    assert!(eventually(TIMEOUT, || {
+        let text = cli("status").out;
+        text.contains("resume t c --partition 1") && text.contains("resume t c --partition 2")
+    }));
+}
+
+#[test]
+fn status_reports_the_dead_letters_of_a_retry_lane_once() {
+    let server = server();
+    let streams = seed_topic(&server, "t", 1, 1);
+    let queue = streams
+        .consumer("t")
+        .name("c")
+        .delivery(Delivery::WorkQueue);
+    let _consumer = queue
+        .retries(1)
+        .degraded_dead_letters(1)
+        .handler(|_| Err(std::io::Error::other("bad").into()))
+        .start()
+        .unwrap();
+
+    let status = || run(&server, &["status"]).out;
+    assert!(eventually(TIMEOUT, || status().contains("became dead letters")));
+    let text = status();
+    assert_eq!(text.matches(": dead_letters: ").count(), 1, "{text}");
+    assert!(text.contains("dead-letters list t c"), "{text}");
 }

@@ -59,6 +59,7 @@ fn table_is_listed_read_exported_and_deleted_only_on_request() {
 
         for (line, status, text) in [
             ("get balances nobody", 1, "no value"),
+            ("get typo 7", 1, "or does not exist"),
             ("export typo", 1, "no values"),
             ("delete typo -y --discard --force", 1, "no values"),
             ("delete balances}:1 -y --discard --force", 2, "braces"),

@@ -138,7 +138,7 @@ pub fn resume_allows_one_more_call_after_max_deliveries(mode: Mode) {
     assert_eq!(count_crashes(&case, 4), 1);
 
     let fixed = case.start(configure);
-    let command = format!("streamlane resume {} c --partition 0", case.topic);
+    let command = format!(" resume {} c --partition 0", case.topic);
     assert_contains(
         &fixed.wait_for_state(LaneState::Stopped).reason,
         &[&command],

@@ -7,7 +7,7 @@ use crate::{
         Admin,
         client::TopicClient,
         consumer_state::{ConsumerLoader, ConsumerState},
-        operation::Operation,
+        operation::{CRASHED_INSTANCES, Operation},
         unprocessed,
     },
     base::log,
@@ -172,7 +172,7 @@ impl CopyConsumer {
         let reason = if !new.is_empty() {
             format!("consumer {to:?} already exists; choose an unused name")
         } else if source.leases.exist || !old.alive.is_empty() {
-            "the consumer is running; stop all its instances".into()
+            format!("the consumer is running; stop all its instances; {CRASHED_INSTANCES}")
         } else if !unfinished.is_empty() {
             format!(
                 "{to:?} would never receive {}; first let the consumer finish its messages, and replay or \

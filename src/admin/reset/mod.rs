@@ -241,7 +241,7 @@ impl Reset {
         self
     }
 
-    /// Acknowledges the pending messages of a consumer group without processing them.
+    /// Acknowledges the pending messages of a consumer group without processing them. Scheduled retries are not affected.
     pub fn drop_pending(mut self) -> Self {
         self.pending = Some(PendingPolicy::Drop);
         self

@@ -121,19 +121,18 @@ impl fmt::Display for PartitionPreview {
             None => write!(f, "(none, assuming {})", self.from)?,
         }
 
-        let direction = match self.target.cmp(&self.from) {
-            Ordering::Equal => "none",
-            Ordering::Less => "rewind",
-            Ordering::Greater => "skip",
-        };
         let at_least = if self.exact { "" } else { "≥" };
         let target = self.target;
         let entries = self.entries;
         let length = self.length;
-        write!(
-            f,
-            " -> {target}  {direction} {at_least}{entries} of {length}  oldest "
-        )?;
+        write!(f, " -> {target}  ")?;
+        match target.cmp(&self.from) {
+            Ordering::Equal => f.write_str("unchanged")?,
+            Ordering::Less => write!(f, "rewind {at_least}{entries} of {length}")?,
+            Ordering::Greater => write!(f, "skip {at_least}{entries} of {length}")?,
+        }
+
+        f.write_str("  oldest ")?;
         match self.oldest {
             Some(id) => write!(f, "{id}")?,
             None => f.write_str("(empty)")?,
@@ -205,7 +204,7 @@ mod tests {
              \x20 p0  current 90-0 -> 30-0  rewind ≥250000 of 400000  oldest 40-0  (target precedes \
              the oldest entry; earlier entries were trimmed)\n\
              \x20 p1  current (none, assuming 0-0) -> 30-0  skip 2 of 400000  oldest 40-0\n\
-             \x20 p2  current 30-0 -> 30-0  none 0 of 0  oldest (empty)  pending 5\n\
+             \x20 p2  current 30-0 -> 30-0  unchanged  oldest (empty)  pending 5\n\
              Warning: the history is incomplete. Trimmed messages cannot be replayed, so state that \
              is rebuilt from this reset will be wrong\n\
              Warning: partition 0 has a live owner, 1b3a|svc-0"

@@ -277,8 +277,8 @@ impl Committer {
                 let start = marker.start();
                 if !was_applied {
                     log::warn!(
-                        "reset marker found at lane start: {reset} (event=reset_found_at_start \
-                 {control})"
+                        "the position was reset, so reading starts after {} (event=reset_found_at_start {control})",
+                        reset.target
                     );
                 }
                 let known = Some(self.position()).filter(|p| was_applied && p.id == start.id);

@@ -1,5 +1,7 @@
 //! `streamlane consumers`: lists, copies and deletes consumers.
 
+use std::time::Duration;
+
 use serde_json::json;
 use streamlane::admin::{
     Admin,
@@ -17,6 +19,7 @@ use crate::{
         stderr::print_err,
         table::Table,
     },
+    overview::max_age,
 };
 
 /// List, copy and delete the consumers of a topic
@@ -36,9 +39,9 @@ pub(crate) enum Consumers {
 ///
 ///   streamlane consumers list orders
 ///
-/// `committed` is the lowest committed ID of any partition. `behind` is the
-/// largest time difference between an unprocessed message and the newest message.
-/// `lag` is the number of unread messages.
+/// `committed` is the lowest committed ID of any partition. `behind` is the age of
+/// the oldest unprocessed message. `lag` is the number of unread messages. For a
+/// group, `last commit` is the time of its last read.
 ///
 /// JSON output: one line per consumer with "consumer", "kind" (positions, group
 /// or ephemeral), "registered", "members" (live instances), "committed",
@@ -139,16 +142,31 @@ impl List {
             .left("consumer", |c| &c.consumer)
             .left("kind", |c| kind_name(c.kind))
             .right("members", |c| c.members.len())
-            .left("committed", |c| format_id(c.committed()))
-            .right("behind", |c| {
-                c.time_lag().map_or("?".into(), format_duration)
-            })
+            .left("committed", format_committed)
+            .right("behind", |c| behind(c).map_or("?".into(), format_duration))
             .right("lag", |c| format_count(c.lag()))
             .right("pending", |c| with_commas(c.pending()))
             .right("dead letters", |c| with_commas(c.dead_letters))
-            .left("last seen", |c| c.last_seen.map_or("?".into(), format_time));
+            .left("last commit", |c| {
+                c.last_seen.map_or("?".into(), format_time)
+            });
         out.lines(table)?;
         Ok(exit)
+    }
+}
+
+/// Returns the age of the oldest unprocessed message, unless the progress of a partition is unknown.
+fn behind(c: &ConsumerProgress) -> Option<Duration> {
+    c.time_lag().and(max_age(c))
+}
+
+/// Names the next message if the position is only its predecessor, such as `4-9223372036854775807` for `5-0`.
+fn format_committed(c: &ConsumerProgress) -> String {
+    match c.committed() {
+        Some(id) if id.seq() == i64::MAX.unsigned_abs() => {
+            format!("before {}-0", id.ms().saturating_add(1))
+        }
+        id => format_id(id),
     }
 }
 
@@ -167,7 +185,7 @@ fn to_json(c: &ConsumerProgress) -> serde_json::Value {
         "registered": c.registered,
         "members": c.members.len(),
         "committed": c.committed(),
-        "behind_ms": c.time_lag().map(json::millis),
+        "behind_ms": behind(c).map(json::millis),
         "lag": c.lag(),
         "pending": c.pending(),
         "last_seen": c.last_seen.map(format_time),

@@ -16,8 +16,10 @@ use crate::{
     exit::{Exit, Result},
     output::{
         Output,
+        format::counted,
         progress::{self, Job},
     },
+    suggestion::command_line,
 };
 
 /// Reset the positions of a consumer
@@ -32,6 +34,9 @@ use crate::{
 /// Moving forward requires --discard, moving back --repeat, and a running
 /// consumer --force. A consumer group with unacknowledged messages requires
 /// --pending. To get past one message, use `skip` instead.
+///
+/// A queue keeps its retries, even with `--pending drop`. To discard the scheduled
+/// ones, use `retries cancel`.
 ///
 /// JSON output: one line per partition with "partition", "position", "assumed",
 /// "target", "direction" (none, rewind or skip), "entries", "exact", "first",
@@ -108,12 +113,33 @@ fn to_json(p: &PartitionPreview, applied: bool) -> Value {
     })
 }
 
+/// Describes the retries of a queue, if it has any. A failure to count them must not prevent the reset.
+fn kept_retries(admin: &Admin, preview: &ResetPreview) -> Option<String> {
+    if preview.partitions.iter().all(|p| p.pending.is_none()) {
+        return None;
+    }
+
+    let topic = &preview.topic;
+    let consumer = &preview.consumer;
+    let retries = admin.progress(topic, consumer).ok()?.retries;
+    let cancel = command_line("retries cancel {T} {C} --all --dry-run", topic, consumer);
+    (retries > 0).then(|| {
+        let retries = counted(retries, "retry", "retries");
+        format!("Note: the queue keeps {retries}; to discard scheduled retries, see `{cancel}`")
+    })
+}
+
 impl Reset {
     pub(super) fn run(&self, global: &GlobalArgs, out: &mut Output) -> Result {
         let job = Job::new()?;
-        let reset = self.build(&job.attach(&global.admin()?));
+        let admin = global.admin()?;
+        let reset = self.build(&job.attach(&admin));
         let preview = progress::with_spinner("counting", || reset.preview())?;
         out.lines(&preview)?;
+        if let Some(note) = kept_retries(&admin, &preview) {
+            out.line(note)?;
+        }
+
         let mut moved = Vec::new();
         let reset = reset.limit_to(&preview);
         if !self.confirm.dry_run {

@@ -17,7 +17,7 @@ use crate::{
     exit::{CliError, Exit, Result},
     output::{
         Output,
-        format::{format_bytes, with_commas},
+        format::{counted, format_bytes, with_commas},
         json,
         progress::{self, Job},
         table::Table,
@@ -145,7 +145,9 @@ impl Get {
     fn run(&self, admin: &Admin, out: &mut Output) -> Result {
         let table = &self.table;
         let Some(entry) = admin.state_value(table, self.key.as_bytes())? else {
-            let message = format!("state table {table:?} has no value for this key");
+            let message = format!(
+                "state table {table:?} has no value for this key, or does not exist; `state list` shows the tables"
+            );
             return Err(CliError::NotFound(message));
         };
 
@@ -190,13 +192,16 @@ impl Delete {
 
         let mut values = preview.values;
         let action = format!(
-            "This permanently deletes state table {table} with {} values.",
-            with_commas(values)
+            "This permanently deletes state table {table} with {}.",
+            counted(values, "value", "values")
         );
         let applied = out.confirm(global, &self.confirm, &action)?;
         if applied {
             values = job.run("deleting", values, "values", || delete.apply())?;
-            out.line(format_args!("{} values were deleted", with_commas(values)))?;
+            out.line(format_args!(
+                "{} deleted",
+                counted(values, "value was", "values were")
+            ))?;
         }
 
         out.object(&json!({ "table": table, "values": values, "applied": applied }))?;

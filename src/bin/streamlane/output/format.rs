@@ -21,6 +21,11 @@ pub(crate) fn format_bytes(n: Option<u64>) -> String {
     n.map_or("?".into(), |n| HumanBytes(n).to_string())
 }
 
+/// Formats a number with the singular or plural of its noun.
+pub(crate) fn counted(n: u64, one: &str, many: &str) -> String {
+    format!("{} {}", with_commas(n), if n == 1 { one } else { many })
+}
+
 pub(crate) fn format_id(id: Option<StreamId>) -> String {
     id.map_or("-".into(), |id| id.to_string())
 }

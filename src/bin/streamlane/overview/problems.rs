@@ -22,7 +22,7 @@ use streamlane::{
 
 use super::{Overview, TopicStatus, blocked_lanes, oldest_age};
 use crate::{
-    output::format::{format_bytes, format_duration, with_commas},
+    output::format::{counted, format_bytes, format_duration},
     suggestion::command_line,
 };
 
@@ -382,7 +382,10 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
         if lacks(found.cause) && shown.insert(found.cause) {
             let mut problem = reported_problem(progress, lane, found);
             problem.summary.insert_str(0, "the retry lane: ");
-            problems.push(problem.suggest("pending {T} {C}"));
+            problems.push(match found.cause {
+                Cause::DeadLetters => with_dead_letter_commands(problem),
+                _ => problem.suggest("pending {T} {C}"),
+            });
         }
     }
 
@@ -394,8 +397,9 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
         }
     }
 
-    if progress.dead_letters > 0 && !progress.is_fully_replayed && lacks(Cause::DeadLetters) {
-        let letters = count(progress.dead_letters, "dead letter", "dead letters");
+    let is_reported = problems.iter().any(|p| p.cause == Cause::DeadLetters);
+    if progress.dead_letters > 0 && !progress.is_fully_replayed && !is_reported {
+        let letters = counted(progress.dead_letters, "dead letter", "dead letters");
         let summary = format!("{letters}; fix the cause, then replay or delete them");
         problems.push(with_dead_letter_commands(warning(
             Cause::DeadLetters,
@@ -451,10 +455,7 @@ fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
 
 fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Problem {
     let problem = |summary| Problem::of(progress, Cause::Paused, summary);
-    let Some((p, at)) = partitions
-        .iter()
-        .find_map(|p| Some((p.partition, p.paused?)))
-    else {
+    let Some(at) = partitions.iter().find_map(|p| p.paused) else {
         return problem("its instance has not resumed yet".into()).warning_if(true);
     };
 
@@ -463,7 +464,11 @@ fn paused(progress: &ConsumerProgress, partitions: &[&PartitionProgress]) -> Pro
     if progress.partitions.iter().all(|p| p.paused.is_some()) {
         return problem.suggest("resume {T} {C}");
     }
-    problem.suggest(&format!("resume {{T}} {{C}} --partition {p}"))
+
+    let stored = partitions.iter().filter(|p| p.paused.is_some());
+    stored.fold(problem, |problem, p| {
+        problem.suggest(&format!("resume {{T}} {{C}} --partition {}", p.partition))
+    })
 }
 
 fn lost(
@@ -570,10 +575,6 @@ fn reported_problem(
     let since = age(progress, found.since);
     let summary = format!("{} (for {since} on {})", found.reason, lane.member);
     Problem::of(progress, found.cause, summary).warning_if(is_processing)
-}
-
-fn count(n: u64, one: &str, many: &str) -> String {
-    format!("{} {}", with_commas(n), if n == 1 { one } else { many })
 }
 
 fn age(progress: &ConsumerProgress, time: SystemTime) -> String {

@@ -161,9 +161,13 @@ pub(super) fn store_refusal(d: &mut Delivery<'_, impl Tracker>) -> Step<String> 
         )
     })?;
 
+    let template = format!("resume {{T}} {{C}} --partition {}", message.partition);
+    let resume = env
+        .key_names
+        .commands
+        .build(&template, &env.topic, &env.name);
     Ok(format!(
-        "; to allow one more call, run `streamlane resume {} {} --partition {}` and restart with a fixed handler",
-        env.topic, env.name, message.partition
+        "; to allow one more call, run `{resume}` and restart with a fixed handler"
     ))
 }
 

@@ -546,6 +546,15 @@ pub(super) fn progress_cases() -> Vec<Row> {
             Degraded,
             Cause::Refused,
         ),
+        (
+            vec![with(Running, |p| {
+                p.commit_error = Some("why".into());
+                p.commit_cause = Cause::Unreachable;
+            })],
+            one(),
+            Degraded,
+            Cause::Unreachable,
+        ),
         // Dead letters: 100 or more.
         (
             vec![with(Running, |p| p.recent_dead_letters = 99)],

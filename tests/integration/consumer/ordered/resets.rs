@@ -364,7 +364,7 @@ fn marker_overrides_start_from() {
     assert_eq!(get(&server, "cold", "__reset:1"), "not-an-id");
     assert_eq!(get(&server, "cold", "__reset:7"), "0-0");
     let line = "event=reset_found_at_start topic=cold partition=0 consumer=c";
-    assert_eq!(logged(&["WARN", line, ": 0-0"]).len(), 1);
+    assert_eq!(logged(&["WARN", line, "after 0-0"]).len(), 1);
 
     // The marker is applied only once.
     let again = recording(quick(&streams, "cold"), &seen).start().unwrap();
