@@ -25,6 +25,29 @@ fn run(cluster: &PrivateCluster, line: &str) -> CliOutput {
 }
 
 #[test]
+fn memory_of_a_full_node_excludes_the_topics_of_other_nodes() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let streams = Streams::connect(cluster.url()).unwrap();
+    for (topic, bytes) in [("orders", 1), ("payments", 500_000)] {
+        let publisher = streams.publisher(topic).unwrap();
+        publisher.publish("k", "T", "x".repeat(bytes)).unwrap();
+    }
+    for command in [
+        ["SETRANGE", "{orders}", "30000000", "x"],
+        ["CONFIG", "SET", "maxmemory", "30000000"],
+    ] {
+        cluster.command("{orders}", &command).unwrap();
+    }
+
+    let [all, only_orders] = ["status", "status orders"].map(|line| {
+        let text = run(&cluster, line).stdout(1);
+        let (_, rest) = text.split_once("the topics shown use ").expect(&text);
+        rest.split_once(", and").unwrap().0.to_owned()
+    });
+    assert_eq!(all, only_orders);
+}
+
+#[test]
 fn commands_are_routed_to_each_topics_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |key: &str| cluster.owner(key).unwrap().port();

@@ -117,6 +117,17 @@ const INCIDENTS: &[Incident] = &[
         ..BLOCKED
     },
     Incident {
+        name: "blocked until publishes are rejected",
+        stage: |s| {
+            s.cli("topics alter orders --max-backlog 10");
+            s.start();
+            let publisher = s.streams.as_ref().unwrap().publisher("orders").unwrap();
+            publisher.publish("k", "T", "0").unwrap_err();
+        },
+        words: &["the ledger is down", "effect: orders[0]: full: "],
+        ..BLOCKED
+    },
+    Incident {
         name: "back pressure",
         is_transactional: true,
         stage: |s| {
@@ -791,6 +802,93 @@ fn outage_of_a_dependency_stays_ready_and_suggests_no_skip() {
             text.contains("resumes by itself") && !text.contains(" skip "),
             "{text}"
         );
+    }
+}
+
+/// The calls are too rare for a failure rate.
+#[test]
+fn consumer_whose_every_call_fails_is_failing_until_one_succeeds() {
+    let deferred = Incident {
+        fault: |_| fail_if(true).or_retry_after(HOUR),
+        ..ERROR
+    };
+    let incidents = [
+        Incident {
+            configure: |b| b.delivery(Delivery::WorkQueue),
+            ..deferred
+        },
+        Incident {
+            configure: |b| {
+                let queue = b.delivery(Delivery::LeasedQueue);
+                queue.retry_backoff(HOUR).retry_backoff_max(HOUR)
+            },
+            fault: |_| Ok(fail_if(true)?),
+            ..ERROR
+        },
+        Incident {
+            configure: |b| b.concurrency(2),
+            ..deferred
+        },
+    ];
+    let mut scenes = incidents.map(Scene::new);
+    for scene in &mut scenes {
+        scene.start();
+        scene.wait("the failures", |s| s.process_names("failing"));
+    }
+
+    thread::sleep(Duration::from_secs(20));
+    for scene in &scenes {
+        let text = scene.status().stdout(1);
+        assert!(scene.process_names("failing"), "{text}");
+        scene.is_cleared.store(true, Relaxed);
+    }
+
+    // In the queues, only the retry lane has a success.
+    let [queues @ .., ordered] = &mut scenes;
+    for queue in queues {
+        queue.cli("retries run orders billing --all");
+    }
+    ordered.add(1);
+    for scene in &mut scenes {
+        scene.wait("the recovery", |s| s.status().status == 0);
+    }
+}
+
+/// Partition 0 reports the number of dead letters, which is only a warning.
+#[test]
+fn full_dead_letters_are_an_error_whichever_lane_they_block() {
+    for (delivery, retries) in [
+        (Delivery::Ordered, 0),
+        (Delivery::WorkQueue, 0),
+        (Delivery::WorkQueue, 1),
+    ] {
+        let server = server();
+        let settings = Settings::default().url(server.url());
+        let streams = Streams::open(settings.sample_interval(POLL_INTERVAL)).unwrap();
+        let publisher = streams.publisher("orders").unwrap();
+        for _ in 0..3 {
+            publisher.send(&Record::new("T", "x").partition(1)).unwrap();
+        }
+
+        let builder = streams.consumer("orders").name("billing");
+        let builder = builder.delivery(delivery).retries(retries);
+        let _consumer = builder
+            .dead_letters_max_len(2)
+            .handler(|_| Ok(fail_if(true)?))
+            .start()
+            .unwrap();
+        let has_reported_both = || {
+            let progress = streams.admin().progress("orders", "billing").unwrap();
+            let lanes = progress.partitions.iter().flat_map(|p| &p.lanes);
+            let mut problems = lanes.chain(&progress.retry_lanes).flat_map(|l| &l.problems);
+            problems.any(|p| p.status == Status::Unhealthy)
+                && progress.partitions[0].cause() == Cause::DeadLetters
+        };
+        assert!(eventually(TIMEOUT, has_reported_both), "{delivery:?}");
+
+        let text = run(&server, &["status"]).stdout(1);
+        let first = text.lines().next().unwrap();
+        assert!(first.contains(": dead_letters: "), "{text}");
     }
 }
 
