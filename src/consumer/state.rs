@@ -229,9 +229,14 @@ impl ConsumerStatus for ConsumerState {
     fn sample(&self) -> Vec<SampleTarget> {
         let resources = self.lanes.resources().filter(|_| !self.env.is_live());
         let mut dead_letter_key = resources.map(|r| r.env.keys.dead_letters.as_bytes().into());
+        let lanes = self.lanes.all();
+        let handled = |lane: &Arc<LaneHandle>| lane.spec.stats.get(LaneCounter::Handled);
+        let handled_by_consumer = lanes.iter().map(handled).sum();
+
         let mut targets = Vec::new();
-        for lane in self.lanes.all() {
+        for lane in lanes {
             let spec = &lane.spec;
+            spec.failure_rate.record_progress(handled_by_consumer);
             spec.stats.fold((), |(), s| s.check_timeout(false, spec));
             let is_stalled = self.is_stalled(&lane);
             let was_stalled = lane.stalled.swap(is_stalled, Relaxed);

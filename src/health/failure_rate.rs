@@ -8,6 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 
+use super::diagnosis::EVENT_WINDOW;
 use crate::{
     base::clock,
     metrics::{LaneCounter, LaneStats},
@@ -18,15 +19,24 @@ use crate::{
 const FAILURES: usize = 10;
 const MAX_SUCCESSES: u64 = 40;
 
-/// A lane is no longer failing this long after its last failure.
+/// A lane is no longer failing this long after its last failure. If nothing succeeds either, `EVENT_WINDOW` applies,
+/// because the calls of a quiet topic, or those of deferred messages, can be minutes apart.
 const MAX_AGE: Duration = Duration::from_secs(15);
 
 /// The last failures of a lane and its workers.
 #[derive(Debug)]
 pub(crate) struct FailureRate {
     stats: Arc<LaneStats>,
+    failures: Mutex<Failures>,
+}
+
+#[derive(Default, Debug)]
+struct Failures {
     /// Oldest first.
-    failures: Mutex<VecDeque<RecordedFailure>>,
+    recent: VecDeque<RecordedFailure>,
+    /// The number of failures since `handled_by_consumer` has changed.
+    consecutive: usize,
+    handled_by_consumer: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,21 +61,37 @@ impl FailureRate {
             handled: self.stats.get(LaneCounter::Handled),
         };
         let mut failures = self.failures.lock();
+        failures.consecutive = failures.consecutive.saturating_add(messages);
         for _ in 0..messages.min(FAILURES) {
-            if failures.len() == FAILURES {
-                failures.pop_front();
+            if failures.recent.len() == FAILURES {
+                failures.recent.pop_front();
             }
-            failures.push_back(failure);
+            failures.recent.push_back(failure);
+        }
+    }
+
+    /// Records how many messages all lanes of the consumer have handled. In a queue, a retry succeeds in another lane.
+    pub(crate) fn record_progress(&self, handled_by_consumer: u64) {
+        let mut failures = self.failures.lock();
+        if failures.handled_by_consumer != handled_by_consumer {
+            failures.handled_by_consumer = handled_by_consumer;
+            failures.consecutive = 0;
         }
     }
 
     pub(crate) fn is_failing(&self) -> bool {
         let handled = self.stats.get(LaneCounter::Handled);
         let failures = self.failures.lock();
-        let Some(last) = failures.get(FAILURES - 1) else {
+        let Some(last) = failures.recent.get(FAILURES - 1) else {
             return false;
         };
-        last.at.elapsed() < MAX_AGE && handled <= failures[0].handled + MAX_SUCCESSES
+
+        let max_age = if failures.consecutive >= FAILURES {
+            EVENT_WINDOW
+        } else {
+            MAX_AGE
+        };
+        last.at.elapsed() < max_age && handled <= failures.recent[0].handled + MAX_SUCCESSES
     }
 }
 

@@ -101,7 +101,7 @@ impl LaneReport {
             if let Some(index) = previous.iter().position(|old| old.cause == new.cause) {
                 let old = previous.remove(index);
                 new.since = old.since;
-                if !is_refresh && old.message_id == new.message_id {
+                if !is_refresh && old.status == new.status && old.message_id == new.message_id {
                     new.reason = old.reason;
                 }
             }

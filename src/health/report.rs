@@ -71,7 +71,8 @@ pub struct Health {
     /// A human-readable summary of the problems, joined by `; `. It describes the first problem of each
     /// cause and counts the others. Empty when healthy.
     pub description: String,
-    /// All detected problems, by descending status and then by cause.
+    /// All detected problems, by descending status and then by cause. If the worst is a full topic, the cause that
+    /// delays its slowest consumer comes first.
     pub reasons: Vec<Reason>,
     /// Descriptions of failures that require a process restart. See [`is_live`](Self::is_live).
     pub liveness_failures: Vec<String>,

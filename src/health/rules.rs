@@ -60,6 +60,12 @@ fn find_idle(partitions: &[PartitionStatus]) -> Vec<&PartitionStatus> {
 pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Health {
     let mut reasons = find_reasons(partitions, context);
     reasons.sort_by_key(|r| (Reverse(r.status), r.cause));
+    let status = reasons.first().map_or(Status::Healthy, |r| r.status);
+    if reasons.first().is_some_and(|r| r.cause == Cause::Full)
+        && let Some(cause) = cause_of_rejections(partitions, context)
+    {
+        reasons.sort_by_key(|r| r.cause != cause);
+    }
 
     let mut liveness_failures: Vec<_> = context
         .liveness_failures
@@ -77,13 +83,28 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
     }
 
     Health {
-        status: reasons.first().map_or(Status::Healthy, |r| r.status),
+        status,
         cause: reasons.first().map_or(Cause::Healthy, |r| r.cause),
         description: describe(&reasons),
         is_ready: can_use_redis(partitions, context) && has_started(&reasons, context),
         liveness_failures,
         reasons,
     }
+}
+
+/// Returns the first cause that delays the slowest consumer of a backlog that has reached its limit.
+fn cause_of_rejections(partitions: &[PartitionStatus], context: &HealthContext) -> Option<Cause> {
+    let is_slowest = |p: &&PartitionStatus| {
+        context.backlogs.iter().any(|(backlog, _)| {
+            backlog.is_at_limit()
+                && *backlog.topic == *p.topic
+                && backlog.slowest.iter().any(|name| **name == *p.consumer)
+        })
+    };
+
+    let problems = partitions.iter().filter(is_slowest).flat_map(diagnose);
+    let first = problems.map(|problem| problem.cause).min();
+    first.filter(|cause| *cause < Cause::Full)
 }
 
 /// Returns whether Redis replies, and accepts the reads and lease renewals of this process.

@@ -41,7 +41,8 @@ pub struct PartitionStatus {
     pub message_partition: Option<u32>,
     /// The error of a recent failed handler call, or empty. It is updated at most ten times per second.
     pub last_error: String,
-    /// Whether 10 of the last 50 attempts have failed, the latest within 15 s. Attempts that block do not count.
+    /// Whether 10 of the last 50 attempts have failed, the latest within 15 s. After 10 failures in a row with no success
+    /// in any partition, that time is 10 minutes. Attempts that block do not count.
     pub is_failing: bool,
     /// The time spent in the current state.
     pub in_state: Duration,

@@ -864,7 +864,7 @@ fn full_dead_letters_are_an_error_whichever_lane_they_block() {
     ] {
         let server = server();
         let settings = Settings::default().url(server.url());
-        let streams = Streams::open(settings.sample_interval(POLL_INTERVAL)).unwrap();
+        let streams = Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap();
         let publisher = streams.publisher("orders").unwrap();
         for _ in 0..3 {
             publisher.send(&Record::new("T", "x").partition(1)).unwrap();

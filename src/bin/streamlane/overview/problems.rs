@@ -3,7 +3,8 @@
 //! The library decides what is a problem.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cmp::Reverse,
+    collections::BTreeMap,
     fmt::{self, Display},
     time::{Duration, SystemTime},
 };
@@ -355,13 +356,20 @@ fn slowest(topic: &TopicStatus, backlog: &Backlog) -> String {
 }
 
 fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Problem> {
-    let mut by_cause = BTreeMap::<_, Vec<_>>::new();
+    let mut by_cause = BTreeMap::<_, Vec<&PartitionProgress>>::new();
     for p in &progress.partitions {
         // Any earlier cause explains the lag.
         let is_shown = |cause: &&Cause| **cause != Cause::Lagging || p.cause() == Cause::Lagging;
         for cause in p.causes.iter().filter(is_shown) {
             by_cause.entry(*cause).or_default().push(p);
         }
+    }
+
+    // The first partition decides the severity, and dead letters are an error only where they block.
+    if let Some(partitions) = by_cause.get_mut(&Cause::DeadLetters) {
+        partitions.sort_by_key(|p| {
+            Reverse(worst(&p.lanes, Cause::DeadLetters).map(|(_, found)| found.status))
+        });
     }
 
     let explain = |(cause, partitions): (&Cause, &Vec<&PartitionProgress>)| Problem {
@@ -376,11 +384,13 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
     let mut problems: Vec<_> = by_cause.iter().map(explain).collect();
     let lacks = |cause| !by_cause.contains_key(&cause);
 
-    // The partitions report a pause.
-    let mut shown = BTreeSet::from([Cause::Paused]);
     for (lane, found) in reported(&progress.retry_lanes) {
-        if lacks(found.cause) && shown.insert(found.cause) {
-            let mut problem = reported_problem(progress, lane, found);
+        let mut problem = reported_problem(progress, lane, found);
+        let covers =
+            |shown: &Problem| shown.cause == problem.cause && shown.severity <= problem.severity;
+
+        // The partitions report a pause.
+        if found.cause != Cause::Paused && !problems.iter().any(covers) {
             problem.summary.insert_str(0, "the retry lane: ");
             problems.push(match found.cause {
                 Cause::DeadLetters => with_dead_letter_commands(problem),
@@ -477,7 +487,7 @@ fn lost(
     partitions: &[&PartitionProgress],
 ) -> Problem {
     let has_gap = partitions.iter().any(|p| p.has_gap);
-    let found = reported(&partitions[0].lanes).find(|(_, found)| found.cause == Cause::Lost);
+    let found = worst(&partitions[0].lanes, Cause::Lost);
     let loss = match found {
         // Nothing is known to be deleted, so the topic's limits are not the remedy.
         Some((lane, found)) if !has_gap && lane.lost == 0 => {
@@ -513,7 +523,7 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
         ));
     }
 
-    let found = reported(&p.lanes).find(|(_, found)| found.cause == cause);
+    let found = worst(&p.lanes, cause);
     let id = found.and_then(|(_, found)| found.message_id);
     let mut problem = if let Some((lane, found)) = found {
         reported_problem(progress, lane, found)
@@ -560,6 +570,12 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
 fn reported(lanes: &[LaneReport]) -> impl Iterator<Item = (&LaneReport, &ReportedProblem)> {
     let current = lanes.iter().filter(|lane| !lane.is_stale);
     current.flat_map(|lane| lane.problems.iter().map(move |found| (lane, found)))
+}
+
+/// Returns the worst problem with this cause in the current reports.
+fn worst(lanes: &[LaneReport], cause: Cause) -> Option<(&LaneReport, &ReportedProblem)> {
+    let matching = reported(lanes).filter(|(_, found)| found.cause == cause);
+    matching.min_by_key(|(_, found)| Reverse(found.status))
 }
 
 fn reported_problem(
