@@ -1,4 +1,5 @@
 //! Takes one service through each procedure of "Changing a running service", with the commands of that page.
+#![allow(clippy::print_stdout)] // The transcript explains a failure.
 
 mod ledger;
 pub(crate) mod page;

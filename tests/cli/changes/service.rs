@@ -40,7 +40,7 @@ const CREDIT: KeyedState<Account> = KeyedState::new("credit");
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Release {
-    IgnoresRefunds,
+    Original,
     AppliesRefunds,
     SumsRefunds,
 }
@@ -50,7 +50,7 @@ fn bill(release: Release, message: &Message<'_>, tx: &mut HandlerTransaction<'_>
     let change = match message.message_type().as_str()? {
         "CreditAdded" => usage.units,
         "RequestServed" => -usage.units,
-        "Refunded" if release != Release::IgnoresRefunds => usage.units,
+        "Refunded" if release != Release::Original => usage.units,
         _ => return Ok(()),
     };
 
@@ -107,7 +107,7 @@ impl Service {
     pub(super) fn new(url: String, archive: Forwarder) -> Self {
         Self {
             url,
-            release: Release::IgnoresRefunds,
+            release: Release::Original,
             billing_name: "billing",
             archiver_name: "archiver",
             notified: Arc::default(),
