@@ -100,7 +100,7 @@ impl ConsumerState {
             pending: self.progress.group().and_then(|g| g.pending(spec.id)),
             failures: stats.get(LaneCounter::Failures),
             last_error: stats.last_error(),
-            is_failing: spec.failure_rate.is_failing(),
+            is_failing: spec.is_failing(),
             filtered: stats.get(LaneCounter::Filtered),
             connects: stats.get(LaneCounter::Connects),
             gaps: stats.get(LaneCounter::Gaps),

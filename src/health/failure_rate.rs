@@ -37,6 +37,8 @@ struct Failures {
     /// The number of failures since `handled_by_consumer` has changed.
     consecutive: usize,
     handled_by_consumer: u64,
+    /// Whether `handled_by_consumer` changed when it was last recorded.
+    has_progress: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,10 +75,20 @@ impl FailureRate {
     /// Records how many messages all lanes of the consumer have handled. In a queue, a retry succeeds in another lane.
     pub(crate) fn record_progress(&self, handled_by_consumer: u64) {
         let mut failures = self.failures.lock();
-        if failures.handled_by_consumer != handled_by_consumer {
+        failures.has_progress = failures.handled_by_consumer != handled_by_consumer;
+        if failures.has_progress {
             failures.handled_by_consumer = handled_by_consumer;
             failures.consecutive = 0;
         }
+    }
+
+    /// Returns `true` if the lane is failing, and no lane of the consumer succeeds.
+    pub(crate) fn is_failing_without_progress(&self) -> bool {
+        let is_stuck = {
+            let failures = self.failures.lock();
+            !failures.has_progress && failures.consecutive >= FAILURES
+        };
+        is_stuck && self.is_failing()
     }
 
     pub(crate) fn is_failing(&self) -> bool {
@@ -119,6 +131,22 @@ mod tests {
                 expected,
                 "{calls} {messages} {successes_after_each}"
             );
+        }
+    }
+
+    #[test]
+    fn retries_are_failing_only_while_nothing_succeeds() {
+        for (failures_per_tick, successes_per_tick, expected) in
+            [(1, 30, false), (300, 10_000, false), (1, 0, true)]
+        {
+            let rate = FailureRate::new(Arc::default());
+            for tick in 0..20 {
+                rate.record_progress(tick * successes_per_tick);
+                rate.record(failures_per_tick);
+            }
+
+            assert!(rate.is_failing());
+            assert_eq!(rate.is_failing_without_progress(), expected);
         }
     }
 }

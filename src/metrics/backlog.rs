@@ -15,8 +15,6 @@ pub struct ServerMemory {
     pub used: u64,
     /// `maxmemory`, if it is set.
     pub limit: Option<u64>,
-    /// Whether the server has an eviction policy, and has evicted keys. Such a server is normally full.
-    pub is_cache: bool,
 }
 
 impl ServerMemory {
@@ -25,9 +23,9 @@ impl ServerMemory {
         self.used.saturating_mul(100).checked_div(self.limit?)
     }
 
-    /// Returns `true` if health checks warn: from 70% of the limit, unless the server [is a cache](Self::is_cache).
+    /// Returns `true` if health checks warn: from 70% of the limit.
     pub fn is_high(self) -> bool {
-        !self.is_cache && self.percent() >= Some(Backlog::HIGH_MEMORY_PERCENT)
+        self.percent() >= Some(Backlog::HIGH_MEMORY_PERCENT)
     }
 
     /// Describes the used share, its effects and the remedy. `trims` is whether any topic deletes its processed
@@ -193,7 +191,6 @@ mod tests {
                 server_memory: Some(ServerMemory {
                     used: 90_000_000,
                     limit: Some(100_000_000),
-                    is_cache: false,
                 }),
                 exceeds_reserve: true,
                 ..Backlog::default()

@@ -109,7 +109,6 @@ fn full() -> MetricsSnapshot {
             server_memory: Some(super::ServerMemory {
                 used: 10,
                 limit: Some(100),
-                is_cache: false,
             }),
             ..Backlog::default()
         }],

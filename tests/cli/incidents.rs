@@ -979,20 +979,19 @@ fn memory_warning_mentions_deletion_only_if_a_topic_trims() {
     }
 }
 
+/// The evicted keys could be dedupe IDs or state.
 #[test]
-fn memory_of_a_cache_is_a_problem_only_until_it_evicts() {
+fn memory_of_a_server_that_evicts_is_a_problem() {
     let mut scene = Scene::new(ERROR);
     scene.redis("CONFIG SET maxmemory-policy volatile-lru");
     scene.fill_memory(85);
-    scene.wait("the warning", |scene| scene.process_names("full"));
-
     let value = "x".repeat(100_000);
     for n in 0..100 {
         scene.redis(&format!("SET cached:{n} {value} EX 3600"));
     }
-    scene.wait("health", |scene| {
-        let health = scene.streams.as_ref().unwrap().health();
-        health.status == Status::Healthy && scene.status().out.starts_with("no problems")
+
+    scene.wait("the warning", |scene| {
+        scene.process_names("full") && scene.status().out.contains("of maxmemory is used")
     });
 }
 

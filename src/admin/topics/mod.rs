@@ -313,7 +313,6 @@ pub(super) fn describe(
             .map(|info| ServerMemory {
                 used: info.used,
                 limit: (info.limit > 0).then_some(info.limit),
-                is_cache: info.is_cache,
             }),
         topic: client.topic.into(),
         partitions: partitions.collect(),

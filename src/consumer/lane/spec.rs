@@ -110,4 +110,13 @@ impl LaneSpec {
             failure_rate: Arc::new(FailureRate::new(stats)),
         }
     }
+
+    /// Returns `true` if many of the lane's handler calls fail.
+    pub(crate) fn is_failing(&self) -> bool {
+        match self.id {
+            LaneId::Partition(_) => self.failure_rate.is_failing(),
+            // It receives only jobs that have failed before, so most of its calls can fail in a healthy queue.
+            LaneId::Retry => self.failure_rate.is_failing_without_progress(),
+        }
+    }
 }

@@ -34,19 +34,14 @@ pub(crate) struct MemoryInfo {
     pub(crate) limit: u64,
     /// Whether the server has an eviction policy.
     pub(crate) evicts: bool,
-    /// Whether that policy has evicted any key.
-    pub(crate) is_cache: bool,
 }
 
 /// Returns the memory of the node that has `key`.
 pub(crate) fn server_memory(key: &[u8]) -> Request<MemoryInfo> {
-    request("EVAL", (SERVER_MEMORY.text, 1, key)).map(|(used, limit, evicts, is_cache)| {
-        MemoryInfo {
-            used,
-            limit,
-            evicts,
-            is_cache,
-        }
+    request("EVAL", (SERVER_MEMORY.text, 1, key)).map(|(used, limit, evicts)| MemoryInfo {
+        used,
+        limit,
+        evicts,
     })
 }
 

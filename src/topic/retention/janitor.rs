@@ -12,7 +12,7 @@ use std::{
 use super::{
     discovery::Discovery,
     expiry::{AgeLimit, deletes_acknowledged, expire_dead_letters, update_deleting_on_ack},
-    memory::{Memory, Pressure},
+    memory::Memory,
     partition::{Partition, grant_if_small},
     plan::{Expiry, has_surplus},
     report_log::ReportLog,
@@ -68,7 +68,7 @@ pub(crate) struct Janitor {
 struct Settled {
     length: u64,
     debited: Size,
-    pressure: Option<Pressure>,
+    memory_threshold: Option<u64>,
 }
 
 /// When a topic's periodic work has last run.
@@ -191,10 +191,10 @@ impl Janitor {
 
         let mut is_any_low = false;
         let failed = round.for_each_server(&mut topics, ServedTopic::server, |c, topics, _| {
-            let pressure = check_memory(c, topics, &mut self.memory_log, timeout)?;
-            is_any_low |= pressure.is_some();
+            let memory_threshold = check_memory(c, topics, &mut self.memory_log, timeout)?;
+            is_any_low |= memory_threshold.is_some();
             for ServedTopic { topic, state } in &mut *topics {
-                state.find_work(c, topic, pressure, timeout)?;
+                state.find_work(c, topic, memory_threshold, timeout)?;
             }
 
             let discovery = self.discoveries.entry(c.endpoint().into()).or_default();
@@ -229,13 +229,13 @@ impl Janitor {
     }
 }
 
-/// Returns the memory pressure on the server of `topics`, and warns before history is deleted.
+/// Returns the highest memory threshold that the server of `topics` has reached, and warns before history is deleted.
 fn check_memory(
     c: &mut Connection,
     topics: &[ServedTopic<'_, TopicState>],
     throttle: &mut LogThrottle,
     timeout: Duration,
-) -> Result<Option<Pressure>> {
+) -> Result<Option<u64>> {
     let Some(ServedTopic { topic, .. }) = topics.iter().find(|t| t.state.limits.is_some()) else {
         return Ok(None);
     };
@@ -254,7 +254,7 @@ fn check_memory(
             memory.server().describe(trims)
         );
     }
-    Ok(memory.pressure())
+    Ok(memory.threshold())
 }
 
 /// Call this after a failure, because other consumers can appear unnoticed until the next scan succeeds.
@@ -351,10 +351,10 @@ impl TopicState {
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        pressure: Option<Pressure>,
+        memory_threshold: Option<u64>,
         timeout: Duration,
     ) -> Result<()> {
-        let measured = self.find_large(c, topic, pressure, timeout);
+        let measured = self.find_large(c, topic, memory_threshold, timeout);
         if measured.is_err() {
             self.settled.clear();
         }
@@ -384,7 +384,7 @@ impl TopicState {
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        pressure: Option<Pressure>,
+        memory_threshold: Option<u64>,
         timeout: Duration,
     ) -> Result<()> {
         let partitions = mem::take(&mut self.selected);
@@ -404,7 +404,7 @@ impl TopicState {
             let state = Settled {
                 length,
                 debited,
-                pressure,
+                memory_threshold,
             };
             let previous = self.settled.insert(partition, state);
             if previous == Some(state) {

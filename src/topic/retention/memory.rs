@@ -31,17 +31,8 @@ pub(super) struct Memory {
     used: u64,
     limit: u64,
     free: u64,
-    is_cache: bool,
     /// The number of the topic's partitions.
     partitions: u64,
-}
-
-/// The facts about a server's memory whose change requires a new measurement of its partitions.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) struct Pressure {
-    /// The highest threshold that the server has reached.
-    threshold: u64,
-    is_cache: bool,
 }
 
 impl Memory {
@@ -61,7 +52,6 @@ impl Memory {
             used,
             limit,
             free,
-            is_cache: false,
             partitions: partitions.max(1),
         }
     }
@@ -79,10 +69,7 @@ impl Memory {
 
     /// Returns `None` if the server has no limit.
     pub(super) fn from_info(info: MemoryInfo, partitions: u64) -> Option<Self> {
-        (info.limit > 0).then(|| Self {
-            is_cache: info.is_cache,
-            ..Self::new(info.used, info.limit, info.evicts, partitions)
-        })
+        (info.limit > 0).then(|| Self::new(info.used, info.limit, info.evicts, partitions))
     }
 
     pub(super) fn percent(self) -> u64 {
@@ -93,22 +80,18 @@ impl Memory {
         ServerMemory {
             used: self.used,
             limit: Some(self.limit),
-            is_cache: self.is_cache,
         }
     }
 
-    /// Returns `None` if the server is below all thresholds.
-    pub(super) fn pressure(self) -> Option<Pressure> {
+    /// Returns the highest threshold that the server has reached.
+    pub(super) fn threshold(self) -> Option<u64> {
         let thresholds = [
             Backlog::FULL_MEMORY_PERCENT,
             Backlog::TRIM_MEMORY_PERCENT,
             Backlog::HIGH_MEMORY_PERCENT,
             Self::WINDOW_PERCENT,
         ];
-        Some(Pressure {
-            threshold: thresholds.into_iter().find(|t| self.percent() >= *t)?,
-            is_cache: self.is_cache,
-        })
+        thresholds.into_iter().find(|t| self.percent() >= *t)
     }
 
     pub(super) fn is_full(self) -> bool {

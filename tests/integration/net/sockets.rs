@@ -213,8 +213,8 @@ fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
         b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
         // The consumer registers.
         b"EVALSHA" if args[3].starts_with(b"re:c:") => StubResponse::Reply(Reply::bulk("")),
-        // It stores the source ID.
-        b"EVALSHA" if args[3].starts_with(b"re:m:") => StubResponse::Reply(Reply::bulk(&args[4])),
+        // Its metadata is stored, and its source ID is 1.
+        b"EVALSHA" if args[3].starts_with(b"re:m:") => StubResponse::Reply(Reply::Int(1)),
         _ if uses_lease(args) => StubResponse::Reply(owner_reply(args)),
         b"HGETALL" | b"ZRANGE" => StubResponse::Reply(Reply::Array(Vec::new())),
         b"XREAD" => {

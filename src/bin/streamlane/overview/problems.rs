@@ -193,10 +193,10 @@ fn memory_problem(overview: &Overview) -> Option<Problem> {
         let first = description.server_memory.filter(|memory| memory.is_high());
         scarce.extend(first.zip(description.partitions.first()));
 
-        // The partitions of a spread topic are on further servers, and even a cache can reject a partition.
+        // The partitions of a spread topic are on further servers.
         for (backlog, partition) in topic.backlogs.iter().zip(&description.partitions) {
             if let Some(memory) = backlog.server_memory
-                && (memory.is_high() || backlog.is_low_on_memory())
+                && memory.is_high()
             {
                 scarce.push((memory, partition));
             }
