@@ -292,7 +292,8 @@ impl Flusher {
                 let p = owned[i];
                 if let Some(reset) = resets.offer(p, value) {
                     log::warn!(
-                        "reset marker found: {reset} (event=reset_found {name} partition={p})"
+                        "a reset was requested (event=reset_found {name} partition={p} to={})",
+                        reset.target
                     );
                 }
             };

@@ -22,7 +22,9 @@ pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<Histor
     if let Some(id) = c.history_id() {
         return Ok(id);
     }
-    let info = if_available(request::<String>("INFO", "replication").run(c, timeout))?;
+
+    let sections = ("server", "stats", "replication");
+    let info = if_available(request::<String>("INFO", sections).run(c, timeout))?;
     let id = HistoryId::from_info(&info.unwrap_or_default());
     c.set_history_id(id);
     Ok(id)
@@ -42,9 +44,7 @@ pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool>
     };
     let info = str::from_utf8(info).unwrap_or_default();
 
-    // A primary also changes its ID for its first replica, but then has no previous ID.
-    Ok(HistoryId::from_info(info).has_changed_from(earlier)
-        && (info.contains("role:slave") || !info.contains("second_repl_offset:-1")))
+    Ok(HistoryId::after_role_change(info).is_some_and(|id| id.has_changed_from(earlier)))
 }
 
 /// Returns `true` if a reader may have received this server's entries from a demoted primary.

@@ -8,7 +8,7 @@ mod service;
 use std::{fs, ops::Range};
 
 use streamlane::{
-    ErrorKind, Record, Streams,
+    Record, Streams,
     testing::{Aof, PrivateServer, eventually},
 };
 
@@ -167,13 +167,7 @@ impl Site {
         let new_port = replica.port();
         self.service.url = format!("redis://127.0.0.1:{old_port},127.0.0.1:{new_port}");
         self.ledger.start_publisher(&self.service.url);
-        self.ledger.under_load(|| {
-            // The page's limit: after a server gets its first replica, a final commit can be refused.
-            if let Err(e) = self.service.deploy() {
-                println!("after the first replica: {e}");
-                assert_eq!(e.kind(), ErrorKind::Stopped);
-            }
-        });
+        self.ledger.under_load(|| self.service.deploy().unwrap());
         self.check();
 
         page.set_host("10.0.0.2", &replica);

@@ -1,6 +1,6 @@
 //! Failovers to a server whose history differs from the old primary's.
 
-use std::{ops::Range, thread};
+use std::{io::Write, net::TcpStream, ops::Range, thread};
 
 use streamlane::{
     config::{AckDelete, Assignment, Commit, Delivery, StartFrom},
@@ -11,7 +11,10 @@ use streamlane::{
 };
 
 use super::serial_guard;
-use crate::support::{replication::Replicated, *};
+use crate::support::{
+    replication::{Replicated, demote, is_linked},
+    *,
+};
 
 type Configure = fn(ConsumerBuilder) -> ConsumerBuilder;
 
@@ -376,6 +379,59 @@ fn clean_failover_reports_nothing_and_keeps_the_cursor() {
             }
         },
     );
+}
+
+/// Each step gives a server without replicas a new replication ID.
+#[test]
+fn backups_and_first_replicas_are_not_failovers() {
+    let _serial = serial_guard();
+    let builder = PrivateServer::builder()
+        .tcp()
+        .config("repl-diskless-sync no");
+    let primary = builder.clone().start().unwrap();
+    let replica = builder.start().unwrap();
+    let address = Relay::to(&primary).unwrap();
+
+    let has_backlog =
+        || command_text(&primary, &["INFO", "replication"]).contains("repl_backlog_active:1");
+    let back_up = || {
+        let mut socket = TcpStream::connect(("127.0.0.1", primary.port())).unwrap();
+        socket.write_all(b"SYNC\r\n").unwrap();
+        wait_until("the backup", has_backlog);
+    };
+    let expire_backlog = || {
+        run_command(&primary, &["CONFIG", "SET", "repl-backlog-ttl", "1"]);
+        wait_until("the backlog to expire", || !has_backlog());
+    };
+    let add_replica = || {
+        demote(&replica, &primary);
+        wait_until("the replication link", || is_linked(&replica));
+    };
+
+    let steps: [(&str, &dyn Fn()); 3] = [
+        ("backup", &back_up),
+        ("expired-backlog", &expire_backlog),
+        ("first-replica", &add_replica),
+    ];
+    let deliveries = steps.map(|(topic, step)| {
+        let publishing = open(&primary.url(), topic, 1);
+        publish(&publishing, topic, 0..5);
+
+        let streams = open(&address.url(), topic, 1);
+        let seen = Seen::default();
+        let builder = streams.consumer(topic).name("c").commit_interval(NEVER);
+        let consumer = recording(builder, &seen).start().unwrap();
+        seen.wait_for(5);
+
+        step();
+        address.reset();
+        publish(&publishing, topic, 5..10);
+        seen.wait_for(10);
+        consumer.drain(WAIT_TIMEOUT).unwrap();
+        (topic, seen.all())
+    });
+
+    assert_eq!(deliveries, steps.map(|(topic, _)| (topic, numbers(0..10))));
 }
 
 /// The old primary keeps the lane's connection open, and only the flusher notices the failover.

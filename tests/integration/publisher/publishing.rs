@@ -230,7 +230,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
-    want.extend(["ZADD re:topics 0 t1", "INFO replication"].map(String::from)); // Not part of RedisEvents.
+    want.extend(["ZADD re:topics 0 t1", "INFO server stats replication"].map(String::from)); // Not part of RedisEvents.
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {
         format!("XADD re:s:{{t1}}:{p} * b body-{n} t T k key-{n} c c1 h 6:source3:web1:k1:v")
     }));

@@ -97,7 +97,10 @@ fn running_consumer_applies_reset_marker() {
         assert_eq!(seen.wait_for(32)[30..], numbers(20..22));
         consumer.stop();
         assert_eq!(seen.len(), 32, "no second replay");
-        let name = format!("{marker} (event=reset_found topic={topic} consumer=c partition=0");
+        let name = format!(
+            "event=reset_found topic={topic} consumer=c partition=0 to={}",
+            ids[9]
+        );
         assert_eq!(warned(&name).len(), 1);
         let moved = format!(
             "event=position_reset topic={topic} partition=0 consumer=c from={} to={}",
