@@ -47,7 +47,10 @@ pub(crate) use self::{
         loan::{Lender, Loan, LoanQueue},
     },
     read::{
-        batch::FetchedBatch, history::ReadHistories, io::LaneIo, retry_metadata::RetryMetadata,
+        batch::FetchedBatch,
+        history::{ReadHistories, ReadHistory},
+        io::LaneIo,
+        retry_metadata::RetryMetadata,
     },
     reader::{Fetched, Reader},
     resources::{Hooks, LaneResources},

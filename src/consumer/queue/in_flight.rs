@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::checkpoint::{checkpoint_fields, missed_field};
 use crate::{
     base::clock,
-    consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, WAKE},
+    consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
     metrics::{LaneState, Loss, report_loss},
     wire::StreamId,
 };
@@ -83,6 +83,10 @@ impl InFlight {
 
     pub(super) fn stream(&self) -> &[u8] {
         &self.spec.key
+    }
+
+    pub(super) fn history(&self) -> &ReadHistory {
+        &self.spec.history
     }
 
     pub(super) fn checkpoints_key(&self) -> &str {

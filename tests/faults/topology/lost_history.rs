@@ -281,6 +281,54 @@ fn progress_of_a_running_handler_is_not_committed_to_the_new_primary() {
     );
 }
 
+/// A stop acknowledges finished jobs from another thread if their own is in a later call.
+#[test]
+fn stop_during_a_call_does_not_acknowledge_new_jobs_with_the_same_ids() {
+    let _serial = serial_guard();
+    for_each("hung", &CONSUMERS[1..4], |deployment| {
+        let Replicated {
+            primary, replica, ..
+        } = &deployment.pair;
+        let key = stream_key(&deployment.topic, 0);
+        deployment.add(primary, 5..7, 5);
+
+        let gate = HandlerGate::default();
+        let entry = gate.clone();
+        let (_streams, builder) = deployment.builder(&deployment.address.url(), "a");
+        let builder = builder.handler(move |m| {
+            let result = match m.body() {
+                b"5" | b"6" => entry.enter(m),
+                _ => Ok(()),
+            };
+            if m.is_cancelled() {
+                thread::sleep(SECOND);
+            }
+            result
+        });
+        let consumer = builder.start().unwrap();
+        gate.wait_for(0);
+
+        // The new primary has other jobs with these IDs, and the same member owns them.
+        deployment.pair.catch_up();
+        deployment.pair.promote();
+        let pending = run_command(replica, &["XPENDING", &key, "c", "-", "+", "1"]);
+        let member = pending.items()[0].items()[1].text();
+        run_command(replica, &["DEL", &key]);
+        deployment.add(replica, 100..102, 5);
+        run_command(replica, &["XGROUP", "CREATE", &key, "c", "0"]);
+        run_command(
+            replica,
+            &["XREADGROUP", "GROUP", "c", &member, "STREAMS", &key, ">"],
+        );
+
+        deployment.switch_address();
+        gate.release(1);
+        gate.wait_for(1);
+        consumer.stop();
+        assert_eq!(pending_count(replica, &key), 2);
+    });
+}
+
 /// The lane is in a call during the failover, and exits without connecting to the new primary.
 #[test]
 fn partition_with_a_lost_position_is_released_before_the_shutdown_timeout() {

@@ -78,7 +78,7 @@ impl ReadHistories {
 pub(crate) struct ReadHistory {
     key: Box<[u8]>,
     tails: Arc<TopicTails>,
-    /// The flusher has reached a different server.
+    /// The flusher or reclaimer has reached a different server.
     must_reconnect: AtomicBool,
     generation: AtomicU64,
     /// The position in memory may have passed a dead letter or a transaction, which another server can lack despite the same entries.
@@ -304,8 +304,8 @@ impl ReadHistory {
         state.divergence = None;
     }
 
-    /// Returns the result of `load`, or `None` if that position may be invalid on the flusher's
-    /// connection. Takes no round trip in steady state.
+    /// Returns the result of `load`, or `None` if that progress may be invalid on the connection of the flusher
+    /// or reclaimer. Takes no round trip in steady state.
     pub(crate) fn load_if_valid<T>(
         &self,
         c: &mut Connection,

@@ -245,7 +245,18 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
 fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
     let group = Arc::clone(&client.group);
     let lane = in_flight.lane();
-    let unacked = group.unacked(lane);
+    if group.unacked(lane).is_empty() {
+        return Ok(());
+    }
+
+    // After a failover, the same IDs can belong to other messages.
+    let history = in_flight.history();
+    let load = || group.unacked(lane);
+    let Some(unacked) = history.load_if_valid(client.connection()?, group.env.timeout, load)?
+    else {
+        return Ok(());
+    };
+
     let ids: Vec<_> = unacked.iter().map(StreamId::to_string).collect();
     for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
         group.has_reclaimer_acked.store(true, SeqCst);
