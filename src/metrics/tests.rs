@@ -390,7 +390,9 @@ fn documented_alert_rules_are_valid_and_use_existing_metrics() {
         .find_map(|block| block.strip_prefix("yaml\n"))
         .unwrap();
     let words = page.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let used: BTreeSet<_> = words.filter(|w| w.starts_with("streams_")).collect();
+    // The dashboard's tests check its own metrics.
+    let is_ours = |w: &&str| w.starts_with("streams_") && !w.starts_with("streams_dashboard_");
+    let used: BTreeSet<_> = words.filter(is_ours).collect();
     assert!(used.len() > 10, "{used:?}");
 
     for metric in used {

@@ -12,6 +12,7 @@ use crate::{
 };
 
 const GUIDE: &str = include_str!("../../../src/docs/deployment.md");
+const ALERTS: &str = include_str!("../../../src/docs/operations.md");
 
 /// Stores five messages that `billing` has not read, after its only instance has stopped.
 fn scaled_to_zero() -> PrivateServer {
@@ -82,7 +83,7 @@ fn consumers_without_instances_have_a_lag_and_the_cause_of_status() {
         );
     }
 
-    let words = GUIDE.split('`');
+    let words = GUIDE.split('`').chain(ALERTS.split(['`', '{']));
     let documented: BTreeSet<_> = words
         .filter(|word| word.starts_with("streams_dashboard_"))
         .collect();
