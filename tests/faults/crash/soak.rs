@@ -13,7 +13,7 @@ use super::{
     serial_guard,
 };
 use crate::{
-    support::{number_from_env, rng::Rng},
+    support::{number_from_env, rng::Rng, run_command},
     workload::{
         CONSUMER, WAIT_TIMEOUT,
         worker::{Worker, WorkerConfig},
@@ -77,6 +77,11 @@ fn queue_loses_nothing_under_trims_deletes_kills_and_reloads() {
     eprintln!("soak: {kills} kills, {reloads} reloads, {removed} entries removed");
     fixture.settle(workers);
     fixture.check("soak");
+
+    // The lock of an elected member outlives it, and could expire between the two digests.
+    let persist = "for _, key in ipairs(redis.call('KEYS', '*')) do redis.call('PERSIST', key) end";
+    run_command(&fixture.server, &["EVAL", persist, "0"]);
+
     let before = state(&fixture.server);
     reload(&fixture.server);
     assert_eq!(state(&fixture.server), before);
