@@ -36,6 +36,12 @@ impl HistoryId {
     /// Identifies a primary whose data changes only by its own writes. Its replication ID is unsuitable, because a
     /// first replica, a backup and an expired backlog all replace it.
     fn of_process(info: &str) -> Option<Self> {
+        // A cluster's primary also receives replicated data when it imports a slot.
+        let mode = field(info, "redis_mode").or_else(|| field(info, "server_mode"));
+        if mode == Some("cluster") {
+            return None;
+        }
+
         let run_id = field(info, "run_id")?;
         // This grows only while the server is a replica, and outlasts the earlier replication ID.
         let replicated_bytes = field(info, "total_net_repl_input_bytes")?.parse().ok()?;
@@ -79,6 +85,15 @@ mod tests {
             // The first occurrence of a field counts.
             let later = HistoryId::from_info(&format!("master_replid:y\r\n{fields}\r\n{PRIMARY}"));
             assert_eq!(later.has_changed_from(earlier), has_changed, "{event}");
+        }
+    }
+
+    #[test]
+    fn importing_a_slot_does_not_change_the_id() {
+        for mode in ["redis_mode:cluster", "server_mode:cluster"] {
+            let before = format!("{mode}\r\n{PRIMARY}");
+            let after = format!("total_net_repl_input_bytes:9\r\n{before}");
+            assert_eq!(HistoryId::from_info(&after), HistoryId::from_info(&before));
         }
     }
 
