@@ -125,6 +125,12 @@ impl GroupContext {
         ids
     }
 
+    /// Excludes the existing buffers of a lane and its workers from [`unacked`](Self::unacked). The workers still
+    /// acknowledge their later jobs themselves.
+    pub(super) fn unregister_ack_buffers(&self, lane: LaneId) {
+        self.ack_buffers.lock().retain(|(of, _)| *of != lane);
+    }
+
     /// Returns the buffered IDs of a lane and its workers.
     pub(super) fn unacked(&self, lane: LaneId) -> BTreeSet<StreamId> {
         let buffers = self.ack_buffers.lock();

@@ -631,6 +631,7 @@ impl Reader for GroupReader {
         self.session = Session::default();
         if let Some(common) = common {
             // The new server may have assigned the remembered IDs to other messages.
+            self.group.unregister_ack_buffers(self.lane);
             self.tracker = AckTracker::new(&self.group, self.lane);
             self.processed.take();
             self.group.limit_checkpoint(self.lane, common);

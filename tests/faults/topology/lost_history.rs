@@ -329,6 +329,52 @@ fn stop_during_a_call_does_not_acknowledge_new_jobs_with_the_same_ids() {
     });
 }
 
+/// One worker stays in a call through the failover, while the lane and the other worker move to the new primary.
+#[test]
+fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
+    let _serial = serial_guard();
+    for_each("pooled", &CONSUMERS[1..2], |deployment| {
+        let Replicated {
+            primary, replica, ..
+        } = &deployment.pair;
+        let gates: [HandlerGate; 4] = Default::default();
+        let [first_job, second_job, last_job, new_job] = gates.clone();
+        let (_streams, builder) = deployment.builder(&deployment.address.url(), "a");
+        let builder = builder.concurrency(2).handler(move |m| {
+            let result = match m.body() {
+                b"5" => gates[0].enter(m),
+                b"6" => gates[1].enter(m),
+                b"59" => gates[2].enter(m),
+                b"100" => gates[3].enter(m),
+                _ => Ok(()),
+            };
+            if m.is_cancelled() {
+                thread::sleep(SECOND);
+            }
+            result
+        });
+        let consumer = builder.start().unwrap();
+        deployment.add(primary, 5..6, 5);
+        first_job.wait_for(0);
+
+        // A backlog is read in batches, so job 58 is finished and unacknowledged during job 59.
+        deployment.pair.catch_up();
+        deployment.pair.promote();
+        deployment.add(primary, 6..60, 6);
+        second_job.open();
+        last_job.wait_for(0);
+
+        deployment.add(replica, 100..101, 58);
+        deployment.switch_address();
+        first_job.open();
+        new_job.wait_for(0);
+
+        consumer.stop();
+        let key = stream_key(&deployment.topic, 0);
+        assert_eq!(pending_count(replica, &key), 1);
+    });
+}
+
 /// The lane is in a call during the failover, and exits without connecting to the new primary.
 #[test]
 fn partition_with_a_lost_position_is_released_before_the_shutdown_timeout() {

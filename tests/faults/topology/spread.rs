@@ -63,6 +63,47 @@ fn idle_consumer_reports_a_frozen_node_that_has_only_partitions() {
     assert_frozen_server_is_reported(&streams, partition_node(&cluster, topic).node);
 }
 
+#[test]
+fn stop_with_a_hung_call_acknowledges_finished_jobs_on_their_own_node() {
+    let _serial = serial_guard();
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    let topic = "wide";
+    let PartitionNode { node, own, .. } = partition_node(&cluster, topic);
+    let key = stream(topic, own[0]);
+    let streams = open_with_topic(&cluster.url(), topic, spread());
+    let job = |body| Record::new("T", body).partition(own[0]);
+    let mut jobs = vec![job("finished"); 20];
+    jobs.push(job("hung"));
+    let publisher = streams.publisher(topic).unwrap();
+    assert!(publisher.send_batch(&jobs).iter().all(Result::is_ok));
+
+    let (started, has_started) = crossbeam_channel::bounded(1);
+    let (_release, released) = crossbeam_channel::bounded::<()>(0);
+    let builder = streams.consumer(topic).name("c");
+    let builder = builder
+        .delivery(Delivery::LeasedQueue)
+        .shutdown_timeout(2 * SECOND)
+        .handler(move |m| {
+            if m.body() == b"hung" {
+                started.send(())?;
+                released.recv()?;
+            }
+            Ok(())
+        });
+    let consumer = builder.start().unwrap();
+    has_started.recv_timeout(WAIT_TIMEOUT).unwrap();
+
+    // Without the last entry that was read, only the node's identity shows that there was no failover.
+    let last = run_command(node, &["XREVRANGE", &key, "+", "-", "COUNT", "1"]);
+    let hung_id = last.items()[0].items()[0].text();
+    run_command(node, &["XDEL", &key, &hung_id]);
+
+    consumer.stop();
+    let before_hung = format!("({hung_id}");
+    let pending = run_command(node, &["XPENDING", &key, "c", "-", &before_hung, "9"]);
+    assert_eq!(pending.items().len(), 0);
+}
+
 fn every_publisher_works_across_nodes(
     Mode {
         delivery: mode,

@@ -87,11 +87,8 @@ impl Reclaimer {
     fn run_once(&mut self) -> Result<()> {
         let mut lanes = self.client.group.lanes.all();
         for in_flight in &lanes {
-            if self.lease.mailbox().is_closing()
-                && let Err(e) = acknowledge_buffered(&mut self.client, in_flight)
-            {
-                log::debug!("acknowledgement deferred: {e} ({})", self.client);
-                self.connection().on_error(&e);
+            if self.lease.mailbox().is_closing() {
+                self.try_acknowledge(in_flight);
             }
             skip_node_failure(keep_alive(&mut self.client, in_flight))?;
         }
@@ -125,6 +122,24 @@ impl Reclaimer {
             election::resign(&mut self.client, &self.lease)?;
         }
         searched
+    }
+
+    /// Runs [`acknowledge_buffered`] on the stream's own cluster node, whose history the lane has read.
+    fn try_acknowledge(&mut self, in_flight: &InFlight) {
+        if self.client.group.unacked(in_flight.lane()).is_empty() {
+            return;
+        }
+
+        let topic_target = Arc::clone(self.connection().target());
+        let stream_target = topic_target.for_key(in_flight.stream());
+        self.connection().set_target(stream_target);
+
+        if let Err(e) = acknowledge_buffered(&mut self.client, in_flight) {
+            log::debug!("acknowledgement deferred: {e} ({})", self.client);
+            self.connection().on_error(&e);
+        }
+
+        self.connection().set_target(topic_target);
     }
 
     fn search(&mut self, lanes: &[Arc<InFlight>], checks_members: bool) -> Result<()> {
@@ -245,15 +260,14 @@ fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> 
 fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
     let group = Arc::clone(&client.group);
     let lane = in_flight.lane();
-    if group.unacked(lane).is_empty() {
-        return Ok(());
-    }
 
     // After a failover, the same IDs can belong to other messages.
     let history = in_flight.history();
     let load = || group.unacked(lane);
     let Some(unacked) = history.load_if_valid(client.connection()?, group.env.timeout, load)?
     else {
+        // This connection may be the one that still reaches the old primary.
+        client.connection.close();
         return Ok(());
     };
 
