@@ -99,7 +99,7 @@ pub enum ServerErrorKind {
     /// A temporary condition: `MASTERDOWN`, `CLUSTERDOWN`, `TRYAGAIN`, `BUSY`, `NOTBUSY`,
     /// `UNBLOCKED`, `MISCONF`, `NOREPLICAS`, `NOSCRIPT` or `max number of clients`.
     Transient,
-    /// The server is a replica (`READONLY`). The primary must be looked up again.
+    /// The server is a replica (`READONLY`, or its refusal of `WAIT`). The primary must be looked up again.
     ReadOnly,
     /// The server is loading its dataset from disk (`LOADING`).
     Loading,
@@ -155,6 +155,10 @@ impl ServerErrorKind {
             Self::NoPermission
         } else if starts("max number of clients") {
             Self::Transient
+        } else if starts("wait cannot be used with replica")
+            || starts("waitaof cannot be used with replica")
+        {
+            Self::ReadOnly
         } else {
             Self::Other
         }

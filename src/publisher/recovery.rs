@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, log},
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::PublishCounter,
     net::{ClientId, Target, WriteSocket},
     topic::Stamp,
@@ -257,7 +257,7 @@ pub(super) fn is_outage(e: &Error) -> bool {
         "MOVED",
         "ASK",
         "TRYAGAIN",
-        "READONLY",
+        "UNBLOCKED",
         "CLUSTERDOWN",
         "LOADING",
         "MASTERDOWN",
@@ -267,6 +267,7 @@ pub(super) fn is_outage(e: &Error) -> bool {
     match e.kind() {
         ErrorKind::Io | ErrorKind::Timeout | ErrorKind::NotDurable => true,
         ErrorKind::Connect => e.is_retryable(),
+        _ if e.server_error_kind() == Some(ServerErrorKind::ReadOnly) => true,
         _ => e.server_code().is_some_and(|code| CODES.contains(&code)),
     }
 }

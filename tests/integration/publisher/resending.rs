@@ -10,11 +10,17 @@ use std::{
 use streamlane::{
     config::{EntryFormat, PublisherSettings, TopicSettings},
     publisher::DeliveryTime,
-    testing::{Aof, Direction, Fault, PrivateServer, Relay, eventually},
+    testing::{Aof, Direction, Fault, PrivateServer, Relay, Reply, eventually},
     *,
 };
 
-use crate::support::{cluster::single_node_cluster_with, replication::Replicated, rng::Rng, *};
+use crate::support::{
+    cluster::single_node_cluster_with,
+    harness::{Stub, StubResponse},
+    replication::Replicated,
+    rng::Rng,
+    *,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Api {
@@ -698,6 +704,60 @@ fn unconfirmed_message_is_awaited_again_or_resent_after_a_failover() {
                 assert_eq!(&id.unwrap().to_string(), stored, "{api:?}");
             }
         });
+    }
+}
+
+/// Forwards commands to `server`, and confirms each wait itself. Answers wait number `failing` with `error`.
+fn fail_one_wait(server: &PrivateServer, failing: usize, error: &'static str) -> Stub {
+    let mut client = server.client().unwrap();
+    let mut waits = 0;
+    let answer = move |args: &[Vec<u8>], _| {
+        let confirmation = match &args[0][..] {
+            b"WAIT" => Reply::Int(1),
+            b"WAITAOF" => Reply::Array(vec![Reply::Int(1); 2]),
+            b"HELLO" | b"CLIENT" => return StubResponse::Default,
+            _ => {
+                let reply = client.command(args);
+                return StubResponse::Reply(reply.unwrap_or_else(|e| Reply::Error(e.to_string())));
+            }
+        };
+
+        waits += 1;
+        StubResponse::Reply(if waits == failing {
+            Reply::Error(error.into())
+        } else {
+            confirmation
+        })
+    };
+    Stub::start(answer).unwrap()
+}
+
+#[test]
+fn wait_that_reaches_a_demoted_primary_is_repeated() {
+    for (waits_for_fsync, error) in [
+        (false, "ERR WAIT cannot be used with replica instances."),
+        (true, "ERR WAITAOF cannot be used with replica instances."),
+        (false, "UNBLOCKED force unblock from blocking operation"),
+    ] {
+        // The first wait checks that the command is supported, and the others follow a write.
+        for failing in 1..=3 {
+            for_each_api(|api| {
+                let server = server();
+                let stub = fail_one_wait(&server, failing, error);
+                let topic = TopicSettings::default().partitions(1);
+                let topic = topic.wait_for_replicas(1).wait_for_fsync(waits_for_fsync);
+                let settings = Settings::default().url(stub.url()).with_topic("t", topic);
+                let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+
+                let mut send = api.open(&streams, "t");
+                for body in ["a", "b", "c"] {
+                    let result = send(&records(&[body])).remove(0);
+                    assert!(result.is_ok(), "{api:?}, wait {failing}: {result:?}");
+                }
+                assert_eq!(stream_len(&server, "t", 0), 3, "{api:?}, wait {failing}");
+                assert!(stub.count("WAIT") + stub.count("WAITAOF") > failing);
+            });
+        }
     }
 }
 
