@@ -76,8 +76,8 @@ fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
 struct Bank {
     streams: Streams,
     sent: AtomicU64,
-    /// The highest number that a handler has received.
-    received: Arc<AtomicU64>,
+    /// The highest number that a handler has received from each partition.
+    received: Arc<[AtomicU64; PARTITIONS as usize]>,
     _consumers: [Consumer; 2],
 }
 
@@ -95,7 +95,7 @@ impl Bank {
             .publish_timeout(3 * SECOND);
         let instances =
             ["a", "b"].map(|pod| retry(|| Streams::open(settings.clone().instance_name(pod))));
-        let received = Arc::<AtomicU64>::default();
+        let received = Arc::<[AtomicU64; PARTITIONS as usize]>::default();
 
         let start = |streams: &Streams| {
             let builder = streams
@@ -106,7 +106,7 @@ impl Bank {
                 .lease_renew(ms(1500));
             let received = Arc::clone(&received);
             let builder = builder.transactional_handler(move |m, tx| {
-                received.fetch_max(m.json()?, Relaxed);
+                received[m.partition() as usize].fetch_max(m.json()?, Relaxed);
                 book(m, tx)
             });
             builder.start()
@@ -123,8 +123,9 @@ impl Bank {
     fn publish(&self, stop: &Switch) {
         let publisher = retry(|| self.streams.buffered("transfers"));
         while !stop.is_on() {
-            // A busy machine must be able to catch up.
-            let is_behind = self.sent.load(Relaxed) > self.received.load(Relaxed) + 20;
+            // A busy machine must be able to catch up on every partition.
+            let sent = self.sent.load(Relaxed);
+            let is_behind = self.received.iter().any(|n| sent > n.load(Relaxed) + 20);
             let burst = if is_behind { 1 } else { 8 };
             for _ in 0..burst {
                 let n = self.sent.fetch_add(1, Relaxed);
