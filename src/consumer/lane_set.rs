@@ -12,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::lane::{LOCAL_PAUSE, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
+use super::lane::{LOCAL_PAUSE, LOST, LaneId, LaneResources, LaneSpec, STORED_PAUSE, WAKE};
 use crate::{
     background::ExitSignal,
     base::{clock, unwind},
@@ -298,6 +298,11 @@ impl LaneHandle {
 
     pub(super) fn is_dismissed(&self) -> bool {
         self.dismissed.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if the lane was stopped because this instance no longer has its lease.
+    pub(super) fn is_lost(&self) -> bool {
+        self.spec.interrupt.bits() & LOST != 0
     }
 
     pub(super) fn has_exited(&self) -> bool {

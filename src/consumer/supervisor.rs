@@ -397,7 +397,7 @@ impl Supervisor {
             if !self.check_started(p, &result) {
                 mailbox.mark_start_failed(p);
             }
-        } else if dismissed && lane.spec.interrupt.bits() & LOST == 0 {
+        } else if dismissed && !lane.is_lost() {
             let until = clock::now() + self.state.env.settings.shutdown_timeout;
             let stored = self.flush_partition(p, until);
             // Do not release during shutdown, which releases everything after the final flush. Do
@@ -840,9 +840,13 @@ impl RebalanceListener for Arc<Supervisor> {
     }
 
     fn on_revoked(&self, partition: u32) -> bool {
-        let deferred = self.deferred.lock().remove(&partition);
-        let runs = self.state.lanes.dismiss(partition, STOP);
-        runs && !deferred
+        self.deferred.lock().remove(&partition);
+
+        // A lane from an earlier lease can still be running. It has nothing to commit, and releases nothing.
+        let lane = self.state.lanes.get(LaneId::Partition(partition));
+        let is_lost = lane.is_some_and(|lane| lane.is_lost());
+        let is_running = self.state.lanes.dismiss(partition, STOP);
+        is_running && !is_lost
     }
 
     fn on_lost(&self, partition: u32) {
@@ -900,7 +904,7 @@ impl RebalanceListener for Arc<Supervisor> {
     fn lost_but_running(&self) -> BTreeSet<u32> {
         self.state
             .lanes
-            .partitions_where(|lane| lane.spec.interrupt.bits() & LOST != 0 && !lane.has_exited())
+            .partitions_where(|lane| lane.is_lost() && !lane.has_exited())
     }
 
     fn all_done(&self) -> bool {

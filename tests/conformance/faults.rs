@@ -17,6 +17,7 @@ use streamlane::{
     config::{OnError, StartFrom},
     consumer::{ConsumerBuilder, LaneState},
     health::Cause,
+    testing::Relay,
     *,
 };
 
@@ -69,6 +70,53 @@ fn cancel_first_call(mode: Mode, result: fn() -> HandlerResult) -> Case {
     instance.finish();
     assert!(case.dead_letters().is_empty());
     case
+}
+
+/// The lease expires in the process but not in Redis, so the next renewal returns a partition whose lane was lost.
+pub fn partition_of_a_lost_call_moves_to_another_instance(mode: Mode) {
+    for joins_before_outage in [true, false] {
+        let mut case = Case::new(mode, 1);
+        case.publish(0, &["slow"]);
+        let relay = Relay::to(&case.server).unwrap();
+        let configure = |b: ConsumerBuilder| b.lease_ttl(leases::TTL).lease_renew(leases::RENEW);
+
+        let is_released = Switch::default();
+        let hang = {
+            let is_released = is_released.clone();
+            move |_: &Message<'_>| {
+                testing::eventually(3 * WAIT_TIMEOUT, || is_released.is_on());
+                Ok(())
+            }
+        };
+        case.settings = case.settings.clone().url(relay.url());
+        let _first = case.start_as("a", configure, hang).unwrap();
+        case.calls.wait_for(1);
+
+        case.settings = case.settings.clone().url(case.server.url());
+        let join = || case.start_as("b", configure, case.handler()).unwrap();
+        let second = joins_before_outage.then(join);
+
+        let wait_for = |description, condition: &dyn Fn() -> bool| {
+            wait_until(description, || {
+                leases::extend_leases(&case.server, &case.topic);
+                condition()
+            });
+        };
+        relay.refuse_new(true).unwrap();
+        relay.reset();
+        wait_for("the lease to expire", &|| {
+            !case.logged(&["event=leases_expired"]).is_empty()
+        });
+
+        relay.refuse_new(false).unwrap();
+        wait_for("the next renewal", &|| {
+            !case.logged(&["lease renewal resumed"]).is_empty()
+        });
+
+        let _second = second.unwrap_or_else(join);
+        assert_eq!(case.processed.wait_for(1)[0].pod, "b");
+        is_released.turn_on();
+    }
 }
 
 /// The slow messages are in another partition and in another consumer of the same process.

@@ -253,6 +253,7 @@ promises! {
 
     faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
     faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;
+    faults::partition_of_a_lost_call_moves_to_another_instance except NEEDS_SERVER, NO_OWNERS, RETRY_DELAYS_HANDOVER;
     faults::only_the_message_that_crashes_the_process_fails except NEEDS_SERVER;
     faults::stop_with_a_hung_call_commits_and_the_next_process_resumes_at_once except NEEDS_SERVER;
     faults::suspected_messages_wait_for_each_other_for_a_bounded_time except NEEDS_SERVER, ONE_POLLING_THREAD, ONE_RETRY_LANE;

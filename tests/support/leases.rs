@@ -227,6 +227,21 @@ pub fn save_leases(server: &PrivateServer, topic: &str) -> impl FnOnce() {
     }
 }
 
+/// Extends all leases and heartbeats to [`TTL`], like renewals whose replies are lost.
+pub fn extend_leases(server: &PrivateServer, topic: &str) {
+    const EXTEND: &str = "
+        for _, field in ipairs(redis.call('HKEYS', KEYS[1])) do
+          if redis.pcall('HPEXPIRE', KEYS[1], ARGV[1], 'FIELDS', 1, field).err then
+            redis.call('ZADD', KEYS[2], 'XX', redis.call('TIME')[1] * 1000 + ARGV[1], field)
+          end
+        end
+        redis.call('PEXPIRE', KEYS[1], ARGV[1], 'GT')
+        redis.call('PEXPIRE', KEYS[2], ARGV[1], 'GT')";
+    let [owners, expiries] = lease_keys(topic);
+    let ttl_ms = TTL.as_millis().to_string();
+    run_command(server, &["EVAL", EXTEND, "2", &owners, &expiries, &ttl_ms]);
+}
+
 /// Stores the entries of a RedisEvents member that holds `partitions`, and never renews them.
 pub fn add_foreign_member(server: &PrivateServer, topic: &str, ttl_ms: &str, partitions: &[&str]) {
     const ADD: &str = "
