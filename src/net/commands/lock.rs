@@ -35,6 +35,12 @@ mod tests {
         let holds = |c: &mut _, token| acquire("lock", token, minute).run(c, minute).unwrap();
         assert_eq!(["a", "a", "b"].map(|t| holds(c, t)), [true, true, false]);
 
+        // A waiter with a shorter TTL does not shorten the lock.
+        let brief = acquire("lock", "b", Duration::from_millis(1));
+        assert!(!brief.run(c, minute).unwrap());
+        let ttl = server.command(&["PTTL", "lock"]).unwrap().int().unwrap();
+        assert!(ttl > 1, "{ttl}");
+
         // As if the server's clock was set back by an hour.
         server.command(&["PEXPIRE", "lock", "3660000"]).unwrap();
         assert!(!holds(c, "b"));

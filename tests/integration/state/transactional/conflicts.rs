@@ -109,3 +109,36 @@ fn conflict_with_another_client_is_reported_as_the_cause() {
     is_quiet.turn_on();
     bank.assert_booked(&["a"]);
 }
+
+/// The reader needs its priority for longer than the writer would. Only the lock in Redis connects the two instances.
+#[test]
+fn slow_partition_keeps_its_priority_over_a_fast_one_on_another_instance() {
+    let server = server();
+    let counter = Counter::Keyed("price");
+    let orders = TopicSettings::default().partitions(2);
+    let settings = Bank::settings(&server.url()).with_topic("orders", orders);
+    let banks = ["a", "b"].map(|pod| Bank::with(settings.clone().instance_name(pod)));
+
+    let handler = move |m: &Message<'_>, tx: &mut HandlerTransaction<'_>| {
+        let value = counter.get(tx)?;
+        if m.partition() == 0 {
+            thread::sleep(ms(400));
+            return book(m, tx);
+        }
+
+        counter.set(tx, value + 1)?;
+        Ok(tx.send("orders", &Record::new("Tick", "").partition(1))?)
+    };
+    let _consumers = banks.each_ref().map(|bank| {
+        let builder = bank.builder().max_partitions(1);
+        builder.transactional_handler(handler).start().unwrap()
+    });
+
+    publish_to(&banks[0].streams, "orders", 1, &[""]);
+    wait_until("the first write", || stream_len(&server, "orders", 1) > 1);
+    banks[0].order(&["slow"]);
+    banks[0].assert_booked(&["slow"]);
+
+    let before = stream_len(&server, "orders", 1);
+    wait_until("more writes", || stream_len(&server, "orders", 1) > before);
+}
