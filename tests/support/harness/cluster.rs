@@ -199,9 +199,16 @@ impl PrivateCluster {
         from.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target])?;
         let port = to.port().to_string();
         let keys_in_slot = |max: &str| from.command(&["CLUSTER", "GETKEYSINSLOT", &slot, max]);
+
+        // The cluster is down while any primary is, and a failed attempt can leave a copy on the target.
         let migrate = |key: &Reply| {
             let key = key.text();
-            from.command(&["MIGRATE", "127.0.0.1", &port, &key, "0", "10000"])
+            let command = ["MIGRATE", "127.0.0.1", &port, &key, "0", "10000", "REPLACE"];
+            let is_moved = || from.command(&command).is_ok();
+            if is_moved() {
+                return Ok(());
+            }
+            wait("migrating a key", is_moved)
         };
 
         let keys = keys_in_slot("1000000")?;
