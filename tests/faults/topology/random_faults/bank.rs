@@ -25,7 +25,7 @@ use super::serial_guard;
 use super::{
     deployment::{Deployment, Topology},
     faults::Schedule,
-    workload::{retry, wait_for_none},
+    workload::{last_logged, retry, wait_for_none},
 };
 use crate::support::{rng::Rng, *};
 
@@ -74,15 +74,19 @@ fn book(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
 
 /// Two instances with one key prefix.
 struct Bank {
-    streams: Streams,
+    /// The consumer's name, which is unique so that it identifies the bank's log lines.
+    name: String,
+    instances: [Streams; 2],
     sent: AtomicU64,
     /// The highest number that a handler has received from each partition.
     received: Arc<[AtomicU64; PARTITIONS as usize]>,
-    _consumers: [Consumer; 2],
+    consumers: [Consumer; 2],
 }
 
 impl Bank {
     fn open(url: &str, tag: &str) -> Self {
+        let name = format!("bank-{tag}");
+
         // The check needs all messages, also after the server was out of memory.
         let topic = TopicSettings::default()
             .when_full(WhenFull::DropOldest)
@@ -100,7 +104,7 @@ impl Bank {
         let start = |streams: &Streams| {
             let builder = streams
                 .consumer("transfers")
-                .name("bank")
+                .name(&*name)
                 .dead_letters_max_len(MAX_TRANSFERS)
                 .lease_ttl(4 * SECOND)
                 .lease_renew(ms(1500));
@@ -113,15 +117,21 @@ impl Bank {
         };
 
         Self {
-            _consumers: instances.each_ref().map(|s| retry(|| start(s))),
-            streams: instances[0].clone(),
+            consumers: instances.each_ref().map(|s| retry(|| start(s))),
+            name,
+            instances,
             sent: AtomicU64::new(0),
             received,
         }
     }
 
+    /// Returns the instance that also publishes, replays and audits.
+    fn streams(&self) -> &Streams {
+        &self.instances[0]
+    }
+
     fn publish(&self, stop: &Switch) {
-        let publisher = retry(|| self.streams.buffered("transfers"));
+        let publisher = retry(|| self.streams().buffered("transfers"));
         while !stop.is_on() {
             // A busy machine must be able to catch up on every partition.
             let sent = self.sent.load(Relaxed);
@@ -139,26 +149,38 @@ impl Bank {
     }
 
     fn replay(&self) -> Result<()> {
-        let letters = self.streams.admin().dead_letters("transfers", "bank");
+        let letters = self.streams().admin().dead_letters("transfers", &self.name);
         letters.unreplayed().replay_all(1000).map(drop)
     }
 
-    /// Describes a sender without a booked transfer from number `first` on.
+    /// Describes the senders without a booked transfer from number `first` on.
     fn find_stalled(&self, first: u64) -> Option<String> {
-        let latest = self.streams.state_reader(LATEST);
-        let mut values = (0..ACCOUNTS).map(|account| latest.get(account.to_string()));
-        let stalled = values.find(|n| !matches!(n, Ok(Some(n)) if *n >= first))?;
-        Some(format!(
-            "at {stalled:?} of {first}: {}",
-            self.streams.health()
-        ))
+        let reader = self.streams().state_reader(LATEST);
+        let latest: Vec<_> = (0..ACCOUNTS).map(|n| reader.get(n.to_string())).collect();
+        let has_progressed = |n: &Result<Option<u64>>| matches!(n, Ok(Some(n)) if *n >= first);
+        let is_stalled = !latest.iter().all(has_progressed);
+        is_stalled.then(|| format!("{} is at {latest:?}, not at {first}", self.name))
+    }
+
+    /// Waits until there is no problem. Panics with the state of both instances after the timeout.
+    fn wait_or_fail(&self, find_problem: impl Fn() -> Option<String>) {
+        let Err(problem) = wait_for_none(find_problem) else {
+            return;
+        };
+
+        eprintln!("sent {:?}, received {:?}", self.sent, self.received);
+        for (streams, consumer) in self.instances.iter().zip(&self.consumers) {
+            eprintln!("{}\n{:?}", streams.health(), consumer.partitions());
+        }
+        eprintln!("{}", last_logged(&self.name));
+        panic!("{problem}");
     }
 
     fn bodies<T: DeserializeOwned>(&self, topic: &str, partition: u32) -> Vec<T> {
-        let prefix = &self.streams.settings().key_prefix;
+        let prefix = &self.streams().settings().key_prefix;
         let range = Command::new("XRANGE").key(format!("{prefix}s:{{{topic}}}:{partition}"));
         let range = range.arg("-").arg("+");
-        let entries = retry(|| self.streams.admin().session()?.call(&range, WAIT_TIMEOUT));
+        let entries = retry(|| self.streams().admin().session()?.call(&range, WAIT_TIMEOUT));
         let bodies = entries
             .items()
             .iter()
@@ -193,9 +215,9 @@ impl Bank {
                 surplus.values().all(|receipts| *receipts < 0),
                 "{surplus:?}"
             );
-            (!surplus.is_empty()).then(|| format!("{surplus:?}: {}", self.streams.health()))
+            (!surplus.is_empty()).then(|| format!("missing receipts: {surplus:?}"))
         };
-        wait_for_none(find_mismatch).unwrap();
+        self.wait_or_fail(find_mismatch);
 
         // The receipts are a serial history that ends with the stored balances.
         let mut balances = BTreeMap::<_, i64>::new();
@@ -206,7 +228,7 @@ impl Bank {
             assert_eq!(balances[&to], balance, "after transfer {n}");
         }
 
-        let stored = self.streams.state_reader(BALANCES);
+        let stored = self.streams().state_reader(BALANCES);
         for (account, balance) in balances {
             assert_eq!(retry(|| stored.get(&account)), Some(balance));
         }
@@ -234,7 +256,7 @@ fn run(topology: Topology, tags: &[&str]) {
     let wait_for_progress = || {
         let firsts: Vec<_> = banks.iter().map(|bank| bank.sent.load(Relaxed)).collect();
         for (bank, first) in banks.iter().zip(firsts) {
-            wait_for_none(|| bank.find_stalled(first)).unwrap();
+            bank.wait_or_fail(|| bank.find_stalled(first));
         }
     };
 
@@ -283,7 +305,7 @@ fn run(topology: Topology, tags: &[&str]) {
 #[test]
 fn transfers_take_effect_once_on_one_primary() {
     let _serial = serial_guard();
-    run(Topology::Standalone, &["a"]);
+    run(Topology::Standalone, &["s"]);
 }
 
 #[test]

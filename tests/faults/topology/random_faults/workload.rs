@@ -12,6 +12,7 @@ use streamlane::{
     consumer::{ConsumerBuilder, GapCause},
     health::Cause,
     idempotency::SourcePosition,
+    publisher::Receipt,
     *,
 };
 
@@ -76,9 +77,11 @@ impl Api {
                 Box::new(move |round| {
                     let receipts: Vec<_> =
                         round.iter().map(|m| buffered.enqueue_tracked(m)).collect();
-                    let ids = receipts
-                        .into_iter()
-                        .map(|r| r?.wait(2 * PROGRESS_TIMEOUT).unwrap());
+                    let wait = |mut receipt: Receipt| {
+                        let result = receipt.wait(2 * PROGRESS_TIMEOUT);
+                        result.expect("the receipt should complete, unless an earlier failure has stopped the servers")
+                    };
+                    let ids = receipts.into_iter().map(|receipt| wait(receipt?));
                     ids.map(|id| id.map(drop)).collect()
                 })
             }
@@ -628,8 +631,7 @@ impl Workload {
     fn wait_or_fail(&self, find_problem: impl Fn() -> Option<String>) -> Duration {
         wait_for_none(find_problem).unwrap_or_else(|problem| {
             let (prefix, _) = self.gap_topic.split_once('-').unwrap();
-            let log = logged(&[prefix]);
-            let log = log[log.len().saturating_sub(60)..].join("\n");
+            let log = last_logged(prefix);
             let [a, b] = self.instances.each_ref().map(Streams::health);
             panic!("{problem}\n{a}\n{b}\n{log}")
         })
@@ -705,6 +707,12 @@ impl Drop for Workload {
     fn drop(&mut self) {
         self.stop.turn_on();
     }
+}
+
+/// Returns the latest log lines that contain `text`.
+pub(super) fn last_logged(text: &str) -> String {
+    let lines = logged(&[text]);
+    lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
 /// Repeats a startup step, which can time out on a busy machine.
