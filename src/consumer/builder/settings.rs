@@ -45,6 +45,9 @@ impl ConsumerBuilder {
     ///
     /// It is called often on background threads, so it must be fast and always give the same result for a partition.
     /// A panic counts as `false`. Cannot be combined with a work queue or a static assignment.
+    ///
+    /// Together with [`max_partitions`](Self::max_partitions), a partition can stay unassigned although a swap between two
+    /// instances would make room for it.
     pub fn partition_filter(self, accepts: impl Fn(u32) -> bool + Send + Sync + 'static) -> Self {
         self.with(move |mut s| {
             s.partition_filter = Some(PartitionFilter(Arc::new(accepts)));

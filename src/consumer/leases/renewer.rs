@@ -648,6 +648,16 @@ impl Renewer {
         Ok(())
     }
 
+    /// Returns how many of the `partitions` the plan may give to this instance.
+    fn max_partitions(&self, partitions: u32) -> u32 {
+        // An owner can take long to stop, and acquires nothing meanwhile. Other members leave at once, so they avoid
+        // the survey that a new limit causes.
+        if self.mailbox().is_closing() && !self.rebalancer.held().is_empty() {
+            return 0;
+        }
+        self.lease.env.settings.max_partitions.unwrap_or(partitions)
+    }
+
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
         let lease = Arc::clone(&self.lease);
         let lanes = Arc::clone(&self.lanes);
@@ -693,7 +703,7 @@ impl Renewer {
             me.presence(),
             me.as_str(),
             phase,
-            lease.env.settings.max_partitions.unwrap_or(partitions),
+            self.max_partitions(partitions),
             may_acquire,
             valid,
             space_separated(&adoptable),

@@ -7,7 +7,7 @@ use std::{
 
 use streamlane::{
     admin::reset::ResetTo,
-    consumer::{ConsumerBuilder, LeaseState},
+    consumer::{ConsumerBuilder, LaneState, LeaseState},
     health::Status,
     testing::{Direction, Fault, Relay},
     *,
@@ -103,6 +103,57 @@ fn rebalance_does_not_wait_for_next_renewal() {
         "{:?}",
         stopped_at.elapsed()
     );
+}
+
+#[test]
+fn partitions_are_not_kept_free_for_an_instance_that_is_stopping() {
+    let server = server();
+    let url = server.url();
+    let topic = &*unique_topic();
+    let has_started = Switch::default();
+    let is_released = Switch::default();
+    let handler = {
+        let has_started = has_started.clone();
+        let is_released = is_released.clone();
+        move |_: &Message<'_>| {
+            has_started.turn_on();
+            testing::eventually(3 * WAIT_TIMEOUT, || is_released.is_on());
+            Ok(())
+        }
+    };
+
+    let (_streams, builder) = member_builder(&url, "slow", topic);
+    let builder = rare_renewals(builder).shutdown_timeout(3 * WAIT_TIMEOUT);
+    let slow = builder.handler(handler).start().unwrap();
+
+    // A join during a rebalance can go unnoticed until the next renewal.
+    let quick = join_as(&url, "quick", topic, rare_renewals);
+    wait_until("the first rebalance", || quick.owned_count() == 4);
+    thread::sleep(SECOND);
+    let survivor = join_as(&url, "survivor", topic, rare_renewals);
+    wait_until("the second rebalance", || {
+        let counts = [&slow, &quick.consumer, &survivor.consumer].map(|c| c.owned().len());
+        sorted(counts.into()) == [2, 3, 3]
+    });
+    publish_to(&survivor.streams, topic, slow.owned()[0], &["slow"]);
+    wait_until("the call", || has_started.is_on());
+
+    thread::scope(|s| {
+        s.spawn(|| slow.stop());
+        wait_until("the stop to begin", || {
+            let lanes = slow.partitions();
+            lanes.iter().any(|p| p.state == LaneState::Stopped)
+        });
+
+        let freed = quick.consumer.owned();
+        quick.consumer.stop();
+        let has_moved = testing::eventually(WAIT_TIMEOUT, || {
+            freed.iter().all(|p| survivor.consumer.owned().contains(p))
+        });
+        is_released.turn_on();
+        assert!(has_moved, "{}", survivor.consumer.ownership());
+    });
+    wait_until_balanced(&[&survivor]);
 }
 
 /// The unreachable member still considers its leases valid, so a takeover would create two owners.
