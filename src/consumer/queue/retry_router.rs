@@ -57,6 +57,11 @@ impl RetryRouter {
             return Ok(Duration::ZERO);
         }
 
+        // The summary lists all members, and most instances of a large fleet have no partition.
+        if !locks.is_any_available() {
+            return Ok(Duration::MAX);
+        }
+
         let connection = io.connection("claim retries")?;
         let summary = commands::xpending_summary(control.key(), &*group.env.name);
         let members = summary.run(connection, group.env.timeout)?.members;

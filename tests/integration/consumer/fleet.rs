@@ -147,6 +147,28 @@ fn jobs_are_acknowledged_without_listing_the_members() {
     assert!(summaries.is_empty(), "{summaries:?}");
 }
 
+/// Each check lists all members, and is repeated at a short interval while any of them has a retry.
+#[test]
+fn only_the_owners_of_a_leased_queue_check_for_forwarded_retries() {
+    const SIZE: usize = 12;
+
+    let fleet = Fleet::start(SIZE, |b| b.delivery(Delivery::LeasedQueue));
+    let server = &fleet.server;
+    let retries = "re:rt:{fleet}:c";
+    wait_until("the instances without a partition to stop checking", || {
+        let monitor = Monitor::of(server);
+        thread::sleep(WINDOW);
+        let commands = monitor.commands(server, &[]);
+        let of_retries = || commands.iter().filter(|c| c.iter().any(|w| w == retries));
+
+        let is_summary = |c: &&Vec<String>| c[0] == "XPENDING" && c.len() == 3;
+        let checks = of_retries().filter(is_summary).count();
+        let reads = of_retries().filter(|c| c[0] == "XREADGROUP").count();
+        eprintln!("{checks} checks in {reads} reads");
+        checks > 0 && 2 * checks < reads
+    });
+}
+
 #[test]
 fn takeover_does_not_wait_for_the_lock_of_a_dead_member() {
     let fleet = Fleet::start(3, |b| b.delivery(Delivery::WorkQueue).claim_interval(SHORT));

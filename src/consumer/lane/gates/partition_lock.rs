@@ -54,6 +54,10 @@ impl PartitionLocks {
     pub(crate) fn is_available(&self, partition: u32) -> bool {
         self.get(partition).is_some_and(|lock| lock.is_available())
     }
+
+    pub(crate) fn is_any_available(&self) -> bool {
+        self.0.lock().values().any(|lock| lock.is_available())
+    }
 }
 
 impl PartitionLock {
