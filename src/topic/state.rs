@@ -328,12 +328,6 @@ impl Topic {
         self.credit(if is_shared { 0 } else { partition })
     }
 
-    /// Returns whether this process has set up a publisher that needs credit.
-    pub(crate) fn renews_credit(&self) -> bool {
-        let credits = self.credits.lock().clone();
-        credits.iter().any(|c| *c.signal.has_task.lock())
-    }
-
     /// Returns the number of partitions, also while the first publisher is being set up.
     pub(crate) fn partitions_in_use(&self) -> u64 {
         let count = self.credits.lock().len() as u64;

@@ -183,7 +183,8 @@ impl Janitor {
         let timeout = round.timeout();
         topics.retain_mut(|ServedTopic { topic, state }| {
             let owned = self.owned.get(&topic.name);
-            state.owned = owned.filter(|_| !topic.renews_credit()).cloned();
+            let has_publisher = topic.setup.is_done();
+            state.owned = owned.filter(|_| !has_publisher).cloned();
             let requested = requests.get(&topic.name).map(|request| &request.partitions);
             let has_work = state.select_partitions(topic, check, requested);
             has_work || is_due(state.next_step(topic))

@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use streamlane::{
-    config::{AckDelete, Delivery, TopicSettings, Trim},
+    config::{AckDelete, Delivery, TopicSettings, Trim, WhenFull},
     metrics::TrimReason,
     testing::PrivateServer,
     *,
@@ -71,6 +71,25 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
             .all(|t| t.unread == 0 && t.released.is_empty())
     );
     assert_eq!(logged(&["ERROR", "topic=slowest"]), [""; 0]);
+}
+
+#[test]
+fn publisher_that_also_consumes_trims_the_partitions_that_it_does_not_own() {
+    for when_full in [WhenFull::Reject, WhenFull::DropOldest] {
+        let server = server();
+        let topic = &*unique_topic();
+        let limits = retention_settings(HOUR).partitions(2).when_full(when_full);
+        let (streams, _publisher) = open_trimmer(&server.url(), topic, limits, "p");
+        let builder = streams.consumer(topic).name("c");
+        let builder = builder.partition_filter(|p| p == 1).handler(|_| Ok(()));
+        let consumer = builder.start().unwrap();
+        wait_until_running(&consumer);
+        sleep_trim_intervals();
+
+        set_position(&server, topic, "c", 9);
+        add_old_entries(&server, topic, 0..10);
+        wait_for_trim("the trim", || stream_len(&server, topic, 0) <= 1);
+    }
 }
 
 #[test]
