@@ -8,14 +8,15 @@ use crate::{
     config::TopicSettings,
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     net::{
-        Connection,
+        Connection, commands,
         scripts::{HAS_REPLICA, NO_ARGS},
     },
     wire::{StreamId, decimal, resp},
 };
 
-/// Longer waits are split, so that a change of primary ends them.
-const MAX_WAIT_MS: u64 = 500;
+/// Longer waits are split, so that a change of primary ends them. Each part is twice as long as the previous one:
+/// Redis 7.0 also waits for the writes that other clients have made since, so one part must cover the replica's lag.
+const FIRST_WAIT: Duration = Duration::from_millis(500);
 
 /// By default, an idle server checks the timeouts of blocked commands only every 100 ms.
 const REPLY_MARGIN: Duration = Duration::from_millis(250);
@@ -129,6 +130,19 @@ impl<'a> DurableWait<'a> {
         Ok(())
     }
 
+    /// Fails with `TRYAGAIN` unless the cluster node that has the `barrier` key also has `stream`.
+    ///
+    /// While a slot migrates, a new key is created on the importing node, and the stream may not have moved yet.
+    pub(super) fn check_same_node(
+        &mut self,
+        barrier: &[u8],
+        stream: &[u8],
+        deadline: Deadline,
+    ) -> Result<()> {
+        commands::exists((stream, barrier)).run(self.connection, reply_timeout(deadline))?;
+        Ok(())
+    }
+
     /// Waits until the deadline. The connection remains usable only after [`ErrorKind::NotDurable`].
     pub(crate) fn run(&mut self, deadline: Deadline) -> Result<()> {
         self.run_until(deadline, deadline)
@@ -138,8 +152,9 @@ impl<'a> DurableWait<'a> {
     /// does not reply can use the time until `deadline`.
     pub(super) fn run_until(&mut self, until: Deadline, deadline: Deadline) -> Result<()> {
         let required = u64::from(self.settings.wait_for_replicas);
+        let mut max_wait = FIRST_WAIT;
         loop {
-            let wait_ms = clock::ceil_ms(until.remaining()).clamp(1, MAX_WAIT_MS);
+            let wait_ms = clock::ceil_ms(until.remaining().min(max_wait)).max(1);
             let [local, replicas] = self.query(required, wait_ms, deadline)?;
             if local > 0 && replicas >= required {
                 return Ok(());
@@ -157,7 +172,9 @@ impl<'a> DurableWait<'a> {
                 };
                 return Err(Error::new(ErrorKind::NotDurable, "publish", message));
             }
+
             self.connection.check_idle()?;
+            max_wait = max_wait.saturating_mul(2);
         }
     }
 

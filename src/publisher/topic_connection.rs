@@ -217,7 +217,11 @@ impl TopicConnection {
         deadline: Deadline,
     ) -> Result<WriteSocket> {
         self.with_wait(|wait, encoder| {
-            wait.write_barrier(encoder.barrier_key(partition), deadline)?;
+            let barrier = encoder.barrier_key(partition);
+            wait.write_barrier(barrier, deadline)?;
+            if encoder.context().target.is_in_cluster() {
+                wait.check_same_node(barrier, encoder.stream(partition), deadline)?;
+            }
             Ok(wait.connection.write_socket())
         })
     }

@@ -1,5 +1,7 @@
 //! Replicas and sentinels.
 
+use std::time::Duration;
+
 use streamlane::testing::{Direction, Fault, PrivateServer, Relay, ServerBuilder};
 
 use super::{capture_logs, command_text, run_command, wait_until};
@@ -88,6 +90,11 @@ impl Replicated {
     /// Holds back replication until [`catch_up`](Self::catch_up).
     pub fn stall(&self) {
         self.link.fault(Direction::Replies, Fault::BlackHole);
+    }
+
+    /// Delays replication by one to two times `delay`, until [`catch_up`](Self::catch_up).
+    pub fn slow_down(&self, delay: Duration) {
+        self.link.fault(Direction::Replies, Fault::Delay(delay));
     }
 
     /// Waits until the replica has all writes so far.

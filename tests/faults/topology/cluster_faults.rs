@@ -7,6 +7,7 @@ use std::{
 
 use streamlane::{
     Outcome, Record, Settings, Streams,
+    config::TopicSettings,
     publisher::DeliveryTime,
     state::Command,
     testing::{Direction, Fault, PrivateServer, Relay},
@@ -71,6 +72,42 @@ fn batch_publish_waits_for_slot_migration() {
         .unwrap();
     assert_eq!(seen.wait_for(20), ids);
     consumer.drain(WAIT_TIMEOUT).unwrap();
+}
+
+/// A new key is created on the node that imports the slot, whose replica proves nothing about the stream.
+#[test]
+fn replica_of_the_importing_node_does_not_confirm_a_message() {
+    let _serial = serial_guard();
+    let cluster = PrivateCluster::start(2, 1).unwrap();
+    let topic = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let settings = Settings::default().url(cluster.url());
+    let settings = settings.with_topic("orders", topic).publish_timeout(SECOND);
+    let streams = Streams::open(settings).unwrap();
+    let buffered = streams.buffered("orders").unwrap();
+    let enqueue = || buffered.enqueue_tracked(&Record::new("T", "")).unwrap();
+    enqueue().wait(LONG).unwrap().unwrap();
+
+    let nodes = cluster.nodes();
+    let source = cluster.owner("orders").unwrap();
+    let index = usize::from(source.port() != nodes[0].port());
+    let target = &nodes[1 - index];
+    let slot = command_text(source, &["CLUSTER", "KEYSLOT", "orders"]);
+    for (node, state, peer) in [(target, "IMPORTING", source), (source, "MIGRATING", target)] {
+        let id = command_text(peer, &["CLUSTER", "MYID"]);
+        run_command(node, &["CLUSTER", "SETSLOT", &slot, state, &id]);
+    }
+
+    let replica = &nodes[2 + index];
+    replica.kill();
+    let mut receipt = enqueue();
+    assert!(receipt.wait(6 * SECOND).is_none());
+
+    replica.restart().unwrap();
+    for node in [source, target] {
+        run_command(node, &["CLUSTER", "SETSLOT", &slot, "STABLE"]);
+    }
+    receipt.wait(LONG).unwrap().unwrap();
+    assert_eq!(stream_len(source, "orders", 0), 2);
 }
 
 #[test]

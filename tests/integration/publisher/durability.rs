@@ -152,6 +152,26 @@ fn retry_that_writes_nothing_waits_for_the_original() {
     assert_eq!(stream_len(&pair.replica, "t", 0), 4);
 }
 
+/// Before Redis 7.2, each repeated `WAIT` also waits for the writes that other clients have made since.
+#[test]
+fn lagging_replica_of_a_busy_primary_confirms_within_the_timeout() {
+    let pair = Replicated::start();
+    let streams = open_durable(&pair.primary, one_replica(), WAIT_TIMEOUT);
+    let publisher = streams.publisher("t").unwrap();
+    let mut other = pair.primary.client().unwrap();
+    pair.slow_down(ms(1200));
+
+    thread::scope(|s| {
+        let call = s.spawn(|| publisher.publish("", "T", ""));
+        while !call.is_finished() {
+            other.command(&["INCR", "busy"]).unwrap();
+            thread::sleep(SOON);
+        }
+        call.join().unwrap().unwrap();
+    });
+    assert_eq!(stream_len(&pair.replica, "t", 0), 1);
+}
+
 #[test]
 fn batch_waits_once_per_chunk() {
     let pair = Replicated::start();
