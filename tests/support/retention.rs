@@ -41,8 +41,12 @@ pub fn add_old_topic(server: &PrivateServer, topic: &str, n: u64) {
     add_old_entries(server, topic, 0..n);
 }
 
+/// Adds the entries atomically. They have already expired, so a trim that has seen only the first ones could delete the
+/// others unchecked.
 pub fn add_old_entries(server: &PrivateServer, topic: &str, range: std::ops::Range<u64>) {
     let mut client = server.client().unwrap();
+    client.command(&["MULTI"]).unwrap();
+
     for n in range {
         let entry = [
             "XADD",
@@ -58,6 +62,8 @@ pub fn add_old_entries(server: &PrivateServer, topic: &str, range: std::ops::Ran
         client.send(&entry).unwrap();
         client.receive().unwrap();
     }
+
+    client.command(&["EXEC"]).unwrap();
 }
 
 pub fn set_position(server: &PrivateServer, topic: &str, consumer: &str, at: u64) {

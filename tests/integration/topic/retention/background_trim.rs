@@ -354,10 +354,14 @@ fn consumer_that_is_registered_between_slow_scans_keeps_its_entries() {
     // Scans of this many keys are several trim intervals apart.
     server.command(&["DEBUG", "POPULATE", "12000"]).unwrap();
     add_expired_topic(&server, "late", 1);
-    let _trimmer = open_trimmer(&server.url(), "late", retention_settings(HOUR), "p");
-    wait_for_trim("the first sweep", || stream_len(&server, "late", 0) == 0);
+    let (streams, _publisher) = open_trimmer(&server.url(), "late", retention_settings(HOUR), "p");
+
+    // The stream is empty before the last `XTRIM` of the first sweep, which would delete the backdated entries below.
+    assert_trimmed(&streams, TrimReason::Age, 1);
+
     set_position(&server, "late", "foreign", 4);
     run_command(&server, &["HSET", "re:c:{late}", "foreign", "positions"]);
+
     add_old_entries(&server, "late", 1..11);
     wait_for_trim("another sweep", || stream_len(&server, "late", 0) <= 7);
     assert_eq!(stream_len(&server, "late", 0), 7);
