@@ -405,16 +405,26 @@ fn jobs_that_wait_for_room_are_bounded() {
     let server = server();
     let topic = &*unique_topic();
     let streams = open(&server.url(), topic, 1);
-    publish(&streams, topic, 0..2200);
+    publish_batch(&streams, topic, 0..2200);
     let calls = Seen::default();
     let consumer = start_failing(worker(&streams, topic), 1100, &calls);
+
+    // Each job takes its own round trips, which is slow on a busy machine. The timeout therefore applies to each step.
+    for n in (100..=2100).step_by(100) {
+        calls.wait_for(n);
+    }
 
     // The dead letters, the waiting jobs, and one on the worker.
     calls.wait_for(1100 + 1000 + 1);
     thread::sleep(SHORT);
     assert_eq!(calls.len(), 2101);
 
-    dead_letter_admin(&streams, topic).delete_all().unwrap();
+    let letters = dead_letter_admin(&streams, topic);
+    letters.delete_all().unwrap();
+    for n in (100..=1100).step_by(100) {
+        wait_until("more dead letters", || letters.count().unwrap() >= n);
+    }
+
     consumer.drain(WAIT_TIMEOUT).unwrap();
     assert_eq!(sort_numeric(calls.all()), numbers(0..2200));
     assert_drained(&server, topic, 1);
