@@ -1,6 +1,7 @@
 //! Clusters, Sentinel and failovers.
 //!
 //! - `cluster`, `cluster_faults`, `spread`: Redis Cluster.
+//! - `demotion`: failovers between a consumer's write and its `WAIT`.
 //! - `discovery`, `primary_switch`: finding and following the primary.
 //! - `failover`, `planned_failover`: failovers that keep all writes.
 //! - `lost_history`, `unclean_failover`: failovers that lose writes.
@@ -8,6 +9,7 @@
 
 mod cluster;
 mod cluster_faults;
+mod demotion;
 mod discovery;
 mod failover;
 mod lost_history;
