@@ -1,6 +1,6 @@
 //! Failovers to a server whose history differs from the old primary's.
 
-use std::{io::Write, net::TcpStream, ops::Range, thread};
+use std::{io::Write, net::TcpStream, ops::Range, sync::Mutex, thread};
 
 use streamlane::{
     config::{AckDelete, Assignment, Commit, Delivery, StartFrom},
@@ -337,16 +337,40 @@ fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
         let Replicated {
             primary, replica, ..
         } = &deployment.pair;
+        let key = stream_key(&deployment.topic, 0);
         let gates: [HandlerGate; 4] = Default::default();
-        let [first_job, second_job, last_job, new_job] = gates.clone();
+        let [first_job, second_job, held_job, new_job] = gates.clone();
+        let unacked = Seen::default();
+
+        // The size of a batch depends on the handler's speed, so the job to hold is not known in advance.
+        let client = Mutex::new(primary.client().unwrap());
+        let stream = key.clone();
+        let record = unacked.clone();
+        let hold_if_previous_is_unacked = move |m: &Message<'_>, gate: &HandlerGate| {
+            let previous = body_text(m).parse::<u64>().unwrap() - 1;
+            let id = format!("{}-0", PAST_MS + 1000 * previous);
+            let query = ["XPENDING", &stream, "c", &id, &id, "1"];
+            let pending = client.lock().unwrap().command(&query).unwrap();
+
+            // The other worker must stay free, although it may take the rest of the held job's batch.
+            let is_first = record.all().is_empty();
+            if !is_first || pending.items().is_empty() {
+                return Ok(());
+            }
+
+            record.push(previous);
+            gate.enter(m)
+        };
+
         let (_streams, builder) = deployment.builder(&deployment.address.url(), "a");
-        let builder = builder.concurrency(2).handler(move |m| {
+        let builder = builder.concurrency(2).commit_interval(NEVER);
+        let builder = builder.handler(move |m| {
             let result = match m.body() {
+                b"0" | b"1" | b"2" | b"3" | b"4" => Ok(()),
                 b"5" => gates[0].enter(m),
                 b"6" => gates[1].enter(m),
-                b"59" => gates[2].enter(m),
-                b"100" => gates[3].enter(m),
-                _ => Ok(()),
+                b"1000" => gates[3].enter(m),
+                _ => hold_if_previous_is_unacked(m, &gates[2]),
             };
             if m.is_cancelled() {
                 thread::sleep(SECOND);
@@ -357,21 +381,72 @@ fn stop_does_not_acknowledge_jobs_that_a_worker_finished_before_the_failover() {
         deployment.add(primary, 5..6, 5);
         first_job.wait_for(0);
 
-        // A backlog is read in batches, so job 58 is finished and unacknowledged during job 59.
+        // A backlog is read in batches, and a worker acknowledges its jobs at the end of a batch.
         deployment.pair.catch_up();
         deployment.pair.promote();
-        deployment.add(primary, 6..60, 6);
+        deployment.add(primary, 6..200, 6);
         second_job.open();
-        last_job.wait_for(0);
+        held_job.wait_for(0);
 
-        deployment.add(replica, 100..101, 58);
+        deployment.add(replica, 1000..1001, unacked.all()[0]);
         deployment.switch_address();
         first_job.open();
         new_job.wait_for(0);
 
         consumer.stop();
-        let key = stream_key(&deployment.topic, 0);
         assert_eq!(pending_count(replica, &key), 1);
+    });
+}
+
+/// The old primary keeps running, and only the lane has reconnected.
+#[test]
+fn stop_during_a_call_acknowledges_finished_jobs_although_other_connections_reach_the_old_primary()
+{
+    let _serial = serial_guard();
+    for_each("split", &CONSUMERS[2..3], |deployment| {
+        let Replicated {
+            primary, replica, ..
+        } = &deployment.pair;
+        let key = stream_key(&deployment.topic, 0);
+        let seen = deployment.seen.clone();
+        let (release, released) = crossbeam_channel::bounded::<()>(0);
+
+        // The lease is renewed on the old primary, so it must not expire on the new one.
+        let (_streams, builder) = deployment.builder(&deployment.address.url(), "a");
+        let builder = builder.lease_ttl(6 * WAIT_TIMEOUT).commit_interval(NEVER);
+        let builder = builder.shutdown_timeout(2 * WAIT_TIMEOUT);
+        let builder = builder.handler(move |m| {
+            seen.push(body_text(m));
+            if m.body() == b"9" {
+                released.recv()?;
+            }
+            Ok(())
+        });
+        let consumer = builder.start().unwrap();
+        deployment.wait_for(0..5);
+        wait_until("the acknowledgements", || pending_count(primary, &key) == 0);
+        wait_until("the reclaimer to connect", || {
+            !connections(primary, "streams-claims:").is_empty()
+        });
+
+        deployment.pair.catch_up();
+        deployment.pair.promote();
+        deployment.add(replica, 5..10, 5);
+        deployment.address.redirect_to(replica).unwrap();
+        for lane in connections(primary, "streams-rd:") {
+            run_command(primary, &["CLIENT", "KILL", "ID", &lane.to_string()]);
+        }
+
+        deployment.wait_for(5..10);
+        assert!(pending_count(replica, &key) > 1);
+
+        thread::scope(|s| {
+            let _release = release;
+            s.spawn(|| consumer.stop());
+            wait_until("only the running job to be pending", || {
+                pending_count(replica, &key) == 1
+            });
+        });
     });
 }
 
