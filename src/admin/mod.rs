@@ -34,6 +34,7 @@ pub mod status;
 pub mod topics;
 pub mod trim;
 mod unprocessed;
+mod write_rejection;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 

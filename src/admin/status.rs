@@ -2,17 +2,20 @@
 //!
 //! Start with [`Admin::status_reader`].
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt, time::Duration};
 
+pub use super::write_rejection::WriteRejection;
 use super::{
     Admin,
+    cache::Cache,
     client::StoredLayout,
     consumers::{ConsumerList, ConsumerProgress, load_progress},
     context::MemoryCache,
     operation::Operation,
     topics::{TopicDescription, describe},
+    write_rejection::check_server,
 };
-use crate::{error::Result, metrics::Backlog};
+use crate::{config::Address, error::Result, metrics::Backlog};
 
 impl Admin {
     /// Returns a reader for one sample of any number of topics. Does not block.
@@ -34,17 +37,19 @@ impl Admin {
         StatusReader {
             admin: self.clone(),
             memory: MemoryCache::default(),
+            rejections: Cache::new(Duration::MAX),
         }
     }
 }
 
 /// Reads one sample of several topics, created by [`Admin::status_reader`]. Threads can share it.
 ///
-/// It reads the memory of each server only once, so create a new reader for each sample. No message body is transferred,
+/// It checks each server only once, so create a new reader for each sample. No message body is transferred,
 /// unless `EVAL` is denied.
 pub struct StatusReader {
     admin: Admin,
     memory: MemoryCache,
+    rejections: Cache<Option<Address>, Option<WriteRejection>>,
 }
 
 impl StatusReader {
@@ -127,6 +132,36 @@ impl TopicReader<'_> {
         let registry = &self.consumers.registry;
         self.operation().run("measure the backlog", |client| {
             client.backlogs(0, streams, registry, limits, &self.sample.memory)
+        })
+    }
+
+    /// Returns the topic's servers that reject all writes, by [node](super::topics::PartitionDescription::node). Does not
+    /// write.
+    ///
+    /// Blocks for up to three round trips for each server that the [`StatusReader`] has not checked yet, at most the
+    /// [timeout](Admin::timeout). Without the `CONFIG GET` permission, one replica counts as enough.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Redis is unreachable or returns an error.
+    pub fn write_rejections(&self) -> Result<BTreeMap<Option<String>, WriteRejection>> {
+        self.operation().run("check for rejected writes", |client| {
+            // Leases and positions are stored with the metadata.
+            let metadata = client.keys.topic_meta(client.topic);
+            let cache = &self.sample.rejections;
+
+            let mut found = BTreeMap::new();
+            for key in self.layout.streams.iter().chain([&metadata]) {
+                let node = client.context.target.for_key(key.as_bytes()).cluster_node();
+                let name = node.as_ref().map(ToString::to_string);
+                let deadline = client.deadline();
+                if let Some(rejection) =
+                    cache.get_or_load(node, deadline, || check_server(client, key))?
+                {
+                    found.insert(name, rejection);
+                }
+            }
+            Ok(found)
         })
     }
 

@@ -48,6 +48,25 @@ fn memory_of_a_full_node_excludes_the_topics_of_other_nodes() {
 }
 
 #[test]
+fn node_that_rejects_writes_affects_only_its_topics() {
+    let cluster = PrivateCluster::start(3, 0).unwrap();
+    for topic in TOPICS {
+        run(&cluster, &format!("topics create {topic}")).stdout(0);
+    }
+    let require_replica = ["CONFIG", "SET", "min-replicas-to-write", "1"];
+    cluster.command("{orders}", &require_replica).unwrap();
+
+    let port = cluster.owner("{orders}").unwrap().port();
+    let text = run(&cluster, "status").stdout(1);
+    assert!(
+        text.contains(&format!(":{port}: all writes are rejected")),
+        "{text}"
+    );
+    assert_eq!(text.matches("error: ").count(), 1, "{text}");
+    run(&cluster, "status payments").stdout(0);
+}
+
+#[test]
 fn commands_are_routed_to_each_topics_node() {
     let cluster = PrivateCluster::start(3, 0).unwrap();
     let port = |key: &str| cluster.owner(key).unwrap().port();

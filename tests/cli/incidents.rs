@@ -2,7 +2,7 @@
 //! suggested command.
 
 use std::{
-    env, io,
+    env, fs, io,
     net::{Shutdown, TcpListener, TcpStream},
     path::Path,
     process::{Command, Stdio},
@@ -255,6 +255,40 @@ const INCIDENTS: &[Incident] = &[
         clear: |s| s.redis("CONFIG SET maxmemory 0"),
         first: "error: server: full: 10",
         words: &["raise maxmemory"],
+        ..ERROR
+    },
+    Incident {
+        name: "too few replicas",
+        is_known_to_process: false,
+        configure: |b| b.lease_ttl(Duration::from_secs(3)),
+        stage: |s| {
+            s.finish_and_stop();
+            s.start();
+            s.redis("CONFIG SET min-replicas-to-write 1");
+        },
+        clear: |s| s.redis("CONFIG SET min-replicas-to-write 0"),
+        first: "error: server: refused: all writes are rejected",
+        words: &[
+            "NOREPLICAS",
+            "effect: orders[0] / billing: unassigned: the consumer cannot run",
+        ],
+        ..ERROR
+    },
+    Incident {
+        name: "failed snapshot",
+        is_known_to_process: false,
+        configure: |b| b.lease_ttl(Duration::from_secs(3)),
+        stage: |s| {
+            s.finish_and_stop();
+            s.start();
+            s.fail_snapshot();
+        },
+        clear: |s| s.redis("CONFIG SET stop-writes-on-bgsave-error no"),
+        first: "error: server: refused: all writes are rejected",
+        words: &[
+            "MISCONF",
+            "effect: orders[0] / billing: unassigned: the consumer cannot run",
+        ],
         ..ERROR
     },
     Incident {
@@ -578,6 +612,17 @@ impl Scene {
         self.redis(&format!("CONFIG SET maxmemory {}", used * 100 / percent));
     }
 
+    /// Simulates a full disk.
+    fn fail_snapshot(&mut self) {
+        let name = query(&self.server, "CONFIG GET dbfilename").items()[1].text();
+        fs::create_dir_all(self.server.dir().join(name).join("occupied")).unwrap();
+        let enable = ["CONFIG", "SET", "save", "3600 1"];
+        self.server.command(&enable).unwrap();
+
+        self.redis("BGSAVE");
+        self.wait("the failure", |s| s.server.command(&["PING"]).is_err());
+    }
+
     #[track_caller]
     fn wait(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
         let is_met = eventually(PATIENCE, || {
@@ -889,6 +934,53 @@ fn full_dead_letters_are_an_error_whichever_lane_they_block() {
         let text = run(&server, &["status"]).stdout(1);
         let first = text.lines().next().unwrap();
         assert!(first.contains(": dead_letters: "), "{text}");
+    }
+}
+
+#[test]
+fn server_is_refused_only_while_it_rejects_writes() {
+    let mut scene = Scene::new(ERROR);
+    scene.fail_snapshot();
+    let text = scene.status().stdout(1);
+    assert!(text.starts_with("error: server: refused: "), "{text}");
+
+    for (command, is_refused) in [
+        ("CONFIG SET stop-writes-on-bgsave-error no", false),
+        ("CONFIG SET min-replicas-to-write 1", true),
+        ("ACL SETUSER ops -config -ping", true),
+        ("CONFIG SET min-replicas-max-lag 0", false),
+        ("ACL SETUSER ops +ping -info", false),
+        ("ACL SETUSER ops +@all", false),
+        ("CLIENT PAUSE 600000 WRITE", false),
+    ] {
+        scene.redis(command);
+        let text = scene.status().stdout(i32::from(is_refused));
+        assert_eq!(
+            text.contains(": refused: "),
+            is_refused,
+            "{command}: {text}"
+        );
+    }
+    scene.redis("CLIENT UNPAUSE");
+}
+
+#[test]
+fn server_with_a_replica_is_refused_only_if_it_needs_more() {
+    let server = PrivateServer::builder().tcp().start().unwrap();
+    drop(seed_topic(&server, "orders", 1, 0));
+    query(&server, "CONFIG SET repl-diskless-sync-delay 0");
+    query(&server, "CONFIG SET min-replicas-to-write 1");
+
+    let replica = PrivateServer::builder().tcp().start().unwrap();
+    query(&replica, &format!("REPLICAOF 127.0.0.1 {}", server.port()));
+    let accepts_writes = || server.command(&["SET", "x", "y"]).is_ok();
+    assert!(eventually(TIMEOUT, accepts_writes));
+    run(&server, &["status"]).stdout(0);
+
+    query(&server, "CONFIG SET min-replicas-to-write 2");
+    for command in ["status", "doctor"] {
+        let text = run(&server, &[command]).stdout(1);
+        assert!(text.contains("NOREPLICAS"), "{text}");
     }
 }
 

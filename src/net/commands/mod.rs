@@ -46,8 +46,8 @@ pub(crate) use self::{
     request::{Pipeline, Request, is_group_missing, run_all, run_each},
     scan::{require_stable_slot, scan, scan_page},
     server::{
-        MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, info, ping,
-        server_memory, time, unwatch,
+        MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, info,
+        info_replication, ping, server_memory, time, unwatch,
     },
     sorted_set::{zadd, zadd_lower, zcard, zrange_by_lex, zrange_by_rank, zrem, zscore},
     stream::{

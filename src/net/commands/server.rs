@@ -18,7 +18,16 @@ pub(crate) fn time() -> Request<u64> {
 
 /// Returns the fields of the default `INFO` sections.
 pub(crate) fn info() -> Request<HashMap<String, String>> {
-    request("INFO", NO_ARGS).map(|text: String| {
+    info_fields(None)
+}
+
+/// Returns the fields of `INFO replication`.
+pub(crate) fn info_replication() -> Request<HashMap<String, String>> {
+    info_fields(Some("replication"))
+}
+
+fn info_fields(section: Option<&str>) -> Request<HashMap<String, String>> {
+    request("INFO", section).map(|text: String| {
         let fields = text.lines().filter_map(|line| line.split_once(':'));
         fields
             .map(|(name, value)| (name.into(), value.into()))

@@ -6,14 +6,17 @@ mod parallel;
 pub(crate) mod problems;
 pub(crate) mod rates;
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
 use streamlane::{
     ErrorKind,
     admin::{
         Admin,
         consumers::{ConsumerProgress, LaneReport, PartitionProgress},
-        status::StatusReader,
+        status::{StatusReader, WriteRejection},
         topics::TopicDescription,
     },
     health::Cause,
@@ -44,6 +47,8 @@ pub(crate) struct TopicStatus {
     /// By partition. Empty if the topic has no backlog limit.
     pub(crate) backlogs: Vec<Backlog>,
     pub(crate) consumers: Vec<ConsumerProgress>,
+    /// The servers of the topic that reject all writes, by cluster node.
+    pub(crate) write_rejections: BTreeMap<Option<String>, WriteRejection>,
 }
 
 impl Overview {
@@ -150,6 +155,11 @@ impl TopicStatus {
                 Err(e) if only.is_some() => return Err(e.into()),
                 Err(e) => check(Some(&**name), e)?,
             }
+        }
+
+        match reader.write_rejections() {
+            Ok(rejections) => self.write_rejections = rejections,
+            Err(e) => check(None, e)?,
         }
 
         match reader.backlogs() {

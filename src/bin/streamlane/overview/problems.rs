@@ -181,7 +181,36 @@ pub(super) fn find(overview: &Overview) -> Vec<Problem> {
         (Some(cause), None) => waiting.into_iter().for_each(|p| cause.add_effect(p)),
         _ => problems.extend(waiting),
     }
+
+    add_write_rejections(overview, &mut problems);
     problems
+}
+
+/// Adds each server that rejects all writes. The unassigned partitions of its topics become its effects.
+fn add_write_rejections(overview: &Overview, problems: &mut Vec<Problem>) {
+    let mut servers = BTreeMap::<_, Vec<&String>>::new();
+    for topic in &overview.topics {
+        for server in &topic.write_rejections {
+            servers.entry(server).or_default().push(&topic.name);
+        }
+    }
+
+    for ((node, rejection), topics) in servers {
+        let node = node
+            .as_ref()
+            .map_or(String::new(), |node| format!("{node}: "));
+        let summary = format!("{node}{}; {}", rejection.reason(), rejection.remedy());
+        let mut problem = Problem::new("", None, Cause::Refused, summary).suggest("doctor");
+
+        let is_effect =
+            |p: &mut Problem| p.cause == Cause::Unassigned && topics.contains(&&p.topic);
+        for mut effect in problems.extract_if(.., is_effect) {
+            // A running instance can neither renew its leases nor report, so it looks like a crashed one.
+            effect.summary = "the consumer cannot run until writes are accepted".into();
+            problem.add_effect(effect);
+        }
+        problems.push(problem);
+    }
 }
 
 fn memory_problem(overview: &Overview) -> Option<Problem> {

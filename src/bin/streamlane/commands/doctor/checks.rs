@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use streamlane::__private::{MAX_PARTITIONS, excess_partitions_error};
-use streamlane::{health::KnownServerBug, metrics::Backlog};
+use streamlane::{admin::status::WriteRejection, health::KnownServerBug, metrics::Backlog};
 
 use streamlane::config::AclRole;
 
@@ -30,6 +30,7 @@ type Version = [u32; 3];
 pub(super) fn run_checks(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![version(facts), role(facts)];
     all.extend(persistence(facts));
+    all.extend(replicas(facts));
     all.extend([memory(facts), eviction(facts)]);
     all.extend(connections(facts));
     all.extend(permissions(facts.user.as_deref(), &facts.permissions));
@@ -169,12 +170,21 @@ fn persistence(facts: &ServerFacts) -> Vec<Finding> {
             found.push(
                 CheckStatus::Error
                     .finding("disk", message)
-                    .with_fix("check the server log, free disk space and directory permissions"),
+                    .with_fix(WriteRejection::Disk.remedy()),
             );
         }
     }
 
     found
+}
+
+fn replicas(facts: &ServerFacts) -> Option<Finding> {
+    let good = facts.number("min_slaves_good_slaves");
+    let required = facts.number("min-replicas-to-write");
+    let rejection = WriteRejection::of_replicas(good, required)?;
+
+    let finding = CheckStatus::Error.finding("replicas", rejection.reason());
+    Some(finding.with_fix(rejection.remedy()))
 }
 
 fn memory(facts: &ServerFacts) -> Finding {
