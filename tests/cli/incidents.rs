@@ -714,6 +714,21 @@ fn paste(line: &str) {
     assert!(output.status == 0 || has_findings, "{line}: {output:?}");
 }
 
+/// Returns the dashboard's series for a problem or an effect, as `status` prints it.
+fn series_of(line: &str) -> String {
+    let parts: Vec<_> = line.split(": ").collect();
+    let (topic, consumer) = parts[1].split_once(" / ").unwrap_or((parts[1], ""));
+    let topic = match topic.split('[').next().unwrap() {
+        "server" => "",
+        name => name,
+    };
+
+    let cause = parts[2];
+    format!(
+        r#"streams_dashboard_problems{{topic="{topic}",consumer="{consumer}",cause="{cause}"}}"#
+    )
+}
+
 fn check(incident: Incident) {
     let mut scene = Scene::new(incident);
     (incident.stage)(&mut scene);
@@ -746,6 +761,10 @@ fn check(incident: Incident) {
 
     let ui = Dashboard::start(&scene.server);
     scene.wait("the dashboard", |_| is_diagnosed(&ui.problems()));
+    let effects = incident.words.iter().filter(|w| w.starts_with("effect: "));
+    for line in effects.chain([&incident.first]) {
+        ui.wait_for("metrics", &series_of(line));
+    }
     drop(ui);
 
     let commands: Vec<_> = text

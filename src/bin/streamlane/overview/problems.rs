@@ -112,7 +112,7 @@ impl Problem {
         safe.into_iter().chain(preview).collect()
     }
 
-    fn with_effects(&self) -> impl Iterator<Item = &Self> {
+    pub(crate) fn with_effects(&self) -> impl Iterator<Item = &Self> {
         [self].into_iter().chain(&self.effects)
     }
 

@@ -11,7 +11,7 @@ use std::{
 
 use streamlane::admin::consumers::{ConsumerKind, ConsumerProgress, PartitionProgress};
 
-use crate::overview::{Overview, first_cause, oldest_age};
+use crate::overview::{Overview, Problem, first_cause, oldest_age};
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
@@ -77,7 +77,7 @@ pub(super) fn render(overview: &Overview) -> String {
 
 fn problems(overview: &Overview) -> Gauge {
     let mut counts = BTreeMap::<String, u64>::new();
-    for problem in &overview.problems {
+    for problem in overview.problems.iter().flat_map(Problem::with_effects) {
         let subject = labels(
             &problem.topic,
             problem.consumer.as_deref().unwrap_or_default(),
@@ -86,7 +86,10 @@ fn problems(overview: &Overview) -> Gauge {
         *counts.entry(labels).or_default() += 1;
     }
 
-    let mut gauge = Gauge::new("problems", "Problems that streamlane status reports.");
+    let mut gauge = Gauge::new(
+        "problems",
+        "Problems and effects that streamlane status reports.",
+    );
     for (labels, count) in counts {
         gauge.add(&labels, count);
     }
