@@ -137,6 +137,11 @@ impl ConsumerState {
             // Exclude time in which the lane could not advance, such as a pause.
             status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
         }
+
+        // In a shared stream, every pending message may be in a long call on another member.
+        if self.env.is_work_queue() || spec.id == LaneId::Retry {
+            status.pending_lag = None;
+        }
         status
     }
 }

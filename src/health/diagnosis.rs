@@ -151,15 +151,18 @@ fn check_progress(p: &PartitionStatus) -> Option<Problem> {
 fn check_lag(p: &PartitionStatus) -> Option<Problem> {
     let limit = p.thresholds.degraded_lag;
     let is_paused = p.state == LaneState::Paused;
-    if !(is_reading(p) || is_paused) || p.lag <= Some(limit) || p.lag_entries == Some(0) {
+    let unread_lag = p.lag.filter(|_| p.lag_entries != Some(0));
+    let oldest = unread_lag.max(p.pending_lag);
+    if !(is_reading(p) || is_paused) || oldest <= Some(limit) {
         return None;
     }
 
+    let pending = p.pending_lag.and(p.pending).unwrap_or(0);
     let count = p
         .lag_entries
-        .map_or("an unknown number of".into(), |n| n.to_string());
+        .map_or("an unknown number of".into(), |n| (n + pending).to_string());
     let subject = format!("{count} messages waiting, the oldest for up to");
-    let lag = overrun(&subject, p.lag, "degraded_lag", limit);
+    let lag = overrun(&subject, oldest, "degraded_lag", limit);
 
     let held_by = p
         .held_by

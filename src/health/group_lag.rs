@@ -28,6 +28,8 @@ pub(crate) struct PendingSample {
     pub(crate) oldest_idle: Option<Duration>,
     /// The highest delivery count.
     pub(crate) max_deliveries: Option<u64>,
+    /// The second oldest entry. The oldest may be in a long handler call, and this one waits for it.
+    pub(crate) waiting: Option<StreamId>,
 }
 
 /// A stream ID for which the number of entries added up to it is known exactly.
@@ -116,6 +118,9 @@ pub(crate) fn parse_pending(reply: &[u8]) -> PendingSample {
     PendingSample {
         oldest_idle: idle.max(),
         max_deliveries: entries.iter().map(|(.., deliveries)| *deliveries).max(),
+        waiting: entries
+            .get(1)
+            .and_then(|(id, ..)| StreamId::parse(id.as_bytes())),
     }
 }
 

@@ -76,6 +76,8 @@ struct LagSample {
     lag: Option<u64>,
     /// Queue modes: an upper bound on the age of the oldest undelivered entry.
     oldest_age: Option<Duration>,
+    /// Queue modes: the age of the second oldest pending entry.
+    pending_age: Option<Duration>,
 }
 
 impl LagSample {
@@ -247,11 +249,13 @@ impl LagState {
             let since = g.delivered.max(stream.first.unwrap_or_default());
             self.age(since, now_ms, wall_ms)
         });
+        let waiting = reply.pending_sample.waiting;
         let sample = LagSample {
             taken_ms: now_ms,
             reply: *reply,
             lag,
             oldest_age,
+            pending_age: waiting.and_then(|id| self.age(id, now_ms, wall_ms)),
         };
         self.sample = Some(sample);
 
@@ -325,8 +329,12 @@ impl LagState {
         };
 
         // No unread entry can be older than the lane's last empty read.
-        let upper_bounds = [age, since_sample, lane.last_empty_read_ms.map(since)];
+        let since_empty_read = lane.last_empty_read_ms.map(since);
+        let upper_bounds = [age, since_sample, since_empty_read];
         status.lag = upper_bounds.into_iter().flatten().min();
+
+        let pending_age = fresh.and_then(|sample| sample.pending_age);
+        status.pending_lag = pending_age.map(|age| age.min(since_empty_read.unwrap_or(age)));
     }
 }
 

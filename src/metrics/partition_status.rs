@@ -72,6 +72,8 @@ pub struct PartitionStatus {
     /// [not times](StreamId::checked_timestamp), this is the time since a sample first showed the backlog.
     /// `None` while the lane is starting, unless a sample has found unread messages.
     pub lag: Option<Duration>,
+    /// Leased queues: the age of the second oldest pending message, as of the last sample. The oldest may be a long job.
+    pub(crate) pending_lag: Option<Duration>,
     /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
     /// deleted.
     pub stream_exists: Option<bool>,

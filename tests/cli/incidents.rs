@@ -835,6 +835,52 @@ fn status_applies_the_lag_limit_of_the_consumer() {
 }
 
 #[test]
+fn messages_that_a_queue_has_read_are_lagging_but_a_long_job_is_not() {
+    for (delivery, messages, cause) in [
+        (Delivery::WorkQueue, 1, Cause::Healthy),
+        (Delivery::LeasedQueue, 1, Cause::Healthy),
+        (Delivery::LeasedQueue, 10, Cause::Lagging),
+    ] {
+        let server = server();
+        drop(seed_topic(&server, "orders", 1, messages));
+        let settings = Settings::default().url(server.url());
+        let streams = Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap();
+        let builder = streams
+            .consumer("orders")
+            .name("billing")
+            .delivery(delivery);
+        let consumer = builder
+            .degraded_lag(Duration::from_secs(1))
+            .handler(hang_until_cancelled)
+            .start()
+            .unwrap();
+
+        let has_read_all = || consumer.partitions()[0].unread == Some(0);
+        assert!(eventually(TIMEOUT, has_read_all));
+        thread::sleep(Duration::from_secs(3));
+
+        let has_cause = || {
+            let text = run(&server, &["status"]).stdout(0);
+            let is_shown = text.contains(": lagging: ");
+            streams.health().cause == cause && is_shown == (cause == Cause::Lagging)
+        };
+        assert!(
+            eventually(TIMEOUT, has_cause),
+            "{delivery:?}: {}",
+            streams.health()
+        );
+    }
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
+fn hang_until_cancelled(message: &Message<'_>) -> HandlerResult {
+    while !message.is_cancelled() {
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+#[test]
 fn outage_of_a_dependency_stays_ready_and_suggests_no_skip() {
     for delivery in [
         Delivery::Ordered,

@@ -189,6 +189,7 @@ fn pending_summary_reports_maxima() {
     let want = PendingSample {
         oldest_idle: Some(Duration::from_millis(1500)),
         max_deliveries: Some(7),
+        waiting: Some(StreamId::new(2, 0)),
     };
     assert_eq!(parse_pending(reply.as_bytes()), want);
     let released = parse_pending(b"*1\r\n*4\r\n$3\r\n1-1\r\n$0\r\n\r\n:-1\r\n:1\r\n");
