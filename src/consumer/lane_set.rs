@@ -305,6 +305,11 @@ impl LaneHandle {
         self.spec.interrupt.bits() & LOST != 0
     }
 
+    /// Returns the consumer's dead-letter count, if it is sampled with this lane. A lost lane is not sampled.
+    pub(super) fn dead_letters(&self) -> Option<u64> {
+        self.lag.dead_letters().filter(|_| !self.is_lost())
+    }
+
     pub(super) fn has_exited(&self) -> bool {
         self.exit.wait_until(clock::now())
     }

@@ -93,7 +93,7 @@ impl ConsumerState {
             handled: stats.get(LaneCounter::Handled),
             skipped: stats.get(LaneCounter::Skipped),
             dead_lettered: stats.get(LaneCounter::DeadLettered),
-            dead_letters: lane.lag.dead_letters(),
+            dead_letters: lane.dead_letters(),
             dead_letters_trimmed: stats.get(LaneCounter::DeadLettersEvicted),
             retried: stats.get(LaneCounter::Retried),
             late: stats.get(LaneCounter::LateAcks),
@@ -132,7 +132,10 @@ impl ConsumerState {
             status.commit_error = error.map(|e| Escaped(e).to_string());
         }
 
-        lane.lag.fill_status(stats, &mut status);
+        // The position of a lost lane no longer moves, and the new owner reports the lag.
+        if !lane.is_lost() {
+            lane.lag.fill_status(stats, &mut status);
+        }
         if status.state == LaneState::Running {
             // Exclude time in which the lane could not advance, such as a pause.
             status.behind_for = status.behind_for.map(|t| t.min(status.in_state));
@@ -225,7 +228,7 @@ impl ConsumerStatus for ConsumerState {
             errors: self.env.counters.errors.snapshot(),
             flush_failures: self.env.counters.flush_failures(),
             permit_waits: self.env.counters.permit_wait.snapshot(),
-            dead_letters: lanes.iter().find_map(|lane| lane.lag.dead_letters()),
+            dead_letters: lanes.iter().find_map(|lane| lane.dead_letters()),
             topic: self.env.topic.clone(),
             name: self.env.name.clone(),
         }
@@ -251,6 +254,10 @@ impl ConsumerStatus for ConsumerState {
                      partition (event=handler_stalled {spec})",
                     self.env.settings.degraded_stalled.as_secs()
                 );
+            }
+
+            if lane.is_lost() {
+                continue;
             }
 
             let id = spec.id;

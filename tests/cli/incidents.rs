@@ -1069,6 +1069,46 @@ fn cause_from_a_newer_release_is_a_problem() {
 }
 
 #[test]
+fn hung_handler_of_a_lost_partition_is_stalled_and_not_lagging() {
+    let server = server();
+    drop(seed_topic(&server, "orders", 1, 5));
+    let [first, second] = ["first", "second"].map(|name| {
+        let settings = Settings::default().url(server.url()).instance_name(name);
+        Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap()
+    });
+    let builder = |streams: &Streams| {
+        let builder = streams.consumer("orders").name("billing");
+        builder.lease_ttl(Duration::from_secs(6))
+    };
+
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    let hung = builder(&first)
+        .release_stalled(true)
+        .degraded_stalled(Duration::from_secs(1))
+        .degraded_lag(Duration::from_secs(1))
+        .handler(move |_| Ok(released.recv()?))
+        .start()
+        .unwrap();
+    assert!(eventually(TIMEOUT, || hung.in_flight() == 1));
+
+    let _owner = builder(&second).handler(|_| Ok(())).start().unwrap();
+    let progress = || second.admin().progress("orders", "billing").unwrap();
+    assert!(eventually(TIMEOUT, || progress().lag() == Some(0)));
+
+    let text = run(&server, &["status"]).out;
+    let causes: Vec<_> = first.health().reasons.iter().map(|r| r.cause).collect();
+    let is_shown = text.starts_with("error: orders[0] / billing: stalled: ");
+    assert!(
+        is_shown && !causes.contains(&Cause::Lagging),
+        "{causes:?} {text}"
+    );
+    assert!(text.contains("; restart first"), "{text}");
+
+    drop(release);
+    assert!(eventually(TIMEOUT, || run(&server, &["status"]).status == 0));
+}
+
+#[test]
 fn group_that_reads_only_some_partitions_is_a_problem() {
     for (read, unread) in [(0, 1), (1, 0)] {
         let server = server();

@@ -184,7 +184,8 @@ pub struct PartitionProgress {
     pub is_ahead: bool,
     /// Whether the messages that follow the position were deleted, which is a case of [`Cause::Lost`].
     pub has_gap: bool,
-    /// The reports of the partition's lanes, sorted by cause. A work queue has a lane in each instance.
+    /// The reports of the partition's lanes, sorted by cause. A work queue has a lane in each instance. A former
+    /// owner is listed while its handler call is stalled.
     ///
     /// Instances report a change within about a second. Lanes that work normally and have had no failures or losses
     /// are omitted, as are those of other libraries.
@@ -407,8 +408,9 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
                 Some(p) if p.owner.as_ref().is_none_or(|owner| *owner == member) => {
                     p.lanes.push(lane);
                 }
+                Some(p) => p.lanes.extend(stalls_of(lane)),
                 None if partition == PartitionStatus::RETRIES => progress.retry_lanes.push(lane),
-                _ => {}
+                None => {}
             }
         }
         if is_stale {
@@ -421,6 +423,20 @@ fn add_reports(client: &mut TopicClient<'_>, progress: &mut ConsumerProgress) ->
 
     complete_causes(progress, &pauses, &reporters);
     Ok(())
+}
+
+/// Reduces the report of a former owner to its stalls, because a handler call can outlast the lease.
+fn stalls_of(mut lane: LaneReport) -> Option<LaneReport> {
+    lane.problems
+        .retain(|problem| problem.cause == Cause::Stalled);
+    if lane.is_stale || lane.problems.is_empty() {
+        return None;
+    }
+
+    Some(LaneReport {
+        problems: lane.problems,
+        ..LaneReport::new(lane.member)
+    })
 }
 
 /// Adds the causes that the instances have reported, and those that no instance can report. `reporters` are the

@@ -571,6 +571,15 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
         problem.summary += "; retrying, and resumes by itself once the error is fixed";
     }
 
+    if let Some((lane, _)) = found
+        && p.owner.as_ref().is_some_and(|owner| *owner != lane.member)
+    {
+        problem.summary = format!(
+            "{}; the partition has a new owner, but the call still runs; restart {}",
+            problem.summary, lane.member
+        );
+    }
+
     let show = |problem: Problem| match id.or(p.oldest) {
         Some(id) => problem.suggest(&format!("tail {{T}} --partition {partition} --id {id}")),
         None => problem,
