@@ -12,7 +12,7 @@ use super::{
     progress::Progress,
 };
 use crate::{
-    base::{Escaped, log},
+    base::{Escaped, clock, log},
     consumer::{leases::Lease, position_table::PositionTable},
     error::{Error, ErrorKind},
     health::{PartitionStatus, SampleTarget, Thresholds},
@@ -169,6 +169,10 @@ impl ConsumerStatus for ConsumerState {
     fn is_started(&self) -> bool {
         let failed = |lane: &Arc<LaneHandle>| !lane.spec.stats.reason().is_empty();
         self.lanes.resources().is_some() || self.lanes.all().iter().any(failed)
+    }
+
+    fn is_active(&self) -> bool {
+        self.lanes.resources().is_some() || !self.lanes.wait_all_exited(clock::now())
     }
 
     fn env_if_running(&self) -> Option<Arc<ConsumerEnv>> {

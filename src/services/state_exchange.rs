@@ -108,7 +108,10 @@ impl StateExchange {
             let Some(me) = status.ownership().me else {
                 continue;
             };
-            if !status.is_started() || status.env().is_live() {
+
+            // A stopping instance keeps its leases, so without reports it would look like a crashed one.
+            let has_state = status.is_started() || status.is_active();
+            if !has_state || status.env().is_live() {
                 continue;
             }
 
@@ -187,7 +190,7 @@ impl Participant {
         let (key, me) = &self.id;
         let report = &mut self.report;
         // A consumer that has failed reports the cause once.
-        let is_refresh = is_refresh && status.env_if_running().is_some();
+        let is_refresh = is_refresh && status.is_active();
 
         let mut previous = mem::take(&mut report.lanes);
         let mut lanes = Vec::new();

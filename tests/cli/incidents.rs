@@ -1128,6 +1128,33 @@ fn group_that_reads_only_some_partitions_is_a_problem() {
 }
 
 #[test]
+fn slow_stop_is_not_a_crash() {
+    let server = server();
+    let streams = seed_topic(&server, "orders", 1, 1);
+    let builder = streams.consumer("orders").name("billing");
+    let consumer = builder
+        .shutdown_timeout(PATIENCE)
+        .handler(|_| {
+            thread::sleep(Duration::from_secs(25));
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    let has_reported = || number(&server, &format!("HLEN {REPORTS}")) == 1;
+    assert!(eventually(TIMEOUT, || consumer.in_flight() == 1 && has_reported()));
+
+    thread::scope(|scope| {
+        scope.spawn(|| streams.stop().unwrap());
+
+        // A report is stale after 15 s.
+        thread::sleep(Duration::from_secs(17));
+        let text = run(&server, &["status"]).out;
+        let has_stopped = consumer.in_flight() == 0;
+        assert!(text.starts_with("no problems\n") || has_stopped, "{text}");
+    });
+}
+
+#[test]
 fn full_topic_without_consumers_mentions_drop_oldest() {
     let scene = Scene::new(ERROR);
     scene.cli("topics alter orders --max-backlog 10");
