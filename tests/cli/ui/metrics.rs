@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use streamlane::testing::{Direction, Fault, PrivateServer, Relay};
+use streamlane::{
+    Streams,
+    testing::{Direction, Fault, PrivateServer, Relay},
+};
 
 use super::Dashboard;
 use crate::{
@@ -109,6 +112,32 @@ fn documented_query_returns_the_lag_once_for_two_dashboards() {
         .find_map(|block| block.strip_prefix("promql\n"));
     let expected = json!([{ "labels": "{}", "value": 5 }]);
     let check = json!({ "expr": query.unwrap(), "eval_time": "0m", "exp_samples": expected });
+    let test = json!({ "interval": "15s", "input_series": input, "promql_expr_test": [check] });
+    promtool(
+        &["test", "rules", "/dev/stdin"],
+        &json!({ "tests": [test] }).to_string(),
+    );
+}
+
+#[test]
+fn documented_alert_ignores_a_consumer_without_instances_and_messages() {
+    let server = scaled_to_zero();
+    let streams = Streams::connect(server.url()).unwrap();
+    let idle = streams.consumer("orders").name("idle").handler(|_| Ok(()));
+    idle.start().unwrap().drain(TIMEOUT).unwrap();
+
+    let text = scrape(&Dashboard::start(&server), "metrics");
+    let samples = text.lines().filter(|line| !line.starts_with('#'));
+    let input: Vec<_> = samples
+        .map(|line| line.rsplit_once(' ').unwrap())
+        .map(|(series, value)| json!({ "series": series, "values": value }))
+        .collect();
+
+    let is_alert = |code: &&str| code.starts_with("streams_dashboard_problems");
+    let alert = ALERTS.split('`').find(is_alert).unwrap();
+    let query = format!("count by (consumer) ({alert})");
+    let expected = json!([{ "labels": r#"{consumer="billing"}"#, "value": 1 }]);
+    let check = json!({ "expr": query, "eval_time": "0m", "exp_samples": expected });
     let test = json!({ "interval": "15s", "input_series": input, "promql_expr_test": [check] });
     promtool(
         &["test", "rules", "/dev/stdin"],
