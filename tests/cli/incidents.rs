@@ -372,6 +372,27 @@ const INCIDENTS: &[Incident] = &[
         ..WARNING
     },
     Incident {
+        name: "every message is skipped",
+        configure: |b| b.on_error(OnError::Skip),
+        fault: |_| Ok(fail_if(true)?),
+        stage: |s| {
+            s.add(MESSAGES);
+            s.start();
+            s.wait("the skips", |s| {
+                let partitions = s.consumers[0].partitions();
+                partitions.iter().any(|p| p.skipped == u64::from(s.total))
+            });
+        },
+        first: "error: orders[0] / billing: failing: many handler calls fail",
+        words: &[
+            "the ledger is down",
+            ": lost: skipped a failed message",
+            "200 since start",
+        ],
+        lost: &numbers::<200>(),
+        ..ERROR
+    },
+    Incident {
         name: "dead letter before a restart",
         is_known_to_process: false,
         fault: |n| fail_if(n == 1).or_dead_letter(),
@@ -441,6 +462,17 @@ impl std::fmt::Display for Hang {
 }
 
 impl std::error::Error for Hang {}
+
+/// Returns the numbers from 1 to `N`.
+const fn numbers<const N: usize>() -> [u32; N] {
+    let mut all = [1; N];
+    let mut i = 1;
+    while i < N {
+        all[i] = all[i - 1] + 1;
+        i += 1;
+    }
+    all
+}
 
 fn fail_if(fails: bool) -> Result<(), &'static str> {
     if fails {
