@@ -113,7 +113,7 @@ impl<'a> DurableWait<'a> {
 
         Err(match e.kind() {
             _ if is_unsupported => e.with_kind(ErrorKind::Config).with_message(message),
-            ErrorKind::Server => e.with_message(message),
+            ErrorKind::Server if !e.is_retryable() => e.with_message(message),
             _ => e,
         })
     }

@@ -221,6 +221,9 @@ fn transactional_handler_applies_each_message_once() {
             "{case:?}: {errors:?}"
         );
         assert!(failing > 1 || !errors.is_empty(), "{case:?}");
+
+        let blames_settings = |e: &Error| e.to_string().contains("requires the WAIT command");
+        assert!(!errors.iter().any(blames_settings), "{case:?}: {errors:?}");
     }
 }
 
