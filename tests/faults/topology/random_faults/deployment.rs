@@ -346,8 +346,11 @@ fn wait_for(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Makes a sentinel react within about a second instead of ten.
+///
+/// After four times `publish-period`, a sentinel demotes a primary that it does not know of. That must be longer than a
+/// fault can hide a promotion from the leader, or the failover is undone.
 pub(super) fn shorten_timers(sentinel: &PrivateServer) {
-    let command = "SENTINEL DEBUG info-period 300 ping-period 200 ask-period 200 publish-period 200 tilt-period 500";
+    let command = "SENTINEL DEBUG info-period 300 ping-period 200 ask-period 200 publish-period 1500 tilt-period 500";
     assert_eq!(
         command_text(sentinel, &command.split(' ').collect::<Vec<_>>()),
         "OK"
