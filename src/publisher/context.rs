@@ -241,6 +241,7 @@ impl PublishContext {
                 .require_plain(&self.topic.name, "claim_check_above")?;
         }
 
+        self.topic.note_publisher();
         grant_first_credit(c, &self.topic, count, deadline)?;
         self.topic.register(c, deadline)?;
         self.topic.tails.init(c, deadline.remaining())?;

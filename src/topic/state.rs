@@ -113,6 +113,7 @@ pub(crate) struct Topic {
     /// Whether registering the topic has succeeded or failed permanently.
     registered: AtomicBool,
     has_consumer: AtomicBool,
+    has_publisher: AtomicBool,
     cleanups: Mutex<Vec<Weak<Cleanup>>>,
 }
 
@@ -158,6 +159,7 @@ impl Topic {
             is_refresh_requested: AtomicBool::new(false),
             registered: AtomicBool::new(false),
             has_consumer: AtomicBool::new(false),
+            has_publisher: AtomicBool::new(false),
             cleanups: Mutex::default(),
         }
     }
@@ -230,6 +232,15 @@ impl Topic {
     /// Returns whether this process has started a consumer of the topic.
     pub(crate) fn has_consumer(&self) -> bool {
         self.has_consumer.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_publisher(&self) {
+        self.has_publisher.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this process has set up the topic for publishing, also as the output of a handler.
+    pub(crate) fn has_publisher(&self) -> bool {
+        self.has_publisher.load(Ordering::Relaxed)
     }
 
     /// Returns the cached count, or 0 if unknown. Cheap enough to call per message.

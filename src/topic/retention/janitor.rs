@@ -183,8 +183,7 @@ impl Janitor {
         let timeout = round.timeout();
         topics.retain_mut(|ServedTopic { topic, state }| {
             let owned = self.owned.get(&topic.name);
-            let has_publisher = topic.setup.is_done();
-            state.owned = owned.filter(|_| !has_publisher).cloned();
+            state.owned = owned.filter(|_| !topic.has_publisher()).cloned();
             let requested = requests.get(&topic.name).map(|request| &request.partitions);
             let has_work = state.select_partitions(topic, check, requested);
             has_work || is_due(state.next_step(topic))

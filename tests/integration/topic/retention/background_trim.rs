@@ -75,15 +75,33 @@ fn old_entries_are_trimmed_up_to_slowest_consumer() {
 
 #[test]
 fn publisher_that_also_consumes_trims_the_partitions_that_it_does_not_own() {
-    for when_full in [WhenFull::Reject, WhenFull::DropOldest] {
+    for (when_full, is_transactional) in [
+        (WhenFull::Reject, false),
+        (WhenFull::DropOldest, false),
+        (WhenFull::Reject, true),
+    ] {
         let server = server();
         let topic = &*unique_topic();
         let limits = retention_settings(HOUR).partitions(2).when_full(when_full);
-        let (streams, _publisher) = open_trimmer(&server.url(), topic, limits, "p");
+        let settings = Settings::default().url(server.url());
+        let settings = settings.with_topic(topic, limits).topic_refresh(SECOND);
+        let streams = Streams::open(settings).unwrap();
         let builder = streams.consumer(topic).name("c");
         let builder = builder.partition_filter(|p| p == 1).handler(|_| Ok(()));
-        let consumer = builder.start().unwrap();
-        wait_until_running(&consumer);
+        let _consumer = builder.start().unwrap();
+
+        let output = topic.to_owned();
+        let forward = streams.consumer("input").name("c");
+        let forward = forward.transactional_handler(move |_, tx| {
+            Ok(tx.send(&output, &Record::new("T", "").partition(1))?)
+        });
+        let _forwarder = forward.start().unwrap();
+        if is_transactional {
+            publish_to(&streams, "input", 0, &[""]);
+        } else {
+            publish_to(&streams, topic, 1, &[""]);
+        }
+        wait_until("the message", || stream_len(&server, topic, 1) == 1);
         sleep_trim_intervals();
 
         set_position(&server, topic, "c", 9);
