@@ -14,9 +14,10 @@ use crate::{
     wire::{StreamId, decimal, resp},
 };
 
-/// Longer waits are split, so that a change of primary ends them. Each part is twice as long as the previous one:
+/// Longer waits are split, so that a change of primary ends them. The parts double up to [`MAX_WAIT`], because
 /// Redis 7.0 also waits for the writes that other clients have made since, so one part must cover the replica's lag.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// By default, an idle server checks the timeouts of blocked commands only every 100 ms.
 const REPLY_MARGIN: Duration = Duration::from_millis(250);
@@ -152,9 +153,9 @@ impl<'a> DurableWait<'a> {
     /// does not reply can use the time until `deadline`.
     pub(super) fn run_until(&mut self, until: Deadline, deadline: Deadline) -> Result<()> {
         let required = u64::from(self.settings.wait_for_replicas);
-        let mut max_wait = FIRST_WAIT;
+        let mut part = FIRST_WAIT;
         loop {
-            let wait_ms = clock::ceil_ms(until.remaining().min(max_wait)).max(1);
+            let wait_ms = clock::ceil_ms(until.remaining().min(part)).max(1);
             let [local, replicas] = self.query(required, wait_ms, deadline)?;
             if local > 0 && replicas >= required {
                 return Ok(());
@@ -174,7 +175,7 @@ impl<'a> DurableWait<'a> {
             }
 
             self.connection.check_idle()?;
-            max_wait = max_wait.saturating_mul(2);
+            part = MAX_WAIT.min(2 * part);
         }
     }
 
