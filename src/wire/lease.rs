@@ -67,6 +67,13 @@ impl LeaseHolder {
         format!("{PRESENCE}{}", self.instance())
     }
 
+    /// Returns whether a [`SUMMARY`] expects this member to acquire or release a partition.
+    pub(crate) fn is_affected(&self, summary: &[u8]) -> bool {
+        let affected = summary.split(|b| *b == b'|').nth(1).unwrap_or_default();
+        let mut incarnations = affected.split(|b| *b == b' ');
+        incarnations.any(|incarnation| incarnation == self.incarnation().as_bytes())
+    }
+
     /// Returns `process:<incarnation>,<TTL>`, the name of the field that shows other members how long
     /// this member's entries last. A leased member appends its start time and process.
     pub(crate) fn process_field(&self, ttl_ms: u64) -> String {
@@ -76,6 +83,9 @@ impl LeaseHolder {
 
 /// Prefix of heartbeat fields.
 pub(crate) const PRESENCE: &str = "i:";
+
+/// The field with the result of the last survey: numbers, `|`, and the incarnations of the affected members.
+pub(crate) const SUMMARY: &str = "summary";
 
 /// Prefix of the fields that identify a member's operating system process.
 pub(crate) const PROCESS: &str = "process:";

@@ -57,7 +57,7 @@ pub(super) struct LeaseTiming {
 
 impl LeaseTiming {
     /// Returns the polling interval between renewals. Joins, exits and releases change the hash's
-    /// [length](RenewalView::length), which is cheap to poll.
+    /// [length](RenewalView::length) or its summary, which are cheap to poll.
     pub(super) fn poll_interval(self) -> Duration {
         POLL_INTERVAL.min(self.renew / 2)
     }

@@ -25,12 +25,12 @@ use crate::{
     consumer::leases::mailbox::{Mailbox, RebalanceListener},
     error::{Error, ErrorKind, Result},
     net::{
-        PooledConnection,
-        commands::{self, Request},
+        Connection, PooledConnection,
+        commands::{self, Pipeline},
         scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
     },
     topic::{LeaseState, Member, Ranges},
-    wire::LeaseHolder,
+    wire::{LeaseHolder, SUMMARY},
 };
 
 /// The minimum request timeout.
@@ -73,6 +73,8 @@ pub(crate) struct Renewer {
     start_failures: BTreeMap<u32, Instant>,
     /// The size of the ownership hash at the last poll.
     length: Option<u64>,
+    /// Whether the summary named this member at the last poll.
+    was_affected: bool,
     next_poll: Instant,
     outage: OutageLog,
     orphan_throttle: LogThrottle,
@@ -107,6 +109,7 @@ impl Renewer {
             superseded: false,
             start_failures: BTreeMap::new(),
             length: None,
+            was_affected: false,
             next_poll: clock::now(),
             outage: OutageLog::default(),
             orphan_throttle: LogThrottle::default(),
@@ -440,13 +443,14 @@ impl Renewer {
             commands::zscore(&self.lease.env.keys.expiries, partition)
                 .map(move |ms| (ms.unwrap_or(0.0) as u64).saturating_sub(now_ms))
         };
-        self.query(&request).map(Duration::from_millis)
+        let ms = self.query(|c, timeout| request.run(c, timeout))?;
+        Some(Duration::from_millis(ms))
     }
 
     /// Runs a request if connected. Returns `None` on failure.
-    fn query(&mut self, request: &Request<u64>) -> Option<u64> {
+    fn query<T>(&mut self, run: impl FnOnce(&mut Connection, Duration) -> Result<T>) -> Option<T> {
         let timeout = self.timeout();
-        let reply = request.run(self.connection.current()?, timeout);
+        let reply = run(self.connection.current()?, timeout);
         reply.inspect_err(|e| self.on_connection_error(e)).ok()
     }
 
@@ -470,7 +474,7 @@ impl Renewer {
         self.lease.renew()
     }
 
-    /// Polls the size of the ownership hash and the local members. A change, including a newly
+    /// Polls the ownership hash and the local members. A change, including a newly
     /// failing poll, returns `true`.
     fn has_changed(&mut self) -> bool {
         self.next_poll = clock::now() + self.timing().poll_interval();
@@ -481,10 +485,29 @@ impl Renewer {
             return true; // The renewal connects.
         }
 
-        let length = self.query(&commands::hlen(&self.lease.env.keys.ownership));
-        let length_changed = self.length != length;
+        let (length, is_affected) = self.poll_ownership().unzip();
+        let is_affected = is_affected == Some(true);
+        let has_changed = self.length != length || is_affected && !self.was_affected;
         self.length = length;
-        length_changed || self.local_members.find_exited().is_some()
+        self.was_affected = is_affected;
+
+        has_changed || self.local_members.find_exited().is_some()
+    }
+
+    /// Returns the size of the ownership hash, and whether the last survey expects this member to acquire or release a
+    /// partition. The size alone misses changes that add as many fields as they delete, as a rolling deployment does.
+    fn poll_ownership(&mut self) -> Option<(u64, bool)> {
+        let key = &self.lease.env.keys.ownership;
+        let length = commands::hlen(key);
+        if self.lanes.partitions() == 0 {
+            let length = self.query(|c, timeout| length.run(c, timeout))?;
+            return Some((length, false));
+        }
+
+        let summary = commands::hget::<Vec<u8>>(key, SUMMARY);
+        let (length, summary) = self.query(|c, timeout| (length, summary).run(c, timeout))?;
+        let is_affected = summary.is_some_and(|summary| self.lease.token().is_affected(&summary));
+        Some((length, is_affected))
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.

@@ -403,6 +403,35 @@ fn only_affected_members_survey_after_a_join_or_an_exit() {
 }
 
 #[test]
+fn poll_finds_a_free_partition_although_the_length_is_unchanged() {
+    // Each change adds as many fields as it deletes, and leaves a partition for the member that joined last.
+    let restart = |fleet: &mut Fleet| fleet.join("1");
+    let replace = |fleet: &mut Fleet| {
+        fleet.members.remove(1).shut_down(|| {});
+        fleet.join("new");
+        fleet.members[0].mailbox().close();
+        fleet.members[0].renew().unwrap();
+    };
+
+    for change in [restart, replace] {
+        let mut fleet = Fleet::of(2);
+        fleet.join("last");
+        let mut last = fleet.members.pop().unwrap();
+        assert!(!last.has_changed());
+
+        let length = |fleet: &Fleet| fleet.server.command(&["HLEN", OWNERS]).unwrap().int();
+        let before = length(&fleet);
+        change(&mut fleet);
+        assert_eq!(length(&fleet), before);
+
+        assert!(last.has_changed());
+        assert!(!last.has_changed(), "one change causes one renewal");
+        last.renew().unwrap();
+        assert_eq!(owned(last.lease()).len(), 1);
+    }
+}
+
+#[test]
 fn one_member_repeats_an_outdated_survey_for_all() {
     let mut fleet = Fleet::of(20);
     // The summary has expired, the clock was set back, or another client has overwritten it.

@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     plan::FOREIGN_FULL,
-    world::{DUMP, Field, MemberProfile, N, SLACK, SUMMARY, TIMING, World},
+    world::{DUMP, Field, MemberProfile, N, SLACK, TIMING, World},
 };
-use crate::{consumer::leases::rebalance::RenewalView, wire::LeaseHolder};
+use crate::{
+    consumer::leases::rebalance::RenewalView,
+    wire::{LeaseHolder, SUMMARY},
+};
 
 impl World {
     /// Asserts that the server's values and expiries match the model.

@@ -15,10 +15,9 @@ use crate::{
     },
     net::scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
     testing::{Client, PrivateServer, Reply},
-    wire::{InstanceId, LeaseHolder, PRESENCE},
+    wire::{InstanceId, LeaseHolder, PRESENCE, SUMMARY},
 };
 
-pub(super) const SUMMARY: &str = "summary";
 pub(super) const N: u32 = 8;
 /// The unit of simulated time, long enough that real elapsed time is negligible.
 pub(super) const TICK: Duration = Duration::from_secs(1000);

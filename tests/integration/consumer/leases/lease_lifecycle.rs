@@ -125,13 +125,8 @@ fn partitions_are_not_kept_free_for_an_instance_that_is_stopping() {
     let (_streams, builder) = member_builder(&url, "slow", topic);
     let builder = rare_renewals(builder).shutdown_timeout(3 * WAIT_TIMEOUT);
     let slow = builder.handler(handler).start().unwrap();
-
-    // A join during a rebalance can go unnoticed until the next renewal.
-    let quick = join_as(&url, "quick", topic, rare_renewals);
-    wait_until("the first rebalance", || quick.owned_count() == 4);
-    thread::sleep(SECOND);
-    let survivor = join_as(&url, "survivor", topic, rare_renewals);
-    wait_until("the second rebalance", || {
+    let [quick, survivor] = ["quick", "survivor"].map(|p| join_as(&url, p, topic, rare_renewals));
+    wait_until("the rebalance", || {
         let counts = [&slow, &quick.consumer, &survivor.consumer].map(|c| c.owned().len());
         sorted(counts.into()) == [2, 3, 3]
     });
