@@ -172,7 +172,12 @@ impl ConsumerStatus for ConsumerState {
     }
 
     fn is_active(&self) -> bool {
-        self.lanes.resources().is_some() || !self.lanes.wait_all_exited(clock::now())
+        if self.lanes.resources().is_some() {
+            return true;
+        }
+
+        let has_left = self.lease.mailbox().ownership().lease_state == LeaseState::Joining;
+        !has_left && !self.lanes.wait_all_exited(clock::now())
     }
 
     fn env_if_running(&self) -> Option<Arc<ConsumerEnv>> {

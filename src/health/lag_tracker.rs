@@ -306,6 +306,14 @@ impl LagState {
             None => false,
         };
 
+        // No unprocessed entry can be older than the lane's last empty read.
+        let since_empty_read = lane.last_empty_read_ms.map(since);
+        let has_no_batch = lane.is_reading && lane.last_read_empty;
+        let pending_age = fresh.and_then(|sample| sample.pending_age);
+        status.pending_lag = pending_age
+            .filter(|_| !has_no_batch)
+            .map(|age| age.min(since_empty_read.unwrap_or(age)));
+
         if status.caught_up {
             status.lag_entries = Some(0);
             status.unread = tracker.is_queue.then_some(0);
@@ -328,13 +336,8 @@ impl LagState {
             (age, processed.map(|sample| since(sample.taken_ms)))
         };
 
-        // No unread entry can be older than the lane's last empty read.
-        let since_empty_read = lane.last_empty_read_ms.map(since);
         let upper_bounds = [age, since_sample, since_empty_read];
         status.lag = upper_bounds.into_iter().flatten().min();
-
-        let pending_age = fresh.and_then(|sample| sample.pending_age);
-        status.pending_lag = pending_age.map(|age| age.min(since_empty_read.unwrap_or(age)));
     }
 }
 

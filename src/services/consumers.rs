@@ -55,7 +55,7 @@ pub(crate) trait ConsumerStatus {
     /// Returns `false` after a requested stop. A consumer stopped by its error policy still counts
     /// as started.
     fn is_started(&self) -> bool;
-    /// Returns `true` until a stop was requested and all lanes have exited.
+    /// Returns `true` until a stop was requested, and either all lanes have exited or the instance has left without them.
     fn is_active(&self) -> bool;
     /// Returns the consumer's description, or `None` once it is stopping and for a live reader.
     fn env_if_running(&self) -> Option<Arc<ConsumerEnv>>;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{AckDelete, ConsumerSettings, Delivery, OnError, TopicSettings},
-    consumer::ConsumerBuilder,
+    consumer::{ConsumerBuilder, LaneState},
     health::{Cause, Status},
     metrics::Value,
     state::{self, HandlerTransaction},
@@ -1101,6 +1101,83 @@ fn cause_from_a_newer_release_is_a_problem() {
 }
 
 #[test]
+fn unassigned_partition_with_a_lease_names_its_holder() {
+    let leases = "re:o:{orders}:billing";
+    let instance = "11111111-1111-1111-1111-111111111111";
+    let member = format!("{instance}|pod#00000001");
+    let departed = "22222222-2222-2222-2222-222222222222|old#00000002";
+    let expired = r#"{"partition":0,"cause":"unassigned","since":1,"reason":"expired"}"#;
+
+    for (owner, lanes, expected) in [
+        (departed, "", "old(22222222) has left without releasing"),
+        (&member, expired, "unassigned: expired (for "),
+    ] {
+        let scene = Scene::new(ERROR);
+        scene.redis(&format!("HSET {leases} i:{instance} {member} 0 {owner}"));
+        scene.redis("HSET re:c:{orders} billing positions");
+        let at = (UNIX_EPOCH.elapsed().unwrap() + HOUR).as_millis();
+        scene.redis(&format!(
+            r#"HSET {REPORTS} {member} {{"at":{at},"lanes":[{lanes}]}}"#
+        ));
+
+        let text = scene.status().stdout(1);
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn messages_that_a_paused_queue_has_read_are_lagging() {
+    let server = server();
+    drop(seed_topic(&server, "orders", 1, 10));
+    let settings = Settings::default().url(server.url());
+    let streams = Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap();
+    let builder = streams.consumer("orders").name("billing");
+
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    let consumer = builder
+        .delivery(Delivery::LeasedQueue)
+        .degraded_lag(Duration::from_secs(1))
+        .handler(move |_| Ok(released.recv()?))
+        .start()
+        .unwrap();
+    assert!(eventually(TIMEOUT, || consumer.in_flight() == 1));
+
+    consumer.pause();
+    release.send(()).unwrap();
+    let is_paused = || consumer.partitions()[0].state == LaneState::Paused;
+    assert!(eventually(TIMEOUT, is_paused));
+
+    thread::sleep(Duration::from_secs(3));
+    let is_lagging = eventually(TIMEOUT, || streams.health().cause == Cause::Lagging);
+    assert!(is_lagging, "{:?}", consumer.partitions());
+}
+
+#[test]
+fn instance_stops_reporting_once_it_has_left_with_a_hung_call() {
+    let server = server();
+    let streams = seed_topic(&server, "orders", 1, 1);
+    let builder = streams.consumer("orders").name("billing");
+    let (_release, released) = crossbeam_channel::bounded::<()>(0);
+    let consumer = builder
+        .shutdown_timeout(Duration::from_secs(1))
+        .handler(move |_| Ok(released.recv()?))
+        .start()
+        .unwrap();
+    let reports = || number(&server, &format!("HLEN {REPORTS}"));
+    assert!(eventually(TIMEOUT, || consumer.in_flight() == 1 && reports() == 1));
+
+    assert_eq!(consumer.stop().still_running, [0]);
+
+    // A running instance rewrites its report every 5 s.
+    let stays_deleted = || {
+        query(&server, &format!("DEL {REPORTS}"));
+        thread::sleep(Duration::from_secs(8));
+        reports() == 0
+    };
+    assert!(eventually(TIMEOUT, stays_deleted));
+}
+
+#[test]
 fn hung_handler_of_a_lost_partition_is_stalled_and_not_lagging() {
     let server = server();
     drop(seed_topic(&server, "orders", 1, 5));
@@ -1127,14 +1204,17 @@ fn hung_handler_of_a_lost_partition_is_stalled_and_not_lagging() {
     let progress = || second.admin().progress("orders", "billing").unwrap();
     assert!(eventually(TIMEOUT, || progress().lag() == Some(0)));
 
-    let text = run(&server, &["status"]).out;
+    let mut text = String::new();
+    let is_shown = eventually(TIMEOUT, || {
+        text = run(&server, &["status"]).out;
+        text.starts_with("error: orders[0] / billing: stalled: ")
+    });
+    assert!(is_shown && text.contains("; restart first"), "{text}");
+
+    // The lag would need a sample and `degraded_lag` to appear.
+    thread::sleep(Duration::from_secs(3));
     let causes: Vec<_> = first.health().reasons.iter().map(|r| r.cause).collect();
-    let is_shown = text.starts_with("error: orders[0] / billing: stalled: ");
-    assert!(
-        is_shown && !causes.contains(&Cause::Lagging),
-        "{causes:?} {text}"
-    );
-    assert!(text.contains("; restart first"), "{text}");
+    assert!(!causes.contains(&Cause::Lagging), "{causes:?}");
 
     drop(release);
     assert!(eventually(TIMEOUT, || run(&server, &["status"]).status == 0));
