@@ -75,7 +75,7 @@ roles! {
     WaitForReplicas, "`wait_for_replicas`, and consumers of a spread topic": "set wait";
     WaitForFsync, "`wait_for_fsync`, on Redis 7.2 or later and Valkey": "set waitaof";
     ExistingStreams, "Existing streams": "type xinfo|groups";
-    ServerCheck, "Optional checks of persistence. Also reveals passwords in the server's configuration":
+    ServerCheck, "Optional checks of persistence and replicas. Also reveals passwords in the server's configuration":
         "config|get";
     Sentinel, "The user on the sentinels": "sentinel|get-master-addr-by-name sentinel|master";
 }

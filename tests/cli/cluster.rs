@@ -53,6 +53,10 @@ fn node_that_rejects_writes_affects_only_its_topics() {
     for topic in TOPICS {
         run(&cluster, &format!("topics create {topic}")).stdout(0);
     }
+    let streams = Streams::connect(cluster.url()).unwrap();
+    let builder = streams.consumer("payments").name("billing");
+    let _consumer = builder.handler(|_| Ok(())).start().unwrap();
+
     let require_replica = ["CONFIG", "SET", "min-replicas-to-write", "1"];
     cluster.command("{orders}", &require_replica).unwrap();
 
@@ -64,6 +68,12 @@ fn node_that_rejects_writes_affects_only_its_topics() {
     );
     assert_eq!(text.matches("error: ").count(), 1, "{text}");
     run(&cluster, "status payments").stdout(0);
+
+    let json = run(&cluster, "status --json").out;
+    let is_of_payments = |line: &&str| line.contains(r#""consumer":"billing""#);
+    let partitions: Vec<_> = json.lines().filter(is_of_payments).collect();
+    assert!(!partitions.is_empty(), "{json}");
+    assert!(!partitions.concat().contains("rejected"), "{json}");
 }
 
 #[test]

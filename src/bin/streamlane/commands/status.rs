@@ -37,7 +37,7 @@ use crate::{
 /// consumer need not be running. A state is `ok` or one of these causes:
 ///
 ///   unreachable   the owner has no connection to the partition's server
-///   refused       Redis rejects a read, a commit or the handler's output
+///   refused       Redis rejects writes, a read, a commit or the handler's output
 ///   unassigned    no live instance owns the partition
 ///   conflict      another client keeps changing state that the handler reads
 ///   blocked       the partition waits for one failing or deferred message

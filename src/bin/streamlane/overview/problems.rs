@@ -45,6 +45,8 @@ pub(crate) struct Problem {
     pub(crate) cause: Cause,
     /// Empty for the server.
     pub(crate) topic: String,
+    /// The topics of the server, if the problem does not concern all.
+    server_topics: Option<Vec<String>>,
     pub(crate) consumer: Option<String>,
     /// The affected partitions, or empty if all are affected. The summary and the commands apply to the first.
     pub(crate) partitions: Vec<u32>,
@@ -131,12 +133,19 @@ impl Problem {
         partition: Option<u32>,
     ) -> bool {
         self.with_effects().any(|p| {
-            (p.topic.is_empty() || p.topic == topic)
+            p.concerns(topic)
                 && consumer
                     .zip(p.consumer.as_deref())
                     .is_none_or(|(a, b)| a == b)
                 && partition.is_none_or(|n| p.partitions.is_empty() || p.partitions.contains(&n))
         })
+    }
+
+    fn concerns(&self, topic: &str) -> bool {
+        match &self.server_topics {
+            Some(topics) => topics.iter().any(|name| name == topic),
+            None => self.topic.is_empty() || self.topic == topic,
+        }
     }
 
     /// Returns a string such as `orders[0,3] / billing`.
@@ -188,10 +197,10 @@ pub(super) fn find(overview: &Overview) -> Vec<Problem> {
 
 /// Adds each server that rejects all writes. The unassigned partitions of its topics become its effects.
 fn add_write_rejections(overview: &Overview, problems: &mut Vec<Problem>) {
-    let mut servers = BTreeMap::<_, Vec<&String>>::new();
+    let mut servers = BTreeMap::<_, Vec<String>>::new();
     for topic in &overview.topics {
         for server in &topic.write_rejections {
-            servers.entry(server).or_default().push(&topic.name);
+            servers.entry(server).or_default().push(topic.name.clone());
         }
     }
 
@@ -202,13 +211,14 @@ fn add_write_rejections(overview: &Overview, problems: &mut Vec<Problem>) {
         let summary = format!("{node}{}; {}", rejection.reason(), rejection.remedy());
         let mut problem = Problem::new("", None, Cause::Refused, summary).suggest("doctor");
 
-        let is_effect =
-            |p: &mut Problem| p.cause == Cause::Unassigned && topics.contains(&&p.topic);
+        let is_effect = |p: &mut Problem| p.cause == Cause::Unassigned && topics.contains(&p.topic);
         for mut effect in problems.extract_if(.., is_effect) {
             // A running instance can neither renew its leases nor report, so it looks like a crashed one.
             effect.summary = "the consumer cannot run until writes are accepted".into();
             problem.add_effect(effect);
         }
+
+        problem.server_topics = Some(topics);
         problems.push(problem);
     }
 }
@@ -462,13 +472,24 @@ fn unassigned(progress: &ConsumerProgress, p: &PartitionProgress) -> Problem {
         return Problem::of(progress, Cause::Unassigned, summary).suggest("topics describe {T}");
     }
 
+    if let Some((lane, found)) = worst(&p.lanes, Cause::Unassigned) {
+        return reported_problem(progress, lane, found).suggest("consumers list {T}");
+    }
+
     let is_owner = |(member, _): &&(_, _)| p.owner.as_ref().is_none_or(|owner| owner == member);
     let silent = progress.silent.iter().find(is_owner);
-    let mut summary = String::from(match silent {
-        _ if progress.members.is_empty() => "no instance is running; start one",
-        Some(_) => "the owner has crashed or cannot reach Redis",
-        None => "no instance owns the partition; if this lasts, check the assignment settings",
-    });
+    let mut summary = match (silent, &p.owner) {
+        _ if progress.members.is_empty() => "no instance is running; start one".into(),
+        (Some(_), _) => "the owner has crashed or cannot reach Redis".into(),
+        (None, Some(owner)) => {
+            format!(
+                "{owner} has left without releasing the partition, which moves when the lease expires"
+            )
+        }
+        (None, None) => {
+            "no instance owns the partition; if this lasts, check the assignment settings".into()
+        }
+    };
     if let Some((member, at)) = silent {
         let lanes = p.lanes.iter().filter(|lane| lane.member == *member);
         let mut problems = lanes.flat_map(|lane| &lane.problems);
