@@ -73,7 +73,7 @@ pub(crate) struct Renewer {
     start_failures: BTreeMap<u32, Instant>,
     /// The size of the ownership hash at the last poll.
     length: Option<u64>,
-    /// Whether the summary named this member at the last poll.
+    /// Whether the summary named this member at the last poll, and it has not acquired or released a partition since.
     was_affected: bool,
     next_poll: Instant,
     outage: OutageLog,
@@ -287,6 +287,9 @@ impl Renewer {
         self.next_poll = clock::now() + self.timing().poll_interval();
         let timing = self.timing();
         let actions = self.rebalancer.on_renewed(view, partitions, now, timing);
+        if !actions.assigned.is_empty() {
+            self.was_affected = false;
+        }
 
         // Act before logging, because the logger is user code and may block.
         for p in &actions.lost {
@@ -580,6 +583,7 @@ impl Renewer {
         if !released.is_empty() {
             self.delete_leases(&released, false)?;
             self.rebalancer.mark_released(&released);
+            self.was_affected = false;
             self.mailbox()
                 .retain_releasable(|p| self.rebalancer.is_releasing(p));
             log::info!(

@@ -40,6 +40,7 @@ fn two_messages(
             // Only partition 0 has a stream.
             b"EXISTS" if args.len() > 2 => Reply::Int(0),
             b"EXISTS" | b"HSET" | b"HSETNX" | b"HLEN" => Reply::Int(1),
+            b"HGET" if args[1].starts_with(b"re:o:") => Reply::Nil,
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
             // The consumer registers.
             b"EVALSHA" if args[3].starts_with(b"re:c:") => Reply::bulk(""),

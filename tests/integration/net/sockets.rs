@@ -210,6 +210,7 @@ fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
         // Only partition 0 has a stream.
         b"EXISTS" if args.len() > 2 => StubResponse::Reply(Reply::Int(0)),
         b"EXISTS" | b"HSET" | b"HSETNX" | b"HLEN" => StubResponse::Reply(Reply::Int(1)),
+        b"HGET" if args[1].starts_with(b"re:o:") => StubResponse::Reply(Reply::Nil),
         b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
         // The consumer registers.
         b"EVALSHA" if args[3].starts_with(b"re:c:") => StubResponse::Reply(Reply::bulk("")),

@@ -426,8 +426,14 @@ fn poll_finds_a_free_partition_although_the_length_is_unchanged() {
 
         assert!(last.has_changed());
         assert!(!last.has_changed(), "one change causes one renewal");
+        let naming = fleet.server.command(&["HGET", OWNERS, "summary"]).unwrap();
         last.renew().unwrap();
         assert_eq!(owned(last.lease()).len(), 1);
+
+        // Another change names the member again before its next poll.
+        let restore = ["HSET", OWNERS, "summary", &naming.text()];
+        fleet.server.command(&restore).unwrap();
+        assert!(last.has_changed());
     }
 }
 
