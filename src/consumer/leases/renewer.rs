@@ -52,6 +52,14 @@ impl ServerClock {
     }
 }
 
+/// The result of polling the ownership hash between renewals.
+#[derive(Clone, Copy)]
+struct OwnershipPoll {
+    length: u64,
+    /// Whether the last survey expects this member to acquire or release a partition.
+    is_affected: bool,
+}
+
 pub(crate) struct Renewer {
     lease: Arc<Lease>,
     lanes: Arc<dyn RebalanceListener>,
@@ -488,29 +496,40 @@ impl Renewer {
             return true; // The renewal connects.
         }
 
-        let (length, is_affected) = self.poll_ownership().unzip();
-        let is_affected = is_affected == Some(true);
-        let has_changed = self.length != length || is_affected && !self.was_affected;
+        let poll = self.poll_ownership();
+        let length = poll.map(|poll| poll.length);
+        let is_affected = poll.is_some_and(|poll| poll.is_affected);
+
+        // The length alone misses changes that add as many fields as they delete, as a rolling deployment does.
+        let is_newly_affected = is_affected && !self.was_affected;
+        let has_changed = self.length != length || is_newly_affected;
         self.length = length;
         self.was_affected = is_affected;
 
         has_changed || self.local_members.find_exited().is_some()
     }
 
-    /// Returns the size of the ownership hash, and whether the last survey expects this member to acquire or release a
-    /// partition. The size alone misses changes that add as many fields as they delete, as a rolling deployment does.
-    fn poll_ownership(&mut self) -> Option<(u64, bool)> {
+    /// Takes one round trip. Returns `None` on failure.
+    fn poll_ownership(&mut self) -> Option<OwnershipPoll> {
         let key = &self.lease.env.keys.ownership;
         let length = commands::hlen(key);
+
+        // A work queue has no partitions to assign.
         if self.lanes.partitions() == 0 {
             let length = self.query(|c, timeout| length.run(c, timeout))?;
-            return Some((length, false));
+            return Some(OwnershipPoll {
+                length,
+                is_affected: false,
+            });
         }
 
         let summary = commands::hget::<Vec<u8>>(key, SUMMARY);
         let (length, summary) = self.query(|c, timeout| (length, summary).run(c, timeout))?;
         let is_affected = summary.is_some_and(|summary| self.lease.token().is_affected(&summary));
-        Some((length, is_affected))
+        Some(OwnershipPoll {
+            length,
+            is_affected,
+        })
     }
 
     /// Releases the partitions of stalled lanes, if another instance exists.

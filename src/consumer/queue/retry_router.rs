@@ -57,7 +57,7 @@ impl RetryRouter {
             return Ok(Duration::ZERO);
         }
 
-        // The summary lists all members, and most instances of a large fleet have no partition.
+        // The `XPENDING` below lists all members, and most instances of a large fleet have no partition.
         if !locks.is_any_available() {
             return Ok(Duration::MAX);
         }
