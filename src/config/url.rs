@@ -101,7 +101,8 @@ fn mask_authority(text: &str, separator: char) -> String {
     };
 
     let login = &text[start..end];
-    if split_after_password(login).is_some() {
+    let has_password_parameter = |part| split_after_password(part).is_some();
+    if login.split(':').any(has_password_parameter) {
         // The `@` may be part of a password parameter after the host.
         return format!(
             "{}{MASK}{}",
@@ -818,6 +819,10 @@ mod tests {
             ("redis://:pw@h", "redis://***@h"),
             ("redis://pw@h", "redis://***@h"),
             ("redis://u:p@w/x@h", "redis://u:***@h"),
+            // A user name is not the name of a parameter, and a Base64 password can end with `=`.
+            ("redis://pwd:=Q@h:1/0", "redis://pwd:***@h:1/0"),
+            ("redis://token:cHc=@h?db=1", "redis://token:***@h?db=1"),
+            ("rediss://passport:cA==@h", "rediss://passport:***@h"),
             ("redis://h?password=pw&db=1", "redis://h?password=***&db=1"),
             ("h:6379,ssl=true", "h:6379,ssl=true"),
             ("h:1,Password = p,w,ssl=true", "h:1,Password =***,ssl=true"),
@@ -826,6 +831,10 @@ mod tests {
             ("h,password=p://w&y=z", "h,password=***"),
             ("unix:///r?pass=p,w=x;y=z&db=1", "unix:///r?pass=***&db=1"),
             ("redis://h?pass=p@w;x=y&db=1", "redis://***&db=1"),
+            ("redis://h:1?pass=p@w", "redis://***"),
+            ("redis://h:1/pass=p@w", "redis://***"),
+            ("redis://h?pass=p:w@w", "redis://***"),
+            ("redis://u:PWD=p@w", "redis://***"),
             ("", ""),
         ] {
             assert_eq!(ConnectionString::from(text).to_string(), shown, "{text}");
@@ -835,7 +844,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_password_is_never_shown(pw in "[A-Z@:/?#!. ;=]{1,12}", user in "[a-z]{0,4}") {
+        fn a_password_is_never_shown(
+            pw in "[A-Z@:/?#!. ;=]{1,12}|[A-Z@:/?#]{0,4}PWD[:;=]{1,2}[A-Z@]{0,4}",
+            user in "[a-z]{0,4}|pwd|token",
+        ) {
+            let resembles_parameter = split_after_password(&pw.replace(':', "")).is_some();
             for text in [
                 format!("redis://{user}:{pw}Q@h:6379/0"),
                 format!("redis://{}Q@h", pw.replace(':', "")),
@@ -846,8 +859,12 @@ mod tests {
                 let c = ConnectionString::from(&*text);
                 let shown = format!("{c} {c:?}");
                 prop_assert!(!shown.contains('Q'), "{text} is shown as {shown}");
-                let unclear = text.contains("?password") && text.contains('@');
-                prop_assert!(unclear || shown.contains("@h") || shown.contains("h:6379"));
+
+                // The host is masked too if it could be the end of a password parameter.
+                let has_parameter = resembles_parameter || text.contains("?password");
+                let is_ambiguous = has_parameter && text.contains('@');
+                let has_host = shown.contains("@h") || shown.contains("h:6379");
+                prop_assert!(is_ambiguous || has_host, "{text} is shown as {shown}");
             }
         }
     }
