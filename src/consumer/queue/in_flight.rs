@@ -13,6 +13,7 @@ use crate::{
     base::clock,
     consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
     metrics::{LaneState, Loss, report_loss},
+    net::STOP,
     wire::StreamId,
 };
 
@@ -103,7 +104,7 @@ impl InFlight {
 
     /// Returns `true` if the lane could process claimed entries now. Otherwise they are left for other members.
     pub(super) fn can_take_more(&self) -> bool {
-        if self.spec.interrupt.bits() & PAUSE != 0 || !self.can_read() {
+        if self.spec.interrupt.bits() & (PAUSE | STOP) != 0 || !self.can_read() {
             return false;
         }
         let entries = self.entries.lock();

@@ -247,6 +247,48 @@ fn busy_member_reclaims_once_its_handler_returns() {
     assert_drained(&server, topic, 1);
 }
 
+/// A stopping member calls no handler, so the jobs that it claimed would wait for its exit.
+fn stopping_member_claims_no_jobs(mode: Mode) {
+    const CLAIM_ROUNDS: Duration = Duration::from_secs(3);
+
+    let server = server();
+    let topic = &*unique_topic();
+    let key = stream_key(topic, 0);
+    let streams = open_as_pod(&server, topic, 1, "stopping");
+    let seen = Seen::default();
+    let all = seen.clone();
+    let may_return = Switch::default();
+    let is_released = may_return.clone();
+    let builder = mode.builder(&streams, topic).shutdown_timeout(HOUR);
+    let builder = builder.claim_idle(SECOND).claim_interval(SHORT);
+    let builder = mode.set_handler(builder, move |m| {
+        all.push("called");
+        wait_until("the stop", || m.is_cancelled());
+        all.push("cancelled");
+        wait_until("the release of the call", || is_released.is_on());
+        Ok(())
+    });
+    let consumer = builder.start().unwrap();
+    publish(&streams, topic, 0..1);
+    seen.wait_for(1);
+
+    let owners = thread::scope(|scope| {
+        scope.spawn(|| consumer.stop());
+        seen.wait_for(2);
+
+        // A dead member, and another client that exceeds `claim_idle`.
+        add_pending_for(&server, &key, "gone#0a1b2c3d", 1..2);
+        add_pending_for(&server, &key, "tool", 2..3);
+        thread::sleep(CLAIM_ROUNDS);
+
+        let pending = pending_entries(&server, &key);
+        may_return.turn_on();
+        Vec::from_iter(pending.into_iter().skip(1).map(|entry| entry.owner))
+    });
+    assert_eq!(owners, ["gone#0a1b2c3d", "tool"]);
+}
+in_modes!(stopping_member_claims_no_jobs: work_queue, batch_queue, pool);
+
 #[test]
 fn reclaim_works_for_every_transport_and_queue_mode() {
     let server = server();
