@@ -40,7 +40,7 @@ pub(crate) struct InFlight {
 /// No entries are claimed for a lane that has been busy with one batch for this long.
 const BUSY_MS: u64 = 2000;
 
-/// Checkpoint twice, because acknowledgements reach the server after the in-flight set changes.
+/// Checkpoint up to twice, because acknowledgements reach the server after the in-flight set changes.
 const CHECKPOINTS_PER_CHANGE: u8 = 2;
 
 #[derive(Debug, Default)]
@@ -191,13 +191,14 @@ impl InFlight {
         self.spec.interrupt.set(WAKE);
     }
 
-    pub(super) fn needs_checkpoint(&self) -> bool {
-        self.checkpoints_due.load(Relaxed) > 0
+    /// Returns and clears the number of checkpoints to write. Later activity sets it again.
+    pub(super) fn take_due_checkpoints(&self) -> u8 {
+        self.checkpoints_due.swap(0, Relaxed)
     }
 
-    pub(super) fn mark_checkpointed(&self) {
-        let less = |n: u8| n.checked_sub(1);
-        let _ = self.checkpoints_due.fetch_update(Relaxed, Relaxed, less);
+    /// Keeps at least `count` checkpoints due.
+    pub(super) fn require_checkpoints(&self, count: u8) {
+        self.checkpoints_due.fetch_max(count, Relaxed);
     }
 
     /// Makes the lane read its pending entries before new ones.

@@ -147,6 +147,28 @@ fn jobs_are_acknowledged_without_listing_the_members() {
     assert!(summaries.is_empty(), "{summaries:?}");
 }
 
+/// In a large fleet, each instance receives few jobs per partition, so they cannot share a checkpoint.
+#[test]
+fn acknowledged_job_needs_only_one_checkpoint() {
+    let fleet = Fleet::start(1, |b| b.delivery(Delivery::WorkQueue));
+    let server = &fleet.server;
+    let key = stream_key(TOPIC, 0);
+
+    // A checkpoint that falls before the acknowledgement is repeated.
+    let mut jobs = 0;
+    wait_until("a job with one checkpoint", || {
+        let monitor = Monitor::of(server);
+        add_many(server, &key, jobs..jobs + 1);
+        jobs += 1;
+        thread::sleep(WINDOW);
+
+        let commands = monitor.commands(server, &["HGET"]);
+        let checkpoints = commands.iter().filter(|c| c[2] == "0:group").count();
+        eprintln!("{checkpoints} checkpoints");
+        checkpoints == 1
+    });
+}
+
 /// Each check lists all members, and is repeated at a short interval while any of them has a retry.
 #[test]
 fn only_the_owners_of_a_leased_queue_check_for_forwarded_retries() {

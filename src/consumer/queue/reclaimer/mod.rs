@@ -174,20 +174,29 @@ impl Reclaimer {
 
     /// Writes a checkpoint if the lane has made progress, and checks for gaps unless it is idle.
     fn checkpoint(&mut self, in_flight: &InFlight) -> Result<()> {
-        let scope = if in_flight.needs_checkpoint() {
-            CheckScope::All
-        } else if in_flight.is_idle() {
-            return Ok(());
-        } else {
-            CheckScope::Gaps
-        };
+        let due = in_flight.take_due_checkpoints();
+        if due == 0 {
+            if in_flight.is_idle() {
+                return Ok(());
+            }
+            return self.check(in_flight, CheckScope::Gaps);
+        }
 
+        self.check(in_flight, CheckScope::All)
+            .inspect_err(|_| in_flight.require_checkpoints(due))?;
+
+        // Without pending entries, no acknowledgement can still arrive.
+        let written = self.client.group.checkpoint(in_flight.lane());
+        if written.is_none_or(|checkpoint| checkpoint.first_pending.is_some()) {
+            in_flight.require_checkpoints(due - 1);
+        }
+        Ok(())
+    }
+
+    fn check(&mut self, in_flight: &InFlight, scope: CheckScope) -> Result<()> {
         let group = Arc::clone(&self.client.group);
         let connection = self.client.connection()?;
         ignore_missing(check_group(&group, connection, in_flight, scope))?;
-        if scope == CheckScope::All {
-            in_flight.mark_checkpointed();
-        }
         Ok(())
     }
 }
