@@ -32,8 +32,10 @@ pub struct HealthContext {
     pub primary_conflict: Option<String>,
     /// The error, if Sentinel is used and no sentinel reports a primary.
     pub sentinel_error: Option<String>,
-    /// The topics to which publishing fails, each with its latest error.
-    pub publish_failures: Vec<(String, String)>,
+    /// The error, if the server of a consumer rejects `PING` because it rejects all writes (`MISCONF`).
+    pub write_rejection: Option<String>,
+    /// The topics to which publishing fails, each with the cause and the text of its latest error.
+    pub publish_failures: Vec<(String, Cause, String)>,
     /// The backlogs of the topics in use, each with whether it is full and has rejected a publish by this process.
     pub backlogs: Vec<(Backlog, bool)>,
     /// The topics that recently lost messages in a failover, each with a description.

@@ -77,8 +77,8 @@ pub fn evaluate(partitions: &[PartitionStatus], context: &HealthContext) -> Heal
             .iter()
             .filter(move |r| (r.status, r.cause) == (Unhealthy, cause))
     };
-    // A restart does not fix a stall while Redis is unreachable.
-    if unhealthy(Cause::Unreachable).next().is_none() {
+    // A restart does not fix a stall while Redis is unreachable or rejects all writes.
+    if unhealthy(Cause::Unreachable).next().is_none() && context.write_rejection.is_none() {
         liveness_failures.extend(unhealthy(Cause::Stalled).map(|r| r.message.clone()));
     }
 
@@ -118,6 +118,7 @@ fn can_use_redis(partitions: &[PartitionStatus], context: &HealthContext) -> boo
     let cannot_renew = |o: &Ownership| o.lease_state == LeaseState::LeaseExpired;
     context.connection_error.is_none()
         && context.primary_conflict.is_none()
+        && context.write_rejection.is_none()
         && !partitions.iter().any(cannot_read)
         && !context.ownership.iter().any(cannot_renew)
 }
@@ -156,7 +157,8 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
     }
 
     for ownership in &context.ownership {
-        for problem in assignment_problems(ownership) {
+        let rejection = check_renewal(ownership, &active);
+        for problem in rejection.into_iter().chain(assignment_problems(ownership)) {
             add(
                 &format!("{}/{}", ownership.topic, ownership.consumer),
                 problem,
@@ -180,9 +182,9 @@ fn find_reasons(partitions: &[PartitionStatus], context: &HealthContext) -> Vec<
         }
     }
 
-    for (topic, error) in &context.publish_failures {
+    for (topic, cause, error) in &context.publish_failures {
         let message = format!("publishing to {topic} is failing: {error}");
-        add(topic, Problem::new(Degraded, Cause::Failing, message));
+        add(topic, Problem::new(Degraded, *cause, message));
     }
 
     for (b, has_rejected) in context.backlogs.iter().filter(|(b, _)| b.is_high()) {
@@ -239,6 +241,10 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
         }
     }
 
+    if let Some(error) = &context.write_rejection {
+        found.push(Problem::new(Unhealthy, Cause::Refused, error.clone()));
+    }
+
     let consumers = context.consumers;
     if consumers > 0 && context.consumers_started == 0 {
         let message = format!("all {consumers} consumers were stopped");
@@ -269,6 +275,27 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
         found.push(Problem::new(Degraded, Cause::Starting, message));
     }
     found
+}
+
+/// Reports a rejected lease renewal. It has the status of the expiry that follows, so that it sorts before that effect.
+fn check_renewal(ownership: &Ownership, active: &[&PartitionStatus]) -> Option<Problem> {
+    let error = ownership.renewal_rejection.as_ref()?;
+
+    // A work queue holds no leases, so only its lanes show the expiry.
+    let has_expired = |p: &&PartitionStatus| {
+        p.state == LaneState::LeaseExpired
+            && p.topic == ownership.topic
+            && p.consumer == ownership.consumer
+    };
+    let status = match ownership.lease_state {
+        LeaseState::Joining | LeaseState::Superseded => return None,
+        LeaseState::LeaseExpired => Unhealthy,
+        LeaseState::Held if active.iter().any(has_expired) => Unhealthy,
+        LeaseState::Held => Degraded,
+    };
+
+    let message = format!("{}/{}: {error}", ownership.topic, ownership.consumer);
+    Some(Problem::new(status, Cause::Refused, message))
 }
 
 /// Evaluates the partition assignment rules.

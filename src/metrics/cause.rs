@@ -35,7 +35,7 @@ macro_rules! causes {
 causes! {
     /// Redis does not reply, or its primary is uncertain.
     Unreachable = "unreachable",
-    /// Redis rejects a read, a commit or a handler's output, or the consumer's set-up is faulty.
+    /// Redis rejects a read or a write, or the consumer's set-up is faulty.
     Refused = "refused",
     /// A consumer has not started to read yet.
     Starting = "starting",
@@ -77,6 +77,19 @@ impl Cause {
             (ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout, _) => Self::Unreachable,
             _ => Self::Refused,
         }
+    }
+
+    /// Like [`of`](Self::of), but only for an error reply that lasts until an operator acts. Returns `None` for other
+    /// errors, such as those of a failover, a restart or a slot migration.
+    pub(crate) fn of_rejection(e: &Error) -> Option<Self> {
+        let is_temporary = e.server_error_kind()?.is_retryable();
+        let needs_operator = matches!(e.server_code(), Some("MISCONF" | "NOREPLICAS" | "OOM"));
+        (needs_operator || !is_temporary).then(|| Self::of(e))
+    }
+
+    /// Like [`of`](Self::of), for a failed publish. It is [`Failing`](Self::Failing) unless Redis has rejected it.
+    pub(crate) fn of_publish(e: &Error) -> Self {
+        Self::of_rejection(e).unwrap_or(Self::Failing)
     }
 
     /// Like [`of`](Self::of), for a request of a handler. Only there is a conflict about the application's state.

@@ -11,6 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 
+use super::Cause;
 use crate::{
     base::{LogThrottle, clock},
     error::{Error, ErrorKind, Outcome},
@@ -49,6 +50,7 @@ struct LastFailure {
     relapses: u64,
     /// The most successes between two failures of the incident.
     longest_run: u64,
+    cause: Cause,
     reason: String,
 }
 
@@ -133,25 +135,26 @@ impl PublishCounts {
     pub(crate) fn record_error(&self, e: &Error) {
         use ErrorKind::{Argument, Full, Stopped, TooLarge, TopicFull};
         if !matches!(e.kind(), Argument | TooLarge | Full | TopicFull | Stopped) {
-            self.record_failure(e);
+            self.record_failure(Cause::of_publish(e), e);
         }
     }
 
     /// Records a failure for the health check.
-    pub(crate) fn record_failure(&self, reason: impl Display) {
+    pub(crate) fn record_failure(&self, cause: Cause, reason: impl Display) {
         let mut last = self.last_failure.lock();
         let last = last.get_or_insert_default();
         last.update(clock::coarse_ms(), self.successes());
+        last.cause = cause;
         last.reason.clear();
         let _ = write!(last.reason, "{reason}");
     }
 
-    /// Returns the latest error while publishing is failing.
-    pub(crate) fn failure(&self) -> Option<String> {
+    /// Returns the latest error and its cause while publishing is failing.
+    pub(crate) fn failure(&self) -> Option<(Cause, String)> {
         let last = self.last_failure.lock();
         let last = last.as_ref()?;
         last.is_ongoing(clock::coarse_ms(), self.successes())
-            .then(|| last.reason.clone())
+            .then(|| (last.cause, last.reason.clone()))
     }
 
     /// Counts a wait for durability. From then on, storing a message does not count as recovery.

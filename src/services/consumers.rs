@@ -81,7 +81,7 @@ pub(crate) struct ConsumerSet {
     /// Wakes the service that reports the state of lanes.
     reporter: Arc<Interrupt>,
     /// The temporary error with which a server of these consumers rejected the last `PING`.
-    pub(super) ping_error: Mutex<Option<String>>,
+    pub(super) ping_error: Mutex<Option<Error>>,
 }
 
 enum Start {
@@ -105,7 +105,7 @@ impl ConsumerSet {
         }
     }
 
-    pub(crate) fn ping_error(&self) -> Option<String> {
+    pub(crate) fn ping_error(&self) -> Option<Error> {
         self.ping_error.lock().clone()
     }
 

@@ -88,7 +88,7 @@ impl StateExchange {
                 match commands::ping().run(c, timeout.unwrap_or_default()) {
                     Err(e) if e.is_connection_reusable() => {
                         if rejection.is_none() && e.is_retryable() {
-                            rejection = Some(e.to_string());
+                            rejection = Some(e);
                         }
                         Ok(())
                     }

@@ -67,10 +67,13 @@ impl Streams {
                 targets.extend(self.context.target.nodes());
             }
 
-            let failure = counts
-                .failure()
-                .or_else(|| refusals.get(topic).map(ToString::to_string));
-            publish_failures.extend(failure.map(|error| (topic.clone(), error)));
+            let setup_failure = || {
+                let e = refusals.get(topic)?;
+                Some((Cause::of_publish(e), e.to_string()))
+            };
+            if let Some((cause, error)) = counts.failure().or_else(setup_failure) {
+                publish_failures.push((topic.clone(), cause, error));
+            }
         }
 
         if targets.is_empty() {
@@ -90,15 +93,21 @@ impl Streams {
             Some(error.to_string())
         };
 
+        let (write_rejection, ping_error) = match self.context.consumers.ping_error() {
+            Some(e) if Cause::of_rejection(&e).is_some() => (Some(e.to_string()), None),
+            other => (None, other.map(|e| e.to_string())),
+        };
+
         let outage = targets
             .iter()
             .find_map(|target| target.outage())
-            .or_else(|| self.context.consumers.ping_error());
+            .or(ping_error);
         let context = HealthContext {
             primary_conflict,
             sentinel_error,
             ownership: statuses().map(ConsumerStatus::ownership).collect(),
             connection_error: outage.or_else(commit_timeout),
+            write_rejection,
             publish_failures,
             backlogs: self
                 .backlogs()

@@ -41,6 +41,8 @@ pub struct Ownership {
     pub unowned_for: Option<Duration>,
     /// How long partitions may be unassigned before health is affected: one renewal interval.
     pub unowned_threshold: Duration,
+    /// The error, if Redis has rejected the last renewal and an operator must act.
+    pub(crate) renewal_rejection: Option<String>,
 }
 
 /// The state of an instance's leases.
@@ -118,6 +120,7 @@ impl Ownership {
             members: Vec::new(),
             unowned_for: None,
             unowned_threshold,
+            renewal_rejection: None,
         }
     }
 

@@ -19,7 +19,7 @@ use streamlane::{
     Consumer, HandlerResult, Message, OrAction, Record, Settings, Streams,
     config::{AckDelete, ConsumerSettings, Delivery, OnError, TopicSettings},
     consumer::{ConsumerBuilder, LaneState},
-    health::{Cause, Status},
+    health::{Cause, Reason, Status},
     metrics::Value,
     state::{self, HandlerTransaction},
     testing::{PrivateServer, Relay, eventually},
@@ -48,6 +48,8 @@ struct Incident {
     has_traffic: bool,
     /// Whether the consumer's process can know the cause, so that its health and metrics must name it too.
     is_known_to_process: bool,
+    /// Whether the process stays ready, if it knows the cause.
+    is_ready: bool,
     exit_status: i32,
     /// The start of the first problem.
     first: &'static str,
@@ -66,6 +68,7 @@ const ERROR: Incident = Incident {
     clear: |_| {},
     has_traffic: false,
     is_known_to_process: true,
+    is_ready: true,
     exit_status: 1,
     first: "",
     words: &[],
@@ -259,7 +262,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "too few replicas",
-        is_known_to_process: false,
+        is_ready: false,
         configure: |b| b.lease_ttl(Duration::from_secs(3)),
         stage: |s| {
             s.finish_and_stop();
@@ -276,7 +279,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "failed snapshot",
-        is_known_to_process: false,
+        is_ready: false,
         configure: |b| b.lease_ttl(Duration::from_secs(3)),
         stage: |s| {
             s.finish_and_stop();
@@ -671,8 +674,14 @@ impl Scene {
         assert!(is_met, "{what}: {health:?} {:?}", self.status());
     }
 
-    /// Returns whether health and the metrics both have this first cause, and the process is ready.
+    /// Returns whether health and the metrics both have this first cause, and readiness is as expected.
     fn process_names(&self, cause: &str) -> bool {
+        let is_ready = self.streams.as_ref().unwrap().health().is_ready();
+        self.has_first_cause(cause) && is_ready == self.incident.is_ready
+    }
+
+    /// Returns whether health and the metrics both have this first cause.
+    fn has_first_cause(&self, cause: &str) -> bool {
         let streams = self.streams.as_ref().unwrap();
         let mut exported = Vec::new();
         streams.metrics().visit(&mut |sample| {
@@ -681,9 +690,8 @@ impl Scene {
             }
         });
 
-        let health = streams.health();
         let is_exported = exported.first().is_some_and(|first| first == cause);
-        is_exported && health.cause.name() == cause && health.is_ready()
+        is_exported && streams.health().cause.name() == cause
     }
 
     fn status(&self) -> CliOutput {
@@ -1079,6 +1087,131 @@ fn server_with_a_replica_is_refused_only_if_it_needs_more() {
         let text = run(&server, &[command]).stdout(1);
         assert!(text.contains("NOREPLICAS"), "{text}");
     }
+}
+
+/// A change after which the server rejects the writes of the user `app`.
+struct Rejection {
+    stage: fn(&mut Scene),
+    fix: &'static str,
+    /// The first cause in health and the metrics.
+    cause: &'static str,
+    /// The exit status of `status` and a part of its output, if it can detect the change.
+    status: Option<(i32, &'static str)>,
+}
+
+const REJECTIONS: &[(&str, Rejection)] = &[
+    (
+        "NOREPLICAS",
+        Rejection {
+            stage: |s| s.redis("CONFIG SET min-replicas-to-write 1"),
+            fix: "CONFIG SET min-replicas-to-write 0",
+            cause: "refused",
+            status: Some((1, "error: server: refused: ")),
+        },
+    ),
+    (
+        "MISCONF",
+        Rejection {
+            stage: Scene::fail_snapshot,
+            fix: "CONFIG SET stop-writes-on-bgsave-error no",
+            cause: "refused",
+            status: Some((1, "error: server: refused: ")),
+        },
+    ),
+    (
+        "NOPERM",
+        Rejection {
+            stage: |s| s.redis("ACL SETUSER app -@write"),
+            fix: "ACL SETUSER app +@all",
+            cause: "refused",
+            status: None,
+        },
+    ),
+    (
+        "READONLY",
+        Rejection {
+            stage: |s| s.redis("REPLICAOF 127.0.0.1 1"),
+            fix: "REPLICAOF NO ONE",
+            cause: "unreachable",
+            status: Some((2, "the server is a replica")),
+        },
+    ),
+];
+
+/// Stages a rejection for a consumer, or for a publisher if `delivery` is `None`.
+fn check_rejection(rejection: &Rejection, delivery: Option<Delivery>) {
+    let mut scene = Scene::new(ERROR);
+    let url = format!("{}?user=app&pass=hunter2", scene.server.url());
+    let streams = scene.streams.insert(Streams::connect(url).unwrap()).clone();
+    let publisher = delivery
+        .is_none()
+        .then(|| streams.publisher("orders").unwrap());
+    let publish = || publisher.as_ref().map(|p| p.publish("k", "T", "0"));
+    let is_healthy = |_: &Scene| {
+        publish();
+        streams.health().cause == Cause::Healthy
+    };
+
+    if let Some(delivery) = delivery {
+        let builder = streams.consumer("orders").name("billing");
+        let builder = builder.delivery(delivery).lease_ttl(Duration::from_secs(3));
+        let consumer = builder.handler(|_| Ok(())).start().unwrap();
+        scene.consumers.push(consumer);
+    }
+    scene.wait("the start", is_healthy);
+
+    (rejection.stage)(&mut scene);
+    scene.wait("the effect", |_| match publish() {
+        Some(result) => result.is_err(),
+        None => {
+            let reasons = streams.health().reasons;
+            let has_expired = |r: &Reason| r.cause == Cause::Unassigned;
+            reasons.iter().any(has_expired)
+        }
+    });
+    scene.wait("the cause", |s| s.has_first_cause(rejection.cause));
+
+    let is_ready = delivery.is_none() && rejection.cause == "refused";
+    assert_eq!(streams.health().is_ready(), is_ready);
+
+    if let Some((status, words)) = rejection.status {
+        let output = scene.status();
+        let is_named = output.out.starts_with(words) || output.err.contains(words);
+        assert!(output.status == status && is_named, "{output:?}");
+    }
+
+    scene.redis(rejection.fix);
+    scene.wait("the recovery", is_healthy);
+}
+
+#[test]
+fn rejected_writes_are_the_first_cause_in_every_process() {
+    let deliveries = [None, Some(Delivery::Ordered), Some(Delivery::WorkQueue)];
+    thread::scope(|scope| {
+        for (code, rejection) in REJECTIONS {
+            for delivery in deliveries {
+                let thread = thread::Builder::new().name(format!("{code}, {delivery:?}"));
+                let check = move || check_rejection(rejection, delivery);
+                thread.spawn_scoped(scope, check).unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+fn publish_that_a_full_server_rejects_is_full_in_a_topic_without_a_backlog_limit() {
+    let mut scene = Scene::new(ERROR);
+    scene.cli("topics alter orders --when-full drop_oldest");
+    let streams = Streams::connect(scene.server.url()).unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+    scene.streams = Some(streams);
+
+    scene.redis("CONFIG SET maxmemory 1");
+    publisher.publish("k", "T", "0").unwrap_err();
+
+    let text = scene.status().stdout(1);
+    assert!(text.starts_with("error: server: full: "), "{text}");
+    scene.wait("the cause", |s| s.process_names("full"));
 }
 
 #[test]

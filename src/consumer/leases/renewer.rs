@@ -24,6 +24,7 @@ use crate::{
     base::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
     consumer::leases::mailbox::{Mailbox, RebalanceListener},
     error::{Error, ErrorKind, Result},
+    metrics::Cause,
     net::{
         Connection, PooledConnection,
         commands::{self, Pipeline},
@@ -188,6 +189,11 @@ impl Renewer {
     pub(crate) fn on_failure(&mut self, e: &Error) -> Duration {
         self.faults.reset();
         self.on_connection_error(e);
+
+        let rejection = Cause::of_rejection(e).map(|_| e.to_string());
+        self.mailbox()
+            .update_ownership(|ownership| ownership.renewal_rejection = rejection);
+
         if !self.mailbox().is_aborted() {
             let left = self.lease.fence().remaining().as_secs_f64();
             log::warn_throttled!(
@@ -323,6 +329,7 @@ impl Renewer {
             ownership.members = view.members.iter().map(Member::from).collect();
             ownership.owned = view.held.iter().copied().collect();
             ownership.lease_state = LeaseState::Held;
+            ownership.renewal_rejection = None;
         });
 
         self.log_rebalance(view, &actions);

@@ -40,6 +40,12 @@ fn priority_cases() -> Vec<Row> {
     };
 
     let lagging = || vec![lags(Running, 120_001, None)];
+    let rejected = |state| {
+        with_ownership(|o| {
+            o.lease_state = state;
+            o.renewal_rejection = Some("NOREPLICAS".into());
+        })
+    };
     let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
     vec![
         (without_the_first(0), one(), Unhealthy, Cause::Blocked),
@@ -59,6 +65,24 @@ fn priority_cases() -> Vec<Row> {
             with_ownership(|o| o.lease_state = LeaseState::LeaseExpired),
             Unhealthy,
             Cause::Unassigned,
+        ),
+        (
+            vec![p(Running, 1)],
+            rejected(LeaseState::Held),
+            Degraded,
+            Cause::Refused,
+        ),
+        (
+            vec![],
+            rejected(LeaseState::LeaseExpired),
+            Unhealthy,
+            Cause::Refused,
+        ),
+        (
+            vec![],
+            rejected(LeaseState::Joining),
+            Healthy,
+            Cause::Healthy,
         ),
         (
             vec![],
@@ -327,6 +351,12 @@ fn outage_and_idleness_do_not_fail_liveness() {
     let worst = [behind(Running, 9999), in_state(Stopped, 9)];
     assert_eq!(live(&worst, &down()), (true, false), "Redis is unreachable");
     assert_eq!(live(&worst, &one), (false, true));
+
+    let disk_is_full = HealthContext {
+        write_rejection: Some("MISCONF".into()),
+        ..consumers(1, 1)
+    };
+    assert_eq!(live(&worst, &disk_is_full), (true, false));
 
     // A lane can detect an outage before any connection attempt has failed.
     let disconnected = [behind(Running, 9999), in_state(Disconnected, 0)];

@@ -16,7 +16,7 @@ use crate::{
     base::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
     config::{AclRole, AclRules},
     error::{Error, Result},
-    metrics::{PublishCounter, PublishCountsByTopic},
+    metrics::{Cause, PublishCounter, PublishCountsByTopic},
     net::{
         Connection, Target,
         commands::{self, run_each},
@@ -522,7 +522,10 @@ fn record_result(
         counts.add(PublishCounter::Moved, result.published);
         counts.add(PublishCounter::Postponed, n);
         if let Some((id, reason)) = result.postponed.last() {
-            counts.record_failure(format_args!("delayed message {id}: {reason}"));
+            counts.record_failure(
+                Cause::Failing,
+                format_args!("delayed message {id}: {reason}"),
+            );
         }
     }
 

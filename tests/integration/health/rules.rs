@@ -277,8 +277,12 @@ fn expired_leases_are_reported_until_reacquired() {
 
     let began = Instant::now();
     replicas("1");
-    let health = poller.wait_for(Cause::Unassigned);
-    assert!(health.is_live() && !health.is_ready(), "{health}");
+    wait_until("the leases to expire", || !streams.health().is_ready());
+    let health = streams.health();
+    assert!(
+        health.is_live() && health.cause == Cause::Refused,
+        "{health}"
+    );
 
     replicas("0");
     poller.wait_for(Cause::Healthy);

@@ -282,7 +282,7 @@ fn health_is_degraded_while_publishes_are_rejected() {
                 send(TestMessage::default()).unwrap_err();
                 assert_eq!(
                     streams.health().cause,
-                    Cause::Failing,
+                    Cause::Refused,
                     "{way}, {fault}, {when}"
                 );
 
@@ -305,7 +305,9 @@ fn health_is_degraded_while_publishes_are_rejected() {
 
 #[test]
 fn health_is_degraded_while_delayed_messages_are_rejected() {
-    for [fault, _] in FAULTS {
+    // A wrong type postpones single messages instead of failing the request.
+    let causes = [Cause::Refused, Cause::Refused, Cause::Failing];
+    for ([fault, _], cause) in FAULTS.into_iter().zip(causes) {
         let server = server();
         let streams = open(&server.url(), "rejected", 1);
         let publisher = streams.publisher("rejected").unwrap();
@@ -321,7 +323,7 @@ fn health_is_degraded_while_delayed_messages_are_rejected() {
         }
 
         run(&server, fault);
-        wait_until(fault, || is_failing(&streams));
+        wait_until(fault, || streams.health().cause == cause);
     }
 }
 

@@ -122,6 +122,7 @@ pub(super) fn with_ownership(change: impl FnOnce(&mut Ownership)) -> HealthConte
         members: Vec::new(),
         unowned_for: None,
         unowned_threshold: s(10),
+        renewal_rejection: None,
     };
     change(&mut o);
 
@@ -631,7 +632,7 @@ pub(super) fn progress_cases() -> Vec<Row> {
         (
             vec![idle_partition(0, 60_001)],
             HealthContext {
-                publish_failures: vec![("t".into(), "OOM".into())],
+                publish_failures: vec![("t".into(), Cause::Failing, "why".into())],
                 ..one()
             },
             Degraded,

@@ -358,7 +358,8 @@ fn leases_expire_on_noreplicas_and_are_reacquired() {
         .unwrap();
     wait_until("the leases to expire", || a.lanes().is_empty());
     wait_until("health to report the expired leases", || {
-        a.streams.health().cause == Cause::Unassigned
+        let health = a.streams.health();
+        health.cause == Cause::Refused && !health.is_ready()
     });
 
     server
