@@ -32,6 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_mins(1);
 const MESSAGES: u32 = 100;
 const STREAM: &str = "re:s:{orders}:0";
+const LEASES: &str = "re:o:{orders}:billing";
 const REPORTS: &str = "re:st:{orders}:billing";
 
 /// An incident of the consumer `billing` of the topic `orders`, on a server of its own.
@@ -1212,6 +1213,61 @@ fn publish_that_a_full_server_rejects_is_full_in_a_topic_without_a_backlog_limit
     let text = scene.status().stdout(1);
     assert!(text.starts_with("error: server: full: "), "{text}");
     scene.wait("the cause", |s| s.process_names("full"));
+}
+
+/// Registers a live instance of `billing` that owns no partition, as after its predecessor has left.
+fn stage_handover(scene: &Scene) -> String {
+    let instance = "11111111-1111-1111-1111-111111111111";
+    let member = format!("{instance}|pod#00000001");
+    scene.redis(&format!("HSET {LEASES} i:{instance} {member}"));
+    scene.redis("HSET re:c:{orders} billing positions");
+    member
+}
+
+#[test]
+fn partition_is_unassigned_only_if_no_live_instance_acquires_it() {
+    for is_acquired in [true, false] {
+        let scene = Scene::new(ERROR);
+        let member = stage_handover(&scene);
+        let mut monitor = scene.server.client().unwrap();
+        monitor.command(&["MONITOR"]).unwrap();
+
+        let output = thread::scope(|scope| {
+            let status = scope.spawn(|| scene.status());
+
+            // The tool reads the reports after the leases.
+            while !monitor.receive().unwrap().text().contains(REPORTS) {}
+            if is_acquired {
+                scene.redis(&format!("HSET {LEASES} 0 {member}"));
+            }
+            status.join().unwrap()
+        });
+
+        let text = output.stdout(i32::from(!is_acquired));
+        assert_eq!(text.contains("unassigned"), !is_acquired, "{text}");
+    }
+}
+
+#[test]
+fn status_waits_for_no_handover_if_the_partition_is_owned_or_no_instance_runs() {
+    for is_owned in [true, false] {
+        let scene = Scene::new(ERROR);
+        let member = stage_handover(&scene);
+        if is_owned {
+            scene.redis(&format!("HSET {LEASES} 0 {member}"));
+        } else {
+            scene.redis(&format!("DEL {LEASES}"));
+        }
+
+        let mut monitor = scene.server.client().unwrap();
+        monitor.command(&["MONITOR"]).unwrap();
+        scene.status().stdout(i32::from(!is_owned));
+        scene.redis("ECHO finished");
+
+        let lines = std::iter::repeat_with(|| monitor.receive().unwrap().text());
+        let lines = lines.take_while(|line| !line.contains("ECHO"));
+        assert_eq!(lines.filter(|line| line.contains(REPORTS)).count(), 1);
+    }
 }
 
 #[test]

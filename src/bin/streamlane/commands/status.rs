@@ -59,6 +59,9 @@ use crate::{
 /// keeps messages from being processed or published. Warnings exit with 0. Exits
 /// with status 2 if a topic or consumer could not be read, after showing the others.
 ///
+/// If a running consumer has a partition without an owner, the last sample waits
+/// up to 3 s for a new owner, so that a handover is not an error.
+///
 /// JSON output: one line per partition with "topic", "consumer", "partition",
 /// "state", "since", "reason", "message_id", "last_error", "last_error_at",
 /// "stale", "paused" (when an operator paused it), "paused_by_application",
@@ -108,7 +111,9 @@ impl Status {
             sample = gather();
         }
 
-        let overview = sample?;
+        // Only the last sample determines the exit status.
+        let mut overview = sample?;
+        overview.wait_for_handovers(&admin);
         show(out, &overview, is_brief)?;
         Ok(overview.exit_status())
     }

@@ -1,7 +1,9 @@
 //! Gathers the state of topics and consumers, without printing it.
 //!
-//! `parallel` reads several topics at a time, `problems` finds the problems in one sample, and `rates` compares successive samples.
+//! `parallel` reads several topics at a time, `handover` waits for partitions that change their owner, `problems` finds
+//! the problems in one sample, and `rates` compares successive samples.
 
+mod handover;
 mod parallel;
 pub(crate) mod problems;
 pub(crate) mod rates;
@@ -93,9 +95,22 @@ impl Overview {
             overview.problems.extend(part.problems);
         }
 
-        overview.problems.extend(problems::find(&overview));
-        overview.problems.sort_by_key(|p| (p.severity, p.cause));
+        overview.find_problems();
         Ok(overview)
+    }
+
+    /// Waits a few seconds for the partitions that live instances may be about to acquire. Returns at once if there
+    /// are none.
+    pub(crate) fn wait_for_handovers(&mut self, admin: &Admin) {
+        handover::wait(admin, &mut self.topics);
+        self.find_problems();
+    }
+
+    /// Replaces all problems except the failed queries.
+    fn find_problems(&mut self) {
+        self.problems.retain(|p| p.is_failed_query);
+        self.problems.extend(problems::find(self));
+        self.problems.sort_by_key(|p| (p.severity, p.cause));
     }
 
     /// Returns the memory of the fullest server that stores one of the topics.
