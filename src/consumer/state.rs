@@ -143,9 +143,17 @@ impl ConsumerState {
 
         // In a shared stream, every pending message may be in a long call on another member.
         if self.env.is_work_queue() || spec.id == LaneId::Retry {
-            status.pending_lag = None;
+            status.pending_lag = self.paused_with_jobs_for(lane);
         }
         status
+    }
+
+    /// Returns how long a queue's lane has been paused, if it holds jobs. No other member runs them meanwhile.
+    fn paused_with_jobs_for(&self, lane: &LaneHandle) -> Option<Duration> {
+        let stats = &lane.spec.stats;
+        let group = self.progress.group()?;
+        let holds_jobs = stats.state() == LaneState::Paused && group.has_paused_batch(lane.spec.id);
+        holds_jobs.then(|| Duration::from_millis(stats.in_state_ms()))
     }
 }
 

@@ -73,6 +73,7 @@ pub struct PartitionStatus {
     /// `None` while the lane is starting, unless a sample has found unread messages.
     pub lag: Option<Duration>,
     /// Leased queues: the age of the second oldest pending message, as of the last sample. The oldest may be a long job.
+    /// Work queues and retry lanes: the duration of a pause in which the lane holds jobs.
     pub(crate) pending_lag: Option<Duration>,
     /// Whether the stream exists. Publishers and consumers create it, so `false` means it was
     /// deleted.

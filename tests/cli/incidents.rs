@@ -1342,6 +1342,84 @@ fn messages_that_a_paused_queue_has_read_are_lagging() {
 }
 
 #[test]
+fn paused_work_queue_is_lagging_only_if_it_holds_jobs() {
+    let modes: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [|b| b, |b| b.concurrency(2)];
+    thread::scope(|scope| {
+        for mode in modes {
+            for (before, after) in [(0, 0), (4, 0), (0, 1)] {
+                scope.spawn(move || check_paused_work_queue(mode, before, after));
+            }
+        }
+    });
+}
+
+/// Adds slow jobs `before` the pause, and others right `after` it, which a read in progress receives.
+fn check_paused_work_queue(mode: fn(ConsumerBuilder) -> ConsumerBuilder, before: u32, after: u32) {
+    const FAST_JOBS: u32 = 540;
+
+    let server = server();
+    drop(fill_topic(&server, "orders", 2));
+    let settings = Settings::default().url(server.url());
+    let streams = Streams::open(settings.sample_interval(Duration::from_secs(1))).unwrap();
+
+    // Another member has two long jobs.
+    query(&server, &format!("XGROUP CREATE {STREAM} billing 0"));
+    query(
+        &server,
+        &format!("XREADGROUP GROUP billing w STREAMS {STREAM} >"),
+    );
+
+    // After fast jobs, the instance reads many at once.
+    let add = |count: u32, body: &str| {
+        let fill =
+            "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'b', ARGV[2], 't', 'T') end";
+        let count = count.to_string();
+        server
+            .command(&["EVAL", fill, "1", STREAM, &count, body])
+            .unwrap();
+    };
+    add(FAST_JOBS, "fast");
+    add(before, "slow");
+
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    let (started, calls) = crossbeam_channel::unbounded();
+    let builder = streams.consumer("orders").name("billing");
+    let consumer = mode(builder.delivery(Delivery::WorkQueue))
+        .degraded_lag(Duration::from_secs(1))
+        .handler(move |m| {
+            let _ = started.send(());
+            if m.body() == b"slow" {
+                let _ = released.recv();
+            }
+            Ok(())
+        })
+        .start()
+        .unwrap();
+    for _ in 0..FAST_JOBS + before.min(1) {
+        calls.recv_timeout(TIMEOUT).unwrap();
+    }
+
+    consumer.pause();
+    add(after, "fast");
+    drop(release);
+
+    // A lag needs a sample and `degraded_lag` to appear.
+    thread::sleep(Duration::from_secs(4));
+
+    let holds_jobs = before + after > 0;
+    let has_cause = || {
+        let is_shown = run(&server, &["status"]).stdout(0).contains(": lagging: ");
+        let is_lagging = streams.health().cause == Cause::Lagging;
+        is_shown == holds_jobs && is_lagging == holds_jobs
+    };
+    assert!(
+        eventually(TIMEOUT, has_cause),
+        "{before}, {after}: {}",
+        streams.health()
+    );
+}
+
+#[test]
 fn instance_stops_reporting_once_it_has_left_with_a_hung_call() {
     let server = server();
     let streams = seed_topic(&server, "orders", 1, 1);

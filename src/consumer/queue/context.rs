@@ -207,6 +207,12 @@ impl GroupContext {
             .map(|checkpoint| checkpoint.pending_count)
     }
 
+    /// Returns whether a paused lane holds entries that it has not delivered.
+    pub(crate) fn has_paused_batch(&self, lane: LaneId) -> bool {
+        let in_flight = self.lanes.0.lock().get(&lane).cloned();
+        in_flight.is_some_and(|in_flight| in_flight.has_paused_batch())
+    }
+
     /// Updates the pending count with a sampled value.
     pub(crate) fn set_pending(&self, lane: LaneId, count: u64) {
         if let Some(checkpoint) = self.checkpoints.lock().get_mut(&lane) {

@@ -50,6 +50,8 @@ struct InFlightEntries {
     checked_out: Vec<StreamId>,
     /// Whether the lane waits for an idle worker.
     is_waiting: bool,
+    /// Whether the last pause between two batches came after the second was fetched. Its IDs are not in `ids` yet.
+    paused_before_batch: bool,
     /// When the entries were fetched, on the coarse clock. `refreshed_ms` is when their idle time was
     /// last reset.
     since_ms: u64,
@@ -125,6 +127,16 @@ impl InFlight {
 
     pub(super) fn set_waiting(&self, is_waiting: bool) {
         self.entries.lock().is_waiting = is_waiting;
+    }
+
+    pub(super) fn set_paused_before_batch(&self, has_batch: bool) {
+        self.entries.lock().paused_before_batch = has_batch;
+    }
+
+    /// Returns whether a paused lane holds entries that it has not delivered.
+    pub(super) fn has_paused_batch(&self) -> bool {
+        let entries = self.entries.lock();
+        entries.paused_before_batch || !entries.ids.is_empty()
     }
 
     pub(super) fn add_checked_out(&self, ids: &[StreamId]) {

@@ -587,7 +587,8 @@ impl Reader for GroupReader {
         self.release_batch(batch, control);
     }
 
-    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
+    fn before_pause(&mut self, io: &mut LaneIo, control: &Control, has_batch: bool) {
+        self.in_flight.set_paused_before_batch(has_batch);
         self.release_worker();
         self.tracker.on_pause(io, control);
     }
