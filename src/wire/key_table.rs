@@ -90,7 +90,7 @@ key_table! {
         "The consumers of existing streams with the hash tag `TAG`. Always has the prefix `re:`, \
          because all clients share it. Written by consumers at startup.";
     Leases: "o:{T}:C", "hash", FieldsExpire, Consumer,
-        "Partition leases and instance heartbeats. Written and renewed by each instance.";
+        "Partition leases, instance heartbeats and a summary of the members. Written and renewed by each instance.";
     Expiries: "e:{T}:C", "zset", Persistent, Consumer,
         "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
          Valkey before 9). Written with the leases.";

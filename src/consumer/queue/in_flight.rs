@@ -50,7 +50,7 @@ struct InFlightEntries {
     checked_out: Vec<StreamId>,
     /// Whether the lane waits for an idle worker.
     is_waiting: bool,
-    /// Whether the last pause between two batches came after the second was fetched. Its IDs are not in `ids` yet.
+    /// Whether the lane paused after it fetched the current batch, and before it stored the IDs in `ids`.
     paused_before_batch: bool,
     /// When the entries were fetched, on the coarse clock. `refreshed_ms` is when their idle time was
     /// last reset.
@@ -158,7 +158,9 @@ impl InFlight {
     }
 
     pub(super) fn clear(&self) {
-        self.entries.lock().ids.clear();
+        let mut entries = self.entries.lock();
+        entries.ids.clear();
+        entries.paused_before_batch = false;
         self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
     }
 
