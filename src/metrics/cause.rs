@@ -79,12 +79,20 @@ impl Cause {
         }
     }
 
-    /// Like [`of`](Self::of), but only for an error reply that lasts until an operator acts. Returns `None` for other
-    /// errors, such as those of a failover, a restart or a slot migration.
+    /// Returns the cause of an error reply that can last until an operator acts. Returns `None` for other errors, such
+    /// as `READONLY`, `LOADING` or a timeout.
     pub(crate) fn of_rejection(e: &Error) -> Option<Self> {
         let is_temporary = e.server_error_kind()?.is_retryable();
         let needs_operator = matches!(e.server_code(), Some("MISCONF" | "NOREPLICAS" | "OOM"));
-        (needs_operator || !is_temporary).then(|| Self::of(e))
+        if is_temporary && !needs_operator {
+            return None;
+        }
+
+        match Self::of(e) {
+            // The server has rejected the handshake, for example because of a wrong password.
+            Self::Unreachable => Some(Self::Refused),
+            cause => Some(cause),
+        }
     }
 
     /// Like [`of`](Self::of), for a failed publish. It is [`Failing`](Self::Failing) unless Redis has rejected it.
@@ -142,5 +150,28 @@ impl Fault {
     pub(crate) fn in_partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_publish_has_the_cause_of_a_lasting_rejection() {
+        for (reply, kind, cause) in [
+            ("NOREPLICAS no replicas", ErrorKind::Server, Cause::Refused),
+            ("NOPERM no permission", ErrorKind::Server, Cause::Refused),
+            ("WRONGPASS invalid", ErrorKind::Connect, Cause::Refused),
+            ("NOAUTH required", ErrorKind::Connect, Cause::Refused),
+            ("DENIED protected mode", ErrorKind::Connect, Cause::Refused),
+            ("OOM not allowed", ErrorKind::Server, Cause::Full),
+            ("LOADING the dataset", ErrorKind::Connect, Cause::Failing),
+            ("READONLY replica", ErrorKind::Server, Cause::Failing),
+            ("TRYAGAIN later", ErrorKind::Server, Cause::Failing),
+        ] {
+            let e = Error::server("publish", reply.as_bytes()).with_kind(kind);
+            assert_eq!(Cause::of_publish(&e), cause, "{reply}");
+        }
     }
 }
