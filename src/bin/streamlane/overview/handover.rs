@@ -3,7 +3,7 @@
 //! A released partition has no owner until the next one polls the leases. Redis does not store the time of the release,
 //! so only a later sample shows the difference.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use streamlane::{
     admin::{
@@ -26,16 +26,20 @@ pub(super) fn wait(admin: &Admin, topics: &mut [TopicStatus]) {
     let consumers = topics.iter_mut().flat_map(|topic| &mut topic.consumers);
     let mut waiting: Vec<_> = consumers.filter(|c| may_be_in_handover(c)).collect();
 
-    while !waiting.is_empty() && Duration::from_nanos(clock::now_ns() - started_ns) < MAX_WAIT {
+    while !waiting.is_empty() {
         clock::sleep(POLL_INTERVAL);
-        for progress in &mut waiting {
-            // The first sample is still a valid result.
+        waiting.retain_mut(|progress| {
+            if Duration::from_nanos(clock::now_ns() - started_ns) > MAX_WAIT {
+                return false;
+            }
+
+            // After an error, the earlier sample is still a valid result.
             let Ok(later) = admin.progress(&progress.topic, &progress.consumer) else {
-                return;
+                return false;
             };
             update_released(progress, later);
-        }
-        waiting.retain(|progress| may_be_in_handover(progress));
+            may_be_in_handover(progress)
+        });
     }
 }
 
@@ -49,13 +53,14 @@ fn is_released(p: &PartitionProgress) -> bool {
     p.owner.is_none() && p.causes.contains(&Cause::Unassigned)
 }
 
-/// Keeps the other partitions, because the next step of a deployment may have released them since.
+/// Replaces `progress` with a later sample. A partition that only the later one shows as released keeps its earlier
+/// state, because it belongs to the next step of the deployment.
 fn update_released(progress: &mut ConsumerProgress, later: ConsumerProgress) {
-    progress.members = later.members;
-    progress.silent = later.silent;
-    for (p, later) in progress.partitions.iter_mut().zip(later.partitions) {
-        if is_released(p) {
-            *p = later;
+    let earlier = mem::replace(progress, later);
+    let has_instances = !progress.members.is_empty();
+    for (p, earlier) in progress.partitions.iter_mut().zip(earlier.partitions) {
+        if has_instances && is_released(p) && !is_released(&earlier) {
+            *p = earlier;
         }
     }
 }
