@@ -152,7 +152,7 @@ impl ConsumerState {
     fn paused_with_jobs_for(&self, lane: &LaneHandle) -> Option<Duration> {
         let stats = &lane.spec.stats;
         let group = self.progress.group()?;
-        let holds_jobs = stats.state() == LaneState::Paused && group.has_paused_batch(lane.spec.id);
+        let holds_jobs = stats.state() == LaneState::Paused && group.has_batch(lane.spec.id);
         holds_jobs.then(|| Duration::from_millis(stats.in_state_ms()))
     }
 }

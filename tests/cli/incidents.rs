@@ -47,10 +47,7 @@ struct Incident {
     clear: fn(&mut Scene),
     /// Whether messages keep arriving until the incident is diagnosed.
     has_traffic: bool,
-    /// Whether the consumer's process can know the cause, so that its health and metrics must name it too.
-    is_known_to_process: bool,
-    /// Whether the process stays ready, if it knows the cause.
-    is_ready: bool,
+    process: ProcessView,
     exit_status: i32,
     /// The start of the first problem.
     first: &'static str,
@@ -58,6 +55,17 @@ struct Incident {
     words: &'static [&'static str],
     /// The messages that the incident itself loses.
     lost: &'static [u32],
+}
+
+/// What the health and the metrics of the consumer's process show during an incident.
+#[derive(Clone, Copy, PartialEq)]
+enum ProcessView {
+    /// The process cannot know the cause.
+    Unaware,
+    /// It names the cause, and stays ready.
+    Ready,
+    /// It names the cause, and is not ready.
+    NotReady,
 }
 
 const ERROR: Incident = Incident {
@@ -68,8 +76,7 @@ const ERROR: Incident = Incident {
     stage: Scene::start,
     clear: |_| {},
     has_traffic: false,
-    is_known_to_process: true,
-    is_ready: true,
+    process: ProcessView::Ready,
     exit_status: 1,
     first: "",
     words: &[],
@@ -199,7 +206,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "deployment",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         stage: |s| {
             s.finish_and_stop();
             s.add(50);
@@ -211,7 +218,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "expired lease",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         configure: |b| b.lease_ttl(Duration::from_secs(3)),
         stage: Scene::start_and_cut_off,
         clear: Scene::restart,
@@ -221,7 +228,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "crashed owner",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         configure: |b| b.lease_ttl(HOUR),
         stage: Scene::start_and_cut_off,
         clear: |s| {
@@ -234,7 +241,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "abandoned consumer",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         stage: abandon,
         clear: Scene::start,
         first: "error: orders[0] / billing: unassigned: no instance is running; start one\n",
@@ -263,7 +270,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "too few replicas",
-        is_ready: false,
+        process: ProcessView::NotReady,
         configure: |b| b.lease_ttl(Duration::from_secs(3)),
         stage: |s| {
             s.finish_and_stop();
@@ -280,7 +287,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "failed snapshot",
-        is_ready: false,
+        process: ProcessView::NotReady,
         configure: |b| b.lease_ttl(Duration::from_secs(3)),
         stage: |s| {
             s.finish_and_stop();
@@ -398,7 +405,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "dead letter before a restart",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         fault: |n| fail_if(n == 1).or_dead_letter(),
         stage: |s| {
             s.finish_and_stop();
@@ -423,7 +430,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "dead group of another client",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         stage: |s| {
             s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
             s.start();
@@ -433,7 +440,7 @@ const INCIDENTS: &[Incident] = &[
     },
     Incident {
         name: "pending entry of another client",
-        is_known_to_process: false,
+        process: ProcessView::Unaware,
         stage: |s| {
             s.redis(&format!("XGROUP CREATE {STREAM} python 0"));
             s.redis(&format!(
@@ -678,7 +685,8 @@ impl Scene {
     /// Returns whether health and the metrics both have this first cause, and readiness is as expected.
     fn process_names(&self, cause: &str) -> bool {
         let is_ready = self.streams.as_ref().unwrap().health().is_ready();
-        self.has_first_cause(cause) && is_ready == self.incident.is_ready
+        let must_be_ready = self.incident.process != ProcessView::NotReady;
+        self.has_first_cause(cause) && is_ready == must_be_ready
     }
 
     /// Returns whether health and the metrics both have this first cause.
@@ -795,7 +803,7 @@ fn check(incident: Incident) {
     let blames_message = incident.first.contains(" blocked: ");
     assert_eq!(text.contains(" skip "), blames_message, "{text}");
 
-    if incident.is_known_to_process {
+    if incident.process != ProcessView::Unaware {
         let cause = incident.first.split(": ").nth(2).unwrap();
         scene.wait("health and metrics", |scene| scene.process_names(cause));
     }
@@ -1162,13 +1170,13 @@ fn check_rejection(rejection: &Rejection, delivery: Option<Delivery>) {
     scene.wait("the start", is_healthy);
 
     (rejection.stage)(&mut scene);
-    scene.wait("the effect", |_| match publish() {
-        Some(result) => result.is_err(),
-        None => {
-            let reasons = streams.health().reasons;
-            let has_expired = |r: &Reason| r.cause == Cause::Unassigned;
-            reasons.iter().any(has_expired)
+    scene.wait("the effect", |_| {
+        if let Some(result) = publish() {
+            return result.is_err();
         }
+
+        let has_expired = |r: &Reason| r.cause == Cause::Unassigned;
+        streams.health().reasons.iter().any(has_expired)
     });
     scene.wait("the cause", |s| s.has_first_cause(rejection.cause));
 
@@ -1343,18 +1351,17 @@ fn messages_that_a_paused_queue_has_read_are_lagging() {
 
 #[test]
 fn paused_work_queue_is_lagging_only_if_it_holds_jobs() {
-    let modes: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [|b| b, |b| b.concurrency(2)];
     thread::scope(|scope| {
-        for mode in modes {
-            for (before, after) in [(0, 0), (4, 0), (0, 1)] {
-                scope.spawn(move || check_paused_work_queue(mode, before, after));
+        for workers in [1, 2] {
+            for slow_jobs in [0, 4] {
+                scope.spawn(move || check_paused_work_queue(workers, slow_jobs));
             }
         }
     });
 }
 
-/// Adds slow jobs `before` the pause, and others right `after` it, which a read in progress receives.
-fn check_paused_work_queue(mode: fn(ConsumerBuilder) -> ConsumerBuilder, before: u32, after: u32) {
+/// Pauses the instance when each worker has started a slow job, or when there are no more jobs.
+fn check_paused_work_queue(workers: u32, slow_jobs: u32) {
     const FAST_JOBS: u32 = 540;
 
     let server = server();
@@ -1379,12 +1386,16 @@ fn check_paused_work_queue(mode: fn(ConsumerBuilder) -> ConsumerBuilder, before:
             .unwrap();
     };
     add(FAST_JOBS, "fast");
-    add(before, "slow");
+    add(slow_jobs, "slow");
 
     let (release, released) = crossbeam_channel::bounded::<()>(0);
     let (started, calls) = crossbeam_channel::unbounded();
-    let builder = streams.consumer("orders").name("billing");
-    let consumer = mode(builder.delivery(Delivery::WorkQueue))
+    let mut builder = streams.consumer("orders").name("billing");
+    if workers > 1 {
+        builder = builder.concurrency(workers);
+    }
+    let consumer = builder
+        .delivery(Delivery::WorkQueue)
         .degraded_lag(Duration::from_secs(1))
         .handler(move |m| {
             let _ = started.send(());
@@ -1395,18 +1406,17 @@ fn check_paused_work_queue(mode: fn(ConsumerBuilder) -> ConsumerBuilder, before:
         })
         .start()
         .unwrap();
-    for _ in 0..FAST_JOBS + before.min(1) {
+    for _ in 0..FAST_JOBS + slow_jobs.min(workers) {
         calls.recv_timeout(TIMEOUT).unwrap();
     }
 
     consumer.pause();
-    add(after, "fast");
     drop(release);
 
     // A lag needs a sample and `degraded_lag` to appear.
     thread::sleep(Duration::from_secs(4));
 
-    let holds_jobs = before + after > 0;
+    let holds_jobs = slow_jobs > 0;
     let has_cause = || {
         let is_shown = run(&server, &["status"]).stdout(0).contains(": lagging: ");
         let is_lagging = streams.health().cause == Cause::Lagging;
@@ -1414,7 +1424,7 @@ fn check_paused_work_queue(mode: fn(ConsumerBuilder) -> ConsumerBuilder, before:
     };
     assert!(
         eventually(TIMEOUT, has_cause),
-        "{before}, {after}: {}",
+        "{workers} workers, {slow_jobs} slow jobs: {}",
         streams.health()
     );
 }

@@ -56,8 +56,8 @@ pub(crate) trait Reader {
     /// Called when all fetched entries are processed or passed on.
     fn end_batch(&mut self, batch: &FetchedBatch, control: &Control);
 
-    /// Called before the lane blocks in a pause between two batches. With `has_batch`, the second is already fetched.
-    fn before_pause(&mut self, io: &mut LaneIo, control: &Control, _has_batch: bool) {
+    /// Called before the lane blocks in a pause between two batches.
+    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
         self.tracker().on_pause(io, control);
     }
 

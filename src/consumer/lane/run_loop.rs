@@ -160,10 +160,10 @@ impl<R: Reader> Lane<R> {
 
     /// Reads one batch and delivers it. The next read carries its commit.
     fn fetch_and_deliver(&mut self) -> Step {
-        self.poll_signals(false)?;
+        self.poll_signals()?;
         if !self.rebalance.is_assigned() {
             self.rebalance.assign(self.control.spec());
-            self.poll_signals(false)?;
+            self.poll_signals()?;
         }
 
         let reader = &mut self.reader;
@@ -239,7 +239,7 @@ impl<R: Reader> Lane<R> {
 
     /// Passes the batch to the worker pool, or else to the handler.
     fn deliver(&mut self) -> Step {
-        self.poll_signals(true)?;
+        self.poll_signals()?;
         let filtered = self.batch.index().filtered();
         self.control
             .stats()
@@ -261,10 +261,10 @@ impl<R: Reader> Lane<R> {
 
     /// Checks the signals and the fence, and blocks while the lane is paused.
     #[inline]
-    fn poll_signals(&mut self, has_batch: bool) -> Step {
+    fn poll_signals(&mut self) -> Step {
         let io = &mut self.fetcher.io;
         let control = &self.control;
-        control.poll(|| self.reader.before_pause(io, control, has_batch))
+        control.poll(|| self.reader.before_pause(io, control))
     }
 }
 

@@ -207,10 +207,10 @@ impl GroupContext {
             .map(|checkpoint| checkpoint.pending_count)
     }
 
-    /// Returns whether a paused lane holds entries that it has not delivered.
-    pub(crate) fn has_paused_batch(&self, lane: LaneId) -> bool {
+    /// Returns whether a lane has started a batch and not finished it.
+    pub(crate) fn has_batch(&self, lane: LaneId) -> bool {
         let in_flight = self.lanes.0.lock().get(&lane).cloned();
-        in_flight.is_some_and(|in_flight| in_flight.has_paused_batch())
+        in_flight.is_some_and(|in_flight| in_flight.has_batch())
     }
 
     /// Updates the pending count with a sampled value.

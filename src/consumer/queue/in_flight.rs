@@ -50,8 +50,6 @@ struct InFlightEntries {
     checked_out: Vec<StreamId>,
     /// Whether the lane waits for an idle worker.
     is_waiting: bool,
-    /// Whether the lane paused after it fetched the current batch, and before it stored the IDs in `ids`.
-    paused_before_batch: bool,
     /// When the entries were fetched, on the coarse clock. `refreshed_ms` is when their idle time was
     /// last reset.
     since_ms: u64,
@@ -129,14 +127,9 @@ impl InFlight {
         self.entries.lock().is_waiting = is_waiting;
     }
 
-    pub(super) fn set_paused_before_batch(&self, has_batch: bool) {
-        self.entries.lock().paused_before_batch = has_batch;
-    }
-
-    /// Returns whether a paused lane holds entries that it has not delivered.
-    pub(super) fn has_paused_batch(&self) -> bool {
-        let entries = self.entries.lock();
-        entries.paused_before_batch || !entries.ids.is_empty()
+    /// Returns whether the lane has started a batch and not finished it.
+    pub(super) fn has_batch(&self) -> bool {
+        !self.entries.lock().ids.is_empty()
     }
 
     pub(super) fn add_checked_out(&self, ids: &[StreamId]) {
@@ -158,9 +151,7 @@ impl InFlight {
     }
 
     pub(super) fn clear(&self) {
-        let mut entries = self.entries.lock();
-        entries.ids.clear();
-        entries.paused_before_batch = false;
+        self.entries.lock().ids.clear();
         self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
     }
 

@@ -587,8 +587,7 @@ impl Reader for GroupReader {
         self.release_batch(batch, control);
     }
 
-    fn before_pause(&mut self, io: &mut LaneIo, control: &Control, has_batch: bool) {
-        self.in_flight.set_paused_before_batch(has_batch);
+    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
         self.release_worker();
         self.tracker.on_pause(io, control);
     }

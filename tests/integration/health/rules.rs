@@ -277,12 +277,11 @@ fn expired_leases_are_reported_until_reacquired() {
 
     let began = Instant::now();
     replicas("1");
-    wait_until("the leases to expire", || !streams.health().is_ready());
-    let health = streams.health();
-    assert!(
-        health.is_live() && health.cause == Cause::Refused,
-        "{health}"
-    );
+    wait_until("the leases to expire", || {
+        let health = streams.health();
+        assert!(health.is_live(), "{health}");
+        !health.is_ready() && health.cause == Cause::Refused
+    });
 
     replicas("0");
     poller.wait_for(Cause::Healthy);

@@ -272,7 +272,7 @@ fn stopping_member_claims_no_jobs(mode: Mode) {
     publish(&streams, topic, 0..1);
     seen.wait_for(1);
 
-    let owners = thread::scope(|scope| {
+    let pending = thread::scope(|scope| {
         scope.spawn(|| consumer.stop());
         seen.wait_for(2);
 
@@ -283,8 +283,9 @@ fn stopping_member_claims_no_jobs(mode: Mode) {
 
         let pending = pending_entries(&server, &key);
         may_return.turn_on();
-        Vec::from_iter(pending.into_iter().skip(1).map(|entry| entry.owner))
+        pending
     });
+    let owners: Vec<_> = pending[1..].iter().map(|entry| &entry.owner).collect();
     assert_eq!(owners, ["gone#0a1b2c3d", "tool"]);
 }
 in_modes!(stopping_member_claims_no_jobs: work_queue, batch_queue, pool);
