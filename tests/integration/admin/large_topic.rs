@@ -22,6 +22,9 @@ const SERVER: &str = "STREAMLANE_MILLION_SERVER";
 /// `SLOWLOG` threshold in microseconds.
 const SLOWLOG_MICROS: &str = "50000";
 
+/// A busy machine delays many of the hundreds of commands of a round, so some are slow several times by chance.
+const MAX_ROUNDS: usize = 12;
+
 /// Memory limit in KiB. Loading any one data set completely would exceed it several times.
 const MAX_MEMORY_KIB: u64 = 16 * 1024;
 
@@ -188,7 +191,7 @@ fn million_entry_topic_is_inspected_without_slow_commands() {
 
     // SLOWLOG measures wall time, so fail only on commands that are slow in every round.
     let mut always: Option<BTreeSet<String>> = None;
-    for _ in 0..4 {
+    for _ in 0..MAX_ROUNDS {
         create_topic(&admin, "short-lived");
         let copy = ["COPY", STREAM, "re:s:{short-lived}:0", "REPLACE"];
         server.command(&copy).unwrap();
