@@ -2,10 +2,16 @@
 --
 -- KEYS: 1 stream.
 -- Reply: the size in bytes, and the ID of the newest entry or 0-0.
+local function size_of(entry)
+  local size = 0
+  for _, text in ipairs(entry[2]) do size = size + #text end
+  return size
+end
+
 local newest = redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 1)[1]
 if not newest then return {0, '0-0'} end
 local length = redis.call('XLEN', KEYS[1])
-local tail = #table.concat(newest[2])
+local tail = size_of(newest)
 local bytes = tonumber(redis.pcall('MEMORY', 'USAGE', KEYS[1], 'SAMPLES', 1000))
 if not bytes or length <= 1000 then return {bytes or tail * length, newest[1]} end
 
@@ -16,7 +22,7 @@ local entry = newest
 for _ = 1, 8 do
   if tail > node then break end
   entry = redis.call('XREVRANGE', KEYS[1], '(' .. entry[1], '-', 'COUNT', 1)[1]
-  tail = #table.concat(entry[2])
+  tail = size_of(entry)
 end
 
 -- If the two ends differ, the sample does not represent the stream.
