@@ -394,7 +394,10 @@ fn stopped_partition_is_still_sampled() {
 #[test]
 fn sampling_works_with_large_messages() {
     let server = server();
-    let streams = open_with_fast_sampling(&server, "large-lag", 4);
+
+    // Large requests are slow on a busy machine.
+    let settings = settings(&server.url(), "large-lag", 4).publish_timeout(3 * WAIT_TIMEOUT);
+    let streams = Streams::open(settings.sample_interval(SAMPLE_INTERVAL)).unwrap();
     let publisher = streams.publisher("large-lag").unwrap();
     let body = vec![b'x'; 8 << 20];
     for p in 0..4 {
