@@ -28,6 +28,7 @@ mod meter;
 mod options;
 mod overhead;
 mod packed;
+mod pauses;
 mod publish;
 mod renewals;
 mod report;
@@ -162,6 +163,7 @@ fn run() -> BenchResult<()> {
     let bench = Bench::open(options)?;
     scale::measure(&bench)?;
     fleet::measure(&bench)?;
+    pauses::measure(&bench)?;
     drain::measure(&bench)?;
     publish::measure(&bench)?;
     buffered::measure(&bench)?;

@@ -48,6 +48,8 @@ pub(crate) struct Options {
     pub(crate) slow_job: Duration,
     /// Calls per thread and round through the relay that delays replies.
     pub(crate) delayed_calls: u32,
+    /// The length of one second in the schedule of a staged deployment or failover.
+    pub(crate) event_second: Duration,
 }
 
 impl Default for Options {
@@ -70,6 +72,7 @@ impl Default for Options {
             idle_consumers: 50,
             idle_window: Duration::from_secs(10),
             slow_job: Duration::from_secs(1),
+            event_second: Duration::from_secs(1),
         }
     }
 }
@@ -78,6 +81,7 @@ impl Options {
     fn smoke() -> Self {
         Self {
             slow_job: Duration::from_millis(10),
+            event_second: Duration::from_millis(10),
             rounds: 1,
             entries: 4000,
             window: Duration::from_millis(5),
