@@ -26,6 +26,9 @@ pub const PAST_MS: u64 = 1_700_000_000_000;
 /// Timeout for operations that are normally fast. Generous to allow for slow machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A timeout that outlasts [`WAIT_TIMEOUT`]. Unlike [`NEVER`], it lets a test that waits for it end.
+pub const TOO_LONG: Duration = Duration::from_mins(1);
+
 /// Documented time limit for recovery after an outage.
 pub const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 

@@ -195,16 +195,45 @@ fn stop_respects_shutdown_timeout_when_server_hangs() {
 }
 
 /// The lanes are in backoff if the server is down, or in the handshake if it hangs.
+/// Stops a consumer during an outage. Its lanes must exit before `end_outage` is called.
+fn assert_lanes_stop_during_outage(consumer: &Consumer, end_outage: impl FnOnce()) {
+    let stopped = std::thread::scope(|s| {
+        let stop = s.spawn(|| consumer.stop());
+        wait_until_stopped(consumer);
+        end_outage();
+        stop.join().unwrap()
+    });
+    assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
+}
+
+#[test]
+fn stop_interrupts_reads_from_a_frozen_server() {
+    let server = server();
+    let streams = open(&server.tcp_url(), "frozen-reads", 2);
+    let builder = streams.consumer("frozen-reads").name("c");
+    let builder = builder.block_timeout(NEVER).read_timeout(TOO_LONG);
+    let consumer = recording(builder.shutdown_timeout(TOO_LONG), &Seen::default())
+        .start()
+        .unwrap();
+    wait_until_idle(&streams);
+    wait_until_lanes_block(&server, "frozen-reads", 2);
+
+    server.pause().unwrap();
+    assert_lanes_stop_during_outage(&consumer, || server.resume().unwrap());
+}
+
 #[test]
 fn stop_interrupts_reconnect() {
     let server = server();
     for (topic, hangs) in [("away-hangs", true), ("away-gone", false)] {
-        let streams = open(&server.url(), topic, 3);
+        let settings = settings(&server.url(), topic, 3).connect_timeout(TOO_LONG);
+        let streams = Streams::open(settings.publish_timeout(TOO_LONG)).unwrap();
         let short = Duration::from_millis(200);
         let consumer = streams
             .consumer(topic)
             .name("c")
             .read_timeout(short)
+            .shutdown_timeout(TOO_LONG)
             .commit_interval(ms(10)); // A reset poll is in flight at the stop.
         let consumer = recording(consumer.block_timeout(short), &Seen::default())
             .start()
@@ -221,16 +250,13 @@ fn stop_interrupts_reconnect() {
             all.iter().all(|p| p.state == LaneState::Disconnected)
         });
 
-        let start = Instant::now();
-        let stopped = consumer.stop();
-        let took = start.elapsed();
-        if hangs {
-            server.resume().unwrap();
-        }
-
-        assert!(took < SECOND, "{topic}: {took:?}");
-        assert!(stopped.still_running.is_empty() && stopped.uncommitted.is_empty());
-        wait_until_stopped(&consumer);
+        assert_lanes_stop_during_outage(&consumer, || {
+            if hangs {
+                server.resume().unwrap();
+            } else {
+                server.restart().unwrap();
+            }
+        });
     }
 }
 

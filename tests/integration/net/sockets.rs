@@ -400,39 +400,13 @@ fn xread_blocks_for_the_configured_time_plus_jitter() {
 fn handshake_timeout_names_server() {
     let mute = Stub::start(|_, _| StubResponse::Nothing).unwrap();
     let server = server();
-    let live = open(&server.tcp_url(), "mute", 2);
-    let block = Duration::from_secs(30);
-    let lanes = recording(
-        live.consumer("mute")
-            .name("c")
-            .block_timeout(block)
-            .commit_interval(block),
-        &Seen::default(),
-    )
-    .start()
-    .unwrap();
-    wait_until_running(&lanes);
-
-    // `stop` would wait for a position flush in progress, so let the startup requests finish.
-    wait_until("both reads to have blocked for a second", || {
-        let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
-        let is_idle = |line: &&str| {
-            line.contains("cmd=xread") && !line.contains(" idle=0 ") && !line.contains(" idle=1 ")
-        };
-        clients.lines().filter(is_idle).count() == 2
-    });
-
     server.pause().unwrap();
-    let started = Instant::now();
-    lanes.stop();
-    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
 
     let frozen = format!("127.0.0.1:{}", server.port());
     for address in [frozen, mute.addr().to_string()] {
-        let settings = settings(&address, "t", 1).connect_timeout(ms(400));
-        let started = Instant::now();
-        let e = Streams::open(settings).unwrap_err();
-        assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
+        let settings = settings(&address, "t", 1).publish_timeout(TOO_LONG);
+        let open = || Streams::open(settings.connect_timeout(ms(400)));
+        let e = assert_prompt("the handshake", open).unwrap_err();
         assert_eq!(
             (e.kind(), e.outcome()),
             (ErrorKind::Connect, Outcome::NotApplied)
@@ -446,7 +420,7 @@ fn handshake_timeout_names_server() {
 fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
     let topic = &*unique_topic();
     let server = server();
-    let streams = open(&server.url(), topic, 1);
+    let streams = open_with_timeout(&server.url(), topic, NEVER);
     let seen = Seen::default();
     let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
         .start()
@@ -461,10 +435,13 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
             .unwrap()
     };
 
+    // The call must not wait for any part of its timeout.
     kill();
-    let started = Instant::now();
-    publisher.publish("k", "T", "second").unwrap();
-    assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
+    let shared = publisher.clone();
+    let second = thread::spawn(move || shared.publish("k", "T", "second"));
+    wait_until("the publish", || second.is_finished());
+    second.join().unwrap().unwrap();
+    assert_eq!(call_count(&server, "xadd"), 2);
 
     kill();
     let bodies = ["third", "fourth"];
@@ -555,73 +532,36 @@ fn read_error_does_not_mention_an_outcome() {
     assert!(!errors().concat().contains("applied"), "{:?}", errors());
 }
 
+/// No read times out, so a command that waits for one fails.
 #[test]
 fn blocking_reads_do_not_delay_other_commands() {
     let server = server();
     let streams = open(&server.url(), "wait16", 16);
+    let reads = |name| streams.consumer("wait16").name(name).block_timeout(NEVER);
     let seen = Seen::default();
-    let reads = streams
-        .consumer("wait16")
-        .name("c")
-        .block_timeout(5 * SECOND);
-    let consumer = recording(reads.commit_interval(ms(100)), &seen)
+    let _consumer = recording(reads("c").commit_interval(SHORT), &seen)
         .start()
         .unwrap();
     let publisher = streams.publisher("wait16").unwrap();
-    publisher.publish("k", "T", "0").unwrap();
-    seen.wait_for(1);
-    wait_until_running(&consumer);
-
-    let stored = |id: StreamId| {
-        let all = server.command(&["HGETALL", "re:p:{wait16}:c"]).unwrap();
-        let text = format!("{id}|");
-        all.items().iter().any(|v| v.text().starts_with(&text))
-    };
-
-    wait_until("the lane connections", || {
-        connections(&server, "wait16").len() == 16
-    });
-
+    wait_until_idle(&streams);
+    wait_until_lanes_block(&server, "wait16", 16);
     let before = connections(&server, "wait16");
-    let mut slowest = Duration::ZERO;
-    for n in 1..200 {
-        let started = Instant::now();
-        let id = publisher.publish("k", "T", n.to_string()).unwrap();
-        slowest = slowest.max(started.elapsed());
-        if n % 50 == 0 {
-            wait_until("the position to be stored", || stored(id));
-            assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
-        }
+
+    for (n, partition) in [0, 7, 7, 15].into_iter().enumerate() {
+        let record = Record::new("T", "x").partition(partition);
+        let id = publisher.send(&record).unwrap().id;
+        seen.wait_for(n + 1);
+        wait_until("the position to be stored", || {
+            stored_position(&server, "wait16", "c", partition) == Some(id)
+        });
     }
 
-    seen.wait_for(200);
-    assert!(
-        slowest < SECOND,
-        "a publish seems to have waited for a blocking read: {slowest:?}"
-    );
-    let mut published = 200;
+    let other = reads("other").start_from(StartFrom::Now);
+    let other = recording(other, &Seen::default()).start().unwrap();
+    wait_until_running(&other);
+    let report = other.stop();
+    assert!(report.still_running.is_empty() && report.uncommitted.is_empty());
 
-    // Retry, because a busy machine causes occasional outliers.
-    wait_until("99 of 100 messages to take less than 50 ms each", || {
-        let mut quick = 0;
-        for _ in 0..100 {
-            let started = Instant::now();
-            publisher.publish("k", "T", "quick").unwrap();
-            if started.elapsed() < ms(50) {
-                quick += 1;
-            }
-        }
-        published += 100;
-        quick >= 99
-    });
-    seen.wait_for(published);
-
-    let started = Instant::now();
-    let other = streams.consumer("wait16").name("other");
-    drop(recording(other.start_from(StartFrom::Now), &Seen::default()).start());
-    assert!(started.elapsed() < 2 * SECOND, "{:?}", started.elapsed());
-
-    // 16 lanes, the flusher and the renewer.
     wait_until("the same connections as before", || {
         connections(&server, "wait16") == before
     });

@@ -81,28 +81,25 @@ fn rare_renewals(builder: ConsumerBuilder) -> ConsumerBuilder {
 #[test]
 fn rebalance_does_not_wait_for_next_renewal() {
     let server = server();
-    let a = join_as(&server.url(), "a", "seldom", rare_renewals);
+    // No timer of the settings ends during the test.
+    let without_timers = |builder| {
+        let builder = rare_renewals(builder).shutdown_timeout(TOO_LONG);
+        builder.block_timeout(NEVER).commit_interval(NEVER)
+    };
+    let a = join_as(&server.url(), "a", "seldom", without_timers);
     wait_until_running(&a.consumer);
 
-    let joined = Instant::now();
-    let b = join_as(&server.url(), "b", "seldom", rare_renewals);
+    let b = join_as(&server.url(), "b", "seldom", without_timers);
     wait_until_balanced(&[&a, &b]);
-    println!("shared after {:?}", joined.elapsed());
 
     // Half of the messages wait for the takeover.
     b.consumer.pause();
     fill(&server, "seldom", &["0"]);
-    let stopped_at = Instant::now();
-    b.consumer.stop();
-    wait_until_balanced(&[&a]);
-    a.seen.wait_for(8);
-
-    println!("all read after {:?}", stopped_at.elapsed());
-    assert!(
-        stopped_at.elapsed() < ms(1500),
-        "{:?}",
-        stopped_at.elapsed()
-    );
+    thread::scope(|s| {
+        s.spawn(|| b.consumer.stop());
+        wait_until_balanced(&[&a]);
+        a.seen.wait_for(8);
+    });
 }
 
 #[test]
