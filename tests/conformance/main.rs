@@ -25,6 +25,7 @@ mod limits;
 mod outages;
 mod policies;
 mod progress;
+mod stopping;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -250,6 +251,13 @@ promises! {
     lifecycle::rebalance_hooks_surround_the_calls_of_each_owner except NEEDS_SERVER, NO_OWNERS;
     lifecycle::expired_lease_is_revoked_as_lost_and_assigned_again except NEEDS_SERVER, NO_OWNERS;
     lifecycle::nothing_is_delivered_until_on_assigned_succeeds except NEEDS_SERVER, NO_OWNERS;
+
+    stopping::call_that_returns_just_before_the_deadline_is_committed except NEEDS_SERVER;
+    stopping::stop_commits_and_releases_when_an_outage_ends except NEEDS_SERVER;
+    stopping::stop_reports_what_an_outage_or_a_refusal_leaves_behind except NEEDS_SERVER;
+    stopping::hung_call_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
+    stopping::hung_call_delays_only_its_own_partition_in_a_rebalance except NEEDS_SERVER, NO_OWNERS;
+    stopping::hung_hook_delays_only_its_own_partition_in_a_stop except NEEDS_SERVER, NO_OWNERS;
 
     faults::error_of_cancelled_call_uses_no_attempt except NEEDS_SERVER;
     faults::cancelled_call_does_not_commit_unseen_messages except NEEDS_SERVER;

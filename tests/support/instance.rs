@@ -24,6 +24,7 @@ enum Handle {
     Handler(Consumer),
     /// Shared with the thread that polls.
     Polled(Arc<FairMutex<PollingConsumer>>),
+    Dropped,
 }
 
 impl Instance {
@@ -60,7 +61,17 @@ impl Instance {
         match &self.handle {
             Handle::Handler(consumer) => call(consumer),
             Handle::Polled(polled) => call(polled.lock().consumer()),
+            Handle::Dropped => panic!("the handle was dropped"),
         }
+    }
+
+    pub fn is_polled(&self) -> bool {
+        matches!(self.handle, Handle::Polled(_))
+    }
+
+    /// Stops a consumer that has a handler.
+    pub fn drop_handle(&mut self) {
+        self.handle = Handle::Dropped;
     }
 
     /// Stops the consumer, even during a handler call.
