@@ -143,7 +143,7 @@ section! {
         /// Whether to release a leased partition to other instances while a handler
         /// call exceeds `degraded_stalled`. A slow handler cannot be distinguished from a hung one.
         release_stalled: bool = false, FLAG;
-        /// How long shutdown waits for handlers to return and positions to be committed.
+        /// How long a stop waits for handlers to return, and retries its commits and the release of its leases.
         shutdown_timeout: Duration = 10 * SECOND, duration(MILLISECOND, DAY);
         /// A partition is Degraded if its messages have waited longer than this.
         degraded_lag: Duration = 2 * MINUTE, duration(ZERO, TEN_YEARS);

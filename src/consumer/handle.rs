@@ -49,6 +49,9 @@ pub struct ShutdownReport {
     pub uncommitted: Vec<u32>,
     /// Partitions whose handler did not return in time, and [`PartitionStatus::RETRIES`] if a retry did not.
     pub still_running: Vec<u32>,
+    /// Partitions whose lease was not released, because of an error or a running call. They move to another instance
+    /// as after a crash.
+    pub unreleased: Vec<u32>,
 }
 
 impl Consumer {
@@ -77,18 +80,22 @@ impl Consumer {
         &self.state().env.name
     }
 
-    /// Stops the consumer and commits its positions.
+    /// Stops the consumer, commits its progress and releases its partitions.
     ///
-    /// No new handler calls start. Running calls see `is_cancelled` and are awaited.
+    /// No new handler calls start. Running calls see `is_cancelled` and are awaited. Each partition is released as
+    /// soon as its own calls have returned and are committed.
     ///
-    /// Blocks for up to the shutdown timeout (default 10 s), but usually much less because blocking
-    /// reads are interrupted. It may be called repeatedly and from several threads; the timeout
-    /// counts from the first call. Inside a handler it returns immediately, and the consumer stops
-    /// when the handler returns.
+    /// Usually blocks for a few round trips, because blocking reads are interrupted. It waits for calls, and retries
+    /// failed commits and releases, until the shutdown timeout (default 10 s). A last release can add 0.5 s. While
+    /// Redis is down, it therefore takes the whole timeout. A permanent rejection is not retried.
+    ///
+    /// It may be called repeatedly and from several threads; the timeout counts from the first call. Inside a handler
+    /// it returns immediately, and the consumer stops when the handler returns.
     pub fn stop(&self) -> ShutdownReport {
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();
-        let ConsumerState { table, lanes, .. } = self.state();
+        let ConsumerState {
+ table, lanes, lease, .. } = self.state();
         let still_running = lanes
             .all()
             .into_iter()
@@ -97,6 +104,7 @@ impl Consumer {
             positions: (0..table.len()).map(|p| table.load(p).id).collect(),
             uncommitted: self.supervisor.uncommitted(),
             still_running: still_running.map(|lane| lane.spec.id.number()).collect(),
+            unreleased: Vec::from_iter(lease.mailbox().unreleased().partitions),
         }
     }
 

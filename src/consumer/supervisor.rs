@@ -39,7 +39,7 @@ use crate::{
     health::liveness_failure,
     metrics::LaneState,
     net::{Connection, Interrupt, PooledConnection, STOP},
-    services::{ConsumerStatus, Context, RunningConsumer},
+    services::{ConsumerStatus, Context, RunningConsumer, STOP_RETRY_DELAY},
     topic::Pauses,
     wire::Position,
 };
@@ -48,24 +48,16 @@ use crate::{
 const CLOSING: u32 = 1 << 2;
 /// Signals the flusher that a lane has exited.
 const LANE_EXITED: u32 = 1 << 3;
-/// A requested flush is requested again if it has not completed after this time.
-const FLUSH_RETRY: Duration = Duration::from_secs(1);
-/// Delay after a flush that left positions uncommitted.
-const FLUSH_PAUSE: Duration = Duration::from_millis(50);
-/// The time within which lanes with cooperative handlers normally exit.
-const PROMPT_EXIT: Duration = Duration::from_millis(10);
-/// How long the shutdown waits for a flusher with nothing to commit. Aborting it closes a shared connection.
-const IDLE_FLUSHER_GRACE: Duration = Duration::from_millis(100);
-/// Extra time beyond the shutdown timeout for background threads to exit.
-const GRACE: Duration = Duration::from_millis(500);
+/// How long a stop waits for the request with which the instance leaves at the deadline.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts and stops a consumer's threads.
 pub(super) struct Supervisor {
     state: ConsumerState,
     /// Set under `concurrency`.
     workers: Option<Arc<WorkerPool>>,
-    /// The time of the first stop request, from which the shutdown timeout counts.
-    stop_requested_at: OnceLock<Instant>,
+    /// Whether a caller has waited for the stop, so that progress which is uncommitted now stays so.
+    has_stopped: AtomicBool,
     /// Whether a lane was still running at the shutdown timeout.
     has_timed_out: AtomicBool,
     /// Signals the flusher or, in the queue modes, the reclaimer.
@@ -92,7 +84,7 @@ impl Supervisor {
         Arc::new(Self {
             workers: state.env.settings.concurrency.map(|_| Arc::default()),
             state,
-            stop_requested_at: OnceLock::new(),
+            has_stopped: AtomicBool::new(false),
             has_timed_out: AtomicBool::new(false),
             flush_interrupt: Arc::default(),
             flushed: Arc::default(),
@@ -110,15 +102,37 @@ impl Supervisor {
         &self.state
     }
 
-    /// Returns the partitions whose final commit has failed.
+    /// Returns the partitions whose processed messages the stop has not committed.
     pub(super) fn uncommitted(&self) -> Vec<u32> {
-        let uncommitted = self.state.env.counters.uncommitted.lock();
-        uncommitted.iter().copied().collect()
+        let mut uncommitted = BTreeSet::new();
+        if self.has_stopped.load(Ordering::Relaxed) {
+            uncommitted = self.pending_commits();
+        }
+        uncommitted.extend(&*self.state.env.counters.uncommitted.lock());
+        uncommitted.into_iter().collect()
+    }
+
+    /// Returns whether the flusher has to commit a partition's position.
+    fn has_pending_commit(&self, partition: u32) -> bool {
+        let Progress::Positions(positions) = &self.state.progress else {
+            return false;
+        };
+        let persists = self.flusher_exit.get().is_some() && partition < self.state.table.len();
+
+        // A reset in progress needs no commit, because its marker is stored in Redis.
+        persists
+            && self.state.table.uncommitted(partition).is_some()
+            && !positions.resets.is_in_progress(partition)
+    }
+
+    fn pending_commits(&self) -> BTreeSet<u32> {
+        let partitions = 0..self.state.table.len();
+        partitions.filter(|p| self.has_pending_commit(*p)).collect()
     }
 
     /// Records that a partition's position will not be committed, unless it needs no commit.
     fn abandon_commit(&self, partition: u32) {
-        if self.flusher_exit.get().is_some() && self.state.table.uncommitted(partition).is_some() {
+        if self.has_pending_commit(partition) {
             self.state.env.counters.record_uncommitted(partition);
         }
     }
@@ -175,7 +189,6 @@ impl Supervisor {
         let task = FlushTask {
             supervisor: Arc::clone(self),
             flusher,
-            next_flush: None,
             exit_guard: Some(exit_guard),
         };
         self.tasks.lock().push(pool.spawn(self, task)?);
@@ -400,8 +413,8 @@ impl Supervisor {
         } else if dismissed && !lane.is_lost() {
             let until = clock::now() + self.state.env.settings.shutdown_timeout;
             let stored = self.flush_partition(p, until);
-            // Do not release during shutdown, which releases everything after the final flush. Do
-            // not release if the lease was reacquired and a new lane exists.
+            // A stop finds the finished partitions itself. Do not release if the lease was reacquired
+            // and a new lane exists.
             if (stored || clock::now() >= until) && self.state.lanes.get(lane.spec.id).is_none() {
                 // The next owner redelivers anything that was not committed in time.
                 self.discard_uncommitted(p);
@@ -442,30 +455,25 @@ impl Supervisor {
 
     /// Flushes until the partition's position is committed. Returns `false` on timeout or shutdown.
     fn flush_partition(&self, partition: u32, until: Instant) -> bool {
-        let Progress::Positions(positions) = &self.state.progress else {
-            return true;
-        };
-        let persists = self.flusher_exit.get().is_some() && partition < self.state.table.len();
+        let mut next_request = clock::now();
+        loop {
+            let wakes = self.flushed.wakes();
+            if !self.has_pending_commit(partition) {
+                return true;
+            }
 
-        // A reset in progress needs no commit, because its marker is stored in Redis.
-        let is_uncommitted = || {
-            self.state.table.uncommitted(partition).is_some()
-                && !positions.resets.is_in_progress(partition)
-        };
-        while persists && is_uncommitted() {
-            if clock::now() >= until || self.is_closing() {
+            let now = clock::now();
+            if now >= until || self.is_closing() {
                 return false;
             }
-            let wakes = self.flushed.wakes();
-            self.flush_interrupt.set(FLUSH);
-            self.flushed
-                .wait(wakes, until.min(clock::now() + FLUSH_RETRY));
-            if is_uncommitted() {
-                self.flushed.pause(FLUSH_PAUSE);
-            }
-        }
 
-        true
+            // A flush that was already running can end without this position. The requested one follows it.
+            if now >= next_request {
+                self.flush_interrupt.set(FLUSH);
+                next_request = now + STOP_RETRY_DELAY;
+            }
+            self.flushed.wait(wakes, until.min(next_request));
+        }
     }
 
     /// Starts the assignment task and waits for its first round, which starts the lanes.
@@ -513,53 +521,34 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Returns `false` if a lane still runs at `until`.
-    fn join(&self, until: Instant) -> bool {
-        let lanes_exited = self.state.lanes.wait_all_exited(until);
-        let table = &self.state.table;
-        let flush_until =
-            if lanes_exited && (0..table.len()).all(|p| table.uncommitted(p).is_none()) {
-                until.min(clock::now() + IDLE_FLUSHER_GRACE)
-            } else {
-                until
-            };
+    /// Waits for the lanes, the commits and the release. Returns `false` if a lane still runs.
+    fn join(&self, deadline: Instant) -> bool {
+        self.state.lanes.wait_all_exited(deadline);
 
-        if let Some(flusher) = self.flusher_exit.get()
-            && !flusher.wait_until(flush_until)
+        // Both tasks end by the deadline, unless a request to an unresponsive server blocks them.
+        let limit = deadline + LEAVE_TIMEOUT;
+        if let Some(assignor) = self.assignor_exit.get()
+            && !assignor.wait_until(limit)
         {
-            // The flusher may be blocked on an unresponsive server.
-            self.flush_interrupt.abort(STOP);
-            if !flusher.wait_until(clock::now() + GRACE) {
-                for partition in 0..table.len() {
-                    self.abandon_commit(partition);
-                }
-            }
-        }
-
-        if self.state.progress.group().is_some() {
-            // Stops the reclaimer; no in-flight entries need refreshing any more.
-            self.flush_interrupt.abort(STOP);
-        }
-
-        let release = clock::now() + GRACE;
-        if let Some(assignor_exit) = self.assignor_exit.get()
-            && !assignor_exit.wait_until(release)
-        {
-            // The server is unresponsive. Let the leases expire instead.
             self.state.lease.mailbox().abort();
-            assignor_exit.wait_until(clock::now() + GRACE);
         }
+        if let Some(flusher) = self.flusher_exit.get() {
+            flusher.wait_until(limit);
+        }
+        self.flush_interrupt.abort(STOP); // Also ends the reclaimer.
 
+        let lanes_exited = self.state.lanes.wait_all_exited(clock::now());
         if lanes_exited {
-            self.join_threads(until);
+            self.join_threads();
         } else {
             self.report_shutdown_timeout();
         }
+        self.has_stopped.store(true, Ordering::Relaxed);
         lanes_exited
     }
 
     /// Waits for the threads and tasks after all lanes have exited, and releases the consumer's name.
-    fn join_threads(&self, until: Instant) {
+    fn join_threads(&self) {
         // Join outside the lock: an exiting lane may drop a consumer handle, which takes it.
         let threads = std::mem::take(&mut *self.threads.lock());
         let tasks = std::mem::take(&mut *self.tasks.lock());
@@ -578,8 +567,10 @@ impl Supervisor {
             let _ = thread.join(); // Panics were logged where they were caught.
         }
 
+        // Each task has finished or was aborted, so it exits as soon as it gets a thread.
+        let until = self.state.env.begin_stop().max(clock::now()) + LEAVE_TIMEOUT;
         for task in tasks {
-            task.wait_until(until.max(clock::now() + GRACE));
+            task.wait_until(until);
         }
 
         drop(self.name_guard.lock().take());
@@ -610,53 +601,62 @@ impl Supervisor {
 struct FlushTask {
     supervisor: Arc<Supervisor>,
     flusher: Flusher,
-    /// Set during shutdown.
-    next_flush: Option<Instant>,
     exit_guard: Option<ExitGuard>,
+}
+
+impl FlushTask {
+    /// Commits during a stop. Returns when to do so again, unless a lane exits earlier.
+    fn flush(&mut self, deadline: Instant) -> Instant {
+        let supervisor = &self.supervisor;
+        let running = supervisor.running();
+        let uncommitted = self.flusher.flush_all();
+
+        let error = supervisor.state.env.counters.commit_error();
+        let is_refused = error.is_some_and(|e| !e.is_retryable());
+        if uncommitted.is_empty() || !is_refused {
+            // Also commits the progress of a lane whose last call hangs.
+            return deadline.min(clock::now() + STOP_RETRY_DELAY);
+        }
+
+        for partition in uncommitted.into_iter().filter(|p| !running.contains(p)) {
+            supervisor.abandon_commit(partition);
+            supervisor.discard_uncommitted(partition);
+        }
+        deadline
+    }
+
+    fn finish(&mut self) {
+        let supervisor = &self.supervisor;
+        let mut uncommitted = supervisor.pending_commits();
+        uncommitted.extend(&*supervisor.state.env.counters.uncommitted.lock());
+        if !uncommitted.is_empty() {
+            log::warn!(
+                "stopped without committing all positions, some messages will be \
+                 redelivered (event=final_commit_failed {supervisor} partitions={:?})",
+                Vec::from_iter(uncommitted)
+            );
+        }
+        drop(self.exit_guard.take());
+    }
 }
 
 impl Task for FlushTask {
     fn step(&mut self) -> Option<NextStep> {
-        let supervisor = &*self.supervisor;
-        let settings = &supervisor.state.env.settings;
-        if !supervisor.is_closing() {
+        if !self.supervisor.is_closing() {
             return Some(self.flusher.step(CLOSING));
         }
-        supervisor.flush_interrupt.clear(LANE_EXITED);
 
-        // Keep committing at the normal interval while slow handlers finish, because the
-        // process may be killed first. Reserve a tenth of the timeout for the final flush.
-        let now = clock::now();
-        let timeout = settings.shutdown_timeout;
-        let until = *supervisor.stop_requested_at.get_or_init(clock::now) + timeout.mul_f64(0.9);
-        if now < until && !supervisor.state.lanes.wait_all_exited(now) {
-            if settings.commit.is_sync() {
-                return Some(NextStep::at(until, LANE_EXITED));
+        let deadline = self.supervisor.state.env.begin_stop();
+        self.supervisor.flush_interrupt.clear(LANE_EXITED);
+        if clock::now() < deadline {
+            let next_flush = self.flush(deadline);
+            self.supervisor.state.lease.mailbox().notify();
+            if !self.supervisor.all_done() {
+                return Some(NextStep::at(next_flush, LANE_EXITED));
             }
-
-            let due = self
-                .next_flush
-                .get_or_insert(now + settings.commit_interval.min(PROMPT_EXIT));
-            if now >= *due {
-                self.flusher.flush_all();
-                *due = clock::now() + settings.commit_interval;
-            }
-            return Some(NextStep::at(until.min(*due), LANE_EXITED));
         }
 
-        let uncommitted = self.flusher.flush_all();
-        if !uncommitted.is_empty() {
-            log::warn!(
-                "stopped without committing all positions, some messages will be \
-                 redelivered (event=final_commit_failed {supervisor} partitions={uncommitted:?})"
-            );
-        }
-
-        for partition in uncommitted {
-            supervisor.state.env.counters.record_uncommitted(partition);
-        }
-        drop(self.exit_guard.take());
-        supervisor.state.lease.mailbox().notify();
+        self.finish();
         None
     }
 
@@ -770,10 +770,7 @@ impl RunningConsumer for Supervisor {
         if self.state.env.target.process().is_forked() {
             return;
         }
-        self.stop_requested_at.get_or_init(|| {
-            self.state.env.counters.uncommitted.lock().clear(); // Earlier rebalances are not part of the stop.
-            clock::now()
-        });
+        self.state.env.begin_stop();
         self.state.lanes.stop_all();
         if let Some(pool) = &self.workers {
             pool.close();
@@ -790,38 +787,62 @@ impl RunningConsumer for Supervisor {
         if is_own_thread || self.state.env.target.process().is_forked() {
             return false;
         }
-        let requested_at = *self.stop_requested_at.get_or_init(clock::now);
-        self.join(requested_at + self.state.env.settings.shutdown_timeout)
+        self.join(self.state.env.begin_stop())
     }
 
     fn shutdown_error(&self) -> Option<Error> {
         let env = &self.state.env;
-        let operation = format!("stop {}/{}", env.topic, env.name);
+        let mut problems = Vec::new();
+        let mut kind = ErrorKind::Stopped;
+        let mut cause = None;
         if self.has_timed_out.load(Ordering::Relaxed) {
-            let reason = "a handler or its commit was still running after shutdown_timeout; \
-                          expect its messages to be redelivered";
-            return Some(Error::new(ErrorKind::Timeout, operation, reason));
+            kind = ErrorKind::Timeout;
+            problems.push(String::from(
+                "a handler or its commit was still running after shutdown_timeout; expect its messages to be redelivered",
+            ));
         }
 
         let uncommitted = self.uncommitted();
-        if uncommitted.is_empty() {
-            return None;
+        if !uncommitted.is_empty() {
+            cause = env.counters.commit_error();
+            problems.push(format!(
+                "stopped without committing partition(s) {}; expect processed messages to be redelivered",
+                list_lanes(uncommitted)
+            ));
         }
 
-        let lanes: Vec<_> = uncommitted
-            .into_iter()
-            .map(|number| LaneId::from_number(number).to_string())
-            .collect();
-        let reason = format!(
-            "stopped without committing partition(s) {}; expect processed messages to be redelivered",
-            lanes.join(", ")
-        );
-        let error = Error::new(ErrorKind::Stopped, operation, reason);
-        Some(match env.counters.commit_error() {
+        let assignor = self.assignor_exit.get();
+        let has_left = assignor.is_none_or(|exit| exit.wait_until(clock::now()));
+        let unreleased = self.state.lease.mailbox().unreleased();
+        let is_blocked = self.has_stopped.load(Ordering::Relaxed) && !has_left;
+        if unreleased.error.is_some() || is_blocked {
+            cause = cause.or(unreleased.error);
+            let leases = if unreleased.partitions.is_empty() {
+                String::from("the instance's heartbeat")
+            } else {
+                format!("partition(s) {}", list_lanes(unreleased.partitions))
+            };
+            problems.push(format!(
+                "stopped without releasing {leases}; expect other instances to take over as after a crash"
+            ));
+        }
+
+        if problems.is_empty() {
+            return None;
+        }
+        let operation = format!("stop {}/{}", env.topic, env.name);
+        let error = Error::new(kind, operation, problems.join("; "));
+        Some(match cause {
             Some(cause) => error.with_source(cause),
             None => error,
         })
     }
+}
+
+fn list_lanes(numbers: impl IntoIterator<Item = u32>) -> String {
+    let lanes = numbers.into_iter().map(LaneId::from_number);
+    let names: Vec<_> = lanes.map(|lane| lane.to_string()).collect();
+    names.join(", ")
 }
 
 impl RebalanceListener for Arc<Supervisor> {
@@ -907,10 +928,15 @@ impl RebalanceListener for Arc<Supervisor> {
             .partitions_where(|lane| lane.is_lost() && !lane.has_exited())
     }
 
+    fn unfinished(&self) -> BTreeSet<u32> {
+        // Read in this order, because a lane can advance its position until it exits.
+        let mut unfinished = self.running();
+        unfinished.extend(self.pending_commits());
+        unfinished
+    }
+
     fn all_done(&self) -> bool {
-        let now = clock::now();
-        self.state.lanes.wait_all_exited(now)
-            && self.flusher_exit.get().is_none_or(|f| f.wait_until(now))
+        self.state.lanes.wait_all_exited(clock::now()) && self.pending_commits().is_empty()
     }
 }
 

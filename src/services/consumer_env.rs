@@ -1,8 +1,13 @@
 //! The description of a running consumer, which its lanes and background tasks share.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
 
 use crate::{
+    base::clock,
     config::{Commit, ConsumerSettings, Delivery, ResolvedSettings, Settings, TopicSettings},
     message::Filter,
     metrics::{ConsumerCounters, TrimCounters},
@@ -13,6 +18,9 @@ use crate::{
 
 /// The longest `BLOCK` of a read that is not idle. Only an idle read is cancelled if its lane has other work.
 pub(crate) const MAX_BRIEF_BLOCK: Duration = Duration::from_secs(1);
+
+/// The delay before a stop repeats a commit or a release that has failed.
+pub(crate) const STOP_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The names, settings and keys of one consumer. Displays as its `key=value` log context.
 #[derive(Debug)]
@@ -42,6 +50,7 @@ pub(crate) struct ConsumerEnv {
     pub(crate) counters: Arc<ConsumerCounters>,
     pub(crate) trims: Arc<TrimCounters>,
     pub(crate) cleanup: Arc<Cleanup>,
+    stop_deadline: OnceLock<Instant>,
 }
 
 impl ConsumerEnv {
@@ -91,6 +100,7 @@ impl ConsumerEnv {
             target,
             counters: Arc::default(),
             trims,
+            stop_deadline: OnceLock::new(),
         }
     }
 
@@ -115,6 +125,19 @@ impl ConsumerEnv {
                 Arc::default(),
             )
         }
+    }
+
+    /// Returns the deadline for the calls, commits and releases of a stop. The first call sets it.
+    pub(crate) fn begin_stop(&self) -> Instant {
+        *self.stop_deadline.get_or_init(|| {
+            self.counters.uncommitted.lock().clear(); // Earlier rebalances are not part of the stop.
+            clock::now() + self.settings.shutdown_timeout
+        })
+    }
+
+    /// Returns `None` until a stop has begun.
+    pub(crate) fn stop_deadline(&self) -> Option<Instant> {
+        self.stop_deadline.get().copied()
     }
 
     /// Returns the name of the consumer group, or `None` for an ordered consumer.

@@ -43,7 +43,7 @@ pub(crate) trait RunningConsumer: Send + Sync {
     /// Waits for the signalled threads for the rest of the shutdown timeout. Does not wait if called
     /// from one of those threads. Returns `true` if the lanes have exited and nothing is left to wait for.
     fn wait_stopped(&self) -> bool;
-    /// Returns an error if the stop has timed out or has abandoned a commit. Call it after `wait_stopped`.
+    /// Returns an error if the stop has timed out, or has abandoned a commit or a lease. Call it after `wait_stopped`.
     fn shutdown_error(&self) -> Option<Error>;
 }
 

@@ -31,7 +31,7 @@ use std::{
 use parking_lot::Mutex;
 
 pub(crate) use self::{
-    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
     isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
     reservations::{Reservation, Reservations},

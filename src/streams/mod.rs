@@ -274,6 +274,7 @@ impl Streams {
     /// this client are dropped. Starting a consumer no longer waits for the server to become ready.
     ///
     /// Blocks for up to the longest `shutdown_timeout` of the consumers (default 10 s), plus 5 s for the flush.
+    /// While Redis is down, it takes that long; see [`Consumer::stop`](crate::Consumer::stop).
     ///
     /// # Errors
     ///
@@ -283,7 +284,9 @@ impl Streams {
     /// - A buffered publisher cannot store its queued messages in time. They stay queued, and
     ///   [`BufferedPublisher::close`] returns them.
     /// - A consumer has exceeded its `shutdown_timeout`, or its final commit has failed. Its messages are redelivered.
-    ///   This does not cover consumers that were dropped before the call.
+    /// - A consumer could not release its leases. Its partitions move as after a crash.
+    ///
+    /// Consumers that were dropped before the call are not covered.
     ///
     /// A call from a handler cannot wait for its own consumer. Use the result of [`wait`](Self::wait) in that case.
     pub fn stop(&self) -> Result<()> {

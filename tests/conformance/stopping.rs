@@ -60,7 +60,7 @@ fn succeed_when_cancelled(m: &Message<'_>) -> HandlerResult {
 }
 
 fn ownership_fields(case: &Case) -> i64 {
-    case.redis(&format!("HLEN re:o:{{{}}}:c", case.topic)).int()
+    case.redis(&format!("HLEN re:o:{{{}}}:c", case.topic)).int().unwrap()
 }
 
 /// A busy machine can miss the deadline. That must be reported, and causes another round.
@@ -162,7 +162,7 @@ pub fn stop_reports_what_an_outage_or_a_refusal_leaves_behind(mode: Mode) {
         assert_contains(&result.unwrap_err().to_string(), &["without releasing"]);
         let report = instance.stop();
         let has_leases = mode.delivery != config::Delivery::WorkQueue;
-        //UNRELEASED assert_eq!(report.unreleased, [0, 1][..2 * usize::from(has_leases)]);
+        assert_eq!(report.unreleased, [0, 1][..2 * usize::from(has_leases)]);
         assert!(mode.is_transactional || report.uncommitted.len() == 1);
     });
 }
@@ -241,7 +241,7 @@ pub fn hung_hook_delays_only_its_own_partition_in_a_stop(mode: Mode) {
 
     let is_leased = |p| {
         let command = format!("HEXISTS re:o:{{{}}}:c {p}", case.topic);
-        case.redis(&command).int() == 1
+        case.redis(&command).int() == Some(1)
     };
     let leases = thread::scope(|s| {
         s.spawn(|| instance.stop());

@@ -13,8 +13,9 @@ use super::{
 use crate::{
     background::{ExitSignal, NextStep, Task},
     base::clock,
-    error::Result,
+    error::{Error, ErrorKind, Result},
     net::{PooledConnection, STOP},
+    services::STOP_RETRY_DELAY,
 };
 
 /// The consumer's side of the assignment task.
@@ -22,7 +23,7 @@ pub(crate) struct AssignmentCallbacks {
     pub(crate) lanes: Arc<dyn RebalanceListener>,
     /// Receives the result of the first renewal.
     pub(crate) on_started: Option<Box<dyn FnOnce(Result<()>) + Send>>,
-    /// Runs after the final release.
+    /// Runs after the last attempt to leave.
     pub(crate) on_released: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -35,8 +36,8 @@ pub(crate) fn spawn_renewer(
         renewer: Renewer::new(lease, &callbacks.lanes),
         callbacks,
         next_renewal: clock::now(),
-        shutdown_deadline: None,
-        release_deadline: None,
+        is_failing: false,
+        phase: Phase::Running,
     };
     lease.tasks.spawn(lease, driver)
 }
@@ -45,37 +46,43 @@ struct Driver {
     renewer: Renewer,
     callbacks: AssignmentCallbacks,
     next_renewal: Instant,
-    shutdown_deadline: Option<Instant>,
-    /// Set at shutdown: the time by which the remaining leases expire.
-    release_deadline: Option<Instant>,
+    /// Whether the last renewal or release has failed.
+    is_failing: bool,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Running,
+    /// Releases each finished partition, and renews the others.
+    Stopping { deadline: Instant },
+    /// Releases the partitions whose calls have outlasted the stop, until their leases expire.
+    Left { expiry: Instant },
 }
 
 impl Task for Driver {
     fn step(&mut self) -> Option<NextStep> {
-        if self.renewer.mailbox().is_aborted() {
+        let mailbox = self.renewer.mailbox();
+        if mailbox.is_aborted() {
+            if mailbox.is_closing() && !matches!(self.phase, Phase::Left { .. }) {
+                let reason = "no reply within shutdown_timeout";
+                let e = Error::new(ErrorKind::Timeout, "release leases", reason);
+                self.shut_down(Some(&e));
+            }
             return None;
         }
 
-        if self.release_deadline.is_none() && self.is_renewal_due() {
-            // Clear first, so that later signals cause another step.
-            self.renewer.mailbox().interrupt().clear(RENEW_NOW | NOTIFY);
-            if self.is_shutdown_due() {
-                self.shut_down();
-            } else {
-                self.renew();
+        match self.phase {
+            Phase::Running if mailbox.is_closing() => Some(self.begin_stop()),
+            Phase::Running => Some(self.run()),
+            Phase::Stopping { deadline } => Some(self.stop(deadline)),
+            Phase::Left { expiry } => {
+                mailbox.interrupt().clear(NOTIFY);
+                let has_unreleased = self.renewer.release_late();
+                let is_waiting = has_unreleased && clock::now() < expiry;
+                is_waiting.then(|| NextStep::at(expiry, STOP | NOTIFY))
             }
         }
-
-        if let Some(deadline) = self.release_deadline {
-            self.renewer.mailbox().interrupt().clear(NOTIFY);
-            let has_unreleased = self.renewer.release_late();
-            let is_waiting = has_unreleased && clock::now() < deadline;
-            return is_waiting.then(|| NextStep::at(deadline, STOP | NOTIFY));
-        }
-
-        let sleep = self.renewer.before_sleep().max(Duration::from_millis(1));
-        let due = self.next_renewal.min(clock::now() + sleep);
-        Some(NextStep::at(due, STOP | NOTIFY | self.renewal_signals()))
     }
 
     fn connection(&mut self) -> &mut PooledConnection {
@@ -84,58 +91,112 @@ impl Task for Driver {
 }
 
 impl Driver {
-    fn renewal_signals(&self) -> u32 {
-        match self.shutdown_deadline {
-            Some(_) => RENEW_NOW | NOTIFY,
-            None => RENEW_NOW | CLOSE,
+    fn run(&mut self) -> NextStep {
+        let mailbox = self.renewer.mailbox();
+        let notified = mailbox.interrupt().bits() & NOTIFY;
+        mailbox.interrupt().clear(notified);
+
+        if notified != 0 && mailbox.has_events() || self.is_renewal_due() {
+            self.renew();
         }
+        NextStep::at(self.next_wakeup(), STOP | NOTIFY | RENEW_NOW | CLOSE)
     }
 
-    /// Returns whether a renewal is scheduled, requested, or needed for a mailbox event.
+    fn next_wakeup(&mut self) -> Instant {
+        let sleep = self.renewer.before_sleep().max(Duration::from_millis(1));
+        self.next_renewal.min(clock::now() + sleep)
+    }
+
+    /// Returns whether a renewal is scheduled, requested, or needed for a change that the poll finds.
     fn is_renewal_due(&mut self) -> bool {
-        let mailbox = self.renewer.mailbox();
-        let signals = mailbox.interrupt().bits();
-        mailbox.interrupt().clear(signals & NOTIFY);
-        signals & self.renewal_signals() != 0
-            || signals & NOTIFY != 0 && mailbox.has_events()
+        self.renewer.mailbox().interrupt().bits() & RENEW_NOW != 0
             || self.renewer.poll()
             || clock::now() >= self.next_renewal
     }
 
-    fn is_shutdown_due(&mut self) -> bool {
-        if !self.renewer.mailbox().is_closing() {
-            return false;
-        }
-        let timeout = self.renewer.lease().env.settings.shutdown_timeout;
-        let deadline = *self.shutdown_deadline.get_or_insert(clock::now() + timeout);
-        self.callbacks.lanes.all_done() || clock::now() >= deadline
-    }
-
     fn renew(&mut self) {
+        // Clear first, so that later signals cause another step.
+        self.renewer.mailbox().interrupt().clear(RENEW_NOW | NOTIFY);
         self.next_renewal = clock::now(); // A renewal that panics is repeated.
+
         let result = self.renewer.renew();
+        self.is_failing = result.is_err();
         let delay = match &result {
             Ok(delay) => *delay,
-            Err(e) => self.renewer.on_failure(e),
+            Err(e) => self.retry_delay(e),
         };
         if let Some(on_started) = self.callbacks.on_started.take() {
             on_started(result.map(drop));
         }
 
-        let next = clock::now() + delay.min(self.renewer.lease().renew());
-        self.next_renewal = self
-            .shutdown_deadline
-            .map_or(next, |deadline| deadline.min(next));
+        self.next_renewal = clock::now() + delay.min(self.renewer.lease().renew());
     }
 
-    fn shut_down(&mut self) {
+    /// Reports a failed request, and returns the delay until the renewal that repeats it.
+    fn retry_delay(&mut self, e: &Error) -> Duration {
+        let delay = self.renewer.on_failure(e);
+        match self.phase {
+            Phase::Stopping { .. } if e.is_retryable() => STOP_RETRY_DELAY,
+            _ => delay,
+        }
+    }
+
+    fn begin_stop(&mut self) -> NextStep {
+        let deadline = self.renewer.lease().env.begin_stop();
+        self.phase = Phase::Stopping { deadline };
+
+        // The plan must not return a released partition to this member. Members without partitions normally leave at
+        // once, so they avoid the survey that this renewal causes.
+        if !self.renewer.mailbox().ownership().owned.is_empty() {
+            self.next_renewal = clock::now();
+        }
+        self.stop(deadline)
+    }
+
+    fn stop(&mut self, deadline: Instant) -> NextStep {
+        // Clear first, so that a partition which finishes during this step causes another one.
+        self.renewer.mailbox().interrupt().clear(NOTIFY);
+        if self.callbacks.lanes.all_done() || clock::now() >= deadline {
+            return self.leave(deadline);
+        }
+
+        if self.is_renewal_due() {
+            self.renew();
+            return NextStep::at(clock::now(), 0); // All partitions may have finished meanwhile.
+        }
+
+        if !self.is_failing
+            && let Err(e) = self.renewer.release_finished()
+        {
+            self.is_failing = true;
+            self.next_renewal = clock::now() + self.retry_delay(&e);
+        }
+        NextStep::at(self.next_wakeup().min(deadline), STOP | NOTIFY | RENEW_NOW)
+    }
+
+    fn leave(&mut self, deadline: Instant) -> NextStep {
+        let error = self.renewer.leave().err();
+        let retry_at = clock::now() + STOP_RETRY_DELAY;
+        let is_retried = error.as_ref().is_some_and(Error::is_retryable) && retry_at < deadline;
+        // The next step reports an abort as a timeout.
+        let was_aborted = error.is_some() && self.renewer.mailbox().is_aborted();
+        if is_retried || was_aborted {
+            return NextStep::at(retry_at, STOP);
+        }
+
+        self.shut_down(error.as_ref());
+        NextStep::at(clock::now(), 0)
+    }
+
+    fn shut_down(&mut self, error: Option<&Error>) {
         // Set first, so that a shutdown that panics is not repeated.
-        self.release_deadline = Some(clock::now() + self.renewer.lease().ttl());
+        let expiry = clock::now() + self.renewer.lease().ttl();
+        self.phase = Phase::Left { expiry };
+
         let on_released = self.callbacks.on_released.take();
-        self.renewer.shut_down(|| {
-            if let Some(on_released) = on_released {
-                on_released();
-            }
-        });
+        self.renewer.shut_down(error);
+        if let Some(on_released) = on_released {
+            on_released();
+        }
     }
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::{
     base::clock,
+    error::Error,
     net::{Interrupt, STOP},
     services::ConsumerEnv,
     topic::{LeaseState, Ownership},
@@ -57,7 +58,9 @@ pub(crate) trait RebalanceListener: Send + Sync {
     fn running(&self) -> BTreeSet<u32>;
     /// Returns the lost partitions whose lane has not exited.
     fn lost_but_running(&self) -> BTreeSet<u32>;
-    /// Returns `true` once all lanes have exited and the final commit was attempted.
+    /// Returns the partitions whose lane has not exited, or whose progress is not committed yet.
+    fn unfinished(&self) -> BTreeSet<u32>;
+    /// Returns `true` once all lanes have exited and nothing is left to commit.
     fn all_done(&self) -> bool;
 }
 
@@ -80,6 +83,15 @@ pub(crate) struct Mailbox {
     /// Partitions whose deferred lane start failed.
     start_failed: Mutex<BTreeSet<u32>>,
     ownership: Mutex<OwnershipState>,
+    unreleased: Mutex<Unreleased>,
+}
+
+/// The leases that a stop has left in Redis.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Unreleased {
+    pub(crate) partitions: BTreeSet<u32>,
+    /// Set if the release has failed, which also leaves the heartbeat.
+    pub(crate) error: Option<Error>,
 }
 
 #[derive(Clone, Debug)]
@@ -98,6 +110,7 @@ impl Mailbox {
             interrupt: Arc::default(),
             releasable: Mutex::default(),
             start_failed: Mutex::default(),
+            unreleased: Mutex::default(),
             ownership: Mutex::new(OwnershipState {
                 latest: ownership,
                 unowned_since: None,
@@ -140,7 +153,7 @@ impl Mailbox {
         self.interrupt.set(NOTIFY);
     }
 
-    /// Makes the task release all partitions once the lanes have exited.
+    /// Makes the task release each partition once it is finished, and then leave.
     pub(crate) fn close(&self) {
         self.interrupt.set(CLOSE);
     }
@@ -156,6 +169,19 @@ impl Mailbox {
         let mut ownership = state.latest;
         ownership.unowned_for = state.unowned_since.map(|since| since.elapsed());
         ownership
+    }
+
+    /// Includes all owned partitions while the stop is in progress.
+    pub(crate) fn unreleased(&self) -> Unreleased {
+        // Read in this order, because the task records the unreleased partitions before it clears the owned ones.
+        let owned = self.ownership().owned;
+        let mut unreleased = self.unreleased.lock().clone();
+        unreleased.partitions.extend(owned);
+        unreleased
+    }
+
+    pub(super) fn update_unreleased(&self, update: impl FnOnce(&mut Unreleased)) {
+        update(&mut self.unreleased.lock());
     }
 
     /// Returns whether the last renewal found no other instance.

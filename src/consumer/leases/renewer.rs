@@ -73,6 +73,8 @@ pub(crate) struct Renewer {
     probed: Option<u64>,
     /// The partitions whose lanes were still running at shutdown.
     unreleased: BTreeSet<u32>,
+    /// When this member's fields have certainly expired. `None` until a renewal was sent.
+    expires_by: Option<Instant>,
     server: ServerClock,
     /// No renewal has succeeded yet.
     first: bool,
@@ -113,6 +115,7 @@ impl Renewer {
                 .connection(&lease.env.target, mailbox.interrupt()),
             probed: None,
             unreleased: BTreeSet::new(),
+            expires_by: None,
             server: ServerClock::default(),
             first: true,
             superseded: false,
@@ -207,10 +210,33 @@ impl Renewer {
         Rebalancer::retry_delay(self.timing())
     }
 
-    /// Releases the partitions when the consumer stops.
-    pub(crate) fn shut_down(&mut self, on_released: impl FnOnce()) {
-        let lease = Arc::clone(&self.lease);
+    /// During a stop, releases the partitions whose lanes have exited and committed.
+    pub(crate) fn release_finished(&mut self) -> Result<()> {
+        let finished = self.rebalancer.held() - &self.lanes.unfinished();
+        if finished.is_empty() {
+            return Ok(());
+        }
 
+        // If the request fails, the next renewal repeats it first.
+        for p in &finished {
+            self.rebalancer.begin_release(*p);
+            self.mailbox().mark_releasable(*p);
+        }
+        self.connect()?;
+        self.release()?;
+
+        self.mailbox()
+            .update_ownership(|ownership| ownership.owned.retain(|p| !finished.contains(p)));
+        Ok(())
+    }
+
+    /// Deletes the heartbeat, and releases the partitions without a running lane. No renewal may follow.
+    pub(crate) fn leave(&mut self) -> Result<()> {
+        let Some(expires_by) = self.expires_by else {
+            return Ok(());
+        };
+
+        self.check_expiry();
         let running = self.lanes.running();
         let held = self.rebalancer.held();
         let free = held - &running;
@@ -219,21 +245,37 @@ impl Renewer {
         let result = self
             .connect()
             .and_then(|()| self.delete_leases(&free, true));
-        lease.fence().expire();
-        self.rebalancer.clear();
-        self.mailbox().set_state(LeaseState::Joining, Vec::new());
-        on_released();
+        if result.is_err() && clock::now() < expires_by {
+            return result;
+        }
 
-        match result {
-            Ok(()) => log::debug!(
-                "released partitions at shutdown ({lease} partitions={})",
-                ranges(&free)
-            ),
-            Err(e) => log::warn!(
-                "cannot release leases, they expire within {:?}: {e} (event=release_failed \
-                 {lease})",
-                self.lease.ttl()
-            ),
+        self.rebalancer.mark_released(&free);
+        log::debug!(
+            "released partitions at shutdown ({} partitions={})",
+            self.lease,
+            ranges(&free)
+        );
+        Ok(())
+    }
+
+    /// Ends the stop, and reports the leases that remain. `error` is why the last [`leave`](Self::leave) has failed.
+    pub(crate) fn shut_down(&mut self, error: Option<&Error>) {
+        self.lease.fence().expire();
+        let remaining = self.rebalancer.clear();
+        self.mailbox().update_unreleased(|unreleased| {
+            unreleased.partitions.clone_from(&remaining);
+            unreleased.error = error.cloned();
+        });
+        self.mailbox().set_state(LeaseState::Joining, Vec::new());
+
+        if let Some(e) = error {
+            log::warn!(
+                "stopped without releasing the leases, they expire within {:?}: {e} (event=release_failed \
+                 {} partitions={})",
+                self.lease.ttl(),
+                self.lease,
+                ranges(&remaining)
+            );
         }
     }
 
@@ -249,6 +291,8 @@ impl Renewer {
             if released.is_err() {
                 return false;
             }
+            self.mailbox()
+                .update_unreleased(|left| left.partitions.retain(|p| !exited.contains(p)));
         }
 
         !self.unreleased.is_empty()
@@ -703,9 +747,8 @@ impl Renewer {
 
     /// Returns how many of the `partitions` the plan may give to this instance.
     fn max_partitions(&self, partitions: u32) -> u32 {
-        // An owner can take long to stop, and acquires nothing meanwhile. Other members leave at once, so they avoid
-        // the survey that a new limit causes.
-        if self.mailbox().is_closing() && !self.rebalancer.held().is_empty() {
+        // A stop can take long, and acquires nothing meanwhile.
+        if self.mailbox().is_closing() {
             return 0;
         }
         self.lease.env.settings.max_partitions.unwrap_or(partitions)
@@ -769,6 +812,7 @@ impl Renewer {
         let process = self.local_members.own_field().to_owned();
         let args = (args, process, wants_members);
 
+        self.expires_by = Some(clock::now() + self.timeout() + lease.ttl());
         let sent = RenewalTime::now();
         let requested_ms = clock::boot_ms();
         let reply = self.call(&RENEW_LEASES, args, "renew leases")?;

@@ -209,6 +209,7 @@ impl Flusher {
             }
             if loaded.is_none() && self.was_invalid && !self.resets.has_lane(p) {
                 // No lane will rebuild this position, and the partition's release waits for it.
+                self.env.counters.record_uncommitted(p);
                 self.table.mark_committed(p, version);
             }
 
@@ -244,7 +245,12 @@ impl Flusher {
                     );
                     continue;
                 }
-                PositionCommit::ResetPending => reset = true,
+                PositionCommit::ResetPending if self.resets.has_lane(*p) => reset = true,
+                PositionCommit::ResetPending => {
+                    // The next owner applies the reset, and the partition's release waits for this position.
+                    self.env.counters.record_uncommitted(*p);
+                    self.table.mark_committed(*p, written.version);
+                }
                 PositionCommit::NoLease => lease_lost = true,
                 PositionCommit::NotOwner => {
                     // Discard it: the new owner resumes from the stored position.

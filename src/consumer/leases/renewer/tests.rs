@@ -74,6 +74,10 @@ impl RebalanceListener for FakeLanes {
         self.stalled()
     }
 
+    fn unfinished(&self) -> BTreeSet<u32> {
+        BTreeSet::new()
+    }
+
     fn all_done(&self) -> bool {
         true
     }
@@ -396,7 +400,7 @@ fn only_affected_members_survey_after_a_join_or_an_exit() {
         });
         assert_eq!(join, 3, "two fields and one survey");
 
-        fleet.remove_an_owner().shut_down(|| {});
+        fleet.remove_an_owner().leave().unwrap();
         let exit = fleet.writes_of(Fleet::settle);
         assert!(exit <= 3, "{exit} writes for one lease and two surveys");
     }
@@ -407,7 +411,7 @@ fn poll_finds_a_free_partition_although_the_length_is_unchanged() {
     // Each change adds as many fields as it deletes, and leaves a partition for the member that joined last.
     let restart = |fleet: &mut Fleet| fleet.join("1");
     let replace = |fleet: &mut Fleet| {
-        fleet.members.remove(1).shut_down(|| {});
+        fleet.members.remove(1).leave().unwrap();
         fleet.join("new");
         fleet.members[0].mailbox().close();
         fleet.members[0].renew().unwrap();
