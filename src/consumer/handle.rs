@@ -95,7 +95,11 @@ impl Consumer {
         self.supervisor.signal_stop();
         self.supervisor.wait_stopped();
         let ConsumerState {
- table, lanes, lease, .. } = self.state();
+            table,
+            lanes,
+            lease,
+            ..
+        } = self.state();
         let still_running = lanes
             .all()
             .into_iter()

@@ -60,7 +60,9 @@ fn succeed_when_cancelled(m: &Message<'_>) -> HandlerResult {
 }
 
 fn ownership_fields(case: &Case) -> i64 {
-    case.redis(&format!("HLEN re:o:{{{}}}:c", case.topic)).int().unwrap()
+    case.redis(&format!("HLEN re:o:{{{}}}:c", case.topic))
+        .int()
+        .unwrap()
 }
 
 /// A busy machine can miss the deadline. That must be reported, and causes another round.

@@ -78,7 +78,9 @@ impl Instance {
     pub fn stop(&self) -> ShutdownReport {
         let result = self.streams.stop();
         let report = self.with(Consumer::stop);
-        let is_clean = report.uncommitted.is_empty() && report.still_running.is_empty() && report.unreleased.is_empty();
+        let is_clean = report.uncommitted.is_empty()
+            && report.still_running.is_empty()
+            && report.unreleased.is_empty();
         assert!(is_clean || result.is_err(), "{report:?}");
         self.stopped_at.push(report.positions.clone());
         report

@@ -23,7 +23,7 @@ use crate::{
         report_loss,
     },
     net::{Connection, STOP, commands},
-    services::{ConsumerEnv, MAX_BRIEF_BLOCK},
+    services::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     wire::StreamId,
 };
 
@@ -317,6 +317,39 @@ impl Control {
         let mut connection = io.dial_separate(timeout)?;
         self.verify_history(&mut connection, timeout)?;
         Ok(connection)
+    }
+
+    /// Commits the progress of an exiting lane on a [separate](Self::dial_separate) connection. `write` receives the
+    /// timeout of its requests. In a stop or a revocation, temporary errors are retried within `shutdown_timeout`.
+    ///
+    /// A failure is recorded for the report of the stop.
+    pub(crate) fn commit_on_exit(
+        &self,
+        io: &LaneIo,
+        mut write: impl FnMut(&mut Connection, Duration) -> Result<()>,
+    ) -> Result<()> {
+        let env = self.env();
+        let own_deadline = clock::now() + env.settings.shutdown_timeout;
+        let deadline = env.stop_deadline().unwrap_or(own_deadline);
+        loop {
+            // A call that has outlasted the stop still gets one attempt.
+            let timeout = match clock::until(deadline) {
+                Duration::ZERO => env.timeout,
+                remaining => remaining.min(env.timeout),
+            };
+            let connection = self.dial_separate(io, timeout);
+            let Err(e) = connection.and_then(|mut c| write(&mut c, timeout)) else {
+                return Ok(());
+            };
+
+            let is_invalid = self.spec.history.divergence().is_some() || self.has_stale_ids();
+            let has_time = self.has_signal(STOP) && clock::now() + STOP_RETRY_DELAY < deadline;
+            let may_retry = e.is_retryable() && !is_invalid && has_time;
+            if !may_retry || self.spec.interrupt.sleep(STOP_RETRY_DELAY, LOST) {
+                env.counters.record_uncommitted(self.spec.id.number());
+                return Err(e);
+            }
+        }
     }
 
     /// Fails and interrupts the current batch if the lane's progress is invalid on this server.

@@ -55,9 +55,13 @@ struct Driver {
 enum Phase {
     Running,
     /// Releases each finished partition, and renews the others.
-    Stopping { deadline: Instant },
+    Stopping {
+        deadline: Instant,
+    },
     /// Releases the partitions whose calls have outlasted the stop, until their leases expire.
-    Left { expiry: Instant },
+    Left {
+        expiry: Instant,
+    },
 }
 
 impl Task for Driver {

@@ -1,6 +1,6 @@
 //! A lane's position: advances it in memory and commits it on the lane's own connection.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use super::{
     checkpoint::PositionCheckpoint,
@@ -420,7 +420,6 @@ impl Committer {
         io: &LaneIo,
         control: &Control,
         is_loaded: bool,
-        timeout: Duration,
     ) -> Result<()> {
         let position = match self.before_reset {
             Some(ReadPosition { id, ordinal }) => Position {
@@ -432,10 +431,11 @@ impl Committer {
             None => return Ok(()),
         };
 
-        let mut connection = control.dial_separate(io, timeout)?;
         let positions = [(control.partition(), position)];
-        self.store
-            .commit(&mut connection, &positions, timeout, |_, _| {})
+        control.commit_on_exit(io, |connection, timeout| {
+            self.store
+                .commit(connection, &positions, timeout, |_, _| {})
+        })
     }
 
     /// Moves the position backwards and commits it.

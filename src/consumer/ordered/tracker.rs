@@ -462,10 +462,7 @@ impl Reader for PositionTracker {
                 }
 
                 let is_loaded = self.is_loaded.get();
-                if let Err(e) = self
-                    .committer
-                    .commit_during_reset(io, control, is_loaded, timeout)
-                {
+                if let Err(e) = self.committer.commit_during_reset(io, control, is_loaded) {
                     log::warn!(
                         "stopped during a reset, and the last messages may be redelivered: {e} \
                          (event=final_commit_failed {control})"

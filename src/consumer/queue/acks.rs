@@ -184,13 +184,8 @@ impl AckBuffer {
             return;
         }
 
-        let timeout = control.env().timeout;
-        let send = |mut connection| self.send(&mut connection, control, timeout);
-        if let Err(e) = control.dial_separate(io, timeout).and_then(send) {
-            control
-                .env()
-                .counters
-                .record_uncommitted(self.lane.number());
+        let send = |connection: &mut _, timeout| self.send(connection, control, timeout);
+        if let Err(e) = control.commit_on_exit(io, send) {
             log::warn!(
                 "cannot acknowledge processed messages, they will be redelivered: {e} \
                  (event=final_commit_failed {control} count={unacked})"

@@ -120,3 +120,35 @@ fn lane_that_outlasts_the_shutdown_timeout() {
     let _batch = consumer.poll(WAIT_TIMEOUT).unwrap().unwrap();
     assert_stop_fails(&streams, "shutdown_timeout");
 }
+
+#[test]
+fn consumers_share_the_deadline_while_the_server_hangs() {
+    let topic = &*unique_topic();
+    let (server, streams, _) = topic_with_messages(topic, 1);
+    let start = |n: usize| {
+        let builder = streams.consumer(topic).name(format!("c{n}"));
+        let builder = builder.delivery(ALL_MODES[n % 3]).shutdown_timeout(SECOND);
+        builder.handler(|_| Ok(())).start().unwrap()
+    };
+    let consumers: Vec<_> = (0..15).map(start).collect();
+
+    server.pause().unwrap();
+    assert_prompt("the stop", || {
+        assert_stop_fails(&streams, "without releasing");
+        drop(consumers);
+    });
+}
+
+#[test]
+fn call_that_returns_after_the_deadline_is_reported_as_uncommitted() {
+    let topic = &*unique_topic();
+    let (_server, streams, _) = topic_with_messages(topic, 1);
+    let builder = streams.consumer(topic).name("c").shutdown_timeout(SHORT);
+    let mut polling = builder.start_polling().unwrap();
+    let batch = polling.poll(WAIT_TIMEOUT).unwrap().unwrap();
+    assert_stop_fails(&streams, "shutdown_timeout");
+
+    batch.commit();
+    wait_until_stopped(polling.consumer());
+    assert_eq!(polling.consumer().stop().uncommitted, [0]);
+}
