@@ -126,12 +126,13 @@ pub fn stop_commits_and_releases_when_an_outage_ends(mode: Mode) {
             set_outage(&case, false);
             stopping.join().unwrap()
         });
-        result.unwrap();
         assert_eq!(ownership_fields(&case), 0);
 
-        // A transaction that has failed needs another call.
-        let repeated = case.restart();
-        assert!(repeated.is_empty() || mode.is_transactional, "{repeated:?}");
+        // A transaction that has failed needs another call, and a demotion invalidates its position.
+        if !mode.is_transactional {
+            result.unwrap();
+            assert_eq!(bodies(&case.restart()), [""; 0]);
+        }
     });
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn spawn_renewer(
         renewer: Renewer::new(lease, &callbacks.lanes),
         callbacks,
         next_renewal: clock::now(),
-        is_failing: false,
+        error: None,
         phase: Phase::Running,
     };
     lease.tasks.spawn(lease, driver)
@@ -46,8 +46,8 @@ struct Driver {
     renewer: Renewer,
     callbacks: AssignmentCallbacks,
     next_renewal: Instant,
-    /// Whether the last renewal or release has failed.
-    is_failing: bool,
+    /// Set if the last renewal or release has failed, unless an abort has interrupted it.
+    error: Option<Error>,
     phase: Phase,
 }
 
@@ -70,8 +70,9 @@ impl Task for Driver {
         if mailbox.is_aborted() {
             if mailbox.is_closing() && !matches!(self.phase, Phase::Left { .. }) {
                 let reason = "no reply within shutdown_timeout";
-                let e = Error::new(ErrorKind::Timeout, "release leases", reason);
-                self.shut_down(Some(&e));
+                let timeout = Error::new(ErrorKind::Timeout, "release leases", reason);
+                self.error.get_or_insert(timeout);
+                self.shut_down();
             }
             return None;
         }
@@ -124,7 +125,7 @@ impl Driver {
         self.next_renewal = clock::now(); // A renewal that panics is repeated.
 
         let result = self.renewer.renew();
-        self.is_failing = result.is_err();
+        self.record(&result);
         let delay = match &result {
             Ok(delay) => *delay,
             Err(e) => self.retry_delay(e),
@@ -169,36 +170,46 @@ impl Driver {
             return NextStep::at(clock::now(), 0); // All partitions may have finished meanwhile.
         }
 
-        if !self.is_failing
-            && let Err(e) = self.renewer.release_finished()
-        {
-            self.is_failing = true;
-            self.next_renewal = clock::now() + self.retry_delay(&e);
+        if self.error.is_none() {
+            let result = self.renewer.release_finished();
+            self.record(&result);
+            if let Err(e) = result {
+                self.next_renewal = clock::now() + self.retry_delay(&e);
+            }
         }
         NextStep::at(self.next_wakeup().min(deadline), STOP | NOTIFY | RENEW_NOW)
     }
 
     fn leave(&mut self, deadline: Instant) -> NextStep {
-        let error = self.renewer.leave().err();
+        let result = self.renewer.leave();
+        self.record(&result);
+
         let retry_at = clock::now() + STOP_RETRY_DELAY;
-        let is_retried = error.as_ref().is_some_and(Error::is_retryable) && retry_at < deadline;
-        // The next step reports an abort as a timeout.
-        let was_aborted = error.is_some() && self.renewer.mailbox().is_aborted();
-        if is_retried || was_aborted {
-            return NextStep::at(retry_at, STOP);
+        if let Err(e) = result {
+            let is_retried = e.is_retryable() && retry_at < deadline;
+            // The next step handles an abort.
+            if is_retried || self.renewer.mailbox().is_aborted() {
+                return NextStep::at(retry_at, STOP);
+            }
         }
 
-        self.shut_down(error.as_ref());
+        self.shut_down();
         NextStep::at(clock::now(), 0)
     }
 
-    fn shut_down(&mut self, error: Option<&Error>) {
+    fn record<T>(&mut self, result: &Result<T>) {
+        if result.is_ok() || !self.renewer.mailbox().is_aborted() {
+            self.error = result.as_ref().err().cloned();
+        }
+    }
+
+    fn shut_down(&mut self) {
         // Set first, so that a shutdown that panics is not repeated.
         let expiry = clock::now() + self.renewer.lease().ttl();
         self.phase = Phase::Left { expiry };
 
         let on_released = self.callbacks.on_released.take();
-        self.renewer.shut_down(error);
+        self.renewer.shut_down(self.error.as_ref());
         if let Some(on_released) = on_released {
             on_released();
         }
