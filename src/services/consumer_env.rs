@@ -50,7 +50,8 @@ pub(crate) struct ConsumerEnv {
     pub(crate) counters: Arc<ConsumerCounters>,
     pub(crate) trims: Arc<TrimCounters>,
     pub(crate) cleanup: Arc<Cleanup>,
-    stop_deadline: OnceLock<Instant>,
+    /// Set by [`begin_stop`](Self::begin_stop).
+    pub(crate) stop_deadline: OnceLock<Instant>,
 }
 
 impl ConsumerEnv {
@@ -133,11 +134,6 @@ impl ConsumerEnv {
             self.counters.uncommitted.lock().clear(); // Earlier rebalances are not part of the stop.
             clock::now() + self.settings.shutdown_timeout
         })
-    }
-
-    /// Returns `None` until a stop has begun.
-    pub(crate) fn stop_deadline(&self) -> Option<Instant> {
-        self.stop_deadline.get().copied()
     }
 
     /// Returns the name of the consumer group, or `None` for an ordered consumer.

@@ -54,6 +54,7 @@ fn without_timers(builder: ConsumerBuilder) -> ConsumerBuilder {
     builder.commit_interval(NEVER).lease_ttl(HOUR)
 }
 
+#[allow(clippy::unnecessary_wraps)]
 fn succeed_when_cancelled(m: &Message<'_>) -> HandlerResult {
     wait_until("the stop", || m.is_cancelled());
     Ok(())

@@ -372,6 +372,7 @@ fn stop_during_outage_reports_no_unsaved_sync_positions() {
         .consumer("gone")
         .name("c")
         .commit(Commit::Message)
+        .shutdown_timeout(SECOND)
         .block_timeout(Duration::from_millis(50));
     let consumer = recording(consumer, &Seen::default()).start().unwrap();
     wait_until("the last position", || {
