@@ -94,6 +94,8 @@ const CASES: &[Case] = &[
     ("filtered read", filtered_read),
     ("batches of a group, acknowledged", group_batches),
     ("messages of a group, acknowledged", group_messages),
+    ("messages of a leased queue", leased_messages),
+    ("messages under max_in_flight", limited_messages),
     ("read of external payloads", external_read),
     ("positions stored with each batch", sync_positions),
     ("position flush, publishing to handling", position_flush),
@@ -783,6 +785,21 @@ fn group_messages(fixture: &Fixture) -> Vec<AllocCount> {
     measure_lanes(false, |pacer| {
         let builder = worker(fixture, "group-messages").commit_interval(FLUSH_INTERVAL);
         reading_messages(builder.on_error(OnError::Retry).retries(3), pacer)
+    })
+}
+
+fn leased_messages(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(false, |pacer| {
+        let builder = fixture.reader("leased").delivery(Delivery::LeasedQueue);
+        reading_messages(builder.commit_interval(FLUSH_INTERVAL), pacer)
+    })
+}
+
+fn limited_messages(fixture: &Fixture) -> Vec<AllocCount> {
+    measure_lanes(true, |pacer| {
+        // Each lane needs a permit, because the lanes wait for each other in the handler.
+        let builder = fixture.reader("limited").max_in_flight(PARTITIONS as u32);
+        reading_messages(builder.commit_interval(FLUSH_INTERVAL), pacer)
     })
 }
 

@@ -492,6 +492,26 @@ fn incomplete_reply_has_unknown_outcome() {
 }
 
 #[test]
+fn surplus_reply_to_a_pipeline_closes_the_connection() {
+    let pipelines: [fn(&mut Connection) -> Result<usize>; 2] = [
+        |con| Ok(con.pipeline(&[cmd("PING")], LONG)?.len()),
+        |con| {
+            con.send(&cmd("PING").get_packed_command(), LONG)?;
+            Ok(con.read_replies(1, LONG)?.len())
+        },
+    ];
+    for run in pipelines {
+        let target = stub(vec![after_a_command(|mut peer| {
+            peer.write_all(b"+PONG\r\n+PONG\r\n").unwrap();
+            silence(peer);
+        })]);
+        let mut con = dial(&target).unwrap();
+        assert_eq!(run(&mut con).unwrap_err().kind(), ErrorKind::Protocol);
+        assert!(con.is_broken());
+    }
+}
+
+#[test]
 fn maxclients_and_loading_errors_are_retryable() {
     let full = |mut peer: TcpStream| {
         peer.write_all(b"-ERR max number of clients reached\r\n")

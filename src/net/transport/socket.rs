@@ -325,6 +325,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::net::Interrupt;
 
     const LONG: Duration = Duration::from_secs(20);
     const SHORT: Duration = Duration::from_millis(30);
@@ -383,6 +384,25 @@ mod tests {
         assert_eq!(got.len(), e.written);
         let e = s.send_all(b"x", SHORT).unwrap_err();
         assert_eq!(e.written, 0);
+    }
+
+    #[test]
+    fn progress_does_not_extend_the_timeout_of_a_write() {
+        let (s, peer) = Socket::pair();
+        let big = vec![0; 64 << 20];
+        thread::scope(|scope| {
+            // Each pause is shorter than the timeout, but their sum is far longer.
+            scope.spawn(|| {
+                let mut buf = vec![0; 256 << 10];
+                while peer.recv_until(&mut buf, clock::after(LONG)).is_ok() {
+                    Interrupt::default().pause(SHORT);
+                }
+            });
+
+            let sent = s.send_all(&big, 10 * SHORT);
+            s.shutdown();
+            assert_eq!(sent.unwrap_err().source.kind(), io::ErrorKind::TimedOut);
+        });
     }
 
     #[test]

@@ -414,6 +414,32 @@ mod tests {
     }
 
     #[test]
+    fn flush_neither_waits_for_dropped_messages_nor_for_their_replacements() {
+        let (queue, mut accounting) = accounting();
+        let mut batch = Vec::new();
+        put(&queue, 5);
+        accounting.take_into(&mut batch, 1);
+        let timed_out = accounting.flush();
+        let completed = accounting.flush();
+        for _ in 0..3 {
+            accounting.drop_oldest().expect("a queued message");
+            put(&queue, 1);
+        }
+
+        let result = accounting.finish_flush(timed_out);
+        assert_eq!((result.totals.dropped, result.queued), (3, 2));
+
+        accounting.take_into(&mut batch, 100);
+        assert_eq!(batch.len(), 2, "the batch should end at the flush");
+        accounting.complete(stored(2), None, None);
+        assert!(accounting.is_flush_complete(completed));
+
+        let FlushResult { totals, queued, .. } = accounting.finish_flush(completed);
+        assert_eq!((totals.stored, totals.dropped, queued), (2, 3, 0));
+        assert_eq!(accounting.queued(), 3);
+    }
+
+    #[test]
     fn totals_arithmetic() {
         let mut t = stored(5);
         t.count_failure(Outcome::NotApplied);

@@ -276,6 +276,31 @@ fn consumer_survives_panic_in_any_user_code() {
 }
 
 #[test]
+fn panic_follows_the_policy_although_the_handler_panics_again_on_drop() {
+    let (_server, streams, _) = topic_with_messages("broken-drop", 2);
+    let calls = Seen::default();
+    let record = calls.clone();
+    let builder = streams.consumer("broken-drop").name("c").retries(0);
+    let builder = builder.on_error(OnError::DeadLetter).messages(move |_| {
+        let record = record.clone();
+        let mut broken = None;
+        move |m: &Message<'_>| -> HandlerResult {
+            record.push(body_text(m));
+            if m.body() == b"0" {
+                broken.get_or_insert_with(|| PanicOnDrop);
+                panic!("the handler panics");
+            }
+            Ok(())
+        }
+    });
+    let consumer = builder.start().unwrap();
+
+    assert_eq!(calls.wait_for(2), ["0", "1"]);
+    wait_for_dead_letters(&streams, "broken-drop", 1);
+    assert_eq!(consumer.partitions()[0].connects, 1, "the lane restarted");
+}
+
+#[test]
 fn fail_policy_stops_consumer_even_if_hook_or_error_panics() {
     let server = server();
     for (n, site) in ["on_fail", "the text of an error"].into_iter().enumerate() {

@@ -11,7 +11,10 @@ use streamlane::{
     *,
 };
 
-use crate::support::{replication::Replicated, *};
+use crate::support::{
+    replication::{Replicated, demote},
+    *,
+};
 
 fn open_durable(server: &PrivateServer, topic: TopicSettings, timeout: Duration) -> Streams {
     let settings = settings(&server.url(), "t", 1).with_topic("t", topic);
@@ -87,6 +90,34 @@ fn every_api_waits_for_the_replica_and_reports_the_id_on_timeout() {
     let tail = tail.into_iter().map(|(id, _)| id).collect();
     assert_eq!(sorted(ids.all()), sorted(tail));
     assert!(format!("{:?}", streams.health()).contains("not confirmed as durable"));
+}
+
+#[test]
+fn every_api_waits_for_all_required_replicas() {
+    let pair = Replicated::start();
+    let topic = one_replica().wait_for_replicas(2);
+    let streams = open_durable(&pair.primary, topic.clone(), 2 * SECOND);
+    thread::scope(|s| {
+        for api in 0..publish_apis(&streams, "t").len() {
+            let streams = &streams;
+            s.spawn(move || {
+                let (_, publish) = publish_apis(streams, "t").swap_remove(api);
+                unconfirmed(publish(message("")));
+            });
+        }
+    });
+
+    let second = server();
+    demote(&second, &pair.primary);
+    let streams = open_durable(&pair.primary, topic, WAIT_TIMEOUT);
+    streams
+        .publisher("t")
+        .unwrap()
+        .publish("", "T", "")
+        .unwrap();
+    let stored = stream_len(&pair.primary, "t", 0);
+    assert_eq!(stream_len(&pair.replica, "t", 0), stored);
+    assert_eq!(stream_len(&second, "t", 0), stored);
 }
 
 #[test]

@@ -361,6 +361,10 @@ struct Connected {
 impl Connected {
     /// `rules` restrict the user.
     fn new(api: Api, rules: &str, timeout: Duration) -> Self {
+        Self::with_buffer(api, rules, timeout, PublisherSettings::new("t"))
+    }
+
+    fn with_buffer(api: Api, rules: &str, timeout: Duration, buffer: PublisherSettings) -> Self {
         capture_logs();
         let user = format!("user app on >pw ~* +@all {rules}");
         let server = PrivateServer::builder().config(user).start().unwrap();
@@ -368,7 +372,7 @@ impl Connected {
         let settings = settings(&relay.url(), "t", 1)
             .username("app")
             .password("pw");
-        let buffer = PublisherSettings::new("t").linger(HOUR).batch_size(2);
+        let buffer = buffer.linger(HOUR).batch_size(2);
         let streams =
             Streams::open(settings.with_publisher(buffer).publish_timeout(timeout)).unwrap();
         let mut send = api.open(&streams, "t");
@@ -563,6 +567,36 @@ fn miss_in_a_deleted_range_is_unknown_or_a_counted_duplicate() {
             }
         });
     }
+}
+
+/// The last attempt stores nothing, but an earlier one may have.
+#[test]
+fn buffered_message_that_may_be_stored_stays_unknown_when_its_resend_is_refused() {
+    // The search cannot decide if the message was trimmed, or if the old connection may be open.
+    let test = |rules: &str, is_trimmed: bool| {
+        let buffer = PublisherSettings::new("t").delivery_timeout(3 * SECOND);
+        let mut client = Connected::with_buffer(Api::Buffered, rules, WAIT_TIMEOUT, buffer);
+        let results = client.lose_reply(|server| {
+            let key = stream_key("t", 0);
+            if is_trimmed {
+                run_command(server, &["XTRIM", &key, "MAXLEN", "0"]);
+            } else {
+                // Leave no trace of the write, like a request that is still on its way.
+                run_command(server, &["DEL", &key]);
+                run_command(server, &["XADD", &key, "1-1", "b", "old"]);
+            }
+            run_command(server, &["ACL", "SETUSER", "app", "-xadd"]);
+        });
+
+        for result in results {
+            let e = result.unwrap_err();
+            assert_eq!(e.outcome(), Outcome::Unknown, "{rules}: {e}");
+        }
+    };
+    thread::scope(|s| {
+        s.spawn(|| test("", true));
+        test("-@admin", false);
+    });
 }
 
 #[test]

@@ -382,7 +382,7 @@ fn failover_repeats_exactly_the_commits_that_it_lost() {
 }
 
 #[test]
-fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
+fn lane_follows_its_connection_for_transactions_to_a_new_primary() {
     let pair = Replicated::start();
     let address = Relay::to(&pair.primary).unwrap();
     let bank = Bank::open(&address.url());
@@ -394,7 +394,7 @@ fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
     pair.catch_up();
     pair.promote();
 
-    // Only the connection for transactions breaks, so the lane still reads from the former primary.
+    // Only the connection for transactions breaks, while the lane still reads from the former primary.
     address.redirect_to(&pair.replica).unwrap();
     let clients = command_text(&pair.primary, &["CLIENT", "LIST"]);
     let client = clients.lines().find(|c| c.contains("streams-txn")).unwrap();
@@ -404,6 +404,91 @@ fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
     let survivor = Bank::open(&pair.replica.url());
     survivor.order(&["b"]);
     survivor.assert_booked(&["a", "b"]);
+}
+
+/// The address changes between the two connection attempts of a lane.
+#[test]
+fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
+    let pair = Replicated::start();
+    let address = Relay::to(&pair.primary).unwrap();
+    let bank = Bank::open(&address.url());
+    let former = Bank::open(&pair.primary.url());
+    former.order(&["a"]);
+
+    let is_assigned = Switch::default();
+    let may_connect = Switch::default();
+    let builder = bank.builder().lease_ttl(NEVER).on_assigned({
+        let is_assigned = is_assigned.clone();
+        let may_connect = may_connect.clone();
+        move |_| {
+            is_assigned.turn_on();
+            wait_until("the promotion", || may_connect.is_on());
+        }
+    });
+    let _consumer = builder.transactional_handler(book).start().unwrap();
+    wait_until("the assignment", || is_assigned.is_on());
+
+    pair.catch_up();
+    pair.promote();
+    former.order(&["lost"]);
+
+    // The lane waits in the handshake of its first connection.
+    address.fault_new(Direction::Replies, Fault::BlackHole);
+    may_connect.turn_on();
+    wait_until("the connection for reads", || {
+        !connections(&pair.primary, "streams-rd").is_empty()
+    });
+    address.redirect_to(&pair.replica).unwrap();
+    address.heal();
+
+    let survivor = Bank::open(&pair.replica.url());
+    survivor.order(&["b"]);
+    survivor.assert_booked(&["a", "b"]);
+}
+
+#[test]
+fn replay_is_not_removed_after_its_commit_was_lost() {
+    let server = server();
+    let bank = Bank::open(&server.url());
+    bank.order(&["a"]);
+    let gate = HandlerGate::default();
+    let held = gate.clone();
+    let _consumer = bank.start(move |m, tx| {
+        if m.replay_id().is_none() {
+            return Err("no".into());
+        }
+        held.enter(m)?;
+        book(m, tx)
+    });
+    bank.replay(1);
+    gate.wait_for(0);
+
+    // The replay takes effect, but cannot be removed yet.
+    let mark = command_text(&server, &["HGET", MARK, "mark"]);
+    run_command(&server, &["ACL", "SETUSER", "default", "-xdel"]);
+    gate.open();
+    bank.assert_booked(&["a"]);
+
+    // Roll the transaction back, as a failover would.
+    let roll_back = "redis.call('HSET', KEYS[1], 'mark', ARGV[1])
+        redis.call('DEL', KEYS[2])
+        redis.call('XTRIM', KEYS[3], 'MAXLEN', 0)";
+    let payments = stream_key("payments", 0);
+    run_command(
+        &server,
+        &["EVAL", roll_back, "3", MARK, COUNTS, &payments, &mark],
+    );
+
+    // An attempt that began before the rollback must not succeed.
+    let denials = || {
+        let log = run_command(&server, &["ACL", "LOG"]);
+        let counts = log.items().iter().map(|e| queue::xinfo_field(e, "count"));
+        counts.filter_map(|count| count.int()).sum::<i64>()
+    };
+    let before = denials();
+    wait_until("another attempt", || denials() > before);
+    run_command(&server, &["ACL", "SETUSER", "default", "+xdel"]);
+    bank.assert_booked(&["a"]);
 }
 
 #[test]

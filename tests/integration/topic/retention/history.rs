@@ -98,6 +98,20 @@ fn messages_before_the_resend_window_are_trimmed_to_max_len() {
 }
 
 #[test]
+fn unprocessed_messages_before_the_resend_window_are_kept() {
+    let server = server_with(one_partition());
+    add_many(&server, &stream_key("t", 0), 0..15_000);
+    retention::set_position(&server, "t", "c", 999);
+
+    let publisher = open_fast(&server.url()).publisher("t").unwrap();
+    send(&publisher, 1, 1);
+    wait_until("the trim", || stream_len(&server, "t", 0) <= 14_200);
+    wait_for_refreshes(&server);
+    let kept = stream_len(&server, "t", 0);
+    assert!(kept >= 14_001, "{kept}");
+}
+
+#[test]
 fn untrimmed_topic_rejects_instead_of_deleting() {
     let server = server_with(one_partition().trim(Trim::None));
     keep_up(&server);
