@@ -360,7 +360,7 @@ fn admin_reads_and_resets_single_messages() {
 
     let mut tail = admin.tail(&fixture.topic, ResetTo::Id(ids[89])).unwrap();
     assert!(
-        tail.next(SECOND)
+        tail.next(WAIT_TIMEOUT)
             .unwrap()
             .iter()
             .map(StoredEntry::id)
