@@ -1,8 +1,11 @@
-//! The fence: a local deadline until which this instance's leases are guaranteed to be valid.
+//! The fence: local deadlines that end before another instance can take this instance's partitions.
 //!
-//! The server expires a lease one TTL after it executes the renewal. The fence expires one TTL,
-//! minus a margin, after the renewal was *sent*, so it always expires first. The coarse clock stops
-//! while the machine is suspended, so the slower boot clock is also checked outside the per-message
+//! Another instance can take them one takeover timeout after the server has executed the last renewal, and the
+//! server expires them after one TTL. The fence measures both times from when that renewal was *sent*, minus a
+//! margin, so it always ends first. After the first deadline it is *suspended*: no call starts, but a renewal can
+//! still show that nothing was taken. After the second it has *expired*, and the partitions are lost.
+//!
+//! The coarse clock stops while the machine sleeps, so the slower boot clock is also checked outside the per-message
 //! path.
 
 use std::{
@@ -12,10 +15,20 @@ use std::{
 
 use crate::base::clock;
 
-/// The deadline until which this instance's lanes may deliver messages.
+/// How often a waiting thread checks whether the fence was extended.
+pub(crate) const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The deadlines until which this instance's lanes may deliver messages, and keep their partitions.
 #[derive(Debug)]
 pub(crate) struct Fence {
-    /// The deadline on the coarse clock; `boot_ms` is the same deadline on the boot clock.
+    /// Never later than `expiry`.
+    suspension: Limit,
+    expiry: Limit,
+}
+
+/// One deadline, on both clocks.
+#[derive(Debug)]
+struct Limit {
     coarse_ms: AtomicU64,
     boot_ms: AtomicU64,
 }
@@ -35,6 +48,15 @@ impl RenewalTime {
             boot_ms: clock::boot_ms(),
         }
     }
+
+    pub(crate) fn elapsed(self) -> Duration {
+        Duration::from_millis(clock::boot_ms().saturating_sub(self.boot_ms))
+    }
+
+    /// Returns `true` if it is too late to extend the fence with this renewal.
+    pub(crate) fn has_expired(self, ttl: Duration) -> bool {
+        self.elapsed().as_millis() as u64 >= safe_ms(ttl)
+    }
 }
 
 /// Covers the resolution of the coarse clock and drift between client and server.
@@ -43,6 +65,41 @@ const MIN_MARGIN_MS: u64 = 25;
 /// Returns the safety margin to subtract from a TTL.
 fn margin_ms(ttl_ms: u64) -> u64 {
     (ttl_ms / 50).max(MIN_MARGIN_MS)
+}
+
+/// Returns `time` without its safety margin.
+fn safe_ms(time: Duration) -> u64 {
+    let ms = time.as_millis() as u64;
+    ms.saturating_sub(margin_ms(ms))
+}
+
+impl Limit {
+    fn at(ms: u64) -> Self {
+        Self {
+            coarse_ms: AtomicU64::new(ms),
+            boot_ms: AtomicU64::new(ms),
+        }
+    }
+
+    fn set(&self, sent: RenewalTime, time: Duration) {
+        self.boot_ms.store(sent.boot_ms + safe_ms(time), Relaxed);
+        self.coarse_ms
+            .store(sent.coarse_ms + safe_ms(time), Relaxed);
+    }
+
+    fn clear(&self) {
+        self.coarse_ms.store(0, Relaxed);
+        self.boot_ms.store(0, Relaxed);
+    }
+
+    #[inline]
+    fn is_after(&self, coarse_ms: u64) -> bool {
+        coarse_ms < self.coarse_ms.load(Relaxed)
+    }
+
+    fn is_ahead(&self) -> bool {
+        self.is_after(clock::coarse_ms()) && clock::boot_ms() < self.boot_ms.load(Relaxed)
+    }
 }
 
 impl Fence {
@@ -58,50 +115,58 @@ impl Fence {
 
     fn until(ms: u64) -> Self {
         Self {
-            coarse_ms: AtomicU64::new(ms),
-            boot_ms: AtomicU64::new(ms),
+            suspension: Limit::at(ms),
+            expiry: Limit::at(ms),
         }
     }
 
-    /// Returns `true` if the leases are valid at `coarse_ms`. Check before each message.
+    /// Returns `true` if a handler call may start at `coarse_ms`. Check before each message.
+    #[inline]
+    pub(crate) fn allows_calls_at(&self, coarse_ms: u64) -> bool {
+        self.suspension.is_after(coarse_ms)
+    }
+
+    /// Like [`allows_calls_at`](Self::allows_calls_at), but also correct after the machine has slept. Check before each
+    /// batch, and after each wait.
+    pub(crate) fn allows_calls(&self) -> bool {
+        self.suspension.is_ahead()
+    }
+
+    /// Returns `true` if the fence has not expired at `coarse_ms`. It may be suspended.
     #[inline]
     pub(crate) fn is_valid_at(&self, coarse_ms: u64) -> bool {
-        coarse_ms < self.coarse_ms.load(Relaxed)
+        self.expiry.is_after(coarse_ms)
     }
 
-    /// Calls [`is_valid_at`](Self::is_valid_at) with the current time. Takes a few nanoseconds.
-    #[inline]
-    pub(crate) fn is_valid(&self) -> bool {
-        self.is_valid_at(clock::coarse_ms())
-    }
-
-    /// Like [`is_valid`](Self::is_valid), but also correct after a system suspend. Check before each
-    /// batch.
+    /// Like [`is_valid_at`](Self::is_valid_at), but also correct after the machine has slept.
     pub(crate) fn is_valid_strict(&self) -> bool {
-        self.is_valid() && clock::boot_ms() < self.boot_ms.load(Relaxed)
+        self.expiry.is_ahead()
     }
 
-    /// Moves the deadline after a successful renewal.
-    pub(crate) fn extend(&self, sent: RenewalTime, ttl: Duration) {
-        let ttl_ms = ttl.as_millis() as u64;
-        let valid = ttl_ms.saturating_sub(margin_ms(ttl_ms));
-        self.boot_ms.store(sent.boot_ms + valid, Relaxed);
-        self.coarse_ms.store(sent.coarse_ms + valid, Relaxed);
+    /// Returns how long the fence has been suspended, or `None` if it allows calls or has expired.
+    pub(crate) fn suspended_for(&self) -> Option<Duration> {
+        let since_ms = self.suspension.boot_ms.load(Relaxed);
+        let time = Duration::from_millis(clock::boot_ms().saturating_sub(since_ms));
+        (!self.allows_calls() && self.is_valid_strict()).then_some(time)
+    }
+
+    /// Moves the deadlines after a successful renewal.
+    pub(crate) fn extend(&self, sent: RenewalTime, ttl: Duration, takeover: Option<Duration>) {
+        self.expiry.set(sent, ttl);
+        self.suspension.set(sent, takeover.unwrap_or(ttl));
     }
 
     /// Expires the fence immediately.
     pub(crate) fn expire(&self) {
-        self.coarse_ms.store(0, Relaxed);
-        self.boot_ms.store(0, Relaxed);
+        self.suspension.clear();
+        self.expiry.clear();
     }
 
     /// Returns the time until the fence expires.
     pub(crate) fn remaining(&self) -> Duration {
-        let coarse = self
-            .coarse_ms
-            .load(Relaxed)
-            .saturating_sub(clock::coarse_ms());
-        let boot = self.boot_ms.load(Relaxed).saturating_sub(clock::boot_ms());
+        let Limit { coarse_ms, boot_ms } = &self.expiry;
+        let coarse = coarse_ms.load(Relaxed).saturating_sub(clock::coarse_ms());
+        let boot = boot_ms.load(Relaxed).saturating_sub(clock::boot_ms());
         Duration::from_millis(coarse.min(boot))
     }
 }
@@ -113,16 +178,18 @@ mod tests {
     #[test]
     fn fence_is_valid_only_between_renewal_and_expiry() {
         let f = Fence::expired();
-        assert!(!f.is_valid() && !f.is_valid_strict() && f.remaining().is_zero());
-        f.extend(RenewalTime::now(), Duration::from_secs(30));
-        assert!(f.is_valid() && f.is_valid_strict());
+        assert!(
+            !f.is_valid_at(clock::coarse_ms()) && !f.is_valid_strict() && f.remaining().is_zero()
+        );
+        f.extend(RenewalTime::now(), Duration::from_secs(30), None);
+        assert!(f.is_valid_at(clock::coarse_ms()) && f.is_valid_strict());
         assert!(
             f.remaining() < Duration::from_secs(30),
             "the fence must expire before the lease"
         );
 
         f.expire();
-        assert!(!f.is_valid() && f.remaining().is_zero());
+        assert!(!f.is_valid_at(clock::coarse_ms()) && f.remaining().is_zero());
         assert!(Fence::never_expiring().is_valid_strict());
     }
 
@@ -133,20 +200,46 @@ mod tests {
             coarse_ms: clock::coarse_ms().saturating_sub(29_500),
             boot_ms: clock::boot_ms().saturating_sub(29_500),
         };
-        f.extend(long_ago, Duration::from_secs(30));
-        assert!(!f.is_valid(), "must be expired within the safety margin");
-        f.extend(long_ago, Duration::from_mins(1));
-        assert!(f.is_valid());
+        f.extend(long_ago, Duration::from_secs(30), None);
+        assert!(
+            !f.is_valid_at(clock::coarse_ms()),
+            "must be expired within the safety margin"
+        );
+        f.extend(long_ago, Duration::from_mins(1), None);
+        assert!(f.is_valid_at(clock::coarse_ms()));
     }
 
     #[test]
     fn fence_expires_during_system_suspend() {
         let f = Fence::expired();
         let now = RenewalTime::now();
-        f.extend(now, Duration::from_secs(30));
-        f.boot_ms.store(now.boot_ms, Relaxed); // Simulates a suspend: only the boot clock advances.
-        assert!(f.is_valid() && !f.is_valid_strict());
+        f.extend(now, Duration::from_secs(30), None);
+        f.expiry.boot_ms.store(now.boot_ms, Relaxed); // Simulates a suspend: only the boot clock advances.
+        assert!(f.is_valid_at(clock::coarse_ms()) && !f.is_valid_strict());
         assert!(f.remaining().is_zero());
+    }
+
+    #[test]
+    fn fence_is_suspended_before_the_takeover_and_expires_before_the_ttl() {
+        let now = RenewalTime::now();
+        let f = Fence::expired();
+        f.extend(now, Duration::from_hours(5), Some(Duration::from_hours(1)));
+        for (minutes, allows_calls, is_valid) in [
+            (58, true, true),
+            (59, false, true),
+            (293, false, true),
+            (294, false, false),
+        ] {
+            let at = now.coarse_ms + minutes * 60_000;
+            let state = (f.allows_calls_at(at), f.is_valid_at(at));
+            assert_eq!(state, (allows_calls, is_valid), "after {minutes} min");
+        }
+
+        assert!(f.allows_calls() && f.suspended_for().is_none());
+        f.suspension.boot_ms.store(now.boot_ms, Relaxed);
+        assert!(!f.allows_calls() && f.suspended_for().is_some());
+        f.expire();
+        assert!(f.suspended_for().is_none());
     }
 
     #[test]

@@ -26,6 +26,7 @@ const ZERO: Duration = Duration::ZERO;
 const MINUTE: Duration = Duration::from_mins(1);
 const DEFAULT_RETRIES: u32 = 5;
 const DEFAULT_MAX_DELIVERIES: u32 = 5;
+const DEFAULT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 section! {
     /// Settings for one consumer of one topic. An entry of `consumers`, keyed by consumer name.
@@ -134,9 +135,14 @@ section! {
         /// instance 1 of a fixed set of 3, counted from 0. `stateful_set 3` takes that index from the end of
         /// `instance_name`.
         assignment: Assignment = Assignment::Lease, Assignment::CODEC;
-        /// Lease lifetime. If an instance crashes or loses its connection, its partitions are
-        /// reassigned after this time. Leases are renewed every third of it.
+        /// Lease lifetime. An instance that cannot renew its leases for this long gives up its partitions, and a work
+        /// queue its jobs. A Redis outage of up to two thirds of it moves nothing.
         lease_ttl: Duration = 30 * SECOND, duration(200 * MILLISECOND, DAY);
+        /// How long an instance may be silent, while Redis is available, before the others take its partitions. A pause
+        /// of more than two thirds of it can have that effect. It has no effect from `lease_ttl` upwards. Not for a
+        /// `work_queue`. Unset: 6 s, or `lease_ttl` with RedisEvents settings.
+        takeover_timeout: Option<Duration> = None, Opt(duration(200 * MILLISECOND, DAY)),
+            set(timeout: Duration) Some(timeout);
         /// Maximum number of partitions this instance leases. Other instances may
         /// exceed their even share to take the rest. Unlimited by default.
         max_partitions: Option<u32> = None, Opt(integer(0, 65_536)), set(partitions: u32) Some(partitions);
@@ -160,7 +166,7 @@ section! {
         unhealthy_behind: Duration = ZERO, duration(ZERO, TEN_YEARS);
     }
     internal {
-        /// The lease renewal interval. Follows from `lease_ttl` unless set.
+        /// The longest lease renewal interval. Follows from `lease_ttl` unless set.
         lease_renew: Option<Duration> = None, Opt(duration(20 * MILLISECOND, DAY)),
             set(interval: Duration) Some(interval);
         /// How often to check for idle pending messages. Follows from `claim_idle` unless set.
@@ -233,6 +239,7 @@ impl ConsumerSettings {
         };
         let max_deliveries = self.max_deliveries.unwrap_or(default_deliveries);
         let default_claim_interval = (self.claim_idle / 10).clamp(50 * MILLISECOND, 30 * SECOND);
+        let takeover_timeout = self.effective_takeover_timeout(has_redis_events_defaults);
 
         ResolvedSettings {
             start_from,
@@ -242,6 +249,7 @@ impl ConsumerSettings {
             retry_backoff_max,
             max_deliveries,
             lease_renew: self.lease_renew.unwrap_or(self.lease_ttl / 3),
+            takeover_timeout,
             claim_interval: self.claim_interval.unwrap_or(default_claim_interval),
             all: Self {
                 start_from: Some(start_from),
@@ -250,9 +258,21 @@ impl ConsumerSettings {
                 retry_backoff: Some(retry_backoff),
                 retry_backoff_max: Some(retry_backoff_max),
                 max_deliveries: Some(max_deliveries),
+                takeover_timeout: self.takeover_timeout.or(takeover_timeout),
                 ..self.clone()
             },
         }
+    }
+
+    /// Returns `None` if the leases of a silent instance last for `lease_ttl`.
+    fn effective_takeover_timeout(&self, has_redis_events_defaults: bool) -> Option<Duration> {
+        let has_own_timing =
+            has_redis_events_defaults || self.lease_renew > Some(DEFAULT_TAKEOVER_TIMEOUT / 3);
+        let default = (!has_own_timing).then_some(DEFAULT_TAKEOVER_TIMEOUT);
+        let timeout = self.takeover_timeout.or(default)?;
+
+        let has_leases = self.delivery != Delivery::WorkQueue && !self.is_live;
+        (has_leases && timeout < self.lease_ttl).then_some(timeout)
     }
 
     /// Returns whether the next batch is prefetched.
@@ -288,6 +308,8 @@ pub(crate) struct ResolvedSettings {
     pub(crate) retry_backoff_max: Duration,
     pub(crate) max_deliveries: u32,
     pub(crate) lease_renew: Duration,
+    /// `None` if other instances must wait until the leases expire.
+    pub(crate) takeover_timeout: Option<Duration>,
     pub(crate) claim_interval: Duration,
     all: ConsumerSettings,
 }

@@ -318,6 +318,7 @@ fn check_live(consumer: &ConsumerSettings, validator: &mut Validator<'_, Consume
     ];
     let unused = [
         "lease_ttl",
+        "takeover_timeout",
         "max_partitions",
         "release_stalled",
         "rate_limit",
@@ -393,7 +394,7 @@ fn check_delivery(consumer: &ConsumerSettings, validator: &mut Validator<'_, Con
     if consumer.delivery == Delivery::WorkQueue {
         let text =
             "in a work_queue, whose partitions have no owner; remove it, or use leased_queue";
-        validator.no_effect(&["unhealthy_behind"], "delivery", text);
+        validator.no_effect(&["unhealthy_behind", "takeover_timeout"], "delivery", text);
     } else if consumer.delivery == Delivery::LeasedQueue {
         let text = "in a leased_queue; remove it, or use ordered or work_queue";
         validator.no_effect(&["concurrency"], "delivery", text);

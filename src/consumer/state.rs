@@ -23,6 +23,10 @@ use crate::{
     wire::Position,
 };
 
+/// The reason that a lane reports while the fence is suspended.
+const SUSPENDED: &str =
+    "the lease was not renewed within takeover_timeout, so no call starts until the next renewal";
+
 /// The parts that a consumer's threads and its handle share. Each part synchronizes itself.
 pub(super) struct ConsumerState {
     pub(super) env: Arc<ConsumerEnv>,
@@ -66,11 +70,17 @@ impl ConsumerState {
         // A lane only sees a pause when its read or backoff ends.
         let signals = spec.interrupt.bits();
         let described = |reason: &str| Fault::new(Cause::Healthy, None, reason);
+        let suspended_for = self.lease.fence().suspended_for();
+        let mut in_state = Duration::from_millis(reported.in_state_ms());
         let (state, fault) = match reported.state() {
             Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => {
                 (Paused, described("paused by an operator"))
             }
             Running if signals & PAUSE != 0 => (Paused, Fault::default()),
+            Starting | Running if suspended_for.is_some() => {
+                in_state = suspended_for.unwrap_or_default();
+                (LaneState::LeaseExpired, described(SUSPENDED))
+            }
             Running => match self.topic.mismatch() {
                 Some(reason) => (Refused, described(&reason)),
                 None => (Running, stats.current_note()),
@@ -86,7 +96,7 @@ impl ConsumerState {
             reported_cause: fault.cause,
             message_id: fault.message_id,
             message_partition: fault.partition,
-            in_state: Duration::from_millis(reported.in_state_ms()),
+            in_state,
             position: self.position(spec.id),
             held_by: stats.held_by(),
             is_rate_limited: stats.is_rate_limited(),

@@ -32,7 +32,8 @@ pub trait ViewStore<V>: Send + Sync {
 
     /// Like [`set`](Self::set), but fails with [`StoreError::Fenced`] if `message` is
     /// [cancelled](Message::is_cancelled). Use it in projections, so that a former owner of the partition
-    /// cannot overwrite newer views.
+    /// cannot overwrite newer views. If the lease was not renewed within `takeover_timeout`, it first waits for the
+    /// next renewal, for up to `lease_ttl`.
     ///
     /// The default implementation checks only before the write. [`RedisViewStore`] also rejects a write
     /// that is delayed until after a fenced write of the next owner.
@@ -52,10 +53,10 @@ pub trait ViewStore<V>: Send + Sync {
 }
 
 fn check_fence(message: &Message<'_>) -> Result<(), StoreError> {
-    if message.is_cancelled() {
-        Err(StoreError::Fenced)
-    } else {
+    if message.as_batch().context.confirm_ownership() {
         Ok(())
+    } else {
+        Err(StoreError::Fenced)
     }
 }
 

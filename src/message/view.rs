@@ -15,7 +15,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch, source_id::SourceId};
 use crate::{
-    base::fence::Fence,
+    base::{
+        clock,
+        fence::{FENCE_POLL_INTERVAL, Fence},
+    },
     error::{Error, ErrorKind, Result},
     metrics::LaneStats,
     net::{Interrupt, STOP},
@@ -70,10 +73,29 @@ impl MessageContext {
 
     /// Once this has returned `true`, it does so until the next call starts.
     pub(crate) fn is_cancelled(&self) -> bool {
-        if self.interrupt.bits() & STOP != 0 || !self.fence.is_valid() {
+        self.is_cancelled_at(clock::coarse_ms())
+    }
+
+    #[inline]
+    fn is_cancelled_at(&self, coarse_ms: u64) -> bool {
+        if self.interrupt.bits() & STOP != 0 || !self.fence.is_valid_at(coarse_ms) {
             self.was_cancelled.store(true, Ordering::Relaxed);
         }
         self.was_cancelled.load(Ordering::Relaxed) || self.is_overdue()
+    }
+
+    /// Blocks while another instance may have taken the partition. Returns `false` if the call is cancelled.
+    pub(crate) fn confirm_ownership(&self) -> bool {
+        loop {
+            let is_owner = self.fence.allows_calls();
+            if self.is_cancelled() {
+                return false;
+            }
+            if is_owner {
+                return true;
+            }
+            self.interrupt.sleep(FENCE_POLL_INTERVAL, STOP);
+        }
     }
 
     fn is_overdue(&self) -> bool {
@@ -231,7 +253,8 @@ impl<'a> Batch<'a> {
     /// one message.
     ///
     /// Stops early if [`is_cancelled`](Self::is_cancelled) becomes true. The remaining messages
-    /// then stay unprocessed, even if the handler returns `Ok`.
+    /// then stay unprocessed, even if the handler returns `Ok`. Also ends the batch early if the lease was not renewed
+    /// within [`takeover_timeout`](crate::consumer::ConsumerBuilder::takeover_timeout).
     ///
     /// # Errors
     ///
@@ -239,10 +262,17 @@ impl<'a> Batch<'a> {
     pub fn each<E>(&self, mut f: impl FnMut(&Message<'a>) -> Result<(), E>) -> Result<(), E> {
         self.done(0);
         for (i, m) in self.messages().enumerate() {
-            if self.is_cancelled() {
+            let now_ms = clock::coarse_ms();
+            if self.context.is_cancelled_at(now_ms) {
                 self.stopped_early.set(!self.end_at_timeout());
                 break;
             }
+            // The first message belongs to the call that has already started.
+            if i > 0 && !self.context.fence.allows_calls_at(now_ms) {
+                self.truncate(i);
+                break;
+            }
+
             f(&m)?;
             self.done(i + 1);
         }
@@ -257,7 +287,8 @@ impl<'a> Batch<'a> {
     /// error is an ordinary failure if no message is done. Otherwise the unprocessed messages are redelivered, and no
     /// attempt is used.
     ///
-    /// Once `true`, the result stays `true` until the handler returns, even if the lease is renewed.
+    /// Once `true`, the result stays `true` until the handler returns, even if the lease is renewed. An instance that
+    /// cannot reach Redis learns of a takeover only when it reconnects, or after `lease_ttl`.
     pub fn is_cancelled(&self) -> bool {
         self.context.is_cancelled()
     }

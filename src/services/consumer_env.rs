@@ -169,9 +169,12 @@ impl ConsumerEnv {
     /// Returns the `BLOCK` timeout, or `None` if the lanes poll.
     pub(crate) fn block(&self) -> Option<Duration> {
         let settings = &self.settings;
+        let takeover = settings.takeover_timeout.unwrap_or(Duration::MAX);
         let max = match settings.delivery {
-            // The read of a disconnected owner must end before its lease, or it takes messages out of order.
-            Delivery::LeasedQueue => (settings.lease_ttl / 3).max(MAX_BRIEF_BLOCK),
+            // The read of a disconnected owner must end before it is replaced, or it takes messages out of order.
+            Delivery::LeasedQueue => (settings.lease_ttl / 3)
+                .min(takeover / 2)
+                .max(MAX_BRIEF_BLOCK),
             _ => Duration::MAX,
         };
         match settings.poll_interval {

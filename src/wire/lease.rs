@@ -87,6 +87,9 @@ pub(crate) const PRESENCE: &str = "i:";
 /// The field with the result of the last survey: numbers, `|`, and the incarnations of the affected members.
 pub(crate) const SUMMARY: &str = "summary";
 
+/// Prefix of the fields that change with each renewal of a member that has a takeover timeout.
+pub(crate) const STAMP: &str = "stamp:";
+
 /// Prefix of the fields that identify a member's operating system process.
 pub(crate) const PROCESS: &str = "process:";
 

@@ -53,7 +53,7 @@ pub(crate) use self::{
         ConsumerKeys, DEFAULT_PREFIX, Keys, PartitionStream, check_consumer, check_scope,
         check_topic, escape_glob, hash_tag, position_owner, slot_of,
     },
-    lease::{LeaseHolder, PRESENCE, PROCESS, SUMMARY},
+    lease::{LeaseHolder, PRESENCE, PROCESS, STAMP, SUMMARY},
     partitioner::{CustomPartitioner, RoundRobin, XXH3, hash_of, partition_of, partition_of_hash},
     payload::{MAX_REFERENCE_BYTES, PayloadRef},
     position_value::{MAX_ORDINAL_BYTES, MAX_POSITION_BYTES, Ordinal, PositionValue, ResetMarker},

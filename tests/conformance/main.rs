@@ -26,6 +26,7 @@ mod outages;
 mod policies;
 mod progress;
 mod stopping;
+mod takeover;
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -268,6 +269,9 @@ promises! {
     faults::only_the_owner_calls_the_handler_one_call_at_a_time except NEEDS_SERVER, NO_OWNERS;
     faults::position_ahead_of_the_stream_is_unhealthy_until_it_is_moved except NEEDS_SERVER;
     faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
+
+    takeover::silent_owner_starts_no_call_once_it_can_be_replaced except NEEDS_SERVER, NO_OWNERS;
+    takeover::outage_longer_than_the_takeover_timeout_moves_nothing except NEEDS_SERVER, NO_OWNERS, REPEATS_CALLS;
 
     crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     crashes::resume_allows_one_more_call_after_max_deliveries except NEEDS_SERVER;

@@ -51,7 +51,10 @@ fn in_every_way(test: impl Fn(Way) + Sync) {
 
 /// Only a stop or a rebalance commits, and no lease expires.
 fn without_timers(builder: ConsumerBuilder) -> ConsumerBuilder {
-    builder.commit_interval(NEVER).lease_ttl(HOUR)
+    builder
+        .commit_interval(NEVER)
+        .lease_ttl(HOUR)
+        .takeover_timeout(HOUR)
 }
 
 #[allow(clippy::unnecessary_wraps)]

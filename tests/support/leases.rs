@@ -122,7 +122,8 @@ pub fn lease_fields(server: &PrivateServer, topic: &str) -> Vec<String> {
         .unwrap();
     let names = all.items().iter().map(testing::Reply::text);
     names
-        .filter(|name| !name.starts_with("process:") && name != "summary")
+        .filter(|name| !name.starts_with("process:") && !name.starts_with("stamp:"))
+        .filter(|name| name != "summary")
         .collect()
 }
 

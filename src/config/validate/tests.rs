@@ -198,5 +198,18 @@ fn defaults_follow_from_other_settings() {
         .claim_idle(ms(2000))
         .resolved(false);
     assert_eq!((s.lease_renew, s.claim_interval), (ms(300), ms(200)));
+
+    let plain = || ConsumerSettings::new("t");
+    for (settings, is_imported, takeover_timeout) in [
+        (plain(), false, Some(6000)),
+        (plain(), true, None),
+        (plain().takeover_timeout(ms(9000)), true, Some(9000)),
+        (plain().takeover_timeout(ms(30_000)), false, None),
+        (plain().lease_ttl(ms(6000)), false, None),
+        (plain().delivery(Delivery::WorkQueue), false, None),
+    ] {
+        let resolved = settings.resolved(is_imported);
+        assert_eq!(resolved.takeover_timeout, takeover_timeout.map(ms));
+    }
     assert!(c().reads_ahead() && !c().commit(Commit::Batch).reads_ahead());
 }

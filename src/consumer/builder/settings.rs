@@ -184,9 +184,13 @@ impl ConsumerBuilder {
         /// Sets how partitions are assigned to instances. Default: [`Assignment::Lease`].
         pub fn assignment(assignment: Assignment);
 
-        /// Sets the lease lifetime. If an instance crashes, its partitions are reassigned after this
-        /// time. Default: 30 s.
+        /// Sets the lease lifetime. An instance that cannot renew its leases for this long gives up its partitions, and
+        /// a work queue its jobs. Default: 30 s.
         pub fn lease_ttl(ttl: Duration);
+
+        /// Sets how long this instance may be silent, while Redis is available, before other instances take its
+        /// partitions. See [deployment](crate::guide::deployment). Default: 6 s.
+        pub fn takeover_timeout(timeout: Duration);
 
         /// Sets the maximum number of partitions this instance owns. Default: no limit.
         pub fn max_partitions(partitions: u32);

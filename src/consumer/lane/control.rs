@@ -14,7 +14,7 @@ use super::{
     spec::LaneSpec,
 };
 use crate::{
-    base::{IdleBackoff, OutageLog, clock, jittered, log, unwind},
+    base::{IdleBackoff, OutageLog, clock, fence::FENCE_POLL_INTERVAL, jittered, log, unwind},
     config::ResolvedSettings,
     error::{Error, ErrorKind, Result},
     metrics::{
@@ -35,9 +35,6 @@ const SHORT_LIVED_MS: u64 = 1000;
 
 /// The maximum polling delay if the server ignores `BLOCK`.
 const POLL_CAP: Duration = Duration::from_millis(100);
-
-/// How often a lane checks whether an expired lease was reacquired.
-const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a lane exited.
 #[derive(Debug)]
@@ -153,9 +150,9 @@ impl Control {
         self.spec.interrupt.bits() & signals != 0
     }
 
-    /// Returns `true` if the lane is not signalled and its lease is valid.
+    /// Returns `true` if the lane is not signalled and the fence allows calls.
     pub(crate) fn may_deliver(&self) -> bool {
-        !self.has_signal(INTERRUPTS | PAUSE) && self.resources.fence.is_valid_strict()
+        !self.has_signal(INTERRUPTS | PAUSE) && self.resources.fence.allows_calls()
     }
 
     /// Returns `true` if the last read was empty and has just ended. Otherwise reads are brief, so that the lane's
@@ -238,19 +235,25 @@ impl Control {
     }
 
     /// Checks for stop, lease expiry and reset. Blocks while the lane is paused, after calling `on_pause`.
-    /// A worker does not block; see [`leave_if_paused`](Self::leave_if_paused).
+    /// A worker does not block then; see [`leave_if_paused`](Self::leave_if_paused). Both block while the fence is suspended.
     #[inline]
     pub(super) fn poll(&self, mut on_pause: impl FnMut()) -> Step {
         loop {
+            // A renewal signals the lanes that it has lost before it extends the fence.
+            let allows_calls = self.resources.fence.allows_calls();
             let bits = self.spec.interrupt.bits();
             if bits & STOP != 0 {
                 return Err(Interruption::Exit(LaneExit::Stopped));
             }
-            if !self.resources.fence.is_valid_strict() {
+            if !allows_calls && !self.resources.fence.is_valid_strict() {
                 return Err(Interruption::LeaseExpired);
             }
             if bits & RESET != 0 || self.has_stale_ids() {
                 return Err(self.take_cause());
+            }
+            if !allows_calls {
+                self.sleep(FENCE_POLL_INTERVAL);
+                continue;
             }
             if bits & PAUSE == 0 || self.is_worker() {
                 return Ok(());
@@ -283,7 +286,7 @@ impl Control {
         let fence = &self.resources.fence;
         let interrupt = &self.spec.interrupt;
         while !fence.is_valid_strict() {
-            let is_stopped = interrupt.sleep(LEASE_POLL_INTERVAL, STOP);
+            let is_stopped = interrupt.sleep(FENCE_POLL_INTERVAL, STOP);
             if is_stopped {
                 break;
             }

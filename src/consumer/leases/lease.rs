@@ -121,9 +121,14 @@ impl Lease {
         self.env.settings.lease_renew
     }
 
-    /// Returns the timeout of one request.
+    pub(super) fn takeover_timeout(&self) -> Option<Duration> {
+        self.env.settings.takeover_timeout
+    }
+
+    /// Returns the timeout of one request. A second attempt fits in before the fence ends.
     pub(crate) fn timeout(&self) -> Duration {
-        self.env.timeout.min(self.ttl() / 3)
+        let fence = self.takeover_timeout().unwrap_or(self.ttl());
+        self.env.timeout.min(fence / 3)
     }
 
     /// Probes whether the server supports hash field expiry.

@@ -11,6 +11,7 @@
 //! - `instance_slot`: the range of partitions that a static instance leases.
 //! - `faults`: gives up partitions that this instance cannot read.
 //! - `local_members`: detects members on this host whose process has exited.
+//! - `stamps`: detects members that have been silent for their takeover timeout.
 //! - `takeover_delay`: waits for RedisEvents members to finish a released partition.
 
 mod driver;
@@ -23,6 +24,7 @@ mod member_list;
 mod rebalance;
 mod renewal_reply;
 mod renewer;
+mod stamps;
 mod takeover_delay;
 #[cfg(all(test, not(loom)))]
 mod tests;

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::stamps::Stamp;
 use crate::wire::LeaseHolder;
 
 /// The ownership state returned by a renewal.
@@ -23,6 +24,10 @@ pub(super) struct RenewalView {
     pub(super) owners: BTreeMap<u32, LeaseHolder>,
     /// The names and values of the process fields.
     pub(super) processes: Vec<(String, LeaseHolder)>,
+    /// The stamps of the listed members.
+    pub(super) stamps: BTreeSet<Stamp>,
+    /// The instance IDs of the silent members that this renewal has removed.
+    pub(super) removed: Vec<String>,
     /// Our leases that had been deleted and were restored.
     pub(super) restored: BTreeSet<u32>,
     /// Whether our heartbeat had been deleted.

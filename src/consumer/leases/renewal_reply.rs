@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use redis::Value;
 
-use super::rebalance::RenewalView;
+use super::{rebalance::RenewalView, stamps::Stamp};
 use crate::{
     topic::OwnerEntries,
     wire::{LeaseHolder, PROCESS},
@@ -13,15 +13,21 @@ use crate::{
 /// The result of a renewal.
 #[derive(Debug)]
 pub(super) enum Renewal {
-    Renewed(RenewalView),
+    Renewed(Box<RenewalView>),
     /// A newer process has taken over this instance ID.
     Superseded(LeaseHolder),
+    /// Another member has removed this one, because it was silent.
+    Removed,
 }
 
 /// Parses the reply of `renew_leases.lua`.
 pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
     if let [Value::BulkString(tag), Value::BulkString(successor)] = reply.as_sequence()? {
         return (tag == b"superseded").then(|| Renewal::Superseded(LeaseHolder::read(successor)));
+    }
+
+    if let [Value::BulkString(tag)] = reply.as_sequence()? {
+        return (tag == b"removed").then_some(Renewal::Removed);
     }
 
     let (held, surplus, restored, summary, fields): (String, String, String, String, Value) =
@@ -37,16 +43,21 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
             )
         })
         .collect();
+    let stamps = fields
+        .iter()
+        .filter_map(|(name, value)| Stamp::parse(name, value))
+        .collect();
     let OwnerEntries { owners, members } = OwnerEntries::parse(fields);
-    let mut summary = summary.split(' ');
+    let mut summary = summary.split_ascii_whitespace();
     let next_expiry_ms: f64 = summary.next()?.parse().ok()?;
 
-    Some(Renewal::Renewed(RenewalView {
+    Some(Renewal::Renewed(Box::new(RenewalView {
         held: parse_partitions(&held)?,
         surplus: parse_partitions(&surplus)?,
         members,
         owners,
         processes,
+        stamps,
         restored: parse_partitions(restored.trim_start_matches('p'))?,
         presence_gone: restored.starts_with('p'),
         // Also None if the expiry is too large to represent.
@@ -55,7 +66,8 @@ pub(super) fn parse_renewal(reply: Value) -> Option<Renewal> {
         now_ms: summary.next()?.parse().ok()?,
         checksum: summary.next()?.parse().ok()?,
         lists_all: summary.next()? == "all",
-    }))
+        removed: summary.map(String::from).collect(),
+    })))
 }
 
 fn parse_partitions(text: &str) -> Option<BTreeSet<u32>> {

@@ -18,6 +18,7 @@ use super::{
     member_list::MemberList,
     rebalance::{LeaseTiming, RebalanceActions, Rebalancer, RenewalView},
     renewal_reply::{Renewal, parse_renewal},
+    stamps::{Stamp, StampWatch, stamps_to_watch},
     takeover_delay::TakeoverDelay,
 };
 use crate::{
@@ -66,6 +67,9 @@ pub(crate) struct Renewer {
     lanes: Arc<dyn RebalanceListener>,
     rebalancer: Rebalancer,
     takeover_delay: TakeoverDelay,
+    stamp_watch: StampWatch,
+    /// The number of renewals that were sent.
+    renewals: u64,
     local_members: LocalMembers,
     member_list: MemberList,
     connection: PooledConnection,
@@ -108,6 +112,8 @@ impl Renewer {
             lanes: Arc::clone(lanes),
             rebalancer: Rebalancer::default(),
             takeover_delay: TakeoverDelay::default(),
+            stamp_watch: StampWatch::default(),
+            renewals: 0,
             local_members: LocalMembers::default(),
             member_list: MemberList::default(),
             connection: lease
@@ -162,11 +168,11 @@ impl Renewer {
         self.check_expiry();
         let view = match renewal {
             Renewal::Superseded(successor) => return Ok(self.on_superseded(&successor)),
+            Renewal::Removed => return Ok(self.on_removed()),
             Renewal::Renewed(view) => view,
         };
 
-        self.lease.fence().extend(sent, self.lease.ttl());
-        if !self.lease.fence().is_valid_strict() {
+        if sent.has_expired(self.lease.ttl()) {
             let description = "the reply arrived after the renewed leases may have expired";
             let e = Error::new(ErrorKind::Timeout, "renew", description);
             return Err(self.lease.with_context(e));
@@ -175,7 +181,8 @@ impl Renewer {
         self.first = false;
         self.superseded = false;
         let outage = self.outage.end();
-        let next = self.apply(&view);
+        let next = self.apply(sent, &view);
+        self.watch_stamps(&view);
 
         if let Some(outage) = outage {
             log::log!(
@@ -185,7 +192,57 @@ impl Renewer {
             );
         }
 
-        Ok(next)
+        Ok(next.min(self.until_stamp_is_due(sent)))
+    }
+
+    /// Records the stamps of the other members.
+    fn watch_stamps(&mut self, view: &RenewalView) {
+        let lease = &self.lease;
+        if lease.takeover_timeout().is_none() {
+            return;
+        }
+
+        let partitions = self.lanes.partitions();
+        let stamps = stamps_to_watch(view, lease.token(), |p| lease.is_eligible(p, partitions));
+        if stamps.is_empty() {
+            return self.stamp_watch.reset();
+        }
+        match self.query(commands::history_id) {
+            Some(history) => self.stamp_watch.record(stamps, history, clock::now()),
+            None => self.stamp_watch.reset(),
+        }
+    }
+
+    /// Returns the time until this member must store a new stamp, or may remove a silent member.
+    fn until_stamp_is_due(&self, sent: RenewalTime) -> Duration {
+        let Some(timeout) = self.lease.takeover_timeout() else {
+            return Duration::MAX;
+        };
+        let own = (timeout / 3).saturating_sub(sent.elapsed());
+        let other = self.stamp_watch.next_due().map(clock::until);
+        own.min(other.unwrap_or(Duration::MAX))
+    }
+
+    /// Returns the script's arguments for this renewal's stamp, and for the members to remove.
+    fn stamp_args(&mut self) -> Result<(String, String)> {
+        let Some(takeover_timeout) = self.lease.takeover_timeout() else {
+            return Ok(Default::default());
+        };
+        self.renewals += 1;
+        let own = Stamp::value(self.lease.token(), self.renewals, takeover_timeout);
+
+        // Only a removal is worth querying the history of a new connection first.
+        let now = clock::now();
+        let timeout = self.timeout();
+        let is_due = self.stamp_watch.has_overdue(now);
+        let Some(connection) = self.connection.current().filter(|_| is_due) else {
+            return Ok((own, String::new()));
+        };
+
+        let history = commands::history_id(connection, timeout)?;
+        let silent = self.stamp_watch.take_silent(history, clock::now());
+        let silent: Vec<_> = silent.iter().map(ToString::to_string).collect();
+        Ok((own, silent.join(" ")))
     }
 
     /// Handles a failed renewal and returns the retry delay.
@@ -199,15 +256,18 @@ impl Renewer {
 
         if !self.mailbox().is_aborted() {
             let left = self.lease.fence().remaining().as_secs_f64();
+            let is_suspended = self.lease.fence().suspended_for().is_some();
             log::warn_throttled!(
                 self.outage,
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
-                 expires_in={left:.1}s){suppressed}",
+                 expires_in={left:.1}s suspended={is_suspended}){suppressed}",
                 self.lease
             );
         }
 
-        Rebalancer::retry_delay(self.timing())
+        // After a request has timed out, a third of the takeover timeout remains to connect and renew.
+        let max = self.lease.takeover_timeout().map(|timeout| timeout / 12);
+        Rebalancer::retry_delay(self.timing()).min(max.unwrap_or(Duration::MAX))
     }
 
     /// During a stop, releases the partitions whose lanes have exited and committed.
@@ -333,8 +393,8 @@ impl Renewer {
         max.min(self.lease.fence().remaining().max(MIN_TIMEOUT))
     }
 
-    /// Starts and stops lanes according to a renewal's result.
-    fn apply(&mut self, view: &RenewalView) -> Duration {
+    /// Extends the fence, and starts and stops lanes according to a renewal's result.
+    fn apply(&mut self, sent: RenewalTime, view: &RenewalView) -> Duration {
         let lease = Arc::clone(&self.lease);
         let lanes = Arc::clone(&self.lanes);
         let partitions = lanes.partitions();
@@ -353,6 +413,10 @@ impl Renewer {
         for p in &actions.lost {
             lanes.on_lost(*p);
         }
+        // Suspended lanes resume from here, so the lost ones were stopped first.
+        lease
+            .fence()
+            .extend(sent, lease.ttl(), lease.takeover_timeout());
         for p in &actions.revoked {
             if !lanes.on_revoked(*p) {
                 self.mailbox().mark_releasable(*p);
@@ -367,6 +431,7 @@ impl Renewer {
             }
         }
 
+        self.log_removals(&view.removed);
         let changed = self.mailbox().update_ownership(|ownership| {
             let owner = |p| view.owners.get(&p).map(Member::from);
             ownership.owners = (0..partitions).map(owner).collect();
@@ -392,6 +457,20 @@ impl Renewer {
         let until_refresh = self.member_list.refresh_at().map(clock::until);
         let next = actions.next.min(until_refresh.unwrap_or(Duration::MAX));
         next.max(timing.poll_interval())
+    }
+
+    /// Logs the silent members that a renewal has removed. Call while the ownership still lists them.
+    fn log_removals(&self, instances: &[String]) {
+        for instance in instances {
+            let members = self.mailbox().ownership().members;
+            let member = members.iter().find(|member| member.instance == *instance);
+            log::warn!(
+                "released the leases of an instance that was silent for its takeover_timeout \
+                 (event=silent_instance {} instance={})",
+                self.lease,
+                member.map_or(instance.clone(), ToString::to_string)
+            );
+        }
     }
 
     /// Logs the leases that were restored, lost or revoked.
@@ -514,6 +593,18 @@ impl Renewer {
         let timeout = self.timeout();
         let reply = run(self.connection.current()?, timeout);
         reply.inspect_err(|e| self.on_connection_error(e)).ok()
+    }
+
+    /// Gives up all partitions. The next renewal joins again.
+    fn on_removed(&mut self) -> Duration {
+        let lost = ranges(self.rebalancer.held());
+        self.expire_all();
+        log::error!(
+            "another instance has taken over, because this one was silent for takeover_timeout \
+             (event=taken_over {} partitions={lost}); check for pauses and network faults, or raise that setting",
+            self.lease
+        );
+        Duration::ZERO
     }
 
     fn on_superseded(&mut self, successor: &LeaseHolder) -> Duration {
@@ -707,6 +798,7 @@ impl Renewer {
     }
 
     fn on_connection_error(&mut self, e: &Error) {
+        self.stamp_watch.reset();
         self.connection.on_error(e);
         if self.connection.current().is_none() {
             self.probed = None;
@@ -755,6 +847,7 @@ impl Renewer {
     }
 
     fn send_renewal(&mut self) -> Result<(RenewalTime, Renewal)> {
+        let stamps = self.stamp_args()?;
         let lease = Arc::clone(&self.lease);
         let lanes = Arc::clone(&self.lanes);
         let me = lease.token();
@@ -810,7 +903,7 @@ impl Renewer {
             || self.mailbox().watches_members()
             || self.member_list.refresh_at().is_some_and(|at| at <= now);
         let process = self.local_members.own_field().to_owned();
-        let args = (args, process, wants_members);
+        let args = (args, process, wants_members, stamps);
 
         self.expires_by = Some(clock::now() + self.timeout() + lease.ttl());
         let sent = RenewalTime::now();

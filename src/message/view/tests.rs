@@ -141,6 +141,38 @@ fn progress_starts_unset_and_never_decreases() {
 }
 
 #[test]
+fn suspended_fence_ends_a_batch_and_delays_a_fenced_write() {
+    let hour = std::time::Duration::from_hours(1);
+    let context = context();
+    let renew = |takeover| {
+        let now = crate::base::fence::RenewalTime::now();
+        context.fence.extend(now, hour, takeover);
+    };
+
+    renew(Some(std::time::Duration::ZERO));
+    with_batch(&[("1-0", BARE), ("2-0", BARE)], &context, |batch| {
+        assert_eq!(batch.each(|_| Ok::<_, ()>(())), Ok(()));
+        assert_eq!((batch.len(), batch.progress()), (1, Some(1)));
+        assert!(!batch.is_cancelled() && !batch.has_stopped_early());
+    });
+
+    for is_renewed in [true, false] {
+        renew(Some(std::time::Duration::ZERO));
+        std::thread::scope(|scope| {
+            let write = scope.spawn(|| context.confirm_ownership());
+            context.interrupt.sleep(3 * FENCE_POLL_INTERVAL, STOP);
+            assert!(!write.is_finished());
+            if is_renewed {
+                renew(None);
+            } else {
+                context.fence.expire();
+            }
+            assert_eq!(write.join().unwrap(), is_renewed);
+        });
+    }
+}
+
+#[test]
 fn each_marks_progress_and_stops_on_error_or_cancellation() {
     let three = [("1-0", BARE), ("2-0", BARE), ("3-0", BARE)];
     let context = context();

@@ -59,7 +59,7 @@ pub enum LaneState {
     /// The stored position is ahead of the stream and does not belong to it. The lane waits for an
     /// operator to reset it.
     Ahead,
-    /// The partition's lease may have expired. The lane waits until it is reacquired.
+    /// The partition's lease may have expired, or another instance may have taken it. The lane waits for a renewal.
     LeaseExpired,
     /// The lane was paused by [`Consumer::pause`](crate::Consumer::pause) or [`Admin::pause`](crate::admin::Admin::pause).
     Paused,

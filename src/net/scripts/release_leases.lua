@@ -1,4 +1,5 @@
--- Deletes the fields that still hold the token. Deleting a presence field also deletes `takes:<id>`.
+-- Deletes the fields that still hold the token. Deleting a presence field also deletes `takes:<id>`
+-- and `stamp:<id>`.
 --
 -- Only the renewal thread may run this script, because a concurrent renewal would restore the
 -- leases. The deadline prevents a delayed call from releasing a reacquired lease.
@@ -17,7 +18,10 @@ for i = 2, #ARGV - 1 do
   local field = ARGV[i]
   if redis.call('HGET', KEYS[1], field) == ARGV[1] then
     delete(field)
-    if string.sub(field, 1, 2) == 'i:' then delete('takes:' .. string.sub(field, 3)) end
+    if string.sub(field, 1, 2) == 'i:' then
+      delete('takes:' .. string.sub(field, 3))
+      delete('stamp:' .. string.sub(field, 3))
+    end
     released = released + 1
   end
 end

@@ -21,14 +21,17 @@
 --   12 partitions not to acquire yet while a foreign member is alive, because it may still read them
 --   13 process field (see `LeaseHolder::process_field`)
 --   14 `1` to list all members, else `0`
---   15 deadline, see prelude/deadline.lua
--- Reply: {'superseded', token} if a newer process holds the presence field. Otherwise:
+--   15 this renewal's stamp, or empty if the member has no takeover timeout (see consumer/leases/stamps.rs)
+--   16 the members to remove if their stamp is unchanged, each as `<instance ID>=<stamp>`
+--   17 deadline, see prelude/deadline.lua
+-- Reply: {'superseded', token} if a newer process holds the presence field, {'removed'} if another
+-- member has removed this one. Otherwise:
 --    1 held partitions
 --    2 partitions to release
 --    3 restored partitions, preceded by `p` if the presence field was restored
 --    4 ms until a field can next expire, HLEN, the server time, a checksum of the members,
---      and `all` or `owners`
---    5 the names and values of all fields, or of the leases and their owners' presence fields
+--      `all` or `owners`, and the instance IDs of the removed members
+--    5 the names and values of all fields, or of the leases and their owners' presence and stamp fields
 local partitions = tonumber(ARGV[3])
 local presence = ARGV[4]
 local token = ARGV[5]
@@ -41,7 +44,10 @@ local excluded = ARGV[11]
 local deferred = ARGV[12]
 local process_field = ARGV[13]
 local wants_members = ARGV[14] == '1'
+local stamp = ARGV[15] ~= '' and ARGV[15] or nil
+local silent = ARGV[16]
 
+local stamp_field = stamp_field_of(presence)
 local limits_field = limits_field_of(presence)
 local limits = (max < partitions or excluded ~= '') and max .. ' ' .. excluded or nil
 
@@ -87,6 +93,28 @@ local function free_leases_of_predecessor()
       write(owners, p, nil)
     end
   end
+end
+
+-- Frees the leases of the members that are still silent, and takes them out of the plan. Their process
+-- fields stay, which step 2 relies on. Returns their instance IDs.
+local function remove_silent_members()
+  local removed = {}
+  for instance, last_stamp in string.gmatch(silent, '(%S+)=(%S+)') do
+    local other = 'i:' .. instance
+    local fields = read_fields({other, stamp_field_of(other)}, {})
+    local other_token = fields[other]
+    local is_silent = fields[stamp_field_of(other)] == last_stamp
+    if is_silent and other_token and incarnation_of(other_token) == string.sub(last_stamp, 1, 8) then
+      for p, owner in pairs(owners) do
+        if owner == other_token then write(owners, p, nil) end
+      end
+      write(fields, other, nil)
+      delete_field(stamp_field_of(other))
+      delete_field(limits_field_of(other))
+      removed[#removed + 1] = instance
+    end
+  end
+  return removed
 end
 
 -- Restores the leases that were deleted while valid, and returns part 3 of the reply.
@@ -146,7 +174,8 @@ local function survey()
   local fields = read_all_fields()
   local next_expiry = ttl
   for name, left in pairs(repair_expiries(fields)) do
-    local is_renewed = fields[name] == token or name == limits_field or name == SUMMARY or name == FOREIGN_FULL
+    local is_renewed = fields[name] == token or name == limits_field or name == stamp_field
+      or name == SUMMARY or name == FOREIGN_FULL
     if left < next_expiry and not is_renewed then next_expiry = left end
   end
 
@@ -175,19 +204,23 @@ local function survey()
   return summary, surplus
 end
 
--- Lists the leases and their owners' presence fields, in the format of HGETALL.
+-- Lists the leases and their owners' presence and stamp fields, in the format of HGETALL.
 local function list_owners()
   local list = {}
-  local presences = {}
+  local names = {}
   local is_seen = {}
   for p, owner in pairs(owners) do
     list[#list + 1] = string.format('%d', p)
     list[#list + 1] = owner
-    if not is_seen[owner] then presences[#presences + 1] = 'i:' .. string.match(owner, '^[^|]*') end
+    if not is_seen[owner] then
+      local other = 'i:' .. string.match(owner, '^[^|]*')
+      names[#names + 1] = other
+      names[#names + 1] = stamp_field_of(other)
+    end
     is_seen[owner] = true
   end
 
-  for name, value in pairs(read_fields(presences, {})) do
+  for name, value in pairs(read_fields(names, {})) do
     list[#list + 1] = name
     list[#list + 1] = value
   end
@@ -196,12 +229,14 @@ end
 
 -- 1. Read this member's fields and the leases.
 delete_expired()
-read_fields({presence, process_field, limits_field, SUMMARY}, own)
-local all_partitions = {}
-for p = 0, partitions - 1 do all_partitions[p + 1] = p end
-read_fields(all_partitions, owners)
+local wanted = {presence, process_field, limits_field, stamp_field, SUMMARY}
+for p = 0, partitions - 1 do wanted[#wanted + 1] = p end
+for name, value in pairs(read_fields(wanted, {})) do
+  if type(name) == 'number' then owners[name] = value else own[name] = value end
+end
 
--- 2. Of two processes with the same instance ID, the newer one continues.
+-- 2. Of two processes with the same instance ID, the newer one continues. A member that was removed
+-- must first give up its partitions, even if they are free: a successor may have come and gone.
 local rival = own[presence] ~= token and own[presence]
 if phase == 'first' or rival and is_predecessor(rival) then
   free_leases_of_predecessor()
@@ -209,6 +244,8 @@ elseif rival then
   -- The newer process may have died.
   repair_expiries(read_all_fields())
   return {'superseded', rival}
+elseif phase == 'again' and stamp and own[process_field] and not own[stamp_field] then
+  return {'removed'}
 end
 
 -- 3. Write the missing fields. After a deletion, neither acquire nor release, because other members'
@@ -219,8 +256,11 @@ if restored[1] then may_acquire = false end
 write(own, presence, token)
 write(own, process_field, token)
 write(own, limits_field, limits)
+-- A new stamp is no reason for a survey.
+if stamp then redis.call('HSET', owners_key, stamp_field, stamp) else write(own, stamp_field, nil) end
 
--- 4. Rebalance, unless the summary shows that this member has nothing to do.
+-- 4. Remove silent members. Rebalance, unless the summary shows that this member has nothing to do.
+local removed = remove_silent_members()
 local summary = parse_summary(own[SUMMARY])
 local surplus = {}
 local runs_survey = needs_survey(summary)
@@ -229,15 +269,18 @@ if runs_survey then summary, surplus = survey() end
 -- 5. Extend this member's fields. This comes last, because their old expiries show a survey that the
 -- clock was set back.
 local held = held_partitions()
-expire_in(ttl, {presence, process_field, limits and limits_field})
-expire_in(ttl, held)
+local renewed = {presence, process_field}
+if limits then renewed[#renewed + 1] = limits_field end
+if stamp then renewed[#renewed + 1] = stamp_field end
+for _, p in ipairs(held) do renewed[#renewed + 1] = p end
+expire_in(ttl, renewed)
 
 local lists_all = wants_members or runs_survey or summary.members <= MAX_ALWAYS_LISTED
 return {
   table.concat(held, ' '),
   table.concat(surplus, ' '),
   table.concat(restored, ' '),
-  string.format('%.0f %.0f %.0f %.0f %s', summary.next_expiry - now, summary.length, now, summary.checksum,
-    lists_all and 'all' or 'owners'),
+  string.format('%.0f %.0f %.0f %.0f %s %s', summary.next_expiry - now, summary.length, now, summary.checksum,
+    lists_all and 'all' or 'owners', table.concat(removed, ' ')),
   lists_all and redis.call('HGETALL', owners_key) or list_owners(),
 }

@@ -203,10 +203,10 @@ impl Gates {
     }
 }
 
-/// Returns `true` if the lane is not signalled, and its lease is valid at this coarse time.
+/// Returns `true` if the lane is not signalled, and the fence allows calls at this coarse time.
 #[inline(always)]
 fn is_running(control: &Control, now_ms: u64) -> bool {
-    !control.has_signal(INTERRUPTS | PAUSE) && control.resources().fence.is_valid_at(now_ms)
+    !control.has_signal(INTERRUPTS | PAUSE) && control.resources().fence.allows_calls_at(now_ms)
 }
 
 /// If an operator has asked to skip a message of the planned call, returns the number of messages before it.

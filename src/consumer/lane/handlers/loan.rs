@@ -193,7 +193,7 @@ impl Loan {
     }
 
     fn is_deliverable(&self) -> bool {
-        self.context.interrupt.bits() & self.signals == 0 && self.context.fence.is_valid_strict()
+        self.context.interrupt.bits() & self.signals == 0 && self.context.fence.allows_calls()
     }
 }
 
@@ -217,7 +217,7 @@ impl Lender {
         }
     }
 
-    /// Blocks until a poll waits for the next loan. Returns `false` if one of `signals` is set or the lease expires first.
+    /// Blocks until a poll waits for the next loan. Returns `false` if one of `signals` is set or the fence ends first.
     pub(crate) fn wait_for_poll(&mut self, context: &MessageContext, signals: u32) -> bool {
         self.lend(&mut Arena::with_capacity(0), &[], context, signals);
         match &mut self.spare {
@@ -228,7 +228,7 @@ impl Lender {
 
     /// Lends `arena` and blocks until it is returned. Returns the arguments of [`Loan::give_back`].
     ///
-    /// A loan that has not been polled is withdrawn if one of `signals` is set or the lease expires.
+    /// A loan that has not been polled is withdrawn if one of `signals` is set or the fence ends.
     pub(crate) fn lend(
         &mut self,
         arena: &mut Arena,

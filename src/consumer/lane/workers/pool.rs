@@ -285,7 +285,7 @@ impl Drop for PoolSender {
     }
 }
 
-/// Blocks a lane until `is_done`. Returns `false` if it is signalled or its lease expires first.
+/// Blocks a lane until `is_done`. Returns `false` if it is signalled or the fence ends first.
 pub(crate) fn wait_until(control: &Control, mut is_done: impl FnMut() -> bool) -> bool {
     let interrupt = &control.spec().interrupt;
     loop {

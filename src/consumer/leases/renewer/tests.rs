@@ -13,7 +13,10 @@ use std::{
 
 use super::*;
 use crate::{
+    background::TaskPool,
+    config::ConsumerSettings,
     consumer::leases::{AssignmentCallbacks, mailbox::ReadFault, spawn_renewer},
+    services::ConsumerEnv,
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::InstanceId,
 };
@@ -386,6 +389,50 @@ fn renewal_without_a_change_does_not_depend_on_the_number_of_members() {
     });
     assert_eq!([medium, large], [small; 2]);
     assert!(small <= 10, "{small} commands");
+}
+
+/// With more than 16 members, a renewal lists only the stamps of the owners.
+#[test]
+fn member_without_partitions_replaces_a_silent_owner_in_a_large_fleet() {
+    let server = PrivateServer::start().unwrap();
+    let timeout = Duration::from_secs(2);
+    let join = |pod: &str| {
+        let settings = ConsumerSettings::new("t").takeover_timeout(timeout);
+        let env = Arc::new(ConsumerEnv::for_test(
+            &server.url(),
+            settings.lease_ttl(HOUR),
+        ));
+        let token = LeaseHolder::new(InstanceId::derive(pod), pod);
+        let lease = Lease::new(&env, &TaskPool::new("leases", "leases"), token, None);
+        let lanes: Arc<dyn RebalanceListener> = Arc::<FakeLanes>::default();
+        let mut member = Renewer::new(&Arc::new(lease), &lanes);
+        assert!(eventually(TIMEOUT, || member.renew().is_ok()));
+        member
+    };
+
+    let mut owner = join("owner");
+    let mut spare = join("spare");
+    let add = ["EVAL", ADD_MEMBERS, "1", OWNERS, "100"];
+    server.command(&add).unwrap();
+    assert!(eventually(TIMEOUT, || spare.renew().is_ok()));
+
+    server.command(&["CONFIG", "RESETSTAT"]).unwrap();
+    let is_removed = || {
+        thread::sleep(timeout / 10);
+        let _ = spare.renew();
+        let owners = spare.mailbox().ownership().owners;
+        !owners.iter().flatten().any(|member| member.pod == "owner")
+    };
+    assert!(eventually(TIMEOUT, is_removed));
+    assert!(owner.lease().fence().suspended_for().is_some());
+    assert_eq!(
+        call_count(&server, "hgetall"),
+        2,
+        "one survey and its reply"
+    );
+
+    assert!(eventually(TIMEOUT, || owner.renew().is_ok()));
+    assert_eq!(lease_state(owner.lease()), LeaseState::LeaseExpired);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     consumer::leases::rebalance::RenewalView,
-    wire::{LeaseHolder, SUMMARY},
+    wire::{LeaseHolder, STAMP, SUMMARY},
 };
 
 impl World {
@@ -65,11 +65,12 @@ impl World {
             "with the summary"
         );
 
-        let takes = format!("takes:{}", LeaseHolder::read(me.as_bytes()).instance());
+        let instance = LeaseHolder::read(me.as_bytes()).instance();
+        let own = ["takes:", STAMP].map(|prefix| format!("{prefix}{instance}"));
         let others = self
             .fields
             .iter()
-            .filter(|(name, f)| f.value != me && **name != takes && *name != FOREIGN_FULL);
+            .filter(|(name, f)| f.value != me && !own.contains(name) && *name != FOREIGN_FULL);
         let end = others.filter_map(|(_, field)| field.expiry).min();
         let expected = end.map_or(TIMING.ttl, |end| end.duration_since(self.now));
         let left = view.next_expiry.unwrap();
@@ -77,7 +78,7 @@ impl World {
         assert!(!has_surveyed || left + SLACK >= expected, "{left:?}");
     }
 
-    /// Asserts that no two members consider the same lease valid, unless it was deleted externally.
+    /// Asserts that the fence allows calls only in partitions that a member owns, unless a lease was deleted externally.
     pub(super) fn assert_one_holder(&mut self) {
         let mut settled: BTreeSet<u32> = (0..N).collect();
         for m in &self.members {

@@ -24,9 +24,10 @@ fn profiles() -> impl Strategy<Value = MemberProfile> {
     let narrow = (0..=N, btree_set(0..N, 0..6)).prop_map(|(max, rejected)| MemberProfile {
         max,
         excluded: rejected,
-        foreign: false,
+        ..MemberProfile::plain()
     });
-    prop_oneof![5 => Just(MemberProfile::plain()), 2 => narrow, 2 => Just(foreign)]
+    let stamped = Just(MemberProfile::stamped());
+    prop_oneof![3 => Just(MemberProfile::plain()), 4 => stamped, 2 => narrow, 2 => Just(foreign)]
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
@@ -44,6 +45,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => (0..8usize).prop_map(Event::Leave),
         1 => (0..8usize).prop_map(Event::Die),
         6 => (1..60u32).prop_map(Event::Wait),
+        3 => (0..8usize, 1..6u32).prop_map(|(i, rounds)| Event::Silence(i, rounds)),
+        1 => (0..8usize).prop_map(Event::Failover),
         3 => tampering.prop_map(Event::Tamper),
     ];
     prop::collection::vec(event, 1..60)
@@ -81,6 +84,8 @@ fn script_after_deadline_has_no_effect() {
         "",
         "process:0badcafe,60000,1",
         "0",
+        "",
+        "",
     ];
     let release = ["x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in [
@@ -92,6 +97,63 @@ fn script_after_deadline_has_no_effect() {
         assert_eq!(fields(), before);
         run(script, args, now + 60_000).unwrap();
         assert_eq!(fields(), after);
+    }
+}
+
+/// Two members with four partitions each, of which the second has just seen the stamp of the first.
+fn pair(server: &PrivateServer) -> World {
+    let mut world = World::new(server);
+    for id in 0..2 {
+        world.join(id, MemberProfile::stamped());
+    }
+    for _ in 0..3 {
+        for i in 0..2 {
+            world.renew(i);
+            world.release(i, false);
+        }
+    }
+
+    assert_eq!(world.members[1].rebalancer.held().len(), 4);
+    world
+}
+
+#[test]
+fn silent_member_is_removed_and_never_restores_its_leases() {
+    let server = PrivateServer::start().unwrap();
+    let mut world = pair(&server);
+    for expected in [4, 4, 8] {
+        world.apply(Event::Silence(0, 1));
+        assert_eq!(world.members[1].rebalancer.held().len(), expected);
+    }
+
+    world.leave(1);
+    assert_eq!(world.members[0].rebalancer.held().len(), 4);
+    for expected in [0, 8] {
+        world.renew(0);
+        assert_eq!(world.members[0].rebalancer.held().len(), expected);
+    }
+}
+
+#[test]
+fn renewal_just_before_a_removal_prevents_it() {
+    let server = PrivateServer::start().unwrap();
+    let mut world = pair(&server);
+    world.apply(Event::Silence(0, 2));
+    world.renew(0);
+    world.apply(Event::Silence(0, 1));
+    assert_eq!(world.members[1].rebalancer.held().len(), 4);
+}
+
+/// The new primary has the stamp that the second member has been watching, but the first has a later fence.
+#[test]
+fn failover_that_loses_a_renewal_restarts_the_takeover_timeout() {
+    let server = PrivateServer::start().unwrap();
+    let mut world = pair(&server);
+    world.apply(Event::Silence(0, 2));
+    world.apply(Event::Failover(0));
+    for expected in [4, 4, 4, 8] {
+        world.apply(Event::Silence(0, 1));
+        assert_eq!(world.members[1].rebalancer.held().len(), expected);
     }
 }
 

@@ -12,10 +12,14 @@ use crate::{
     consumer::leases::{
         rebalance::{LeaseTiming, Rebalancer},
         renewal_reply::{Renewal, parse_renewal},
+        stamps::{Stamp, StampWatch, stamps_to_watch},
     },
-    net::scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+    net::{
+        HistoryId,
+        scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
+    },
     testing::{Client, PrivateServer, Reply},
-    wire::{InstanceId, LeaseHolder, PRESENCE, SUMMARY},
+    wire::{InstanceId, LeaseHolder, PRESENCE, STAMP, SUMMARY},
 };
 
 pub(super) const N: u32 = 8;
@@ -25,6 +29,9 @@ pub(super) const TIMING: LeaseTiming = LeaseTiming {
     renew: Duration::from_mins(500),
     ttl: Duration::from_hours(25),
 };
+/// The renewal interval of a member with a takeover timeout, which is three times as long.
+const STAMP_TICKS: u32 = 6;
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3 * STAMP_TICKS as u64 * TICK.as_secs());
 /// The tolerance for real time that passes during a test case.
 pub(super) const SLACK: Duration = Duration::from_secs(500);
 
@@ -35,6 +42,7 @@ pub(super) struct MemberProfile {
     pub(super) excluded: BTreeSet<u32>,
     /// The member is another RedisEvents implementation, without incarnations.
     pub(super) foreign: bool,
+    pub(super) takeover_timeout: Option<Duration>,
 }
 
 impl MemberProfile {
@@ -43,6 +51,14 @@ impl MemberProfile {
             max: N,
             excluded: BTreeSet::new(),
             foreign: false,
+            takeover_timeout: None,
+        }
+    }
+
+    pub(super) fn stamped() -> Self {
+        Self {
+            takeover_timeout: Some(TAKEOVER_TIMEOUT),
+            ..Self::plain()
         }
     }
 
@@ -61,6 +77,10 @@ pub(super) struct Member {
     process: String,
     /// When the member considers its leases expired.
     pub(super) until: Instant,
+    /// When its fence is suspended.
+    calls_until: Instant,
+    renewals: u64,
+    stamp_watch: StampWatch,
     pub(super) alive: bool,
     pub(super) superseded: bool,
 }
@@ -74,9 +94,25 @@ impl Member {
         format!("takes:{}", self.token.instance())
     }
 
-    /// Returns the partitions the member believes it holds.
+    fn stamp_field(&self) -> String {
+        format!("{STAMP}{}", self.token.instance())
+    }
+
+    /// Returns the stamp of its latest renewal.
+    fn stamp(&self) -> Option<String> {
+        let timeout = self.profile.takeover_timeout?;
+        Some(Stamp::value(&self.token, self.renewals, timeout))
+    }
+
+    fn extend_fence(&mut self, now: Instant) {
+        let takeover = self.profile.takeover_timeout.unwrap_or(TIMING.ttl);
+        self.until = now + TIMING.ttl.saturating_sub(SLACK);
+        self.calls_until = now + takeover.saturating_sub(SLACK);
+    }
+
+    /// Returns the partitions in which the member may start calls.
     pub(super) fn valid(&self, now: Instant) -> BTreeSet<u32> {
-        if now < self.until {
+        if now < self.calls_until {
             self.rebalancer.held().clone()
         } else {
             BTreeSet::new()
@@ -122,6 +158,7 @@ pub(super) struct World {
     pub(super) fields: Fields,
     /// Externally deleted leases, which two members may hold temporarily.
     pub(super) tampered: BTreeSet<u32>,
+    failovers: u64,
 }
 
 /// The renewal script used by other RedisEvents implementations.
@@ -204,6 +241,7 @@ impl World {
             members: Vec::new(),
             fields: Fields::new(),
             tampered: BTreeSet::new(),
+            failovers: 0,
         }
     }
 
@@ -240,6 +278,9 @@ impl World {
             rebalancer: Rebalancer::default(),
             first: true,
             until: self.now,
+            calls_until: self.now,
+            renewals: 0,
+            stamp_watch: StampWatch::default(),
             alive: true,
             superseded: false,
         });
@@ -326,22 +367,9 @@ impl World {
         let valid = m.rebalancer.held().clone();
         let adopted = m.rebalancer.adoptable(now, TIMING);
         let may_acquire = m.rebalancer.may_acquire(now, TIMING);
-        let args = [
-            self.mode().to_owned(),
-            TIMING.ttl.as_millis().to_string(),
-            N.to_string(),
-            self.members[i].token.presence(),
-            self.members[i].value(),
-            state.to_owned(),
-            self.members[i].profile.max.to_string(),
-            u8::from(may_acquire).to_string(),
-            numbers(&valid),
-            numbers(&adopted),
-            numbers(&self.members[i].profile.excluded),
-            String::new(),
-            self.members[i].process.clone(),
-            "0".to_owned(),
-        ];
+        m.renewals += 1;
+        let silent = self.silent_members(i);
+        let args = self.renewal_args(i, state, &silent);
         let summary = self.summary();
         let response = self.script(&RENEW_LEASES, &args);
         let renewal = parse_renewal(value_of(&response)).expect("a valid script reply");
@@ -366,8 +394,16 @@ impl World {
             return;
         }
 
+        if state == "again" && !replaces && self.was_removed(i) {
+            assert!(matches!(renewal, Renewal::Removed), "{renewal:?}");
+            self.members[i].rebalancer.clear();
+            self.members[i].until = now;
+            self.compare();
+            return;
+        }
+
         let Renewal::Renewed(view) = renewal else {
-            panic!("{renewal:?} without a newer process");
+            panic!("{renewal:?} without a newer process or a removal");
         };
         if replaces {
             self.fence_earlier_processes(&LeaseHolder::read(me.as_bytes()));
@@ -379,7 +415,7 @@ impl World {
             replaces,
             may_acquire,
         };
-        let expected = self.expect(i, flags, &valid, &adopted);
+        let expected = self.expect(i, flags, &valid, &adopted, &silent);
         assert_eq!(view.restored, expected.restored);
         assert_eq!(view.presence_gone, expected.presence_gone);
         assert_eq!(view.held, expected.held, "held");
@@ -403,7 +439,12 @@ impl World {
 
         m.first = false;
         m.superseded = false;
-        m.until = now + TIMING.ttl.saturating_sub(SLACK);
+        m.extend_fence(now);
+        if m.profile.takeover_timeout.is_some() {
+            let stamps = stamps_to_watch(&view, &m.token, |_| true);
+            m.stamp_watch
+                .record(stamps, HistoryId::Known(self.failovers), now);
+        }
         let step = m.rebalancer.on_renewed(&view, N, now, TIMING);
         assert!(step.assigned.is_disjoint(&valid) && step.lost.is_subset(&valid));
         assert!(
@@ -412,6 +453,88 @@ impl World {
         );
         assert_eq!(m.rebalancer.held(), &view.held);
         self.assert_one_holder();
+    }
+
+    fn renewal_args(&self, i: usize, state: &str, silent: &[String]) -> Vec<String> {
+        let m = &self.members[i];
+        vec![
+            self.mode().to_owned(),
+            TIMING.ttl.as_millis().to_string(),
+            N.to_string(),
+            m.token.presence(),
+            m.value(),
+            state.to_owned(),
+            m.profile.max.to_string(),
+            u8::from(m.rebalancer.may_acquire(self.now, TIMING)).to_string(),
+            numbers(m.rebalancer.held()),
+            numbers(&m.rebalancer.adoptable(self.now, TIMING)),
+            numbers(&m.profile.excluded),
+            String::new(),
+            m.process.clone(),
+            "0".to_owned(),
+            m.stamp().unwrap_or_default(),
+            silent.join(" "),
+        ]
+    }
+
+    /// Returns the members that the next renewal of member `i` tries to remove, each as `<instance ID>=<stamp>`.
+    fn silent_members(&mut self, i: usize) -> Vec<String> {
+        let history = HistoryId::Known(self.failovers);
+        let silent = self.members[i].stamp_watch.take_silent(history, self.now);
+        silent.iter().map(ToString::to_string).collect()
+    }
+
+    fn was_removed(&self, i: usize) -> bool {
+        let m = &self.members[i];
+        let has_lost_stamp = m.stamp().is_some() && self.value(&m.stamp_field()).is_none();
+        has_lost_stamp && self.value(&m.process).is_some()
+    }
+
+    /// Removes the members whose stamp is unchanged, and asserts that their fence has ended.
+    fn remove_members(&mut self, silent: &[String]) {
+        for (instance, stamp) in silent.iter().filter_map(|s| s.split_once('=')) {
+            let is_author = |m: &&Member| stamp.starts_with(m.token.incarnation());
+            let mut members = self.members.iter().filter(|m| !m.profile.foreign);
+            let m = members.find(is_author).unwrap();
+            assert_eq!(m.token.instance().to_string(), instance);
+
+            let is_present = self.value(&m.token.presence()) == Some(m.token.as_str());
+            if !is_present || self.value(&m.stamp_field()) != Some(stamp) {
+                continue;
+            }
+
+            assert!(self.now >= m.calls_until, "{m:?} may still start calls");
+            let leases = self.owned_by(&m.value()).into_iter().map(|p| p.to_string());
+            for name in leases.chain([m.token.presence(), m.stamp_field(), m.takes()]) {
+                self.fields.remove(&name);
+            }
+        }
+    }
+
+    /// All members but `i` renew for this many intervals.
+    fn silence(&mut self, i: usize, rounds: u32) {
+        for _ in 0..rounds {
+            self.wait(STAMP_TICKS);
+            for other in self.alive().into_iter().filter(|other| *other != i) {
+                self.renew(other);
+            }
+        }
+    }
+
+    /// Replaces the server with a replica that lacks the last renewal of member `i`. No other member sees an error.
+    ///
+    /// That renewal has changed no owner. Its only lasting effect is on the member's fence.
+    fn fail_over(&mut self, i: usize) {
+        let now = self.now;
+        let m = &self.members[i];
+        let is_listed = self.value(&m.token.presence()) == Some(m.token.as_str());
+        let is_owner = self.owned_by(&m.value()) == *m.rebalancer.held();
+        if m.stamp().is_some() && is_listed && is_owner && !self.was_removed(i) {
+            let m = &mut self.members[i];
+            m.renewals += 1;
+            m.calls_until = m.until.min(now + TAKEOVER_TIMEOUT.saturating_sub(SLACK));
+        }
+        self.failovers += 1;
     }
 
     /// Deletes the leases of other processes with the same instance ID.
@@ -432,6 +555,7 @@ impl World {
         flags: RenewalFlags,
         valid: &BTreeSet<u32>,
         adopted: &BTreeSet<u32>,
+        silent: &[String],
     ) -> Expected {
         let RenewalFlags {
             again,
@@ -444,6 +568,11 @@ impl World {
         let takes = m.takes();
         let profile = m.profile.clone();
         let process = m.process.clone();
+        let stamp_field = m.stamp_field();
+        match m.stamp() {
+            Some(stamp) => self.extend(stamp_field, &stamp),
+            None => drop(self.fields.remove(&stamp_field)),
+        }
         self.extend(process, &me);
 
         let presence_gone = again && !self.fields.contains_key(&presence);
@@ -467,6 +596,7 @@ impl World {
             self.fields.remove(&takes);
         }
 
+        self.remove_members(silent);
         let expiry = self.now + TIMING.ttl;
         for field in self.fields.values_mut() {
             field.expiry.get_or_insert(expiry);
@@ -556,10 +686,12 @@ impl World {
         let me = m.value();
         let presence = m.token.presence();
         let takes = m.takes();
+        let stamp = m.stamp_field();
         let mut names: BTreeSet<String> = (0..N).map(|p| p.to_string()).collect();
         names.extend([presence.clone(), m.process.clone()]);
         if self.value(&presence) == Some(&me) {
             self.fields.remove(&takes);
+            self.fields.remove(&stamp);
         }
         self.delete_fields(&me, &names);
     }
@@ -672,6 +804,16 @@ impl World {
                     self.leave(i);
                 }
             }
+            Event::Silence(i, rounds) => {
+                if let Some(i) = self.pick(i) {
+                    self.silence(i, rounds);
+                }
+            }
+            Event::Failover(i) => {
+                if let Some(i) = self.pick(i) {
+                    self.fail_over(i);
+                }
+            }
             Event::Die(i) => {
                 if let Some(i) = self.pick(i) {
                     self.members[i].alive = false;
@@ -702,6 +844,10 @@ pub(super) enum Event {
     Leave(usize),
     Die(usize),
     Wait(u32),
+    /// A member, and the number of renewals that it misses.
+    Silence(usize, u32),
+    /// The member whose last renewal is lost.
+    Failover(usize),
     Tamper(Tampering),
 }
 

@@ -13,6 +13,8 @@ local function incarnation_of(token) return string.match(token, '^#(%x%x%x%x%x%x
 
 local function limits_field_of(presence) return 'takes:' .. string.sub(presence, 3) end
 
+local function stamp_field_of(presence) return 'stamp:' .. string.sub(presence, 3) end
+
 -- Returns the members as prelude/plan.lua needs them, with their sorted `tokens` and a `checksum`.
 local function parse_fleet(fields, partitions)
   local fleet = {members = {}, by_token = {}, tokens = {}, checksum = 0, has_foreign = false, foreign_share = 0}

@@ -130,7 +130,7 @@ impl Takeover {
 
 /// Keeps the fence valid, whoever owns the partition in Redis.
 fn long_lease(builder: ConsumerBuilder) -> ConsumerBuilder {
-    builder.lease_ttl(NEVER)
+    builder.lease_ttl(NEVER).takeover_timeout(NEVER)
 }
 
 #[test]

@@ -417,14 +417,18 @@ fn messages_of_a_former_primary_do_not_take_effect_on_its_successor() {
 
     let is_assigned = Switch::default();
     let may_connect = Switch::default();
-    let builder = bank.builder().lease_ttl(NEVER).on_assigned({
-        let is_assigned = is_assigned.clone();
-        let may_connect = may_connect.clone();
-        move |_| {
-            is_assigned.turn_on();
-            wait_until("the promotion", || may_connect.is_on());
-        }
-    });
+    let builder = bank
+        .builder()
+        .lease_ttl(NEVER)
+        .takeover_timeout(NEVER)
+        .on_assigned({
+            let is_assigned = is_assigned.clone();
+            let may_connect = may_connect.clone();
+            move |_| {
+                is_assigned.turn_on();
+                wait_until("the promotion", || may_connect.is_on());
+            }
+        });
     let _consumer = builder.transactional_handler(book).start().unwrap();
     wait_until("the assignment", || is_assigned.is_on());
 
