@@ -120,10 +120,10 @@ impl Consumer {
     /// instance of a queue, scheduled retries. Partitions added before the call are included.
     ///
     /// A backlog is left to another instance only after that instance makes progress or renews its lease, which
-    /// can take a third of `lease_ttl` (default 10 s).
+    /// takes up to 2 s by default, or 10 s in a work queue.
     ///
     /// Only [`owned`](Self::owned) partitions are drained, and a log line reports if there are
-    /// others. The partitions of a crashed instance are not reassigned until its leases expire.
+    /// others. The partitions of a crashed instance are reassigned only after `takeover_timeout`.
     ///
     /// Blocks for up to `timeout`, including Redis requests, plus the time needed to stop.
     ///

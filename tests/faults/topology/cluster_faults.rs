@@ -392,6 +392,7 @@ fn half_migrated_slot_serves_single_key_commands() {
             .consumer("half")
             .name("c")
             .lease_ttl(2 * LONG)
+            .takeover_timeout(2 * LONG)
             .block_timeout(SHORT),
         &seen,
     )
