@@ -54,7 +54,7 @@ fn without_timers(builder: ConsumerBuilder) -> ConsumerBuilder {
     builder
         .commit_interval(NEVER)
         .lease_ttl(HOUR)
-        .takeover_timeout(HOUR)
+        .lease_renew(HOUR / 3)
 }
 
 #[allow(clippy::unnecessary_wraps)]
