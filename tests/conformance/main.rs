@@ -20,6 +20,7 @@ mod dependencies;
 mod faults;
 mod health;
 mod idle;
+mod jobs;
 mod lifecycle;
 mod limits;
 mod outages;
@@ -106,6 +107,10 @@ exceptions! { $
         "docs/polling.md", "not in a `work_queue`, which has no assignments";
     NO_SCHEDULED_RETRIES: ordered keyed transactional polling batch packed,
         "docs/error-handling.md", "Only for [work queues].";
+    NO_JOBS: ordered keyed transactional polling batch packed,
+        "docs/work-queues.md", "Every instance reads every partition through a Redis consumer group";
+    POLLED_COMMIT: polling_queue,
+        "docs/work-queues.md", "The jobs of a polled batch are completed together, when you commit it.";
     RETRIES_CONTINUE: retry_lane pool_retry_lane leased_retry_lane,
         "docs/work-queues.md", "are reported as blocked. Retries continue.";
     POOL_CONTINUES: pool pool_retry_lane double_pool,
@@ -166,6 +171,10 @@ promises! {
     health::blocked_start_is_not_ready except NEEDS_SERVER;
     idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
+
+    jobs::finished_jobs_are_acknowledged_during_a_later_call except NEEDS_SERVER, NO_JOBS, POLLED_COMMIT;
+    jobs::job_that_arrives_just_after_a_pause_is_kept_alive except NEEDS_SERVER, NO_JOBS;
+    jobs::job_that_is_no_longer_pending_is_not_called_again except NEEDS_SERVER, NO_JOBS;
 
     progress::copy_resumes_where_the_consumer_stopped except NEEDS_SERVER, RETRIES_ARE_NOT_COPIED;
     progress::copy_that_could_lose_or_repeat_messages_is_refused except NEEDS_SERVER;
