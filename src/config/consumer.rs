@@ -54,8 +54,8 @@ section! {
         commit: Commit = Commit::Interval, Commit::CODEC;
         /// The interval of background commits. After a crash, messages processed since the last
         /// commit are redelivered. In all modes, this is also how often the consumer checks for a
-        /// reset. In the queue modes, it limits how long an acknowledgement is buffered during a
-        /// batch (checked between handler calls).
+        /// reset. In the queue modes, a finished job is acknowledged with the next read, or after
+        /// about this time (at most 8 s).
         commit_interval: Duration = SECOND, duration(MILLISECOND, HOUR);
         /// Maximum number of messages per batch.
         batch_size: u32 = 100, integer(1, 1_000_000);

@@ -28,9 +28,11 @@ pub fn finished_jobs_are_acknowledged_during_a_later_call(mode: Mode) {
     });
 
     case.gate.open();
+    wait_until("each job to be counted once", || {
+        instance.metric("streams.acked") == 41
+    });
     instance.finish();
     assert_eq!(case.calls.len(), 41);
-    assert_eq!(instance.metric("streams.acked"), 41);
     assert_eq!(instance.total(|p| p.late), 0);
 }
 
@@ -62,7 +64,9 @@ pub fn job_that_arrives_just_after_a_pause_is_kept_alive(mode: Mode) {
 
     // Any other member would claim a job that stays idle for this long.
     let (id, owner) = (&job.id, &job.owner);
-    case.redis(&format!("XCLAIM {key} c {owner} 0 {id} IDLE 3600000 JUSTID"));
+    case.redis(&format!(
+        "XCLAIM {key} c {owner} 0 {id} IDLE 3600000 JUSTID"
+    ));
     wait_until("the idle time to be reset", || {
         let idle = case.redis(&format!("XPENDING {key} c IDLE 3600000 - + 1"));
         idle.items().is_empty()

@@ -57,6 +57,8 @@ pub(crate) enum Interruption {
     HistoryChanged,
     /// The stream was replaced by a shorter one while workers had its messages.
     StreamReplaced,
+    /// A queue no longer owns one of the messages, because of a reset or another member's claim.
+    Dropped,
     /// A transactional lane must claim its high-water mark again, because of this error.
     MarkLost(Box<Error>),
     /// A worker leaves a paused lane.
@@ -180,7 +182,7 @@ impl Control {
         }
     }
 
-    pub(super) fn is_worker(&self) -> bool {
+    pub(crate) fn is_worker(&self) -> bool {
         matches!(self.role.get(), Role::Worker { .. })
     }
 

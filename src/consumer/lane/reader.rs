@@ -45,6 +45,9 @@ pub(crate) trait Reader {
         Ok(())
     }
 
+    /// Called as soon as entries were read. The lane can pause or be interrupted before it starts their batch.
+    fn on_read(&mut self, _: &mut Fetcher, _: &mut FetchedBatch, _: &Control) {}
+
     /// Called before the fetched entries are delivered.
     fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control);
 

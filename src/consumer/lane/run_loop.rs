@@ -189,6 +189,7 @@ impl<R: Reader> Lane<R> {
                 }
                 control.on_entries();
                 control.spec().history.record_read(&self.batch);
+                reader.on_read(fetcher, &mut self.batch, control);
                 if prefetch {
                     self.prefetch()?;
                 }

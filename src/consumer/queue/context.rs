@@ -1,9 +1,9 @@
 //! State shared by the lanes of a queue consumer.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -50,9 +50,6 @@ const NO_LEASE: LeaseArgs<'static> = LeaseArgs {
     partition: 0,
 };
 
-/// The IDs of processed entries. During a stop, the reclaimer reads them, because their thread may hang in a later call.
-pub(super) type UnackedIds = Mutex<Vec<StreamId>>;
-
 /// The state that the lanes and the reclaimer of a queue consumer share.
 #[derive(Debug)]
 pub(crate) struct GroupContext {
@@ -64,10 +61,6 @@ pub(crate) struct GroupContext {
     crosses_slots: AtomicBool,
     /// The number of retries that this instance has scheduled.
     pub(super) scheduled_retries: AtomicU64,
-    /// The buffer of each lane and worker.
-    ack_buffers: Mutex<Vec<(LaneId, Weak<UnackedIds>)>>,
-    /// Set once the reclaimer has acknowledged buffered IDs.
-    pub(super) has_reclaimer_acked: AtomicBool,
     /// The latest checkpoint of each lane.
     checkpoints: Mutex<BTreeMap<LaneId, GroupCheckpoint>>,
     /// The number of lost messages already reported for each lane.
@@ -82,8 +75,8 @@ pub(super) struct GroupLanes(Mutex<BTreeMap<LaneId, Arc<InFlight>>>);
 
 impl GroupLanes {
     /// Registers a started or restarted lane.
-    pub(super) fn join(&self, spec: &LaneSpec, member: &str) -> Arc<InFlight> {
-        let in_flight = Arc::new(InFlight::new(spec, member));
+    pub(super) fn join(&self, group: &GroupContext, spec: &LaneSpec) -> Arc<InFlight> {
+        let in_flight = Arc::new(InFlight::new(group, spec));
         self.0.lock().insert(spec.id, Arc::clone(&in_flight));
         in_flight
     }
@@ -108,36 +101,10 @@ impl GroupContext {
             lanes: GroupLanes::default(),
             crosses_slots: AtomicBool::default(),
             scheduled_retries: AtomicU64::default(),
-            ack_buffers: Mutex::default(),
-            has_reclaimer_acked: AtomicBool::default(),
             checkpoints: Mutex::default(),
             reported_losses: Mutex::default(),
             deletions: Mutex::default(),
         }
-    }
-
-    /// Returns a new buffer, which [`unacked`](Self::unacked) includes until it is dropped.
-    pub(super) fn register_ack_buffer(&self, lane: LaneId) -> Arc<UnackedIds> {
-        let ids = Arc::default();
-        let mut buffers = self.ack_buffers.lock();
-        buffers.retain(|(_, ids)| ids.strong_count() > 0);
-        buffers.push((lane, Arc::downgrade(&ids)));
-        ids
-    }
-
-    /// Excludes the existing buffers of a lane and its workers from [`unacked`](Self::unacked). The workers still
-    /// acknowledge their later jobs themselves.
-    pub(super) fn unregister_ack_buffers(&self, lane: LaneId) {
-        self.ack_buffers.lock().retain(|(of, _)| *of != lane);
-    }
-
-    /// Returns the buffered IDs of a lane and its workers.
-    pub(super) fn unacked(&self, lane: LaneId) -> BTreeSet<StreamId> {
-        let buffers = self.ack_buffers.lock();
-        let own = buffers
-            .iter()
-            .filter_map(|(of, ids)| ids.upgrade().filter(|_| *of == lane));
-        own.flat_map(|ids| ids.lock().clone()).collect()
     }
 
     /// Returns whether acknowledging an entry of a partition also deletes it.
@@ -277,10 +244,6 @@ impl GroupContext {
     /// Returns `true` if the lane must leave retries to the owners of their partitions.
     pub(super) fn routes_retries(&self, lane: LaneId) -> bool {
         lane == LaneId::Retry && self.lease.is_some()
-    }
-
-    pub(super) fn ack_ms(&self) -> u64 {
-        self.env.settings.commit_interval.as_millis() as u64
     }
 
     /// Returns whether a lane's stream is outside the slot of the consumer's other keys.

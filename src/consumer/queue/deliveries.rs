@@ -89,7 +89,7 @@ pub(super) struct Deliveries {
     is_reread: bool,
     /// This member's pending IDs and their delivery counts, from `XPENDING` before the read.
     pending_counts: Vec<(StreamId, u32)>,
-    /// The indexes of the records that are neither acknowledged nor buffered for it.
+    /// The indexes of the records that are not processed or passed on.
     unprocessed: Range<usize>,
     /// The unprocessed entries of abandoned batches, until Redis has been updated.
     abandoned: Vec<PendingUpdate>,
@@ -215,10 +215,22 @@ impl Deliveries {
         (prior > 0 || is_suspect).then_some(prior)
     }
 
-    /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned).
-    pub(super) fn end_batch(&mut self, records: &[IndexEntry], control: &Control) {
+    /// Returns the indexes of the records that are not processed or passed on.
+    #[inline]
+    pub(super) fn unprocessed(&self) -> Range<usize> {
+        self.unprocessed.clone()
+    }
+
+    /// Ends the batch. The delivery of its unprocessed entries is uncounted by [`store_abandoned`](Self::store_abandoned),
+    /// if `is_owned` holds for their index.
+    pub(super) fn end_batch(
+        &mut self,
+        records: &[IndexEntry],
+        control: &Control,
+        is_owned: impl Fn(usize) -> bool,
+    ) {
         let forwards = self.group.routes_retries(control.spec().id);
-        for index in mem::take(&mut self.unprocessed) {
+        for index in mem::take(&mut self.unprocessed).filter(|index| is_owned(*index)) {
             self.abandoned.push(PendingUpdate {
                 forward_to: forwards.then(|| self.info[index].origin.partition),
                 ..self.count_of(records, index, false)
@@ -259,9 +271,9 @@ impl Deliveries {
         self.info.get(index).map_or(records[index].id, |i| i.entry)
     }
 
-    /// Marks the records before `end` as acknowledged. Returns the indexes that were not marked yet.
+    /// Marks the records before `end` as processed or passed on. Returns the indexes that were not marked yet.
     #[inline]
-    pub(super) fn mark_acked(&mut self, end: usize) -> Range<usize> {
+    pub(super) fn advance(&mut self, end: usize) -> Range<usize> {
         let start = self.unprocessed.start;
         self.unprocessed.start = start.max(end);
         start..end
@@ -293,22 +305,22 @@ impl Deliveries {
     /// Loads the delivery counts of the next pending entries and limits the read to isolate suspected poison messages.
     /// Then cancels out the increment that the read will cause. Ends the reread if no entries remain.
     ///
-    /// The read excludes the entries that workers have `checked_out`.
+    /// The read excludes the entries that are `in_flight`.
     pub(super) fn prepare_reread(
         &mut self,
         fetcher: &mut Fetcher,
         control: &Control,
-        checked_out: &BTreeSet<StreamId>,
+        in_flight: &BTreeSet<StreamId>,
     ) -> Result<()> {
         let env = control.env();
         let settings = control.settings();
         let range = fetcher.cursor().next()..=StreamId::MAX;
-        let max = settings.batch_size as usize + checked_out.len();
+        let max = settings.batch_size as usize + in_flight.len();
         let request = commands::xpending(control.key(), &env.name, range, max, Some(&env.member));
         let connection = fetcher.io.connection("list pending entries")?;
         let pending = request.run(connection, settings.read_timeout)?;
 
-        let is_taken = |entry: &commands::PendingEntry| checked_out.contains(&entry.id);
+        let is_taken = |entry: &commands::PendingEntry| in_flight.contains(&entry.id);
         let (taken, rest) = pending.split_at(pending.iter().take_while(|e| is_taken(e)).count());
         if let Some(last) = taken.last() {
             fetcher.move_to(last.id);

@@ -1,18 +1,24 @@
-//! In-flight entries of a lane. The reclaimer resets their idle time so that other members do not
-//! claim them.
+//! The state that a lane shares with its workers and the reclaimer: its [jobs](super::jobs), and the signals about them.
 
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
+    },
 };
 
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use super::checkpoint::{checkpoint_fields, missed_field};
+use super::{
+    checkpoint::{checkpoint_fields, missed_field},
+    context::GroupContext,
+    jobs::{Confirmed, JobKey, JobTable},
+};
 use crate::{
-    base::clock,
+    base::{LogThrottle, clock, log},
     consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
-    metrics::{LaneState, Loss, report_loss},
+    metrics::{LaneCounter, LaneState, Loss, PartitionTrims, TrimReason, report_loss},
     net::STOP,
     wire::StreamId,
 };
@@ -24,6 +30,12 @@ pub(crate) struct InFlight {
     /// The metadata fields for the checkpoint, the ordinal and this member's loss counter.
     fields: [String; 3],
     entries: Mutex<InFlightEntries>,
+    /// Counts the dropped jobs, so that a thread needs no lock to find that it has none.
+    drops: AtomicU64,
+    /// Trim counters, if acknowledging deletes entries.
+    deleted: Option<Arc<PartitionTrims>>,
+    late_throttle: Mutex<LogThrottle>,
+    dropped_throttle: Mutex<LogThrottle>,
     /// Entries were claimed for this member and the lane has not read them yet.
     has_claimed: AtomicBool,
     /// A partition that this instance owns has pending entries that its lane has not received.
@@ -45,30 +57,40 @@ const CHECKPOINTS_PER_CHANGE: u8 = 2;
 
 #[derive(Debug, Default)]
 struct InFlightEntries {
-    ids: Vec<StreamId>,
-    /// Entries that workers have taken and not acknowledged yet, in any order.
-    checked_out: Vec<StreamId>,
+    jobs: JobTable,
+    /// Whether the lane has jobs that it has neither finished nor passed to workers.
+    has_batch: bool,
     /// Whether the lane waits for an idle worker.
     is_waiting: bool,
-    /// When the entries were fetched, on the coarse clock. `refreshed_ms` is when their idle time was
-    /// last reset.
+    /// When the lane's batch was read. All times are on the coarse clock.
     since_ms: u64,
+    /// When the idle time of the jobs was last reset.
     refreshed_ms: u64,
+    /// When an acknowledgement was last sent.
+    acked_ms: u64,
 }
 
 impl InFlightEntries {
     fn is_busy(&self) -> bool {
-        self.is_waiting || !self.ids.is_empty()
+        self.is_waiting || self.has_batch
     }
 }
 
 impl InFlight {
-    pub(super) fn new(spec: &LaneSpec, member: &str) -> Self {
+    pub(super) fn new(group: &GroupContext, spec: &LaneSpec) -> Self {
         let [checkpoint, ordinal] = checkpoint_fields(spec.id);
         Self {
             spec: spec.clone(),
-            fields: [checkpoint, ordinal, missed_field(spec.id, member)],
+            fields: [
+                checkpoint,
+                ordinal,
+                missed_field(spec.id, &group.env.member),
+            ],
             entries: Mutex::default(),
+            drops: AtomicU64::default(),
+            deleted: group.trim_counters(spec.id),
+            late_throttle: Mutex::default(),
+            dropped_throttle: Mutex::default(),
             has_claimed: AtomicBool::default(),
             strays: AtomicBool::default(),
             has_missed: AtomicBool::default(),
@@ -98,29 +120,52 @@ impl InFlight {
         &self.fields
     }
 
+    pub(super) fn has_signal(&self, signals: u32) -> bool {
+        self.spec.interrupt.bits() & signals != 0
+    }
+
     pub(super) fn can_read(&self) -> bool {
         !self.spec.stats.cannot_read()
     }
 
     /// Returns `true` if the lane could process claimed entries now. Otherwise they are left for other members.
     pub(super) fn can_take_more(&self) -> bool {
-        if self.spec.interrupt.bits() & (PAUSE | STOP) != 0 || !self.can_read() {
+        if self.has_signal(PAUSE | STOP) || !self.can_read() {
             return false;
         }
         let entries = self.entries.lock();
         !entries.is_busy() || clock::coarse_ms().saturating_sub(entries.since_ms) < BUSY_MS
     }
 
-    /// Replaces the in-flight set with newly fetched entries.
-    pub(super) fn set(&self, ids: impl Iterator<Item = StreamId>) {
+    /// Locks the table.
+    #[inline]
+    pub(super) fn jobs(&self) -> MappedMutexGuard<'_, JobTable> {
+        MutexGuard::map(self.entries.lock(), |entries| &mut entries.jobs)
+    }
+
+    /// Starts the lane's batch; see [`JobTable::register`].
+    pub(super) fn start_batch(
+        &self,
+        open: impl ExactSizeIterator<Item = StreamId>,
+        done: impl Iterator<Item = StreamId>,
+    ) -> u64 {
         let mut entries = self.entries.lock();
-        entries.ids.clear();
-        entries.ids.extend(ids);
+        entries.has_batch = open.len() > 0;
         entries.since_ms = clock::coarse_ms();
-        if entries.checked_out.is_empty() {
+        if entries.jobs.is_empty() {
             entries.refreshed_ms = entries.since_ms;
         }
+
         self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+        let read = entries.jobs.register(open, done);
+        if entries.jobs.take_has_replaced() {
+            self.drops.fetch_add(1, Relaxed);
+        }
+        read
+    }
+
+    pub(super) fn end_batch(&self) {
+        self.entries.lock().has_batch = false;
     }
 
     pub(super) fn set_waiting(&self, is_waiting: bool) {
@@ -129,30 +174,86 @@ impl InFlight {
 
     /// Returns whether the lane has started a batch and not finished it.
     pub(super) fn has_batch(&self) -> bool {
-        !self.entries.lock().ids.is_empty()
+        self.entries.lock().has_batch
     }
 
-    pub(super) fn add_checked_out(&self, ids: &[StreamId]) {
-        self.entries.lock().checked_out.extend_from_slice(ids);
+    /// Returns the IDs of all jobs.
+    pub(super) fn ids(&self) -> BTreeSet<StreamId> {
+        self.jobs().keys().map(|job| job.id).collect()
     }
 
-    /// `ids` must be ascending.
-    pub(super) fn remove_checked_out(&self, ids: &[StreamId]) {
+    /// See [`JobTable::release`].
+    pub(super) fn release(&self, jobs: impl Iterator<Item = JobKey>) {
+        self.jobs().release(jobs);
+        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+    }
+
+    /// Returns `true` if jobs are done, and no acknowledgement was sent for `interval_ms`.
+    pub(super) fn is_ack_due(&self, interval_ms: u64) -> bool {
+        let entries = self.entries.lock();
+        clock::coarse_ms() >= entries.acked_ms + interval_ms && entries.jobs.count_done() > 0
+    }
+
+    /// See [`JobTable::start_ack`].
+    pub(super) fn start_ack(&self, sent: &mut Vec<JobKey>, max: usize) {
         let mut entries = self.entries.lock();
-        entries
-            .checked_out
-            .retain(|id| ids.binary_search(id).is_err());
-        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+        entries.jobs.start_ack(sent, max);
+        if !sent.is_empty() {
+            entries.acked_ms = clock::coarse_ms();
+        }
     }
 
-    /// Returns the entries that workers are processing.
-    pub(super) fn checked_out(&self) -> BTreeSet<StreamId> {
-        self.entries.lock().checked_out.iter().copied().collect()
+    pub(super) fn confirm_ack(&self, sent: &[JobKey]) -> Confirmed {
+        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+        self.jobs().confirm_ack(sent)
     }
 
-    pub(super) fn clear(&self) {
-        self.entries.lock().ids.clear();
-        self.checkpoints_due.store(CHECKPOINTS_PER_CHANGE, Relaxed);
+    /// Counts acknowledged entries, also as trimmed under `AckDelete::Immediate`.
+    pub(super) fn count_acked(&self, group: &GroupContext, acked: u64) {
+        self.spec.stats.add_shared(LaneCounter::Acked, acked);
+        if let Some(deleted) = &self.deleted
+            && acked > 0
+            && group.deletes_on_ack()
+        {
+            deleted.add(TrimReason::Ack, acked);
+        }
+    }
+
+    /// Counts and logs processed entries that this member no longer owned.
+    #[cold]
+    pub(super) fn report_late(&self, late: u64, first: Option<StreamId>) {
+        let first = first.map_or("unknown".into(), |id| id.to_string());
+        self.spec.stats.add_shared(LaneCounter::LateAcks, late);
+        log::warn_throttled!(
+            self.late_throttle.lock(),
+            "another member claimed messages that were processed here, so they are \
+                 processed twice (event=ack_too_late {} count={late} first={first}){suppressed}; \
+                 check whether this process was suspended, or raise claim_idle",
+            self.spec
+        );
+    }
+
+    /// Prevents further calls for a job that this member no longer owns.
+    pub(super) fn drop_job(&self, job: JobKey) {
+        self.jobs().mark_dropped(job);
+        self.drops.fetch_add(1, Relaxed);
+    }
+
+    /// Returns a number that grows whenever a job is [dropped](Self::drop_job), or replaced by a later read.
+    #[inline]
+    pub(super) fn drops(&self) -> u64 {
+        self.drops.load(Relaxed)
+    }
+
+    #[cold]
+    pub(super) fn report_dropped(&self, first: StreamId) {
+        log::throttled!(
+            log::Level::Info,
+            self.dropped_throttle.lock(),
+            "abandoned messages that were dropped by a reset or claimed by another member \
+             ({} first={first}){suppressed}",
+            self.spec
+        );
     }
 
     /// Returns `true` if the lane is waiting for new entries, and so cannot miss any.
@@ -160,18 +261,13 @@ impl InFlight {
         self.spec.stats.state() == LaneState::Running && !self.entries.lock().is_busy()
     }
 
-    /// Returns the in-flight IDs if their idle time has not been reset for `ms`.
-    pub(super) fn older_than(&self, ms: u64) -> Vec<StreamId> {
+    /// Returns all jobs in ascending order, if their idle time has not been reset for `ms`.
+    pub(super) fn older_than(&self, ms: u64) -> Vec<JobKey> {
         let entries = self.entries.lock();
-        match clock::coarse_ms().saturating_sub(entries.refreshed_ms) {
-            age if age >= ms => {
-                let mut ids = [&entries.ids[..], &entries.checked_out].concat();
-                ids.sort_unstable(); // The keep-alive script requires ascending IDs.
-                ids.dedup();
-                ids
-            }
-            _ => Vec::new(),
+        if clock::coarse_ms() < entries.refreshed_ms + ms {
+            return Vec::new();
         }
+        entries.jobs.keys().collect()
     }
 
     /// Records that the idle time was reset at `at_ms` on the coarse clock.

@@ -8,10 +8,11 @@
 //! consumer's retry stream, which has its own lane.
 //!
 //! - `reader` and `tracker`: connect the parts below to a lane. `context` holds the state that all lanes share.
-//! - `acks`: buffers and sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
+//! - `jobs`: the table that tracks each job from its read. A lane shares it through `in_flight`.
+//! - `acks`: sends acknowledgements. `reject` acknowledges with a dead letter or a delayed retry.
 //! - `deliveries`: delivery counts. `retry_stream`: due retries.
 //! - `retry_router`: under leases, passes each retry to the owner of its partition.
-//! - `reclaimer`, `in_flight`, `xclaim`, `member`: ownership of pending entries.
+//! - `reclaimer`, `xclaim`, `member`: ownership of pending entries.
 //! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
 //! - `pool`: passes batches to worker threads. `read_limit` sizes reads by the speed of the handler.
 //! - `waiting`: the failed jobs of a pool whose dead letters do not fit.
@@ -23,6 +24,7 @@ mod context;
 mod deliveries;
 mod gap_check;
 mod in_flight;
+mod jobs;
 mod member;
 mod pool;
 mod processed_ids;

@@ -1,4 +1,4 @@
-//! Passes the batches of a work queue's lane to the workers (`concurrency`), which acknowledge them.
+//! Passes the batches of a work queue's lane to the workers (`concurrency`), which mark the jobs as done.
 //!
 //! A lane waits for an idle worker, reads, and offers the batch. Workers take its messages one at a time, so a slow
 //! job does not delay the rest. The lane reads again when all messages are taken.
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::{
     context::GroupContext,
-    deliveries::{Deliveries, DeliveryInfo},
+    deliveries::DeliveryInfo,
     in_flight::InFlight,
     read_limit::ReadLimit,
     tracker::AckTracker,
@@ -22,12 +22,10 @@ use crate::{
     base::clock,
     consumer::lane::{
         Control, Dispatcher, FetchedBatch, INTERRUPTS, Interruption, LaneIo, LaneSpec, PAUSE,
-        PoolSender, PooledLane, RetryState, Step, Task, Tracker, WorkerPool, set_counted,
-        wait_until,
+        PoolSender, PooledLane, RetryState, Step, Task, WorkerPool, set_counted, wait_until,
     },
     message::IndexEntry,
     metrics::LaneState,
-    wire::StreamId,
 };
 
 /// The state that a lane shares with the workers.
@@ -54,7 +52,7 @@ impl Jobs {
 /// A copy of a lane's last read.
 #[derive(Default)]
 struct OfferedBatch {
-    sequence: u64,
+    read: u64,
     bytes: Vec<u8>,
     records: Vec<IndexEntry>,
     /// Empty for first deliveries.
@@ -89,13 +87,11 @@ impl JobSender {
         });
         let group = Arc::clone(group);
         let shared = Arc::clone(&jobs);
-        let lane = spec.id;
 
         let new_task = move || JobTask {
             jobs: Arc::clone(&shared),
-            tracker: AckTracker::new(&group, lane),
-            sequence: None,
-            ids: Vec::new(),
+            tracker: AckTracker::new(&group, &shared.in_flight),
+            read: None,
         };
         Self {
             workers: PoolSender::new(pool, spec, new_task),
@@ -113,14 +109,15 @@ impl JobSender {
     }
 
     /// Copies the fetched batch for [`offer`](Self::offer).
-    pub(super) fn load(&self, fetched: &FetchedBatch, deliveries: &Deliveries, control: &Control) {
+    pub(super) fn load(&self, fetched: &FetchedBatch, tracker: &AckTracker, control: &Control) {
+        let deliveries = &tracker.deliveries;
         let batch = &mut *self.jobs.batch.lock();
         fetched.bytes().clone_into(&mut batch.bytes);
         batch.bytes.shrink_to(2 * control.env().arena_bytes());
         fetched.records().clone_into(&mut batch.records);
         deliveries.batch_info().clone_into(&mut batch.deliveries);
         batch.is_reread = deliveries.is_reread();
-        batch.sequence += 1;
+        batch.read = tracker.read();
         batch.next = 0;
     }
 
@@ -156,10 +153,8 @@ impl Drop for JobSender {
 struct JobTask {
     jobs: Arc<Jobs>,
     tracker: AckTracker,
-    /// The batch that the worker's arena holds.
-    sequence: Option<u64>,
-    /// The taken entries, in ascending order.
-    ids: Vec<StreamId>,
+    /// The read that the worker's arena holds.
+    read: Option<u64>,
 }
 
 impl Task for JobTask {
@@ -190,7 +185,7 @@ impl Task for JobTask {
 }
 
 impl JobTask {
-    /// Acknowledges and releases the taken messages. Returns `false` if any is unprocessed.
+    /// Ends a run, and returns the unprocessed jobs to the lane. Returns `false` if there may be any.
     fn finish(
         &mut self,
         lane: &Arc<PooledLane>,
@@ -199,24 +194,24 @@ impl JobTask {
         batch: &FetchedBatch,
         control: &Control,
     ) -> bool {
-        let is_delivered = result.is_ok();
+        let is_processed = result.is_ok() && !control.has_stale_ids();
         if let Err(Interruption::Exit(exit)) = result {
             lane.stop(exit);
         }
 
-        let is_flushed = self.tracker.flush_until_stopped(io, control);
-        let is_processed = is_flushed && is_delivered;
         if is_processed {
             control.mark_recovered();
         } else {
             if !control.has_stale_ids() {
-                self.tracker.on_stop(io, batch, control);
+                self.tracker.return_jobs(io, batch, control);
             }
+            self.tracker.discard_jobs();
+            self.jobs.in_flight.signal_claimed();
             control.stats().set_state(LaneState::Running, "");
         }
 
         control.stats().set_failed_calls(0);
-        self.release(is_processed);
+        self.read = None;
         is_processed
     }
 
@@ -237,14 +232,6 @@ impl JobTask {
         let started = clock::now();
         let mut calls = 0;
         while self.take(lane, max, batch, control) {
-            if calls == 1 {
-                // A commit between calls needs a connection. The final flush reports any failure.
-                let _ = self.tracker.connect(io, control);
-            }
-            if calls > 0 {
-                self.tracker.commit(io, control)?;
-            }
-
             self.tracker.frees_worker =
                 batch.records().len() == 1 && self.jobs.waiting.lock().has_room();
             let mut attempts = RetryState::default();
@@ -273,34 +260,30 @@ impl JobTask {
         control: &Control,
     ) -> bool {
         let mut batch = self.jobs.batch.lock();
-        let deliveries = &mut self.tracker.deliveries;
-        if !batch.is_offered || self.sequence.is_some_and(|held| held != batch.sequence) {
+        if !batch.is_offered || self.read.is_some_and(|held| held != batch.read) {
             return false;
         }
 
-        let is_first = self.sequence.replace(batch.sequence).is_none();
+        let is_first = self.read.is_none();
         let is_signalled = control.has_signal(INTERRUPTS | PAUSE);
         if !is_signalled {
             let range = batch.next..batch.records.len().min(batch.next.saturating_add(max));
             batch.next = range.end;
             let records = &batch.records[range.clone()];
             if is_first {
+                self.read = Some(batch.read);
                 fetched.copy_reply(&batch.bytes);
                 // The lane cannot start a new generation while it offers a batch.
                 control.set_worker_generation(control.spec().history.generation());
             }
 
             fetched.load_records(records);
-            deliveries.load(
+            self.tracker.deliveries.load(
                 records.len(),
                 batch.deliveries.get(range).unwrap_or_default(),
                 batch.is_reread,
             );
-
-            let taken = self.ids.len();
-            self.ids
-                .extend((0..records.len()).map(|i| deliveries.entry_id(records, i)));
-            self.jobs.in_flight.add_checked_out(&self.ids[taken..]);
+            self.tracker.start_batch(batch.read, records);
         }
 
         if is_signalled || batch.next == batch.records.len() {
@@ -332,7 +315,7 @@ impl JobTask {
         control.set_worker_generation(job.generation);
         self.tracker.deliveries.load(1, &job.deliveries, true);
         self.tracker.frees_worker = true;
-        self.ids.push(job.id);
+        self.tracker.start_batch(job.read, &[job.record]);
         Some(job.attempts)
     }
 
@@ -345,8 +328,7 @@ impl JobTask {
         fetched: &FetchedBatch,
         control: &Control,
     ) {
-        self.tracker.deliveries.mark_acked(1);
-        let Some(id) = self.ids.pop() else { return };
+        self.tracker.deliveries.advance(1);
         let original = fetched.records()[0];
         let (mut record, fields) = original.extract(fetched.bytes());
         let mut bytes = fields.to_vec();
@@ -356,7 +338,7 @@ impl JobTask {
         }
 
         let job = WaitingJob {
-            id,
+            read: self.tracker.read(),
             bytes,
             record,
             deliveries: self.tracker.deliveries.batch_info().to_vec(),
@@ -367,20 +349,14 @@ impl JobTask {
         self.jobs.offer_waiting(lane, &self.jobs.batch.lock());
         control.stats().set_state(LaneState::Running, "");
     }
-
-    /// Ends a run. Unless all taken messages are acknowledged, the lane rereads those that are still pending.
-    fn release(&mut self, is_processed: bool) {
-        self.jobs.in_flight.remove_checked_out(&self.ids);
-        if !is_processed && !self.ids.is_empty() {
-            self.jobs.in_flight.signal_claimed();
-        }
-        self.ids.clear();
-        self.sequence = None;
-    }
 }
 
 impl Drop for JobTask {
+    /// Returns the jobs of a worker that has panicked.
     fn drop(&mut self) {
-        self.release(false); // The worker may have panicked.
+        if !self.tracker.deliveries.unprocessed().is_empty() {
+            self.tracker.discard_jobs();
+            self.jobs.in_flight.signal_claimed();
+        }
     }
 }

@@ -8,7 +8,6 @@ use std::{
 };
 
 use super::{
-    acks::AckResult,
     context::{GroupContext, LaneStream},
     gap_check::{CheckScope, GapCheckSchedule, apply_check, check_group, encode_check},
     in_flight::InFlight,
@@ -28,7 +27,7 @@ use crate::{
         Control, FetchResult, Fetched, FetchedBatch, Fetcher, Interruption, LOST, LaneId, LaneIo,
         LaneSpec, PartitionLocks, Reader, Step, Tracker, WorkerPool, poll_signals,
     },
-    error::{Error, ErrorKind, Outcome, Result},
+    error::{Error, Result},
     message::SkipReason,
     metrics::{Cause, Fault, LaneState, Loss},
     net::{
@@ -44,7 +43,7 @@ const MIN_RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Limits how late a retry starts if it is scheduled during a read of the retry lane.
 const MAX_RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Decides what the lane of a queue reads, and registers the entries as in flight.
+/// Decides what the lane of a queue reads, and registers the entries as jobs.
 pub(crate) struct GroupReader {
     group: Arc<GroupContext>,
     lane: LaneId,
@@ -86,12 +85,12 @@ impl GroupReader {
         // Survives restarts, so that processed messages are not handled twice.
         let processed = Rc::default();
         move || {
-            let in_flight = group.lanes.join(spec, &group.env.member);
+            let in_flight = group.lanes.join(group, spec);
             let read_limit = Arc::default();
             Some(Self {
                 group: Arc::clone(group),
                 lane: spec.id,
-                tracker: AckTracker::new(group, spec.id),
+                tracker: AckTracker::new(group, &in_flight),
                 pool: pool.map(|pool| JobSender::new(pool, group, spec, &in_flight, &read_limit)),
                 in_flight,
                 processed: Rc::clone(&processed),
@@ -125,7 +124,6 @@ impl GroupReader {
                     control
                         .stats()
                         .block(Fault::new(Cause::Failing, None, reason));
-                    self.tracker.acks.try_flush(io, control);
                     control.sleep(MIN_RETRY_CHECK_INTERVAL);
                     poll_signals(&mut self.tracker, io, control)?;
                 }
@@ -166,39 +164,20 @@ impl GroupReader {
         }
 
         let was_reading_pending = fetcher.is_reading_pending();
-        let sent_acks = self.tracker.acks.is_in_flight();
+        let sent_acks = self.tracker.acks.is_outstanding();
         let sent_check = self.session.gap_checks.sent;
         let before = usize::from(sent_acks) + usize::from(sent_check);
-        let mut acked = AckResult::default();
         let acks = &mut self.tracker.acks;
 
         let fetched = fetcher.receive(batch, before, None, |nth, reply| {
             if !sent_acks || nth > 0 {
                 return apply_check(&self.group, &self.in_flight, reply);
             }
-            acked = acks.apply_reply(reply)?;
-            Ok(())
+            acks.apply_reply(reply)
         });
-        self.tracker.acks.record(control, acked);
         self.report_gap(control);
 
         match fetched {
-            // The server rejected a command before the read.
-            Err(e)
-                if !fetcher.is_confirmed()
-                    && e.kind() == ErrorKind::Server
-                    && !e.is_node_failure() =>
-            {
-                // If the gap check was the command that failed, the acknowledgement may have
-                // succeeded.
-                let outcome = if sent_check {
-                    Outcome::Unknown
-                } else {
-                    e.outcome()
-                };
-                self.tracker.acks.abort_request(outcome);
-                Err(e)
-            }
             // No pending entries remain, so read new ones.
             Ok(FetchResult::Empty) if was_reading_pending => self.read(fetcher, batch, control),
             fetched => fetched,
@@ -257,7 +236,7 @@ impl GroupReader {
         fetcher.set_max_block(max_block);
         self.session.must_read_pending |= self.in_flight.take_claimed() || has_ended.is_some();
         if self.session.must_read_pending || !self.tracker.acks.can_pipeline() {
-            // Acknowledge first, so that processed entries are not reread as pending.
+            // Acknowledge first, so that processed entries do not split the reread.
             self.tracker.acks.flush(&mut fetcher.io, control)?;
         }
         if self.session.must_read_pending && !fetcher.is_reading_pending() {
@@ -266,18 +245,17 @@ impl GroupReader {
         }
 
         if fetcher.is_reading_pending() {
-            return self.tracker.deliveries.prepare_reread(
-                fetcher,
-                control,
-                &self.in_flight.checked_out(),
-            );
+            return self
+                .tracker
+                .deliveries
+                .prepare_reread(fetcher, control, &self.in_flight.ids());
         }
         let idle_workers = self.pool.as_ref().map_or(0, |pool| pool.workers.share());
         fetcher.set_max_count(self.read_limit.get().max(idle_workers));
         Ok(())
     }
 
-    /// Sends the buffered acknowledgements, a gap check if one is due, and the read, in one write.
+    /// Sends the acknowledgements, a gap check if one is due, and the read, in one write.
     fn ack_and_request(
         &mut self,
         fetcher: &mut Fetcher,
@@ -286,11 +264,13 @@ impl GroupReader {
     ) -> Result<()> {
         let average_size = batch.bytes().len() / batch.records().len().max(1);
         self.session.gap_checks.next(control, average_size);
-        fetcher.request(!control.has_just_caught_up(), |out| {
-            if !self.tracker.acks.is_empty() {
-                self.tracker
-                    .acks
-                    .encode(EvalMode::EvalSha, out, control.key());
+        let acks = &mut self.tracker.acks;
+        acks.start_pipelined_request();
+
+        let is_brief = acks.is_outstanding() || !control.has_just_caught_up();
+        fetcher.request(is_brief, |out| {
+            if acks.is_outstanding() {
+                acks.encode(EvalMode::EvalSha, out);
             }
 
             if self.session.gap_checks.sent {
@@ -373,7 +353,7 @@ impl GroupReader {
 
         recover_group(&self.group, connection, control, e, |stream| {
             let mut processed = self.processed.borrow_mut();
-            processed.extend(self.tracker.acks.take_all());
+            processed.extend(self.in_flight.jobs().take_finished());
             processed.prune(stream);
             control.spec().history.truncate(StreamId::MIN);
             self.session.must_read_pending = true;
@@ -432,8 +412,8 @@ impl GroupReader {
 
     fn release_batch(&mut self, batch: &FetchedBatch, control: &Control) {
         self.release_worker();
-        self.in_flight.clear();
-        self.tracker.deliveries.end_batch(batch.records(), control);
+        self.in_flight.end_batch();
+        self.tracker.end_batch(batch, control);
     }
 }
 
@@ -462,7 +442,6 @@ impl Reader for GroupReader {
         while let Some(pool) = &mut self.pool
             && control.stats().state() == LaneState::Running
         {
-            self.tracker.acks.try_flush(io, control); // Filtered entries must not stay pending during the wait.
             if pool.wait_for_worker(control) {
                 break;
             }
@@ -479,6 +458,7 @@ impl Reader for GroupReader {
         control: &Control,
     ) -> Result<Fetched> {
         let result = self.read(fetcher, batch, control);
+        self.tracker.acks.abort_request();
 
         let is_full = matches!(result, Ok(FetchResult::Entries { full: true }));
         self.read_limit.record_read(batch.index().read(), is_full);
@@ -508,20 +488,13 @@ impl Reader for GroupReader {
         self.session.must_read_pending || self.in_flight.ahead().is_some()
     }
 
-    /// Buffers acknowledgements for the entries that need no delivery, and registers the others as in flight.
-    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
-        let mut deleted = Vec::new(); // Usually stays empty and does not allocate.
-        for (id, reason) in batch.index().skipped() {
-            self.tracker.acks.add(*id);
-            if *reason == SkipReason::Deleted {
-                deleted.push(*id);
-            }
-        }
-
+    /// Adds the entries to the table of jobs. Those that need no delivery are done at once.
+    fn on_read(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
+        let mut processed = Vec::new(); // Usually stays empty and does not allocate.
         let (_, records) = batch.records_mut();
         self.processed
             .borrow_mut()
-            .filter(records, |id| self.tracker.acks.add(id));
+            .filter(records, |id| processed.push(id));
 
         if fetcher.is_reading_pending() {
             let is_truncated =
@@ -529,30 +502,37 @@ impl Reader for GroupReader {
                     .deliveries
                     .truncate_at_unknown_count(&mut fetcher.io, batch, control);
             if is_truncated {
-                self.session.must_read_pending = true; // Flushes the acknowledgements before the next read.
+                self.session.must_read_pending = true;
                 fetcher.reread_pending();
             }
         }
 
-        self.tracker
-            .deliveries
-            .start_batch(batch, self.lane, fetcher.is_reading_pending());
+        let deliveries = &mut self.tracker.deliveries;
+        deliveries.start_batch(batch, self.lane, fetcher.is_reading_pending());
+        let records = batch.records();
+        let open = (0..records.len()).map(|i| deliveries.entry_id(records, i));
+        let skipped = batch.index().skipped().iter();
+        let done = skipped.clone().map(|(id, _)| *id).chain(processed);
+        let read = self.in_flight.start_batch(open, done);
+        self.tracker.start_batch(read, records);
 
+        let deleted = skipped.filter(|(_, reason)| *reason == SkipReason::Deleted);
+        let deleted: Vec<_> = deleted.map(|(id, _)| *id).collect();
+        control.report_loss(Loss::Pending(&deleted));
+    }
+
+    fn start_batch(&mut self, fetcher: &mut Fetcher, batch: &mut FetchedBatch, control: &Control) {
         // Forward the whole batch, so that the other instances do not wait for this one's handler.
         let mut must_abandon = self.has_retries_to_forward(control);
         if !must_abandon && self.session.must_check_order {
             must_abandon = !self.check_order(fetcher, batch, control);
         }
         if must_abandon {
-            self.tracker.deliveries.end_batch(batch.records(), control);
+            self.release_batch(batch, control);
             let (_, records) = batch.records_mut();
             records.clear();
         }
 
-        let records = batch.records();
-        self.in_flight
-            .set((0..records.len()).map(|i| self.tracker.deliveries.entry_id(records, i)));
-        control.report_loss(Loss::Pending(&deleted));
         self.batch_started = clock::now();
     }
 
@@ -566,10 +546,10 @@ impl Reader for GroupReader {
             return Ok(false);
         };
 
-        pool.load(batch, &self.tracker.deliveries, control);
+        pool.load(batch, &self.tracker, control);
         loop {
             let taken = pool.offer(control);
-            self.tracker.deliveries.mark_acked(taken); // The workers track these entries.
+            self.tracker.deliveries.advance(taken); // The workers track these entries.
             if taken == batch.records().len() {
                 return Ok(true);
             }
@@ -587,9 +567,8 @@ impl Reader for GroupReader {
         self.release_batch(batch, control);
     }
 
-    fn before_pause(&mut self, io: &mut LaneIo, control: &Control) {
+    fn before_pause(&mut self, _: &mut LaneIo, _: &Control) {
         self.release_worker();
-        self.tracker.on_pause(io, control);
     }
 
     fn close(
@@ -604,23 +583,30 @@ impl Reader for GroupReader {
         let is_shared = self.group.lease.is_none() || self.lane == LaneId::Retry;
         match cause {
             Interruption::Exit(_) if control.has_signal(LOST) => {
-                let unacked = self.tracker.acks.take_all();
+                let unacked = self.in_flight.jobs().take_finished();
                 if !unacked.is_empty() {
                     control
                         .env()
                         .counters
                         .record_uncommitted(self.lane.number());
                 }
-                self.tracker.abandon_on_exit(io, batch, control);
+                self.tracker.return_jobs(io, batch, control);
             }
             Interruption::Exit(_) => {
                 self.report_gap(control);
-                self.tracker.on_stop(io, batch, control);
+                if let Some(pool) = self.pool.take() {
+                    // The running calls can take long. The reclaimer acknowledges until the last one has returned.
+                    self.tracker.return_jobs(io, batch, control);
+                    drop(pool);
+                }
+                self.tracker.acks.flush_on_stop(io, control);
+                self.tracker.return_jobs(io, batch, control);
             }
-            Interruption::LeaseExpired if is_shared => {
-                let tracker = &mut self.tracker;
-                if !tracker.acks.is_empty() && tracker.connect(io, control).is_ok() {
-                    tracker.acks.try_flush(io, control);
+            // Other members may be about to claim the jobs, so do not wait for the reclaimer.
+            Interruption::LeaseExpired if is_shared && self.in_flight.is_ack_due(0) => {
+                let connected = self.tracker.connect(io, control);
+                if let Err(e) = connected.and_then(|()| self.tracker.acks.flush(io, control)) {
+                    log::debug!("acknowledgement deferred: {e} ({control})");
                 }
             }
             _ => {}
@@ -631,8 +617,8 @@ impl Reader for GroupReader {
         self.session = Session::default();
         if let Some(common) = common {
             // The new server may have assigned the remembered IDs to other messages.
-            self.group.unregister_ack_buffers(self.lane);
-            self.tracker = AckTracker::new(&self.group, self.lane);
+            self.in_flight.jobs().invalidate();
+            self.tracker = AckTracker::new(&self.group, &self.in_flight);
             self.processed.take();
             self.group.limit_checkpoint(self.lane, common);
         }
@@ -649,7 +635,7 @@ impl Drop for GroupReader {
         drop(self.pool.take());
         self.processed
             .borrow_mut()
-            .extend(self.tracker.acks.take_all());
+            .extend(self.in_flight.jobs().take_finished());
         self.group.lanes.leave(&self.in_flight);
     }
 }

@@ -1,52 +1,63 @@
 //! Commits the messages of a queue, by acknowledging them in its consumer group.
 
 use std::{
+    cell::Cell,
     mem,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 
 use super::{
-    acks::AckBuffer,
+    acks::AckSender,
     context::GroupContext,
     deliveries::Deliveries,
+    in_flight::InFlight,
+    jobs::JobKey,
     reject::{RejectResult, send_reject},
 };
 use crate::{
     base::log,
     config::ResolvedSettings,
     consumer::lane::{
-        CHECK_INTERVAL, CallPlan, Control, FailedMessage, FetchedBatch, INTERRUPTS, Interruption,
-        LaneId, LaneIo, PAUSE, RETRY_DELAY, Step, StoredDeadLetter, Tracker, retry,
+        CHECK_INTERVAL, CallPlan, Control, FailedMessage, FetchedBatch, Interruption, LaneId,
+        LaneIo, RETRY_DELAY, Step, StoredDeadLetter, Tracker, retry,
     },
     error::{Outcome, Result},
     message::IndexEntry,
     metrics::{Cause, ErrorAction, Fault, LaneCounter},
-    net::{STOP, commands::is_group_missing},
+    wire::StreamId,
 };
 
-/// Delay between acknowledgement retries while paused.
-const ACK_RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Acknowledges the entries of one stream, for its lane or for a worker.
+/// Records the results of one thread's batch in the lane's [table](super::jobs).
 pub(super) struct AckTracker {
     group: Arc<GroupContext>,
     lane: LaneId,
-    pub(super) acks: AckBuffer,
+    in_flight: Arc<InFlight>,
+    /// Unused by a worker, whose connection is not checked against the lane's history.
+    pub(super) acks: AckSender,
     pub(super) deliveries: Deliveries,
+    /// The read that the batch is from.
+    read: u64,
+    /// For each record: its ID in the pending list, and its number in the read.
+    entries: Vec<(StreamId, u32)>,
+    /// The lane's number of dropped jobs when this batch was last found to have none.
+    checked_drops: Cell<u64>,
     /// Whether a wait for room in the dead letters or for another suspect interrupts the delivery, instead of blocking it.
     pub(super) frees_worker: bool,
     has_reconnected: bool,
 }
 
 impl AckTracker {
-    pub(super) fn new(group: &Arc<GroupContext>, lane: LaneId) -> Self {
+    pub(super) fn new(group: &Arc<GroupContext>, in_flight: &Arc<InFlight>) -> Self {
         Self {
             group: Arc::clone(group),
-            lane,
-            acks: AckBuffer::new(Arc::clone(group), lane),
+            lane: in_flight.lane(),
+            in_flight: Arc::clone(in_flight),
+            acks: AckSender::new(group, in_flight),
             deliveries: Deliveries::new(Arc::clone(group)),
+            read: 0,
+            entries: Vec::new(),
+            checked_drops: Cell::default(),
             frees_worker: false,
             has_reconnected: false,
         }
@@ -57,46 +68,77 @@ impl AckTracker {
         mem::take(&mut self.has_reconnected)
     }
 
-    /// Sends a worker's acknowledgements, and retries until that succeeds. Returns `false` if the lane stops first,
-    /// or if they were discarded after a failover.
-    pub(super) fn flush_until_stopped(&mut self, io: &mut LaneIo, control: &Control) -> bool {
-        if !control.has_stale_ids() {
-            // The server may have closed the connection while the worker was idle, which is not an outage.
-            self.acks.try_flush(io, control);
-        }
-
-        while !self.acks.is_empty() {
-            if control.has_stale_ids() {
-                self.acks.take_all();
-                return false;
-            }
-            if control.has_signal(STOP) {
-                return false;
-            }
-
-            let connected = self.connect(io, control);
-            match connected.and_then(|()| self.acks.flush(io, control)) {
-                Ok(()) => {}
-                // The lane recreates the group, which redelivers the entries.
-                Err(e) if is_group_missing(&e) => {
-                    self.acks.take_all();
-                }
-                Err(e) => control.back_off(io, &e, None),
-            }
-        }
-
-        !control.has_stale_ids()
+    /// Takes over the registered jobs of `records`, whose deliveries must be loaded.
+    pub(super) fn start_batch(&mut self, read: u64, records: &[IndexEntry]) {
+        let entry = |i: usize| (self.deliveries.entry_id(records, i), records[i].nth);
+        self.entries.clear();
+        self.entries.extend((0..records.len()).map(entry));
+        self.read = read;
+        self.checked_drops.set(0);
     }
 
-    /// Acknowledges the processed entries and abandons the others. The stop signal has closed the lane's own connection.
-    pub(super) fn on_stop(&mut self, io: &LaneIo, batch: &FetchedBatch, control: &Control) {
-        self.acks.flush_on_stop(io, control);
-        self.abandon_on_exit(io, batch, control);
+    pub(super) fn read(&self) -> u64 {
+        self.read
     }
 
-    /// Uncounts the delivery of the unprocessed entries, which stay pending for another member.
-    pub(super) fn abandon_on_exit(&mut self, io: &LaneIo, batch: &FetchedBatch, control: &Control) {
-        self.deliveries.end_batch(batch.records(), control);
+    #[inline]
+    fn job(&self, index: usize) -> JobKey {
+        JobKey {
+            id: self.entries[index].0,
+            read: self.read,
+        }
+    }
+
+    #[inline]
+    fn finish_jobs(&mut self, end: usize) {
+        let finished = self.deliveries.advance(end);
+        let mut jobs = self.in_flight.jobs();
+        for index in finished {
+            jobs.mark_done(self.job(index));
+        }
+    }
+
+    #[cold]
+    fn find_dropped_job(&self) -> Option<JobKey> {
+        let mut jobs = self.in_flight.jobs();
+        let mut unprocessed = self.deliveries.unprocessed().map(|index| self.job(index));
+        unprocessed.find(|job| !jobs.is_open(*job))
+    }
+
+    fn release(&self, indexes: Range<usize>) {
+        if !indexes.is_empty() {
+            self.in_flight.release(indexes.map(|index| self.job(index)));
+        }
+    }
+
+    /// Ends the batch, and returns the indexes of its unprocessed jobs. They are still in the table.
+    fn abandon(&mut self, batch: &FetchedBatch, control: &Control) -> Range<usize> {
+        let unprocessed = self.deliveries.unprocessed();
+        let is_owned = |index: usize| {
+            let job = JobKey {
+                id: self.entries[index].0,
+                read: self.read,
+            };
+            let is_open = self.in_flight.jobs().is_open(job);
+            if !is_open {
+                self.in_flight.report_dropped(job.id);
+            }
+            is_open
+        };
+        self.deliveries
+            .end_batch(batch.records(), control, is_owned);
+        unprocessed
+    }
+
+    /// Ends a lane's batch. Its unprocessed jobs stay pending, and the lane uncounts their delivery before its next read.
+    pub(super) fn end_batch(&mut self, batch: &FetchedBatch, control: &Control) {
+        let unprocessed = self.abandon(batch, control);
+        self.release(unprocessed);
+    }
+
+    /// Like [`end_batch`](Self::end_batch), but uncounts the deliveries now, on a connection that signals do not close.
+    pub(super) fn return_jobs(&mut self, io: &LaneIo, batch: &FetchedBatch, control: &Control) {
+        let unprocessed = self.abandon(batch, control);
         let timeout = control.env().timeout;
         if self.deliveries.has_abandoned()
             && let Err(e) = control
@@ -106,6 +148,15 @@ impl AckTracker {
             log::debug!("cannot update delivery counts: {e} ({control})");
             self.deliveries.discard();
         }
+
+        // From now on the lane can reread the jobs, and count them again.
+        self.release(unprocessed);
+    }
+
+    /// Like [`end_batch`](Self::end_batch), but does not update Redis.
+    pub(super) fn discard_jobs(&mut self) {
+        self.release(self.deliveries.unprocessed());
+        self.deliveries.discard();
     }
 }
 
@@ -148,22 +199,34 @@ impl Tracker for AckTracker {
         self.deliveries.plan_call(index)
     }
 
-    /// Does nothing: entries are acknowledged after the call, to save round trips.
-    fn mark_done(&mut self, _: &IndexEntry) {}
-
     #[inline]
-    fn mark_processed(&mut self, batch: &FetchedBatch, end: usize) {
-        let records = batch.records();
-        for index in self.deliveries.mark_acked(end) {
-            self.acks.add(self.deliveries.entry_id(records, index));
+    fn has_dropped_messages(&self) -> bool {
+        let drops = self.in_flight.drops();
+        if drops != self.checked_drops.get() {
+            if self.find_dropped_job().is_some() {
+                return true;
+            }
+            self.checked_drops.set(drops);
         }
+        false
     }
 
     #[inline]
-    fn commit(&mut self, io: &mut LaneIo, control: &Control) -> Step {
-        if self.acks.is_due() {
-            self.acks.try_flush(io, control);
-        }
+    fn mark_done(&mut self, record: &IndexEntry) {
+        let unprocessed = self.deliveries.unprocessed();
+        let entries = self.entries[unprocessed.clone()].iter();
+        let done = entries.take_while(|(_, nth)| *nth <= record.nth).count();
+        self.finish_jobs(unprocessed.start + done);
+    }
+
+    #[inline]
+    fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {
+        self.finish_jobs(end);
+    }
+
+    /// Does nothing, because the reclaimer acknowledges during a batch.
+    #[inline]
+    fn commit(&mut self, _: &mut LaneIo, _: &Control) -> Step {
         Ok(())
     }
 
@@ -178,9 +241,10 @@ impl Tracker for AckTracker {
         let info = self.deliveries.info(self.lane, message);
         let mut maybe_applied = false;
 
-        // After a server restart, buffered acknowledgements are valid only if the last entry still exists.
-        let must_flush =
-            self.group.deletes_from(self.lane) && message.index + 1 == batch.records().len();
+        // After a server restart, unsent acknowledgements are valid only if the last entry still exists.
+        let must_flush = !control.is_worker()
+            && self.group.deletes_from(self.lane)
+            && message.index + 1 == batch.records().len();
         let result = retry(self, io, control, |tracker, io| {
             if must_flush
                 && let Err(e) = tracker.acks.flush(io, control)
@@ -203,18 +267,23 @@ impl Tracker for AckTracker {
             Interruption::RetryAfter(RETRY_DELAY)
         })?;
 
-        self.deliveries.mark_acked(message.index + 1);
+        // In a spread topic, the script has only stored the copy.
+        let needs_ack = matches!(result, RejectResult::Done(_)) && self.group.is_spread(self.lane);
+        if needs_ack {
+            self.finish_jobs(message.index + 1);
+        } else {
+            let rejected = self.deliveries.advance(message.index + 1);
+            self.release(rejected);
+        }
+
         if !matches!(result, RejectResult::GroupMissing) {
             control.mark_recovered();
         }
 
         match result {
             RejectResult::Done(stored) => {
-                if self.group.is_spread(self.lane) {
-                    self.acks.add(info.entry);
-                    self.acks.try_flush(io, control);
-                } else {
-                    self.acks.count(control, 1);
+                if !needs_ack {
+                    self.in_flight.count_acked(&self.group, 1);
                 }
 
                 if message.retry_after.is_some() {
@@ -227,28 +296,10 @@ impl Tracker for AckTracker {
                 "reply lost: the failed message was either stored as a retry or dead letter, or \
                  claimed by another member ({control})"
             ),
-            RejectResult::NotOwner => self.acks.report_late(control, 1, Some(message.record.id)),
+            RejectResult::NotOwner => self.in_flight.report_late(1, Some(message.record.id)),
             RejectResult::GroupMissing => {}
         }
 
         Ok(None)
-    }
-
-    /// Flushes acknowledgements. No read will carry them during the pause, and another member would claim the idle
-    /// entries.
-    #[cold]
-    fn on_pause(&mut self, io: &mut LaneIo, control: &Control) {
-        while !self.acks.is_empty()
-            && control.has_signal(PAUSE)
-            && !control.has_signal(INTERRUPTS)
-            && control.resources().fence.is_valid_strict()
-        {
-            if self.connect(io, control).is_ok() {
-                self.acks.try_flush(io, control);
-            }
-            if !self.acks.is_empty() {
-                control.sleep(ACK_RETRY_DELAY);
-            }
-        }
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps the jobs of a worker pool that cannot proceed, so that their workers can take other jobs. Such a job waits for
 //! room in the dead letters, or for the call of another suspected poison message.
 //!
-//! They stay pending and checked out. Only one of them is tried each second, until one proceeds.
+//! They stay pending, and in the lane's table. Only one of them is tried each second, until one proceeds.
 
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
@@ -11,7 +11,6 @@ use crate::{
     consumer::lane::{Control, RETRY_DELAY, RetryState},
     message::IndexEntry,
     metrics::{LaneState, LaneStats},
-    wire::StreamId,
 };
 
 /// Beyond these limits, a job waits on its worker.
@@ -19,8 +18,8 @@ const MAX_JOBS: usize = 1000;
 const MAX_BYTES: usize = 8 << 20;
 
 pub(super) struct WaitingJob {
-    /// The job's ID in the pending list.
-    pub(super) id: StreamId,
+    /// The number of the read that returned it.
+    pub(super) read: u64,
     /// The entry's fields, and any external payload.
     pub(super) bytes: Vec<u8>,
     pub(super) record: IndexEntry,

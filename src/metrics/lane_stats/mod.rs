@@ -217,6 +217,11 @@ impl LaneStats {
         count(&self.counters[counter as usize], n);
     }
 
+    /// Like [`add`](Self::add), for a counter that several threads write.
+    pub(crate) fn add_shared(&self, counter: LaneCounter, n: u64) {
+        self.counters[counter as usize].fetch_add(n, Relaxed);
+    }
+
     /// Returns a counter, summed over the lane and its workers.
     pub(crate) fn get(&self, counter: LaneCounter) -> u64 {
         self.fold(0, |sum, s| sum + s.counters[counter as usize].load(Relaxed))
@@ -447,8 +452,7 @@ impl LaneStats {
 
     /// Records a gap. `alarming` is false if possibly nothing was lost.
     pub(super) fn record_gap(&self, lost: Option<u64>, alarming: bool) {
-        // Other threads also record gaps, so the addition must be atomic.
-        let count = |counter: LaneCounter, n| self.counters[counter as usize].fetch_add(n, Relaxed);
+        let count = |counter, n| self.add_shared(counter, n); // Other threads also record gaps.
         if alarming {
             count(LaneCounter::Gaps, 1);
             self.last_gap_ms.store(clock::coarse_ms().max(1), Relaxed);
@@ -456,7 +460,7 @@ impl LaneStats {
         match lost {
             Some(n) => count(LaneCounter::Lost, n),
             None => count(LaneCounter::UnsizedGaps, 1),
-        };
+        }
     }
 
     #[cold]

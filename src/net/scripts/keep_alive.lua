@@ -3,7 +3,7 @@
 --
 -- KEYS: 1 stream.
 -- ARGV: 1 group, 2 member, 3.. entry IDs in ascending order.
--- Reply: the number of entries that this member no longer owns.
+-- Reply: the IDs of the entries that this member no longer owns.
 local stream = KEYS[1]
 local group = ARGV[1]
 local member = ARGV[2]
@@ -13,11 +13,13 @@ local pending = redis.call('XPENDING', stream, group, ARGV[3], ARGV[#ARGV], coun
 for _, entry in ipairs(pending) do owned[entry[1]] = true end
 local first = to_map(redis.call('XINFO', 'STREAM', stream))['first-entry']
 local ids = {}
-local trimmed = 0
+local not_owned = {}
 for i = 3, #ARGV do
   local id = ARGV[i]
   if owned[id] or #pending == count and #redis.call('XPENDING', stream, group, id, id, 1, member) == 1 then
-    if first and not id_less(id, first[1]) then ids[#ids + 1] = id else trimmed = trimmed + 1 end
+    if first and not id_less(id, first[1]) then ids[#ids + 1] = id end
+  else
+    not_owned[#not_owned + 1] = id
   end
 end
 
@@ -27,4 +29,4 @@ for i = 1, #ids, 1000 do
   redis.call('XCLAIM', stream, group, member, 0, unpack(args))
 end
 
-return count - #ids - trimmed
+return not_owned

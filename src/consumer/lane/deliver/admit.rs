@@ -85,6 +85,7 @@ impl Gates {
             && !d.batch.needs_payload(d.next)
             && d.tracker.unfinished(d.batch, d.next).is_none()
             && !control.resources().skips.has_any()
+            && !d.tracker.has_dropped_messages()
             && is_running(control, now_ms);
         if needs_no_wait {
             return Ok(Admit::Call(Ticket::new(plan, 0, now_ms)));
@@ -151,7 +152,7 @@ impl Gates {
             ticket.is_counted = true;
         }
 
-        if !control.may_deliver() || control.has_stale_ids() {
+        if !control.may_deliver() || control.has_stale_ids() || d.tracker.has_dropped_messages() {
             ticket.release(d);
             d.stop_timer();
             d.check_signals()?;

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     consumer::lane::{
-        control::{Control, Step},
+        control::{Control, Interruption, Step},
         read::{batch::FetchedBatch, io::LaneIo},
     },
     message::IndexEntry,
@@ -66,9 +66,12 @@ impl<T: Tracker> Delivery<'_, T> {
         self.timer.stop(self.control.stats(), self.next);
     }
 
-    /// Checks the signals and the fence. A paused lane blocks, and its workers leave.
+    /// Checks the signals, the fence and for dropped messages. A paused lane blocks, and its workers leave.
     pub(super) fn check_signals(&mut self) -> Step {
         poll_signals(self.tracker, self.io, self.control)?;
+        if self.tracker.has_dropped_messages() {
+            return Err(Interruption::Dropped);
+        }
         self.control.leave_if_paused()
     }
 

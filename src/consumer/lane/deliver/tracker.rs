@@ -18,7 +18,7 @@ use crate::{
     state::TransactionBackend,
 };
 
-/// How often a wait for a retry checks for a skip request.
+/// How often a wait for a retry checks for a skip request or a dropped message.
 const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a suspect checks whether the call of another suspect has ended.
@@ -53,6 +53,12 @@ pub(crate) trait Tracker {
 
     /// Describes the handler call that starts with the message at `index`.
     fn plan_call(&self, settings: &ResolvedSettings, index: usize) -> CallPlan;
+
+    /// Returns `true` if an unprocessed message of the batch no longer belongs to this instance.
+    #[inline]
+    fn has_dropped_messages(&self) -> bool {
+        false
+    }
 
     /// Records that a running batch handler has marked all messages up to `record` as done.
     fn mark_done(&mut self, record: &IndexEntry);
@@ -94,7 +100,8 @@ pub(crate) trait Tracker {
         let end = clock::after(delay);
         loop {
             control.sleep(clock::until(end).min(SKIP_POLL_INTERVAL));
-            if clock::now() >= end || control.has_signal(INTERRUPTS) || is_skipped() {
+            let is_interrupted = control.has_signal(INTERRUPTS) || self.has_dropped_messages();
+            if clock::now() >= end || is_interrupted || is_skipped() {
                 break;
             }
         }

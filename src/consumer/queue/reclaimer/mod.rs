@@ -1,11 +1,11 @@
-//! The reclaimer task: resets the idle time of in-flight entries and claims the pending entries
-//! of dead members. During a stop, it also sends the acknowledgements of threads that are still in a call.
-//! It never reads messages or calls handlers.
+//! The reclaimer task: acknowledges finished jobs, keeps the others alive, and claims the pending entries of dead
+//! members. It never reads messages or calls handlers.
 //!
-//! `orphans` claims entries, `election` selects the member that searches for them, and `client` is the connection.
+//! `upkeep` manages this member's jobs. `orphans` claims entries, `election` selects the member that searches for them,
+//! and `client` is the connection.
 
 use std::{
-    sync::{Arc, atomic::Ordering::SeqCst},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -15,8 +15,7 @@ use self::{
     orphans::OrphanClaimer,
 };
 use super::{
-    acks::MAX_ACKS_PER_REQUEST,
-    context::{GroupContext, LaneStream},
+    context::GroupContext,
     gap_check::{CheckScope, check_group},
     in_flight::InFlight,
 };
@@ -25,28 +24,18 @@ use crate::{
     base::{LogThrottle, clock, log},
     consumer::{lane::WorkerPool, leases::Lease},
     error::Result,
-    net::{
-        PooledConnection, STOP,
-        scripts::{ACK, EvalMode, KEEP_ALIVE},
-    },
+    net::{PooledConnection, STOP},
     services::MAX_BRIEF_BLOCK,
     topic::Topic,
-    wire::StreamId,
 };
 
 mod client;
 mod election;
 mod orphans;
+mod upkeep;
 
 /// The interval for elections, membership checks and checkpoints.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The maximum number of entries per keep-alive request, to avoid blocking the server.
-const MAX_KEEP_ALIVE_IDS: usize = 2000;
-
-/// In-flight entries are refreshed at least this often, because `RedisEvents` members claim any entry
-/// that has been idle for 30 s.
-const MAX_REFRESH_MS: u64 = 8000;
 
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
@@ -87,10 +76,7 @@ impl Reclaimer {
     fn run_once(&mut self) -> Result<()> {
         let mut lanes = self.client.group.lanes.all();
         for in_flight in &lanes {
-            if self.lease.mailbox().is_closing() {
-                self.try_acknowledge(in_flight);
-            }
-            skip_node_failure(keep_alive(&mut self.client, in_flight))?;
+            skip_node_failure(upkeep::keep_alive(&mut self.client, in_flight))?;
         }
 
         let now = clock::now();
@@ -122,24 +108,6 @@ impl Reclaimer {
             election::resign(&mut self.client, &self.lease)?;
         }
         searched
-    }
-
-    /// Runs [`acknowledge_buffered`] on the stream's own cluster node, whose history the lane has read.
-    fn try_acknowledge(&mut self, in_flight: &InFlight) {
-        if self.client.group.unacked(in_flight.lane()).is_empty() {
-            return;
-        }
-
-        let topic_target = Arc::clone(self.connection().target());
-        let stream_target = topic_target.for_key(in_flight.stream());
-        self.connection().set_target(stream_target);
-
-        if let Err(e) = acknowledge_buffered(&mut self.client, in_flight) {
-            log::debug!("acknowledgement deferred: {e} ({})", self.client);
-            self.connection().on_error(&e);
-        }
-
-        self.connection().set_target(topic_target);
     }
 
     fn search(&mut self, lanes: &[Arc<InFlight>], checks_members: bool) -> Result<()> {
@@ -215,6 +183,13 @@ impl Task for Reclaimer {
             }
         }
 
+        for lane in self.client.group.lanes.all() {
+            // Shared streams are not fenced.
+            if is_valid || self.client.is_shared(lane.lane()) {
+                upkeep::acknowledge(&mut self.client, &lane);
+            }
+        }
+
         if is_valid && let Err(e) = self.run_once() {
             self.connection().on_error(&e);
             if !self.connection().interrupt().is_aborted() {
@@ -228,7 +203,9 @@ impl Task for Reclaimer {
         }
 
         let settings = self.client.settings();
-        let pause = (settings.claim_idle / 10).clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
+        let pause = (settings.claim_idle / 10)
+            .min(settings.commit_interval)
+            .clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
         Some(NextStep::at(
             clock::now() + pause.min(settings.claim_interval),
             STOP,
@@ -238,61 +215,6 @@ impl Task for Reclaimer {
     fn connection(&mut self) -> &mut PooledConnection {
         &mut self.client.connection
     }
-}
-
-/// Resets the idle time of entries that have been in flight for a while.
-fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
-    let age = (client.settings().claim_idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS);
-    let ids = in_flight.older_than(age);
-    if ids.is_empty() {
-        return Ok(());
-    }
-
-    let at_ms = clock::coarse_ms();
-    let texts: Vec<String> = ids.iter().map(StreamId::to_string).collect();
-    let env = Arc::clone(&client.group.env);
-    for texts in texts.chunks(MAX_KEEP_ALIVE_IDS) {
-        let mut args: Vec<&str> = vec![&env.name, &env.member];
-        args.extend(texts.iter().map(String::as_str));
-        let reply = client.run_script::<()>(&KEEP_ALIVE, &[in_flight.stream()], &args)?;
-        if reply.is_none() {
-            // The stream or group is gone. The lane detects that itself.
-            return Ok(());
-        }
-    }
-
-    in_flight.mark_refreshed(at_ms);
-    Ok(())
-}
-
-/// Acknowledges the processed entries of a lane and its workers, without waiting for their running calls.
-fn acknowledge_buffered(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
-    let group = Arc::clone(&client.group);
-    let lane = in_flight.lane();
-
-    // After a failover, the same IDs can belong to other messages.
-    let history = in_flight.history();
-    let load = || group.unacked(lane);
-    let Some(unacked) = history.load_if_valid(client.connection()?, group.env.timeout, load)?
-    else {
-        // This connection may be the one that still reaches the old primary.
-        client.connection.close();
-        return Ok(());
-    };
-
-    let ids: Vec<_> = unacked.iter().map(StreamId::to_string).collect();
-    for ids in ids.chunks(MAX_ACKS_PER_REQUEST) {
-        group.has_reclaimer_acked.store(true, SeqCst);
-        let ids: Vec<_> = ids.iter().map(String::as_str).collect();
-        let source = LaneStream {
-            lane,
-            stream: in_flight.stream(),
-        };
-        let ack = group.command(&ACK, EvalMode::Eval, source, &ids);
-        client.connection()?.query::<()>(&ack, group.env.timeout)?;
-    }
-
-    Ok(())
 }
 
 /// Lets the work continue for the partitions on other cluster nodes. The lane reports the outage.

@@ -1,0 +1,107 @@
+//! Manages the [jobs](crate::consumer::queue::jobs) of this member's lanes, whatever their threads are doing.
+
+use std::sync::Arc;
+
+use super::client::ReclaimerClient;
+use crate::{
+    base::{clock, log},
+    consumer::{
+        lane::LOST,
+        queue::{acks::AckSender, in_flight::InFlight},
+    },
+    error::Result,
+    net::{STOP, scripts::KEEP_ALIVE},
+    wire::StreamId,
+};
+
+/// The maximum number of entries per keep-alive request, to avoid blocking the server.
+const MAX_KEEP_ALIVE_IDS: usize = 2000;
+
+/// Jobs are refreshed at least this often, because `RedisEvents` members claim any entry that has been idle for 30 s.
+const MAX_REFRESH_MS: u64 = 8000;
+
+fn refresh_ms(client: &ReclaimerClient) -> u64 {
+    (client.settings().claim_idle.as_millis() as u64 / 3).min(MAX_REFRESH_MS)
+}
+
+/// Acknowledges the finished jobs of a lane that has sent no acknowledgement for a commit interval, or is stopping.
+/// After a failure they stay in the table, and the lane reports the error when it sends them.
+pub(super) fn acknowledge(client: &mut ReclaimerClient, in_flight: &Arc<InFlight>) {
+    let commit_ms = client.settings().commit_interval.as_millis() as u64;
+    let interval_ms = if in_flight.has_signal(STOP) {
+        0
+    } else {
+        commit_ms.min(refresh_ms(client))
+    };
+    if in_flight.has_signal(LOST) || !in_flight.is_ack_due(interval_ms) {
+        return;
+    }
+
+    // The history is that of the stream's own cluster node.
+    let topic_target = Arc::clone(client.connection.target());
+    let stream_target = topic_target.for_key(in_flight.stream());
+    client.connection.set_target(stream_target);
+
+    let mut acks = AckSender::new(&client.group, in_flight);
+    if let Err(e) = send_acks(client, in_flight, &mut acks) {
+        log::debug!("acknowledgement deferred: {e} ({client})");
+        client.group.check_lease_error(&e);
+        client.connection.on_error(&e);
+    }
+
+    acks.abort_request();
+    client.connection.set_target(topic_target);
+}
+
+fn send_acks(
+    client: &mut ReclaimerClient,
+    in_flight: &InFlight,
+    acks: &mut AckSender,
+) -> Result<()> {
+    let timeout = client.group.env.timeout;
+    let history = in_flight.history();
+    let connection = client.connection()?;
+
+    // After a failover, the same IDs can belong to other messages.
+    while let Some(()) = history.load_if_valid(connection, timeout, || acks.start_request())? {
+        if !acks.finish_request(connection, timeout)? {
+            return Ok(());
+        }
+    }
+
+    // This connection may be the one that still reaches the old primary.
+    client.connection.close();
+    Ok(())
+}
+
+/// Resets the idle time of jobs that have been in flight for a while, and drops those that this member no longer owns.
+///
+/// The reply needs no check of the history: if a dropped job is still pending for this member, the lane reads it again.
+pub(super) fn keep_alive(client: &mut ReclaimerClient, in_flight: &InFlight) -> Result<()> {
+    let jobs = in_flight.older_than(refresh_ms(client));
+    if jobs.is_empty() {
+        return Ok(());
+    }
+
+    let at_ms = clock::coarse_ms();
+    let env = Arc::clone(&client.group.env);
+    for jobs in jobs.chunks(MAX_KEEP_ALIVE_IDS) {
+        let ids: Vec<_> = jobs.iter().map(|job| job.id.to_string()).collect();
+        let mut args: Vec<&str> = vec![&env.name, &env.member];
+        args.extend(ids.iter().map(String::as_str));
+        let reply: Option<Vec<Vec<u8>>> =
+            client.run_script(&KEEP_ALIVE, &[in_flight.stream()], &args)?;
+        let Some(not_owned) = reply else {
+            return Ok(()); // The stream or group is gone. The lane detects that itself.
+        };
+
+        for id in not_owned.iter().filter_map(|id| StreamId::parse(id)) {
+            if let Ok(index) = jobs.binary_search_by_key(&id, |job| job.id) {
+                in_flight.drop_job(jobs[index]);
+            }
+        }
+    }
+
+    in_flight.mark_refreshed(at_ms);
+    Ok(())
+}
