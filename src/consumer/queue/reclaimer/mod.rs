@@ -1,7 +1,7 @@
 //! The reclaimer task: acknowledges finished jobs, keeps the others alive, and claims the pending entries of dead
 //! members. It never reads messages or calls handlers.
 //!
-//! `upkeep` manages this member's jobs. `orphans` claims entries, `election` selects the member that searches for them,
+//! `upkeep` manages this member's jobs. `orphans` claims the entries that `choice` selects, `election` selects the member that searches for them,
 //! and `client` is the connection.
 
 use std::{
@@ -29,6 +29,7 @@ use crate::{
     topic::Topic,
 };
 
+mod choice;
 mod client;
 mod election;
 mod orphans;

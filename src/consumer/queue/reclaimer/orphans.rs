@@ -7,7 +7,11 @@ use std::{
     time::Instant,
 };
 
-use super::{client::ReclaimerClient, election::Role};
+use super::{
+    choice::{MemberAction, ScanAction, Standing, choose_for_member, choose_scan},
+    client::ReclaimerClient,
+    election::Role,
+};
 use crate::{
     base::{LogThrottle, clock, log},
     consumer::{
@@ -26,7 +30,7 @@ use crate::{
     metrics::Loss,
     net::{
         KnownServerBug,
-        commands::{self, StreamInfo},
+        commands::{self, MemberInfo, StreamInfo},
         scripts::{CLAIM_IDLE, LIVE_MEMBERS, REMOVE_MEMBER},
     },
     topic::Member,
@@ -169,78 +173,88 @@ impl OrphanClaimer {
         let stream = in_flight.stream();
         let group = Arc::clone(&client.group);
         let members = client.query(&commands::xinfo_consumers(stream, &group.env.name))?;
-        let mut is_refreshed = false;
-        for commands::MemberInfo { name, pending, .. } in members.unwrap_or_default() {
-            let is_own = *name == *group.env.member;
-            // A read on a lost connection, of a previous owner or of this member, can still receive entries.
-            if pending > 0
-                && !client.is_shared(lane)
-                && (!is_own || Self::has_idle_entry(client, stream)?)
-            {
-                in_flight.signal_strays();
-            }
+        let members = members.unwrap_or_default();
 
-            // A former leased queue has left these retries to the owner of a partition, and a work queue has none.
-            let has_held_retries =
-                pending > 0 && lane == LaneId::Retry && held_partition(&name).is_some();
-            if has_held_retries && group.env.is_work_queue() {
-                self.has_changed = true; // More may remain.
-                self.claim_from_member(client, in_flight, &name)?;
-            }
+        // A member may have joined since the last check.
+        let is_newly_missing = |member: &MemberInfo| {
+            self.is_missing(client, &member.name) && !self.dead.contains_key(&member.name)
+        };
+        if members.iter().any(is_newly_missing) {
+            self.has_changed |= self.refresh_members(client)?;
+        }
 
-            if is_own || !is_streamlane_member(&name) || self.live.contains(&name) {
-                continue;
-            }
-
-            if !is_refreshed && !self.dead.contains_key(&name) {
-                // The member may have joined since the last check.
-                self.has_changed |= self.refresh_members(client)?;
-                is_refreshed = true;
-                if self.live.contains(&name) {
-                    continue;
+        for member in &members {
+            let name = &member.name;
+            let standing = self.standing(client, in_flight, member, connected)?;
+            match choose_for_member(standing, member.pending > 0, client.is_shared(lane)) {
+                MemberAction::Leave => {}
+                MemberAction::SignalLane => in_flight.signal_strays(),
+                MemberAction::Claim => {
+                    // More may remain, and only dead members make the next round search again.
+                    self.has_changed |= matches!(standing, Standing::RetryHolder);
+                    self.claim_from_member(client, in_flight, name)?;
                 }
-            }
-
-            self.saw_dead = true;
-            let now = clock::now();
-            if self.dead.len() >= MAX_DEAD_MEMBERS {
-                self.dead.clear();
-            }
-
-            let since = *self.dead.entry(name.clone()).or_insert(now);
-            let confirmed_dead = now.duration_since(since) >= client.settings().lease_ttl;
-            if pending == 0 {
-                if confirmed_dead {
-                    let missed = missed_field(lane, &name);
-                    let args = [&*group.env.name, &name, &missed];
+                MemberAction::Remove => {
+                    let missed = missed_field(lane, name);
+                    let args = [&*group.env.name, name, &missed];
                     let keys = [stream, in_flight.checkpoints_key().as_bytes()];
                     client.run_script::<()>(&REMOVE_MEMBER, &keys, &args)?;
                     log::debug!(
-                        "removed dead group member ({} partition={} member={name:?})",
-                        client,
-                        lane
+                        "removed dead group member ({client} partition={lane} member={name:?})"
                     );
                 }
-                continue;
             }
-
-            if !client.is_shared(lane) {
-                continue;
-            }
-
-            // A process whose heartbeat was overwritten by another with the same pod name may still
-            // be running.
-            if !confirmed_dead
-                && self.has_same_pod_name(&name)
-                && Self::is_connected(client, &name, connected)?
-            {
-                continue;
-            }
-
-            self.claim_from_member(client, in_flight, &name)?;
         }
 
         Ok(())
+    }
+
+    /// Returns `true` for another member of this library that had no heartbeat at the last check.
+    fn is_missing(&self, client: &ReclaimerClient, name: &str) -> bool {
+        *name != *client.group.env.member && is_streamlane_member(name) && !self.live.contains(name)
+    }
+
+    /// Reads the facts about a member, and records since when it is missing. Sends only requests that affect the choice.
+    fn standing(
+        &mut self,
+        client: &mut ReclaimerClient,
+        in_flight: &InFlight,
+        member: &MemberInfo,
+        connected: &mut Option<String>,
+    ) -> Result<Standing> {
+        let name = &member.name;
+        let has_pending = member.pending > 0;
+        let is_shared = client.is_shared(in_flight.lane());
+        let env = &client.group.env;
+        if **name == *env.member {
+            let has_idle_entry =
+                has_pending && !is_shared && Self::has_idle_entry(client, in_flight.stream())?;
+            return Ok(Standing::Own { has_idle_entry });
+        }
+        if env.is_work_queue()
+            && in_flight.lane() == LaneId::Retry
+            && held_partition(name).is_some()
+        {
+            return Ok(Standing::RetryHolder);
+        }
+        if !self.is_missing(client, name) {
+            return Ok(Standing::Live);
+        }
+
+        self.saw_dead = true;
+        if self.dead.len() >= MAX_DEAD_MEMBERS {
+            self.dead.clear();
+        }
+        let since = *self.dead.entry(name.clone()).or_insert_with(clock::now);
+        if since.elapsed() >= client.settings().lease_ttl {
+            return Ok(Standing::Dead);
+        }
+
+        let may_be_running = has_pending
+            && is_shared
+            && self.has_same_pod_name(name)
+            && Self::is_connected(client, name, connected)?;
+        Ok(Standing::Missing { may_be_running })
     }
 
     /// Claims the pending entries of the dead member `name` if the lane can take them, and signals it to read them.
@@ -319,24 +333,26 @@ impl OrphanClaimer {
             }
 
             let is_due = self.next_scans.get(&lane).is_none_or(|next| now >= *next);
-            if in_flight.can_take_more() {
-                if let Some(cursor) = self.cursors.remove(&lane) {
-                    self.claim_idle(client, in_flight, cursor)?;
-                } else if is_due && role != Role::Follower {
+            let is_incomplete = self.cursors.contains_key(&lane);
+            match choose_scan(role, in_flight.can_take_more(), is_incomplete, is_due) {
+                ScanAction::Wait => {}
+                ScanAction::Start => {
                     self.next_scans.insert(lane, next_scan);
                     self.claim_idle(client, in_flight, StreamId::MIN)?;
                 }
-            } else if is_due && role == Role::Elected {
-                let env = &client.group.env;
-                let idle = commands::first_pending(
-                    in_flight.stream(),
-                    &*env.name,
-                    env.settings.claim_idle,
-                );
-                if client.query(&idle)?.flatten().is_some() {
-                    self.has_found_entries = true;
-                } else {
-                    self.next_scans.insert(lane, next_scan);
+                ScanAction::Continue => {
+                    let cursor = self.cursors.remove(&lane).unwrap_or(StreamId::MIN);
+                    self.claim_idle(client, in_flight, cursor)?;
+                }
+                ScanAction::Probe => {
+                    let env = &client.group.env;
+                    let min_idle = env.settings.claim_idle;
+                    let idle = commands::first_pending(in_flight.stream(), &*env.name, min_idle);
+                    if client.query(&idle)?.flatten().is_some() {
+                        self.has_found_entries = true;
+                    } else {
+                        self.next_scans.insert(lane, next_scan);
+                    }
                 }
             }
         }
