@@ -86,7 +86,10 @@ impl InFlight {
                 ordinal,
                 missed_field(spec.id, &group.env.member),
             ],
-            entries: Mutex::default(),
+            entries: Mutex::new(InFlightEntries {
+                jobs: JobTable::new(group.env.settings.batch_size),
+                ..InFlightEntries::default()
+            }),
             drops: AtomicU64::default(),
             deleted: group.trim_counters(spec.id),
             late_throttle: Mutex::default(),

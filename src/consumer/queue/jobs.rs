@@ -8,6 +8,8 @@ use std::mem;
 
 use crate::wire::StreamId;
 
+const MAX_PREALLOCATED_BATCH: u32 = 4096;
+
 /// Identifies one delivery of an entry. After a reset or failover, a later read can return the same ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct JobKey {
@@ -70,6 +72,15 @@ pub(super) struct JobTable {
 }
 
 impl JobTable {
+    pub(super) fn new(batch_size: u32) -> Self {
+        // A batch can arrive while the reclaimer still acknowledges the previous one.
+        let capacity = 2 * batch_size.min(MAX_PREALLOCATED_BATCH) as usize;
+        Self {
+            jobs: Vec::with_capacity(capacity),
+            ..Self::default()
+        }
+    }
+
     /// Adds the entries of one read, and returns its number. The `done` entries need no call.
     ///
     /// An entry replaces an earlier job with its ID, whose result must not acknowledge it.
