@@ -203,7 +203,8 @@ impl Renewer {
         }
 
         let partitions = self.lanes.partitions();
-        let stamps = stamps_to_watch(view, lease.token(), |p| lease.is_eligible(p, partitions));
+        let is_eligible = |p| lease.is_eligible(p, partitions);
+        let stamps = stamps_to_watch(&view.stamps, &view.owners, lease.token(), is_eligible);
         if stamps.is_empty() {
             return self.stamp_watch.reset();
         }

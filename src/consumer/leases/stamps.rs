@@ -13,7 +13,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::rebalance::RenewalView;
 use crate::{
     base::clock,
     net::HistoryId,
@@ -63,19 +62,20 @@ impl fmt::Display for Stamp {
 
 /// Returns the stamps of the other members. Omits an owner if this instance could take none of its partitions.
 pub(super) fn stamps_to_watch(
-    view: &RenewalView,
+    stamps: &BTreeSet<Stamp>,
+    owners: &BTreeMap<u32, LeaseHolder>,
     me: &LeaseHolder,
     is_eligible: impl Fn(u32) -> bool,
 ) -> BTreeSet<Stamp> {
     let mut is_replaceable = BTreeMap::new();
-    for (partition, owner) in &view.owners {
+    for (partition, owner) in owners {
         let instance = owner.instance().to_string();
         *is_replaceable.entry(instance).or_default() |= is_eligible(*partition);
     }
     is_replaceable.insert(me.instance().to_string(), false);
 
     let is_watched = |stamp: &&Stamp| is_replaceable.get(&stamp.instance) != Some(&false);
-    view.stamps.iter().filter(is_watched).cloned().collect()
+    stamps.iter().filter(is_watched).cloned().collect()
 }
 
 /// The stamps of an unbroken run of replies.
@@ -202,12 +202,9 @@ mod tests {
     fn owner_is_watched_only_if_this_instance_can_take_one_of_its_partitions() {
         let owners = ["me", "mixed", "mixed", "ineligible"].map(token);
         let stamps = |pods: &[&str]| pods.iter().map(|pod| stamp(pod, 1)).collect();
-        let view = RenewalView {
-            owners: (0..).zip(owners).collect(),
-            stamps: stamps(&["me", "mixed", "ineligible", "spare"]),
-            ..RenewalView::default()
-        };
-        let watched = stamps_to_watch(&view, &token("me"), |p| p < 2);
+        let owners = (0..).zip(owners).collect();
+        let all = stamps(&["me", "mixed", "ineligible", "spare"]);
+        let watched = stamps_to_watch(&all, &owners, &token("me"), |p| p < 2);
         assert_eq!(watched, stamps(&["mixed", "spare"]));
     }
 }

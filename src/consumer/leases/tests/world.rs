@@ -441,7 +441,7 @@ impl World {
         m.superseded = false;
         m.extend_fence(now);
         if m.profile.takeover_timeout.is_some() {
-            let stamps = stamps_to_watch(&view, &m.token, |_| true);
+            let stamps = stamps_to_watch(&view.stamps, &view.owners, &m.token, |_| true);
             m.stamp_watch
                 .record(stamps, HistoryId::Known(self.failovers), now);
         }
