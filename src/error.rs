@@ -356,6 +356,27 @@ impl Error {
         Self::new(ErrorKind::Protocol, operation, "unexpected script reply")
     }
 
+    /// Returns `true` if the error ends by itself when a restart, failover or network outage is over.
+    pub(crate) fn is_outage(&self) -> bool {
+        const CODES: [&str; 8] = [
+            "MOVED",
+            "ASK",
+            "TRYAGAIN",
+            "UNBLOCKED",
+            "CLUSTERDOWN",
+            "LOADING",
+            "MASTERDOWN",
+            "NOREPLICAS",
+        ];
+
+        match self.kind() {
+            ErrorKind::Io | ErrorKind::Timeout | ErrorKind::NotDurable => true,
+            ErrorKind::Connect => self.is_retryable(),
+            _ if self.server_error_kind() == Some(ServerErrorKind::ReadOnly) => true,
+            _ => self.server_code().is_some_and(|code| CODES.contains(&code)),
+        }
+    }
+
     /// Background threads do not warn about these errors, because the connection layer logs outages.
     pub(crate) fn is_outage_or_shutdown(&self) -> bool {
         use ErrorKind::{Connect, Io, Stopped, Timeout};

@@ -65,6 +65,11 @@ impl Round {
         self.timeout
     }
 
+    /// Returns the error that will be logged after this round.
+    pub(crate) fn error(&self) -> Option<&Error> {
+        self.errors.kept.as_ref()
+    }
+
     /// Closes all connections. For a service that has no work.
     pub(crate) fn disconnect(&mut self) {
         self.connection.close_all();

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     base::{Deadline, log},
-    error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
+    error::{Error, ErrorKind, Outcome, Result},
     metrics::PublishCounter,
     net::{ClientId, Target, WriteSocket},
     topic::Stamp,
@@ -249,27 +249,6 @@ fn count_possible_duplicate(encoder: &Encoder) {
          +client|setname +client|list +client|kill (event=possible_duplicate topic={}){suppressed}",
         context.topic.name
     );
-}
-
-/// Returns whether an error ends by itself when a restart, failover or network outage is over.
-pub(super) fn is_outage(e: &Error) -> bool {
-    const CODES: [&str; 8] = [
-        "MOVED",
-        "ASK",
-        "TRYAGAIN",
-        "UNBLOCKED",
-        "CLUSTERDOWN",
-        "LOADING",
-        "MASTERDOWN",
-        "NOREPLICAS",
-    ];
-
-    match e.kind() {
-        ErrorKind::Io | ErrorKind::Timeout | ErrorKind::NotDurable => true,
-        ErrorKind::Connect => e.is_retryable(),
-        _ if e.server_error_kind() == Some(ServerErrorKind::ReadOnly) => true,
-        _ => e.server_code().is_some_and(|code| CODES.contains(&code)),
-    }
 }
 
 /// Replaces each result that is in doubt, unless its server fails again. `timeouts` is called for each request.

@@ -22,7 +22,7 @@ use super::{
     encoder::Encoder,
     multiplexer::Waiter,
     record::Record,
-    recovery::{RoutedResult, SendResult, is_outage},
+    recovery::{RoutedResult, SendResult},
     topic_connection::TopicConnection,
     topic_writer::{TopicWriter, error_of, merge_errors},
 };
@@ -411,7 +411,7 @@ impl PublisherShared {
         let mut retries = RedirectState::default();
         let mut has_reconnected = false;
         while let SendResult::Unsent(e) = &failed.result
-            && is_outage(e)
+            && e.is_outage()
             && !deadline.remaining().is_zero()
         {
             // Connecting has already been retried for as long as the deadline allows.

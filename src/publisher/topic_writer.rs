@@ -17,7 +17,7 @@ use super::{
     marker::Dedupe,
     pipeline::{CHUNK_BYTES, Pipeline},
     record::Record,
-    recovery::{RoutedResult, SendResult, is_outage, resolve},
+    recovery::{RoutedResult, SendResult, resolve},
     topic_connection::{Timeouts, TopicConnection, release_if_large},
 };
 use crate::{
@@ -273,7 +273,7 @@ impl TopicWriter {
                 Err(e) => e,
                 done => return done,
             };
-            let is_over = !is_outage(&e) || !retries.back_off(&e, deadline);
+            let is_over = !e.is_outage() || !retries.back_off(&e, deadline);
             let e = match earlier {
                 Some(earlier) => merge_errors(earlier, e, deadline),
                 None => e,
@@ -490,7 +490,7 @@ impl TopicWriter {
     fn retry_cause<'a>(&self, routed: &'a RoutedResult) -> Option<&'a Error> {
         let RoutedResult { partition, result } = routed;
         result.error().filter(|e| match result {
-            SendResult::Unsent(_) => is_outage(e) && !self.blocked.contains_key(partition),
+            SendResult::Unsent(_) => e.is_outage() && !self.blocked.contains_key(partition),
             SendResult::InDoubt(_) => e.is_retryable(),
             SendResult::Stored(_) | SendResult::Undecided(_) => false,
         })
@@ -520,7 +520,7 @@ impl TopicWriter {
                         encoder.add_context(e, *partition)
                     }
                 });
-            if !encoder.is_spread() && is_outage(cause) {
+            if !encoder.is_spread() && cause.is_outage() {
                 outage.get_or_insert_with(|| e.clone());
             }
         }

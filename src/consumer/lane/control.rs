@@ -22,16 +22,13 @@ use crate::{
         gap::{Gap, GapCause},
         report_loss,
     },
-    net::{Connection, STOP, commands},
+    net::{Connection, RedirectState, STOP, commands},
     services::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     wire::StreamId,
 };
 
-/// Delay before retrying a failed request.
+/// Delay before a retry, unless the cause is an outage.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// If connections keep failing within this time, the lane backs off before reconnecting.
-const SHORT_LIVED_MS: u64 = 1000;
 
 /// The maximum polling delay if the server ignores `BLOCK`.
 const POLL_CAP: Duration = Duration::from_millis(100);
@@ -85,6 +82,13 @@ enum Role {
     },
 }
 
+/// Consecutive failed requests.
+struct Failures {
+    /// The time of the first, on the coarse clock.
+    since_ms: u64,
+    backoff: RedirectState,
+}
+
 /// Decides whether a lane may proceed and how long it waits. Displays as the lane's `key=value` log context.
 pub(crate) struct Control {
     env: Arc<ConsumerEnv>,
@@ -92,10 +96,7 @@ pub(crate) struct Control {
     spec: LaneSpec,
     outage: RefCell<OutageLog>,
     idle: IdleBackoff,
-    /// The time of the last connect, on the coarse clock.
-    connected_ms: Cell<u64>,
-    /// Whether a connection has failed soon after connecting, with no successful read since.
-    short_lived: Cell<bool>,
+    failures: RefCell<Option<Failures>>,
     role: Cell<Role>,
     /// The first cause passed to [`interrupt`](Self::interrupt).
     cause: Cell<Option<Interruption>>,
@@ -110,8 +111,7 @@ impl Control {
             resources: Arc::clone(resources),
             spec,
             outage: RefCell::default(),
-            connected_ms: Cell::default(),
-            short_lived: Cell::default(),
+            failures: RefCell::default(),
             role: Cell::new(Role::Lane),
             cause: Cell::default(),
         }
@@ -309,7 +309,6 @@ impl Control {
         io.connect()?;
         self.stats().set_connecting(false);
         self.stats().add(LaneCounter::Connects, 1);
-        self.connected_ms.set(clock::coarse_ms());
 
         let timeout = self.env.settings.read_timeout.max(self.env.timeout);
         self.verify_history(io.connection("connect")?, timeout)
@@ -443,7 +442,7 @@ impl Control {
 
     pub(crate) fn mark_recovered(&self) {
         self.stats().set_state(LaneState::Running, "");
-        self.short_lived.set(false);
+        self.failures.take();
         let ended = self.outage.borrow_mut().end();
         if let Some(outage) = ended {
             log::log!(
@@ -454,7 +453,7 @@ impl Control {
     }
 
     pub(crate) fn has_outage(&self) -> bool {
-        self.outage.borrow().is_failing()
+        self.failures.borrow().is_some() || self.outage.borrow().is_failing()
     }
 
     /// Reports a failed request and sleeps before the retry, if appropriate. `state` overrides the state that
@@ -476,42 +475,50 @@ impl Control {
             return;
         }
 
-        let lived = clock::coarse_ms().saturating_sub(self.connected_ms.get());
-        let short = lived < SHORT_LIVED_MS;
-        let is_routine = matches!(e.server_code(), Some("MOVED" | "NOSCRIPT"));
-        if is_routine && !short && !self.has_outage() {
-            // Not an outage: the slot moved or the script cache was flushed. Reconnecting fixes
-            // both.
-            log::debug!("reconnecting: {e} ({self})");
-            io.disconnect();
-            return;
+        let is_first = !self.has_outage();
+        let mut failures = self.failures.take().unwrap_or_else(|| Failures {
+            since_ms: clock::coarse_ms(),
+            backoff: RedirectState::default(),
+        });
+        // A new primary lacks the scripts. The read that follows the script is outstanding, so the lane reconnects.
+        let is_outage = e.is_outage() || e.server_code() == Some("NOSCRIPT");
+
+        // A single redirect does not affect health.
+        if !(is_outage && is_first && e.kind() == ErrorKind::Server) {
+            self.record_failure(e, state);
         }
 
-        let state = self.report_failure(e, state);
-        let reusable = e.is_connection_reusable() || state == LaneState::Ahead;
-        if !reusable || io.is_outstanding() {
+        // An outage is logged once it has lasted as long as a timeout, so a planned failover is not.
+        let lasted = Duration::from_millis(clock::coarse_ms().saturating_sub(failures.since_ms));
+        if is_outage && e.kind() != ErrorKind::Timeout && lasted < self.settings().read_timeout {
+            log::debug!("request failed, retrying: {e} ({self})");
+        } else {
+            self.log_failure(e);
+        }
+
+        let is_reusable = e.is_connection_reusable() || state == Some(LaneState::Ahead);
+        if !is_reusable || io.is_outstanding() {
             io.disconnect();
         }
 
-        // The circuit breaker already delays failed connects. A long-lived connection is replaced
-        // immediately.
-        let at_once = match e.kind() {
-            _ if e.is_node_failure() => false,
-            ErrorKind::Io | ErrorKind::Timeout if short => {
-                let is_repeated = self.short_lived.replace(true);
-                !is_repeated
-            }
-            ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => true,
-            _ => false,
+        let delay = match e.kind() {
+            // The circuit breaker already delays failed connects.
+            ErrorKind::Connect if !e.is_node_failure() => Duration::ZERO,
+            _ if is_outage => failures.backoff.next_delay_without_deadline(e),
+            _ => jittered(RETRY_DELAY),
         };
-
-        if !at_once {
-            self.sleep(jittered(RETRY_DELAY));
-        }
+        self.failures.replace(Some(failures));
+        self.sleep(delay);
     }
 
-    /// Logs and counts a failed request. Reports and returns `state`, or else the state that the error implies.
-    pub(crate) fn report_failure(&self, e: &Error, state: Option<LaneState>) -> LaneState {
+    /// Logs and counts a failed request, and reports the state that the error implies.
+    pub(crate) fn report_failure(&self, e: &Error) {
+        self.record_failure(e, None);
+        self.log_failure(e);
+    }
+
+    /// Counts a failed request. Reports `state`, or else the state that the error implies.
+    fn record_failure(&self, e: &Error, state: Option<LaneState>) {
         let cause = Cause::of(e);
         let state = state.unwrap_or(match cause {
             Cause::DeadLetters => LaneState::Blocked,
@@ -526,11 +533,13 @@ impl Control {
 
         let errors = &self.env.counters.errors;
         errors.count(ErrorAction::Transport, e.kind().name());
+    }
+
+    fn log_failure(&self, e: &Error) {
         log::error_throttled!(
             self.outage.borrow_mut(),
             "request failed, retrying: {e} (event=read_failed {self}){suppressed}"
         );
-        state
     }
 
     /// Calls the `on_gap` hook, if there is one.

@@ -484,7 +484,7 @@ impl Tracker for KeyedTask {
                 Ok(stored)
             }
             Err(e) => {
-                control.report_failure(&e, None);
+                control.report_failure(&e);
                 let spread = DEAD_LETTER_SPACING_MS * self.shared.lock().blocked.len() as u64;
                 Err(Interruption::RetryAfter(
                     RETRY_DELAY + Duration::from_millis(fastrand::u64(..=spread)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::target::Target;
 use crate::{
-    base::{Deadline, exponential},
+    base::{Deadline, exponential, jittered},
     error::{Error, Outcome, Result},
     net::transport::Interrupt,
 };
@@ -12,6 +12,9 @@ use crate::{
 /// Backoff while a slot is migrating or has no primary.
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
+/// After this many backoffs, which take about 3 s, an operation without a deadline uses [`SLOW_BACKOFF`].
+const MAX_QUICK_BACKOFFS: u32 = 16;
+const SLOW_BACKOFF: Duration = Duration::from_secs(1);
 /// `MOVED` replies beyond this number are delayed, in case two nodes redirect to each other.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
@@ -113,6 +116,16 @@ impl RedirectState {
         delay < remaining
     }
 
+    /// Returns the backoff of an operation that is retried until it succeeds. It slows down in a long outage, because
+    /// each lane may reconnect for every attempt.
+    pub(crate) fn next_delay_without_deadline(&mut self, e: &Error) -> Duration {
+        let delay = self.next_delay(e).unwrap_or_default();
+        if self.backoffs > MAX_QUICK_BACKOFFS {
+            return jittered(SLOW_BACKOFF);
+        }
+        delay
+    }
+
     /// Returns the backoff before the next attempt, or `None` to retry immediately.
     ///
     /// `MOVED` ends a migration, so it must not inherit the backoff that grew during the migration.
@@ -151,6 +164,17 @@ mod tests {
             assert!(delay(&mut state, "ASK").unwrap() >= MAX_BACKOFF);
             assert_eq!(delay(&mut state, "MOVED"), None);
         }
+    }
+
+    #[test]
+    fn backoff_without_deadline_slows_down_only_in_a_long_outage() {
+        let mut state = RedirectState::default();
+        let mut next = |reply| state.next_delay_without_deadline(&Error::server("read", reply));
+        for _ in 0..MAX_QUICK_BACKOFFS {
+            assert!(next(b"CLUSTERDOWN") <= MAX_BACKOFF.mul_f64(1.25));
+        }
+        assert!(next(b"CLUSTERDOWN") >= SLOW_BACKOFF);
+        assert_eq!(next(b"MOVED 7 a:1"), Duration::ZERO);
     }
 
     #[test]

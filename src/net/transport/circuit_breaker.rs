@@ -18,7 +18,7 @@ use super::interrupt::Interrupt;
 use crate::{
     base::{OutageLog, Suppressed, clock, fork::PerProcess, jittered, log, sync::Mutex},
     config::{Address, ConnectOptions},
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, ServerErrorKind},
 };
 
 /// The shortest delay after a failed attempt. Jitter is added.
@@ -30,6 +30,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
 /// After this long without a connection attempt, a reply on an open connection ends an outage.
 const ABANDONED_OUTAGE: Duration = Duration::from_secs(10);
+/// A server that has become a replica is not logged for this long, because the client may be about to find its successor.
+const FAILOVER_TIME: Duration = Duration::from_secs(3);
 /// How long attempts are unrestricted after a success.
 const HEALTHY_WINDOW: Duration = Duration::from_secs(1);
 
@@ -464,7 +466,15 @@ impl DialPermit<'_> {
                 return;
             }
             self.breaker.may_be_down.store(true, Ordering::Relaxed);
-            let permit = state.log.permit().filter(|_| !self.breaker.is_private);
+
+            let is_new = |down: &ServerOutage| now < down.since + FAILOVER_TIME;
+            let is_failover = reason.server_error_kind() == Some(ServerErrorKind::ReadOnly)
+                && state.limiter.down.as_ref().is_some_and(is_new);
+            let permit = if is_failover || self.breaker.is_private {
+                None
+            } else {
+                state.log.permit()
+            };
             (permit, std::mem::take(&mut state.waiting))
         };
 

@@ -15,10 +15,10 @@ use crate::{
     background::{BackgroundLock, Round, RoundErrors, Service, group_by_server, release_locks},
     base::{Deadline, LogThrottle, OutageLog, clock, jittered, log},
     config::{AclRole, AclRules},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     metrics::{Cause, PublishCounter, PublishCountsByTopic},
     net::{
-        Connection, Target,
+        Connection, RedirectState, Target,
         commands::{self, run_each},
     },
     topic::{
@@ -46,6 +46,7 @@ const NOPERM_BACKOFF: Duration = Duration::from_mins(1);
 pub(crate) struct DelayScheduler {
     topics: TopicStates<TopicQueues>,
     next_poll: Instant,
+    backoff: RedirectState,
     /// Identifies this client in locks.
     token: Arc<str>,
     counts: Arc<PublishCountsByTopic>,
@@ -193,11 +194,22 @@ impl Service for DelayScheduler {
             round.disconnect();
         }
 
-        if is_woken || clock::now() >= self.next_poll {
+        let must_poll = is_woken || clock::now() >= self.next_poll;
+        if must_poll {
             self.next_poll = clock::now() + jittered(POLL_INTERVAL);
             self.poll(round, is_woken);
         }
         self.publish_due(round);
+
+        match round.error() {
+            // Retry soon after a failover. More attempts on an unreachable server would delay the other servers.
+            Some(e) if e.is_outage() && matches!(e.kind(), ErrorKind::Server | ErrorKind::Io) => {
+                let delay = self.backoff.next_delay_without_deadline(e);
+                self.next_poll = self.next_poll.min(clock::after(delay));
+            }
+            None if must_poll => self.backoff = RedirectState::default(),
+            _ => {}
+        }
     }
 
     fn log_failure(&self, failures: &mut OutageLog, e: &Error) {
@@ -226,6 +238,7 @@ impl DelayScheduler {
             topics: TopicStates::new(topics),
             token: Arc::clone(token),
             counts: Arc::clone(counts),
+            backoff: RedirectState::default(),
             // Delay the first poll so that short-lived processes do not take locks.
             next_poll: clock::now() + jittered(POLL_INTERVAL),
         }

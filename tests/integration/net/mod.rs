@@ -5,6 +5,7 @@
 
 mod credentials;
 mod error_replies;
+mod failovers;
 mod outages;
 mod reply_formats;
 mod sockets;

@@ -1,0 +1,191 @@
+//! Planned failovers and slow requests, which must neither delay consumers nor look like an outage.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread,
+};
+
+use streamlane::{
+    consumer::LaneState,
+    testing::{PrivateServer, Reply},
+    *,
+};
+
+use crate::support::{
+    case::Case,
+    harness::{PrivateCluster, StubResponse},
+    instance::Instance,
+    proxy::*,
+    replication::*,
+    *,
+};
+
+/// The transactional mode writes a key with this hash tag.
+const TOPIC: &str = "effects";
+
+/// Exchanges the roles of two servers twice, while consumers of each kind read one busy and one idle partition.
+fn assert_quiet_failovers(url: &str, servers: &[PrivateServer], start: impl Fn(usize, usize)) {
+    capture_logs();
+    let modes = [
+        Mode::ORDERED,
+        Mode::KEYED,
+        Mode::TRANSACTIONAL,
+        Mode::POLLING,
+        Mode::LIVE,
+        Mode::WORK_QUEUE,
+        Mode::POOL,
+        Mode::LEASED_QUEUE,
+    ];
+    let publisher = open(url, TOPIC, 2).publisher(TOPIC).unwrap();
+    let consumers = modes.map(|mode| {
+        let streams = open(url, TOPIC, 2);
+        let builder = mode.builder(&streams, TOPIC).name(unique_topic());
+        let builder = builder.block_timeout(NEVER).read_timeout(WAIT_TIMEOUT);
+        let seen = Seen::default();
+        let record = seen.clone();
+        let handler = move |m: &Message<'_>| {
+            record.push(body_text(m));
+            Ok(())
+        };
+        let instance = Instance::start(mode, streams, builder, handler).unwrap();
+        instance.wait_for_all(LaneState::Running);
+        (instance, seen)
+    });
+
+    let publish = |partition, body: &str| {
+        let record = Record::new("T", body).partition(partition);
+        wait_until("a publish", || publisher.send(&record).is_ok());
+    };
+    for (old, new) in [(0, 1), (1, 0)] {
+        wait_until("the replication link", || is_linked(&servers[new]));
+        start(old, new);
+        wait_until("the promotion", || {
+            publish(0, "busy");
+            let info = servers[new].command(&["INFO", "replication"]);
+            info.is_ok_and(|info| info.text().contains("role:master"))
+        });
+
+        for partition in 0..2 {
+            let body = format!("{new} {partition}");
+            publish(partition, &body);
+            for (_, seen) in &consumers {
+                wait_until("the next message", || seen.all().contains(&body));
+            }
+        }
+    }
+
+    for server in servers {
+        assert_eq!(logged(&["ERROR", &host_list([server])]), [""; 0]);
+    }
+}
+
+#[test]
+fn failover_command_logs_no_error() {
+    let servers = replicated_pair(PrivateServer::builder());
+    let url = format!("redis://{}", host_list(&servers));
+    assert_quiet_failovers(&url, &servers, |old, _| {
+        run_command(&servers[old], &["FAILOVER"]);
+    });
+}
+
+#[test]
+fn cluster_failover_logs_no_error() {
+    let cluster = PrivateCluster::start(1, 1).unwrap();
+    let nodes = cluster.nodes();
+    for node in nodes {
+        // A busy machine must not cause an unplanned failover.
+        run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
+    }
+    assert_quiet_failovers(&cluster.url(), nodes, |_, new| {
+        run_command(&nodes[new], &["CLUSTER", "FAILOVER"]);
+    });
+}
+
+/// Every other read is rejected. With a second's delay for each, the test would exceed its time limit fivefold.
+fn read_is_retried_promptly_after_the_errors_of_a_failover(mode: Mode) {
+    const ERRORS: [&str; 4] = [
+        "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
+        "MASTERDOWN Link with MASTER is down",
+        "CLUSTERDOWN The cluster is down",
+        "TRYAGAIN Multiple keys request during rehashing of slot",
+    ];
+
+    let mut case = Case::new(mode, 1);
+    case.publish(0, &numbers(0..100));
+    let stream = stream_key(&case.topic, 0);
+    let mut errors = ERRORS.iter().cycle();
+    let mut has_failed = false;
+    let front = intercepting_proxy(&case.server, move |args, _| {
+        // A queue rereads its pending entries after an error.
+        let is_pending_read = is_command(args, "XREADGROUP") && !has_arg(args, ">");
+        if !args[0].starts_with(b"XREAD") || !has_arg(args, &stream) || is_pending_read {
+            return None;
+        }
+        has_failed = !has_failed;
+        has_failed.then(|| StubResponse::Reply(Reply::Error((*errors.next().unwrap()).into())))
+    });
+
+    case.settings = case.settings.clone().url(front.url());
+    let _instance = case.start(|b| b.batch_size(1).read_timeout(WAIT_TIMEOUT));
+    case.processed.wait_for(100);
+    assert_eq!(case.logged(&["ERROR"]), [""; 0]);
+}
+in_modes!(read_is_retried_promptly_after_the_errors_of_a_failover: ordered, pool);
+
+#[test]
+fn lasting_outage_of_reads_is_logged() {
+    let case = Case::new(Mode::WORK_QUEUE, 1);
+    let instance = case.start(|b| b.read_timeout(SECOND));
+    instance.wait_for_all(LaneState::Running);
+
+    case.redis("CONFIG SET min-replicas-to-write 1");
+    let lane = format!("topic={} partition=0", case.topic);
+    wait_for_log(&["ERROR", "event=read_failed", "NOREPLICAS", &lane]);
+}
+
+/// The scheduler polls about once a second, so the test would exceed its time limit if it waited for each poll.
+#[test]
+fn delayed_message_is_retried_promptly_after_a_failover() {
+    static MUST_FAIL: AtomicBool = AtomicBool::new(false);
+
+    let server = server();
+    let topic = &*unique_topic();
+    let stream = stream_key(topic, 0);
+    let key = stream.clone();
+    let front = intercepting_proxy(&server, move |args, _| {
+        let is_due_script = args[0].starts_with(b"EVAL") && has_arg(args, &key);
+        let is_due_script = is_due_script && !has_arg(args, "delayed");
+        (is_due_script && MUST_FAIL.swap(false, SeqCst))
+            .then(|| StubResponse::Reply(Reply::Error("MASTERDOWN Link is down".into())))
+    });
+    let streams = open(&front.url(), topic, 1);
+    let publisher = streams.publisher(topic).unwrap();
+
+    let mut scheduled = 0;
+    wait_until("50 delayed messages", || {
+        if command_int(&server, &["XLEN", &stream]) == scheduled {
+            assert!(!MUST_FAIL.swap(true, SeqCst), "no request has failed");
+            let record = Record::new("T", "delayed");
+            let soon = publisher::DeliveryTime::After(ms(1));
+            publisher.schedule(&record, soon).unwrap();
+            scheduled += 1;
+        }
+        scheduled > 50
+    });
+}
+
+#[test]
+fn slow_publish_does_not_reconnect_idle_lanes() {
+    let mut case = Case::new(Mode::ORDERED, 8);
+    case.settings = case.settings.clone().publish_timeout(2 * SECOND);
+    let instance = case.start(|b| b.block_timeout(NEVER).read_timeout(WAIT_TIMEOUT));
+    let publisher = instance.streams.publisher(&case.topic).unwrap();
+    wait_until_idle(&instance.streams);
+    let connects = instance.total(|p| p.connects);
+
+    case.redis("CLIENT PAUSE 60000 WRITE");
+    publisher.publish("k", "T", "slow").unwrap_err();
+    case.redis("CLIENT UNPAUSE");
+    thread::sleep(SECOND + SHORT); // The interval of the `PING`.
+    assert_eq!(instance.total(|p| p.connects), connects);
+}
