@@ -65,10 +65,12 @@ section! {
         /// Whether an ordered consumer prefetches the next batch while the current one is handled. It never does if
         /// `commit` is `batch` or `message`.
         read_ahead: bool = true, FLAG;
-        /// The `BLOCK` timeout of an idle lane. It does not delay messages, pauses or shutdown.
+        /// The `BLOCK` timeout of an idle lane. It does not delay pauses or shutdown. It delays messages only if
+        /// the lane's connection goes silent while the others work: the lane then reconnects after this time plus
+        /// `read_timeout`.
         block_timeout: Duration = 10 * SECOND, duration(MILLISECOND, HOUR);
         /// How long to wait for a reply, beyond `block_timeout`, before the connection is closed. Also the timeout of
-        /// the `PING` that detects a frozen server.
+        /// the `PING` that detects a frozen or replaced server, and how long an outage lasts before a lane logs it.
         read_timeout: Duration = 3 * SECOND, duration(MILLISECOND, 10 * MINUTE);
         /// If set, reads do not block, and an idle lane backs off up to this interval. Blocking reads have the lower
         /// latency.

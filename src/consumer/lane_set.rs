@@ -7,7 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -19,9 +19,12 @@ use crate::{
     error::{Error, ErrorKind, Result},
     health::LagTracker,
     metrics::{HistogramSnapshot, LaneCounter, LaneState, LaneStats},
-    net::STOP,
+    net::{STOP, Target},
     topic::Pauses,
 };
+
+/// Spreads the reconnects of many lanes, because their server may be overloaded.
+const WAKE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A handle to a running or exited lane thread.
 pub(super) struct LaneHandle {
@@ -210,6 +213,16 @@ impl LaneSet {
     /// Ends the idle reads of all lanes.
     pub(super) fn wake(&self) {
         self.0.lock().each(|spec| spec.interrupt.set(WAKE));
+    }
+
+    /// Ends the idle reads on `server`, and sleeps for [`WAKE_INTERVAL`] after each lane.
+    pub(super) fn wake_gradually(&self, server: &Target) {
+        for lane in self.all() {
+            if server.for_key(&lane.spec.key).same_node(server) {
+                lane.spec.interrupt.set(WAKE);
+                lane.spec.interrupt.sleep(WAKE_INTERVAL, STOP);
+            }
+        }
     }
 
     pub(super) fn pause(&self) {

@@ -38,7 +38,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     health::liveness_failure,
     metrics::LaneState,
-    net::{Connection, Interrupt, PooledConnection, STOP},
+    net::{Connection, Interrupt, PooledConnection, STOP, Target},
     services::{ConsumerStatus, Context, RunningConsumer, STOP_RETRY_DELAY},
     topic::Pauses,
     wire::Position,
@@ -754,6 +754,10 @@ impl RunningConsumer for Supervisor {
                 self.state.lanes.wake();
             }
         }
+    }
+
+    fn reconnect_idle_lanes(&self, server: &Target) {
+        self.state.lanes.wake_gradually(server);
     }
 
     fn set_stored_pauses(&self, pauses: Pauses) {

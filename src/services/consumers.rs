@@ -36,6 +36,8 @@ pub(crate) trait RunningConsumer: Send + Sync {
     fn replay_stream(&self) -> Option<&str>;
     /// Makes the lanes deliver the entries of that stream, if it has any. Does not block.
     fn set_has_replays(&self, has_replays: bool);
+    /// Ends the idle reads on `server` one after another, which takes 2 ms for each lane.
+    fn reconnect_idle_lanes(&self, server: &Target);
     /// Pauses and resumes lanes to match the pauses that operators have stored. Does not block.
     fn set_stored_pauses(&self, pauses: Pauses);
     /// Signals all threads to stop. Does not block.

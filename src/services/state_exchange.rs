@@ -2,6 +2,7 @@
 //!
 //! It shares the thread, connections and one-second tick of the lag sampler. After a failure, the last known pauses
 //! stay in effect. Each tick starts with a `PING` to every server, because idle lanes are slow to detect a frozen one.
+//! If it times out, the server's idle lanes reconnect as soon as a new connection gets a reply.
 
 use std::{
     collections::BTreeMap,
@@ -14,13 +15,13 @@ use super::consumers::{ConsumerSet, RunningConsumer};
 use crate::{
     background::{Round, Service},
     base::{LogThrottle, OutageLog, clock, log},
-    error::{Error, Result},
+    error::{Error, ErrorKind, Result},
     health::{
         Sampler,
         lane_report::{LaneReport, REPORT_INTERVAL, encode_report, parse_report},
     },
     net::{
-        Connection,
+        Connection, Target,
         commands::{self, run_each},
         scripts::write_despite_oom,
     },
@@ -38,6 +39,8 @@ pub(super) struct StateExchange {
     reports: BTreeMap<(String, Member), InstanceReport>,
     /// When to rewrite all reports.
     next_refresh: Instant,
+    /// The servers that have not replied since a `PING` timed out.
+    silent: Vec<Arc<Target>>,
     throttle: LogThrottle,
 }
 
@@ -63,13 +66,14 @@ impl StateExchange {
             sampler,
             reports: BTreeMap::new(),
             next_refresh: clock::now(),
+            silent: Vec::new(),
             throttle: LogThrottle::default(),
         }
     }
 
     /// A timeout is recorded by the server's circuit breaker, which health reports. It also reports a temporary
-    /// error such as `BUSY`.
-    fn ping_servers(&self, round: &mut Round) {
+    /// error such as `BUSY`. Returns `true` after a timeout.
+    fn ping_servers(&mut self, round: &mut Round) -> bool {
         let mut servers = Vec::new();
         let mut rejection = None;
         for consumer in self.consumers.all() {
@@ -80,23 +84,44 @@ impl StateExchange {
             }
         }
 
+        let mut has_timed_out = false;
+        let mut recovered = Vec::new();
         round.for_each_server(
             &mut servers,
             |(server, _)| server,
             |c, servers, _| {
+                let server = &servers[0].0;
                 let timeout = servers.iter().map(|(_, timeout)| *timeout).min();
                 match commands::ping().run(c, timeout.unwrap_or_default()) {
+                    Ok(()) => {}
                     Err(e) if e.is_connection_reusable() => {
                         if rejection.is_none() && e.is_retryable() {
                             rejection = Some(e);
                         }
-                        Ok(())
                     }
-                    result => result,
+                    Err(e) => {
+                        if e.kind() == ErrorKind::Timeout {
+                            has_timed_out = true;
+                            self.silent.retain(|other| !other.same_node(server));
+                            self.silent.push(Arc::clone(server));
+                        }
+                        return Err(e);
+                    }
                 }
+
+                recovered.extend(self.silent.extract_if(.., |other| other.same_node(server)));
+                Ok(())
             },
         );
         *self.consumers.ping_error.lock() = rejection;
+
+        // The connections of idle lanes may be silent too, which they would notice only after `block_timeout`.
+        for server in recovered {
+            for consumer in self.consumers.all() {
+                consumer.reconnect_idle_lanes(&server);
+            }
+        }
+        has_timed_out
     }
 
     /// Moves the reports to the consumers that take part in this round, and discards the others.
@@ -257,7 +282,11 @@ impl Service for StateExchange {
     }
 
     fn run_round(&mut self, round: &mut Round, is_woken: bool) {
-        self.ping_servers(round);
+        let has_timed_out = self.ping_servers(round);
+        if has_timed_out {
+            self.ping_servers(round); // A new connection may reach a replacement at once.
+        }
+
         self.sampler.run_round(round, is_woken);
         self.exchange(round);
     }

@@ -1,10 +1,11 @@
-//! Idle lanes with the default `block_timeout`, which is longer than each time limit here.
+//! Idle lanes with a `block_timeout` that is longer than each time limit here.
 
 use std::time::Duration;
 
 use streamlane::{
     Consumer,
     config::{ConsumerSettings, OnError},
+    testing::{Direction, Fault, Relay},
 };
 
 use super::{Case, case::retrying};
@@ -45,4 +46,19 @@ pub fn idle_lanes_are_woken_by_a_pause_and_a_replay(mode: Mode) {
     case.publish(0, &["a"]);
     case.processed.wait_for(1);
     assert_eq!(case.logged(&["event=read_failed"]), [""; 0]);
+}
+
+/// New connections work, as they do after the server behind an address was replaced.
+pub fn idle_lanes_reconnect_after_all_connections_go_silent(mode: Mode) {
+    let mut case = Case::new(mode, 2);
+    let relay = Relay::to(&case.server).unwrap();
+    case.settings = case.settings.clone().url(relay.url());
+    let instance = case.start(|b| b.block_timeout(NEVER).read_timeout(SECOND));
+    wait_until_idle(&instance.streams);
+
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+    case.publish(0, &["a"]);
+    case.publish(1, &["b"]);
+    case.processed.wait_for(2);
+    relay.heal();
 }

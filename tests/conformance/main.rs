@@ -171,6 +171,7 @@ promises! {
     health::blocked_start_is_not_ready except NEEDS_SERVER;
     idle::idle_consumer_reports_a_frozen_server_within_five_seconds except NEEDS_SERVER;
     idle::idle_lanes_are_woken_by_a_pause_and_a_replay except NEEDS_SERVER;
+    idle::idle_lanes_reconnect_after_all_connections_go_silent except NEEDS_SERVER;
 
     jobs::finished_jobs_are_acknowledged_during_a_later_call except NEEDS_SERVER, NO_JOBS, POLLED_COMMIT;
     jobs::job_that_arrives_just_after_a_pause_is_kept_alive except NEEDS_SERVER, NO_JOBS;
@@ -338,6 +339,7 @@ mod live {
         delivery::max_in_flight_limits_calls_and_starves_no_partition;
         health::blocked_start_is_not_ready;
         idle::idle_consumer_reports_a_frozen_server_within_five_seconds;
+        idle::idle_lanes_reconnect_after_all_connections_go_silent;
         policies::best_effort_skips_only_the_failed_message;
         policies::failure_logs_are_throttled;
         policies::stopped_or_blocked_message_holds_up_later_ones;
