@@ -1,8 +1,8 @@
 //! The reclaimer task: acknowledges finished jobs, keeps the others alive, and claims the pending entries of dead
 //! members. It never reads messages or calls handlers.
 //!
-//! `upkeep` manages this member's jobs. `orphans` claims the entries that `choice` selects, `election` selects the member that searches for them,
-//! and `client` is the connection.
+//! `upkeep` manages this member's jobs. `orphans` claims the entries that `choice` selects, `election` selects the member
+//! that searches for them, `grace` delays that after an outage, and `client` is the connection.
 
 use std::{
     sync::Arc,
@@ -12,6 +12,7 @@ use std::{
 use self::{
     client::{ReclaimerClient, ignore_missing},
     election::{HANDOVER_DELAY, Role},
+    grace::OutageGrace,
     orphans::OrphanClaimer,
 };
 use super::{
@@ -32,6 +33,7 @@ use crate::{
 mod choice;
 mod client;
 mod election;
+mod grace;
 mod orphans;
 mod upkeep;
 
@@ -48,6 +50,7 @@ pub(crate) struct Reclaimer {
     is_done: Box<dyn Fn() -> bool + Send>,
     role: Role,
     orphans: OrphanClaimer,
+    grace: OutageGrace,
     next_check: Instant,
     log_throttle: LogThrottle,
 }
@@ -69,6 +72,7 @@ impl Reclaimer {
             is_done: Box::new(is_done),
             role: Role::Follower,
             orphans: OrphanClaimer::default(),
+            grace: OutageGrace::default(),
             next_check: clock::now(),
             log_throttle: LogThrottle::default(),
         }
@@ -90,11 +94,16 @@ impl Reclaimer {
 
             self.role = election::elect(&mut self.client, &self.lease)?;
             let env = &self.client.group.env;
+            self.grace.on_check(clock::now(), env.settings.lease_ttl);
             env.cleanup
                 .set_delegated(env.is_work_queue() && self.role == Role::Follower);
         }
 
         lanes.retain(|lane| lane.can_read());
+        if self.grace.is_active(clock::now()) {
+            lanes.retain(|lane| !self.client.is_shared(lane.lane()));
+        }
+
         let searched = match self.search(&lanes, is_check_due) {
             Err(e) if !e.is_connection_reusable() => return Err(e),
             searched => searched,
