@@ -96,7 +96,7 @@ pub enum Outcome {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ServerErrorKind {
-    /// A temporary condition: `MASTERDOWN`, `CLUSTERDOWN`, `TRYAGAIN`, `BUSY`, `NOTBUSY`,
+    /// A temporary condition: `MASTERDOWN`, `CLUSTERDOWN`, `BUSY`, `NOTBUSY`,
     /// `UNBLOCKED`, `MISCONF`, `NOREPLICAS`, `NOSCRIPT` or `max number of clients`.
     Transient,
     /// The server is a replica (`READONLY`, or its refusal of `WAIT`). The primary must be looked up again.
@@ -113,8 +113,11 @@ pub enum ServerErrorKind {
     WrongType,
     /// The server does not support the command or subcommand.
     UnknownCommand,
-    /// Another cluster node serves the key (`MOVED`, `ASK`).
+    /// Another cluster node serves the key (`MOVED`).
     Moved,
+    /// The key's cluster slot is migrating to another node (`TRYAGAIN`, `ASK`). Commands with several keys fail until
+    /// the migration ends.
+    Migrating,
     /// Any other error reply.
     Other,
 }
@@ -126,13 +129,14 @@ impl ServerErrorKind {
         match code {
             b"LOADING" => Self::Loading,
             b"READONLY" => Self::ReadOnly,
-            b"MASTERDOWN" | b"CLUSTERDOWN" | b"TRYAGAIN" | b"BUSY" | b"UNBLOCKED" | b"MISCONF"
+            b"MASTERDOWN" | b"CLUSTERDOWN" | b"BUSY" | b"UNBLOCKED" | b"MISCONF"
             | b"NOREPLICAS" | b"NOTBUSY" | b"NOSCRIPT" => Self::Transient,
             b"NOAUTH" | b"WRONGPASS" => Self::Auth,
             b"NOPERM" => Self::NoPermission,
             b"OOM" => Self::OutOfMemory,
             b"WRONGTYPE" => Self::WrongType,
-            b"MOVED" | b"ASK" => Self::Moved,
+            b"MOVED" => Self::Moved,
+            b"TRYAGAIN" | b"ASK" => Self::Migrating,
             b"ERR" => Self::classify_generic(&reply[3..]),
             _ => Self::Other,
         }
@@ -168,7 +172,12 @@ impl ServerErrorKind {
     pub fn is_retryable(self) -> bool {
         matches!(
             self,
-            Self::Transient | Self::ReadOnly | Self::Loading | Self::OutOfMemory | Self::Moved
+            Self::Transient
+                | Self::ReadOnly
+                | Self::Loading
+                | Self::OutOfMemory
+                | Self::Moved
+                | Self::Migrating
         )
     }
 }
@@ -401,8 +410,20 @@ impl Error {
             _ => text,
         };
 
-        let mut e = Self::new(ErrorKind::Server, operation, message.to_owned());
-        e.0.reply = Some((ServerErrorKind::classify(text.as_bytes()), text.into()));
+        let kind = ServerErrorKind::classify(text.as_bytes());
+        let explanation = match kind {
+            ServerErrorKind::Migrating => {
+                " (the cluster slot is migrating to another node; let the resharding finish)"
+            }
+            _ => "",
+        };
+
+        let mut e = Self::new(
+            ErrorKind::Server,
+            operation,
+            [message, explanation].concat(),
+        );
+        e.0.reply = Some((kind, text.into()));
         e
     }
 
@@ -453,6 +474,10 @@ impl Error {
     /// denied or unknown command.
     pub(crate) fn is_permanent_rejection(&self) -> bool {
         self.is_connection_reusable() && !self.is_retryable()
+    }
+
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.server_error_kind() == Some(ServerErrorKind::Migrating)
     }
 
     pub(crate) fn is_wrong_type(&self) -> bool {
@@ -718,6 +743,8 @@ mod tests {
                 "ERR",
             ),
             ("MOVED 866 127.0.0.1:7001", Moved, "MOVED"),
+            ("ASK 866 127.0.0.1:7001", Migrating, "ASK"),
+            ("TRYAGAIN Multiple keys request", Migrating, "TRYAGAIN"),
             ("ERR syntax error", Other, "ERR"),
             ("something else", Other, "ERR"),
             ("", Other, ""),

@@ -97,7 +97,7 @@ fn check_state(p: &PartitionStatus) -> Option<Problem> {
     let reported = Some(p.reported_cause).filter(|cause| *cause != Cause::Healthy);
     let (status, cause) = match p.state {
         LaneState::Disconnected => (Unhealthy, Cause::Unreachable),
-        LaneState::Refused => (Unhealthy, Cause::Refused),
+        LaneState::Refused => (Unhealthy, reported.unwrap_or(Cause::Refused)),
         LaneState::Ahead => (Unhealthy, Cause::Stopped),
         LaneState::LeaseExpired => (Unhealthy, Cause::Unassigned),
         LaneState::Blocked if reported == Some(Cause::DeadLetters) => {
@@ -200,7 +200,7 @@ fn check_failures(p: &PartitionStatus, degrade: &mut impl FnMut(Cause, String)) 
     if let Some(error) = &p.commit_error {
         let reason = format!("cannot commit the position: {error}");
         let cause = match p.commit_cause {
-            Cause::Unreachable => Cause::Unreachable,
+            Cause::Unreachable | Cause::Migrating => p.commit_cause,
             _ => Cause::Refused,
         };
         degrade(cause, reason);

@@ -279,7 +279,7 @@ fn process_problems(active: &[&PartitionStatus], context: &HealthContext) -> Vec
 
 /// Reports a rejected lease renewal. It has the status of the expiry that follows, so that it sorts before that effect.
 fn check_renewal(ownership: &Ownership, active: &[&PartitionStatus]) -> Option<Problem> {
-    let error = ownership.renewal_rejection.as_ref()?;
+    let (cause, error) = ownership.renewal_rejection.as_ref()?;
 
     // A work queue holds no leases, so only its lanes show the expiry.
     let has_expired = |p: &&PartitionStatus| {
@@ -295,7 +295,11 @@ fn check_renewal(ownership: &Ownership, active: &[&PartitionStatus]) -> Option<P
     };
 
     let message = format!("{}/{}: {error}", ownership.topic, ownership.consumer);
-    Some(Problem::new(status, Cause::Refused, message))
+    let cause = match cause {
+        Cause::Migrating => Cause::Migrating,
+        _ => Cause::Refused,
+    };
+    Some(Problem::new(status, cause, message))
 }
 
 /// Evaluates the partition assignment rules.

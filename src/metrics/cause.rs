@@ -35,6 +35,8 @@ macro_rules! causes {
 causes! {
     /// Redis does not reply, or its primary is uncertain.
     Unreachable = "unreachable",
+    /// Requests wait until a cluster slot has migrated to another node.
+    Migrating = "migrating",
     /// Redis rejects a read or a write, or the consumer's set-up is faulty.
     Refused = "refused",
     /// A consumer has not started to read yet.
@@ -72,6 +74,7 @@ impl Cause {
     /// Returns the cause of a failed request.
     pub(crate) fn of(e: &Error) -> Self {
         match (e.kind(), e.server_code()) {
+            _ if e.is_migrating() => Self::Migrating,
             (_, Some("DEADLETTERSFULL")) => Self::DeadLetters,
             (ErrorKind::TopicFull, _) | (_, Some("OOM")) => Self::Full,
             (ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout, _) => Self::Unreachable,
@@ -83,7 +86,9 @@ impl Cause {
     /// as `READONLY`, `LOADING` or a timeout.
     pub(crate) fn of_rejection(e: &Error) -> Option<Self> {
         let is_temporary = e.server_error_kind()?.is_retryable();
-        let needs_operator = matches!(e.server_code(), Some("MISCONF" | "NOREPLICAS" | "OOM"));
+        // An interrupted resharding leaves its slot migrating.
+        let needs_operator =
+            e.is_migrating() || matches!(e.server_code(), Some("MISCONF" | "NOREPLICAS" | "OOM"));
         if is_temporary && !needs_operator {
             return None;
         }
@@ -168,7 +173,7 @@ mod tests {
             ("OOM not allowed", ErrorKind::Server, Cause::Full),
             ("LOADING the dataset", ErrorKind::Connect, Cause::Failing),
             ("READONLY replica", ErrorKind::Server, Cause::Failing),
-            ("TRYAGAIN later", ErrorKind::Server, Cause::Failing),
+            ("TRYAGAIN later", ErrorKind::Server, Cause::Migrating),
         ] {
             let e = Error::server("publish", reply.as_bytes()).with_kind(kind);
             assert_eq!(Cause::of_publish(&e), cause, "{reply}");

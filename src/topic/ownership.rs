@@ -10,6 +10,7 @@ use std::{
 use crate::{
     base::Escaped,
     config::Assignment,
+    metrics::Cause,
     wire::{LeaseHolder, PRESENCE, topic::parse_partition},
 };
 
@@ -41,8 +42,8 @@ pub struct Ownership {
     pub unowned_for: Option<Duration>,
     /// How long partitions may be unassigned before health is affected: one renewal interval.
     pub unowned_threshold: Duration,
-    /// The error, if Redis has rejected the last renewal and an operator must act.
-    pub(crate) renewal_rejection: Option<String>,
+    /// The cause and the error, if Redis has rejected the last renewal and an operator may have to act.
+    pub(crate) renewal_rejection: Option<(Cause, String)>,
 }
 
 /// The state of an instance's leases.

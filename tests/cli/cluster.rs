@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use streamlane::{
-    Message, Settings, Streams,
-    config::OnError,
+    Message, Record, Settings, Streams,
+    config::{Delivery, OnError},
+    health::Cause,
     testing::{Reply, eventually},
 };
 
@@ -45,6 +46,50 @@ fn memory_of_a_full_node_excludes_the_topics_of_other_nodes() {
         rest.split_once(", and").unwrap().0.to_owned()
     });
     assert_eq!(all, only_orders);
+}
+
+#[test]
+fn migrating_slot_is_named_as_the_cause() {
+    let cluster = PrivateCluster::start(2, 0).unwrap();
+    let settings = Settings::default().url(cluster.url());
+    let streams = Streams::open(settings.publish_timeout(Duration::from_secs(2))).unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+    let queue = streams.consumer("orders").name("billing");
+    let queue = queue.delivery(Delivery::WorkQueue);
+    let _consumer = queue.handler(|_| Ok(())).start().unwrap();
+
+    let from = cluster.owner("{orders}").unwrap().port();
+    let to = cluster.nodes().iter().find(|node| node.port() != from);
+    let halfway = || {
+        // The queue needs several keys to acknowledge these.
+        for partition in 0..2 {
+            let record = Record::new("T", "x").partition(partition);
+            publisher.send(&record).unwrap();
+        }
+
+        let record = Record::new("T", "x").dedupe("1", TIMEOUT);
+        let error = publisher.send(&record).unwrap_err().to_string();
+        assert!(error.contains("slot is migrating"), "{error}");
+
+        // The publish and at least one lane are reported.
+        let is_named = || {
+            let reasons = streams.health().reasons;
+            reasons.len() > 1 && reasons.iter().all(|r| r.cause == Cause::Migrating)
+        };
+        assert!(eventually(TIMEOUT, is_named), "{:?}", streams.health());
+
+        let mut status = String::new();
+        let is_shown = eventually(TIMEOUT, || {
+            status = run(&cluster, "status").out;
+            status.contains(": migrating: ")
+        });
+        assert!(is_shown && !status.contains("doctor"), "{status}");
+    };
+    cluster
+        .move_slot_while("{orders}", to.unwrap(), halfway)
+        .unwrap();
+    let is_recovered = || streams.health().is_ready();
+    assert!(eventually(TIMEOUT, is_recovered), "{:?}", streams.health());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::{fmt, io, process::ExitCode};
 
-use streamlane::{__private::Escaped, ErrorKind};
+use streamlane::{__private::Escaped, ErrorKind, ServerErrorKind};
 
 use crate::suggestion::command_line;
 
@@ -46,6 +46,8 @@ pub(crate) enum CliError {
     Unconfirmed(String),
     NotFound(String),
     Failed(String),
+    /// A request failed because its cluster slot is migrating.
+    Migrating(String),
     /// Stdout was closed, as with `| head`. Exits successfully.
     BrokenPipe,
 }
@@ -81,7 +83,7 @@ impl CliError {
         match self {
             Self::BrokenPipe => ExitCode::SUCCESS,
             Self::NotFound(_) => Exit::CheckFailed.code(),
-            Self::Failed(_) => ExitCode::from(2),
+            Self::Failed(_) | Self::Migrating(_) => ExitCode::from(2),
             Self::Unconfirmed(_) => ExitCode::from(3),
             Self::Usage(_) => ExitCode::from(64),
         }
@@ -94,6 +96,7 @@ impl fmt::Display for CliError {
             Self::Usage(message)
             | Self::Unconfirmed(message)
             | Self::NotFound(message)
+            | Self::Migrating(message)
             | Self::Failed(message) => f.write_str(message),
             Self::BrokenPipe => f.write_str("broken pipe"),
         }
@@ -106,6 +109,9 @@ impl From<streamlane::Error> for CliError {
             ErrorKind::NotFound => Self::NotFound(Escaped(e).to_string()),
             // These have one line for each problem.
             ErrorKind::Config => Self::Failed(e.to_string()),
+            _ if e.server_error_kind() == Some(ServerErrorKind::Migrating) => {
+                Self::Migrating(Escaped(e).to_string())
+            }
             _ => Self::Failed(Escaped(e).to_string()),
         }
     }

@@ -525,8 +525,8 @@ impl Control {
             Cause::Unreachable => LaneState::Disconnected,
             _ => LaneState::Refused,
         });
-        if state == LaneState::Blocked {
-            self.stats().block(Fault::new(cause, None, e));
+        if state == LaneState::Blocked || cause == Cause::Migrating {
+            self.stats().enter(state, Fault::new(cause, None, e));
         } else {
             self.stats().set_state(state, &e.to_string());
         }

@@ -251,7 +251,7 @@ impl Renewer {
         self.faults.reset();
         self.on_connection_error(e);
 
-        let rejection = Cause::of_rejection(e).map(|_| e.to_string());
+        let rejection = Cause::of_rejection(e).map(|cause| (cause, e.to_string()));
         self.mailbox()
             .update_ownership(|ownership| ownership.renewal_rejection = rejection);
 

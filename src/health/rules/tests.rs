@@ -43,7 +43,7 @@ fn priority_cases() -> Vec<Row> {
     let rejected = |state| {
         with_ownership(|o| {
             o.lease_state = state;
-            o.renewal_rejection = Some("NOREPLICAS".into());
+            o.renewal_rejection = Some((Cause::Refused, "NOREPLICAS".into()));
         })
     };
     let superseded = || with_ownership(|o| o.lease_state = LeaseState::Superseded);
@@ -56,6 +56,13 @@ fn priority_cases() -> Vec<Row> {
             consumers(1, 0),
             Unhealthy,
             Cause::Stopped,
+        ),
+        // A slot that migrates for longer than `lease_ttl` is the cause of the expiry.
+        (
+            vec![p(LeaseExpired, 0)],
+            with_ownership(|o| o.renewal_rejection = Some((Cause::Migrating, "TRYAGAIN".into()))),
+            Unhealthy,
+            Cause::Migrating,
         ),
         // Assignment rules.
         (vec![p(Blocked, 1)], superseded(), Unhealthy, Cause::Stopped),

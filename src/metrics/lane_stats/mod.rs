@@ -294,7 +294,8 @@ impl LaneStats {
         self.enter(LaneState::Blocked, fault);
     }
 
-    fn enter(&self, state: LaneState, fault: Fault) {
+    /// Sets the state and its cause.
+    pub(crate) fn enter(&self, state: LaneState, fault: Fault) {
         // Locking first ensures that a reader who sees the new state also sees its reason.
         let mut current = self.fault.lock();
         if self.state() != state {

@@ -339,7 +339,7 @@ impl KeyRouter {
 
             if is_denied && self.reply.starts_with(b"-MOVED") {
                 self.reply =
-                    b"-TRYAGAIN the slot is migrating; grant the ACL permission +asking\r\n".into();
+                    b"-TRYAGAIN ASKING was denied; grant the ACL permission +asking\r\n".into();
             }
         }
 

@@ -151,7 +151,7 @@ impl TopicStatus {
         let mut check = |consumer, e: streamlane::Error| match e.kind() {
             ErrorKind::Connect | ErrorKind::Io | ErrorKind::Timeout => Err(e),
             _ => {
-                problems.push(Problem::failed_query(topic, consumer, &e));
+                problems.push(Problem::failed_query(topic, consumer, &e.into()));
                 Ok(())
             }
         };
@@ -179,7 +179,7 @@ impl TopicStatus {
 
         match reader.backlogs() {
             Ok(backlogs) => self.backlogs = backlogs,
-            Err(e) => problems.push(Problem::failed_query(topic, None, &e)),
+            Err(e) => problems.push(Problem::failed_query(topic, None, &e.into())),
         }
         Ok(())
     }

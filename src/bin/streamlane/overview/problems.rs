@@ -23,6 +23,7 @@ use streamlane::{
 
 use super::{Overview, TopicStatus, blocked_lanes, oldest_age};
 use crate::{
+    exit::CliError,
     output::format::{counted, format_bytes, format_duration},
     suggestion::command_line,
 };
@@ -75,11 +76,15 @@ impl Problem {
         Self::new(&progress.topic, Some(&progress.consumer), cause, summary)
     }
 
-    pub(super) fn failed_query(topic: &str, consumer: Option<&str>, error: &dyn Display) -> Self {
+    pub(super) fn failed_query(topic: &str, consumer: Option<&str>, error: &CliError) -> Self {
         let summary = format_args!("cannot read the status: {error}");
+        let problem = match error {
+            CliError::Migrating(_) => Self::new(topic, consumer, Cause::Migrating, summary),
+            _ => Self::new(topic, consumer, Cause::Refused, summary).suggest("doctor {T}"),
+        };
         Self {
             is_failed_query: true,
-            ..Self::new(topic, consumer, Cause::Refused, summary).suggest("doctor {T}")
+            ..problem
         }
     }
 
@@ -433,6 +438,7 @@ fn consumer_problems(topic: &TopicStatus, progress: &ConsumerProgress) -> Vec<Pr
             problem.summary.insert_str(0, "the retry lane: ");
             problems.push(match found.cause {
                 Cause::DeadLetters => with_dead_letter_commands(problem),
+                Cause::Migrating => problem,
                 _ => problem.suggest("pending {T} {C}"),
             });
         }
@@ -611,6 +617,7 @@ fn lane_problem(progress: &ConsumerProgress, p: &PartitionProgress, cause: Cause
             problem.summary += "; use `skip` only if this message is at fault";
             show(problem).suggest(&format!("skip {{T}} {{C}} {id} --partition {partition}"))
         }
+        (Cause::Migrating, _) => problem,
         (Cause::Unreachable | Cause::Refused, _) => problem.suggest("doctor {T}"),
         (Cause::Full, _) => problem.suggest("topics list"),
         (Cause::Failing, _) if progress.retries > 0 && progress.kind == ConsumerKind::Group => {
