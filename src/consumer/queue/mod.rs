@@ -13,7 +13,7 @@
 //! - `deliveries`: delivery counts. `retry_stream`: due retries.
 //! - `retry_router`: under leases, passes each retry to the owner of its partition.
 //! - `reclaimer`, `xclaim`, `member`: ownership of pending entries.
-//! - `recovery`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
+//! - `recovery`, `missing_group`, `checkpoint`, `processed_ids`: creates groups and restores lost ones.
 //! - `pool`: passes batches to worker threads. `read_limit` sizes reads by the speed of the handler.
 //! - `waiting`: the failed jobs of a pool whose dead letters do not fit.
 //! - `gap_check`: detects entries trimmed before delivery.
@@ -26,6 +26,7 @@ mod gap_check;
 mod in_flight;
 mod jobs;
 mod member;
+mod missing_group;
 mod pool;
 mod processed_ids;
 mod read_limit;

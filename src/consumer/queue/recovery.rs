@@ -6,6 +6,7 @@ use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
     context::GroupContext,
     in_flight::InFlight,
+    missing_group::MissingGroup,
 };
 use crate::{
     consumer::{
@@ -241,62 +242,42 @@ fn recreate_group(
 
     // The stored checkpoint is replicated with its stream. The in-memory copy lacks the progress of other members.
     let checkpoint = stored.or_else(|| group.checkpoint(lane));
-    let fresh = match lane {
-        LaneId::Retry => GroupStart::After(StreamId::MIN),
-        // The partition was added while the consumer was not running.
-        LaneId::Partition(p) if known.is_some_and(|known| p >= known) => GroupStart::Beginning,
-        LaneId::Partition(_) => match GroupStart::from_settings(&group.env.settings) {
-            GroupStart::After(id) if id.is_time_boundary() && checkpoint.is_none() => {
-                GroupStart::After(date_position(&group.env.key_names, stream, info, id)?)
-            }
-            start => start,
-        },
+    let missing = MissingGroup {
+        lane,
+        stream: *info,
+        checkpoint,
+        start_from: GroupStart::from_settings(&group.env.settings),
+        known_partitions: known,
+        last_read,
     };
 
-    let (mut start, mut reason) = match checkpoint {
-        Some(checkpoint) => (
-            GroupStart::After(checkpoint.acked_up_to()),
-            "at its last checkpoint",
-        ),
-        None => (
-            fresh,
-            "according to start_from, because no checkpoint exists",
-        ),
-    };
-
-    if checkpoint.is_some_and(|checkpoint| checkpoint.acked_up_to() > info.last) {
-        start = GroupStart::After(StreamId::MIN);
-        reason = "at the beginning, because the stream was recreated";
+    let (mut start, reason) = missing.start();
+    if let GroupStart::After(id) = &mut start
+        && id.is_time_boundary()
+        && checkpoint.is_none()
+    {
+        // The IDs of an existing stream need not be times.
+        *id = date_position(&group.env.key_names, stream, info, *id)?;
     }
 
-    let created = create_lane_group(group, connection, lane, stream, start)?;
-    if let Some(position) = last_read.max(checkpoint.map(|c| c.delivered))
-        && let Some(partition) = lane.partition()
-        && created
-    {
-        // Unless entries were removed, the stream still has the last entry that was read.
-        let is_entry = position > StreamId::MIN && !position.is_time_boundary();
-        let is_missing = position > info.last || info.removed == 0 && info.first > Some(position);
-        if is_entry && is_missing || last_read.is_some() && info.added == 0 {
+    let is_created = create_lane_group(group, connection, lane, stream, start)?;
+    if !is_created {
+        return Ok(None);
+    }
+
+    // A lost retry stream is not a gap in a partition.
+    if let Some(partition) = lane.partition() {
+        if let Some(position) = missing.position_before_deletion() {
             group.record_deletion(partition, position, info.first);
+        }
+        if missing.was_trimmed_before(start) {
+            let env = &group.env;
+            env.trims
+                .report_trimmed_before_start(&env.topic, partition, &env.name, info.removed);
         }
     }
 
-    let is_first_start = created && checkpoint.is_none();
-    if is_first_start
-        && start == GroupStart::After(StreamId::MIN)
-        && info.removed > 0
-        && let LaneId::Partition(p) = lane
-    {
-        group.env.trims.report_trimmed_before_start(
-            &group.env.topic,
-            p,
-            &group.env.name,
-            info.removed,
-        );
-    }
-
-    Ok(created.then(|| RecreatedGroup {
+    Ok(Some(RecreatedGroup {
         after: start.text(),
         reason,
         checkpoint,

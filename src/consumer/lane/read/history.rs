@@ -15,7 +15,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::batch::FetchedBatch;
+use super::{
+    batch::FetchedBatch,
+    comparison::{Anchor, Comparison, Finding, Verdict},
+};
 use crate::{
     error::Result,
     net::{
@@ -33,8 +36,6 @@ use crate::{
 const MAX_ANCHORS: usize = 64;
 /// The minimum distance between anchors, by entry ID.
 const ANCHOR_INTERVAL_MS: u64 = 250;
-/// Without `INFO`, every reconnect needs a check, so it covers fewer anchors.
-const ANCHORS_WITHOUT_INFO: usize = 8;
 
 /// The histories of a consumer's lanes. Like in-memory positions, they outlive the lanes.
 #[derive(Debug, Default)]
@@ -102,15 +103,6 @@ struct HistoryState {
     watched: Option<Arc<PartitionTail>>,
     /// The server and the position at which this process created the high-water mark.
     mark_origin: Option<(HistoryId, StreamId)>,
-}
-
-/// An entry that can be looked up on another server.
-#[derive(Clone, Copy, Debug)]
-struct Anchor {
-    id: StreamId,
-    fingerprint: Option<u64>,
-    /// `false` for a loaded or reset position, which need not be the ID of an entry.
-    was_read: bool,
 }
 
 /// A change to a server on which the lane's progress may be invalid.
@@ -331,8 +323,7 @@ impl ReadHistory {
         Ok(is_valid.then_some(position))
     }
 
-    /// Looks up `anchors`, newest first. Progress is valid on a changed server only with proof. Without
-    /// `INFO`, it is valid unless an entry is missing.
+    /// Looks up `anchors`, newest first, unless the server has the `earlier` history.
     fn compare(
         &self,
         c: &mut Connection,
@@ -346,60 +337,40 @@ impl ReadHistory {
             return Ok(None);
         }
 
-        let changed = server.has_changed_from(earlier);
-        let may_keep = !(changed && self.has_effects.load(Relaxed));
-        let mut common = anchors.first().map(|last| last.id);
-        let mut lost = None;
-        for (i, anchor) in anchors.iter().enumerate() {
-            if !changed && lost.is_none() && i == ANCHORS_WITHOUT_INFO {
-                break;
-            }
-
+        let has_changed = server.has_changed_from(earlier);
+        let comparison = Comparison {
+            has_changed,
+            has_effects: self.has_effects.load(Relaxed),
+        };
+        let verdict = comparison.judge(anchors, |i| {
             let Anchor {
-                id,
-                fingerprint,
-                was_read,
-            } = *anchor;
-
-            // These positions have the same meaning in every history.
-            let presence = if id == StreamId::MIN || id.is_time_boundary() {
-                Presence::Exists
-            } else {
-                find_entry(c, &self.key, id, fingerprint, changed, timeout)?
-            };
+                id, fingerprint, ..
+            } = anchors[i];
+            let presence = find_entry(c, &self.key, id, fingerprint, has_changed, timeout)?;
+            let mut finding = Finding::from(presence);
             match presence {
-                Presence::Identical
-                    if i == 0 && may_keep && !may_have_resynced_replica(c, timeout)? =>
-                {
-                    return Ok(None);
+                Presence::Identical if i == 0 => {
+                    finding.may_have_resynced = may_have_resynced_replica(c, timeout)?;
                 }
-                Presence::Trimmed
-                    if !(changed && self.is_undelivered(c, group, id, timeout)?) =>
-                {
-                    if i == 0 && may_keep {
-                        return Ok(None); // No entry remains that could be skipped.
-                    }
-                    common.get_or_insert(id);
-                    break;
+                Presence::Trimmed if has_changed => {
+                    finding.is_undelivered = self.is_undelivered(c, group, id, timeout)?;
                 }
-                Presence::Missing | Presence::Trimmed if was_read || i == 0 => {
-                    common = None;
-                    lost = lost.or(was_read.then_some(id));
-                }
-                Presence::Identical | Presence::Exists => common = common.or(Some(id)),
                 _ => {}
             }
-        }
+            Ok(finding)
+        })?;
 
-        let common = common.unwrap_or(StreamId::MIN);
-        Ok((changed || lost.is_some()).then_some(Divergence {
-            server,
-            lost,
-            common,
-        }))
+        Ok(match verdict {
+            Verdict::Keep => None,
+            Verdict::Rewind { common, lost } => Some(Divergence {
+                server,
+                lost,
+                common,
+            }),
+        })
     }
 
-    /// `ack_delete` makes every absent entry look trimmed, but cannot have deleted an undelivered one.
+    /// Returns `true` if `group` exists and has not delivered `id`.
     fn is_undelivered(
         &self,
         c: &mut Connection,
