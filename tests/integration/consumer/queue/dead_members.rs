@@ -12,12 +12,12 @@ use std::{
 use streamlane::{
     admin::dead_letters::DeadLetterReason,
     config::{Delivery, OnError},
-    testing::PrivateServer,
+    testing::{PrivateServer, Relay},
     *,
 };
 
 use super::child::ChildConfig;
-use crate::support::{queue::*, *};
+use crate::support::{case::Case, queue::*, *};
 
 #[test]
 fn entry_of_frozen_member_is_claimed_after_idle_time() {
@@ -82,6 +82,41 @@ fn idle_member_takes_over_from_a_killed_process_on_its_host(mode: Mode) {
     wait_up_to(4 * SECOND, "the takeover", || seen.len() == 1);
 }
 in_modes!(idle_member_takes_over_from_a_killed_process_on_its_host: work_queue, pool, leased_queue);
+
+/// The other instance never returns, so only the earliest time of the takeover is checked.
+fn first_instance_to_return_from_an_outage_waits_for_the_others(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    let ttl = 3 * SECOND;
+    let mut start = |pod| {
+        let relay = Relay::to(&case.server).unwrap();
+        case.settings = case.settings.clone().url(relay.url());
+        let configure = |b: consumer::ConsumerBuilder| {
+            b.lease_ttl(ttl)
+                .claim_interval(SECOND)
+                .shutdown_timeout(SECOND)
+        };
+        let instance = case.start_as(pod, configure, case.handler()).unwrap();
+        wait_until_idle(&instance.streams);
+        (pod, relay, instance)
+    };
+    let instances = ["a", "b"].map(&mut start);
+    case.publish(0, &["hold"]);
+    let owner = case.calls.wait_for(1).remove(0).pod;
+
+    for (_, relay, _) in &instances {
+        relay.refuse_new(true).unwrap();
+        relay.reset();
+    }
+    thread::sleep(ttl + SHORT);
+
+    let (_, relay, _) = instances.iter().find(|(pod, ..)| *pod != owner).unwrap();
+    let returned = Instant::now();
+    relay.refuse_new(false).unwrap();
+    let waited = case.calls.wait_for(2)[1].started.duration_since(returned);
+    case.gate.release(2);
+    assert!(waited >= 6 * SECOND, "{waited:?}");
+}
+in_modes!(first_instance_to_return_from_an_outage_waits_for_the_others: work_queue, pool_retry_lane);
 
 /// Waits for the starting member to create the group, then publishes.
 fn publish_after_group_exists(server: &PrivateServer, streams: &Streams, topic: &str, count: u32) {
