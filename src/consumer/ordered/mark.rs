@@ -67,6 +67,25 @@ impl Mark {
             ..self
         }
     }
+
+    /// Returns where a lane resumes that has found this mark and the stored `position`. `may_be_outdated` is set if a
+    /// handler without transactions has owned the partition since the mark was written.
+    fn resume(self, position: ReadPosition, may_be_outdated: bool) -> Self {
+        let start = match self.failing {
+            // Only that handler has moved the position past the mark.
+            _ if may_be_outdated && self.id < position.id => position,
+            // The position may know an ordinal that the mark lacks.
+            _ if self.id == position.id && position.ordinal.is_some() => position,
+            // The script that stores a dead letter also commits the position.
+            Some(failing) if failing <= position.id => ReadPosition {
+                id: failing,
+                ordinal: position.ordinal.filter(|_| failing == position.id),
+            },
+            // A failover can roll back effects that the position has passed, so the mark takes precedence.
+            _ => self.position(),
+        };
+        self.at(start)
+    }
 }
 
 impl fmt::Display for Mark {
@@ -260,17 +279,8 @@ impl MarkStore {
         };
 
         // Since another lane wrote the mark, a handler without transactions has owned the partition.
-        let is_outdated = !committer.has_mark() && mark.owner != self.mark.owner && mark.id < id;
-        let start = match mark.failing {
-            _ if is_outdated || mark.id == id && ordinal.is_some() => position,
-            // The script that stores a dead letter also commits the position.
-            Some(failing) if failing <= id => ReadPosition {
-                id: failing,
-                ordinal: ordinal.filter(|_| failing == id),
-            },
-            _ => mark.position(),
-        };
-        Ok(Some(mark.at(start)))
+        let may_be_outdated = !committer.has_mark() && mark.owner != self.mark.owner;
+        Ok(Some(mark.resume(position, may_be_outdated)))
     }
 
     /// Moves the mark to a position that has passed only messages without effects, and periodically checks it. The
@@ -430,4 +440,47 @@ impl MarkStore {
 fn mark_changed(key: &str) -> Error {
     let reason = "the high-water mark was changed by another owner or a failover";
     Error::new(ErrorKind::Conflict, "commit a transaction", reason).with_key(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mark_takes_precedence_over_the_position_unless_it_has_missed_a_commit() {
+        let id = |ms| StreamId::new(ms, 0);
+        // The mark is at 10, with the ordinal 1.
+        for (failing, (stored, ordinal), may_be_outdated, expected) in [
+            (None, (5, Some(7)), false, (10, Some(1), None)),
+            (None, (20, Some(7)), false, (10, Some(1), None)),
+            // A handler without transactions counts only if it got further.
+            (None, (5, Some(7)), true, (10, Some(1), None)),
+            (Some(11), (20, Some(7)), true, (20, Some(7), None)),
+            // At the same ID, a known ordinal is kept.
+            (None, (10, Some(7)), false, (10, Some(7), None)),
+            (None, (10, None), false, (10, Some(1), None)),
+            // The dead letter was stored if the position has reached it. Later messages are not skipped.
+            (Some(11), (10, None), false, (10, Some(1), Some(11))),
+            (Some(11), (11, Some(7)), false, (11, Some(7), None)),
+            (Some(11), (20, Some(7)), false, (11, None, None)),
+        ] {
+            let mark = Mark {
+                id: id(10),
+                ordinal: Some(1),
+                failing: failing.map(id),
+                ..Mark::default()
+            };
+            let position = ReadPosition {
+                id: id(stored),
+                ordinal,
+            };
+            let start = mark.resume(position, may_be_outdated);
+            let found = (
+                start.id.ms(),
+                start.ordinal,
+                start.failing.map(StreamId::ms),
+            );
+            assert_eq!(found, expected, "{mark} {stored} {may_be_outdated}");
+        }
+    }
 }
