@@ -41,6 +41,7 @@ pub(super) struct StateExchange {
     next_refresh: Instant,
     /// The servers that have not replied since a `PING` timed out.
     silent: Vec<Arc<Target>>,
+    silent_throttle: LogThrottle,
     throttle: LogThrottle,
 }
 
@@ -67,6 +68,7 @@ impl StateExchange {
             reports: BTreeMap::new(),
             next_refresh: clock::now(),
             silent: Vec::new(),
+            silent_throttle: LogThrottle::default(),
             throttle: LogThrottle::default(),
         }
     }
@@ -101,6 +103,10 @@ impl StateExchange {
                     }
                     Err(e) => {
                         if e.kind() == ErrorKind::Timeout {
+                            log::warn_throttled!(
+                                self.silent_throttle,
+                                "the server does not reply, reconnecting: {e} (event=server_silent){suppressed}"
+                            );
                             has_timed_out = true;
                             self.silent.retain(|other| !other.same_node(server));
                             self.silent.push(Arc::clone(server));

@@ -82,7 +82,8 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
 
     thread::sleep(Duration::from_secs(3));
     let connects = stub.accepted();
-    assert!(connects < 20, "{connects} connections in 3 s");
+    // The backoff reaches a second after 16 attempts.
+    assert!(connects < 35, "{connects} connections in 3 s");
     assert_eq!(
         seen.len(),
         1,

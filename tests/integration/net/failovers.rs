@@ -7,7 +7,7 @@ use std::{
 
 use streamlane::{
     consumer::LaneState,
-    testing::{PrivateServer, Reply},
+    testing::{Fault, PrivateServer, Relay, Reply},
     *,
 };
 
@@ -96,7 +96,11 @@ fn cluster_failover_logs_no_error() {
         // A busy machine must not cause an unplanned failover.
         run_command(node, &["CONFIG", "SET", "cluster-node-timeout", "60000"]);
     }
-    assert_quiet_failovers(&cluster.url(), nodes, |_, new| {
+    assert_quiet_failovers(&cluster.url(), nodes, |old, new| {
+        // The primary ignores the request of a node that it does not know as its replica.
+        wait_until("the primary to know its replica", || {
+            command_text(&nodes[old], &["CLUSTER", "NODES"]).contains(" slave ")
+        });
         run_command(&nodes[new], &["CLUSTER", "FAILOVER"]);
     });
 }
@@ -172,6 +176,38 @@ fn delayed_message_is_retried_promptly_after_a_failover() {
         }
         scheduled > 50
     });
+}
+
+#[test]
+fn idle_lane_detects_that_only_its_connection_is_silent() {
+    let mut case = Case::new(Mode::ORDERED, 1);
+    let relay = Relay::to(&case.server).unwrap();
+    case.settings = case.settings.clone().url(relay.url());
+    let instance = case.start(|b| b.block_timeout(2 * SECOND).read_timeout(2 * SECOND));
+    wait_until("the connection for the PING", || {
+        case.redis("CLIENT LIST").text().contains("sampler")
+    });
+
+    // The lane replaces the connection that is killed, which reveals its number in the relay.
+    wait_until_idle(&instance.streams);
+    let earlier = relay.accepted();
+    let connects = instance.total(|p| p.connects);
+    let clients = case.redis("CLIENT LIST").text();
+    let lane = clients.lines().find(|c| c.contains(&case.topic)).unwrap();
+    let id = lane.split(['=', ' ']).nth(1).unwrap();
+    case.redis(&format!("CLIENT KILL ID {id}"));
+    wait_until("the reconnect", || {
+        instance.total(|p| p.connects) > connects
+    });
+    wait_until_lanes_block(&case.server, &case.topic, 1);
+    for number in earlier + 1..=relay.accepted() {
+        relay.fault_connection(number, Fault::BlackHole);
+    }
+
+    case.publish(0, &["a"]);
+    case.processed.wait_for(1);
+    let read = format!("read on {}", stream_key(&case.topic, 0));
+    case.only_line(&["ERROR", &read, &relay.addr().to_string(), "no reply within"]);
 }
 
 #[test]

@@ -306,17 +306,13 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
 
     let took = cut.elapsed();
     assert!(took <= block + slack + 2 * SECOND, "{took:?}");
-    let lines = warned(&format!("topic={topic} partition=0 "));
-    assert_eq!(lines.len(), 1, "{lines:?}");
-
     let address = relay.addr().to_string();
-    for word in [
-        &format!("read on re:s:{{{topic}}}:0"),
+    wait_for_log(&[
+        "WARN",
+        "event=server_silent",
         &address,
-        "no reply within 4000 ms",
-    ] {
-        assert!(lines[0].contains(word), "{word}: {}", lines[0]);
-    }
+        "no reply within 1000 ms",
+    ]);
 
     let id = publisher.publish("k", "T", "after").unwrap();
     assert_eq!(seen.wait_for(4)[3], "after");
