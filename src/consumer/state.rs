@@ -72,7 +72,7 @@ impl ConsumerState {
         let described = |reason: &str| Fault::new(Cause::Healthy, None, reason);
         let suspended_for = self.lease.fence().suspended_for();
         let mut in_state = Duration::from_millis(reported.in_state_ms());
-        let (state, fault) = match reported.state() {
+        let (state, mut fault) = match reported.state() {
             Starting | Running | Paused | Blocked if signals & STORED_PAUSE != 0 => {
                 (Paused, described("paused by an operator"))
             }
@@ -88,6 +88,14 @@ impl ConsumerState {
             Starting => (Starting, stats.current_note()),
             state => (state, reported.fault()),
         };
+
+        // Operators see only the reports of lanes, so these must name a migration that prevents the renewal.
+        if state == LaneState::LeaseExpired
+            && let Some((Cause::Migrating, error)) =
+                self.lease.mailbox().ownership().renewal_rejection
+        {
+            fault = Fault::new(Cause::Migrating, None, error);
+        }
 
         let mut status = PartitionStatus {
             partition: spec.id.number(),

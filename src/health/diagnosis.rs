@@ -99,7 +99,7 @@ fn check_state(p: &PartitionStatus) -> Option<Problem> {
         LaneState::Disconnected => (Unhealthy, Cause::Unreachable),
         LaneState::Refused => (Unhealthy, reported.unwrap_or(Cause::Refused)),
         LaneState::Ahead => (Unhealthy, Cause::Stopped),
-        LaneState::LeaseExpired => (Unhealthy, Cause::Unassigned),
+        LaneState::LeaseExpired => (Unhealthy, reported.unwrap_or(Cause::Unassigned)),
         LaneState::Blocked if reported == Some(Cause::DeadLetters) => {
             (Unhealthy, Cause::DeadLetters)
         }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use streamlane::{
     Message, Record, Settings, Streams,
     config::{Delivery, OnError},
+    consumer::LaneState,
     health::Cause,
-    testing::{Reply, eventually},
+    testing::{PrivateServer, Reply, eventually},
 };
 
 use crate::{
@@ -51,45 +52,66 @@ fn memory_of_a_full_node_excludes_the_topics_of_other_nodes() {
 #[test]
 fn migrating_slot_is_named_as_the_cause() {
     let cluster = PrivateCluster::start(2, 0).unwrap();
+    let second = Duration::from_secs(1);
     let settings = Settings::default().url(cluster.url());
-    let streams = Streams::open(settings.publish_timeout(Duration::from_secs(2))).unwrap();
+    let streams = Streams::open(settings.publish_timeout(2 * second)).unwrap();
     let publisher = streams.publisher("orders").unwrap();
-    let queue = streams.consumer("orders").name("billing");
-    let queue = queue.delivery(Delivery::WorkQueue);
-    let _consumer = queue.handler(|_| Ok(())).start().unwrap();
-
-    let from = cluster.owner("{orders}").unwrap().port();
-    let to = cluster.nodes().iter().find(|node| node.port() != from);
-    let halfway = || {
-        // The queue needs several keys to acknowledge these.
-        for partition in 0..2 {
-            let record = Record::new("T", "x").partition(partition);
-            publisher.send(&record).unwrap();
-        }
-
-        let record = Record::new("T", "x").dedupe("1", TIMEOUT);
-        let error = publisher.send(&record).unwrap_err().to_string();
-        assert!(error.contains("slot is migrating"), "{error}");
-
-        // The publish and at least one lane are reported.
-        let is_named = || {
-            let reasons = streams.health().reasons;
-            reasons.len() > 1 && reasons.iter().all(|r| r.cause == Cause::Migrating)
-        };
-        assert!(eventually(TIMEOUT, is_named), "{:?}", streams.health());
-
-        let mut status = String::new();
-        let is_shown = eventually(TIMEOUT, || {
-            status = run(&cluster, "status").out;
-            status.contains(": migrating: ")
-        });
-        assert!(is_shown && !status.contains("doctor"), "{status}");
+    let builder = |name| {
+        streams
+            .consumer("orders")
+            .name(name)
+            .shutdown_timeout(second)
     };
-    cluster
-        .move_slot_while("{orders}", to.unwrap(), halfway)
+    let [queue, ordered] = [
+        builder("billing").delivery(Delivery::WorkQueue),
+        builder("audit").takeover_timeout(2 * second),
+    ]
+    .map(|builder| builder.handler(|_| Ok(())).start().unwrap());
+    assert!(eventually(TIMEOUT, || ordered.partitions().len() == 2));
+
+    // Separate a stream and the leases from the other keys of their scripts.
+    let from = cluster.owner("{orders}").unwrap();
+    let to = cluster
+        .nodes()
+        .iter()
+        .find(|n| n.port() != from.port())
         .unwrap();
-    let is_recovered = || streams.health().is_ready();
-    assert!(eventually(TIMEOUT, is_recovered), "{:?}", streams.health());
+    let call = |node: &PrivateServer, line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        node.command(&words).unwrap().text()
+    };
+    let slot = call(from, "CLUSTER KEYSLOT orders");
+    for (node, state, other) in [(to, "IMPORTING", from), (from, "MIGRATING", to)] {
+        let id = call(other, "CLUSTER MYID");
+        call(node, &format!("CLUSTER SETSLOT {slot} {state} {id}"));
+    }
+    for key in ["re:s:{orders}:0", "re:o:{orders}:audit"] {
+        call(
+            from,
+            &format!("MIGRATE 127.0.0.1 {} {key} 0 10000", to.port()),
+        );
+    }
+
+    let record = Record::new("T", "x").partition(0);
+    publisher.send(&record).unwrap();
+    let e = publisher.send(&record.dedupe("1", TIMEOUT)).unwrap_err();
+    assert!(e.to_string().contains("slot is migrating"), "{e}");
+
+    let is_named = || {
+        let reasons = streams.health().reasons;
+        queue.partitions()[0].state == LaneState::Refused
+            && ordered.partitions()[0].state == LaneState::LeaseExpired
+            && reasons.iter().any(|r| r.subject == "orders")
+            && reasons.iter().all(|r| r.cause == Cause::Migrating)
+    };
+    assert!(eventually(TIMEOUT, is_named), "{:?}", streams.health());
+
+    let mut status = String::new();
+    let is_shown = eventually(TIMEOUT, || {
+        status = run(&cluster, "status").out;
+        status.contains("billing: migrating: ") && status.contains("audit: migrating: ")
+    });
+    assert!(is_shown && !status.contains("doctor"), "{status}");
 }
 
 #[test]
