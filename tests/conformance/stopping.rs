@@ -116,7 +116,13 @@ pub fn stop_commits_and_releases_when_an_outage_ends(mode: Mode) {
 
         case.settings = case.settings.clone().url(relay.url());
         case.publish(0, &["a"]);
-        let configure = |b| without_timers(b).shutdown_timeout(WAIT_TIMEOUT);
+        let configure = |b| {
+            let builder = without_timers(b).shutdown_timeout(WAIT_TIMEOUT);
+            match way {
+                Way::Streams => builder.takeover_timeout(SECOND), // The outage suspends the instance.
+                _ => builder,
+            }
+        };
         let mut instance = case
             .start_as("a", configure, succeed_when_cancelled)
             .unwrap();

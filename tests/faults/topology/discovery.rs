@@ -78,7 +78,8 @@ fn address_of_a_dead_node_is_not_used_after_another_server_takes_it() {
     let clients = [url([other]), cluster.url()].map(|url| {
         let streams = Streams::open(settings(&url, TOPIC, 1).publish_timeout(SECOND)).unwrap();
         publish(&streams, TOPIC, 0..1);
-        let consumer = recording(streams.consumer(TOPIC).name("c"), &Seen::default());
+        let builder = streams.consumer(TOPIC).name("c").shutdown_timeout(SHORT);
+        let consumer = recording(builder, &Seen::default());
         (consumer.start().unwrap(), streams)
     });
 

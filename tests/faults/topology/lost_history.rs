@@ -611,6 +611,7 @@ fn idle_lane_follows_the_flusher_to_the_new_primary() {
         b.assignment(Assignment::Static { index: 0, count: 1 })
             .commit_interval(SHORT)
             .block_timeout(NEVER)
+            .shutdown_timeout(SHORT)
     });
     for_each("idle", &[idle], |deployment| {
         let old = &deployment.pair.primary;

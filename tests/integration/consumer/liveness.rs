@@ -73,6 +73,7 @@ fn reconnect_backs_off_when_server_closes_on_every_commit() {
         streams
             .consumer("hangs-up")
             .name("c")
+            .shutdown_timeout(SHORT)
             .commit(Commit::Message),
         &seen,
     )
@@ -98,12 +99,9 @@ fn drain_times_out_when_server_is_unresponsive(Mode { delivery, .. }: Mode) {
     let relay = Relay::to(&server).unwrap();
     let settings = settings(&relay.url(), topic, 4).connect_timeout(WAIT_TIMEOUT);
     let streams = Streams::open(settings).unwrap();
-    let consumer = recording(
-        streams.consumer(topic).delivery(delivery).name("c"),
-        &Seen::default(),
-    )
-    .start()
-    .unwrap();
+    let builder = streams.consumer(topic).delivery(delivery).name("c");
+    let builder = recording(builder.shutdown_timeout(SHORT), &Seen::default());
+    let consumer = builder.start().unwrap();
     wait_until_running(&consumer);
 
     relay.fault(Direction::Replies, Fault::BlackHole);

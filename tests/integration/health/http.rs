@@ -247,6 +247,7 @@ fn liveness_passes_when_blocked_stopped_or_disconnected() {
     let addr = http.addr();
     let probes = || (get(addr, "/healthz").0, get(addr, "/readyz").0);
     let consumer = streams.consumer(topic).name("c").block_timeout(SHORT);
+    let consumer = consumer.shutdown_timeout(SHORT);
     let consumer = consumer.handler(|m: &Message<'_>| match m.body() {
         b"block" => Err("not yet").or_block(),
         b"stop" => Err("no more").or_stop(),
