@@ -118,10 +118,10 @@ pub fn stop_commits_and_releases_when_an_outage_ends(mode: Mode) {
         case.publish(0, &["a"]);
         let configure = |b| {
             let builder = without_timers(b).shutdown_timeout(WAIT_TIMEOUT);
-            match way {
-                Way::Streams => builder.takeover_timeout(SECOND), // The outage suspends the instance.
-                _ => builder,
+            if way == Way::Streams && mode.delivery != config::Delivery::WorkQueue {
+                return builder.takeover_timeout(SECOND); // The outage suspends the instance.
             }
+            builder
         };
         let mut instance = case
             .start_as("a", configure, succeed_when_cancelled)
