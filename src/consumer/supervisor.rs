@@ -48,7 +48,7 @@ use crate::{
 const CLOSING: u32 = 1 << 2;
 /// Signals the flusher that a lane has exited.
 const LANE_EXITED: u32 = 1 << 3;
-/// How long a stop waits for the request with which the instance leaves at the deadline.
+/// How long a stop waits for its last requests, such as the one with which the instance leaves at the deadline.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts and stops a consumer's threads.
@@ -536,6 +536,13 @@ impl Supervisor {
             flusher.wait_until(limit);
         }
         self.flush_interrupt.abort(STOP); // Also ends the reclaimer.
+
+        // A lane whose own commit has timed out at the deadline is about to record that.
+        for lane in self.state.lanes.all() {
+            if lane.spec.stats.running_calls() == 0 {
+                lane.exit.wait_until(limit);
+            }
+        }
 
         let lanes_exited = self.state.lanes.wait_all_exited(clock::now());
         if lanes_exited {

@@ -176,7 +176,10 @@ pub fn stop_reports_what_an_outage_or_a_refusal_leaves_behind(mode: Mode) {
         let report = instance.stop();
         let has_leases = mode.delivery != config::Delivery::WorkQueue;
         assert_eq!(report.unreleased, [0, 1][..2 * usize::from(has_leases)]);
-        assert!(mode.is_transactional || report.uncommitted.len() == 1);
+        assert!(
+            mode.is_transactional || report.uncommitted.len() == 1,
+            "{report:?}"
+        );
     });
 }
 
