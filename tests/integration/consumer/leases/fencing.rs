@@ -102,6 +102,47 @@ fn fence_is_checked_between_the_quick_calls_of_a_transaction() {
     assert!(outlasting.len() <= 1, "{:?}", outlasting.all());
 }
 
+/// Suspends the fence during the first call. The second call must wait for the next renewal.
+fn assert_suspension_delays_the_second_call(
+    case: &Case,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) {
+    let is_suspended = Switch::default();
+    let may_return = is_suspended.clone();
+    let handler = move |_: &Message<'_>| {
+        wait_until("the suspension", || may_return.is_on());
+        Ok(())
+    };
+    let configure = |builder| configure(builder).lease_ttl(NEVER).takeover_timeout(SECOND);
+    let _instance = case.start_as("a", configure, handler).unwrap();
+    case.calls.wait_for(1);
+
+    case.redis("CLIENT PAUSE 60000 WRITE");
+    thread::sleep(SECOND);
+    is_suspended.turn_on();
+    case.processed.wait_for(1);
+    let has_second_call = eventually(3 * SHORT, || case.calls.len() > 1);
+
+    case.redis("CLIENT UNPAUSE");
+    assert!(!has_second_call);
+    case.processed.wait_for(2);
+}
+
+#[test]
+fn suspension_is_checked_after_a_wait_for_a_permit() {
+    let case = Case::new(Mode::ORDERED, 2);
+    case.publish(0, &["a"]);
+    case.publish(1, &["b"]);
+    assert_suspension_delays_the_second_call(&case, |b| b.max_in_flight(1));
+}
+
+#[test]
+fn suspension_is_checked_between_the_messages_of_a_read() {
+    let case = Case::new(Mode::ORDERED, 1);
+    case.publish(0, &["a", "b"]);
+    assert_suspension_delays_the_second_call(&case, |b| b);
+}
+
 /// A point at which user code waits until another instance has taken the lease of partition 0.
 #[derive(Clone, Default)]
 struct Takeover {
