@@ -37,14 +37,14 @@ roles! {
         killing any other connection": "client|kill client|list";
     OrderedConsumer, "Ordered consumer":
         "client|setname del eval evalsha exists getrange hdel hexists hget hgetall hkeys hlen hmget hrandfield \
-         hset hsetnx info memory|usage ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
+         hset hsetnx info memory|usage pexpire ping pttl scan strlen time xadd xdel xgroup|create xgroup|destroy \
          xinfo|groups xinfo|stream xlen xpending xrange xread xrevrange xtrim zadd zmscore \
          zrangebyscore zrem zscore";
     QueueConsumer, "Queue consumer":
         "client|list client|setname del eval evalsha exists get getrange hdel hexists hget hgetall \
          hkeys hlen hmget hset hsetnx info memory|usage pexpire ping scan set strlen time wait xack \
          xadd xautoclaim xclaim xdel xgroup|create xgroup|delconsumer xgroup|destroy xgroup|setid \
-         xinfo|consumers xinfo|groups xinfo|stream xlen xpending xrange xreadgroup xrevrange xtrim \
+         xinfo|consumers xinfo|groups xinfo|stream xlen xpending xrange xread xreadgroup xrevrange xtrim \
          zadd zcard zrange zrangebyscore zrem zscore";
     LiveReader, "Live reader":
         "client|setname eval exists getrange hmget info ping pttl strlen time xinfo|stream xlen xrange xread \
@@ -104,6 +104,8 @@ impl AclRole {
     pub fn is_optional(self, command: &str) -> bool {
         OPTIONAL.contains(&command)
             || self == Self::Publisher && matches!(command, "exec" | "multi" | "time")
+            || self == Self::OrderedConsumer && command == "pexpire"
+            || self == Self::QueueConsumer && command == "xread"
     }
 }
 

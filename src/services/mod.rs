@@ -7,6 +7,7 @@
 //! - `topic_watcher`: the service that detects new partitions and changed retention limits, and runs the janitor.
 //! - `registrations`: restores the lost registrations of running consumers, for the topic watcher.
 //! - `state_exchange`: reads stored pauses and stores the state of lanes, after each round of lag sampling.
+//! - `wakeups`: wakes the assignment tasks when members or leases change.
 //! - `setup_queue`: sets up new handles, in the background after an outage.
 //! - `counters`: per-topic metrics.
 //! - `durability_check`: startup warnings about the server's configuration.
@@ -21,6 +22,7 @@ mod reservations;
 mod setup_queue;
 mod state_exchange;
 mod topic_watcher;
+mod wakeups;
 
 use std::{
     env,
@@ -36,6 +38,7 @@ pub(crate) use self::{
     isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
     reservations::{Reservation, Reservations},
     setup_queue::{SetUp, SetupQueue, background_setup_deadline},
+    wakeups::{Subscription, Wakeups},
 };
 use self::{counters::TopicCounters, state_exchange::StateExchange, topic_watcher::TopicWatcher};
 use crate::{
@@ -72,6 +75,7 @@ pub(crate) struct Context {
     handle_pools: Arc<Mutex<Vec<Weak<Pool>>>>,
     pub(crate) setups: Arc<SetupQueue>,
     pub(crate) renewers: Arc<TaskPool>,
+    pub(crate) wakeups: Arc<Wakeups>,
     pub(crate) flushers: Arc<TaskPool>,
     pub(crate) reclaimers: Arc<TaskPool>,
     /// Shared with the publishers, which can outlive the client.
@@ -149,6 +153,7 @@ impl Context {
             counters,
             setups: SetupQueue::new(settings.effective_connect_timeout()),
             renewers: TaskPool::new("leases", &client_name(&["streams-leases", &pod])),
+            wakeups: Wakeups::new(&pod),
             flushers: TaskPool::new("positions", &client_name(&["streams-positions", &pod])),
             reclaimers: TaskPool::new("claims", &client_name(&["streams-claims", &pod])),
             watcher: Arc::new(watcher),

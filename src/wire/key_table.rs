@@ -94,6 +94,9 @@ key_table! {
     Expiries: "e:{T}:C", "zset", Persistent, Consumer,
         "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
          Valkey before 9). Written with the leases.";
+    Wakeups: "w:{T}:C", "stream", Expires, Consumer,
+        "One entry that names the instances which must acquire or release a partition. Written when \
+         an instance joins, stops or releases one.";
     States: "st:{T}:C", "hash", Persistent, Consumer,
         "The state, last error and counts of each instance's lanes. Written by the instance \
          when they change, and every 5 s.";
@@ -354,6 +357,7 @@ mod tests {
             ),
             (keys.ownership("a:b", "c"), KeyKind::Leases, "c", None),
             (keys.expiries("a:b", "c"), KeyKind::Expiries, "c", None),
+            (keys.wakeups("a:b", "c"), KeyKind::Wakeups, "c", None),
             (keys.states("a:b", "c"), KeyKind::States, "c", None),
             (keys.pauses("a:b", "c"), KeyKind::Pauses, "c", None),
             (keys.retries("a:b", "c"), KeyKind::Retries, "c", None),

@@ -42,6 +42,7 @@ pub(crate) struct ConsumerKeys {
     pub(crate) meta: String,
     pub(crate) ownership: String,
     pub(crate) expiries: String,
+    pub(crate) wakeups: String,
     pub(crate) dead_letters: String,
     pub(crate) dead_letters_meta: String,
     pub(crate) retries: String,
@@ -138,6 +139,7 @@ impl Keys {
             meta: self.positions_meta(topic, consumer),
             ownership: self.ownership(topic, consumer),
             expiries: self.expiries(topic, consumer),
+            wakeups: self.wakeups(topic, consumer),
             dead_letters: self.dead_letters(topic, consumer),
             dead_letters_meta: self.dead_letters_meta(topic, consumer),
             retries: self.retries(topic, consumer),
@@ -207,6 +209,11 @@ impl Keys {
     /// field expiration.
     pub(crate) fn expiries(&self, topic: &str, consumer: &str) -> String {
         format!("{}e:{{{topic}}}:{consumer}", self.prefix)
+    }
+
+    /// The stream that wakes a consumer's instances after a change of its [`ownership`](Self::ownership).
+    pub(crate) fn wakeups(&self, topic: &str, consumer: &str) -> String {
+        format!("{}w:{{{topic}}}:{consumer}", self.prefix)
     }
 
     /// The time of a consumer's next handler call under its rate limit.

@@ -13,7 +13,7 @@ enum Expiry {
 }
 
 /// Key patterns: `T` is the topic, `C` the consumer and `N` a number.
-const KEY_PATTERNS: [(&str, Expiry); 16] = [
+const KEY_PATTERNS: [(&str, Expiry); 17] = [
     // Topic registry and metadata.
     ("re:topics", Expiry::Never),
     ("re:m:{T}", Expiry::Never),
@@ -26,6 +26,8 @@ const KEY_PATTERNS: [(&str, Expiry); 16] = [
     // Leases, and their expiry times on servers without HEXPIRE.
     ("re:o:{T}:C", Expiry::Never),
     ("re:e:{T}:C", Expiry::Never),
+    // The latest wake-up.
+    ("re:w:{T}:C", Expiry::Ttl),
     // The state of each instance's lanes.
     ("re:st:{T}:C", Expiry::Never),
     // Dead letters and their metadata.

@@ -288,6 +288,7 @@ impl DeleteConsumer {
             keys.positions_meta(topic, name),
             keys.ownership(topic, name),
             keys.expiries(topic, name),
+            keys.wakeups(topic, name),
             keys.states(topic, name),
             keys.pauses(topic, name),
             keys.retries(topic, name),

@@ -32,8 +32,11 @@ pub(crate) fn spawn_renewer(
     lease: &Arc<Lease>,
     callbacks: AssignmentCallbacks,
 ) -> Result<ExitSignal> {
+    let mut renewer = Renewer::new(lease, &callbacks.lanes);
+    renewer.subscribe();
+
     let driver = Driver {
-        renewer: Renewer::new(lease, &callbacks.lanes),
+        renewer,
         callbacks,
         next_renewal: clock::now(),
         error: None,

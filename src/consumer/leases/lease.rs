@@ -15,7 +15,7 @@ use crate::{
     consumer::leases::{instance_slot::InstanceSlot, mailbox::Mailbox},
     error::{Error, Result, ServerErrorKind},
     net::{Connection, commands},
-    services::ConsumerEnv,
+    services::{ConsumerEnv, Wakeups},
     wire::{LeaseHolder, PRESENCE},
 };
 
@@ -26,6 +26,7 @@ use crate::{
 pub(crate) struct Lease {
     pub(crate) env: Arc<ConsumerEnv>,
     pub(crate) tasks: Arc<TaskPool>,
+    pub(super) wakeups: Arc<Wakeups>,
     token: LeaseHolder,
     /// Set under static assignment.
     pub(super) slot: Option<InstanceSlot>,
@@ -39,6 +40,7 @@ impl Lease {
     pub(crate) fn new(
         env: &Arc<ConsumerEnv>,
         tasks: &Arc<TaskPool>,
+        wakeups: &Arc<Wakeups>,
         token: LeaseHolder,
         slot: Option<InstanceSlot>,
     ) -> Self {
@@ -53,6 +55,7 @@ impl Lease {
             fence: Arc::new(fence),
             env: Arc::clone(env),
             tasks: Arc::clone(tasks),
+            wakeups: Arc::clone(wakeups),
             token,
             slot,
             has_field_ttl: AtomicBool::new(false),
@@ -108,6 +111,7 @@ impl Lease {
         Arc::new(Self::new(
             &env,
             &TaskPool::new("leases", "leases"),
+            &Wakeups::new("test"),
             token,
             None,
         ))

@@ -159,9 +159,13 @@ impl Rebalancer {
         kept.chain(overdue).collect()
     }
 
+    pub(super) fn has_foreign_member(&self) -> bool {
+        self.members.iter().any(LeaseHolder::is_foreign)
+    }
+
     /// How long other members get to acquire an unassigned partition.
     fn offer_time(&self, timing: LeaseTiming) -> Duration {
-        if !self.members.iter().any(LeaseHolder::is_foreign) {
+        if !self.has_foreign_member() {
             return timing.renew;
         }
         timing.renew.max(FOREIGN_OFFER)

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     base::{LogThrottle, OutageLog, clock, fence::RenewalTime, log},
-    consumer::leases::mailbox::{Mailbox, RebalanceListener},
+    consumer::leases::mailbox::{Mailbox, RENEW_NOW, RebalanceListener},
     error::{Error, ErrorKind, Result},
     metrics::Cause,
     net::{
@@ -31,6 +31,7 @@ use crate::{
         commands::{self, Pipeline},
         scripts::{RELEASE_LEASES, RENEW_LEASES, Script},
     },
+    services::Subscription,
     topic::{LeaseState, Member, Ranges},
     wire::{LeaseHolder, SUMMARY},
 };
@@ -91,6 +92,8 @@ pub(crate) struct Renewer {
     /// Whether the summary named this member at the last poll, and it has not acquired or released a partition since.
     was_affected: bool,
     next_poll: Instant,
+    /// `None` if this member always polls.
+    wakeups: Option<Subscription>,
     outage: OutageLog,
     orphan_throttle: LogThrottle,
     unassigned_throttle: LogThrottle,
@@ -129,12 +132,26 @@ impl Renewer {
             length: None,
             was_affected: false,
             next_poll: clock::now(),
+            wakeups: None,
             outage: OutageLog::default(),
             orphan_throttle: LogThrottle::default(),
             unassigned_throttle: LogThrottle::default(),
             fault_throttle: LogThrottle::default(),
             faults: FaultTracker::default(),
         }
+    }
+
+    /// Makes wake-ups replace most polls, unless the consumer has no partitions to assign or must not use `BLOCK`.
+    pub(crate) fn subscribe(&mut self) {
+        let lease = &self.lease;
+        if self.lanes.partitions() == 0 || lease.env.block().is_none() {
+            return;
+        }
+
+        let name = lease.token().incarnation();
+        let interrupt = lease.mailbox().interrupt();
+        let subscription = lease.wakeups.subscribe(&lease.env, name, interrupt, RENEW_NOW);
+        self.wakeups = Some(subscription);
     }
 
     pub(crate) fn lease(&self) -> &Lease {
@@ -628,7 +645,7 @@ impl Renewer {
         self.lease.renew()
     }
 
-    /// Polls the ownership hash and the local members. A change, including a newly
+    /// Polls the local members, and the ownership hash if it may have changed. A change, including a newly
     /// failing poll, returns `true`.
     fn has_changed(&mut self) -> bool {
         self.next_poll = clock::now() + self.timing().poll_interval();
@@ -637,6 +654,12 @@ impl Renewer {
         }
         if self.connection.get().is_none() {
             return true; // The renewal connects.
+        }
+
+        // Foreign members append no wake-ups.
+        let has_news = self.wakeups.as_ref().is_none_or(Subscription::take_news);
+        if !has_news && !self.rebalancer.has_foreign_member() {
+            return self.local_members.find_exited().is_some();
         }
 
         let poll = self.poll_ownership();
@@ -764,8 +787,7 @@ impl Renewer {
         while let Some(member) = self.local_members.find_exited() {
             let token = member.token;
             let partitions: Vec<_> = (0..self.lanes.partitions()).collect();
-            let args = (token.as_str(), partitions, token.presence(), member.field);
-            let released = self.call(&RELEASE_LEASES, args, "release leases")?;
+            let released = self.call_release(&token, (partitions, token.presence(), member.field))?;
             if released != Value::Int(0) {
                 log::info!(
                     "released the leases of a process that has exited ({} \
@@ -790,12 +812,19 @@ impl Renewer {
         let is_last = leaves && self.unreleased.is_empty();
         let process = is_last.then(|| self.local_members.own_field().to_owned());
         let presence = leaves.then(|| token.presence());
-        let args = (token.as_str(), partitions, presence, process);
-        let result = self.call(&RELEASE_LEASES, args, "release leases");
+        let result = self.call_release(&token, (partitions, presence, process));
         // `on_failure` does not run at shutdown, and other tasks must not inherit a failed connection.
         result
             .map(drop)
             .inspect_err(|e| self.on_connection_error(e))
+    }
+
+    /// Deletes the `fields` that hold `token`, and wakes the successors.
+    fn call_release(&mut self, token: &LeaseHolder, fields: impl ToRedisArgs) -> Result<Value> {
+        let mode = self.lease.expiry_mode();
+        let ttl_ms = clock::ceil_ms(self.lease.ttl());
+        let args = (mode, ttl_ms, self.lanes.partitions(), token.as_str(), fields);
+        self.call(&RELEASE_LEASES, args, "release leases")
     }
 
     fn on_connection_error(&mut self, e: &Error) {
@@ -941,7 +970,8 @@ impl Renewer {
             return Err(Error::new(ErrorKind::Io, operation, "not connected"));
         };
 
-        let keys = (&lease.env.keys.ownership, &lease.env.keys.expiries);
+        let keys = &lease.env.keys;
+        let keys = (&keys.ownership, &keys.expiries, &keys.wakeups);
         let reply = script.invoke(connection, keys, (args, server.after(timeout)), timeout);
         reply.map_err(|e| {
             if e.server_code() == Some("LATE") {

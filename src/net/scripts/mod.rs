@@ -75,8 +75,8 @@ scripts! {
     PUBLISH_DUE = "publish_due", "allow-oom", ["clock"];
 
     // Partition leases
-    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan"];
-    RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline"];
+    RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan", "wakeup"];
+    RELEASE_LEASES = "release_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan", "wakeup"];
     LIVE_MEMBERS = "live_members", "allow-oom,no-writes", ["clock"];
 
     // Ordered consumers

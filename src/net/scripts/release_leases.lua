@@ -4,28 +4,37 @@
 -- Only the renewal thread may run this script, because a concurrent renewal would restore the
 -- leases. The deadline prevents a delayed call from releasing a reacquired lease.
 --
--- KEYS: 1 ownership hash, 2 expiry set.
--- ARGV: 1 lease token, the fields, the deadline (see prelude/deadline.lua).
+-- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
+-- ARGV: 1 expiry mode (see prelude/lease.lua), 2 TTL in ms, 3 partition count, 4 lease token, the
+--   fields, the deadline (see prelude/deadline.lua).
 -- Reply: the number of fields released.
+local partitions = tonumber(ARGV[3])
+local token = ARGV[4]
 local released = 0
 
-local function delete(field)
-  redis.call('HDEL', KEYS[1], field)
-  redis.call('ZREM', KEYS[2], field)
+local function wake_successors()
+  local fields = read_all_fields()
+  local fleet = parse_fleet(fields, partitions)
+  if #fleet.members == 0 then return redis.pcall('DEL', wakeups_key) end
+
+  local owners = {}
+  for p = 0, partitions - 1 do owners[p] = fields[tostring(p)] end
+  wake_members(affected_members(fleet, partitions, owners), token)
 end
 
-for i = 2, #ARGV - 1 do
+for i = 5, #ARGV - 1 do
   local field = ARGV[i]
-  if redis.call('HGET', KEYS[1], field) == ARGV[1] then
-    delete(field)
+  if redis.call('HGET', owners_key, field) == token then
+    delete_field(field)
     if string.sub(field, 1, 2) == 'i:' then
-      delete('takes:' .. string.sub(field, 3))
-      delete('stamp:' .. string.sub(field, 3))
+      delete_field('takes:' .. string.sub(field, 3))
+      delete_field('stamp:' .. string.sub(field, 3))
     end
     released = released + 1
   end
 end
 
 -- The next renewal runs a survey (see renew_leases.lua), and the last member leaves no key behind.
-if released > 0 then delete('summary') end
+if released > 0 then delete_field(SUMMARY) end
+if released > 0 and partitions > 0 then wake_successors() end
 return released

@@ -5,7 +5,7 @@
 -- computes the plan and stores a summary. While the summary is valid, only the members that it
 -- names as affected run another survey. A wrong summary can delay a rebalance, but grants no lease.
 --
--- KEYS: 1 ownership hash, 2 expiry set.
+-- KEYS: 1 ownership hash, 2 expiry set, 3 wake-up stream.
 -- ARGV (lists are separated by spaces):
 --    1 expiry mode, see prelude/lease.lua
 --    2 TTL in ms
@@ -160,15 +160,6 @@ local function rebalance(fleet)
   return surplus
 end
 
--- Lists the members that should acquire or release a partition. They do not know of this member's adoptions.
-local function affected_members(fleet)
-  local affected = {}
-  for p, planned in pairs(compute_plan(fleet, partitions, owners, nil, {})) do
-    if planned.token ~= owners[p] then affected[#affected + 1] = incarnation_of(owners[p] or planned.token) end
-  end
-  return table.concat(affected, ' ')
-end
-
 -- Returns the new summary and the partitions to release.
 local function survey()
   local fields = read_all_fields()
@@ -186,7 +177,7 @@ local function survey()
   if partitions > 0 then
     limit_foreign_members(fleet, fields, partitions, owners, adopted)
     if may_acquire then surplus = rebalance(fleet) end
-    affected = affected_members(fleet)
+    affected = affected_members(fleet, partitions, owners)
   end
 
   local summary = {
@@ -264,7 +255,12 @@ local removed = remove_silent_members()
 local summary = parse_summary(own[SUMMARY])
 local surplus = {}
 local runs_survey = needs_survey(summary)
-if runs_survey then summary, surplus = survey() end
+if runs_survey then
+  -- Only a change wakes others, or affected members would wake each other in turn. A release has already done so.
+  local has_changed = has_written or summary and summary.length ~= redis.call('HLEN', owners_key)
+  summary, surplus = survey()
+  if has_changed and partitions > 0 then wake_members(summary.affected, token) end
+end
 
 -- 5. Extend this member's fields. This comes last, because their old expiries show a survey that the
 -- clock was set back.

@@ -59,7 +59,7 @@ fn script_after_deadline_has_no_effect() {
         let hash = "re:o:{t}:c";
         let set = "re:e:{t}:c";
         let by = by.to_string();
-        let command = [&["EVAL", script.text, "2", hash, set], args, &[&by]];
+        let command = [&["EVAL", script.text, "3", hash, set, "re:w:{t}:c"], args, &[&by]];
         server.command(&command.concat())
     };
 
@@ -87,7 +87,7 @@ fn script_after_deadline_has_no_effect() {
         "",
         "",
     ];
-    let release = ["x|a#0badcafe", "0", "1", "i:x"];
+    let release = ["s", "60000", "4", "x|a#0badcafe", "0", "1", "i:x"];
     for (script, args, before, after) in [
         (&RENEW_LEASES, &renewal[..], 0, 7),
         (&RELEASE_LEASES, &release[..], 7, 3),

@@ -250,7 +250,8 @@ impl World {
     }
 
     pub(super) fn run(&mut self, text: &str, args: &[&str]) -> Reply {
-        let mut all = vec!["EVAL", text, "2", &self.hash, &self.set];
+        let wakeups = self.hash.replacen(":o:", ":w:", 1);
+        let mut all = vec!["EVAL", text, "3", &self.hash, &self.set, &wakeups];
         all.extend(args);
         self.client.command(&all).unwrap()
     }
@@ -697,7 +698,7 @@ impl World {
     }
 
     pub(super) fn delete_fields(&mut self, me: &str, names: &BTreeSet<String>) {
-        let mut args = vec![me.to_owned()];
+        let mut args = vec!["s".into(), "60000".into(), N.to_string(), me.to_owned()];
         args.extend(names.iter().cloned());
         let gone = self.script(&RELEASE_LEASES, &args).int();
         let before = self.fields.len();
