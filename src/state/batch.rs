@@ -145,7 +145,7 @@ impl BatchTransaction {
         let target = scope.target();
         let name = client_name(&[CLIENT_NAME, &scope.topic, &context.pod]);
         Ok(Self {
-            connection: target.connect(
+            connection: target.with_history().connect(
                 &name,
                 None,
                 context.settings.effective_connect_timeout(),

@@ -272,7 +272,7 @@ impl<R: Reader> Lane<R> {
 fn new_fetcher(control: &Control) -> Fetcher {
     let env = &control.resources().env;
     let spec = control.spec();
-    let target = env.target.for_key(&spec.key);
+    let target = env.target.for_key(&spec.key).with_history();
     let name = spec.client_name.clone();
     let io = LaneIo::new(env, target, name, Arc::clone(&spec.interrupt));
     Fetcher::new(env, io, spec.key.clone())

@@ -7,7 +7,7 @@ use super::{
     gap_check::ReadPosition,
     processed::ProcessedRanges,
     resets::LaneResets,
-    store::{LoadedPosition, MARK_FIELD, PositionCommit, PositionStore, StoredMarker},
+    store::{LoadedPosition, LoadedPositions, MARK_FIELD, PositionCommit, PositionStore, StoredMarker},
 };
 use crate::{
     base::log,
@@ -242,21 +242,29 @@ impl Committer {
         }
     }
 
-    /// Loads the stored position, which another instance may have advanced, and moves the cursor there. A reset marker
-    /// takes precedence, and is committed before the next read. Blocks for a few round trips.
+    /// Reads the partition's stored progress. Blocks for one round trip.
+    pub(super) fn load(&self, io: &mut LaneIo, control: &Control) -> Result<LoadedPositions> {
+        let p = control.partition();
+        let connection = io.connection("load position")?;
+        self.store
+            .load(connection, p..p + 1, control.settings().read_timeout)
+    }
+
+    /// Moves the cursor to the `loaded` position, which another instance may have advanced. A reset marker takes
+    /// precedence, and is committed before the next read. Usually takes no round trip.
     ///
     /// Returns the processed ranges, unless a reset or a failover may have invalidated them.
-    pub(super) fn load(
+    pub(super) fn resume(
         &mut self,
         fetcher: &mut Fetcher,
         control: &Control,
+        loaded: LoadedPositions,
     ) -> Result<ProcessedRanges> {
         let p = control.partition();
         let slack = control.settings().read_timeout;
         let connection = fetcher.io.connection("load position")?;
-        let loaded = self.store.load(connection, p..p + 1, slack)?;
         self.has_mark = loaded.has_mark;
-        self.pending_reset = self.store.markers(connection, p..p + 1, slack)?.remove(0);
+        self.pending_reset = loaded.marker;
         let was_applied = self.resets.applied().is_some();
         self.resets.init(self.pending_reset.as_ref());
         self.checkpoint = None; // Another owner may have overwritten it.

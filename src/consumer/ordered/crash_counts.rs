@@ -148,18 +148,15 @@ impl CrashCounts {
         self.state.lock().earlier.unfinished(id, self.threshold)
     }
 
-    /// Loads the record for a lane that starts at `position`. An operator's reset clears it.
-    pub(super) fn load(
+    /// Takes the `stored` record for a lane that starts at `position`. An operator's reset clears it.
+    pub(super) fn start(
         &self,
-        c: &mut Connection,
+        stored: Option<&[u8]>,
         control: &Control,
         position: StreamId,
         is_reset: bool,
-    ) -> Result<Probation> {
-        let partition = control.partition();
-        let timeout = control.settings().read_timeout;
-        let stored = self.store.load_crash_record(c, partition, timeout)?;
-        let stored = stored.and_then(|text| CrashRecord::parse(&text));
+    ) -> Probation {
+        let stored = stored.and_then(CrashRecord::parse);
         let state = &mut *self.state.lock();
 
         // This lane's own deliveries did not crash.
@@ -182,10 +179,10 @@ impl CrashCounts {
             );
         }
 
-        Ok(Probation {
+        Probation {
             follows_crash: earlier.is_unfinished || !earlier.suspects.is_empty(),
             end: None,
-        })
+        }
     }
 
     /// Counts a delivery of all messages after `position` and up to `last`.

@@ -158,6 +158,14 @@ impl GapDetector {
                     committer.check_history(&mut fetcher.io, control)?;
                 }
 
+                // The first read need not wait for a save if the saved info still describes this stream.
+                let describes_stream = |saved: StreamInfo| {
+                    saved.first.is_some() == now.first.is_some() && now.is_same_stream(&saved)
+                };
+                if results.saved_info.is_some_and(describes_stream) {
+                    self.checks_until_save = 1;
+                }
+
                 self.last_info = self.last_info.or(results.saved_info);
                 self.apply_gap_check(
                     fetcher,

@@ -103,8 +103,13 @@ impl PositionTracker {
         self.committer.seek(fetcher, control);
         self.connect(&mut fetcher.io, control)?;
         let mut processed = ProcessedRanges::default();
-        if settings.commit != Commit::Never && (!self.is_loaded.get() || scope.is_some()) {
-            processed = self.committer.load(fetcher, control)?;
+        let mut crash_record = None;
+        if settings.commit != Commit::Never {
+            let mut loaded = self.committer.load(&mut fetcher.io, control)?;
+            crash_record = loaded.crash_record.take();
+            if !self.is_loaded.get() || scope.is_some() {
+                processed = self.committer.resume(fetcher, control, loaded)?;
+            }
         }
 
         if let Some(window) = &self.window {
@@ -125,10 +130,10 @@ impl PositionTracker {
         }
 
         if settings.max_deliveries > 0 {
-            let c = fetcher.io.connection("load position")?;
             let position = self.committer.position().id;
             let is_reset = self.committer.pending_reset().is_some();
-            self.session.probation = Some(self.crashes.load(c, control, position, is_reset)?);
+            let record = crash_record.as_deref();
+            self.session.probation = Some(self.crashes.start(record, control, position, is_reset));
         }
 
         // Until here, the position could be from before another instance owned the partition.

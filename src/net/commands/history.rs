@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{request::request, stream::first_entry, stream_info::StreamInfo};
 use crate::{
     error::{ErrorKind, Result},
-    net::{Connection, HistoryId},
+    net::{Connection, HistoryId, handshake::HISTORY_SECTIONS},
     wire::{
         StreamId,
         resp::{self, Reply},
@@ -17,14 +17,13 @@ use crate::{
 /// The number of bytes that a fingerprint covers at each end of a long entry.
 const FINGERPRINT_BYTES: usize = 128;
 
-/// Returns the server's history ID. Takes one round trip per connection.
+/// Returns the server's history ID. Takes one round trip per connection, unless the handshake has read it.
 pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<HistoryId> {
     if let Some(id) = c.history_id() {
         return Ok(id);
     }
 
-    let sections = ("server", "stats", "replication");
-    let info = if_available(request::<String>("INFO", sections).run(c, timeout))?;
+    let info = if_available(request::<String>("INFO", &HISTORY_SECTIONS[..]).run(c, timeout))?;
     let id = HistoryId::from_info(&info.unwrap_or_default());
     c.set_history_id(id);
     Ok(id)

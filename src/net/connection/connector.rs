@@ -7,6 +7,7 @@ use std::{
 
 use super::{
     Connection,
+    history_id::HistoryId,
     node::{ErrorListener, NodeConnection},
 };
 use crate::{
@@ -35,6 +36,8 @@ pub(in crate::net) struct Connector<'a> {
     pub(in crate::net) origin: Option<&'a str>,
     /// Bypasses the circuit breaker, so that a short timeout is not reported as an outage.
     pub(in crate::net) is_probe: bool,
+    /// Whether the handshake also reads the history ID.
+    pub(in crate::net) reads_history: bool,
 }
 
 impl Connector<'_> {
@@ -116,12 +119,16 @@ impl Connector<'_> {
             address,
             options: provided.as_ref().unwrap_or(self.options),
             required_role,
+            reads_history: self.reads_history,
             deadline,
             timeout,
         };
 
+        let mut server = handshake.run(self.client_name)?;
+        let history_id = server.info.take().map(|info| HistoryId::from_info(&info));
+
         let node = NodeConnection {
-            server: handshake.run(self.client_name)?,
+            server,
             socket,
             address: address.clone(),
             breaker: Arc::clone(breaker),
@@ -131,7 +138,10 @@ impl Connector<'_> {
             demotions,
             login: login.map(Box::new),
         };
-        Ok(Connection::new(node, replies))
+        Ok(Connection {
+            history_id,
+            ..Connection::new(node, replies)
+        })
     }
 
     /// Adds the origin of the address to an error, unless the error is the reply of a server.

@@ -21,7 +21,10 @@ use crate::{
     },
 };
 
-/// Server properties from the `HELLO` reply.
+/// The sections of `INFO` that identify a server's history.
+pub(super) const HISTORY_SECTIONS: [&str; 3] = ["server", "stats", "replication"];
+
+/// Server properties from the handshake.
 #[derive(Debug, Default)]
 pub(super) struct HelloReply {
     /// Such as `7.0.15`; `None` where `HELLO` is unknown or refused.
@@ -30,6 +33,8 @@ pub(super) struct HelloReply {
     mode: Option<Box<str>>,
     /// `None` unless the server has reported the ID and accepted the name.
     pub(super) client: Option<ClientId>,
+    /// The [`HISTORY_SECTIONS`] of `INFO`, if they were requested and not refused.
+    pub(super) info: Option<String>,
 }
 
 /// How a server lists a connection in `CLIENT LIST`.
@@ -63,6 +68,8 @@ pub(super) struct Handshake<'a> {
     pub(super) address: &'a Address,
     pub(super) options: &'a ConnectOptions,
     pub(super) required_role: RequiredRole,
+    /// Whether the same round trip requests the [`HISTORY_SECTIONS`].
+    pub(super) reads_history: bool,
     pub(super) deadline: Instant,
     /// The original timeout, for error messages.
     pub(super) timeout: Duration,
@@ -83,6 +90,10 @@ impl Handshake<'_> {
         resp::encode_command(&mut common, &[b"CLIENT", b"SETNAME", name.as_bytes()]);
         // Of these commands, only `PING` reports `LOADING`.
         resp::encode_command(&mut common, &[b"PING"]);
+        if self.reads_history {
+            let [server, stats, replication] = HISTORY_SECTIONS.map(str::as_bytes);
+            resp::encode_command(&mut common, &[b"INFO", server, stats, replication]);
+        }
 
         let mut hello: Vec<&[u8]> = vec![b"HELLO", b"2"];
         if let Some((user, password)) = self.options.credentials() {
@@ -105,6 +116,9 @@ impl Handshake<'_> {
         }
 
         self.check_ping()?;
+        if self.reads_history {
+            server.info = self.read_info()?;
+        }
         Ok(server)
     }
 
@@ -156,7 +170,7 @@ impl Handshake<'_> {
 
     /// Falls back to `AUTH` for servers without `HELLO`.
     fn without_hello(&mut self, common: &[u8]) -> Result<HelloReply> {
-        let commands_sent = if self.options.db == 0 { 2 } else { 3 };
+        let commands_sent = 2 + u8::from(self.options.db != 0) + u8::from(self.reads_history);
         for _ in 0..commands_sent {
             self.read_reply("HELLO")?;
         }
@@ -252,6 +266,13 @@ impl Handshake<'_> {
             None if reply.ends_with(b"PONG\r\n") => Ok(()),
             None => Err(self.not_redis_error(&reply)),
         }
+    }
+
+    /// Returns `None` after an error reply.
+    fn read_info(&mut self) -> Result<Option<String>> {
+        self.read_reply("INFO")?;
+        let text = self.replies.reply().text().ok();
+        Ok(text.map(|text| String::from_utf8_lossy(text).into()))
     }
 
     /// Sends the `login` command, unless it is empty, followed by the encoded commands in `common`.
@@ -441,6 +462,7 @@ mod tests {
 
             let handshake = Handshake {
                 required_role: RequiredRole::Primary,
+                reads_history: false,
                 socket: &ours,
                 replies: &mut ReplyReader::default(),
                 address: &options.addresses[0],

@@ -52,6 +52,7 @@ pub(super) fn start(
                 listener: Arc::<Cluster>::clone(&cluster),
                 origin: None,
                 is_probe: true,
+                reads_history: false,
             },
             cluster: &cluster,
             node: cluster.source(),

@@ -330,6 +330,7 @@ impl<D: Discovery> HostPoller<D> {
             listener: Arc::<MonitorState>::clone(&self.shared.state),
             origin: None,
             is_probe: false,
+            reads_history: false,
         };
 
         let address = &self.address;

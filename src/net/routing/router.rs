@@ -89,9 +89,13 @@ impl Router {
         slot: u16,
         client_name: &str,
         interrupt: &Arc<Interrupt>,
+        reads_history: bool,
         timeout: Duration,
     ) -> Result<Connection> {
-        let connector = self.connector(client_name, interrupt);
+        let connector = Connector {
+            reads_history,
+            ..self.connector(client_name, interrupt)
+        };
         let deadline = Deadline::after(timeout);
         if let Some(service) = &self.options.sentinel.service {
             let start =
@@ -219,6 +223,7 @@ impl Router {
             listener: Arc::<Cluster>::clone(&self.cluster),
             origin: None,
             is_probe: false,
+            reads_history: false,
         }
     }
 

@@ -28,6 +28,7 @@ pub(crate) struct Target {
     process: Process,
     /// The permissions that the client needs, for errors.
     acl: Option<Arc<AclRules>>,
+    reads_history: bool,
 }
 
 impl Target {
@@ -38,6 +39,7 @@ impl Target {
             slot: 0,
             process: Process::default(),
             acl: None,
+            reads_history: false,
         }
     }
 
@@ -126,6 +128,15 @@ impl Target {
         Arc::new(target)
     }
 
+    /// Returns this target for a client that needs the history ID of each connection. The handshake then reads it,
+    /// which saves a round trip.
+    #[must_use]
+    pub(crate) fn with_history(&self) -> Arc<Self> {
+        let mut target = self.clone();
+        target.reads_history = true;
+        Arc::new(target)
+    }
+
     /// Returns the client's rules, including those for this deployment.
     pub(crate) fn acl_rules(&self) -> AclRules {
         let rules = self.acl.as_deref().cloned().unwrap_or_default();
@@ -199,7 +210,7 @@ impl Target {
         let interrupt = interrupt.cloned().unwrap_or_default();
         let mut connection = self
             .router
-            .connect(self.slot, client_name, &interrupt, timeout)?;
+            .connect(self.slot, client_name, &interrupt, self.reads_history, timeout)?;
         connection.set_acl(self.acl.as_ref());
 
         if connection.is_in_cluster() {

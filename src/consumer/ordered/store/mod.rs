@@ -34,7 +34,7 @@ use crate::{
     error::Result,
     net::{
         Connection, Target,
-        commands::{self, StreamInfo},
+        commands::{self, Pipeline, StreamInfo},
         scripts::{
             COMMIT_POSITIONS, DEAD_LETTER_AND_COMMIT, EvalMode, SET_POSITION, STORE_AS_OWNER, eval,
             with_eval_fallback, write_despite_oom,
@@ -112,26 +112,35 @@ impl PositionStore {
         self.lease.env.keys.meta.as_bytes()
     }
 
-    /// Reads the stored positions of partitions. Blocks for two round trips.
+    /// Reads the stored positions of partitions. Blocks for one round trip.
     pub(crate) fn load(
         &self,
         connection: &mut Connection,
         partitions: Range<u32>,
         timeout: Duration,
     ) -> Result<LoadedPositions> {
-        let fields = partitions.clone().map(|p| format!("{p}:ordinal"));
-        let fields = fields.chain([
+        let first = partitions.start;
+        let meta_fields = partitions.clone().map(|p| format!("{p}:ordinal"));
+        let meta_fields = meta_fields.chain([
             KNOWN_PARTITIONS_FIELD.into(),
-            format!("{}:{MARK_FIELD}", partitions.start),
-            format!("{}:processed", partitions.start),
+            format!("{first}:{MARK_FIELD}"),
+            format!("{first}:processed"),
+            format!("{first}:{CRASH_FIELD}"),
         ]);
+        let fields = partitions.map(|p| p.to_string());
+        let fields = fields.chain([format!("{}{first}", ResetMarker::FIELD)]);
 
         // Read in the reverse of the write order. Otherwise a concurrently starting instance would
         // make positions appear deleted.
-        let mut ordinals = commands::hmget(self.meta_key(), fields).run(connection, timeout)?;
-        let positions = commands::hmget(self.key(), partitions).run(connection, timeout)?;
+        let requests = (
+            commands::hmget(self.meta_key(), meta_fields),
+            commands::hmget(self.key(), fields),
+        );
+        let (mut ordinals, mut positions) = requests.run(connection, timeout)?;
 
-        // The last three values are not ordinals.
+        // The last value is not a position, and the last four are not ordinals.
+        let marker = positions.pop().flatten();
+        let crash_record = ordinals.pop().flatten();
         let processed = ordinals.pop().flatten();
         let processed = processed.and_then(|p| ProcessedRanges::parse(&p, positions[0].as_ref()?));
         let has_mark = ordinals.pop().flatten().is_some_and(|value| value == b"1");
@@ -156,6 +165,8 @@ impl PositionStore {
             .collect();
 
         Ok(LoadedPositions {
+            marker: marker.and_then(|value| StoredMarker::parse(&value)),
+            crash_record,
             has_mark,
             processed,
             positions,
@@ -182,19 +193,6 @@ impl PositionStore {
         for p in partitions {
             self.arg(out, format_args!("{}{p}", ResetMarker::FIELD));
         }
-    }
-
-    /// Reads the reset markers of partitions. Blocks for one round trip.
-    pub(crate) fn markers(
-        &self,
-        connection: &mut Connection,
-        partitions: Range<u32>,
-        timeout: Duration,
-    ) -> Result<Vec<Option<StoredMarker>>> {
-        let fields = partitions.map(|p| format!("{}{p}", ResetMarker::FIELD));
-        let values = commands::hmget(self.key(), fields).run(connection, timeout)?;
-        let parse = |value: Option<Vec<u8>>| StoredMarker::parse(&value?);
-        Ok(values.into_iter().map(parse).collect())
     }
 
     /// Returns `true` if `marker` belongs to a forward reset. Blocks for one round trip.
@@ -449,18 +447,6 @@ impl PositionStore {
         for arg in &args {
             resp::arg(out, arg);
         }
-    }
-
-    /// Loads a partition's crash record. Blocks for one round trip.
-    pub(crate) fn load_crash_record(
-        &self,
-        connection: &mut Connection,
-        partition: u32,
-        timeout: Duration,
-    ) -> Result<Option<Vec<u8>>> {
-        // HMGET needs the same ACL permission as loading positions.
-        let get = commands::hmget(self.meta_key(), [format!("{partition}:{CRASH_FIELD}")]);
-        Ok(get.run(connection, timeout)?.pop().flatten())
     }
 
     /// Sets a partition's metadata field, unless its lease is lost. Blocks for one round trip, or two if the script is not

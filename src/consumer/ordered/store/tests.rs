@@ -250,16 +250,11 @@ fn loads_markers_per_partition_and_ignores_invalid_ones() {
         "__reset:3",
         "7-0|?",
     ]);
-    let targets = |found: Vec<Option<StoredMarker>>| -> Vec<_> {
-        let target = |m: Option<StoredMarker>| m.map(|m| m.reset.target.ms());
-        found.into_iter().map(target).collect()
+    let target = |p| {
+        let loaded = fixture.store.load(&mut fixture.connection, p..p + 1, LONG);
+        loaded.unwrap().marker.map(|m| m.reset.target.ms())
     };
-
-    let found = fixture
-        .store
-        .markers(&mut fixture.connection, 0..4, LONG)
-        .unwrap();
-    assert_eq!(targets(found), [Some(5), None, None, Some(7)]);
+    assert_eq!([0, 1, 2, 3].map(target), [Some(5), None, None, Some(7)]);
 
     let mut seen = Vec::new();
     let poll = |out: &mut Vec<u8>| fixture.store.encode_marker_poll(out, &[3, 1, 0]);

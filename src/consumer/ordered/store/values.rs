@@ -24,6 +24,10 @@ pub(crate) struct LoadedPositions {
     pub(crate) has_mark: bool,
     /// The ranges that were committed with the position of the first requested partition.
     pub(crate) processed: Option<ProcessedRanges>,
+    /// The pending reset of the first requested partition.
+    pub(crate) marker: Option<StoredMarker>,
+    /// The crash record of the first requested partition.
+    pub(crate) crash_record: Option<Vec<u8>>,
 }
 
 /// A reset marker with its raw value, which is compared on deletion so that a newer marker
