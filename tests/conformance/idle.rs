@@ -40,7 +40,7 @@ pub fn idle_lanes_are_woken_by_a_pause_and_a_replay(mode: Mode) {
 
     // A blocked read would take jobs that other instances could process.
     wait_up_to(WAKE_LIMIT, "the reads to end", || {
-        !case.redis("CLIENT LIST").text().contains(" flags=b")
+        blocked_lanes(&case.server).is_empty()
     });
     instance.with(Consumer::resume);
     case.publish(0, &["a"]);

@@ -104,6 +104,13 @@ pub fn connections(server: &PrivateServer, name: &str) -> Vec<u64> {
     ids
 }
 
+/// Returns the lines of `CLIENT LIST` for the lanes that are blocked in a read.
+pub fn blocked_lanes(server: &PrivateServer) -> Vec<String> {
+    let clients = command_text(server, &["CLIENT", "LIST"]);
+    let is_blocked = |c: &&str| c.contains(" name=streams-rd") && c.contains(" flags=b");
+    clients.lines().filter(is_blocked).map(Into::into).collect()
+}
+
 /// Adds entries with the IDs `<PAST_MS + n>-0`, using pipelining.
 pub fn add_many(server: &PrivateServer, key: &str, range: std::ops::Range<u64>) {
     let mut client = server.client().unwrap();
@@ -147,6 +154,11 @@ impl Monitor {
 
     /// Returns the arguments of the recorded commands that begin with `start`.
     pub fn commands(mut self, server: &PrivateServer, start: &[&str]) -> Vec<Vec<String>> {
+        self.take_commands(server, start)
+    }
+
+    /// Like [`commands`](Self::commands), but continues to record.
+    pub fn take_commands(&mut self, server: &PrivateServer, start: &[&str]) -> Vec<Vec<String>> {
         server.command(&["ECHO", "that-is-all"]).unwrap();
         let mut found = Vec::new();
         loop {

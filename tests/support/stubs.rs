@@ -27,12 +27,12 @@ pub fn owner_reply(args: &[Vec<u8>]) -> Reply {
     if !args[3].starts_with(b"re:o:") {
         return Reply::bulk("d"); // Committed.
     }
-    if args.len() <= 12 {
+    if !args[9].starts_with(b"i:") {
         return Reply::Int(1); // Released.
     }
 
-    let presence = &args[8];
-    let token = &args[9];
+    let presence = &args[9];
+    let token = &args[10];
     let fields = [&b"0"[..], token, presence, token].map(Reply::bulk);
     let mut renewal = ["0", "", "", "-1 1 1000 0 all"].map(Reply::bulk).to_vec();
     renewal.push(Reply::Array(fields.to_vec()));

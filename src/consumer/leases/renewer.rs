@@ -150,7 +150,9 @@ impl Renewer {
 
         let name = lease.token().incarnation();
         let interrupt = lease.mailbox().interrupt();
-        let subscription = lease.wakeups.subscribe(&lease.env, name, interrupt, RENEW_NOW);
+        let subscription = lease
+            .wakeups
+            .subscribe(&lease.env, name, interrupt, RENEW_NOW);
         self.wakeups = Some(subscription);
     }
 
@@ -787,7 +789,8 @@ impl Renewer {
         while let Some(member) = self.local_members.find_exited() {
             let token = member.token;
             let partitions: Vec<_> = (0..self.lanes.partitions()).collect();
-            let released = self.call_release(&token, (partitions, token.presence(), member.field))?;
+            let released =
+                self.call_release(&token, (partitions, token.presence(), member.field))?;
             if released != Value::Int(0) {
                 log::info!(
                     "released the leases of a process that has exited ({} \
@@ -823,7 +826,13 @@ impl Renewer {
     fn call_release(&mut self, token: &LeaseHolder, fields: impl ToRedisArgs) -> Result<Value> {
         let mode = self.lease.expiry_mode();
         let ttl_ms = clock::ceil_ms(self.lease.ttl());
-        let args = (mode, ttl_ms, self.lanes.partitions(), token.as_str(), fields);
+        let args = (
+            mode,
+            ttl_ms,
+            self.lanes.partitions(),
+            token.as_str(),
+            fields,
+        );
         self.call(&RELEASE_LEASES, args, "release leases")
     }
 

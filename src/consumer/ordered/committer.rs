@@ -7,7 +7,9 @@ use super::{
     gap_check::ReadPosition,
     processed::ProcessedRanges,
     resets::LaneResets,
-    store::{LoadedPosition, LoadedPositions, MARK_FIELD, PositionCommit, PositionStore, StoredMarker},
+    store::{
+        LoadedPosition, LoadedPositions, MARK_FIELD, PositionCommit, PositionStore, StoredMarker,
+    },
 };
 use crate::{
     base::log,

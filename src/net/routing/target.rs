@@ -208,9 +208,13 @@ impl Target {
     ) -> Result<Connection> {
         self.process.check()?;
         let interrupt = interrupt.cloned().unwrap_or_default();
-        let mut connection = self
-            .router
-            .connect(self.slot, client_name, &interrupt, self.reads_history, timeout)?;
+        let mut connection = self.router.connect(
+            self.slot,
+            client_name,
+            &interrupt,
+            self.reads_history,
+            timeout,
+        )?;
         connection.set_acl(self.acl.as_ref());
 
         if connection.is_in_cluster() {

@@ -183,11 +183,8 @@ fn loop_that_stops_polling_is_reported_as_stalled() {
         .unwrap();
 
     thread::sleep(SHORT);
-    assert_eq!(
-        call_count(&server, "xread"),
-        0,
-        "read before the first poll"
-    );
+    let lanes = connections(&server, "streams-rd");
+    assert!(lanes.is_empty(), "read before the first poll");
 
     drop(next(&mut consumer));
     wait_for_state(consumer.consumer(), 0, LaneState::Running);

@@ -94,13 +94,18 @@ fn read_ahead_prefetches_one_batch() {
             }
             Ok(())
         });
+        let mut monitor = Monitor::of(&server);
         let consumer = consumer.start().unwrap();
 
         entered.wait_for(1);
+        let mut lane_reads = 0;
         wait_until("the expected number of reads", || {
-            reads(&server) >= while_busy
+            let reads = monitor.take_commands(&server, &["XREAD"]);
+            let key = stream_key(topic, 0);
+            lane_reads += reads.iter().filter(|read| read.contains(&key)).count();
+            lane_reads >= while_busy
         });
-        assert_eq!(reads(&server), while_busy, "{topic}");
+        assert_eq!(lane_reads, while_busy, "{topic}");
 
         drop(hold);
         consumer.drain(WAIT_TIMEOUT).unwrap();

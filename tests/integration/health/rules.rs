@@ -604,6 +604,7 @@ fn closing_idle_connections_does_not_affect_health() {
         let clients = server.command(&["CLIENT", "LIST"]).unwrap().text();
         let is_idle = |c: &&str| {
             c.contains("flags=b")
+                && c.contains("streams-rd")
                 && [" idle=3 ", " idle=4 ", " idle=5 "]
                     .iter()
                     .any(|idle| c.contains(idle))

@@ -113,7 +113,7 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
     publish_all();
     let mut kept = Vec::new();
     wait_until("a blocked lane", || {
-        kept = clients(&["cmd=xread"]);
+        kept = clients(&["streams-rd", "cmd=xread"]);
         !kept.is_empty()
     });
 
@@ -122,7 +122,7 @@ fn live_connections_authenticate_again_before_the_token_expires(Mode { delivery,
 
     version.store(1, SeqCst);
     wait_until("the renewal", || {
-        !clients(&["cmd=xread", "user=token1"]).is_empty()
+        !clients(&["streams-rd", "cmd=xread", "user=token1"]).is_empty()
     });
 
     // From now on, any command under the old token fails.

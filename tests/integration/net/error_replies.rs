@@ -217,7 +217,7 @@ fn maxclients_is_reported_without_reconnect_storm(Mode { delivery, .. }: Mode) {
     }
 
     // Allow enough connections for startup and some of the lanes.
-    limit(present + 6);
+    limit(present + 7);
     let seen = Seen::default();
     let consumer = recording(streams.consumer(topic).delivery(delivery).name("c"), &seen)
         .start()
@@ -467,10 +467,8 @@ fn busy_or_paused_server_loses_no_messages(Mode { delivery, .. }: Mode) {
     let publisher = streams.publisher(topic).unwrap();
     wait_until_running(&consumer);
 
-    let blocked = format!("blocked_clients:{}\r", consumer.partitions().len());
     wait_until("all lanes to block", || {
-        let info = server.command(&["INFO", "clients"]).unwrap();
-        info.text().contains(&blocked)
+        blocked_lanes(&server).len() == consumer.partitions().len()
     });
 
     publisher.publish("k", "T", "0").unwrap();

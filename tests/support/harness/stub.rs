@@ -197,6 +197,12 @@ impl StubState {
         let mut from = BufReader::new(socket);
         loop {
             let args = command_args(Reply::read(&mut from)?);
+            // Scripts take each `XREAD` for the read of a lane. Without wake-ups, a consumer polls.
+            if name(&args) == "XREAD" && args.iter().any(|arg| arg.starts_with(b"re:w:{")) {
+                socket.write_all(b"-NOPERM the stub serves no wake-ups\r\n")?;
+                continue;
+            }
+
             // Record under the script lock, so that both see the same order.
             let mut script = self.script.lock();
             self.received.lock().push(ReceivedCommand {

@@ -59,7 +59,11 @@ fn script_after_deadline_has_no_effect() {
         let hash = "re:o:{t}:c";
         let set = "re:e:{t}:c";
         let by = by.to_string();
-        let command = [&["EVAL", script.text, "3", hash, set, "re:w:{t}:c"], args, &[&by]];
+        let command = [
+            &["EVAL", script.text, "3", hash, set, "re:w:{t}:c"],
+            args,
+            &[&by],
+        ];
         server.command(&command.concat())
     };
 

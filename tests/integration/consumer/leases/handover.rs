@@ -17,7 +17,7 @@ use streamlane::{
     *,
 };
 
-use crate::support::{case::Case, instance::Instance, leases::add_foreign_member, *};
+use crate::support::{case::Case, cluster::single_node_cluster, instance::Instance, leases::add_foreign_member, *};
 
 /// The first bytes that a client has sent after a reply.
 #[derive(Clone, Debug)]
@@ -88,7 +88,9 @@ fn record(connection: usize, client: TcpStream, upstream: SocketAddr, all: Seen<
         }
         let text = String::from_utf8_lossy(bytes);
         let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
-        let words: Vec<_> = words.map(|w| w.chars().take(60).collect::<String>()).collect();
+        let words: Vec<_> = words
+            .map(|w| w.chars().take(60).collect::<String>())
+            .collect();
         let named = || words.iter().find(|w| w.starts_with("streams")).cloned();
         let client = name.get_or_insert_with(named).clone().unwrap_or_default();
         all.push(RoundTrip {
@@ -138,7 +140,11 @@ impl Handover {
         let leases = leases.filter(|r| is_own(r) && r.client.contains("leases"));
         let lane = all[start..].iter();
         let lane = lane.filter(|r| is_lane(r) && r.connection >= all[start].connection);
-        let path: Vec<_> = [&all[release]].into_iter().chain(leases).chain(lane).collect();
+        let path: Vec<_> = [&all[release]]
+            .into_iter()
+            .chain(leases)
+            .chain(lane)
+            .collect();
         eprintln!("{:?}", Vec::from_iter(path.iter().map(|r| &r.words[0])));
 
         Self {
@@ -169,6 +175,7 @@ fn measure<T>(
     (successor, calls): (&str, &Seen<usize>),
     cause: impl FnOnce() -> T,
 ) -> (Handover, T) {
+    owner.wait_for_all(LaneState::Running);
     owner.with(Consumer::pause);
     owner.wait_for_all(LaneState::Paused);
     case.publish(1, &["a"]);
@@ -224,7 +231,10 @@ fn join_and_stop_need_no_poll_and_few_round_trips(mode: Mode) {
         stops.push(stop);
         stays.wait_until_committed();
 
-        if [&joins, &stops].iter().all(|all| all.iter().any(|h| h.polls == 0 && *h <= expected)) {
+        if [&joins, &stops]
+            .iter()
+            .all(|all| all.iter().any(|h| h.polls == 0 && *h <= expected))
+        {
             return;
         }
     }
@@ -292,7 +302,10 @@ fn consumers_of_a_client_wait_on_one_connection_until_the_last_stops() {
     let case = Case::new(Mode::ORDERED, 1);
     let start = |n| {
         let builder = case.streams.consumer(&case.topic).name(format!("c{n}"));
-        without_renewals(builder).handler(|_| Ok(())).start().unwrap()
+        without_renewals(builder)
+            .handler(|_| Ok(()))
+            .start()
+            .unwrap()
     };
     let consumers: Vec<_> = (0..10).map(start).collect();
     let waiting = || connections(&case.server, "streams-wakeups").len();
@@ -310,4 +323,31 @@ fn consumers_of_a_client_wait_on_one_connection_until_the_last_stops() {
     drop(consumers);
     wait_until("the connection to close", || waiting() == 0);
     assert!(!exists(&case.server, &key));
+}
+
+#[test]
+fn cluster_wakes_the_consumers_of_one_slot_and_the_others_poll() {
+    let server = single_node_cluster();
+    let start = |pod| {
+        let two = config::TopicSettings::default().partitions(2);
+        let settings = settings(&server.tcp_url(), "woken", 2).with_topic("polls", two);
+        let streams = Streams::open(settings.instance_name(pod)).unwrap();
+        ["woken", "polls"].map(|topic| {
+            let builder = without_renewals(streams.consumer(topic).name("c"));
+            builder.handler(|_| Ok(())).start().unwrap()
+        })
+    };
+    let all_own = |consumers: &[Consumer], n| consumers.iter().all(|c| c.owned().len() == n);
+
+    let (a, b) = (start("a"), start("b"));
+    wait_until("the join", || all_own(&a, 1) && all_own(&b, 1));
+    drop(b);
+    wait_until("the stop", || all_own(&a, 2));
+
+    wait_until("only one consumer to poll", || {
+        let monitor = Monitor::of(&server);
+        thread::sleep(ms(1200));
+        let polls = monitor.commands(&server, &["HLEN"]);
+        !polls.is_empty() && polls.iter().all(|poll| poll[1] == "re:o:{polls}:c")
+    });
 }
