@@ -43,6 +43,8 @@ fn serve_connection(mut connection: UnixStream, upstream: &str) -> BenchResult<(
         let mut at = 0;
         while let Some((args, end)) = command(&input[..filled], at) {
             match args[0] {
+                // A read of wake-ups waits, and never gets an entry.
+                b"XREAD" if args.iter().any(|arg| arg.starts_with(b"re:w:")) => {}
                 b"XREAD" => batch(&args, &mut out)?,
                 b"MULTI" => {
                     queued = Some(0);

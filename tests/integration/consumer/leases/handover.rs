@@ -17,7 +17,9 @@ use streamlane::{
     *,
 };
 
-use crate::support::{case::Case, cluster::single_node_cluster, instance::Instance, leases::add_foreign_member, *};
+use crate::support::{
+    case::Case, cluster::single_node_cluster, instance::Instance, leases::add_foreign_member, *,
+};
 
 /// The first bytes that a client has sent after a reply.
 #[derive(Clone, Debug)]
@@ -197,8 +199,10 @@ fn join_and_stop_need_no_poll_and_few_round_trips(mode: Mode) {
         polls: 0,
         round_trips: match mode.delivery {
             Delivery::Ordered if mode.is_transactional => 14,
-            Delivery::Ordered => 8,
-            _ => 9,
+            // The next read can precede the call of a worker.
+            Delivery::Ordered => 8 + usize::from(mode.has_pool),
+            // The message can be pending, which takes one more than a new one.
+            _ => 10,
         },
     };
 
