@@ -432,12 +432,13 @@ fn killed_connection_is_replaced_without_errors(Mode { delivery, .. }: Mode) {
     };
 
     // The call must not wait for any part of its timeout.
+    let earlier_adds = call_count(&server, "xadd");
     kill();
     let shared = publisher.clone();
     let second = thread::spawn(move || shared.publish("k", "T", "second"));
     wait_until("the publish", || second.is_finished());
     second.join().unwrap().unwrap();
-    assert_eq!(call_count(&server, "xadd"), 2);
+    assert_eq!(call_count(&server, "xadd"), earlier_adds + 1);
 
     kill();
     let bodies = ["third", "fourth"];
