@@ -16,7 +16,7 @@ use crate::{
     background::TaskPool,
     config::ConsumerSettings,
     consumer::leases::{AssignmentCallbacks, mailbox::ReadFault, spawn_renewer},
-    services::ConsumerEnv,
+    services::{ConsumerEnv, Wakeups},
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     wire::InstanceId,
 };
@@ -403,7 +403,8 @@ fn member_without_partitions_replaces_a_silent_owner_in_a_large_fleet() {
             settings.lease_ttl(HOUR),
         ));
         let token = LeaseHolder::new(InstanceId::derive(pod), pod);
-        let lease = Lease::new(&env, &TaskPool::new("leases", "leases"), token, None);
+        let tasks = TaskPool::new("leases", "leases");
+        let lease = Lease::new(&env, &tasks, &Wakeups::new("test"), token, None);
         let lanes: Arc<dyn RebalanceListener> = Arc::<FakeLanes>::default();
         let mut member = Renewer::new(&Arc::new(lease), &lanes);
         assert!(eventually(TIMEOUT, || member.renew().is_ok()));

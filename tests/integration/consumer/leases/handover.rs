@@ -147,7 +147,8 @@ impl Handover {
             .chain(leases)
             .chain(lane)
             .collect();
-        eprintln!("{:?}", Vec::from_iter(path.iter().map(|r| &r.words[0])));
+        let commands: Vec<_> = path.iter().map(|r| &r.words[0]).collect();
+        eprintln!("{commands:?}");
 
         Self {
             polls: all[..start].iter().filter(|r| r.has("HLEN")).count(),
