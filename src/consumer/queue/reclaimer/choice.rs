@@ -35,21 +35,33 @@ pub(super) fn choose_for_member(
     has_pending: bool,
     is_shared: bool,
 ) -> MemberAction {
-    use {MemberAction::*, Standing::*};
+    if !has_pending {
+        // Removing a member also deletes its pending entries, and one that is only missing may still read.
+        return match standing {
+            Standing::Dead => MemberAction::Remove,
+            _ => MemberAction::Leave,
+        };
+    }
 
-    match (standing, has_pending) {
-        // Removing a member would also delete its pending entries. One that is only missing may still read.
-        (Dead, false) => Remove,
-        (_, false) => Leave,
-
+    if !is_shared {
         // A read on a lost connection, of a previous owner or of this member, can still receive entries.
-        (Own { has_idle_entry }, true) if has_idle_entry && !is_shared => SignalLane,
-        (Own { .. }, true) => Leave,
-        (_, true) if !is_shared => SignalLane,
+        return match standing {
+            Standing::Own { has_idle_entry } if !has_idle_entry => MemberAction::Leave,
+            _ => MemberAction::SignalLane,
+        };
+    }
 
-        (Missing { may_be_running }, true) if may_be_running => Leave,
-        (RetryHolder | Missing { .. } | Dead, true) => Claim,
-        (Live, true) => Leave,
+    match standing {
+        Standing::Own { .. }
+        | Standing::Live
+        | Standing::Missing {
+            may_be_running: true,
+        } => MemberAction::Leave,
+        Standing::RetryHolder
+        | Standing::Missing {
+            may_be_running: false,
+        }
+        | Standing::Dead => MemberAction::Claim,
     }
 }
 
