@@ -5,7 +5,7 @@ use std::thread;
 use streamlane::{admin::reset::ResetTo, consumer::LaneState, *};
 
 use super::{Case, case::bodies};
-use crate::support::{queue::pending_entries, *};
+use crate::support::{leases::add_foreign_member, queue::pending_entries, *};
 
 /// Returns the key of the stream from which the mode reads its jobs.
 fn job_stream(case: &Case) -> String {
@@ -105,4 +105,22 @@ pub fn job_that_is_no_longer_pending_is_not_called_again(mode: Mode) {
     instance.wait_for_all(LaneState::Running);
     instance.stop();
     assert_eq!(bodies(&case.processed.all()), ["new"; 10]);
+}
+
+pub fn jobs_of_a_stopped_instance_wait_for_no_periodic_search(mode: Mode) {
+    let case = Case::new(mode, 1);
+
+    // The member that is elected for the periodic search never runs it.
+    add_foreign_member(&case.server, &case.topic, "3600000", &[]);
+    case.redis(&format!("SET re:ql:{{{}}}:c f|foreign", case.topic));
+
+    let first = case.start(|b| b);
+    case.publish(0, &["hold"]);
+    case.gate.wait_for(0);
+    let second = case.start_as("b", |b| b, |_| Ok(())).unwrap();
+    second.wait_for_all(LaneState::Running);
+
+    first.stop();
+    let call = case.processed.wait_for(1).remove(0);
+    assert_eq!((&*call.pod, call.attempt), ("b", 1));
 }

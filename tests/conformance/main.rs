@@ -176,6 +176,7 @@ promises! {
     jobs::finished_jobs_are_acknowledged_during_a_later_call except NEEDS_SERVER, NO_JOBS, POLLED_COMMIT;
     jobs::job_that_arrives_just_after_a_pause_is_kept_alive except NEEDS_SERVER, NO_JOBS;
     jobs::job_that_is_no_longer_pending_is_not_called_again except NEEDS_SERVER, NO_JOBS;
+    jobs::jobs_of_a_stopped_instance_wait_for_no_periodic_search except NEEDS_SERVER, ONE_OWNER;
 
     progress::copy_resumes_where_the_consumer_stopped except NEEDS_SERVER, RETRIES_ARE_NOT_COPIED;
     progress::copy_that_could_lose_or_repeat_messages_is_refused except NEEDS_SERVER;
