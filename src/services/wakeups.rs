@@ -1,4 +1,4 @@
-//! Wakes the assignment tasks of a client when their consumer's members or leases change.
+//! Wakes the assignment tasks and reclaimers of a client when their consumer's members or leases change.
 //!
 //! The lease scripts append an entry to the consumer's wake-up stream, and one thread waits for the streams of all
 //! consumers. An entry is only a hint: a task polls while its stream is not read, and its next renewal finds any change.
@@ -80,7 +80,8 @@ impl Wakeups {
         })
     }
 
-    /// Sets `signal` on `interrupt` whenever the member `incarnation` must acquire or release a partition.
+    /// Sets `signal` on `interrupt` whenever the member `incarnation` must acquire or release a partition, or search for
+    /// the jobs of a member that has left a work queue.
     pub(crate) fn subscribe(
         self: &Arc<Self>,
         env: &Arc<ConsumerEnv>,

@@ -26,7 +26,7 @@ use crate::{
 pub(crate) struct Lease {
     pub(crate) env: Arc<ConsumerEnv>,
     pub(crate) tasks: Arc<TaskPool>,
-    pub(super) wakeups: Arc<Wakeups>,
+    pub(crate) wakeups: Arc<Wakeups>,
     token: LeaseHolder,
     /// Set under static assignment.
     pub(super) slot: Option<InstanceSlot>,

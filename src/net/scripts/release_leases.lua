@@ -12,10 +12,23 @@ local partitions = tonumber(ARGV[3])
 local token = ARGV[4]
 local released = 0
 
+-- A few members of a work queue search for the jobs that were left, because some may be busy.
+local SEARCHERS = 3
+
+local function searchers(fleet)
+  local names = {}
+  for i = 1, #fleet.members do
+    if #names == SEARCHERS then break end
+    names[#names + 1] = fleet.members[(fleet.checksum + i) % #fleet.members + 1].incarnation
+  end
+  return table.concat(names, ' ')
+end
+
 local function wake_successors()
   local fields = read_all_fields()
   local fleet = parse_fleet(fields, partitions)
   if #fleet.members == 0 then return redis.pcall('DEL', wakeups_key) end
+  if partitions == 0 then return wake_members(searchers(fleet), token) end
 
   local owners = {}
   for p = 0, partitions - 1 do owners[p] = fields[tostring(p)] end
@@ -36,5 +49,5 @@ end
 
 -- The next renewal runs a survey (see renew_leases.lua), and the last member leaves no key behind.
 if released > 0 then delete_field(SUMMARY) end
-if released > 0 and partitions > 0 then wake_successors() end
+if released > 0 then wake_successors() end
 return released

@@ -26,7 +26,7 @@ pub(super) enum Role {
     Elected,
     /// Has given up the lock, and claims nothing, so that other members get a share.
     Resigned,
-    /// Searches without the lock, because this is the only member or the lock is unusable.
+    /// Searches without the lock, because this is the only member, it was woken, or the lock is unusable.
     Independent,
     /// Another member holds the lock.
     Follower,

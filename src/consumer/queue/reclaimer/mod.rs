@@ -26,7 +26,7 @@ use crate::{
     consumer::{lane::WorkerPool, leases::Lease},
     error::Result,
     net::{PooledConnection, STOP},
-    services::MAX_BRIEF_BLOCK,
+    services::{MAX_BRIEF_BLOCK, Subscription},
     topic::Topic,
 };
 
@@ -39,6 +39,9 @@ mod upkeep;
 
 /// The interval for elections, membership checks and checkpoints.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interrupt bit: a member has left the work queue. The lower bits belong to the supervisor.
+const MEMBER_LEFT: u32 = 1 << 8;
 
 /// Manages the pending entries of a consumer group.
 pub(crate) struct Reclaimer {
@@ -53,6 +56,8 @@ pub(crate) struct Reclaimer {
     grace: OutageGrace,
     next_check: Instant,
     log_throttle: LogThrottle,
+    /// Sets [`MEMBER_LEFT`].
+    _wakeups: Option<Subscription>,
 }
 
 impl Reclaimer {
@@ -64,6 +69,15 @@ impl Reclaimer {
         connection: PooledConnection,
         is_done: impl Fn() -> bool + Send + 'static,
     ) -> Self {
+        // In a leased queue, the next owner's lane claims the pending entries.
+        let env = &group.env;
+        let wakeups = (env.is_work_queue() && env.block().is_some()).then(|| {
+            let name = lease.token().incarnation();
+            lease
+                .wakeups
+                .subscribe(env, name, connection.interrupt(), MEMBER_LEFT)
+        });
+
         Self {
             client: ReclaimerClient { group, connection },
             topic,
@@ -75,17 +89,18 @@ impl Reclaimer {
             grace: OutageGrace::default(),
             next_check: clock::now(),
             log_throttle: LogThrottle::default(),
+            _wakeups: wakeups,
         }
     }
 
-    fn run_once(&mut self) -> Result<()> {
+    fn run_once(&mut self, is_woken: bool) -> Result<()> {
         let mut lanes = self.client.group.lanes.all();
         for in_flight in &lanes {
             skip_node_failure(upkeep::keep_alive(&mut self.client, in_flight))?;
         }
 
         let now = clock::now();
-        let is_check_due = now >= self.next_check;
+        let is_check_due = is_woken || now >= self.next_check;
         if is_check_due {
             self.next_check = now + CHECK_INTERVAL;
             for lane in &lanes {
@@ -97,6 +112,13 @@ impl Reclaimer {
             self.grace.on_check(clock::now(), env.settings.lease_ttl);
             env.cleanup
                 .set_delegated(env.is_work_queue() && self.role == Role::Follower);
+        }
+
+        if is_woken {
+            self.orphans.request_search();
+            if self.role != Role::Elected {
+                self.role = Role::Independent;
+            }
         }
 
         lanes.retain(|lane| lane.can_read());
@@ -185,6 +207,10 @@ impl Task for Reclaimer {
             return None;
         }
 
+        let interrupt = self.client.connection.interrupt();
+        let signals = interrupt.bits() & MEMBER_LEFT;
+        interrupt.clear(signals);
+
         // A member whose own lease may have expired must neither claim entries nor wait for new ones.
         let is_valid = self.lease.fence().is_valid_strict();
         if !is_valid || self.should_leave_jobs() {
@@ -200,7 +226,7 @@ impl Task for Reclaimer {
             }
         }
 
-        if is_valid && let Err(e) = self.run_once() {
+        if is_valid && let Err(e) = self.run_once(signals != 0) {
             self.connection().on_error(&e);
             if !self.connection().interrupt().is_aborted() {
                 log::warn_throttled!(
@@ -218,7 +244,7 @@ impl Task for Reclaimer {
             .clamp(Duration::from_millis(10), CHECK_INTERVAL / 4);
         Some(NextStep::at(
             clock::now() + pause.min(settings.claim_interval),
-            STOP,
+            STOP | MEMBER_LEFT,
         ))
     }
 

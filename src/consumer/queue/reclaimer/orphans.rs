@@ -80,6 +80,11 @@ impl OrphanClaimer {
         mem::take(&mut self.has_found_entries)
     }
 
+    /// Makes the next [check](Self::check_members) refresh the members and search all lanes.
+    pub(super) fn request_search(&mut self) {
+        self.next_search = None;
+    }
+
     /// Refreshes the live members, and claims entries of dead ones for the lanes that can take them. A follower
     /// checks only the partitions that it owns.
     pub(super) fn check_members(
