@@ -19,6 +19,27 @@ pub(crate) struct GroupSample {
     pub(crate) pending: u64,
     /// `entries-read`, which Redis cannot always provide.
     pub(crate) read: Option<u64>,
+    /// Whether Redis reports a `lag` of 0.
+    pub(crate) is_at_end: bool,
+}
+
+impl GroupSample {
+    /// Derives the state of a stream of `length` entries from a group that has read all of them. The oldest entry is
+    /// unknown, and does not matter to such a group.
+    pub(crate) fn stream(&self, length: u64) -> Option<StreamInfo> {
+        // A start time can be after the end of the stream.
+        let is_at_entry = self.is_at_end && !self.delivered.is_time_boundary();
+        let added = self.read.filter(|_| is_at_entry)?;
+        let newest = (length > 0).then_some(self.delivered);
+        Some(StreamInfo {
+            first: newest,
+            newest,
+            last: self.delivered,
+            added,
+            removed: added.checked_sub(length)?,
+            ..StreamInfo::default()
+        })
+    }
 }
 
 /// A summary of the first pending entries.
@@ -95,6 +116,7 @@ pub(crate) fn parse_group(reply: &[u8], name: &[u8]) -> Option<GroupSample> {
         delivered: group.delivered,
         pending: group.pending,
         read: group.read,
+        is_at_end: group.lag == Some(0),
     })
 }
 

@@ -147,7 +147,7 @@ impl Sampler {
         retryable.map_or(Ok(()), Err)
     }
 
-    /// Samples partitions in one round trip. Returns connection errors and retryable server errors,
+    /// Samples partitions, usually in one round trip. Returns connection errors and retryable server errors,
     /// and logs the others.
     fn sample_chunk(
         &mut self,
@@ -186,7 +186,13 @@ impl Sampler {
         let interval_ms = self.interval.as_millis() as u64;
         let mut retryable = None;
         for (target, mut parsed) in chunk.iter().zip(replies) {
-            if let Some(e) = parsed.error.take() {
+            if parsed.needs_stream {
+                let infos = StreamInfo::all_without_bodies(connection, &[&target.key], timeout);
+                match infos.map(|mut infos| infos.pop().flatten()) {
+                    Err(e) if !e.is_connection_reusable() => return Err(e),
+                    info => parsed.set_stream(info),
+                }
+            } else if let Some(e) = parsed.error.take() {
                 parsed.set_stream(StreamInfo::fetch_if_rejected(
                     Err(e),
                     connection,
@@ -245,6 +251,7 @@ enum SampleRequest {
     DeadLetters,
     Pending,
     Groups,
+    Length,
     Stream,
 }
 
@@ -263,6 +270,14 @@ fn encode_requests(out: &mut Vec<u8>, target: &SampleTarget, mut sent: impl FnMu
         sent(SampleRequest::Pending);
         resp::encode_command(out, &[b"XINFO", b"GROUPS", key]);
         sent(SampleRequest::Groups);
+
+        // Every member of a work queue samples every partition, and `XINFO STREAM` copies two entries. If the lane has
+        // found nothing to read and the server agrees, the group has the same facts.
+        if target.stats.is_caught_up() {
+            resp::encode_command(out, &[b"XLEN", key]);
+            sent(SampleRequest::Length);
+            return;
+        }
     }
 
     StreamInfo::encode_without_bodies(out, key);
@@ -273,6 +288,8 @@ fn encode_requests(out: &mut Vec<u8>, target: &SampleTarget, mut sent: impl FnMu
 #[derive(Default)]
 struct SampleReply {
     sample: ServerSample,
+    /// Whether `XINFO STREAM` was omitted, but the group cannot replace it.
+    needs_stream: bool,
     /// An error from `XINFO STREAM`.
     error: Option<Error>,
     /// A permanent error from `XPENDING` or `XINFO GROUPS`.
@@ -290,6 +307,11 @@ impl SampleReply {
     fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
         match request {
             SampleRequest::Stream => self.set_stream(StreamInfo::from_reply(reply)),
+            SampleRequest::Length => {
+                let facts = self.sample.group.zip(decode(reply));
+                self.sample.stream = facts.and_then(|(group, length)| group.stream(length));
+                self.needs_stream = self.sample.stream.is_none();
+            }
             SampleRequest::DeadLetters => self.sample.dead_letters = decode(reply),
             SampleRequest::Groups => {
                 let is_error = self.check_error(request, reply);

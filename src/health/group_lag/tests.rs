@@ -21,6 +21,7 @@ fn group(delivered: u64, read: impl Into<Option<u64>>) -> GroupSample {
         delivered: id(delivered),
         pending: 0,
         read: read.into(),
+        is_at_end: false,
     }
 }
 
@@ -165,6 +166,7 @@ fn parses_group_from_resp2_and_resp3() {
             delivered: StreamId::new(7, 1),
             pending: 3,
             read: Some(6),
+            is_at_end: false,
         };
         assert_eq!(group, want);
         assert_eq!(parse_group(reply.as_bytes(), b"nobody"), None);

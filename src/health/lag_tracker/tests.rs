@@ -319,6 +319,7 @@ fn group_reports_undelivered_and_pending_separately() {
         delivered: id(delivered),
         pending,
         read: Some(read),
+        is_at_end: false,
     };
 
     // One entry is undelivered, then becomes pending.

@@ -24,6 +24,8 @@ pub(crate) struct GroupInfo {
     pub(crate) pending: u64,
     /// `entries-read`, if the server knows it.
     pub(crate) read: Option<u64>,
+    /// `lag`, if the server knows it. It is too high after unread entries were trimmed.
+    pub(crate) lag: Option<u64>,
 }
 
 impl GroupInfo {
@@ -64,6 +66,7 @@ pub(crate) fn parse_groups(reply: Value) -> Result<Vec<GroupInfo>> {
             delivered: StreamId::parse(fields.text("last-delivered-id")?)?,
             pending: fields.number("pending")?,
             read: fields.number("entries-read"),
+            lag: fields.number("lag"),
         })
     })
 }
@@ -172,6 +175,7 @@ mod tests {
             delivered: StreamId::new(5, 1),
             pending: 3,
             read: None,
+            lag: None,
         };
 
         // The Redis 6.2 encoding, and one that other servers may use.

@@ -394,10 +394,7 @@ fn stopped_partition_is_still_sampled() {
 #[test]
 fn sampling_works_with_large_messages() {
     let server = server();
-
-    // Large requests are slow on a busy machine.
-    let settings = settings(&server.url(), "large-lag", 4).publish_timeout(3 * WAIT_TIMEOUT);
-    let streams = Streams::open(settings.sample_interval(SAMPLE_INTERVAL)).unwrap();
+    let streams = open_with_fast_sampling(&server, "large-lag", 4);
     let publisher = streams.publisher("large-lag").unwrap();
     let body = vec![b'x'; 8 << 20];
     for p in 0..4 {
@@ -421,6 +418,47 @@ fn sampling_works_with_large_messages() {
 
     gate.open();
     drop(consumer);
+}
+
+/// `XINFO STREAM` copies two messages, and every member of a work queue samples every partition.
+#[test]
+fn idle_queue_is_sampled_without_reading_messages_until_its_lane_is_wedged() {
+    let server = server();
+    let wedged = Switch::default();
+    let is_wedged = wedged.clone();
+    let proxy = proxy::intercepting_proxy(&server, move |args, _| {
+        let is_dropped = is_wedged.is_on() && proxy::is_command(args, "XREADGROUP");
+        is_dropped.then(|| harness::StubResponse::Delay(SHORT, b"*-1\r\n".to_vec()))
+    });
+    let settings = settings(&proxy.url(), "idle", 1).sample_interval(SAMPLE_INTERVAL);
+    let streams = Streams::open(settings).unwrap();
+    let consumer = queue(&streams, "idle").handler(|_| Ok(())).start().unwrap();
+    let tail = publish_to(&streams, "idle", 0, &["0", "1", "2"])[2];
+    wait_until("the jobs", || consumer.partitions()[0].handled == 3);
+    let key = stream_key("idle", 0);
+    run_command(&server, &["XTRIM", &key, "MAXLEN", "2"]);
+
+    // A lane that gets no CPU time for a while is not caught up.
+    wait_until("samples without XINFO STREAM", || {
+        let monitor = Monitor::of(&server);
+        let s = fresh_sample(&streams, "idle", 0);
+        assert_eq!((s.stream_length, s.tail), (Some(2), Some(tail)), "{s:?}");
+        assert_eq!((s.unread, s.behind_for), (Some(0), None), "{s:?}");
+        let requests = monitor.commands(&server, &["XINFO", "STREAM"]);
+        requests.iter().all(|words| words[2] != key)
+    });
+
+    wedged.turn_on();
+    let tail = publish_to(&streams, "idle", 0, &["3", "4"])[1];
+    wait_until("the backlog to be found", || {
+        let s = partition_status(&streams, "idle", 0).unwrap();
+        s.tail == Some(tail) && s.behind_for.is_some()
+    });
+
+    // Counting within a trimmed stream depends on the earlier samples.
+    consumer.pause();
+    wait_for_state(&consumer, 0, LaneState::Paused);
+    assert_eq!(fresh_sample(&streams, "idle", 0).unread, Some(2));
 }
 
 /// Both checks space out slow requests. A single stall of the server must not have that effect.
