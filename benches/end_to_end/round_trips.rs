@@ -20,6 +20,7 @@ const TITLE: &str = "round trips: replies delayed by 10 ms";
 const DELAY: Duration = Duration::from_millis(10);
 const TOPIC: &str = "trips";
 const THREADS: usize = 16;
+const LOW_MEMORY_PARTITIONS: u32 = 4;
 const BODY: &[u8] = &[b'x'; 1000];
 const HOUR: Duration = Duration::from_hours(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,6 +33,8 @@ const DEDUPE_SCRIPT: &str = "if redis.call('SET', KEYS[2], '', 'NX', 'EX', 3600)
 #[derive(Clone, Copy)]
 enum Operation {
     Send,
+    /// Each message has another key.
+    SendToAll,
     Dedupe,
     Batch,
     Schedule,
@@ -145,7 +148,9 @@ fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f
             Ok(100.0 * failed as f64 / f64::from(calls))
         }
         Situation::LowMemory => {
-            let streams = Streams::open(settings(&server.url()))?;
+            // The consumer also trims, so it has the delay too.
+            let topic = TopicSettings::default().partitions(LOW_MEMORY_PARTITIONS);
+            let streams = Streams::open(settings(&relay.url()).with_topic(TOPIC, topic))?;
             let _consumer = streams
                 .consumer(TOPIC)
                 .name("reader")
@@ -153,7 +158,7 @@ fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f
                 .start()?;
             fill_memory(&server)?;
 
-            let call = sender(DEFAULT_TIMEOUT)?;
+            let call = client(&relay.url(), Operation::SendToAll, DEFAULT_TIMEOUT)?;
             call_concurrently(&call, 1)?;
             let trips = call_concurrently(&call, calls)?;
             Ok(trips.into_iter().fold(0.0, f64::max))
@@ -221,9 +226,9 @@ fn recovery_ms(
     })
 }
 
-/// Stores another key, and sets `maxmemory` so that 85% is used.
+/// Stores another key, and sets `maxmemory` so that 85% is used. The messages of a run nearly fill their reserves.
 fn fill_memory(server: &PrivateServer) -> BenchResult<()> {
-    server.command(&["SETRANGE", "other", "200000000", "x"])?;
+    server.command(&["SETRANGE", "other", "40000000", "x"])?;
     let info = server.command(&["INFO", "memory"])?.text();
     let used = info
         .lines()
@@ -254,6 +259,7 @@ fn streamlane_client(url: &str, operation: Operation, timeout: Duration) -> Benc
     let record = || Record::new(TYPE, BODY).key(KEY);
     Ok(match operation {
         Operation::Send => boxed(move || publisher.send(&record())),
+        Operation::SendToAll => boxed(move || publisher.send(&record().key(unique()))),
         Operation::Dedupe => boxed(move || publisher.send(&record().dedupe(unique(), HOUR))),
         Operation::Batch => boxed(move || {
             let results = publisher.send_batch(&[record(), record(), record()]);
@@ -298,7 +304,7 @@ fn equivalent_commands(operation: Operation) -> redis::Pipeline {
 
     let mut pipeline = redis::pipe();
     match operation {
-        Operation::Send => pipeline.add_command(xadd),
+        Operation::Send | Operation::SendToAll => pipeline.add_command(xadd),
         Operation::Dedupe => pipeline
             .cmd("EVAL")
             .arg((DEDUPE_SCRIPT, 2, TOPIC, unique(), BODY)),

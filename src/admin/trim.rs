@@ -17,7 +17,7 @@ use crate::{
     net::commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim_oldest},
     topic::{
         LimitsCache, require_time_ids,
-        retention::{RetentionPolicy, TrimJob, expiry_cutoff, slowest, sweep},
+        retention::{TrimJob, expiry_cutoff, slowest, sweep},
     },
     wire::StreamId,
 };
@@ -63,10 +63,10 @@ impl Admin {
             let streams = client.streams()?;
             let deadline = client.deadline();
             let limits = limits.load(client.connection, streams.len() as u32, deadline)?;
-            let policy = RetentionPolicy::from_settings(limits).ok_or_else(no_age_limit)?;
+            let age = limits.age_limit().ok_or_else(no_age_limit)?;
 
             // Read the time first, because the scan may miss a consumer that starts while it runs.
-            let cutoff = policy.cutoff(client.run(&commands::time())?);
+            let cutoff = expiry_cutoff(client.run(&commands::time())?, age);
             let names = client.scan_consumers("")?;
 
             let mut done = Vec::new();
@@ -82,7 +82,7 @@ impl Admin {
                     timeout: deadline.remaining(),
                     should_continue: &mut |_| !deadline.remaining().is_zero(),
                 };
-                let swept = sweep(&mut job, &policy, cutoff);
+                let swept = sweep(&mut job, &limits, cutoff);
                 let swept = swept.map_err(|e| e.with_key(stream.as_bytes()))?;
                 done.push(PartitionTrim {
                     partition,

@@ -101,6 +101,12 @@ impl RetentionLimits {
         self.when_full == WhenFull::Reject
     }
 
+    /// Returns the age at which messages are deleted. With `drop_oldest`, `trim = "none"` also disables that.
+    pub(crate) fn age_limit(&self) -> Option<Duration> {
+        self.retention
+            .filter(|_| self.rejects() || self.trim != Trim::None)
+    }
+
     /// Returns how `XADD` trims.
     pub(crate) fn append_trim(&self) -> Trim {
         if self.rejects() {

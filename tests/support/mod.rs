@@ -35,6 +35,7 @@ pub mod queue;
 pub mod replication;
 pub mod retention;
 pub mod rng;
+pub mod round_trips;
 pub mod tls;
 
 #[allow(unused_imports)]

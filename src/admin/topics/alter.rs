@@ -15,7 +15,7 @@ use crate::{
     net::{commands, scripts::write_despite_oom},
     topic::{
         RetentionLimits, RetentionRecord, require_time_ids,
-        retention::{RetentionPolicy, trim_processed},
+        retention::{deletable_by_age, expiry_cutoff, trim_processed},
     },
     wire::{StreamId, check_topic, topic::read_only_error},
 };
@@ -325,8 +325,8 @@ impl AlterTopic {
             } else {
                 0
             };
-            let policy = RetentionPolicy::from_settings(after);
-            let cap = if policy.is_some() { length } else { excess };
+            let age = after.age_limit();
+            let cap = if age.is_some() { length } else { excess };
             let processed = match plan.low_watermark {
                 Some(low) => count_up_to(low, cap)?,
                 None if after.rejects() => 0,
@@ -336,10 +336,10 @@ impl AlterTopic {
                 excess = excess.min(processed);
             }
 
-            if let Some(policy) = policy {
+            if let Some(age) = age {
                 require_time_ids(keys, plan.stream.as_bytes(), &plan.info)?;
-                let expired = count_up_to(policy.cutoff(now).before(), length)?;
-                excess = excess.max(policy.limits.deletable(length, processed, expired));
+                let expired = count_up_to(expiry_cutoff(now, age).before(), length)?;
+                excess = excess.max(deletable_by_age(&after, length, processed, expired));
             }
 
             deleted += excess;

@@ -132,11 +132,12 @@ pub(crate) fn run_all<T: 'static>(
     run_each(c, requests, deadline)?.into_iter().collect()
 }
 
-/// A tuple of requests whose replies may have different types.
+/// A tuple of requests whose replies may have different types, or of lists of such requests.
 pub(crate) trait Pipeline {
     type Replies;
 
-    /// Runs the requests in one round trip. Fails if any of them fails.
+    /// Runs the requests in one round trip. Fails if any of them fails. Lists instead have a result for each request,
+    /// as in [`run_each`].
     fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies>;
 }
 
@@ -150,6 +151,18 @@ macro_rules! impl_pipeline {
                 let cmds = [$(self.$i.cmd.clone()),+];
                 let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
                 Ok(($(self.$i.finish(c, replies.next().unwrap_or(Ok(Value::Nil)), deadline)?,)+))
+            }
+        }
+
+        impl<$($T: 'static),+> Pipeline for ($(Vec<Request<$T>>,)+) {
+            type Replies = ($(Vec<Result<$T>>,)+);
+
+            fn run(self, c: &mut Connection, deadline: impl Into<Deadline>) -> Result<Self::Replies> {
+                let deadline = deadline.into();
+                let mut cmds = Vec::new();
+                $(cmds.extend(self.$i.iter().map(|r| r.cmd.clone()));)+
+                let mut replies = c.pipeline(&cmds, deadline)?.into_iter();
+                Ok(($(self.$i.iter().zip(&mut replies).map(|(r, reply)| r.finish(c, reply, deadline)).collect(),)+))
             }
         }
     };

@@ -101,10 +101,9 @@ pub(super) fn first_packed_id(entry: &StreamEntry) -> Option<StreamId> {
     packed::first_id(*id, name, value)
 }
 
-/// Returns the approximate size of a stream in bytes, and the ID of its newest entry or 0-0.
-pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<(u64, StreamId)> {
+/// Estimates the size of a stream in bytes.
+pub(crate) fn measure_stream(key: impl AsRef<[u8]>) -> Request<u64> {
     request("EVAL", (MEASURE_STREAM.text, 1, key.as_ref()))
-        .try_map(|(bytes, id): (u64, Vec<u8>)| Ok((bytes, parse_id(&id)?)))
 }
 
 /// The size of the first entries of a range.

@@ -147,7 +147,7 @@ pub(crate) fn is_at_limit(
         return Ok(false);
     }
 
-    let measured = Partition::with_usage(c, topic, usage, by.io_timeout())?;
+    let measured = Partition::measure(c, topic, partition, by)?;
     measured.grant_before_trim(topic);
     Ok(measured.backlog.is_at_limit())
 }

@@ -1,15 +1,13 @@
-//! Trims `drop_oldest` topics by age, expires dead letters, and decides whether a consumer may delete as it
-//! acknowledges. All other deletions are decided in `plan`.
+//! Loads and applies age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     discovery::Discovery,
     low_watermark::readers_of,
-    partition::Partition,
     plan::expiry_cutoff,
     report_log::ReportLog,
-    sweep::{RetentionPolicy, RetentionReport, TrimJob, sweep},
+    sweep::{TrimJob, sweep},
 };
 use crate::{
     background::RoundErrors,
@@ -21,14 +19,14 @@ use crate::{
         Connection,
         commands::{self, TrimOptions, TrimStrategy, run_all, trim},
     },
-    topic::{Cleanup, ScanState, Topic, read_partition_count},
+    topic::{Cleanup, RetentionLimits, ScanState, Topic, read_partition_count},
     wire::StreamId,
 };
 
 /// A topic's age limit at one point in time.
 #[derive(Clone, Copy)]
 pub(super) struct AgeLimit {
-    policy: RetentionPolicy,
+    limits: RetentionLimits,
     /// Entries before this ID have expired.
     pub(super) cutoff: StreamId,
 }
@@ -46,14 +44,14 @@ impl AgeLimit {
         topic.note_streams(stored);
 
         let limits = topic.limits.load(c, stored, Deadline::after(timeout))?;
-        let Some(policy) = RetentionPolicy::from_settings(limits) else {
+        let Some(age) = limits.age_limit() else {
             return Ok(None);
         };
-        let cutoff = policy.cutoff(commands::time().run(c, timeout)?);
-        Ok(Some(Self { policy, cutoff }))
+        let cutoff = expiry_cutoff(commands::time().run(c, timeout)?, age);
+        Ok(Some(Self { limits, cutoff }))
     }
 
-    /// Trims a partition of a `drop_oldest` topic, which can delete unread messages.
+    /// Trims a partition, and logs if a consumer holds that back. In a `drop_oldest` topic, it can delete unread messages.
     pub(super) fn sweep(
         self,
         c: &mut Connection,
@@ -75,7 +73,7 @@ impl AgeLimit {
             timeout,
             should_continue: &mut |_| true,
         };
-        let report = sweep(&mut job, &self.policy, self.cutoff)?;
+        let report = sweep(&mut job, &self.limits, self.cutoff)?;
 
         let is_newly_released = report_log.log(&topic.name, &report);
         if is_newly_released {
@@ -83,35 +81,6 @@ impl AgeLimit {
                 counts.record_release(consumer);
             }
         }
-        Ok(())
-    }
-
-    /// Warns if a partition of a `reject` topic keeps expired messages because they are unprocessed.
-    pub(super) fn warn_if_blocked(
-        self,
-        c: &mut Connection,
-        topic: &Topic,
-        measured: Partition,
-        report_log: &mut ReportLog,
-        timeout: Duration,
-    ) -> Result<()> {
-        let Partition { backlog, low, .. } = measured;
-        let key = topic.stream(backlog.partition);
-        let first_unread = commands::first_id(key, low.next(), self.cutoff.before());
-        if low >= self.cutoff || first_unread.run(c, timeout)?.is_none() {
-            return Ok(());
-        }
-
-        let report = RetentionReport {
-            partition: backlog.partition,
-            trimmed: 0,
-            unread: 0,
-            length: topic.length(backlog.partition).run(c, timeout)?,
-            low_watermark: Some(low),
-            held_by: backlog.slowest,
-            released: false,
-        };
-        report_log.log(&topic.name, &report);
         Ok(())
     }
 }

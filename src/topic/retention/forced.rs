@@ -1,76 +1,70 @@
-//! Decides how far to trim a partition by age. Pure logic, with no I/O.
+//! The only rule that deletes unprocessed messages in the background: a `drop_oldest` topic stops waiting for a consumer
+//! that keeps expired messages and nears `max_len`. It is that of RedisEvents. Pure logic, with no I/O.
 
-use crate::wire::StreamId;
+use super::plan::{Cut, Reason};
+use crate::{topic::RetentionLimits, wire::StreamId};
 
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub(crate) struct TrimLimits {
-    /// `max_len`.
-    pub(crate) max_len: u64,
-    /// `clamp_release_threshold`, or `None` if unprocessed entries are never deleted.
-    pub(crate) threshold: Option<f64>,
+/// Returns the cuts for a partition of `length` messages, of which some are unprocessed and older than `cutoff`. There
+/// are none below `clamp_release_threshold`.
+pub(super) fn forced_cuts(limits: &RetentionLimits, length: u64, cutoff: StreamId) -> Vec<Cut> {
+    if length < release_at(limits) {
+        return Vec::new();
+    }
+
+    let expired = Cut {
+        before: cutoff,
+        keep: 0,
+        reason: Reason::Age,
+    };
+    let headroom = target(limits, length).map(|keep| Cut {
+        before: StreamId::MAX,
+        keep,
+        reason: Reason::Headroom,
+    });
+    [expired].into_iter().chain(headroom).collect()
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum TrimDecision {
-    /// Trim all expired entries. None is unread.
-    TrimExpired,
-    /// Keep the expired entries that are unread.
-    KeepUnread,
-    /// Trim expired entries even if unread, then trim to this length if one is given.
-    ForceTrim(Option<u64>),
+/// Predicts how many of `length` messages a sweep deletes, given how many of the oldest are processed and expired.
+pub(crate) fn deletable_by_age(
+    limits: &RetentionLimits,
+    length: u64,
+    processed: u64,
+    expired: u64,
+) -> u64 {
+    let backlog = length.saturating_sub(processed);
+    if expired <= processed || backlog < release_at(limits) {
+        return expired.min(processed);
+    }
+    expired.max(target(limits, backlog).map_or(0, |kept| length - kept))
 }
 
-impl TrimLimits {
-    /// Returns the ID after which entries count as unprocessed, given the low watermark.
-    pub(crate) fn protected_after(&self, low: Option<StreamId>) -> Option<StreamId> {
-        low.or(self.threshold.is_none().then_some(StreamId::MIN))
+/// Returns the length at which unread entries are no longer protected.
+fn release_at(limits: &RetentionLimits) -> u64 {
+    if limits.rejects() {
+        return u64::MAX;
+    }
+    let threshold = limits.clamp_release_threshold;
+    if threshold.is_nan() || threshold <= 0.0 {
+        return 0;
     }
 
-    /// Predicts how many of `length` messages a sweep deletes, given how many of the oldest are processed and expired.
-    pub(crate) fn deletable(&self, length: u64, processed: u64, expired: u64) -> u64 {
-        let backlog = length.saturating_sub(processed);
-        if expired <= processed || backlog < self.release_at() {
-            return expired.min(processed);
-        }
-        expired.max(self.target(backlog).map_or(0, |kept| length - kept))
-    }
+    #[expect(
+        clippy::cast_precision_loss,
+        clippy::cast_sign_loss,
+        reason = "RedisEvents computes this with the same precision loss"
+    )]
+    let share = (limits.max_len as f64 * threshold.min(1.0)) as u64;
+    share.max(1)
+}
 
-    /// Decides about a partition that has `length` entries, of which some are expired and unread.
-    pub(crate) fn decide(&self, length: u64) -> TrimDecision {
-        if length < self.release_at() {
-            return TrimDecision::KeepUnread;
-        }
-        TrimDecision::ForceTrim(self.target(length))
+/// Returns the length to trim to once the threshold is reached. It leaves headroom for new entries.
+fn target(limits: &RetentionLimits, length: u64) -> Option<u64> {
+    let release_at = release_at(limits);
+    if release_at == 0 {
+        return None; // Trim by age only.
     }
-
-    /// Returns the length at which unread entries are no longer protected.
-    fn release_at(&self) -> u64 {
-        let Some(threshold) = self.threshold else {
-            return u64::MAX;
-        };
-        if threshold.is_nan() || threshold <= 0.0 {
-            return 0;
-        }
-
-        #[expect(
-            clippy::cast_precision_loss,
-            clippy::cast_sign_loss,
-            reason = "RedisEvents computes this with the same precision loss"
-        )]
-        let share = (self.max_len as f64 * threshold.min(1.0)) as u64;
-        share.max(1)
-    }
-
-    /// Returns the length to trim to once the threshold is reached. It leaves headroom for new
-    /// entries.
-    fn target(&self, length: u64) -> Option<u64> {
-        let release_at = self.release_at();
-        if release_at == 0 {
-            return None; // Trim by age only.
-        }
-        let headroom = self.max_len.saturating_sub(release_at).max(1);
-        Some(length.saturating_sub(headroom).min(release_at).max(1))
-    }
+    let headroom = limits.max_len.saturating_sub(release_at).max(1);
+    Some(length.saturating_sub(headroom).min(release_at).max(1))
 }
 
 #[cfg(all(test, not(loom)))]
@@ -78,11 +72,25 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::{config::WhenFull, topic::RetentionRecord};
 
-    const HELD: TrimDecision = TrimDecision::KeepUnread;
+    const CUTOFF: StreamId = StreamId::new(5, 0);
+    const HELD: Vec<(StreamId, u64)> = Vec::new();
 
-    fn released(target: u64) -> TrimDecision {
-        TrimDecision::ForceTrim(Some(target))
+    fn by_age() -> Vec<(StreamId, u64)> {
+        vec![(CUTOFF, 0)]
+    }
+
+    fn released(target: u64) -> Vec<(StreamId, u64)> {
+        vec![(CUTOFF, 0), (StreamId::MAX, target)]
+    }
+
+    fn limits(max_len: u64, clamp_release_threshold: f64) -> RetentionLimits {
+        RetentionLimits {
+            max_len,
+            clamp_release_threshold,
+            ..RetentionRecord::default().limits()
+        }
     }
 
     #[test]
@@ -114,76 +122,34 @@ mod tests {
             (1, 0.0001, 0, HELD),
             (100, 0.0001, 1, released(1)),
             // A threshold of 0 or less disables the protection.
-            (10_000, 0.0, 1, TrimDecision::ForceTrim(None)),
-            (10_000, -1.0, 9000, TrimDecision::ForceTrim(None)),
-            (10_000, f64::NAN, 1, TrimDecision::ForceTrim(None)),
+            (10_000, 0.0, 1, by_age()),
+            (10_000, -1.0, 9000, by_age()),
+            (10_000, f64::NAN, 1, by_age()),
         ];
         for (i, (max_len, threshold, length, want)) in rows.into_iter().enumerate() {
-            let limits = TrimLimits {
-                max_len,
-                threshold: Some(threshold),
-            };
-            assert_eq!(limits.decide(length), want, "row {i}");
+            let cuts = forced_cuts(&limits(max_len, threshold), length, CUTOFF);
+            let cuts: Vec<_> = cuts.iter().map(|cut| (cut.before, cut.keep)).collect();
+            assert_eq!(cuts, want, "row {i}");
         }
     }
 
     proptest! {
-        /// Simulates a sweep on an in-memory stream.
         #[test]
         fn unread_entries_are_trimmed_only_past_threshold(
-            gaps in prop::collection::vec(1u64..5, 0..200),
-            readers in prop::collection::vec(0u64..500, 0..4),
-            cutoff in 0u64..500,
+            length in 1u64..500,
             max_len in 1u64..250,
             threshold in 0.0f64..1.2,
         ) {
-            let mut at = 0;
-            let stream: Vec<u64> = gaps.iter().map(|gap| { at += gap; at }).collect();
-            let low = readers.iter().min().copied();
-            let finished = |e: &&u64| low.is_none_or(|low| **e <= low);
-
-            // Remove the expired entries that all readers have processed.
-            let rest: Vec<u64> =
-                stream.iter().filter(|e| !(finished(e) && **e < cutoff)).copied().collect();
-            let length = rest.len() as u64;
-            let is_held = rest.iter().any(|e| *e < cutoff && !finished(&e));
-            let limits = TrimLimits { max_len, threshold: Some(threshold) };
-            let decision = if is_held { limits.decide(length) } else { TrimDecision::TrimExpired };
-
-            let young = rest.iter().filter(|e| **e >= cutoff).count() as u64;
-            let left: Vec<u64> = match decision {
-                TrimDecision::KeepUnread => rest.clone(),
-                TrimDecision::TrimExpired => rest.iter().filter(|e| **e >= cutoff).copied().collect(),
-                TrimDecision::ForceTrim(target) => {
-                    let max = target.unwrap_or(u64::MAX).min(young);
-                    rest[rest.len() - max as usize..].to_vec()
-                }
-            };
-
-            let unread_gone = stream.iter().filter(|e| !finished(e) && !left.contains(e)).count();
-            match decision {
-                TrimDecision::TrimExpired => {
-                    prop_assert_eq!(unread_gone, 0);
-                    prop_assert_eq!(left.len() as u64, young);
-                }
-                TrimDecision::KeepUnread => {
-                    prop_assert_eq!(unread_gone, 0);
-                    prop_assert!((rest.len() as u64) < limits.release_at());
-                    prop_assert!(young < length, "an expired entry must be kept");
-                }
-                TrimDecision::ForceTrim(target) => {
-                    prop_assert!(unread_gone > 0, "a forced trim must delete an unread entry");
-                    prop_assert!(length >= limits.release_at());
-                    if let Some(target) = target {
-                        prop_assert!(left.len() as u64 <= target && 1 <= target);
-                        prop_assert!(target <= limits.release_at().max(1));
-                        prop_assert!(target < length || length == 1);
-                        prop_assert!(left.len() as u64 <= limits.max_len);
-                    } else {
-                        prop_assert_eq!(left.len() as u64, young);
-                    }
-                }
+            let mut limits = limits(max_len, threshold);
+            let cuts = forced_cuts(&limits, length, CUTOFF);
+            prop_assert_eq!(cuts.is_empty(), length < release_at(&limits));
+            if let Some(Cut { keep, .. }) = cuts.get(1) {
+                prop_assert!((1..=max_len.min(release_at(&limits))).contains(keep));
+                prop_assert!(*keep < length || length == 1);
             }
+
+            limits.when_full = WhenFull::Reject;
+            prop_assert!(forced_cuts(&limits, length, CUTOFF).is_empty());
         }
     }
 }

@@ -13,8 +13,8 @@ use super::{
     discovery::Discovery,
     expiry::{AgeLimit, deletes_acknowledged, expire_dead_letters, update_deleting_on_ack},
     memory::Memory,
-    partition::{Partition, grant_if_small},
-    plan::{Expiry, has_surplus},
+    partition::{Partition, grant_if_small, server_time},
+    plan::has_surplus,
     report_log::ReportLog,
     usage::Usage,
 };
@@ -120,6 +120,13 @@ impl LastRuns {
 
 fn is_due(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time <= clock::now())
+}
+
+/// The deletions that run on a timer, and whether they are due.
+#[derive(Clone, Copy, Default)]
+struct Expiry {
+    by_ack: bool,
+    by_age: bool,
 }
 
 /// The deletions of one topic in one round.
@@ -498,33 +505,46 @@ impl TopicState {
         Ok(())
     }
 
-    /// Trims one partition. Returns whether it needs no more work until it changes.
+    /// Trims the partitions of `work`. One that may need more work, even if it does not change, is no longer settled.
     fn trim(
         &mut self,
         c: &mut Connection,
         topic: &Topic,
-        partition: u32,
         work: &Work,
         timeout: Duration,
-    ) -> Result<bool> {
-        let expiry = work.partitions[&partition];
-        let age_limit = work
-            .age_limit
-            .filter(|_| expiry.by_age && topic.scan_state() == ScanState::Sufficient);
+    ) -> Result<()> {
+        let knows_consumers = topic.scan_state() == ScanState::Sufficient;
         let rejects = topic.limits.current().rejects();
-        if let Some(limit) = age_limit.filter(|_| !rejects) {
-            limit.sweep(c, topic, partition, &mut self.report_log, timeout)?;
+        let mut to_measure = Vec::new();
+        for (&partition, expiry) in &work.partitions {
+            if let Some(limit) = work.age_limit.filter(|_| expiry.by_age && knows_consumers) {
+                let swept = limit.sweep(c, topic, partition, &mut self.report_log, timeout);
+                self.errors
+                    .check(swept.map_err(|e| e.with_key(topic.stream(partition))))?;
+            }
+            if rejects || expiry.by_ack {
+                to_measure.push(partition);
+            }
         }
-        if !rejects && !expiry.by_ack {
-            return Ok(false);
+        if to_measure.is_empty() {
+            return Ok(());
         }
 
-        let measured = Partition::measure(c, topic, partition, timeout.into())?;
-        let is_settled = measured.trim_and_grant(c, topic, expiry, None, timeout)?;
-        if let Some(limit) = age_limit.filter(|_| rejects) {
-            limit.warn_if_blocked(c, topic, measured, &mut self.report_log, timeout)?;
-        }
-        Ok(is_settled)
+        let Some(now_ms) = self.errors.check(server_time(c, timeout))? else {
+            self.settled.clear();
+            return Ok(());
+        };
+        Partition::measure_each(c, topic, &to_measure, timeout, |c, partition, measured| {
+            let by_ack = work.partitions[&partition].by_ack;
+            let trimmed = measured.and_then(|measured| {
+                measured.trim_and_grant(c, topic, by_ack, now_ms, None, timeout)
+            });
+            let trimmed = trimmed.map_err(|e| e.with_key(topic.stream(partition)));
+            if self.errors.check(trimmed)? != Some(true) {
+                self.settled.remove(&partition);
+            }
+            Ok(())
+        })
     }
 
     fn delete(
@@ -546,13 +566,7 @@ impl TopicState {
             }
         }
 
-        for &partition in work.partitions.keys() {
-            let trimmed = self.trim(c, topic, partition, &work, timeout);
-            let trimmed = trimmed.map_err(|e| e.with_key(topic.stream(partition)));
-            if self.errors.check(trimmed)? != Some(true) {
-                self.settled.remove(&partition);
-            }
-        }
+        self.trim(c, topic, &work, timeout)?;
 
         if is_due(self.last.dead_letters_due(topic)) {
             self.last.dead_letters = clock::now();

@@ -47,6 +47,13 @@ pub(crate) struct ReadPartition<'a> {
     pub(super) info: StreamInfo,
 }
 
+impl ReadPartition<'_> {
+    /// Returns the ID of the newest entry, or 0-0.
+    pub(super) fn newest(&self) -> StreamId {
+        self.info.newest.unwrap_or_default()
+    }
+}
+
 /// A consumer whose stored position must be read.
 struct PositionLookup<'a> {
     name: &'a str,
@@ -66,13 +73,26 @@ pub(crate) fn readers(
     unregistered: &BTreeSet<String>,
     timeout: Duration,
 ) -> Result<Vec<PartitionReader>> {
-    let topic = location.topic;
-    commands::require_stable_slot(connection, &keys.topic_meta(topic), timeout)?;
-    let mut registry = Registry::read(connection, keys, topic, timeout)?;
-    registry.add_scanned(unregistered);
-
-    let mut partitions = read_partitions(connection, keys, &[location], &registry, timeout)?;
+    let mut partitions = read_topic(connection, keys, &[location], unregistered, timeout)?;
     Ok(partitions.remove(0).readers)
+}
+
+/// Like [`read_partitions`], but also reads the registry.
+pub(super) fn read_topic<'a>(
+    c: &mut Connection,
+    keys: &Keys,
+    locations: &[PartitionStream<'a>],
+    unregistered: &BTreeSet<String>,
+    timeout: Duration,
+) -> Result<Vec<ReadPartition<'a>>> {
+    let Some(PartitionStream { topic, .. }) = locations.first() else {
+        return Ok(Vec::new());
+    };
+
+    commands::require_stable_slot(c, &keys.topic_meta(topic), timeout)?;
+    let mut registry = Registry::read(c, keys, topic, timeout)?;
+    registry.add_scanned(unregistered);
+    read_partitions(c, keys, locations, &registry, timeout)
 }
 
 /// Like [`readers`], for several partitions of one topic. They share each round trip, except those that find the other

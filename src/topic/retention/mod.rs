@@ -1,19 +1,21 @@
 //! Deletes old messages, and limits the backlog and memory of topics that keep their unprocessed messages.
 //!
-//! - `plan`: the rule that decides each cut. `partition` measures one partition, applies the cuts and grants credit.
+//! - `plan`: the rule that decides each cut of processed messages. `forced` decides when a `drop_oldest` topic deletes
+//!   others. `trimmer` applies the cuts of both.
+//! - `partition`: measures partitions, trims them and grants credit.
 //! - `low_watermark`: finds the readers of a partition and their progress, which bounds every deletion.
 //! - `usage`: measures partitions and their server. `memory` has the thresholds of a nearly full server.
 //! - `admission`: admits or rejects an append without credit. `renewal` renews credit in the background.
 //! - `janitor`: schedules trims and scans. `discovery` scans for the consumers that do not register.
 //! - `expiry`: loads age limits, expires dead letters, and decides whether a consumer may delete as it acknowledges.
-//! - `sweep`: trims by age as RedisEvents does, for `drop_oldest` topics and on request. `trim_bound` decides how far,
-//!   and `report_log` logs the result.
+//! - `sweep`: trims by age, in the background and on request. `report_log` logs the result.
 //!
 //! Several processes can trim one partition. They need no lock, because decisions depend only on server state.
 
 mod admission;
 mod discovery;
 mod expiry;
+mod forced;
 mod janitor;
 mod low_watermark;
 mod memory;
@@ -22,17 +24,18 @@ mod plan;
 mod renewal;
 mod report_log;
 mod sweep;
-mod trim_bound;
+mod trimmer;
 mod usage;
 
 pub(crate) use self::{
     admission::{FULL_POLL_INTERVAL, admit, admit_delayed, is_at_limit},
     expiry::start_deleting_on_ack,
+    forced::deletable_by_age,
     janitor::{Check, Janitor, OwnedPartitions},
     low_watermark::{PartitionReader, read_partitions, readers, slowest},
-    partition::trim_processed,
     plan::expiry_cutoff,
     renewal::grant_first_credit,
-    sweep::{RetentionPolicy, TrimJob, sweep},
+    sweep::{TrimJob, sweep},
+    trimmer::trim_processed,
     usage::measure,
 };

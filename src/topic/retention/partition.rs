@@ -1,29 +1,33 @@
 //! Measures the backlog of a partition, grants credit for it, and applies the cuts that `plan` decides.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use super::{
-    low_watermark::{readers_of, slowest},
-    plan::{Cut, Expiry, Facts, Reason, is_final, plan},
-    usage::Usage,
+    low_watermark::read_topic,
+    plan::{Cut, Facts, Reason, is_final, plan},
+    trimmer::Trimmer,
+    usage::{Usage, low_watermark, measure_backlogs},
 };
 use crate::{
     base::{Deadline, clock, log},
-    config::{Trim, WhenFull},
-    error::Result,
-    metrics::{Backlog, TrimReason},
-    net::{
-        Connection,
-        commands::{self, StreamInfo, TrimOptions, TrimStrategy},
-        scripts::TRIM_PROCESSED,
-    },
+    config::WhenFull,
+    error::{Error, Result},
+    metrics::Backlog,
+    net::{Connection, commands},
     topic::{RetentionLimits, Size, Topic},
-    wire::StreamId,
+    wire::{PartitionStream, StreamId},
 };
 
 /// One credit is at most a backlog limit divided by this.
 const CREDIT_DIVISOR: u64 = 32;
 const MAX_DELAYED_CREDIT: u64 = 8 << 20;
+/// How many partitions share the round trips of a measurement. The server copies two entries of each.
+const MAX_MEASURED_PARTITIONS: usize = 16;
+/// No trim starts from an older measurement, which may have missed a new consumer or a reset.
+const MAX_MEASUREMENT_AGE: Duration = Duration::from_millis(500);
 
 /// Renews the credit of a partition that is [small](Usage::is_small) even with its processed messages. Returns `false`
 /// for any other partition.
@@ -57,12 +61,28 @@ fn grant(topic: &Topic, usage: &Usage, backlog: Backlog, limits: &RetentionLimit
     credit.renew(usage.debited, amount, backlog, delayed == 0);
 }
 
+fn enforced_limits(topic: &Topic) -> RetentionLimits {
+    let mut limits = topic.limits.current();
+    if topic.settings.has_existing_streams() {
+        limits.when_full = WhenFull::DropOldest; // Only `ack_delete` applies to them.
+    }
+    limits
+}
+
+/// Returns the server's time, or this host's if `TIME` is denied. Only `retention` needs that permission.
+pub(super) fn server_time(c: &mut Connection, timeout: Duration) -> Result<u64> {
+    match commands::time().run(c, timeout) {
+        Err(e) if e.is_denied() => Ok(clock::unix_ms(clock::wall())),
+        time => time,
+    }
+}
+
 /// A partition whose backlog and readers were just measured.
 pub(super) struct Partition {
-    usage: Usage,
+    pub(super) usage: Usage,
     pub(super) backlog: Backlog,
     /// The low watermark. It is 0-0 if no consumer stores its progress, or if that is unknown.
-    pub(super) low: StreamId,
+    low: StreamId,
     limits: RetentionLimits,
 }
 
@@ -73,49 +93,113 @@ impl Partition {
         partition: u32,
         by: Deadline,
     ) -> Result<Self> {
-        let usage = Usage::read(c, topic, &[partition], by)?.remove(0)?;
-        Self::with_usage(c, topic, usage, by.io_timeout())
+        Self::measure_all(c, topic, &[partition], by)?.remove(0)
     }
 
-    /// Completes a measurement with the progress of the readers.
-    pub(super) fn with_usage(
+    /// Measures several partitions at a time, and passes the result of each to `f`, which may trim it. Fails if `f` does,
+    /// or if the connection becomes unusable.
+    pub(super) fn measure_each(
         c: &mut Connection,
         topic: &Topic,
-        usage: Usage,
+        mut partitions: &[u32],
         timeout: Duration,
-    ) -> Result<Self> {
-        let mut limits = topic.limits.current();
-        if topic.settings.has_existing_streams() {
-            limits.when_full = WhenFull::DropOldest; // Only `ack_delete` applies to them.
-        }
+        mut f: impl FnMut(&mut Connection, u32, Result<Self>) -> Result<()>,
+    ) -> Result<()> {
+        while let Some(chunk) = partitions.chunks(MAX_MEASURED_PARTITIONS).next() {
+            let all = Self::measure_all(c, topic, chunk, timeout.into())?;
+            let outdated = clock::after(MAX_MEASUREMENT_AGE);
 
-        // The positions can be unreadable while the stream is not, for example on another cluster node.
-        let (readers, error) = match readers_of(c, topic, usage.partition, timeout) {
-            Err(e) if e.is_connection_reusable() && !e.is_permanent_rejection() => {
-                (Vec::new(), Some(e))
+            // No publisher waits for the trim of another partition.
+            for measured in all.iter().flatten() {
+                measured.grant_before_trim(topic);
             }
-            readers => (readers?, None),
+
+            for (&partition, measured) in chunk.iter().zip(all) {
+                f(c, partition, measured)?;
+                partitions = &partitions[1..];
+                if clock::now() >= outdated {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The partitions share each round trip. The outer error is a connection failure.
+    fn measure_all(
+        c: &mut Connection,
+        topic: &Topic,
+        partitions: &[u32],
+        by: Deadline,
+    ) -> Result<Vec<Result<Self>>> {
+        let usages = Usage::read(c, topic, partitions, by)?;
+        let readable = usages.iter().flatten().copied().collect();
+        let mut completed = match Self::with_readers(c, topic, readable, by.io_timeout()) {
+            Err(e) if !e.is_connection_reusable() => return Err(e),
+            completed => completed.map(Vec::into_iter),
         };
 
-        let low = slowest(&readers).map_or(StreamId::MIN, |(low, _)| low);
-        let mut backlog = usage.describe(&topic.name, usage.stored, &readers, &limits);
+        let complete = |usage: Result<Usage>| match (usage, &mut completed) {
+            (Err(e), _) => Some(Err(e)),
+            (Ok(_), Ok(all)) => all.next().map(Ok),
+            (Ok(usage), Err(e)) => Some(Self::without_readers(topic, usage, e)),
+        };
+        Ok(usages.into_iter().filter_map(complete).collect())
+    }
 
-        // Far from the limits, this upper bound is precise enough.
-        if backlog.percent >= 50 || backlog.is_high() || usage.is_processed(low) {
-            let stream = topic.stream(usage.partition);
-            let unprocessed = usage.unprocessed(c, stream.as_bytes(), &readers, timeout)?;
-            backlog = usage.describe(&topic.name, unprocessed, &readers, &limits);
+    /// Completes measurements with the progress of the readers.
+    fn with_readers(
+        c: &mut Connection,
+        topic: &Topic,
+        mut usages: Vec<Usage>,
+        timeout: Duration,
+    ) -> Result<Vec<Self>> {
+        let streams: Vec<_> = usages.iter().map(|u| topic.stream(u.partition)).collect();
+        let mut locations = Vec::new();
+        for (usage, stream) in usages.iter().zip(&streams) {
+            locations.push(PartitionStream {
+                topic: &topic.name,
+                partition: usage.partition,
+                key: stream.as_bytes(),
+            });
         }
 
-        match error {
-            Some(e) if backlog.is_full() => Err(e),
-            _ => Ok(Self {
+        let read = read_topic(c, &topic.keys, &locations, &BTreeSet::new(), timeout)?;
+        for (usage, partition) in usages.iter_mut().zip(&read) {
+            usage.newest = Some(partition.newest());
+        }
+
+        let limits = enforced_limits(topic);
+        let is_large = |usage: &Usage| !usage.is_small(&limits);
+        let backlogs = measure_backlogs(c, &read, &usages, &limits, is_large, timeout)?;
+
+        let mut all = Vec::new();
+        for ((usage, backlog), partition) in usages.into_iter().zip(backlogs).zip(&read) {
+            all.push(Self {
                 usage,
                 backlog,
-                low,
+                low: low_watermark(&partition.readers),
                 limits,
-            }),
+            });
         }
+        Ok(all)
+    }
+
+    /// The positions can be unreadable while the stream is not, for example on another cluster node. All messages then
+    /// count as unprocessed, unless that would report a full partition instead of the cause.
+    fn without_readers(topic: &Topic, usage: Usage, cause: &Error) -> Result<Self> {
+        let limits = enforced_limits(topic);
+        let backlog = usage.describe(&topic.name, usage.stored, &[], &limits);
+        if cause.is_permanent_rejection() || backlog.is_full() {
+            return Err(cause.clone());
+        }
+
+        Ok(Self {
+            usage,
+            backlog,
+            low: StreamId::MIN,
+            limits,
+        })
     }
 
     /// Renews the credit, unless that would reject messages for which a trim may make room.
@@ -133,30 +217,24 @@ impl Partition {
         self.limits.rejects() && self.backlog.is_full() && !self.backlog.is_at_limit()
     }
 
-    /// Applies the cuts of `plan`, stopping at `until`, and renews the credit. Returns whether the partition needs no
-    /// more work until it grows.
+    /// Applies the cuts of `plan`, stopping at `until`, and renews the credit if that depends on them. `now_ms` is the
+    /// [`server_time`]. Returns whether the partition needs no more work until it grows.
     pub(super) fn trim_and_grant(
         &self,
         c: &mut Connection,
         topic: &Topic,
-        expiry: Expiry,
+        by_ack: bool,
+        now_ms: u64,
         until: Option<Instant>,
         timeout: Duration,
     ) -> Result<bool> {
-        self.grant_before_trim(topic);
-
-        let now_ms = match commands::time().run(c, timeout) {
-            // The permission is optional without `retention`.
-            Err(e) if e.is_denied() && !expiry.by_age => clock::unix_ms(clock::wall()),
-            time => time?,
-        };
         let facts = Facts {
             usage: self.usage,
             limits: self.limits,
             low: self.low,
             now_ms,
             scan: topic.scan_state(),
-            expiry,
+            by_ack,
         };
         let cuts = plan(&facts);
         let mut deleted = 0;
@@ -224,38 +302,16 @@ impl Partition {
         timeout: Duration,
     ) -> Result<u64> {
         let key = topic.stream(self.usage.partition);
-        let stream = key.as_bytes();
-        let is_packed = topic.is_packed();
-        let should_continue = &mut |_| until.is_none_or(|until| clock::now() < until);
-        let (exact, counted_as) = match cut.reason {
-            Reason::Ack => (true, TrimReason::Ack),
-            Reason::Age => (self.limits.trim != Trim::Approx, TrimReason::Age),
-            Reason::Length => (self.limits.trim == Trim::Exact, TrimReason::MinId),
-            Reason::Memory => (false, TrimReason::MinId),
+        let mut trimmer = Trimmer {
+            stream: key.as_bytes(),
+            is_packed: topic.is_packed(),
+            trim: self.limits.trim,
+            counts: &topic.trims(self.usage.partition),
+            timeout,
+            should_continue: &mut |_| until.is_none_or(|until| clock::now() < until),
         };
 
-        let options = TrimOptions { exact, timeout };
-        let deleted = if cut.keep == 0 && !is_packed {
-            commands::trim(
-                c,
-                stream,
-                TrimStrategy::MinId(cut.before),
-                options,
-                should_continue,
-            )?
-        } else {
-            trim_processed(
-                c,
-                stream,
-                is_packed,
-                cut.before,
-                cut.keep,
-                options,
-                should_continue,
-            )?
-        };
-
-        topic.trims(self.usage.partition).add(counted_as, deleted);
+        let deleted = trimmer.apply(c, cut)?;
         if cut.reason == Reason::Memory && deleted > 0 {
             log::warn_throttled!(
                 topic.memory_log.lock(),
@@ -266,40 +322,5 @@ impl Partition {
             );
         }
         Ok(deleted)
-    }
-}
-
-/// Deletes the messages before `low`, but keeps at least `keep`. Returns their number. The timeout is for each round
-/// trip, and `should_continue` is called between them.
-pub(crate) fn trim_processed(
-    c: &mut Connection,
-    stream: &[u8],
-    is_packed: bool,
-    low: StreamId,
-    keep: u64,
-    options: TrimOptions,
-    should_continue: &mut dyn FnMut(u64) -> bool,
-) -> Result<u64> {
-    let TrimOptions { mut exact, timeout } = options;
-    if low == StreamId::MIN {
-        return Ok(0);
-    }
-    if is_packed {
-        return commands::trim_packed(c, stream, low, keep, timeout, should_continue);
-    }
-    if exact {
-        // Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
-        let info = StreamInfo::without_bodies(c, stream, timeout)?;
-        exact = info.deleted < info.first;
-    }
-
-    let mut deleted = 0;
-    loop {
-        let args = (low.to_string(), keep, if exact { "=" } else { "~" });
-        let step: u64 = TRIM_PROCESSED.invoke(c, stream, args, timeout)?;
-        deleted += step;
-        if step == 0 || !should_continue(deleted) {
-            return Ok(deleted);
-        }
     }
 }

@@ -28,14 +28,8 @@ pub(super) struct Facts {
     /// The server's time.
     pub(super) now_ms: u64,
     pub(super) scan: ScanState,
-    pub(super) expiry: Expiry,
-}
-
-/// The deletions that run on a timer, and whether they are due.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct Expiry {
+    /// Whether a deletion under `ack_delete` is due.
     pub(super) by_ack: bool,
-    pub(super) by_age: bool,
 }
 
 /// Deletes the messages before an ID, but keeps a minimum number of messages.
@@ -50,11 +44,33 @@ pub(super) struct Cut {
 pub(super) enum Reason {
     Ack,
     Age,
+    /// Like `Age`, but the cut stops at the slowest consumer.
+    AgeUpToPosition,
     Length,
     Memory,
+    /// Before a forced trim, so that each of its deletions counts as unread.
+    BeforeForced,
+    /// A forced trim leaves room for new messages.
+    Headroom,
 }
 
-/// Returns the cuts to apply, in order. None of them deletes an unprocessed message.
+/// Returns the cut of the messages before `cutoff`. It never deletes a message after the low watermark `low`. `newest` is
+/// the ID of the newest entry.
+pub(super) fn age_cut(low: StreamId, newest: StreamId, cutoff: StreamId) -> Cut {
+    // A consumer with a backlog looks for the entry at its position after a failover.
+    let (before, reason) = match low {
+        _ if low >= cutoff => (cutoff, Reason::Age),
+        _ if low >= newest => (low.next(), Reason::Age),
+        _ => (low, Reason::AgeUpToPosition),
+    };
+    Cut {
+        before,
+        keep: 0,
+        reason,
+    }
+}
+
+/// Returns the other cuts to apply, in order. None of them deletes an unprocessed message.
 pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
     let Facts {
         usage,
@@ -62,7 +78,7 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
         low,
         now_ms,
         scan,
-        expiry,
+        by_ack,
     } = *facts;
     let mut cuts = Vec::new();
     let mut cut = |before, keep, reason| {
@@ -77,26 +93,10 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
 
     // A RedisEvents consumer that no scan has registered yet relies on `max_len`.
     let knows_consumers = scan == ScanState::Sufficient;
-    if expiry.by_ack && knows_consumers {
+    if by_ack && knows_consumers {
         cut(low.next(), 0, Reason::Ack);
     }
-    if !limits.rejects() {
-        return cuts;
-    }
-
-    if let Some(age) = limits
-        .retention
-        .filter(|_| expiry.by_age && knows_consumers)
-    {
-        // A consumer with a backlog looks for the entry at its position after a failover.
-        let end = if usage.is_processed(low) {
-            low.next()
-        } else {
-            low
-        };
-        cut(end.min(expiry_cutoff(now_ms, age)), 0, Reason::Age);
-    }
-    if limits.trim == Trim::None {
+    if !limits.rejects() || limits.trim == Trim::None {
         return cuts;
     }
 
@@ -121,10 +121,22 @@ pub(super) fn plan(facts: &Facts) -> Vec<Cut> {
     cuts
 }
 
-/// Returns whether the partition holds more than it keeps in the long run. If not, only an [`Expiry`] deletes.
+/// Returns whether the partition holds more than it keeps in the long run. If not, only `retention` and
+/// `ack_delete` delete.
 pub(super) fn has_surplus(usage: &Usage, limits: &RetentionLimits) -> bool {
     let is_too_long = usage.stored.messages > history_len(usage, limits);
     limits.trim != Trim::None && (is_too_long || bytes_that_fit(usage).is_some())
+}
+
+/// Returns whether a surplus must not wait for the janitor's next round.
+///
+/// A trim makes the server copy two entries. Each large message renews the credit and exceeds the default size of the
+/// history, so that limit has a margin.
+pub(super) fn needs_trim_now(usage: &Usage, limits: &RetentionLimits) -> bool {
+    let can_wait = usage.stored.messages <= limits.max_len
+        && usage.stored.bytes < MAX_HISTORY_BYTES / 2 * 3
+        && bytes_that_fit(usage).is_none();
+    !can_wait && has_surplus(usage, limits)
 }
 
 /// Returns whether the cuts by length and memory stay the same until a message is added.
@@ -216,10 +228,7 @@ mod tests {
             low: id(COUNT),
             now_ms: id(COUNT).ms() + 1,
             scan: ScanState::Sufficient,
-            expiry: Expiry {
-                by_ack: false,
-                by_age: true,
-            },
+            by_ack: false,
         };
         facts.limits.when_full = WhenFull::Reject;
         for change in changes {
@@ -231,7 +240,14 @@ mod tests {
             let newer = (1..=COUNT).filter(|n| id(*n) >= cut.before).count();
             cut.keep.max(newer as u64)
         };
-        plan(&facts).into_iter().map(kept_by).min().unwrap_or(COUNT)
+        // The janitor trims by age only once it knows the consumers.
+        let age = facts
+            .limits
+            .age_limit()
+            .filter(|_| facts.scan == ScanState::Sufficient);
+        let by_age = age.map(|age| age_cut(facts.low, id(COUNT), expiry_cutoff(facts.now_ms, age)));
+        let cuts = by_age.into_iter().chain(plan(&facts));
+        cuts.map(kept_by).min().unwrap_or(COUNT)
     }
 
     #[test]
@@ -239,7 +255,7 @@ mod tests {
         let old: Change = |f| f.now_ms += 3_600_000;
         let large: Change = |f| f.usage.stored.bytes = COUNT << 20;
         let lagging: Change = |f| f.low = id(100);
-        let acked: Change = |f| f.expiry.by_ack = true;
+        let acked: Change = |f| f.by_ack = true;
         let expiring: Change = |f| f.limits.retention = Some(MINUTE);
         let untrimmed: Change = |f| f.limits.trim = Trim::None;
         let dropping: Change = |f| f.limits.when_full = WhenFull::DropOldest;
@@ -260,6 +276,9 @@ mod tests {
             (&[acked, dropping], 0),
             (&[expiring], 12_000),
             (&[expiring, old], 0),
+            (&[expiring, dropping], 12_000),
+            (&[expiring, dropping, lagging, old], COUNT - 99),
+            (&[expiring, dropping, untrimmed], COUNT),
             (&[expiring, untrimmed, full], 12_000),
             (&[untrimmed, old, large, full], COUNT),
             (&[dropping, old, full], COUNT),

@@ -9,8 +9,9 @@ use std::{
 };
 
 use super::{
-    partition::{Partition, grant_if_small},
-    plan::{Expiry, has_surplus},
+    memory::Memory,
+    partition::{Partition, grant_if_small, server_time},
+    plan::needs_trim_now,
     usage::Usage,
 };
 use crate::{
@@ -21,15 +22,15 @@ use crate::{
     topic::{RenewalSignal, ScanState, Topic},
 };
 
-/// How long one renewal trims a partition that is about to use up its reserve.
+/// How long one renewal trims a partition that has used up its reserve.
 const MAX_TRIM_TIME: Duration = Duration::from_millis(25);
 /// The backoff after a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A task only works on request, but its wait needs an end.
 const IDLE_TIME: Duration = Duration::from_hours(1);
 
-/// Grants credit for those of the topic's `count` partitions that have none, and starts renewing it. Blocks for up to
-/// four round trips, and several more for each partition that is half full.
+/// Grants credit for those of the topic's `count` partitions that have none, and starts renewing it. Blocks for one
+/// round trip, and several more if a partition is half full.
 ///
 /// # Errors
 ///
@@ -53,19 +54,16 @@ pub(crate) fn grant_first_credit(
     }
 
     // The first publish to a partition requests a renewal, which reports the error.
-    let mut errors = RoundErrors::default();
-    let usages = errors.check(Usage::read(c, topic, &partitions, by))?;
+    let usages = RoundErrors::default().check(Usage::read(c, topic, &partitions, by))?;
+    let mut large = Vec::new();
     for usage in usages.into_iter().flatten().flatten() {
         if !grant_if_small(topic, &usage) {
-            let measured = errors.check(Partition::with_usage(c, topic, usage, by.io_timeout()))?;
-            if let Some(partition) = measured {
-                partition.grant_before_trim(topic);
-            }
+            large.push(usage.partition);
         }
         notify_janitor(topic, &usage);
     }
 
-    Ok(())
+    Partition::measure_each(c, topic, &large, by.io_timeout(), |_, _, _| Ok(()))
 }
 
 /// Starts the task that renews a partition's credit, unless it is running.
@@ -92,7 +90,7 @@ pub(super) fn start_renewer(topic: &Arc<Topic>, partition: u32) -> Result<()> {
 /// that is due.
 fn notify_janitor(topic: &Arc<Topic>, usage: &Usage) {
     let limits = topic.limits.current();
-    if has_surplus(usage, &limits) || !usage.is_small(&limits) {
+    if needs_trim_now(usage, &limits) || !usage.is_small(&limits) {
         topic.request_trim(usage.partition);
     }
 }
@@ -155,11 +153,13 @@ impl CreditRenewer {
             }
         }
 
-        for usage in large {
+        if !large.is_empty() {
             let c = self.connection.get_or_connect(timeout)?;
-            match renew_large(c, topic, usage, timeout) {
-                Ok(()) => notify_janitor(topic, &usage),
-                Err(e) if e.is_connection_reusable() => failures.push((usage.partition, e)),
+            match renew_large(c, topic, &large, &mut failures, timeout) {
+                Ok(()) => {}
+                Err(e) if e.is_connection_reusable() => {
+                    failures.extend(large.iter().map(|usage| (usage.partition, e.clone())));
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -187,20 +187,51 @@ impl CreditRenewer {
     }
 }
 
-/// Renews the credit of a partition that is near a limit. On a full server, also trims it briefly.
-fn renew_large(c: &mut Connection, topic: &Topic, usage: Usage, timeout: Duration) -> Result<()> {
-    if usage.memory.is_none_or(|m| !m.is_full()) {
-        Partition::with_usage(c, topic, usage, timeout)?.grant_before_trim(topic);
-        return Ok(());
+/// Renews the credit of partitions that are near a limit. Adds the errors that affect only one of them to `failures`.
+fn renew_large(
+    c: &mut Connection,
+    topic: &Arc<Topic>,
+    large: &[Usage],
+    failures: &mut Vec<(u32, Error)>,
+    timeout: Duration,
+) -> Result<()> {
+    // Processed messages count towards the reserve, so on a full server the next credit would depend on the janitor.
+    let is_on_full_server = |usage: &Usage| usage.memory.is_some_and(Memory::is_full);
+    let mut trim_time = None;
+    if large.iter().any(is_on_full_server) {
+        if topic.scan_state() != ScanState::Sufficient {
+            topic.load_scan(c, timeout)?;
+        }
+        trim_time = Some(server_time(c, timeout)?);
     }
 
-    // Processed messages count towards the reserve, so the next credit would otherwise depend on the janitor.
-    if topic.scan_state() != ScanState::Sufficient {
-        topic.load_scan(c, timeout)?;
-    }
-    let partition = Partition::measure(c, topic, usage.partition, timeout.into())?;
+    let partitions: Vec<_> = large.iter().map(|usage| usage.partition).collect();
+    Partition::measure_each(c, topic, &partitions, timeout, |c, partition, measured| {
+        let renewed = measured.and_then(|measured| {
+            if let Some(now_ms) = trim_time.filter(|_| is_on_full_server(&measured.usage)) {
+                trim_briefly(c, topic, &measured, now_ms, timeout)?;
+            }
+            notify_janitor(topic, &measured.usage);
+            Ok(())
+        });
+
+        match renewed {
+            Err(e) if e.is_connection_reusable() => failures.push((partition, e)),
+            renewed => renewed?,
+        }
+        Ok(())
+    })
+}
+
+fn trim_briefly(
+    c: &mut Connection,
+    topic: &Topic,
+    partition: &Partition,
+    now_ms: u64,
+    timeout: Duration,
+) -> Result<()> {
     let until = clock::after(MAX_TRIM_TIME);
-    match partition.trim_and_grant(c, topic, Expiry::default(), Some(until), timeout) {
+    match partition.trim_and_grant(c, topic, false, now_ms, Some(until), timeout) {
         // A publisher receives this error, although it has not requested a trim.
         Err(e) if e.is_denied() => {
             let cause = e.message();

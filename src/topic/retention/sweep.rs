@@ -1,52 +1,20 @@
-//! Trims one partition by age.
+//! Trims one partition by age, for the janitor and on request. `plan` and `forced` decide the cuts.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    low_watermark::{readers, slowest},
-    plan::expiry_cutoff,
-    trim_bound::{TrimDecision, TrimLimits},
+    forced::forced_cuts,
+    low_watermark::{read_topic, slowest},
+    plan::{Cut, Reason, age_cut},
+    trimmer::Trimmer,
 };
 use crate::{
-    config::Trim,
     error::Result,
-    metrics::{PartitionTrims, TrimReason},
-    net::{
-        Connection,
-        commands::{self, StreamInfo, TrimOptions, TrimStrategy, trim},
-    },
+    metrics::PartitionTrims,
+    net::{Connection, commands},
     topic::{RetentionLimits, require_time_ids},
     wire::{Keys, PartitionStream, StreamId},
 };
-
-/// A topic's retention policy.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RetentionPolicy {
-    pub(crate) age: Duration,
-    pub(crate) limits: TrimLimits,
-    pub(crate) exact: bool,
-}
-
-impl RetentionPolicy {
-    /// Returns `None` if the topic has no age limit.
-    pub(crate) fn from_settings(limits: RetentionLimits) -> Option<Self> {
-        Some(Self {
-            age: limits
-                .retention
-                .filter(|_| limits.rejects() || limits.trim != Trim::None)?,
-            limits: TrimLimits {
-                max_len: limits.max_len,
-                threshold: (!limits.rejects()).then_some(limits.clamp_release_threshold),
-            },
-            exact: limits.trim != Trim::Approx,
-        })
-    }
-
-    /// Returns the ID before which entries are expired at the given server time.
-    pub(crate) fn cutoff(&self, server_ms: u64) -> StreamId {
-        expiry_cutoff(server_ms, self.age)
-    }
-}
 
 /// The result of applying retention to one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,93 +51,72 @@ pub(crate) struct TrimJob<'a> {
     pub(crate) should_continue: &'a mut dyn FnMut(u64) -> bool,
 }
 
-/// Trims one partition. After an error, some entries may have been deleted.
+/// Deletes the messages before `cutoff`. After an error, some entries may have been deleted.
 pub(crate) fn sweep(
     job: &mut TrimJob<'_>,
-    policy: &RetentionPolicy,
+    limits: &RetentionLimits,
     cutoff: StreamId,
 ) -> Result<RetentionReport> {
     let c = &mut *job.connection;
     let stream = job.stream;
     let timeout = job.timeout;
-    let info = StreamInfo::without_bodies(c, stream, timeout)?;
-    if job.keys.is_existing(stream) {
-        require_time_ids(job.keys, stream, &info)?;
-    }
-
     let location = PartitionStream {
         topic: job.topic,
         partition: job.partition,
         key: stream,
     };
-    let readers = readers(c, job.keys, location, job.unregistered, timeout)?;
-    let length = commands::length(stream, info.is_packed);
+    let read = read_topic(c, job.keys, &[location], job.unregistered, timeout)?.remove(0);
+    if job.keys.is_existing(stream) {
+        require_time_ids(job.keys, stream, &read.info)?;
+    }
 
-    let mut trimmed = 0;
-    let mut trim_to = |c: &mut Connection, strategy, exact, reason| -> Result<u64> {
-        let n = if info.is_packed {
-            let (before, keep) = match strategy {
-                TrimStrategy::MinId(id) => (id, 0),
-                TrimStrategy::MaxLen(n) => (StreamId::MAX, n),
-            };
-            commands::trim_packed(c, stream, before, keep, timeout, job.should_continue)?
-        } else {
-            let options = TrimOptions { exact, timeout };
-            trim(c, stream, strategy, options, job.should_continue)?
+    let (low_watermark, names) = slowest(&read.readers).unzip();
+    let low = match low_watermark {
+        Some(low) => low,
+        // Only a `reject` topic keeps messages for a consumer that has yet to start.
+        None if limits.rejects() => StreamId::MIN,
+        None => StreamId::MAX,
+    };
+    let mut trimmer = Trimmer {
+        stream,
+        is_packed: read.info.is_packed,
+        trim: limits.trim,
+        counts: job.counts,
+        timeout,
+        should_continue: job.should_continue,
+    };
+    let mut trimmed = trimmer.apply(c, age_cut(low, read.newest(), cutoff))?;
+
+    let first_held = commands::first_id(stream, low.next(), cutoff.before());
+    let is_held = low < cutoff && first_held.run(c, timeout)?.is_some();
+    let length = commands::length(stream, read.info.is_packed);
+    let mut forced = Vec::new();
+    if is_held && !forced_cuts(limits, length.run(c, timeout)?, cutoff).is_empty() {
+        // Only unprocessed messages count towards the threshold.
+        let processed = Cut {
+            before: low.next(),
+            keep: 0,
+            reason: Reason::BeforeForced,
         };
+        trimmed += trimmer.apply(c, processed)?;
+        forced = forced_cuts(limits, length.run(c, timeout)?, cutoff);
+    }
 
-        job.counts.add(reason, n);
-        trimmed += n;
-        Ok(n)
-    };
-
-    let lowest = slowest(&readers);
-    let low = lowest.as_ref().map(|(low, _)| *low);
-
-    let exact = policy.exact;
     let mut unread = 0;
-    let mut decision = TrimDecision::TrimExpired;
-    let protected = policy.limits.protected_after(low);
-    if let Some(low) = protected.filter(|low| *low < cutoff) {
-        let first_unread = commands::first_id(stream, low.next(), cutoff.before());
-        if first_unread.run(c, timeout)?.is_some() {
-            // Always trim the entries that all readers have processed, except the last one.
-            trim_to(c, TrimStrategy::MinId(low), exact, TrimReason::MinId)?;
-            decision = policy.limits.decide(length.run(c, timeout)?);
-        }
-
-        if matches!(decision, TrimDecision::ForceTrim(_)) {
-            // Trim exactly, so that every later deletion counts as unread.
-            trim_to(c, TrimStrategy::MinId(low.next()), true, TrimReason::MinId)?;
-            decision = policy.limits.decide(length.run(c, timeout)?);
-        }
+    for cut in &forced {
+        let deleted = trimmer.apply(c, *cut)?;
+        job.counts.add_unread(deleted);
+        unread += deleted;
     }
 
-    match decision {
-        TrimDecision::KeepUnread => {}
-        TrimDecision::TrimExpired => {
-            trim_to(c, TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
-        }
-        TrimDecision::ForceTrim(max_len) => {
-            unread += trim_to(c, TrimStrategy::MinId(cutoff), exact, TrimReason::Age)?;
-            if let Some(max_len) = max_len {
-                unread += trim_to(c, TrimStrategy::MaxLen(max_len), exact, TrimReason::MaxLen)?;
-            }
-            job.counts.add_unread(unread);
-        }
-    }
-
-    let holders = match lowest {
-        Some((_, names)) if decision != TrimDecision::TrimExpired => names,
-        _ => Vec::new(),
-    };
+    let holders = names.filter(|_| is_held).unwrap_or_default();
     Ok(RetentionReport {
         partition: job.partition,
         length: length.run(c, timeout)?,
-        trimmed,
+        trimmed: trimmed + unread,
         unread,
-        low_watermark: low,
+        low_watermark,
         held_by: holders.into_iter().map(String::from).collect(),
-        released: matches!(decision, TrimDecision::ForceTrim(_)),
+        released: !forced.is_empty(),
     })
 }

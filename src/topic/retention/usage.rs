@@ -3,7 +3,7 @@
 //! Redis reports the size of a whole stream, but not of a range. If the backlog or the part before it is short, that
 //! part is read. Otherwise the backlog is estimated from stored entry counts and the size of the newest messages.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use super::{
     low_watermark::{PartitionReader, ReadPartition, ReaderProgress, slowest},
@@ -15,9 +15,9 @@ use crate::{
     error::Result,
     metrics::Backlog,
     net::{
-        Connection, Target,
+        Connection,
         commands::{
-            self, MemoryInfo, RangeSize, Request, StreamInfo, if_available, run_all, run_each,
+            self, MemoryInfo, Pipeline, RangeSize, Request, StreamInfo, if_available, run_all,
         },
     },
     topic::{RetentionLimits, Size, Topic},
@@ -33,19 +33,19 @@ pub(super) struct Usage {
     pub(super) partition: u32,
     /// All messages, including the processed ones.
     pub(super) stored: Size,
-    /// The ID of the newest entry. 0-0 if the partition is empty, and `None` if scripts are denied.
+    /// The ID of the newest entry. 0-0 if the partition is empty, and `None` until the readers are known.
     pub(super) newest: Option<StreamId>,
     pub(super) memory: Option<Memory>,
     /// This process's debits before the measurement.
     pub(super) debited: Size,
-    /// The size of the partition's delay queue. It is only measured on a full server.
+    /// The size of the partition's delay queue. It only counts on a full server.
     pub(super) delayed_bytes: u64,
     /// This process's debits for that queue before the measurement.
     pub(super) debited_delayed: u64,
 }
 
 impl Usage {
-    /// Measures partitions in two round trips, and one more for each of their servers, or two if it is full.
+    /// Measures partitions in one round trip. The outer error is a connection failure.
     pub(super) fn read(
         c: &mut Connection,
         topic: &Topic,
@@ -59,53 +59,54 @@ impl Usage {
             ..Self::default()
         };
         let usages: Vec<_> = partitions.iter().map(unmeasured).collect();
-        let lengths = run_each(c, partitions.iter().map(|p| topic.length(*p)), by)?;
-        let used = partitions
-            .iter()
-            .zip(&lengths)
-            .filter(|(_, n)| matches!(n, Ok(1..)));
-        let requests = used.map(|(p, _)| commands::measure_stream(topic.stream(*p)));
-        let mut sizes = run_each(c, requests, by)?.into_iter();
+        let streams: Vec<_> = partitions.iter().map(|p| topic.stream(*p)).collect();
 
-        let mut servers = Vec::<(Arc<Target>, Option<Memory>)>::new();
+        // Partitions can share their server and their delay queue.
+        let server_of = |key: &String| topic.target.for_key(key.as_bytes());
+        let (servers, server_indexes) =
+            distinct(&streams, |a, b| server_of(a).same_node(&server_of(b)));
+        let is_queue_shared = topic.settings.co_locate_partitions;
+        let (queues, queue_indexes) = distinct(&streams, |_, _| is_queue_shared);
+        let measure_queue = |stream: &String| {
+            let owner = if is_queue_shared { &topic.name } else { stream };
+            commands::sampled_memory_usage(topic.keys.delay_items(owner))
+        };
+
+        let requests = (
+            Vec::from_iter(partitions.iter().map(|p| topic.length(*p))),
+            Vec::from_iter(streams.iter().map(commands::measure_stream)),
+            Vec::from_iter(
+                servers
+                    .iter()
+                    .map(|key| commands::server_memory(key.as_bytes())),
+            ),
+            Vec::from_iter(queues.into_iter().map(measure_queue)),
+        );
+        let (lengths, sizes, memories, queue_sizes) = requests.run(c, by)?;
+
         let mut all = Vec::new();
-        let mut shared_queue_bytes = None;
-        for (usage, length) in usages.into_iter().zip(lengths) {
-            let partition = usage.partition;
+        for (i, (length, size)) in lengths.into_iter().zip(sizes).enumerate() {
             let measured = length.and_then(|messages| {
-                let size = if messages > 0 { sizes.next() } else { None };
-                let key = topic.stream(partition).into_bytes();
-                let (bytes, newest) = match if_available(size.transpose())? {
-                    Some(Some((bytes, id))) => (bytes, Some(id)),
-                    // The partition is empty.
-                    Some(None) => (0, Some(StreamId::MIN)),
-                    // The script is unavailable.
-                    None => (commands::sampled_memory_usage(&key).run(c, by)?, None),
-                };
-
-                let server = topic.target.for_key(&key);
-                let known = servers.iter().find(|(known, _)| known.same_node(&server));
-                let memory = if let Some((_, memory)) = known {
-                    *memory
-                } else {
-                    let memory = Memory::read(c, &key, topic.partitions_in_use(), by)?;
-                    servers.push((server, memory));
-                    memory
-                };
-
-                let delayed_bytes = match shared_queue_bytes {
-                    _ if !memory.is_some_and(Memory::is_full) => 0,
+                let bytes = match if_available(size)? {
                     Some(bytes) => bytes,
-                    None => measure_delay_queue(c, topic, partition, by)?,
+                    None if messages == 0 => 0,
+                    None => commands::sampled_memory_usage(&streams[i]).run(c, by)?,
                 };
-                shared_queue_bytes = topic.settings.co_locate_partitions.then_some(delayed_bytes);
+
+                let memory = if_available(memories[server_indexes[i]].clone())?;
+                let memory =
+                    memory.and_then(|info| Memory::from_info(info, topic.partitions_in_use()));
+                let mut delayed_bytes = 0;
+                if memory.is_some_and(Memory::is_full) {
+                    let size = if_available(queue_sizes[queue_indexes[i]].clone())?;
+                    delayed_bytes = size.unwrap_or(u64::MAX);
+                }
 
                 Ok(Self {
                     stored: Size { messages, bytes },
-                    newest,
                     memory,
                     delayed_bytes,
-                    ..usage
+                    ..usages[i]
                 })
             });
             match measured {
@@ -117,38 +118,16 @@ impl Usage {
         Ok(all)
     }
 
-    /// Returns whether the partition is so far from all limits that its readers do not matter.
+    /// Returns whether the partition has room even if none of its messages is processed, so that its readers do not
+    /// matter.
     pub(super) fn is_small(&self, limits: &RetentionLimits) -> bool {
-        let is_near_reserve = |m: Memory| m.is_scarce() && self.stored.bytes > m.reserve() / 4 * 3;
-        self.stored.percent(limits) < 50 && !self.memory.is_some_and(is_near_reserve)
+        let exceeds_reserve = |m: Memory| m.is_scarce() && self.stored.bytes >= m.reserve();
+        self.stored.percent(limits) < 50 && !self.memory.is_some_and(exceeds_reserve)
     }
 
     /// Returns whether no message follows the low watermark `low`.
     pub(super) fn is_processed(&self, low: StreamId) -> bool {
         self.newest.is_some_and(|newest| newest <= low)
-    }
-
-    /// Returns the size of the messages that the slowest of `readers` has not processed.
-    pub(super) fn unprocessed(
-        &self,
-        c: &mut Connection,
-        stream: &[u8],
-        readers: &[PartitionReader],
-        timeout: Duration,
-    ) -> Result<Size> {
-        let low = low_watermark(readers);
-        if let Some(size) = self.all_or_nothing(low) {
-            return Ok(size);
-        }
-
-        let part = UnprocessedPart {
-            stream,
-            info: StreamInfo::without_bodies(c, stream, timeout)?,
-            stored: self.stored,
-            readers,
-            low,
-        };
-        Ok(measure_parts(c, &[part], timeout)?.remove(0))
     }
 
     /// Returns the unprocessed size if the low watermark is at one end of the partition.
@@ -183,7 +162,21 @@ impl Usage {
     }
 }
 
-fn low_watermark(readers: &[PartitionReader]) -> StreamId {
+/// Returns the first item of each kind, and for every item the index of its kind.
+fn distinct<T>(items: &[T], is_same: impl Fn(&T, &T) -> bool) -> (Vec<&T>, Vec<usize>) {
+    let mut kinds: Vec<&T> = Vec::new();
+    let mut indexes = Vec::new();
+    for item in items {
+        let known = kinds.iter().position(|kind| is_same(kind, item));
+        indexes.push(known.unwrap_or(kinds.len()));
+        if known.is_none() {
+            kinds.push(item);
+        }
+    }
+    (kinds, indexes)
+}
+
+pub(super) fn low_watermark(readers: &[PartitionReader]) -> StreamId {
     slowest(readers).map_or(StreamId::MIN, |(low, _)| low)
 }
 
@@ -286,22 +279,6 @@ fn measure_parts(
     Ok(sizes)
 }
 
-/// Returns the size of a partition's delay queue, or the maximum if the server does not report it.
-fn measure_delay_queue(
-    c: &mut Connection,
-    topic: &Topic,
-    partition: u32,
-    by: Deadline,
-) -> Result<u64> {
-    let key = if topic.settings.co_locate_partitions {
-        topic.keys.delay_items(&topic.name)
-    } else {
-        topic.keys.delay_items(&topic.stream(partition))
-    };
-    let bytes = if_available(commands::sampled_memory_usage(&key).run(c, by))?;
-    Ok(bytes.unwrap_or(u64::MAX))
-}
-
 /// Measures the backlogs of some of a topic's `count` partitions, in up to three round trips. `servers` has the memory of
 /// the server of each.
 pub(crate) fn measure(
@@ -315,23 +292,41 @@ pub(crate) fn measure(
     let requests = partitions
         .iter()
         .map(|p| commands::measure_stream(p.location.key));
-    let streams = run_all(c, requests, by)?;
+    let sizes = run_all(c, requests, by)?;
 
     let mut usages = Vec::new();
-    let mut parts = Vec::new();
-    for ((p, server), (bytes, newest)) in partitions.iter().zip(servers).zip(streams) {
+    for ((p, server), bytes) in partitions.iter().zip(servers).zip(sizes) {
         let messages = p.info.length();
-        let usage = Usage {
+        usages.push(Usage {
             partition: p.location.partition,
             stored: Size { messages, bytes },
-            newest: Some(newest),
+            newest: Some(p.newest()),
             memory: server.and_then(|info| Memory::from_info(info, count)),
             ..Usage::default()
-        };
-        usages.push(usage);
+        });
+    }
 
+    measure_backlogs(c, partitions, &usages, limits, |_| true, by.remaining())
+}
+
+/// Returns the backlog of each partition, in up to two round trips. Unless it `needs_precision`, all messages of a
+/// partly processed partition count.
+pub(super) fn measure_backlogs(
+    c: &mut Connection,
+    partitions: &[ReadPartition<'_>],
+    usages: &[Usage],
+    limits: &RetentionLimits,
+    needs_precision: impl Fn(&Usage) -> bool,
+    timeout: Duration,
+) -> Result<Vec<Backlog>> {
+    let mut known = Vec::new();
+    let mut parts = Vec::new();
+    for (p, usage) in partitions.iter().zip(usages) {
         let low = low_watermark(&p.readers);
-        if usage.all_or_nothing(low).is_none() {
+        let upper_bound = (!needs_precision(usage)).then_some(usage.stored);
+        let size = usage.all_or_nothing(low).or(upper_bound);
+        known.push(size);
+        if size.is_none() {
             parts.push(UnprocessedPart {
                 stream: p.location.key,
                 info: p.info,
@@ -342,10 +337,9 @@ pub(crate) fn measure(
         }
     }
 
-    let mut measured = measure_parts(c, &parts, by.remaining())?.into_iter();
+    let mut measured = measure_parts(c, &parts, timeout)?.into_iter();
     let mut backlogs = Vec::new();
-    for (p, usage) in partitions.iter().zip(usages) {
-        let known = usage.all_or_nothing(low_watermark(&p.readers));
+    for ((p, usage), known) in partitions.iter().zip(usages).zip(known) {
         let size = known.or_else(|| measured.next()).unwrap_or(usage.stored);
         backlogs.push(usage.describe(p.location.topic, size, &p.readers, limits));
     }

@@ -29,10 +29,9 @@ const URL: &str = "STREAMLANE_BUDGET_URL";
 #[test]
 fn lane_buffers_one_large_message_at_a_time() {
     let server = server();
-
-    // Large requests are slow on a busy machine.
-    let settings = settings(&server.url(), "large", PARTITIONS).publish_timeout(3 * WAIT_TIMEOUT);
-    let publisher = Streams::open(settings).unwrap().publisher("large").unwrap();
+    let publisher = open(&server.url(), "large", PARTITIONS)
+        .publisher("large")
+        .unwrap();
     let body = vec![b'x'; BODY];
     for n in 0..PARTITIONS * MESSAGES_PER_PARTITION as u32 {
         let message = Record::new("T", &body).partition(n % PARTITIONS);

@@ -2,11 +2,13 @@
 //!
 //! `background_trim`, `backlog` and `memory` test the limits on age, backlog and server memory.
 //! `history` tests which processed messages are kept.
+//! `measuring` tests the requests that those limits cost.
 //! `recreation` and `redis_events_defaults` test which rules a topic gets.
 
 mod background_trim;
 mod backlog;
 mod history;
+mod measuring;
 mod memory;
 mod recreation;
 mod redis_events_defaults;

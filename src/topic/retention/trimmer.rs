@@ -1,0 +1,94 @@
+//! Applies cuts to a stream, and counts the deleted messages.
+
+use std::time::Duration;
+
+use super::plan::{Cut, Reason};
+use crate::{
+    config::Trim,
+    error::Result,
+    metrics::{PartitionTrims, TrimReason},
+    net::{
+        Connection,
+        commands::{self, StreamInfo, TrimOptions, TrimStrategy},
+        scripts::TRIM_PROCESSED,
+    },
+    wire::StreamId,
+};
+
+pub(super) struct Trimmer<'a> {
+    pub(super) stream: &'a [u8],
+    pub(super) is_packed: bool,
+    pub(super) trim: Trim,
+    pub(super) counts: &'a PartitionTrims,
+    /// The timeout of one request.
+    pub(super) timeout: Duration,
+    /// Called between steps; returns whether to continue.
+    pub(super) should_continue: &'a mut dyn FnMut(u64) -> bool,
+}
+
+impl Trimmer<'_> {
+    /// Returns the number of deleted messages. After an error, some may have been deleted.
+    pub(super) fn apply(&mut self, c: &mut Connection, cut: Cut) -> Result<u64> {
+        let (exact, counted_as) = match cut.reason {
+            Reason::Ack => (true, TrimReason::Ack),
+            Reason::Age => (self.trim != Trim::Approx, TrimReason::Age),
+            Reason::AgeUpToPosition => (self.trim != Trim::Approx, TrimReason::MinId),
+            Reason::Length => (self.trim == Trim::Exact, TrimReason::MinId),
+            Reason::Memory => (false, TrimReason::MinId),
+            Reason::BeforeForced => (true, TrimReason::MinId),
+            Reason::Headroom => (self.trim == Trim::Exact, TrimReason::MaxLen),
+        };
+
+        let Self {
+            stream,
+            is_packed,
+            timeout,
+            ..
+        } = *self;
+        let options = TrimOptions { exact, timeout };
+        let proceed = &mut *self.should_continue;
+        let deleted = if cut.keep == 0 && !is_packed {
+            commands::trim(c, stream, TrimStrategy::MinId(cut.before), options, proceed)?
+        } else {
+            trim_processed(c, stream, is_packed, cut.before, cut.keep, options, proceed)?
+        };
+
+        self.counts.add(counted_as, deleted);
+        Ok(deleted)
+    }
+}
+
+/// Deletes the messages before `low`, but keeps at least `keep`. Returns their number. The timeout is for each round
+/// trip, and `should_continue` is called between them.
+pub(crate) fn trim_processed(
+    c: &mut Connection,
+    stream: &[u8],
+    is_packed: bool,
+    low: StreamId,
+    keep: u64,
+    options: TrimOptions,
+    should_continue: &mut dyn FnMut(u64) -> bool,
+) -> Result<u64> {
+    let TrimOptions { mut exact, timeout } = options;
+    if low == StreamId::MIN {
+        return Ok(0);
+    }
+    if is_packed {
+        return commands::trim_packed(c, stream, low, keep, timeout, should_continue);
+    }
+    if exact {
+        // Trimming within a node that has deleted entries can corrupt it; see `commands::trim`.
+        let info = StreamInfo::without_bodies(c, stream, timeout)?;
+        exact = info.deleted < info.first;
+    }
+
+    let mut deleted = 0;
+    loop {
+        let args = (low.to_string(), keep, if exact { "=" } else { "~" });
+        let step: u64 = TRIM_PROCESSED.invoke(c, stream, args, timeout)?;
+        deleted += step;
+        if step == 0 || !should_continue(deleted) {
+            return Ok(deleted);
+        }
+    }
+}
