@@ -76,21 +76,7 @@ impl Gates {
         caller: &mut Caller,
         attempts: &mut RetryState,
     ) -> Step<Admit<'_>> {
-        let now_ms = clock::coarse_ms();
-        let plan = d.plan();
-        let control = d.control;
-        let needs_no_wait = !self.has_limits
-            && attempts.calls == 0
-            && plan.partition.is_none()
-            && !d.batch.needs_payload(d.next)
-            && d.tracker.unfinished(d.batch, d.next).is_none()
-            && !control.resources().skips.has_any()
-            && !d.tracker.has_dropped_messages()
-            && is_running(control, now_ms);
-        if needs_no_wait {
-            return Ok(Admit::Call(Ticket::new(plan, 0, now_ms)));
-        }
-        self.wait(d, caller, attempts)
+        self.pass::<false>(d, caller, attempts)
     }
 
     #[inline(never)]
@@ -100,28 +86,86 @@ impl Gates {
         caller: &mut Caller,
         attempts: &mut RetryState,
     ) -> Step<Admit<'_>> {
-        let control = d.control;
-        let suspicion = crashes::assess(d, &mut attempts.resumed)?;
-        if let Suspicion::Suspect(unfinished) = suspicion {
-            // A worker returns a waiting suspect many times, which must not use a token or fetch a payload.
-            drop(crashes::isolate(d, unfinished)?);
+        self.pass::<true>(d, caller, attempts)
+    }
+
+    /// Passes the gates in order. Most messages meet none, so the loop of the dispatcher contains only their conditions:
+    /// without `MAY_WAIT`, the first gate that applies starts again in [`Self::wait`].
+    #[inline(always)]
+    fn pass<const MAY_WAIT: bool>(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        caller: &mut Caller,
+        attempts: &mut RetryState,
+    ) -> Step<Admit<'_>> {
+        macro_rules! applies {
+            ($condition:expr) => {{
+                let applies = $condition;
+                if applies && !MAY_WAIT {
+                    return self.wait(d, caller, attempts);
+                }
+                applies && MAY_WAIT
+            }};
         }
-        self.prepare(d, attempts.calls > 0)?;
+
+        let control = d.control;
+        let mut suspicion = Suspicion::None;
+        if applies!(d.tracker.unfinished(d.batch, d.next).is_some()) {
+            suspicion = crashes::assess(d, &mut attempts.resumed)?;
+            if let Suspicion::Suspect(unfinished) = suspicion {
+                // A worker returns a waiting suspect many times, which must not use a token or fetch a payload.
+                drop(crashes::isolate(d, unfinished)?);
+            }
+        }
+
+        let was_missing =
+            applies!(attempts.calls > 0) && d.remaining()[0].location == BodyLocation::Missing;
+        if was_missing || applies!(d.batch.needs_payload(d.next)) {
+            d.stop_timer();
+            d.fetch_payloads()?;
+        }
+        if applies!(self.has_limits)
+            && let Some(tokens) = &mut self.tokens
+        {
+            d.stop_timer();
+            tokens.take(d.tracker, d.io, d.control)?;
+        }
+        let now_ms = clock::coarse_ms();
+        if applies!(!is_running(control, now_ms) || d.tracker.has_dropped_messages()) {
+            d.stop_timer();
+            d.check_signals()?;
+        }
 
         let mut plan = d.plan();
-        if !self.select_partition(control, caller, plan) {
+        if applies!(plan.partition.is_some()) && !self.select_partition(control, caller, plan) {
             return Ok(Admit::Leave);
         }
+        let has_skips = applies!(control.resources().skips.has_any());
+        if !MAY_WAIT {
+            return Ok(Admit::Call(Ticket::new(plan, 0, now_ms)));
+        }
+
         if !caller.takes_batches() {
             plan.max_messages = 1;
         }
-        match find_skipped(d, plan) {
+        match has_skips.then(|| find_skipped(d, plan)).flatten() {
             Some(0) => return Ok(Admit::Skip),
             Some(before) => plan.max_messages = before,
             None => {}
         }
+        self.issue(d, caller, Ticket::new(plan, attempts.calls, 0), suspicion)
+    }
 
-        let mut ticket = Ticket::new(plan, attempts.calls, 0);
+    /// Takes what the call must hold, and checks again what may have changed during the waits. Only runs if a gate of
+    /// [`Self::pass`] has applied.
+    fn issue<'a>(
+        &'a self,
+        d: &mut Delivery<'_, impl Tracker>,
+        caller: &mut Caller,
+        mut ticket: Ticket<'a>,
+        suspicion: Suspicion,
+    ) -> Step<Admit<'a>> {
+        let control = d.control;
         match suspicion {
             Suspicion::Refused(unfinished) => return Ok(Admit::Refuse(unfinished)),
             Suspicion::Suspect(unfinished) => {
@@ -162,26 +206,6 @@ impl Gates {
         Ok(Admit::Call(ticket))
     }
 
-    /// Fetches the payload, takes a token and waits during a pause, where needed.
-    fn prepare(&mut self, d: &mut Delivery<'_, impl Tracker>, is_retry: bool) -> Step {
-        let was_missing = is_retry && d.remaining()[0].location == BodyLocation::Missing;
-        if was_missing || d.batch.needs_payload(d.next) {
-            d.stop_timer();
-            d.fetch_payloads()?;
-        }
-
-        if let Some(tokens) = &mut self.tokens {
-            d.stop_timer();
-            tokens.take(d.tracker, d.io, d.control)?;
-        }
-
-        if !is_running(d.control, clock::coarse_ms()) {
-            d.stop_timer();
-            d.check_signals()?;
-        }
-        Ok(())
-    }
-
     /// Selects the handler and the lock for the partition of the next call. Returns `false` if that is a retry whose
     /// partition is unavailable.
     fn select_partition(&mut self, control: &Control, caller: &mut Caller, plan: CallPlan) -> bool {
@@ -213,9 +237,6 @@ fn is_running(control: &Control, now_ms: u64) -> bool {
 /// If an operator has asked to skip a message of the planned call, returns the number of messages before it.
 fn find_skipped(d: &Delivery<'_, impl Tracker>, plan: CallPlan) -> Option<usize> {
     let skips = &d.control.resources().skips;
-    if !skips.has_any() {
-        return None;
-    }
     let len = d.remaining().len().min(plan.max_messages);
     skips.find(d.message_ref(d.next).partition, &d.remaining()[..len])
 }
