@@ -72,15 +72,13 @@ impl Usage {
             commands::sampled_memory_usage(topic.keys.delay_items(owner))
         };
 
-        let requests = (
-            Vec::from_iter(partitions.iter().map(|p| topic.length(*p))),
-            Vec::from_iter(streams.iter().map(commands::measure_stream)),
-            Vec::from_iter(
-                servers
-                    .iter()
-                    .map(|key| commands::server_memory(key.as_bytes())),
-            ),
-            Vec::from_iter(queues.into_iter().map(measure_queue)),
+        let read_memory = |key: &String| commands::server_memory(key.as_bytes());
+
+        let requests: (Vec<_>, Vec<_>, Vec<_>, Vec<_>) = (
+            partitions.iter().map(|p| topic.length(*p)).collect(),
+            streams.iter().map(commands::measure_stream).collect(),
+            servers.into_iter().map(read_memory).collect(),
+            queues.into_iter().map(measure_queue).collect(),
         );
         let (lengths, sizes, memories, queue_sizes) = requests.run(c, by)?;
 
