@@ -104,7 +104,7 @@ impl AckSender {
         let confirmed = self.in_flight.confirm_ack(&self.sent);
         let late = if confirmed.is_repeated { 0 } else { not_owned };
         self.in_flight
-            .count_acked(&self.group, confirmed.jobs - late);
+            .count_acked(&self.group.env, confirmed.jobs - late);
         if late > 0 {
             let first = codes.iter().position(|code| *code == b'x');
             self.in_flight

@@ -76,7 +76,8 @@ pub(super) struct GroupLanes(Mutex<BTreeMap<LaneId, Arc<InFlight>>>);
 impl GroupLanes {
     /// Registers a started or restarted lane.
     pub(super) fn join(&self, group: &GroupContext, spec: &LaneSpec) -> Arc<InFlight> {
-        let in_flight = Arc::new(InFlight::new(group, spec));
+        let deleted = group.trim_counters(spec.id);
+        let in_flight = Arc::new(InFlight::new(&group.env, spec, deleted));
         self.0.lock().insert(spec.id, Arc::clone(&in_flight));
         in_flight
     }

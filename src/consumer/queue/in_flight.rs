@@ -12,7 +12,6 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::{
     checkpoint::{checkpoint_fields, missed_field},
-    context::GroupContext,
     jobs::{Confirmed, JobKey, JobTable},
 };
 use crate::{
@@ -20,6 +19,7 @@ use crate::{
     consumer::lane::{Gap, LaneId, LaneSpec, PAUSE, ReadHistory, WAKE},
     metrics::{LaneCounter, LaneState, Loss, PartitionTrims, TrimReason, report_loss},
     net::STOP,
+    services::ConsumerEnv,
     wire::StreamId,
 };
 
@@ -77,21 +77,21 @@ impl InFlightEntries {
 }
 
 impl InFlight {
-    pub(super) fn new(group: &GroupContext, spec: &LaneSpec) -> Self {
+    pub(super) fn new(
+        env: &ConsumerEnv,
+        spec: &LaneSpec,
+        deleted: Option<Arc<PartitionTrims>>,
+    ) -> Self {
         let [checkpoint, ordinal] = checkpoint_fields(spec.id);
         Self {
             spec: spec.clone(),
-            fields: [
-                checkpoint,
-                ordinal,
-                missed_field(spec.id, &group.env.member),
-            ],
+            fields: [checkpoint, ordinal, missed_field(spec.id, &env.member)],
             entries: Mutex::new(InFlightEntries {
-                jobs: JobTable::new(group.env.settings.batch_size),
+                jobs: JobTable::new(env.settings.batch_size),
                 ..InFlightEntries::default()
             }),
             drops: AtomicU64::default(),
-            deleted: group.trim_counters(spec.id),
+            deleted,
             late_throttle: Mutex::default(),
             dropped_throttle: Mutex::default(),
             has_claimed: AtomicBool::default(),
@@ -212,11 +212,11 @@ impl InFlight {
     }
 
     /// Counts acknowledged entries, also as trimmed under `AckDelete::Immediate`.
-    pub(super) fn count_acked(&self, group: &GroupContext, acked: u64) {
+    pub(super) fn count_acked(&self, env: &ConsumerEnv, acked: u64) {
         self.spec.stats.add_shared(LaneCounter::Acked, acked);
         if let Some(deleted) = &self.deleted
             && acked > 0
-            && group.deletes_on_ack()
+            && env.cleanup.deletes_on_ack()
         {
             deleted.add(TrimReason::Ack, acked);
         }

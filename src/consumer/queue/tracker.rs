@@ -283,7 +283,7 @@ impl Tracker for AckTracker {
         match result {
             RejectResult::Done(stored) => {
                 if !needs_ack {
-                    self.in_flight.count_acked(&self.group, 1);
+                    self.in_flight.count_acked(&self.group.env, 1);
                 }
 
                 if message.retry_after.is_some() {
