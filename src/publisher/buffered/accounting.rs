@@ -1,6 +1,9 @@
 //! Queue accounting: every accepted message is counted under exactly one outcome.
+//!
+//! A message's *offset* is the number of messages that were queued before it. Messages can complete in any order, so a
+//! flush counts the outcomes of the offsets that it covers.
 
-use std::ops::{AddAssign, Sub};
+use std::ops::{Range, Sub};
 
 use crossbeam_channel::Receiver;
 
@@ -18,38 +21,19 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn count_failure(&mut self, outcome: Outcome) {
-        match outcome {
-            Outcome::NotApplied => self.refused += 1,
-            Outcome::Applied | Outcome::Unknown => self.unknown += 1,
-        }
-    }
-
-    /// Returns the later of two snapshots of the same counters.
+    /// Returns the higher value of each counter.
     pub(super) fn max(self, other: Self) -> Self {
-        if other.sum() > self.sum() {
-            other
-        } else {
-            self
+        Self {
+            stored: self.stored.max(other.stored),
+            refused: self.refused.max(other.refused),
+            unknown: self.unknown.max(other.unknown),
+            dropped: self.dropped.max(other.dropped),
+            returned: self.returned.max(other.returned),
         }
     }
 
     pub(super) fn sum(&self) -> u64 {
         self.stored + self.refused + self.unknown + self.dropped + self.returned
-    }
-
-    pub(super) fn lost(&self) -> u64 {
-        self.refused + self.unknown + self.dropped
-    }
-}
-
-impl AddAssign for Totals {
-    fn add_assign(&mut self, more: Self) {
-        self.stored += more.stored;
-        self.refused += more.refused;
-        self.unknown += more.unknown;
-        self.dropped += more.dropped;
-        self.returned += more.returned;
     }
 }
 
@@ -63,6 +47,74 @@ impl Sub for Totals {
             unknown: self.unknown - before.unknown,
             dropped: self.dropped - before.dropped,
             returned: self.returned - before.returned,
+        }
+    }
+}
+
+/// How a message has left the publisher.
+#[derive(Debug)]
+pub(super) enum Completion {
+    Stored,
+    Failed(Error),
+    Dropped,
+    Returned,
+}
+
+/// Consecutive messages that have completed in the same way.
+#[derive(Debug)]
+pub(super) struct CompletedRange {
+    offsets: Range<u64>,
+    completion: Completion,
+}
+
+impl CompletedRange {
+    /// Adds one message to `ranges`.
+    #[inline]
+    pub(super) fn push(ranges: &mut Vec<Self>, offset: u64, completion: Completion) {
+        if let Some(last) = ranges.last_mut()
+            && last.offsets.end == offset
+            && let (Completion::Stored, Completion::Stored) = (&last.completion, &completion)
+        {
+            last.offsets.end += 1;
+            return;
+        }
+
+        ranges.push(Self {
+            offsets: offset..offset + 1,
+            completion,
+        });
+    }
+}
+
+/// The outcomes of a set of messages.
+#[derive(Clone, Debug, Default)]
+struct Outcomes {
+    totals: Totals,
+    /// The most recent error that caused a rejection or an unknown outcome.
+    error: Option<Error>,
+}
+
+impl Outcomes {
+    /// Counts the messages of `range` whose offsets are below `end`.
+    fn add(&mut self, range: &CompletedRange, end: u64) {
+        let count = end
+            .min(range.offsets.end)
+            .saturating_sub(range.offsets.start);
+        if count == 0 {
+            return;
+        }
+
+        match &range.completion {
+            Completion::Stored => self.totals.stored += count,
+            Completion::Dropped => self.totals.dropped += count,
+            Completion::Returned => self.totals.returned += count,
+            Completion::Failed(e) => {
+                match e.outcome() {
+                    Outcome::NotApplied => self.totals.refused += count,
+                    Outcome::Applied | Outcome::Unknown => self.totals.unknown += count,
+                }
+                self.error = Some(e.clone());
+            }
         }
     }
 }
@@ -82,9 +134,17 @@ pub(super) struct FlushResult {
 #[derive(Debug)]
 struct PendingFlush {
     number: u64,
-    /// The value of `taken` at which the flush is complete.
-    offset: u64,
-    result: Option<FlushResult>,
+    /// The flush covers the offsets below this one.
+    end: u64,
+    /// Of all covered messages that have completed, also before the flush began.
+    outcomes: Outcomes,
+}
+
+impl PendingFlush {
+    /// Returns the number of covered messages that have not completed.
+    fn queued(&self) -> u64 {
+        self.end - self.outcomes.totals.sum()
+    }
 }
 
 /// The receiving end of the queue and its counters. They share one lock so that queue offsets stay
@@ -92,13 +152,9 @@ struct PendingFlush {
 #[derive(Debug)]
 pub(super) struct Accounting {
     queue: Receiver<BoxedMessage>,
-    /// Total number of messages received from the channel.
+    /// The offset of the next message in the channel.
     taken: u64,
-    /// Messages that the sender has taken but not completed.
-    in_flight: u64,
-    totals: Totals,
-    /// The most recent error that caused a rejection or an unknown outcome.
-    error: Option<Error>,
+    outcomes: Outcomes,
     /// The retryable error from the last attempt, if any.
     retry_error: Option<Error>,
     flushes: Vec<PendingFlush>,
@@ -117,9 +173,7 @@ impl Accounting {
         Self {
             queue,
             taken: 0,
-            in_flight: 0,
-            totals: Totals::default(),
-            error: None,
+            outcomes: Outcomes::default(),
             retry_error: None,
             flushes: Vec::new(),
             flush_count: 0,
@@ -132,49 +186,40 @@ impl Accounting {
 
     /// Returns the number of queued and in-flight messages.
     pub(super) fn queued(&self) -> u64 {
-        self.in_flight + self.queue.len() as u64
+        self.end() - self.outcomes.totals.sum()
     }
 
-    /// Fills the batch up to the given size, stopping at the offset of the earliest pending flush.
+    /// Returns the offset of the next message that is enqueued.
+    fn end(&self) -> u64 {
+        self.taken + self.queue.len() as u64
+    }
+
+    /// Fills the batch up to the given size.
     pub(super) fn take_into(&mut self, batch: &mut Vec<BoxedMessage>, max: usize) {
-        let offsets = self
-            .pending_flushes()
-            .map(|f| f.offset.saturating_sub(self.taken));
-        let max = match offsets.min() {
-            Some(n) => max.min(batch.len().saturating_add(n as usize)),
-            None => max,
-        };
         while batch.len() < max
-            && let Ok(message) = self.queue.try_recv()
+            && let Ok(mut message) = self.queue.try_recv()
         {
-            batch.push(message);
+            message.offset = self.taken;
             self.taken += 1;
-            self.in_flight += 1;
+            batch.push(message);
         }
     }
 
     pub(super) fn has_pending_flush(&self) -> bool {
-        self.pending_flushes().next().is_some()
+        self.flushes.iter().any(|flush| flush.queued() > 0)
     }
 
-    fn pending_flushes(&self) -> impl Iterator<Item = &PendingFlush> {
-        self.flushes.iter().filter(|f| f.result.is_none())
-    }
+    /// Records completed messages, and the error of those that will be retried.
+    pub(super) fn complete(&mut self, ranges: &[CompletedRange], retry_error: Option<Error>) {
+        let stored_before = self.outcomes.totals.stored;
+        for range in ranges {
+            self.record(range);
+        }
 
-    /// Records completed messages, the error of those that failed, and the error of those that will
-    /// be retried.
-    pub(super) fn complete(
-        &mut self,
-        totals: Totals,
-        error: Option<Error>,
-        retry_error: Option<Error>,
-    ) {
-        self.in_flight -= totals.sum();
         // Keep the previous error if no send was attempted, as on close.
-        if retry_error.is_some() || totals.stored > 0 {
+        if retry_error.is_some() || self.outcomes.totals.stored > stored_before {
             self.retry_error = retry_error;
         }
-        self.record_outcomes(totals, error);
     }
 
     pub(super) fn drop_oldest(&mut self) -> Option<BoxedMessage> {
@@ -184,24 +229,14 @@ impl Accounting {
             return None;
         }
 
-        self.taken += 1;
-        let dropped = Totals {
-            dropped: 1,
-            ..Totals::default()
-        };
-        self.record_outcomes(dropped, None);
+        self.record_removed(1, Completion::Dropped);
         Some(oldest)
     }
 
     /// Drains the queue and counts the messages as returned.
     pub(super) fn drain(&mut self) -> Vec<BoxedMessage> {
         let messages: Vec<_> = self.queue.try_iter().collect();
-        self.taken += messages.len() as u64;
-        let returned = Totals {
-            returned: messages.len() as u64,
-            ..Totals::default()
-        };
-        self.record_outcomes(returned, None);
+        self.record_removed(messages.len() as u64, Completion::Returned);
         messages
     }
 
@@ -232,24 +267,20 @@ impl Accounting {
         std::mem::take(&mut self.unsent)
     }
 
-    /// Updates the totals and completes the flushes whose offset was reached.
-    fn record_outcomes(&mut self, totals: Totals, error: Option<Error>) {
-        self.totals += totals;
-        if error.is_some() {
-            self.error = error;
-        }
-        if self.in_flight > 0 {
-            return;
-        }
+    /// Records `count` messages that have just left the channel and will not be sent.
+    fn record_removed(&mut self, count: u64, completion: Completion) {
+        let offsets = self.taken..self.taken + count;
+        self.taken = offsets.end;
+        self.record(&CompletedRange {
+            offsets,
+            completion,
+        });
+    }
 
-        let reached = |f: &&mut PendingFlush| f.result.is_none() && f.offset <= self.taken;
-        for flush in self.flushes.iter_mut().filter(reached) {
-            flush.result = Some(FlushResult {
-                totals: self.totals,
-                queued: 0,
-                error: self.error.clone(),
-                retry_error: self.retry_error.clone(),
-            });
+    fn record(&mut self, range: &CompletedRange) {
+        self.outcomes.add(range, u64::MAX);
+        for flush in &mut self.flushes {
+            flush.outcomes.add(range, flush.end);
         }
     }
 
@@ -258,36 +289,38 @@ impl Accounting {
         self.flush_count += 1;
         self.flushes.push(PendingFlush {
             number: self.flush_count,
-            offset: self.taken + self.queue.len() as u64,
-            result: None,
+            end: self.end(),
+            outcomes: self.outcomes.clone(),
         });
-        self.record_outcomes(Totals::default(), None);
         self.flush_count
     }
 
     pub(super) fn is_flush_complete(&self, number: u64) -> bool {
         self.flushes
             .iter()
-            .any(|f| f.number == number && f.result.is_some())
+            .any(|f| f.number == number && f.queued() == 0)
     }
 
-    /// Removes a flush and returns its result, or the current state if it is incomplete.
+    /// Removes a flush and returns its result so far.
     pub(super) fn finish_flush(&mut self, number: u64) -> FlushResult {
         let Some(index) = self.flushes.iter().position(|f| f.number == number) else {
             return self.snapshot(0);
         };
+
         let flush = self.flushes.swap_remove(index);
-        match flush.result {
-            Some(result) => result,
-            None => self.snapshot(self.in_flight + flush.offset.saturating_sub(self.taken)),
-        }
+        self.result(&flush.outcomes, flush.queued())
     }
 
+    /// Returns the outcomes of all messages.
     pub(super) fn snapshot(&self, queued: u64) -> FlushResult {
+        self.result(&self.outcomes, queued)
+    }
+
+    fn result(&self, outcomes: &Outcomes, queued: u64) -> FlushResult {
         FlushResult {
-            totals: self.totals,
+            totals: outcomes.totals,
             queued,
-            error: self.error.clone(),
+            error: outcomes.error.clone(),
             retry_error: self.retry_error.clone(),
         }
     }
@@ -320,8 +353,19 @@ mod tests {
         }
     }
 
-    fn io_error() -> Error {
-        Error::new(ErrorKind::Io, "publish", "gone")
+    fn store(accounting: &mut Accounting, offsets: impl IntoIterator<Item = u64>) {
+        let mut ranges = Vec::new();
+        for offset in offsets {
+            CompletedRange::push(&mut ranges, offset, Completion::Stored);
+        }
+        accounting.complete(&ranges, None);
+    }
+
+    fn fail(accounting: &mut Accounting, offset: u64, message: &'static str, outcome: Outcome) {
+        let e = Error::new(ErrorKind::Io, "publish", message).with_outcome(outcome);
+        let mut ranges = Vec::new();
+        CompletedRange::push(&mut ranges, offset, Completion::Failed(e));
+        accounting.complete(&ranges, None);
     }
 
     #[test]
@@ -332,32 +376,39 @@ mod tests {
         let first = accounting.flush();
         put(&queue, 2);
         let second = accounting.flush();
-        put(&queue, 1);
-        assert!(accounting.has_pending_flush() && accounting.queued() == 6);
+        put(&queue, 3);
+        assert!(accounting.has_pending_flush() && accounting.queued() == 8);
 
-        accounting.take_into(&mut batch, 100);
-        assert_eq!(batch.len(), 3, "the batch should end at the first flush");
-        accounting.take_into(&mut batch, 100);
-        assert_eq!(batch.len(), 3);
-        assert!(!accounting.is_flush_complete(first));
+        accounting.take_into(&mut batch, 7);
+        let offsets: Vec<_> = batch.iter().map(|message| message.offset).collect();
+        assert_eq!(offsets, [0, 1, 2, 3, 4, 5, 6]);
 
-        batch.clear();
-        accounting.complete(stored(3), None, None);
-        assert!(accounting.is_flush_complete(first) && !accounting.is_flush_complete(second));
+        // The partitions of a batch complete in any order.
+        fail(&mut accounting, 4, "covered", Outcome::NotApplied);
+        fail(&mut accounting, 5, "later", Outcome::Unknown);
+        store(&mut accounting, [0, 2, 3]);
+        assert!(accounting.drop_oldest().is_some());
+        assert!(!accounting.is_flush_complete(first) && !accounting.is_flush_complete(second));
 
-        accounting.take_into(&mut batch, 1);
-        accounting.take_into(&mut batch, 100);
-        assert_eq!(batch.len(), 2);
+        store(&mut accounting, [1]);
+        assert!(accounting.is_flush_complete(first) && accounting.is_flush_complete(second));
+        assert!(!accounting.has_pending_flush() && accounting.queued() == 1);
 
-        let mut lost = stored(1);
-        lost.count_failure(Outcome::NotApplied);
-        accounting.complete(lost, Some(io_error()), None);
         let result = accounting.finish_flush(first);
         assert!(result.totals == stored(3) && result.error.is_none() && result.queued == 0);
+
         let result = accounting.finish_flush(second);
-        assert_eq!((result.totals.stored, result.totals.refused), (4, 1));
-        assert!(result.error.is_some());
-        assert!(!accounting.has_pending_flush() && accounting.queued() == 1);
+        assert_eq!(
+            result.totals,
+            Totals {
+                refused: 1,
+                ..stored(4)
+            }
+        );
+        assert_eq!(result.error.unwrap().message(), "covered");
+
+        let totals = accounting.snapshot(0).totals;
+        assert_eq!((totals.unknown, totals.dropped, totals.sum()), (1, 1, 7));
     }
 
     #[test]
@@ -370,7 +421,7 @@ mod tests {
         accounting.take_into(&mut batch, 3);
         assert_eq!(accounting.finish_flush(number).queued, 5);
 
-        accounting.complete(stored(1), None, None);
+        store(&mut accounting, [0]);
         let number = accounting.flush();
         assert_eq!(accounting.finish_flush(number).queued, 13);
         assert!(
@@ -379,7 +430,7 @@ mod tests {
         );
 
         let number = accounting.flush();
-        accounting.complete(stored(2), None, None);
+        store(&mut accounting, 1..3);
         assert!(!accounting.is_flush_complete(number));
         assert_eq!(accounting.drain().len(), 11);
         assert!(
@@ -403,7 +454,7 @@ mod tests {
             "two messages are still in flight"
         );
 
-        accounting.complete(stored(2), None, None);
+        store(&mut accounting, 0..2);
         let result = accounting.finish_flush(number);
         assert_eq!((result.totals.stored, result.totals.dropped), (2, 2));
         let empty = accounting.flush();
@@ -430,8 +481,9 @@ mod tests {
         assert_eq!((result.totals.dropped, result.queued), (3, 2));
 
         accounting.take_into(&mut batch, 100);
-        assert_eq!(batch.len(), 2, "the batch should end at the flush");
-        accounting.complete(stored(2), None, None);
+        let offsets: Vec<_> = batch.iter().map(|message| message.offset).collect();
+        assert_eq!(offsets, [0, 4, 5, 6, 7]);
+        store(&mut accounting, [0, 4]);
         assert!(accounting.is_flush_complete(completed));
 
         let FlushResult { totals, queued, .. } = accounting.finish_flush(completed);
@@ -441,13 +493,22 @@ mod tests {
 
     #[test]
     fn totals_arithmetic() {
-        let mut t = stored(5);
-        t.count_failure(Outcome::NotApplied);
-        t.count_failure(Outcome::Unknown);
-        let mut more = t;
-        more += t;
-        assert_eq!((more.sum(), more.lost(), (more - t).sum()), (14, 4, 7));
-        assert_eq!(t.max(more), more);
-        assert_eq!(more.max(t), more);
+        let a = Totals {
+            refused: 1,
+            ..stored(5)
+        };
+        let b = Totals {
+            unknown: 2,
+            ..stored(3)
+        };
+        assert_eq!(a.max(b), b.max(a));
+        assert_eq!(
+            a.max(b) - a,
+            Totals {
+                unknown: 2,
+                ..stored(0)
+            }
+        );
+        assert_eq!((a.max(b) - b).sum(), 3);
     }
 }

@@ -226,8 +226,9 @@ impl BufferedPublisher {
     /// Sends queued messages immediately and blocks for up to `timeout` until each has been stored
     /// or has failed.
     ///
-    /// Messages that do not complete in time stay queued. The report covers everything since this
-    /// handle's last report, so give each flushing thread its own [clone](Clone).
+    /// Concurrent flushes share their round trips. Messages that do not complete in time stay queued. The report
+    /// covers the messages that were enqueued before the call, unless this handle has already reported them. Give
+    /// each flushing thread its own [clone](Clone).
     pub fn flush(&self, timeout: Duration) -> FlushReport {
         if let Some(report) = self.report_after_fork() {
             return report;

@@ -13,7 +13,7 @@ use crossbeam_channel::{SendTimeoutError, Sender, TrySendError, bounded};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    accounting::{Accounting, FlushResult, Totals},
+    accounting::{Accounting, CompletedRange, Completion, FlushResult, Totals},
     notifier::Notifier,
     queued_message::{BoxedMessage, BufferPool},
 };
@@ -228,7 +228,7 @@ impl SharedQueue {
     }
 
     /// Counts messages that the application gets back, and fails their receipts.
-    fn mark_returned(&self, messages: &mut [BoxedMessage]) -> Totals {
+    fn mark_returned(&self, messages: &mut [BoxedMessage]) {
         let mut totals = Totals::default();
         for message in messages {
             let outcome = if message.may_be_stored {
@@ -245,7 +245,6 @@ impl SharedQueue {
         counts.sub(PublishCounter::Queued, totals.sum());
         counts.add(PublishCounter::Returned, totals.returned);
         counts.add(PublishCounter::Unknown, totals.unknown);
-        totals
     }
 
     fn returned_error(&self) -> Error {
@@ -268,11 +267,20 @@ impl SharedQueue {
     pub(super) fn on_sender_exit(&self, unsent: impl Iterator<Item = BoxedMessage>) {
         let mut unsent: Vec<_> = unsent.collect();
         self.closing.store(true, Ordering::Relaxed);
-        let totals = self.mark_returned(&mut unsent);
-        let error =
-            (totals.unknown > 0).then(|| self.returned_error().with_outcome(Outcome::Unknown));
+        self.mark_returned(&mut unsent);
+
+        let mut completed = Vec::new();
+        for message in &unsent {
+            let completion = if message.may_be_stored {
+                Completion::Failed(self.returned_error().with_outcome(Outcome::Unknown))
+            } else {
+                Completion::Returned
+            };
+            CompletedRange::push(&mut completed, message.offset, completion);
+        }
+
         let mut accounting = self.accounting.lock();
-        accounting.complete(totals, error, None);
+        accounting.complete(&completed, None);
         accounting.store_unsent(unsent);
         accounting.sender_exited = true;
         self.seal(&mut accounting);

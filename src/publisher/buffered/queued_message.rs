@@ -43,6 +43,8 @@ pub(super) struct QueuedMessage {
     /// Body length in bytes.
     body_len: usize,
     route: Route,
+    /// The number of messages that were queued before it. Set when the sender takes it.
+    pub(super) offset: u64,
     /// Enqueue time on the coarse clock.
     pub(super) queued_ms: u64,
     queued_by: Option<ThreadId>,

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use super::{
-    accounting::Totals,
+    accounting::{CompletedRange, Completion},
     deferred::DeferredMessages,
     queue::SharedQueue,
     queued_message::{BoxedMessage, QueuedMessage},
@@ -48,8 +48,9 @@ pub(super) struct BatchSender {
     pipeline: Pipeline,
     /// The partition and result of each message that was attempted. They are the first of the batch.
     results: Vec<RoutedResult>,
-    /// Scratch buffer, reused between attempts.
+    /// Scratch buffers, reused between attempts.
     retries: Vec<BoxedMessage>,
+    completed: Vec<CompletedRange>,
     /// The number of chunks in a row that have timed out.
     timeouts: u32,
     backoff: IdleBackoff,
@@ -68,6 +69,7 @@ impl BatchSender {
             pipeline: Pipeline::default(),
             results: Vec::new(),
             retries: Vec::new(),
+            completed: Vec::new(),
             timeouts: 0,
             backoff: IdleBackoff::new(MAX_BACKOFF),
             retry_log: LogThrottle::default(),
@@ -356,13 +358,15 @@ impl BatchSender {
             .delivery_timeout
             .map_or(u64::MAX, clock::ceil_ms);
 
-        let mut totals = Totals::default();
+        let mut stored = 0;
+        let mut failed = 0;
         let mut lost = None;
         let mut retry_error = None;
         let tried = self.batch.drain(..self.results.len());
         for (mut message, RoutedResult { mut result, .. }) in tried.zip(self.results.drain(..)) {
             if let SendResult::Stored(ack) = result {
-                totals.stored += 1;
+                stored += 1;
+                CompletedRange::push(&mut self.completed, message.offset, Completion::Stored);
                 message.complete(|| Ok(ack.id));
                 shared.pool.put(message);
                 continue;
@@ -388,7 +392,9 @@ impl BatchSender {
                 e = e.with_outcome(Outcome::Unknown);
             }
 
-            totals.count_failure(e.outcome());
+            failed += 1;
+            let completion = Completion::Failed(e.clone());
+            CompletedRange::push(&mut self.completed, message.offset, completion);
             shared.context.counts.count_failure(&e);
             message.complete(|| Err(e.clone()));
             shared.pool.put(message);
@@ -398,7 +404,7 @@ impl BatchSender {
         if !self.retries.is_empty() {
             self.batch.splice(0..0, self.retries.drain(..));
         }
-        if totals.stored > 0 {
+        if stored > 0 {
             self.backoff.reset();
         }
 
@@ -406,23 +412,23 @@ impl BatchSender {
             log::error_throttled!(
                 self.failure_log,
                 "failed to publish buffered messages, not retrying: {e} \
-                 (event=buffered_publish_failed topic={} count={}){suppressed}",
-                shared.context.topic.name,
-                totals.lost()
+                 (event=buffered_publish_failed topic={} count={failed}){suppressed}",
+                shared.context.topic.name
             );
         }
 
         shared
             .context
             .counts
-            .sub(PublishCounter::Queued, totals.sum());
+            .sub(PublishCounter::Queued, stored + failed);
 
         // An interruption must not replace the error that delayed the messages.
         let cause = retry_error
             .as_ref()
             .filter(|e| e.kind() != ErrorKind::Stopped)
             .cloned();
-        shared.accounting.lock().complete(totals, lost, cause);
+        shared.accounting.lock().complete(&self.completed, cause);
+        self.completed.clear();
         shared.completed.notify_all();
         retry_error
     }
