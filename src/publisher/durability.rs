@@ -11,7 +11,10 @@ use crate::{
         Connection, commands,
         scripts::{HAS_REPLICA, NO_ARGS},
     },
-    wire::{StreamId, decimal, resp},
+    wire::{
+        StreamId, decimal,
+        resp::{self, Reply},
+    },
 };
 
 /// Longer waits are split, so that a change of primary ends them. The parts double up to [`MAX_WAIT`], because
@@ -81,6 +84,55 @@ pub(crate) fn wait_for_replica(connection: &mut Connection, key: &str, by: Deadl
     DurableWait::new(settings, connection).run(by)
 }
 
+/// The reply to one `WAIT` or `WAITAOF`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WaitReply {
+    has_primary: bool,
+    replicas: u64,
+}
+
+impl WaitReply {
+    fn parse(settings: &TopicSettings, reply: Reply<'_>) -> Result<Self> {
+        reply.check()?;
+
+        // `WAIT` reports only the replicas, so the primary counts as confirmed.
+        let mut counts = [u64::from(!settings.wait_for_fsync), 0];
+        let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
+        if settings.wait_for_fsync {
+            reply.for_each_value(2, store)?;
+        } else {
+            store(1, reply.text()?);
+        }
+
+        let [primary, replicas] = counts;
+        Ok(Self {
+            has_primary: primary > 0,
+            replicas,
+        })
+    }
+}
+
+/// Encodes the first part of a wait, to follow writes in their pipeline. [`DurableWait::read_first`] reads its reply.
+pub(super) fn encode_first_wait(out: &mut Vec<u8>, settings: &TopicSettings, until: Deadline) {
+    let time = until.remaining().min(FIRST_WAIT);
+    encode_wait(out, settings, settings.wait_for_replicas, time);
+}
+
+fn encode_wait(out: &mut Vec<u8>, settings: &TopicSettings, replicas: u32, time: Duration) {
+    let name: &[&[u8]] = if settings.wait_for_fsync {
+        &[b"WAITAOF", b"1"]
+    } else {
+        &[b"WAIT"]
+    };
+
+    resp::command(out, name.len() + 2);
+    for arg in name {
+        resp::arg(out, arg);
+    }
+    resp::arg_number(out, replicas.into());
+    resp::arg_number(out, clock::ceil_ms(time).max(1)); // Zero would mean no limit.
+}
+
 /// One wait, on the connection that made the writes.
 pub(crate) struct DurableWait<'a> {
     settings: &'a TopicSettings,
@@ -98,7 +150,7 @@ impl<'a> DurableWait<'a> {
     /// Fails if the server rejects the wait command, so that no message is stored without it.
     #[cold]
     pub(crate) fn check_supported(&mut self, deadline: Deadline) -> Result<()> {
-        let Err(e) = self.query(0, 1, deadline) else {
+        let Err(e) = self.query(0, Duration::ZERO, deadline) else {
             return Ok(());
         };
 
@@ -146,30 +198,46 @@ impl<'a> DurableWait<'a> {
 
     /// Waits until the deadline. The connection remains usable only after [`ErrorKind::NotDurable`].
     pub(crate) fn run(&mut self, deadline: Deadline) -> Result<()> {
-        self.run_until(deadline, deadline)
+        self.run_until(None, deadline, deadline)
+    }
+
+    /// Reads the reply to [`encode_first_wait`].
+    pub(super) fn read_first(&mut self, deadline: Deadline) -> Result<WaitReply> {
+        let reply = self.connection.read_reply(reply_timeout(deadline).into())?;
+        WaitReply::parse(self.settings, reply)
     }
 
     /// Like [`Self::run`], but stops waiting for replicas and disks at `until`. Only a server that
-    /// does not reply can use the time until `deadline`.
-    pub(super) fn run_until(&mut self, until: Deadline, deadline: Deadline) -> Result<()> {
-        let required = u64::from(self.settings.wait_for_replicas);
+    /// does not reply can use the time until `deadline`. `first` is the reply to a wait that has followed all writes.
+    pub(super) fn run_until(
+        &mut self,
+        mut first: Option<WaitReply>,
+        until: Deadline,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let required = self.settings.wait_for_replicas;
         let mut part = FIRST_WAIT;
         loop {
-            let wait_ms = clock::ceil_ms(until.remaining().min(part)).max(1);
-            let [local, replicas] = self.query(required, wait_ms, deadline)?;
-            if local > 0 && replicas >= required {
+            let WaitReply {
+                has_primary,
+                replicas,
+            } = match first.take() {
+                Some(reply) => reply,
+                None => self.query(required, until.remaining().min(part), deadline)?,
+            };
+            if has_primary && replicas >= required.into() {
                 return Ok(());
             }
 
             if until.remaining().is_zero() {
                 let ms = deadline.timeout().as_millis();
-                let message = if local == 0 {
-                    format!("no fsync within {ms} ms; check the disk and `appendfsync`")
-                } else {
+                let message = if has_primary {
                     format!(
                         "{replicas} of {required} replicas acknowledged within {ms} ms; check \
                          `INFO replication`"
                     )
+                } else {
+                    format!("no fsync within {ms} ms; check the disk and `appendfsync`")
                 };
                 return Err(Error::new(ErrorKind::NotDurable, "publish", message));
             }
@@ -179,34 +247,10 @@ impl<'a> DurableWait<'a> {
         }
     }
 
-    /// Returns the number of acknowledgements from the primary and from its replicas.
-    fn query(&mut self, replicas: u64, wait_ms: u64, deadline: Deadline) -> Result<[u64; 2]> {
-        let fsync = self.settings.wait_for_fsync;
-        let name: &[&[u8]] = if fsync {
-            &[b"WAITAOF", b"1"]
-        } else {
-            &[b"WAIT"]
-        };
-        let timeout = reply_timeout(deadline);
-
-        let reply = self.connection.request(timeout, |out| {
-            resp::command(out, name.len() + 2);
-            for arg in name {
-                resp::arg(out, arg);
-            }
-            resp::arg_number(out, replicas);
-            resp::arg_number(out, wait_ms);
-        })?;
-
-        // `WAIT` reports only the replicas, so the primary counts as confirmed.
-        let mut counts = [u64::from(!fsync), 0];
-        let mut store = |i: usize, n: &[u8]| counts[i] = decimal::parse(n).unwrap_or(0);
-        if fsync {
-            reply.for_each_value(2, store)?;
-        } else {
-            store(1, reply.text()?);
-        }
-        Ok(counts)
+    fn query(&mut self, replicas: u32, time: Duration, deadline: Deadline) -> Result<WaitReply> {
+        let encode = |out: &mut Vec<u8>| encode_wait(out, self.settings, replicas, time);
+        let reply = self.connection.request(reply_timeout(deadline), encode)?;
+        WaitReply::parse(self.settings, reply)
     }
 }
 

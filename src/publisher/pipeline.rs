@@ -3,7 +3,7 @@
 //! - A chunk is one transaction per cluster slot, so the messages of a partition are stored together or not at all.
 //! - Only the last of a partition's consecutive `XADD` commands trims the stream and has a token.
 //! - A command without a reply is [in doubt](Doubt). A failed cluster node affects only its own commands.
-//! - A stored message counts as durable only after a wait on the socket that wrote it.
+//! - A stored message counts as durable only after a wait on the socket that wrote it. The first wait is sent with the chunk.
 //!
 //! Nothing here resends a command that may have been executed; see [`recovery`](super::recovery).
 
@@ -11,6 +11,7 @@ use std::{ops::Range, ptr, time::Duration};
 
 use super::{
     dedupe::{self, PublishAck},
+    durability::{WaitReply, encode_first_wait},
     encoder::{Encoder, ScriptCall, encode_fields, protocol_error},
     marker::Dedupe,
     packer::{Packer, Slot},
@@ -275,9 +276,16 @@ impl Pipeline {
         let mut must_reconnect = false;
         self.stamps.clear();
 
+        let settings = &encoder.context().topic.settings;
+        let wait_until = settings.is_durable().then(|| timeouts.start_wait());
+        let mut first_wait = None;
+
         // A rejection that changes the mode leaves its commands without a result. Each change happens once.
         while self.plan(encoder, mode) {
             self.encode(encoder, mode);
+            if let Some(until) = wait_until {
+                encode_first_wait(&mut self.out, settings, until);
+            }
             let failure = self.send(connection, encoder, timeouts.reply);
 
             let mut replies = Replies {
@@ -295,10 +303,14 @@ impl Pipeline {
                 replies.read_transaction(transaction, &mut self.commands);
             }
 
-            if replies.next_mode == mode {
+            // The wait has a reply even if every write was rejected. The last one covers the earlier passes too.
+            let next_mode = replies.next_mode;
+            first_wait = wait_until.map(|_| connection.read_first_wait(timeouts.call));
+
+            if next_mode == mode {
                 break;
             }
-            mode = replies.next_mode;
+            mode = next_mode;
         }
 
         for run in self.commands.chunk_by(|a, b| a.partition == b.partition) {
@@ -307,8 +319,8 @@ impl Pipeline {
             encoder.debit_many(run[0].partition, messages, bytes);
         }
 
-        if encoder.context().topic.settings.is_durable() {
-            self.confirm(connection, timeouts);
+        if let Some((first_wait, until)) = first_wait.zip(wait_until) {
+            self.confirm(connection, first_wait, until, timeouts.call);
         }
         if must_reconnect {
             connection.disconnect();
@@ -432,14 +444,25 @@ impl Pipeline {
             .order
             .iter()
             .all(|planned| planned.transaction == self.order[0].transaction);
-        let is_cut_off = is_one && !encoder.is_spread();
+        // If a wait follows it, the failure may have cut off only that.
+        let is_last = !encoder.context().topic.settings.is_durable();
+        let is_cut_off = is_one && is_last && !encoder.is_spread();
         Some(if is_cut_off { cut_off(e) } else { e })
     }
 
     /// Waits until the stored messages are durable, and otherwise sets their errors.
     #[cold]
-    fn confirm(&mut self, connection: &mut TopicConnection, timeouts: Timeouts) {
+    fn confirm(
+        &mut self,
+        connection: &mut TopicConnection,
+        first_wait: Result<WaitReply>,
+        until: Deadline,
+        deadline: Deadline,
+    ) {
         if self.commands.iter().all(|command| command.ack.is_none()) {
+            if let Err(e) = first_wait {
+                connection.on_error(&e);
+            }
             return;
         }
 
@@ -451,7 +474,7 @@ impl Pipeline {
                 let p = command.partition;
                 barrier.take_if(|(partition, _)| is_in_cluster && *partition != p);
                 let (_, written) =
-                    barrier.get_or_insert_with(|| (p, connection.write_barrier(p, timeouts.call)));
+                    barrier.get_or_insert_with(|| (p, connection.write_barrier(p, deadline)));
                 match written {
                     Ok(socket) => command.socket = Some(*socket),
                     Err(e) => {
@@ -462,7 +485,9 @@ impl Pipeline {
             }
         }
 
-        let waited = connection.wait_until_durable(timeouts);
+        // A wait that was sent before a barrier does not cover it.
+        let first_wait = Some(first_wait).filter(|reply| barrier.is_none() || reply.is_err());
+        let waited = connection.wait_until_durable(first_wait, until, deadline);
         for command in &mut self.commands {
             let Some(socket) = command.ack.and(command.socket) else {
                 continue;
@@ -481,6 +506,11 @@ impl Pipeline {
 
         if let Err(e) = waited {
             connection.on_wait_error(&e);
+        }
+
+        // The next chunk must not wait for a cluster node that has not confirmed this one.
+        if let Ok(connection) = connection.connection_mut() {
+            connection.forget_writes();
         }
     }
 

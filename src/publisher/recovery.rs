@@ -359,7 +359,9 @@ impl Recovery<'_> {
         }
 
         if is_durable && doubts(results).next().is_some() {
-            self.connection.wait_until_durable((self.timeouts)())?;
+            let timeouts = (self.timeouts)();
+            self.connection
+                .wait_until_durable(None, timeouts.start_wait(), timeouts.call)?;
         }
 
         replace_doubts(results, |doubt| doubt.ack.map(SendResult::Stored));

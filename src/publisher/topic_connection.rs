@@ -2,7 +2,11 @@
 
 use std::{sync::Arc, thread, time::Duration};
 
-use super::{context::PublishContext, durability::DurableWait, encoder::Encoder};
+use super::{
+    context::PublishContext,
+    durability::{DurableWait, WaitReply},
+    encoder::Encoder,
+};
 use crate::{
     base::{
         Deadline, clock,
@@ -41,6 +45,13 @@ pub(super) struct Timeouts {
     pub(super) call: Deadline,
     /// For the wait for durability, if the server replies.
     pub(super) max_wait: Duration,
+}
+
+impl Timeouts {
+    /// Returns the end of a wait for durability that starts now.
+    pub(super) fn start_wait(self) -> Deadline {
+        Deadline::after(self.max_wait.min(self.call.remaining()))
+    }
 }
 
 /// A connection to one topic. One call at a time.
@@ -196,16 +207,11 @@ impl TopicConnection {
             return Ok(());
         }
 
-        let timeouts = Timeouts {
-            reply: deadline,
-            call: deadline,
-            max_wait: Duration::MAX,
-        };
         if let Some(partition) = repeated_in {
             self.write_barrier(partition, deadline)
                 .inspect_err(|e| self.on_wait_error(e))?;
         }
-        self.wait_until_durable(timeouts)
+        self.wait_until_durable(None, deadline, deadline)
             .inspect_err(|e| self.on_wait_error(e))
     }
 
@@ -226,11 +232,23 @@ impl TopicConnection {
         })
     }
 
+    /// See [`DurableWait::read_first`].
+    #[cold]
+    pub(super) fn read_first_wait(&mut self, deadline: Deadline) -> Result<WaitReply> {
+        self.with_wait(|wait, _| wait.read_first(deadline))
+    }
+
     /// See [`DurableWait::run_until`]. Pass an error to [`Self::on_wait_error`].
     #[cold]
-    pub(super) fn wait_until_durable(&mut self, timeouts: Timeouts) -> Result<()> {
-        let until = Deadline::after(timeouts.max_wait.min(timeouts.call.remaining()));
-        let result = self.with_wait(|wait, _| wait.run_until(until, timeouts.call));
+    pub(super) fn wait_until_durable(
+        &mut self,
+        first: Option<Result<WaitReply>>,
+        until: Deadline,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let result = first
+            .transpose()
+            .and_then(|first| self.with_wait(|wait, _| wait.run_until(first, until, deadline)));
         self.context.counts.count_wait(result.is_ok());
         result
     }

@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    mem,
     ops::Range,
     sync::Arc,
     time::Duration,
@@ -57,7 +58,7 @@ enum Follow {
 /// A command whose reply has not been returned.
 struct RoutedCommand {
     bytes: Range<usize>,
-    /// `None` for `WAIT` and `WAITAOF`. They are sent once the earlier commands have completed.
+    /// `None` for `WAIT` and `WAITAOF`. They go to every link with writes, and must end their pipeline.
     link: Option<usize>,
     follow: Follow,
     is_write: bool,
@@ -86,8 +87,11 @@ pub(super) struct KeyRouter {
     written: usize,
     /// The link of the open transaction.
     transaction: Option<usize>,
-    /// `WAIT` can be repeated, so its links are kept until the next write.
+    /// A separate `WAIT` can be repeated, so its links are kept until the next write. After a `WAIT` in the pipeline
+    /// of its writes, they are kept until `forget_writes`, because the caller may have to repeat some writes.
     has_waited: bool,
+    /// The links on which the pending `WAIT` has been sent behind a write.
+    pipelined_waits: SmallVec<[usize; 32]>,
     /// The caller must retry a command. Following the redirects of later ones could reorder them.
     has_returned_redirect: bool,
     /// A failure was returned, so the caller may not read the remaining replies.
@@ -120,6 +124,7 @@ impl KeyRouter {
             written: HOME,
             transaction: None,
             has_waited: false,
+            pipelined_waits: SmallVec::new(),
             has_returned_redirect: false,
             has_failed: false,
         }
@@ -366,6 +371,17 @@ impl KeyRouter {
         Ok(())
     }
 
+    /// Adds `WAIT` or `WAITAOF` to each link that has a pending write.
+    fn pipeline_wait(&mut self, command: &[u8]) {
+        let writes = self.pending.iter().filter(|pending| pending.is_write);
+        for link in writes.filter_map(|write| write.link) {
+            if !self.pipelined_waits.contains(&link) {
+                self.pipelined_waits.push(link);
+                self.links[link].push(command);
+            }
+        }
+    }
+
     /// Runs `WAIT` or `WAITAOF` on every link with unconfirmed writes. The reply has the lowest counts.
     /// The failure of a link is returned once no other link is waiting.
     fn wait(
@@ -374,7 +390,9 @@ impl KeyRouter {
         command: Range<usize>,
         by: Deadline,
     ) -> Result<()> {
-        self.has_waited = true;
+        let pipelined = mem::take(&mut self.pipelined_waits);
+        self.has_waited = pipelined.is_empty();
+
         let mut waiting = SmallVec::<[usize; 32]>::new();
         let mut result = Ok(());
         for link in 0..self.links.len() {
@@ -386,14 +404,20 @@ impl KeyRouter {
         }
 
         if waiting.is_empty() && result.is_ok() {
-            waiting.push(HOME);
+            waiting.push(pipelined.first().copied().unwrap_or(HOME));
         }
 
-        for link in &waiting {
+        // A redirected write uses an idle link, so it never follows a pipelined wait on the same one.
+        for link in waiting.iter().filter(|link| !pipelined.contains(link)) {
             let link = &mut self.links[*link];
             debug_assert!(link.is_idle(), "WAIT must end its pipeline");
             link.push(&self.commands[command.clone()]);
             let _ = link.flush(home, by.io_timeout()); // `read` returns the failure.
+        }
+
+        // These links have rejected their writes, so their replies say nothing about the others.
+        for link in pipelined.iter().filter(|link| !waiting.contains(link)) {
+            let _ = self.links[*link].reply(home, by); // The next write returns the failure.
         }
 
         let required = required_counts(&self.commands[command]);
@@ -437,6 +461,7 @@ impl KeyRouter {
         }
         self.links.iter_mut().for_each(Link::abandon);
         self.pending.clear();
+        self.pipelined_waits.clear();
     }
 }
 
@@ -502,8 +527,9 @@ impl CommandRouter for KeyRouter {
             }
 
             let (link, follow) = self.route(home, &args, &rest[len..], by);
-            if let Some(link) = link {
-                self.links[link].push(&rest[..len]);
+            match link {
+                Some(link) => self.links[link].push(&rest[..len]),
+                None => self.pipeline_wait(&rest[..len]),
             }
 
             self.pending.push_back(RoutedCommand {
