@@ -33,8 +33,9 @@ const MAX_PIPELINED_PROBES: usize = 4;
 /// The streams of a topic that this process neither consumes nor publishes to are checked at every nth refresh.
 const IDLE_CHECK_PERIOD: u64 = 6;
 
-/// A surplus connection of a handle is closed after this many refreshes without use, which is a minute by default.
-const SURPLUS_REFRESHES: u32 = 12;
+/// A surplus connection of a handle is closed after this many refreshes without use, which is ten minutes by default.
+/// That outlasts the pauses between bursts. A stall grows every pool of a fleet, so they must shrink eventually.
+const SURPLUS_REFRESHES: u32 = 120;
 
 /// Detects new partitions, changed limits, lost messages, replayed dead letters and deleted topics, and runs the janitor.
 pub(super) struct TopicWatcher {

@@ -1,8 +1,8 @@
 //! A per-endpoint circuit breaker that limits connection attempts.
 //!
 //! While a server is down, all threads together make one attempt at a time. The delay after a failure is a tenth
-//! of the outage so far, from 10 ms to 1 s. The first success releases all waiters. After an idle period,
-//! concurrent callers also wait for the first attempt.
+//! of the outage so far, from 10 ms to 1 s. The first success releases all waiters, and attempts are then
+//! unrestricted until the next failure.
 
 use std::{
     collections::HashMap,
@@ -32,18 +32,17 @@ const TIMEOUT_PENALTY: Duration = Duration::from_secs(15);
 const ABANDONED_OUTAGE: Duration = Duration::from_secs(10);
 /// A server that has become a replica is not logged for this long, because the client may be about to find its successor.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
-/// How long attempts are unrestricted after a success.
-const HEALTHY_WINDOW: Duration = Duration::from_secs(1);
 
 /// The circuit breaker's state machine, without locking or logging.
 ///
-/// After a success, attempts are unrestricted for one second or until a connection is lost.
+/// After a success, attempts are unrestricted until one fails or a connection is lost.
 /// Otherwise the next attempt starts when the previous one succeeds, after the delay that follows its failure,
 /// or when a second has passed.
 #[derive(Debug)]
 struct DialLimiter {
+    /// `None` if a failure has followed it.
     last_success: Option<Instant>,
-    /// The earliest next attempt when there is no recent success.
+    /// The earliest next attempt while `last_success` is `None`.
     next: Instant,
     down: Option<ServerOutage>,
 }
@@ -66,12 +65,8 @@ impl DialLimiter {
 
     /// Allows an attempt, or returns the time to try again.
     fn try_acquire(&mut self, now: Instant, spacing: Duration) -> Result<(), Instant> {
-        if let Some(last_success) = self.last_success {
-            if now.saturating_duration_since(last_success) < HEALTHY_WINDOW {
-                return Ok(());
-            }
-            self.last_success = None;
-            self.next = now;
+        if self.last_success.is_some() {
+            return Ok(());
         }
 
         if now < self.next {
@@ -651,6 +646,21 @@ mod tests {
             p.try_acquire(now, RETRY_INTERVAL).unwrap();
             p.succeeded(now);
         }
+    }
+
+    #[test]
+    fn attempts_after_a_quiet_period_are_limited_only_by_a_failure() {
+        let start = clock::now();
+        let mut limiter = DialLimiter::new(start);
+        limiter.succeeded(start);
+
+        let now = start + Duration::from_hours(1);
+        for _ in 0..16 {
+            limiter.try_acquire(now, RETRY_INTERVAL).unwrap();
+        }
+
+        limiter.failed(now, now, RETRY_INTERVAL, &Error::config("refused"));
+        assert!(limiter.try_acquire(now, RETRY_INTERVAL).is_err());
     }
 
     #[test]
