@@ -323,7 +323,7 @@ impl Encoder {
         }
     }
 
-    /// Encodes the command for a message whose body is not stored externally.
+    /// Encodes the command for a message whose body is not stored externally. `mode` applies to a packed topic.
     #[inline(always)]
     pub(super) fn append_inline(
         &self,
@@ -331,10 +331,11 @@ impl Encoder {
         entry: &Entry<'_>,
         partition: u32,
         token: Option<u64>,
+        mode: EvalMode,
     ) {
         let tokens = usize::from(token.is_some());
         if self.format.is_packed() {
-            self.append_packed(out, entry, partition, tokens);
+            self.append_packed(out, entry, partition, tokens, mode);
         } else {
             self.head(out, entry.pair_count() + tokens, partition);
             encode_fields(out, entry);
@@ -344,14 +345,21 @@ impl Encoder {
         }
     }
 
-    /// Encodes a packed entry of one message. Always uses `EVAL`, because a shared connection cannot retry.
+    /// Encodes a packed entry of one message.
     #[inline(never)]
-    fn append_packed(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32, tokens: usize) {
+    fn append_packed(
+        &self,
+        out: &mut Vec<u8>,
+        entry: &Entry<'_>,
+        partition: u32,
+        tokens: usize,
+        mode: EvalMode,
+    ) {
         let start = out.len();
         resp::command(out, 2 * entry.pair_count());
         encode_fields(out, entry);
         resp::wrap_arg(out, start, |out| {
-            PUBLISH_PACKED.begin(out, EvalMode::Eval, 1, 4 + 2 * tokens);
+            PUBLISH_PACKED.begin(out, mode, 1, 4 + 2 * tokens);
             self.packed_args(out, partition, 1, packed::MESSAGES);
         });
     }
@@ -381,10 +389,12 @@ impl Encoder {
     }
 
     /// Encodes the command for a message without a token, which is the claim check script if the body is large.
+    ///
+    /// It has the script's source, because `NOSCRIPT` would not stop the other commands of a transaction.
     #[inline(never)]
     pub(crate) fn append(&self, out: &mut Vec<u8>, entry: &Entry<'_>, partition: u32) {
         if !self.claim_check.is_external(entry.body.len()) {
-            self.append_inline(out, entry, partition, None);
+            self.append_inline(out, entry, partition, None, EvalMode::Eval);
             return;
         }
         let ScriptCall { script, keys, args } = self.external_call(entry);

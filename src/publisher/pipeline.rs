@@ -23,7 +23,7 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         WriteSocket,
-        scripts::{EvalMode, PUBLISH_DEDUPED, Script},
+        scripts::{EvalMode, PUBLISH_DEDUPED, Script, is_missing_script},
     },
     topic::Stamp,
     wire::{
@@ -108,8 +108,15 @@ struct SendMode {
 }
 
 impl Command {
+    fn script(&self) -> Option<*const Script> {
+        match self.kind {
+            CommandKind::Xadd(_) => None,
+            CommandKind::Script(call) => Some(call.script),
+        }
+    }
+
     fn is_deduplicated(&self) -> bool {
-        matches!(self.kind, CommandKind::Script(call) if ptr::eq(call.script, &raw const PUBLISH_DEDUPED))
+        self.script() == Some(&raw const PUBLISH_DEDUPED)
     }
 
     /// Parses the reply and counts the messages.
@@ -390,8 +397,14 @@ impl Pipeline {
                 resp::encode_command(out, &[b"MULTI"]);
             }
 
-            // A retry after `NOSCRIPT` would reorder a command that is not the only one of its partition.
-            let may_fail = is_single && mode.is_atomic;
+            // A retry after `NOSCRIPT` keeps the order only if all commands of the transaction fail together.
+            let script_of = |planned: &PlannedCommand| self.commands[planned.index].script();
+            let script = script_of(&transaction[0]);
+            let has_one_script =
+                script.is_some() && transaction.iter().all(|p| script_of(p) == script);
+            let is_indivisible = is_single || self.has_transactions == Some(true);
+            let may_fail = mode.is_atomic && is_indivisible && has_one_script;
+
             let mut loaded: Option<&Script> = None;
             for command in transaction
                 .iter()
@@ -634,6 +647,7 @@ impl Replies<'_> {
         match self.read(|reply| parse_exec_reply(encoder, reply, transaction, commands)) {
             Ok(()) => {
                 *self.has_transactions = Some(true);
+                self.repeat_if_script_is_missing(transaction, commands);
                 if encoder.context().topic.settings.is_durable() {
                     let socket = self.write_socket();
                     for planned in transaction {
@@ -642,6 +656,26 @@ impl Replies<'_> {
                 }
             }
             Err(e) => self.fail_transaction(refusal, e, transaction, commands),
+        }
+    }
+
+    /// Leaves the commands of a transaction without a result if each has failed with `NOSCRIPT`.
+    fn repeat_if_script_is_missing(
+        &mut self,
+        transaction: &[PlannedCommand],
+        commands: &mut [Command],
+    ) {
+        let is_missing = |planned: &PlannedCommand| {
+            let error = commands[planned.index].error.as_ref();
+            error.is_some_and(is_missing_script)
+        };
+        if !self.mode.has_scripts || !transaction.iter().all(is_missing) {
+            return;
+        }
+
+        self.next_mode.has_scripts = false;
+        for planned in transaction {
+            commands[planned.index].error = None;
         }
     }
 
@@ -698,7 +732,7 @@ impl Replies<'_> {
         let encoder = self.encoder;
         match self.read(|reply| command.set_reply(encoder, reply.head(), reply.contents())) {
             Ok(()) => command.socket = self.write_socket(),
-            Err(e) if self.mode.has_scripts && e.server_code() == Some("NOSCRIPT") => {
+            Err(e) if self.mode.has_scripts && is_missing_script(&e) => {
                 self.next_mode.has_scripts = false;
             }
             Err(e) => command.error = Some(encoder.add_context(e, command.partition)),

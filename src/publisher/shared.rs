@@ -29,7 +29,10 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Result},
-    net::{RedirectState, Target, is_redirect},
+    net::{
+        RedirectState, Target, is_redirect,
+        scripts::{EvalMode, is_missing_script},
+    },
     services::{Context, SetUp},
     wire::StreamId,
 };
@@ -328,6 +331,7 @@ impl PublisherShared {
         deadline: Deadline,
     ) -> Result<RoutedResult> {
         let entry = self.context.entry(record, &mut state.encode_buffers)?;
+        let mut mode = EvalMode::EvalSha;
         loop {
             let known = self.routes.lock().clone();
             let routes = match known {
@@ -351,7 +355,13 @@ impl PublisherShared {
 
             let stamp = encoder.tail(partition).stamp();
             state.command.clear();
-            encoder.append_inline(&mut state.command, &entry, partition, Some(stamp.token));
+            encoder.append_inline(
+                &mut state.command,
+                &entry,
+                partition,
+                Some(stamp.token),
+                mode,
+            );
             encoder.debit(partition, state.command.len());
 
             let id = multiplexer.call(&state.waiter, &state.command, deadline);
@@ -363,6 +373,12 @@ impl PublisherShared {
             let Some(id) = id else {
                 continue;
             };
+
+            // The thread has no other call in flight, so the second attempt keeps its order.
+            if id.as_ref().is_err_and(is_missing_script) && mode == EvalMode::EvalSha {
+                mode = EvalMode::Eval;
+                continue;
+            }
 
             let result = match SendResult::of_write(encoder, stamp, id) {
                 SendResult::InDoubt(doubt) => multiplexer

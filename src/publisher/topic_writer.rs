@@ -23,7 +23,10 @@ use super::{
 use crate::{
     base::{Deadline, random},
     error::{Error, ErrorKind, Outcome, Result},
-    net::{RedirectState, is_redirect, scripts::with_eval_fallback},
+    net::{
+        RedirectState, is_redirect,
+        scripts::{EvalMode, is_missing_script, with_eval_fallback},
+    },
     topic::retention::admit_delayed,
 };
 
@@ -114,26 +117,29 @@ impl TopicWriter {
         let partition = encoder.route(record, || encoder.next_partition())?;
         encoder.admit(partition, deadline)?;
 
-        if dedupe.is_some() || record.size() >= encoder.context().min_writer_bytes {
-            pipeline.begin(&encoder);
-            pipeline.push(&encoder, partition, &entry, dedupe);
-            self.results.clear();
-            self.run_pipeline(&encoder, deadline);
-            return Ok(self.results.swap_remove(0));
+        if dedupe.is_none() && record.size() < encoder.context().min_writer_bytes {
+            encoder.debit(partition, record.size());
+            let stamp = encoder.tail(partition).stamp();
+            let token = Some(stamp.token);
+            let id = pipeline.run_one(
+                connection,
+                deadline.for_attempt(),
+                |out| encoder.append_inline(out, &entry, partition, token, EvalMode::EvalSha),
+                |reply| parse_xadd_reply(reply.head(), reply.contents()),
+            );
+
+            // A chunk sends the source of a script that the server has lost.
+            if !id.as_ref().is_err_and(is_missing_script) {
+                let result = SendResult::of_write(&encoder, stamp, id);
+                return Ok(RoutedResult::new(partition, result));
+            }
         }
 
-        encoder.debit(partition, record.size());
-        let stamp = encoder.tail(partition).stamp();
-        let id = pipeline.run_one(
-            connection,
-            deadline.for_attempt(),
-            |out| encoder.append_inline(out, &entry, partition, Some(stamp.token)),
-            |reply| parse_xadd_reply(reply.head(), reply.contents()),
-        );
-        Ok(RoutedResult::new(
-            partition,
-            SendResult::of_write(&encoder, stamp, id),
-        ))
+        pipeline.begin(&encoder);
+        pipeline.push(&encoder, partition, &entry, dedupe);
+        self.results.clear();
+        self.run_pipeline(&encoder, deadline);
+        Ok(self.results.swap_remove(0))
     }
 
     /// Continues a call whose first attempt has `failed`.

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use redis::{Arg, Cmd, Value};
 
-pub(crate) use self::script::{EvalMode, NO_ARGS, Script, eval, with_eval_fallback};
+pub(crate) use self::script::{
+    EvalMode, NO_ARGS, Script, eval, is_missing_script, with_eval_fallback,
+};
 use crate::{
     base::Deadline,
     error::{Outcome, Result, ServerErrorKind},

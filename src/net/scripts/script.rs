@@ -6,7 +6,7 @@ use redis::{Cmd, FromRedisValue, ToRedisArgs};
 
 use crate::{
     base::Deadline,
-    error::Result,
+    error::{Error, Result},
     net::Connection,
     wire::resp::{self, Reply},
 };
@@ -47,9 +47,14 @@ pub(crate) fn eval(
 /// Like [`eval`], for a script that is not sent as a single request.
 pub(crate) fn with_eval_fallback<T>(mut run: impl FnMut(EvalMode) -> Result<T>) -> Result<T> {
     match run(EvalMode::EvalSha) {
-        Err(e) if e.server_code() == Some("NOSCRIPT") => run(EvalMode::Eval),
+        Err(e) if is_missing_script(&e) => run(EvalMode::Eval),
         done => done,
     }
+}
+
+/// Returns whether `EVALSHA` had no effect because the script is not cached.
+pub(crate) fn is_missing_script(e: &Error) -> bool {
+    e.server_code() == Some("NOSCRIPT")
 }
 
 /// An empty `ARGV`.
@@ -147,7 +152,7 @@ impl Script {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::{Error, ErrorKind};
+    use crate::error::ErrorKind;
 
     #[test]
     fn noscript_falls_back_to_eval_once() {
