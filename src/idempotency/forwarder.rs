@@ -10,13 +10,13 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     message::Message,
     net::{
-        Pool, Target, retry_write,
+        Pool, Repeat, Target, retry_write,
         scripts::{EvalMode, FORWARD, with_eval_fallback},
     },
     publisher::{
         CallSlot, CallSlots, EncodeBuffers, Encoder, MAX_CONCURRENT_CALLS, PublishContext, Record,
         SlotGuard, TopicConnection, check_marker, check_ttl, not_durable, protocol_error,
-        release_if_large, requires_reconnect,
+        release_if_large,
     },
     services::{Context, SetUp},
     state::Reply,
@@ -473,13 +473,7 @@ impl ForwardState {
 
         let reply = with_eval_fallback(|mode| {
             self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
-            match self.exchange(deadline) {
-                // The connection was already closed and nothing was sent, so a retry is safe.
-                Err(e) if e.kind() == ErrorKind::Io && e.outcome() == Outcome::NotApplied => {
-                    self.exchange(deadline)
-                }
-                done => done,
-            }
+            self.exchange(deadline)
         });
         encoder.debit_all(&partitions, messages);
 
@@ -568,15 +562,14 @@ impl ForwardState {
 
     /// Sends the buffered command and reads its reply.
     fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
-        let mut c = self.connection.take_connection(deadline)?;
-        // Redis never executes a partially written command.
-        c.send(&self.out, deadline.io_timeout())
-            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-        let reply = c.read_replies(1, deadline.io_timeout())?.remove(0);
-        if !reply.as_ref().is_err_and(requires_reconnect) {
-            self.connection.return_connection(c);
-        }
-        reply
+        self.connection.ensure_ready(deadline)?;
+        self.connection
+            .request(Repeat::IfNotApplied, deadline, |c, by| {
+                // Redis never executes a partially written command.
+                c.send(&self.out, by.io_timeout())
+                    .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+                c.read_replies(1, by.io_timeout())?.remove(0)
+            })
     }
 }
 

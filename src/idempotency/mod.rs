@@ -20,7 +20,7 @@ use crate::{
     config::AclRole,
     error::Result,
     net::{
-        commands,
+        Repeat, commands,
         scripts::{COMPLETE_CLAIM, RELEASE_LOCK, Script, with_eval_fallback},
     },
     publisher::{check_marker, check_ttl},
@@ -188,7 +188,7 @@ impl Idempotency {
         let cmd = commands::set_nx_get(self.shared.key(id), value, clock::ceil_ms(ttl));
         let reply = self
             .shared
-            .call(&cmd, self.shared.deadline())
+            .call(&cmd, Repeat::IfNotApplied, self.shared.deadline())
             .map_err(|e| e.with_operation("claim"))?;
 
         Ok(match reply {
@@ -300,8 +300,11 @@ impl Claim {
     fn run(&self, operation: &'static str, script: &Script, args: &[&[u8]]) -> Result<bool> {
         let deadline = self.shared.deadline();
         let run = |mode| {
-            self.shared
-                .call(&script.command(mode, &self.key[..], args), deadline)
+            self.shared.call(
+                &script.command(mode, &self.key[..], args),
+                Repeat::IfNotApplied,
+                deadline,
+            )
         };
         let reply = with_eval_fallback(run).map_err(|e| e.with_operation(operation))?;
         Ok(reply == Value::Int(1))

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use super::{connection::Connection, routing::Target, transport::Interrupt};
 use crate::{
-    base::clock,
-    error::{Error, Result},
+    base::{Deadline, clock},
+    error::{Error, ErrorKind, Outcome, Result},
 };
 
 /// How long the additional connections and threads of a busy period stay unused before they are released.
@@ -114,6 +114,48 @@ impl Pool {
     /// Closes all idle connections.
     pub(crate) fn clear(&self) {
         self.idle.lock().clear();
+    }
+}
+
+/// When a request may be sent again after its connection has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Repeat {
+    /// It only reads, or its effect is the same the second time.
+    Always,
+    /// It is a write.
+    IfNotApplied,
+}
+
+/// Runs `request`, and once more if its socket turns out to be dead. `request` must then use a new connection.
+///
+/// The server or a NAT can drop an idle socket, which no check detects if it happens silently. On a socket that
+/// `was_idle`, a request that can be repeated therefore leaves half of the time for its second attempt.
+pub(crate) fn retry_on_dead_socket<T>(
+    repeat: Repeat,
+    was_idle: bool,
+    deadline: Deadline,
+    mut request: impl FnMut(Deadline) -> Result<T>,
+) -> Result<T> {
+    let first_attempt = if was_idle && repeat == Repeat::Always {
+        deadline.for_attempt()
+    } else {
+        deadline
+    };
+    let e = match request(first_attempt) {
+        Err(e) => e,
+        done => return done,
+    };
+
+    let is_dead = match e.kind() {
+        ErrorKind::Io => true,
+        ErrorKind::Timeout => first_attempt.timeout() < deadline.timeout(),
+        _ => false,
+    };
+    let is_safe = repeat == Repeat::Always || e.outcome() == Outcome::NotApplied;
+    if is_dead && is_safe {
+        request(deadline)
+    } else {
+        Err(e)
     }
 }
 

@@ -487,7 +487,7 @@ impl PublisherShared {
             // It replaces the failed connection, instead of sitting in the pool.
             if ack.is_ok()
                 && !writer.connection.is_spread()
-                && let Ok(connection) = writer.connection.take_connection(deadline)
+                && let Ok(connection) = writer.connection.take_connection()
             {
                 self.connections.multiplex(connection);
             }

@@ -15,8 +15,8 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     net::{
-        Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Routing, Target,
-        WriteSocket,
+        Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
+        Target, WriteSocket, retry_on_dead_socket,
         scripts::{self, Script},
     },
     services::{SetUp, background_setup_deadline},
@@ -305,12 +305,7 @@ impl TopicConnection {
             return Ok(Arc::clone(encoder));
         }
 
-        let was_connected = self.connection.is_some();
-        match self.prepare(deadline) {
-            // The idle socket was closed or its server was demoted. Every step is safe to repeat.
-            Err(e) if was_connected && e.kind() == ErrorKind::Io => self.prepare(deadline),
-            prepared => prepared,
-        }
+        self.prepare(deadline)
     }
 
     /// Returns whether there is a connection that must be replaced. Probes it only if it has been idle.
@@ -343,7 +338,7 @@ impl TopicConnection {
             Some(encoder) => encoder,
             // No caller waits for a background thread, so it runs the set-up itself.
             None if self.interrupt.is_some() => {
-                self.load(background_setup_deadline(self.context.connect_timeout))?
+                self.set_up(background_setup_deadline(self.context.connect_timeout))?
             }
             None => self.wait_for_setup(deadline)?,
         };
@@ -352,22 +347,14 @@ impl TopicConnection {
         Ok(encoder)
     }
 
-    /// Sets up the topic and this connection for a new handle. Checks the topic even if an earlier handle has, because
-    /// it may have been changed or deleted since.
-    pub(crate) fn set_up(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        let was_connected = self.connection.is_some();
-        match self.load(deadline) {
-            // The idle socket was closed or its server was demoted.
-            Err(e) if was_connected && e.kind() == ErrorKind::Io => self.load(deadline),
-            loaded => loaded,
-        }
-    }
-
     /// Creates the topic if necessary, checks it against the settings, and caches the scripts.
-    fn load(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
+    ///
+    /// Each new handle does this, because the topic may have been changed or deleted since an earlier one did.
+    pub(crate) fn set_up(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
         let context = Arc::clone(&self.context);
-        let loaded = Encoder::load(&context, self.connect(deadline)?, deadline);
-        let encoder = loaded.inspect_err(|e| self.on_error(e))?;
+        let encoder = self.request(Repeat::Always, deadline, |connection, by| {
+            Encoder::load(&context, connection, by)
+        })?;
         self.set_encoder(&encoder);
 
         self.warm_up(deadline)?;
@@ -487,10 +474,26 @@ impl TopicConnection {
         Ok(connection)
     }
 
-    /// Takes the connection for an exchange. [Return](Self::return_connection) it only if no
-    /// replies are outstanding.
-    pub(crate) fn take_connection(&mut self, deadline: Deadline) -> Result<Connection> {
-        self.ensure_ready(deadline)?;
+    /// Runs `request` on the current socket, or connects if there is none. See [`retry_on_dead_socket`].
+    pub(crate) fn request<T>(
+        &mut self,
+        repeat: Repeat,
+        deadline: Deadline,
+        mut request: impl FnMut(&mut Connection, Deadline) -> Result<T>,
+    ) -> Result<T> {
+        let current = self.connection.as_ref().map(Connection::id);
+        let was_idle = current.is_some() && current == self.borrowed;
+
+        let result = retry_on_dead_socket(repeat, was_idle, deadline, |by| {
+            let result = request(self.connect(deadline)?, by);
+            result.inspect_err(|e| self.on_error(e))
+        });
+        self.mark_idle();
+        result
+    }
+
+    /// Takes the socket of the last request. [Return](Self::return_connection) it only if no replies are outstanding.
+    pub(crate) fn take_connection(&mut self) -> Result<Connection> {
         self.connection.take().ok_or_else(not_connected)
     }
 

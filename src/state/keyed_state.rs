@@ -12,6 +12,7 @@ use crate::{
         decode_owned,
         encode::{JsonEncoder, append_body},
     },
+    net::Repeat,
     services::Context,
     wire::{Keys, hash_of},
 };
@@ -210,9 +211,11 @@ impl<T: DeserializeOwned> StateReader<T> {
     /// Fails if `key` is empty, the value cannot be decoded, or the Redis request fails. Safe to retry.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<T>> {
         let key = self.state.key(&self.keys, key.as_ref())?;
-        let reply = self
-            .client
-            .call(redis::cmd("GET").arg(&key.bytes), self.client.deadline());
+        let reply = self.client.call(
+            redis::cmd("GET").arg(&key.bytes),
+            Repeat::Always,
+            self.client.deadline(),
+        );
         let reply = reply.map_err(|e| e.with_operation("read state"))?;
         key.decode(Reply::from_value(reply).text())
     }

@@ -230,13 +230,13 @@ impl Outbox {
     /// Runs read-only commands on a connection of the outbox.
     pub(super) fn with_connection<T>(
         &self,
-        mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
+        f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
         let deadline = Deadline::after(self.context.timeout);
         let reply = self
             .connections
             .acquire(deadline)
-            .and_then(|mut s| s.read(deadline, |c| f(c, deadline)));
+            .and_then(|mut s| s.read(deadline, f));
         reply.map_err(|e| self.context.target.add_context(e))
     }
 

@@ -10,7 +10,7 @@ use crate::{
     config::{AclRole, AclRules},
     error::{Error, Result},
     net::{
-        Connection, Dialer, Pool, Target, retry_write,
+        Connection, Dialer, Pool, Repeat, Target, retry_on_dead_socket, retry_write,
         scripts::{self, Script},
     },
     publisher::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS},
@@ -49,7 +49,7 @@ impl SetUp for PrefixClient {
     }
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        let mut connection = self.take_or_connect(&mut Dialer::default(), deadline)?;
+        let mut connection = self.connect(&mut Dialer::default(), deadline)?;
         if !self.scripts.is_empty() {
             scripts::preload(&mut connection, &self.scripts, deadline)?;
         }
@@ -94,28 +94,38 @@ impl PrefixClient {
         Deadline::after(self.timeout)
     }
 
-    pub(crate) fn call(&self, cmd: &Cmd, deadline: Deadline) -> Result<Value> {
+    pub(crate) fn call(&self, cmd: &Cmd, repeat: Repeat, deadline: Deadline) -> Result<Value> {
         let slot = self.slots.acquire(deadline, Dialer::default);
         let mut dialer = slot.map_err(|e| self.add_context(e))?;
 
         retry_write(&self.target, deadline, || {
-            let mut connection = self.take_or_connect(&mut dialer, deadline)?;
-            let reply = connection.call(cmd, deadline);
-            match &reply {
-                Err(e) if !e.is_connection_reusable() => self.pool.close_stale(|_| true),
-                _ => self.pool.put(connection, clock::coarse_ms()),
-            }
-            reply
+            let mut idle = self.take_idle();
+            retry_on_dead_socket(repeat, idle.is_some(), deadline, |by| {
+                let mut connection = match idle.take() {
+                    Some(connection) => connection,
+                    None => self.connect(&mut dialer, deadline)?,
+                };
+
+                let reply = connection.call(cmd, by);
+                match &reply {
+                    Err(e) if !e.is_connection_reusable() => self.pool.close_stale(|_| true),
+                    _ => self.pool.put(connection, clock::coarse_ms()),
+                }
+                reply
+            })
         })
     }
 
-    fn take_or_connect(&self, dialer: &mut Dialer, deadline: Deadline) -> Result<Connection> {
-        while let Some(mut idle) = self.pool.take(|_| true) {
-            if self.target.can_reuse(&idle.connection) && idle.connection.check_idle().is_ok() {
-                return Ok(idle.connection);
+    fn take_idle(&self) -> Option<Connection> {
+        loop {
+            let mut connection = self.pool.take(|_| true)?.connection;
+            if self.target.can_reuse(&connection) && connection.check_idle().is_ok() {
+                return Some(connection);
             }
         }
+    }
 
+    fn connect(&self, dialer: &mut Dialer, deadline: Deadline) -> Result<Connection> {
         self.target
             .dial(
                 dialer,

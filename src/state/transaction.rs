@@ -16,7 +16,7 @@ use super::{
 use crate::{
     base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
-    net::{Connection, Pool, commands, follow_redirects, retry_write},
+    net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write},
     publisher::{
         CallSlot, EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
         release_if_large, requires_reconnect,
@@ -143,24 +143,13 @@ impl TransactionConnection {
     pub(super) fn read<T>(
         &mut self,
         deadline: Deadline,
-        mut f: impl FnMut(&mut Connection) -> Result<T>,
+        mut f: impl FnMut(&mut Connection, Deadline) -> Result<T>,
     ) -> Result<T> {
         let target = Arc::clone(&self.context.target);
         follow_redirects(&target, deadline, || {
-            let mut c = self.connection.take_connection(deadline)?;
-            let mut reply = f(&mut c);
-
-            // The connection may have been closed while idle.
-            if reply.as_ref().is_err_and(|e| e.kind() == ErrorKind::Io) {
-                c = self.connection.take_connection(deadline)?;
-                reply = f(&mut c);
-            }
-
-            let reply = reply.map_err(|e| e.with_outcome(Outcome::NotApplied));
-            if !reply.as_ref().is_err_and(requires_reconnect) {
-                self.connection.return_connection(c);
-            }
-            reply
+            self.connection.ensure_ready(deadline)?;
+            let reply = self.connection.request(Repeat::Always, deadline, &mut f);
+            reply.map_err(|e| e.with_outcome(Outcome::NotApplied))
         })
     }
 
@@ -204,18 +193,17 @@ impl TransactionConnection {
         deadline: Deadline,
     ) -> Result<CommitResult> {
         self.encode(parts, routes)?;
+
+        // Nothing is written before `EXEC`, so this step can be repeated.
+        let begun = self.connection.request(Repeat::Always, deadline, |c, by| {
+            begin(c, &parts.conditions, by)
+        });
+
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
         // state.
-        let mut c = self.connection.take_connection(deadline)?;
-        let begun = match begin(&mut c, &parts.conditions, deadline) {
-            // The connection was probably closed while idle. Nothing has changed yet, so retry
-            // once.
-            Err(e) if e.kind() == ErrorKind::Io => {
-                c = self.connection.take_connection(deadline)?;
-                begin(&mut c, &parts.conditions, deadline)?
-            }
-            begun => begun?,
-        };
+        let taken = self.connection.take_connection();
+        let begun = begun?;
+        let mut c = taken?;
 
         if !matches!(begun.holds, Ok(true)) {
             if !begun.holds.as_ref().is_err_and(requires_reconnect) {
