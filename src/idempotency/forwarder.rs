@@ -96,7 +96,7 @@ impl SetUp for ForwarderShared {
     }
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        let encoder = self.acquire(deadline)?.connection.set_up(deadline)?;
+        let encoder = TopicConnection::set_up_pooled(&self.context, &self.pool, deadline)?;
         encoder.require_plain("forwarders")
     }
 }

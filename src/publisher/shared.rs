@@ -301,7 +301,8 @@ impl SetUp for PublisherShared {
     }
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        let encoder = self.writer(deadline)?.connection.set_up(deadline)?;
+        let pool = self.connections.pool(&self.context.topic.settings);
+        let encoder = TopicConnection::set_up_pooled(&self.context, pool, deadline)?;
         if self.context.topic.settings.is_durable() {
             return Ok(()); // No call is multiplexed.
         }

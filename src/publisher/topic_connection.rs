@@ -8,11 +8,7 @@ use super::{
     encoder::Encoder,
 };
 use crate::{
-    base::{
-        Deadline, clock,
-        thread::{ThreadRole, spawn},
-        unwind,
-    },
+    base::{Deadline, clock},
     error::{Error, ErrorKind, Result},
     net::{
         Connection, Dialer, IDLE_CHECK_MS, IdleConnection, Interrupt, Pool, Repeat, Routing,
@@ -340,7 +336,12 @@ impl TopicConnection {
             None if self.interrupt.is_some() => {
                 self.set_up(background_setup_deadline(self.context.connect_timeout))?
             }
-            None => self.wait_for_setup(deadline)?,
+            None => {
+                let context = &self.context;
+                let waited = context.setups.wait_for(&context.topic, context, deadline);
+                waited.map_err(|e| context.target.add_context(e))?;
+                Encoder::current(context)
+            }
         };
         encoder.refresh();
         self.set_encoder(&encoder);
@@ -360,6 +361,19 @@ impl TopicConnection {
         self.warm_up(deadline)?;
         context.topic.setup.mark_done();
         Ok(encoder)
+    }
+
+    /// Runs [`Self::set_up`] with a socket of `pool`, and leaves the socket there.
+    pub(crate) fn set_up_pooled(
+        context: &Arc<PublishContext>,
+        pool: &Arc<Pool>,
+        deadline: Deadline,
+    ) -> Result<Arc<Encoder>> {
+        let mut connection = Self::pooled(context, pool);
+        connection.check_out();
+        let result = connection.set_up(deadline);
+        connection.check_in();
+        result
     }
 
     /// Connects to each reachable server of the topic, and caches the scripts there.
@@ -382,40 +396,6 @@ impl TopicConnection {
 
         self.mark_idle();
         Ok(())
-    }
-
-    /// Waits for the set-up of a topic whose handles were created during an outage. It runs on another thread, with the
-    /// socket of the first caller, so that no caller's deadline cancels it.
-    fn wait_for_setup(&mut self, deadline: Deadline) -> Result<Arc<Encoder>> {
-        let context = Arc::clone(&self.context);
-        let (socket_sender, socket_receiver) = crossbeam_channel::bounded(1);
-        let start = || {
-            let mut helper = Self::new(Arc::clone(&context));
-            helper.connection = self.connection.take();
-            let attempt = move || {
-                let deadline = background_setup_deadline(helper.context.connect_timeout);
-                let result = unwind::catch(|| helper.load(deadline));
-                if result.is_ok() {
-                    let _ = socket_sender.send(helper.connection.take());
-                }
-                helper
-                    .context
-                    .topic
-                    .setup
-                    .end_attempt(result.ok().and_then(Result::err));
-            };
-            let thread = spawn(ThreadRole::Background("setup"), attempt);
-            thread.map(drop).map_err(|e| Error::io("start a thread", e))
-        };
-
-        let result = context.topic.setup.wait(deadline, start);
-        if let Ok(connection) = socket_receiver.recv_timeout(deadline.remaining()) {
-            self.connection = connection;
-        }
-        result.map_err(|e| context.target.add_context(e))?;
-
-        self.connect(deadline)?;
-        Ok(Encoder::current(&context))
     }
 
     fn set_encoder(&mut self, encoder: &Arc<Encoder>) {

@@ -10,12 +10,15 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     base::{
-        Deadline, LogThrottle, clock, jittered, log,
+        Deadline, LogThrottle, clock,
+        fork::Condvar,
+        jittered, log,
         thread::{ThreadRole, spawn},
         unwind,
     },
     error::{Error, ErrorKind, Result},
-    net::{Interrupt, Target, follow_redirects},
+    net::{Target, follow_redirects},
+    topic::Topic,
 };
 
 /// A set-up takes many round trips, so it might never finish within a short `connect_timeout`.
@@ -39,6 +42,8 @@ pub(crate) trait SetUp: Send + Sync + 'static {
     fn topic(&self) -> Option<&str>;
 
     /// Makes all round trips that must precede the first call. Safe to repeat.
+    ///
+    /// It must not need one of the handle's call slots, because the calls that wait for it can hold them all.
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()>;
 }
 
@@ -48,6 +53,8 @@ pub(crate) struct SetupQueue {
     connect_timeout: Duration,
     /// A set-up stays in the queue during its attempt.
     pending: Mutex<Vec<PendingSetup>>,
+    /// Ends the pause between attempts when a call starts to wait.
+    awaited: Condvar,
     log_throttle: Mutex<LogThrottle>,
 }
 
@@ -61,6 +68,8 @@ struct PendingSetup {
     /// The error of the last attempt, if it is permanent.
     refusal: Option<Error>,
     due: Instant,
+    /// The topic whose calls wait for the next attempt, which then precedes all others.
+    awaited_by: Option<Arc<Topic>>,
 }
 
 impl PendingSetup {
@@ -72,6 +81,7 @@ impl PendingSetup {
             topic: handle.topic().map(str::to_owned),
             refusal: None,
             due: clock::now(),
+            awaited_by: None,
         }
     }
 
@@ -99,6 +109,7 @@ impl SetupQueue {
         Arc::new(Self {
             connect_timeout,
             pending: Mutex::default(),
+            awaited: Condvar::new(),
             log_throttle: Mutex::default(),
         })
     }
@@ -132,14 +143,37 @@ impl SetupQueue {
 
         self.log_failure(&e);
         if let Some(retry) = PendingSetup::new(handle).after_failure(e, deadline) {
-            self.push(retry);
+            self.push(&mut self.pending.lock(), retry);
         }
         Ok(())
     }
 
     /// Queues a handle without a first attempt.
     pub(crate) fn defer<H: SetUp>(self: &Arc<Self>, handle: &Arc<H>) {
-        self.push(PendingSetup::new(handle));
+        self.push(&mut self.pending.lock(), PendingSetup::new(handle));
+    }
+
+    /// Moves a set-up of `topic` to the front, and waits for its result. Queues `handle` if the topic has none.
+    pub(crate) fn wait_for<H: SetUp>(
+        self: &Arc<Self>,
+        topic: &Arc<Topic>,
+        handle: &Arc<H>,
+        deadline: Deadline,
+    ) -> Result<()> {
+        let is_of_topic =
+            |setup: &PendingSetup| setup.has_handle() && setup.topic.as_deref() == handle.topic();
+
+        topic.setup.wait(deadline, || {
+            let mut pending = self.pending.lock();
+            if !pending.iter().any(is_of_topic) {
+                self.push(&mut pending, PendingSetup::new(handle));
+            }
+
+            if let Some(setup) = pending.iter_mut().find(|setup| is_of_topic(setup)) {
+                setup.awaited_by = Some(Arc::clone(topic));
+                self.awaited.notify_all();
+            }
+        })
     }
 
     /// Returns the permanent errors of the handles that still exist, by topic.
@@ -156,8 +190,7 @@ impl SetupQueue {
         target.outage().is_some() || self.pending.lock().iter().any(is_stalled)
     }
 
-    fn push(self: &Arc<Self>, setup: PendingSetup) {
-        let mut pending = self.pending.lock();
+    fn push(self: &Arc<Self>, pending: &mut Vec<PendingSetup>, setup: PendingSetup) {
         if pending
             .iter()
             .any(|other| other.handle.ptr_eq(&setup.handle))
@@ -176,26 +209,33 @@ impl SetupQueue {
     }
 
     fn run(&self) {
-        let pause = || {
-            Interrupt::default().pause(jittered(RETRY_DELAY));
-        };
+        let is_awaited = |setup: &PendingSetup| setup.awaited_by.is_some();
 
         let mut pending = self.pending.lock();
         while !pending.is_empty() {
             let now = clock::now();
+            let first_due = || pending.iter().position(|setup| setup.due <= now);
+            let next = pending.iter().position(is_awaited).or_else(first_due);
+
             let mut needs_pause = true;
-            if let Some(index) = pending.iter().position(|setup| setup.due <= now) {
+            if let Some(index) = next {
                 // Other threads only append, so the index stays valid.
                 let setup = pending[index].clone();
+                pending[index].awaited_by = None;
                 let attempt = || unwind::catch(|| self.attempt(setup)).unwrap_or(None);
                 let retry = MutexGuard::unlocked(&mut pending, attempt);
                 needs_pause = retry.is_some();
-                pending.remove(index);
-                pending.extend(retry);
+
+                // A call may have started to wait during the attempt.
+                let awaited_by = pending.remove(index).awaited_by;
+                pending.extend(retry.map(|retry| PendingSetup {
+                    awaited_by,
+                    ..retry
+                }));
             }
 
-            if needs_pause {
-                MutexGuard::unlocked(&mut pending, pause);
+            if needs_pause && !pending.iter().any(is_awaited) {
+                self.awaited.wait_for(&mut pending, jittered(RETRY_DELAY));
             }
             pending.retain(PendingSetup::has_handle);
         }
@@ -206,6 +246,10 @@ impl SetupQueue {
         let deadline = background_setup_deadline(self.connect_timeout);
         let e = setup.handle.upgrade()?.set_up(deadline).err()?;
         self.log_failure(&e);
+
+        if let Some(topic) = &setup.awaited_by {
+            topic.setup.mark_failed(e.clone());
+        }
         setup.after_failure(e, deadline)
     }
 

@@ -13,7 +13,10 @@ use crate::{
     error::{Error, ErrorKind, Result},
     metrics::{PublishCounter, PublishCounts},
     net::{Connection, Pool, Target},
-    publisher::{CallSlots, MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, error_of},
+    publisher::{
+        CallSlots, MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, TopicConnection,
+        error_of,
+    },
     services::{Context, SetUp},
 };
 
@@ -78,10 +81,7 @@ impl SetUp for OutboxConnections {
     }
 
     fn set_up(self: Arc<Self>, deadline: Deadline) -> Result<()> {
-        self.acquire(deadline)?
-            .connection
-            .set_up(deadline)
-            .map(drop)
+        TopicConnection::set_up_pooled(&self.context, &self.pool, deadline).map(drop)
     }
 }
 

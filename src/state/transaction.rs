@@ -113,7 +113,7 @@ impl TransactionRoutes<'_> {
 #[derive(Debug)]
 pub(super) struct TransactionConnection {
     context: Arc<PublishContext>,
-    pub(super) connection: TopicConnection,
+    connection: TopicConnection,
     /// The commands of the second round trip.
     out: Vec<u8>,
     encode_buffers: EncodeBuffers,

@@ -17,8 +17,7 @@ pub(crate) struct TopicSetup {
 #[derive(Debug, Default)]
 struct SetupState {
     is_done: bool,
-    is_attempt_running: bool,
-    ended_attempts: u64,
+    failed_attempts: u64,
     last_error: Option<Error>,
 }
 
@@ -33,21 +32,16 @@ impl TopicSetup {
         self.changed.notify_all();
     }
 
-    /// Waits for the result of an attempt. If none is running, calls `start`, which must start a thread that calls
-    /// [`Self::end_attempt`]. The attempt continues after the deadline.
-    pub(crate) fn wait(
-        &self,
-        deadline: Deadline,
-        start: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
+    /// Waits for the result of an attempt on another thread, which continues after the deadline. `request` must
+    /// cause an attempt that ends with [`Self::mark_done`] or [`Self::mark_failed`].
+    pub(crate) fn wait(&self, deadline: Deadline, request: impl FnOnce()) -> Result<()> {
         let mut state = self.state.lock();
-        if !state.is_done && !state.is_attempt_running {
-            start()?;
-            state.is_attempt_running = true;
+        if !state.is_done {
+            request();
         }
 
-        let before = state.ended_attempts;
-        while !state.is_done && state.ended_attempts == before && !deadline.remaining().is_zero() {
+        let before = state.failed_attempts;
+        while !state.is_done && state.failed_attempts == before && !deadline.remaining().is_zero() {
             self.changed.wait_for(&mut state, deadline.remaining());
         }
         if state.is_done {
@@ -62,11 +56,10 @@ impl TopicSetup {
         }))
     }
 
-    pub(crate) fn end_attempt(&self, error: Option<Error>) {
+    pub(crate) fn mark_failed(&self, error: Error) {
         let mut state = self.state.lock();
-        state.is_attempt_running = false;
-        state.ended_attempts += 1;
-        state.last_error = error;
+        state.failed_attempts += 1;
+        state.last_error = Some(error);
         self.changed.notify_all();
     }
 }
