@@ -110,6 +110,49 @@ fn replica_of_the_importing_node_does_not_confirm_a_message() {
     assert_eq!(stream_len(source, "orders", 0), 2);
 }
 
+/// The first wait is sent with the write, so it reaches the node that redirects it.
+#[test]
+fn redirected_write_is_confirmed_only_by_the_replica_of_its_new_node() {
+    let _serial = serial_guard();
+    let cluster = PrivateCluster::start(2, 1).unwrap();
+    let topic = TopicSettings::default().partitions(1).wait_for_replicas(1);
+    let settings = Settings::default().url(cluster.url());
+    let settings = settings.with_topic("orders", topic);
+    let streams = Streams::open(settings.publish_timeout(2 * SECOND)).unwrap();
+    let publisher = streams.publisher("orders").unwrap();
+    let publish = || publisher.with_timeout(LONG).publish("k", "T", "x").unwrap();
+    publish();
+
+    let nodes = cluster.nodes();
+    let source = cluster.owner("orders").unwrap();
+    let index = usize::from(source.port() != nodes[0].port());
+    let target = &nodes[1 - index];
+    let slot = command_text(source, &["CLUSTER", "KEYSLOT", "orders"]);
+    for (node, state, peer) in [(target, "IMPORTING", source), (source, "MIGRATING", target)] {
+        let id = command_text(peer, &["CLUSTER", "MYID"]);
+        run_command(node, &["CLUSTER", "SETSLOT", &slot, state, &id]);
+    }
+
+    let port = target.port().to_string();
+    let key = stream_key("orders", 0);
+    run_command(source, &["MIGRATE", "127.0.0.1", &port, &key, "0", "5000"]);
+    publish();
+
+    let target_replica = &nodes[3 - index];
+    target_replica.kill();
+    let unconfirmed = publisher.publish("k", "T", "x");
+    assert_publish_fails(
+        unconfirmed,
+        streamlane::ErrorKind::NotDurable,
+        Outcome::Unknown,
+    );
+
+    target_replica.restart().unwrap();
+    nodes[2 + index].kill();
+    wait_until("the replica", || replication::is_linked(target_replica));
+    publish();
+}
+
 #[test]
 fn clusterdown_causes_no_reconnect_storm() {
     let _serial = serial_guard();

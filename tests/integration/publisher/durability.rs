@@ -203,6 +203,34 @@ fn lagging_replica_of_a_busy_primary_confirms_within_the_timeout() {
     assert_eq!(stream_len(&pair.replica, "t", 0), 1);
 }
 
+/// The wait that was sent with such a write has a reply too, which must not be taken for another.
+#[test]
+fn rejected_write_keeps_its_error_and_its_connection() {
+    let pair = Replicated::start();
+    let streams = open_durable(&pair.primary, one_replica(), WAIT_TIMEOUT);
+    let publisher = streams.publisher("t").unwrap();
+    let before = connections(&pair.primary, "streams-pub");
+
+    for (stalls, stored) in [(false, 1), (true, 2)] {
+        if stalls {
+            pair.stall();
+            run_command(&pair.primary, &["INCR", "unconfirmed"]);
+        }
+        run_command(&pair.primary, &["ACL", "SETUSER", "default", "-xadd"]);
+        let rejected = publisher.publish("", "T", "");
+        assert_publish_fails(rejected, ErrorKind::Server, Outcome::NotApplied);
+
+        // This write is rejected too, and repeated with the script's source.
+        run_command(&pair.primary, &["ACL", "SETUSER", "default", "+xadd"]);
+        run_command(&pair.primary, &["SCRIPT", "FLUSH"]);
+        pair.catch_up();
+        let record = Record::new("T", "").dedupe(stored.to_string(), DAY);
+        publisher.send(&record).unwrap();
+        assert_eq!(stream_len(&pair.replica, "t", 0), stored);
+    }
+    assert_eq!(connections(&pair.primary, "streams-pub"), before);
+}
+
 #[test]
 fn batch_waits_once_per_chunk() {
     let pair = Replicated::start();

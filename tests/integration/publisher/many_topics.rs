@@ -1,6 +1,6 @@
 //! Shared connections, idle load and batch trimming.
 
-use std::thread;
+use std::{thread, time::Instant};
 
 use streamlane::{
     config::{TopicSettings, Trim},
@@ -189,11 +189,11 @@ fn waiting_and_rejected_topics_do_not_affect_others() {
 #[test]
 fn pool_grows_for_concurrent_batches_and_shrinks_afterwards() {
     let server = server();
-    let streams = Streams::open(refreshing(&server.url())).unwrap();
+    let streams = Streams::open(refreshing(&server.url()).topic_refresh(SOON)).unwrap();
     let all = publishers(&streams, 6);
     let open = || connections(&server, "streams-pub").len();
     run_command(&server, &["CLIENT", "PAUSE", "20000", "WRITE"]);
-    thread::scope(|s| {
+    let busy_at = thread::scope(|s| {
         for publisher in &all {
             s.spawn(|| {
                 publisher
@@ -203,9 +203,16 @@ fn pool_grows_for_concurrent_batches_and_shrinks_afterwards() {
             });
         }
         wait_until("a connection per batch", || open() == 7);
+        let busy_at = Instant::now();
         run_command(&server, &["CLIENT", "UNPAUSE"]);
+        busy_at
     });
+
     wait_until("the pool to shrink", || open() == 2);
+    assert!(
+        busy_at.elapsed() > 100 * SOON,
+        "a short pause should not shrink it"
+    );
 }
 
 #[test]

@@ -10,11 +10,11 @@ use streamlane::{
     idempotency::SourcePosition,
     publisher::DeliveryTime,
     state::{Command, KeyedState},
-    testing::{Direction, Fault, PrivateServer, Relay},
+    testing::{Direction, Fault, PrivateServer, Relay, eventually},
     *,
 };
 
-use crate::support::*;
+use crate::support::{harness::PrivateCluster, replication::Replicated, *};
 
 const TOPIC: &str = "t";
 const THREADS: usize = 6;
@@ -48,7 +48,7 @@ fn record() -> Record<'static> {
 }
 
 /// The calls that borrow a connection.
-const POOLED: [fn(&Streams) -> Api; 10] = [
+const POOLED: [fn(&Streams) -> Api; 11] = [
     |s| {
         api("dedupe", "streams-pub", s.publisher(TOPIC), |p| {
             p.send(&record().dedupe(unique(), HOUR))
@@ -77,6 +77,15 @@ const POOLED: [fn(&Streams) -> Api; 10] = [
     |s| {
         api("outbox read", "streams-outbox", s.outbox(TOPIC), |outbox| {
             outbox.read(&Command::new("GET").key(outbox.state_key("k")?))
+        })
+    },
+    |s| {
+        api("update", "streams-outbox", s.outbox(TOPIC), |outbox| {
+            outbox.update(|update| {
+                update.read(&Command::new("GET").key(outbox.state_key("k")?))?;
+                update.send(&record());
+                Ok(())
+            })
         })
     },
     |s| {
@@ -152,7 +161,14 @@ fn pool_of_silent_or_closed_connections_costs_at_most_one_timeout() {
         call_concurrently(&server, &relay, &api);
 
         relay.fault_existing(Direction::Replies, Fault::Swallow);
-        let _ = (api.call)();
+        let result = (api.call)();
+        if matches!(api.name, "forwarder" | "idempotency") {
+            // Their first request is the write, and a second copy would report the first as a duplicate.
+            assert_publish_fails(result, ErrorKind::Timeout, Outcome::Unknown);
+        } else {
+            result.expect(api.name);
+        }
+
         // A publisher may also have its multiplexed connection.
         wait_until(api.name, || connections(&server, api.client).len() <= 2);
         call_concurrently(&server, &relay, &api);
@@ -168,6 +184,67 @@ fn pool_of_silent_or_closed_connections_costs_at_most_one_timeout() {
             s.spawn(move || check(create));
         }
     });
+}
+
+#[test]
+fn new_connections_after_a_quiet_period_do_not_wait_for_each_other() {
+    // At one attempt per second, this many would outlast the wait.
+    const CALLERS: u64 = 40;
+
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), TOPIC, 1).connect_timeout(3 * WAIT_TIMEOUT);
+    let streams = Streams::open(settings.publish_timeout(3 * WAIT_TIMEOUT)).unwrap();
+    let dedupe = POOLED[0](&streams);
+    (dedupe.call)().unwrap();
+    thread::sleep(ms(2500));
+
+    let before = relay.accepted();
+    relay.fault(Direction::Replies, Fault::BlackHole);
+    thread::scope(|s| {
+        for _ in 0..CALLERS {
+            s.spawn(|| (dedupe.call)().unwrap());
+        }
+
+        // One caller has the pooled connection.
+        let have_connected = eventually(WAIT_TIMEOUT, || relay.accepted() >= before + CALLERS - 1);
+        relay.heal();
+        assert!(have_connected);
+    });
+}
+
+#[test]
+fn concurrent_flushes_share_a_round_trip() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), TOPIC, 1).publish_timeout(3 * WAIT_TIMEOUT);
+    let lingering = config::PublisherSettings::new(TOPIC).linger(NEVER);
+    let streams = Streams::open(settings.with_publisher(lingering)).unwrap();
+    let buffered = streams.buffered(TOPIC).unwrap();
+    let send = || {
+        buffered.enqueue(&record()).unwrap();
+        buffered.flush(WAIT_TIMEOUT).into_result().unwrap();
+    };
+
+    // After the first transaction, each round trip stores one entry with a token.
+    buffered.enqueue(&record()).unwrap();
+    send();
+
+    let monitor = Monitor::of(&server);
+    relay.fault_existing(Direction::Replies, Fault::BlackHole);
+    thread::scope(|s| {
+        s.spawn(send);
+        wait_until("the first write", || stream_len(&server, TOPIC, 0) == 3);
+        for queued in 2..=16 {
+            s.spawn(send);
+            wait_until("the next message", || buffered.queued() == queued);
+        }
+        relay.heal();
+    });
+
+    let writes = monitor.commands(&server, &["XADD"]);
+    let round_trips = writes.iter().filter(|args| args.contains(&"u".to_owned()));
+    assert_eq!((writes.len(), round_trips.count()), (16, 2));
 }
 
 /// The other calls.
@@ -203,7 +280,7 @@ fn first_call_takes_effect_before_any_reply() {
         let command = match api.name {
             "schedule" => "zadd",
             "outbox" | "event store" => "multi",
-            "outbox read" | "state reader" => "get",
+            "outbox read" | "update" | "state reader" => "get",
             "idempotency" => "set",
             _ => "xadd",
         };
@@ -216,6 +293,47 @@ fn first_call_takes_effect_before_any_reply() {
             relay.heal();
         });
     }
+}
+
+#[test]
+fn wait_for_replicas_is_sent_with_the_write() {
+    let check = |primary: &PrivateServer, relay: &Relay| {
+        let topic = config::TopicSettings::default().partitions(1);
+        let settings = Settings::default().url(relay.url());
+        let settings = settings.with_topic(TOPIC, topic.wait_for_replicas(1));
+        let streams = Streams::open(settings.publish_timeout(3 * WAIT_TIMEOUT)).unwrap();
+
+        for create in POOLED[..3].iter().chain(&UNPOOLED) {
+            let api = create(&streams);
+            (api.call)().unwrap();
+
+            let before = stream_len(primary, TOPIC, 0);
+            relay.fault(Direction::Replies, Fault::BlackHole);
+            thread::scope(|s| {
+                let call = s.spawn(|| (api.call)().unwrap());
+                wait_until(api.name, || stream_len(primary, TOPIC, 0) > before);
+                let has_waited = eventually(WAIT_TIMEOUT, || {
+                    let clients = command_text(primary, &["CLIENT", "LIST"]);
+                    let mut own = clients.lines().filter(|line| line.contains(api.client));
+                    own.all(|line| line.contains("cmd=wait"))
+                });
+
+                let is_held_back = !call.is_finished();
+                relay.heal();
+                assert!(has_waited && is_held_back, "{}", api.name);
+            });
+        }
+    };
+
+    let pair = Replicated::start();
+    check(&pair.primary, &Relay::to(&pair.primary).unwrap());
+
+    let cluster = PrivateCluster::start(1, 1).unwrap();
+    let primary = cluster.owner(TOPIC).unwrap();
+    let relay = Relay::to(primary).unwrap();
+    let port = relay.addr().port().to_string();
+    run_command(primary, &["CONFIG", "SET", "cluster-announce-port", &port]);
+    check(primary, &relay);
 }
 
 #[test]
@@ -272,7 +390,7 @@ fn timeout_of_a_call_does_not_cancel_the_setup() {
     let relay = Relay::to(&server).unwrap();
     let streams = open_with_timeout(&relay.url(), TOPIC, 4 * SHORT);
 
-    // After a permanent error, only calls start another attempt.
+    // After a permanent error, only a call starts another attempt soon.
     run_command(&server, &["SET", "re:m:{t}", "wrong type"]);
     let publisher = streams.publisher(TOPIC).unwrap();
     run_command(&server, &["DEL", "re:m:{t}"]);
@@ -285,4 +403,43 @@ fn timeout_of_a_call_does_not_cancel_the_setup() {
     );
     wait_until("the last step", || call_count(&server, "script|load") > 0);
     wait_until("a publish", || publisher.send(&record()).is_ok());
+}
+
+#[test]
+fn call_moves_its_topic_ahead_and_does_not_repeat_the_setup() {
+    const TOPICS: u64 = 40;
+    const SCRIPTS_PER_SETUP: u64 = 6;
+
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let settings = settings(&relay.url(), TOPIC, 1).connect_timeout(SECOND);
+    let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+    relay.refuse_new(true).unwrap();
+    let publishers: Vec<_> = (0..TOPICS)
+        .map(|n| streams.publisher(format!("t{n}")).unwrap())
+        .collect();
+    let created = || {
+        let exists = |p: &&Publisher| exists(&server, &stream_key(p.topic(), 0));
+        publishers.iter().filter(exists).count() as u64
+    };
+
+    // More callers than the handle has slots, so that a set-up that needed one would never start.
+    relay.fault(Direction::Replies, Fault::Delay(SOON));
+    thread::scope(|s| {
+        for _ in 0..70 {
+            s.spawn(|| {
+                publishers[30]
+                    .send(&record().dedupe(unique(), HOUR))
+                    .unwrap()
+            });
+        }
+        relay.refuse_new(false).unwrap();
+    });
+    assert!(created() < 30);
+
+    relay.heal();
+    wait_until("the other topics", || created() == TOPICS);
+    let loads = || call_count(&server, "script|load");
+    wait_until("the last step", || loads() >= TOPICS * SCRIPTS_PER_SETUP);
+    assert!(!eventually(SHORT, || loads() > TOPICS * SCRIPTS_PER_SETUP));
 }

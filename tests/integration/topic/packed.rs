@@ -565,6 +565,54 @@ fn entry_with_an_invalid_count_is_measured_and_trimmed_as_one_message() {
     }
 }
 
+#[test]
+fn script_source_is_sent_only_after_the_server_has_lost_it() {
+    let fixture = Fixture::new(of_format(Packed).partitions(2));
+    let server = &fixture.server;
+    let publisher = fixture.streams.publisher(&fixture.topic).unwrap();
+    let mut dedicated = publisher.dedicated();
+    let buffered = fixture.streams.buffered(&fixture.topic).unwrap();
+
+    // Each call stores its number in both partitions.
+    let mut sent = 0;
+    let mut send = |api| {
+        let body = sent.to_string();
+        let records = [0, 1].map(|p| Record::new("T", &body).partition(p));
+        sent += 1;
+        match api {
+            "shared" => assert!(records.iter().all(|r| publisher.send(r).is_ok())),
+            "dedicated" => assert!(records.iter().all(|r| dedicated.send(r).is_ok())),
+            "batch" => assert!(publisher.send_batch(&records).iter().all(Result::is_ok)),
+            _ => {
+                assert!(records.iter().all(|r| buffered.enqueue(r).is_ok()));
+                assert!(buffered.flush(WAIT_TIMEOUT).is_clean());
+            }
+        }
+    };
+
+    // A writer sends the source until it knows that the server runs transactions.
+    send("batch");
+    for api in ["shared", "dedicated", "batch", "buffered"] {
+        run_command(server, &["SCRIPT", "FLUSH"]);
+        send(api);
+
+        let monitor = Monitor::of(server);
+        (0..5).for_each(|_| send(api));
+        let evals = monitor.commands(server, &["EVAL"]);
+        let sources = evals.iter().filter(|args| args.concat().contains("XSETID"));
+        assert!(sources.count() <= usize::from(api == "buffered"), "{api}");
+    }
+
+    for p in 0..2 {
+        let stored = stored_messages(&fixture.streams, &fixture.topic, p).unwrap();
+        let body = |m: &StoredEntry| m.body().escape_ascii().to_string();
+        assert_eq!(
+            stored.iter().map(body).collect::<Vec<_>>(),
+            numbers(0..sent)
+        );
+    }
+}
+
 /// Redis does not cache a script whose `EVAL` it rejects.
 #[test]
 fn every_entry_of_a_rejected_batch_reports_the_cause() {
