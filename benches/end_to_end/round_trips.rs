@@ -27,6 +27,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const FREEZE: Duration = Duration::from_millis(50);
 const RESTART: Duration = Duration::from_millis(100);
 
+/// Pools shrink after a multiple of `topic_refresh`, so a thirtieth of its default turns a minute into `QUIET`.
+const FAST_REFRESH: Duration = Duration::from_millis(5000 / 30);
+const QUIET: Duration = Duration::from_millis(2500);
+
 const DEDUPE_SCRIPT: &str = "if redis.call('SET', KEYS[2], '', 'NX', 'EX', 3600) then \
                              return redis.call('XADD', KEYS[1], '*', 'b', ARGV[1]) end";
 
@@ -40,11 +44,17 @@ enum Operation {
     Schedule,
     ReadState,
     Transaction,
+    Flush,
+    Replicated,
+    /// Like `Dedupe`, with [`FAST_REFRESH`].
+    Burst,
 }
 
 #[derive(Clone, Copy)]
 enum Situation {
     Shared(Operation),
+    ManyFlushes,
+    AfterQuiet { has_grown: bool },
     FirstCall,
     ShortTimeout,
     LowMemory,
@@ -52,7 +62,7 @@ enum Situation {
     Restart,
 }
 
-const ROWS: [(&str, Situation); 11] = [
+const ROWS: [(&str, Situation); 16] = [
     (
         "16 threads: `send` (round trips)",
         Situation::Shared(Operation::Send),
@@ -76,6 +86,26 @@ const ROWS: [(&str, Situation); 11] = [
     (
         "16 threads: an outbox transaction (round trips)",
         Situation::Shared(Operation::Transaction),
+    ),
+    (
+        "16 threads: `enqueue` and `flush` (round trips)",
+        Situation::Shared(Operation::Flush),
+    ),
+    (
+        "64 threads: `enqueue` and `flush` (round trips)",
+        Situation::ManyFlushes,
+    ),
+    (
+        "16 threads: `send` with `wait_for_replicas` (round trips)",
+        Situation::Shared(Operation::Replicated),
+    ),
+    (
+        "16 threads: a dedupe ID after a quiet minute (round trips)",
+        Situation::AfterQuiet { has_grown: true },
+    ),
+    (
+        "16 threads: a dedupe ID on new connections (round trips)",
+        Situation::AfterQuiet { has_grown: false },
     ),
     ("The first `send` (round trips)", Situation::FirstCall),
     (
@@ -125,17 +155,37 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 
 /// Measures one client on a new server.
 fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f64> {
-    let server = PrivateServer::start()?;
+    let server = PrivateServer::builder()
+        .tcp()
+        .config("repl-diskless-sync no")
+        .start()?;
     let relay = SlowLink::to(&server, DELAY)?;
     let sender = |timeout| client(&relay.url(), Operation::Send, timeout);
     let calls = options.delayed_calls;
 
     match situation {
         Situation::Shared(operation) => {
+            let needs_replica = matches!(operation, Operation::Replicated);
+            let _replica = needs_replica.then(|| replica_of(&server)).transpose()?;
+
             let call = client(&relay.url(), operation, DEFAULT_TIMEOUT)?;
-            call_concurrently(&call, 1)?; // Fills the pool.
-            let trips = call_concurrently(&call, calls.div_ceil(10))?;
-            Ok(trips.iter().sum::<f64>() / trips.len() as f64)
+            call_concurrently(&call, THREADS, 1)?; // Fills the pool.
+            Ok(mean(&call_concurrently(
+                &call,
+                THREADS,
+                calls.div_ceil(10),
+            )?))
+        }
+        Situation::ManyFlushes => {
+            let call = client(&relay.url(), Operation::Flush, DEFAULT_TIMEOUT)?;
+            call_concurrently(&call, 64, 1)?;
+            Ok(mean(&call_concurrently(&call, 64, calls.div_ceil(10))?))
+        }
+        Situation::AfterQuiet { has_grown } => {
+            let call = client(&relay.url(), Operation::Burst, DEFAULT_TIMEOUT)?;
+            call_concurrently(&call, if has_grown { THREADS } else { 1 }, 2)?;
+            thread::sleep(QUIET);
+            Ok(mean(&call_concurrently(&call, THREADS, 1)?))
         }
         Situation::FirstCall => {
             let call = sender(DEFAULT_TIMEOUT)?;
@@ -159,8 +209,8 @@ fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f
             fill_memory(&server)?;
 
             let call = client(&relay.url(), Operation::SendToAll, DEFAULT_TIMEOUT)?;
-            call_concurrently(&call, 1)?;
-            let trips = call_concurrently(&call, calls)?;
+            call_concurrently(&call, THREADS, 1)?;
+            let trips = call_concurrently(&call, THREADS, calls)?;
             Ok(trips.into_iter().fold(0.0, f64::max))
         }
         Situation::Freeze => {
@@ -185,19 +235,37 @@ fn round_trips(call: &Call) -> BenchResult<f64> {
 }
 
 /// Makes `calls` on each thread, and returns the round trips of all.
-fn call_concurrently(call: &Call, calls: u32) -> BenchResult<Vec<f64>> {
+fn call_concurrently(call: &Call, threads: usize, calls: u32) -> BenchResult<Vec<f64>> {
     let work = || {
         (0..calls)
             .map(|_| round_trips(call))
             .collect::<BenchResult<Vec<_>>>()
     };
     thread::scope(|s| {
+        let threads: Vec<_> = (0..threads).map(|_| s.spawn(work)).collect();
         let mut trips = Vec::new();
-        for thread in [(); THREADS].map(|()| s.spawn(work)) {
+        for thread in threads {
             trips.extend(thread.join().map_err(|_| "a caller panicked")??);
         }
         Ok(trips)
     })
+}
+
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+/// Starts a replica, and waits until it confirms writes.
+fn replica_of(primary: &PrivateServer) -> BenchResult<PrivateServer> {
+    let replica = PrivateServer::start()?;
+    replica.command(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()])?;
+
+    let mut client = primary.client()?;
+    client.command(&["INCR", "replicated"])?;
+    let is_confirmed = client.command(&["WAIT", "1", "4000"])?.int() == Some(1);
+    Ok(is_confirmed
+        .then_some(replica)
+        .ok_or("the replica does not confirm writes")?)
 }
 
 /// Repeats a call during an outage. Returns the time from the end of the outage to the first success.
@@ -254,13 +322,30 @@ fn streamlane_client(url: &str, operation: Operation, timeout: Duration) -> Benc
         Box::new(move || Ok(call().map(drop)?))
     }
 
-    let streams = Streams::open(settings(url).publish_timeout(timeout))?;
+    let settings = settings(url).publish_timeout(timeout);
+    let streams = Streams::open(match operation {
+        Operation::Replicated => {
+            let topic = settings.topic(TOPIC).wait_for_replicas(1);
+            settings.with_topic(TOPIC, topic)
+        }
+        Operation::Burst => settings.topic_refresh(FAST_REFRESH),
+        _ => settings,
+    })?;
     let publisher = streams.publisher(TOPIC)?;
     let record = || Record::new(TYPE, BODY).key(KEY);
     Ok(match operation {
-        Operation::Send => boxed(move || publisher.send(&record())),
+        Operation::Send | Operation::Replicated => boxed(move || publisher.send(&record())),
         Operation::SendToAll => boxed(move || publisher.send(&record().key(unique()))),
-        Operation::Dedupe => boxed(move || publisher.send(&record().dedupe(unique(), HOUR))),
+        Operation::Flush => {
+            let buffered = streams.buffered(TOPIC)?;
+            boxed(move || {
+                buffered.enqueue(&record())?;
+                buffered.flush(timeout).into_result()
+            })
+        }
+        Operation::Dedupe | Operation::Burst => {
+            boxed(move || publisher.send(&record().dedupe(unique(), HOUR)))
+        }
         Operation::Batch => boxed(move || {
             let results = publisher.send_batch(&[record(), record(), record()]);
             results.into_iter().try_for_each(|result| result.map(drop))
@@ -304,10 +389,13 @@ fn equivalent_commands(operation: Operation) -> redis::Pipeline {
 
     let mut pipeline = redis::pipe();
     match operation {
-        Operation::Send | Operation::SendToAll => pipeline.add_command(xadd),
-        Operation::Dedupe => pipeline
-            .cmd("EVAL")
-            .arg((DEDUPE_SCRIPT, 2, TOPIC, unique(), BODY)),
+        Operation::Send | Operation::SendToAll | Operation::Flush => pipeline.add_command(xadd),
+        Operation::Replicated => pipeline.add_command(xadd).cmd("WAIT").arg((1, 500)),
+        Operation::Dedupe | Operation::Burst => {
+            pipeline
+                .cmd("EVAL")
+                .arg((DEDUPE_SCRIPT, 2, TOPIC, unique(), BODY))
+        }
         Operation::Batch => pipeline
             .add_command(xadd.clone())
             .add_command(xadd.clone())
