@@ -282,6 +282,7 @@ promises! {
     faults::key_of_another_type_affects_only_its_partition except NEEDS_SERVER;
 
     takeover::silent_owner_starts_no_call_once_it_can_be_replaced except NEEDS_SERVER, NO_OWNERS;
+    takeover::stop_of_a_replaced_owner_revokes_its_partition_as_lost except NEEDS_SERVER, NO_OWNERS;
     takeover::outage_longer_than_the_takeover_timeout_moves_nothing except NEEDS_SERVER, NO_OWNERS, REPEATS_CALLS;
 
     crashes::waiting_suspect_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;

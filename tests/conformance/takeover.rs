@@ -86,6 +86,27 @@ pub fn silent_owner_starts_no_call_once_it_can_be_replaced(mode: Mode) {
     });
 }
 
+/// A hook that sees `Released` may save the partition's state, which would overwrite that of the successor.
+pub fn stop_of_a_replaced_owner_revokes_its_partition_as_lost(mode: Mode) {
+    let mut case = Case::new(mode, 1);
+    let relay = Relay::to(&case.server).unwrap();
+    let revoked = Revoked::default();
+    case.settings = case.settings.clone().url(relay.url());
+    let a = case.start(|b| configure(b, &revoked).shutdown_timeout(SECOND));
+    case.publish(0, &["hold"]);
+    case.calls.wait_for(1);
+
+    cut_off(&relay);
+    case.settings = case.settings.clone().url(case.server.url());
+    let b = case.start_as("b", |b| configure(b, &Seen::default()), |_| Ok(()));
+    let b = b.unwrap();
+    wait_until("the takeover", || b.with(Consumer::owned) == [0]);
+
+    case.gate.release(1);
+    assert!(a.streams.stop().is_err());
+    assert_eq!(revoked.wait_for(1), [(0, RevokeCause::Lost)]);
+}
+
 /// Two instances with one partition each, and a call of each that lasts until the end.
 struct Pair {
     instances: [Instance; 2],

@@ -49,13 +49,14 @@ impl<R: Reader> Lane<R> {
             };
 
             let end = unwind::catch(|| lane.run_loop());
-            let is_lost = lane.control.has_signal(LOST) || !resources.fence.is_valid_strict();
-            let cause = if is_lost {
-                RevokeCause::Lost
-            } else {
-                RevokeCause::Released
-            };
-            lane.rebalance.revoke(spec, cause);
+            lane.rebalance.revoke(spec, || {
+                // A renewal signals the lanes that it has lost before it extends the fence.
+                if resources.fence.allows_calls() && !lane.control.has_signal(LOST) {
+                    RevokeCause::Released
+                } else {
+                    RevokeCause::Lost
+                }
+            });
 
             // Dropping the handler runs user code. A panic there must not restart the lane.
             let _ = unwind::catch(|| drop(lane));
@@ -114,7 +115,7 @@ impl<R: Reader> Lane<R> {
                 Interruption::LeaseExpired => {
                     self.rebuild();
                     self.rebalance
-                        .revoke(self.control.spec(), RevokeCause::Lost);
+                        .revoke(self.control.spec(), || RevokeCause::Lost);
                     self.control.wait_for_lease();
                 }
                 Interruption::MarkLost(e) => {

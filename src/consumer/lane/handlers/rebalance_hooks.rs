@@ -14,7 +14,9 @@ use crate::{
 pub enum RevokeCause {
     /// A rebalance, a shutdown or the error policy stopped the lane. The instance still owns the partition.
     Released,
-    /// The lease expired or was taken over. Another instance may already be reading the partition.
+    /// The lease expired or was taken over, or the lane stopped while the lease had not been renewed within
+    /// [`takeover_timeout`](crate::consumer::ConsumerBuilder::takeover_timeout). Another instance may already be
+    /// reading the partition.
     Lost,
 }
 
@@ -64,7 +66,8 @@ impl RebalanceNotifier {
         self.is_assigned = true;
     }
 
-    pub(crate) fn revoke(&mut self, spec: &LaneSpec, cause: RevokeCause) {
+    /// Waits for a running retry before it asks for the `cause`, because the partition can be lost meanwhile.
+    pub(crate) fn revoke(&mut self, spec: &LaneSpec, cause: impl FnOnce() -> RevokeCause) {
         if let Some(locks) = &self.partition_locks
             && let Some(partition) = spec.id.partition()
         {
@@ -77,7 +80,7 @@ impl RebalanceNotifier {
             && let Some(partition) = spec.id.partition()
         {
             spec.stats.start_call(clock::coarse_ms());
-            if let Err(reason) = unwind::catch(|| hook(partition, cause)) {
+            if let Err(reason) = unwind::catch(|| hook(partition, cause())) {
                 log::error!("on_revoked hook panicked: {reason} (event=panicked {spec})");
             }
         }
