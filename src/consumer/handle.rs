@@ -49,8 +49,8 @@ pub struct ShutdownReport {
     pub uncommitted: Vec<u32>,
     /// Partitions whose handler did not return in time, and [`PartitionStatus::RETRIES`] if a retry did not.
     pub still_running: Vec<u32>,
-    /// Partitions whose lease was not released, because of an error or a running call. They move to another instance
-    /// as after a crash.
+    /// Partitions whose lease was not released, because of an error or a running call. After an error, they move to
+    /// another instance as after a crash. Otherwise they move when the call returns, or after `lease_ttl`.
     pub unreleased: Vec<u32>,
 }
 

@@ -15,10 +15,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch, source_id::SourceId};
 use crate::{
-    base::{
-        clock,
-        fence::{FENCE_POLL_INTERVAL, Fence},
-    },
+    base::{clock, fence::Fence},
     error::{Error, ErrorKind, Result},
     metrics::LaneStats,
     net::{Interrupt, STOP},
@@ -85,6 +82,7 @@ impl MessageContext {
     }
 
     /// Blocks while another instance may have taken the partition. Returns `false` if the call is cancelled.
+    #[cfg(any(test, feature = "event-sourcing"))]
     pub(crate) fn confirm_ownership(&self) -> bool {
         loop {
             let is_owner = self.fence.allows_calls();
@@ -94,7 +92,8 @@ impl MessageContext {
             if is_owner {
                 return true;
             }
-            self.interrupt.sleep(FENCE_POLL_INTERVAL, STOP);
+            self.interrupt
+                .sleep(crate::base::fence::FENCE_POLL_INTERVAL, STOP);
         }
     }
 

@@ -276,7 +276,7 @@ impl Renewer {
 
         if !self.mailbox().is_aborted() {
             let left = self.lease.fence().remaining().as_secs_f64();
-            let is_suspended = self.lease.fence().suspended_for().is_some();
+            let is_suspended = !self.lease.fence().allows_calls();
             log::warn_throttled!(
                 self.outage,
                 "lease renewal failed, retrying: {e} (event=lease_renewal_failed {} \
@@ -350,9 +350,8 @@ impl Renewer {
 
         if let Some(e) = error {
             log::warn!(
-                "stopped without releasing the leases, they expire within {:?}: {e} (event=release_failed \
-                 {} partitions={})",
-                self.lease.ttl(),
+                "stopped without deleting the heartbeat and the leases, so other instances take over as \
+                 after a crash: {e} (event=release_failed {} partitions={})",
                 self.lease,
                 ranges(&remaining)
             );
@@ -570,8 +569,8 @@ impl Renewer {
         log::warn_throttled!(
             self.orphan_throttle,
             "partitions are not read until the leases of a previous process expire (event=waiting_for_leases \
-             topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); stop consumers before \
-             exiting, or lower the lease TTL{suppressed}",
+             topic={} partitions={} consumer={} owner={} epoch={} remaining_ms={}); check whether it \
+             stopped with a call still running{suppressed}",
             lease.env.topic,
             Ranges(&orphaned),
             lease.env.name,

@@ -231,7 +231,7 @@ impl InFlight {
             self.late_throttle.lock(),
             "another member claimed messages that were processed here, so they are \
                  processed twice (event=ack_too_late {} count={late} first={first}){suppressed}; \
-                 check whether this process was suspended, or raise claim_idle",
+                 check for pauses of this process and for network faults",
             self.spec
         );
     }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::{
+    base::fence::FENCE_POLL_INTERVAL,
     message::index::{Filter, Index},
     wire::resp,
 };

@@ -290,7 +290,7 @@ impl OrphanClaimer {
             log::throttled!(
                 log::Level::Info,
                 self.claimed_throttle,
-                "claimed pending messages of a dead member ({} \
+                "claimed pending messages of a member that has left or died ({} \
                      partition={} count={} member={name:?}){}{suppressed}",
                 client,
                 lane,

@@ -147,8 +147,6 @@ impl Handover {
             .chain(leases)
             .chain(lane)
             .collect();
-        let commands: Vec<_> = path.iter().map(|r| &r.words[0]).collect();
-        eprintln!("{commands:?}");
 
         Self {
             polls: all[..start].iter().filter(|r| r.has("HLEN")).count(),
