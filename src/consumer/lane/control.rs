@@ -58,6 +58,8 @@ pub(crate) enum Interruption {
     Dropped,
     /// A transactional lane must claim its high-water mark again, because of this error.
     MarkLost(Box<Error>),
+    /// Like `MarkLost`, but the same transaction has failed before.
+    TransactionFailing(Box<Error>),
     /// A worker leaves a paused lane.
     Paused,
     /// A worker leaves a lane whose server is unreachable.

@@ -14,7 +14,7 @@ use super::{
     spec::LaneSpec,
 };
 use crate::{
-    base::{LogThrottle, clock, log, unwind},
+    base::{LogThrottle, clock, jittered, log, unwind},
     error::{Error, ErrorKind},
     metrics::{LaneCounter, LaneState},
     net::STOP,
@@ -121,6 +121,13 @@ impl<R: Reader> Lane<R> {
                 Interruption::MarkLost(e) => {
                     self.rebuild();
                     self.back_off(*e);
+                }
+                // Each attempt starts with a successful read, so `back_off` would never see a lasting failure.
+                Interruption::TransactionFailing(e) => {
+                    self.rebuild();
+                    self.control
+                        .report_failure(&self.fetcher.with_default_context(*e));
+                    self.control.sleep(jittered(RETRY_DELAY));
                 }
                 _ => self.rebuild(),
             }

@@ -110,6 +110,8 @@ pub(super) struct MarkStore {
     /// The stored fields after this lane's last write.
     expected: Reply,
     checked_ms: u64,
+    /// The mark's message and replay when a transaction last cost the claim.
+    failed_at: Option<(StreamId, StreamId)>,
 }
 
 impl MarkStore {
@@ -125,6 +127,7 @@ impl MarkStore {
             mark: Mark::default(),
             expected: Reply::Nil,
             checked_ms: 0,
+            failed_at: None,
         }
     }
 
@@ -154,6 +157,19 @@ impl MarkStore {
     pub(super) fn interrupt(&mut self, control: &Control, e: &Error) {
         self.release();
         control.interrupt(Interruption::MarkLost(e.clone().into()));
+    }
+
+    /// Like [`interrupt`](Self::interrupt), for the failure of a handler's transaction. A failover causes one such failure,
+    /// so the lane reports a second one at the same mark immediately.
+    #[cold]
+    pub(super) fn fail_transaction(&mut self, control: &Control, e: &Error) {
+        let at = (self.mark.id, self.mark.replay);
+        if self.is_claimed() && self.failed_at.replace(at) == Some(at) {
+            self.release();
+            control.interrupt(Interruption::TransactionFailing(e.clone().into()));
+        } else {
+            self.interrupt(control, e);
+        }
     }
 
     /// Takes the mark over, applies a pending reset to it, and moves the position and the cursor there. Call it after
@@ -378,7 +394,7 @@ impl MarkStore {
             Err(e) => Err(e),
         };
 
-        confirmed.inspect_err(|e| self.interrupt(control, e))
+        confirmed.inspect_err(|e| self.fail_transaction(control, e))
     }
 
     fn finish(&mut self, replies: &[Reply]) -> Result<()> {

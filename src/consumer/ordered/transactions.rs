@@ -99,7 +99,7 @@ impl Transactions {
             Ok(true) => {}
             Ok(false) => return (0, Ok(())),
             Err(e) => {
-                self.marks.interrupt(control, &e);
+                self.marks.fail_transaction(control, &e);
                 return (0, Ok(()));
             }
         }
@@ -147,7 +147,7 @@ impl Transactions {
                 let _ = commands::lock::release(&self.lock_key, &self.lock_token).run(c, deadline);
             }
             if let Err(e) = transaction.clear() {
-                self.marks.interrupt(control, &e);
+                self.marks.fail_transaction(control, &e);
                 end = Some(End::Interrupted);
             }
         }
@@ -381,7 +381,7 @@ impl Attempt<'_> {
         let result = self.lane.marks.transaction().and_then(f);
         match &result {
             Err(e) if requires_reconnect(e) && e.kind() != ErrorKind::TooLarge => {
-                self.lane.marks.interrupt(self.control, e);
+                self.lane.marks.fail_transaction(self.control, e);
                 self.end = Some(End::Interrupted);
             }
             Err(e) if e.is_retryable() || e.is_setup_fault() => self.block_message(e),

@@ -210,6 +210,30 @@ fn lost_request_or_reply_of_a_commit_repeats_nothing() {
     }
 }
 
+/// Each attempt starts with a claim and a read that succeed, as during a slot migration.
+#[test]
+fn transaction_that_keeps_losing_its_connection_is_logged() {
+    capture_logs();
+    let server = Arc::new(server());
+    let address = format!("127.0.0.1:{}", server.port());
+    let bank = Bank::open(&format!("redis://{address}"));
+    bank.order(&["1"]);
+
+    let is_repaired = Switch::default();
+    let (repaired, target) = (is_repaired.clone(), Arc::clone(&server));
+    let _consumer = bank.start(move |m, tx| {
+        book(m, tx)?;
+        if !repaired.is_on() {
+            run_command(&target, &["CLIENT", "KILL", "TYPE", "normal"]);
+        }
+        Ok(())
+    });
+    wait_for_log(&["ERROR", "event=read_failed", &address]);
+
+    is_repaired.turn_on();
+    bank.assert_booked(&["1"]);
+}
+
 #[test]
 fn command_rejected_inside_exec_stops_the_partition_until_a_reset() {
     for loses_reply in [false, true] {
