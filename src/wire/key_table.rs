@@ -95,8 +95,8 @@ key_table! {
         "Lease expiry times, on servers without hash field expiration (Redis before 7.4, \
          Valkey before 9). Written with the leases.";
     Wakeups: "w:{T}:C", "stream", Expires, Consumer,
-        "One entry that names the instances which must acquire or release a partition. Written when \
-         an instance joins, stops or releases one.";
+        "One entry that names the instances which must acquire or release a partition, or search for \
+         jobs. Written when an instance joins, stops or releases one.";
     States: "st:{T}:C", "hash", Persistent, Consumer,
         "The state, last error and counts of each instance's lanes. Written by the instance \
          when they change, and every 5 s.";
