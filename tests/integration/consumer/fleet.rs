@@ -104,8 +104,13 @@ fn one_instance_checks_each_stream(Mode { delivery, .. }: Mode) {
 
         // Each instance checks its registration at the same interval.
         let refreshes = count(&["HGET", "re:c:{fleet}"]);
+        // The lag sampler of each instance reads the length together with the group.
+        let is_sample = |pair: &&[Vec<String>]| {
+            pair[0] == ["XINFO", "GROUPS", &key] && pair[1] == ["XLEN", &key]
+        };
+        let samples = commands.windows(2).filter(is_sample).count();
         let shared = [
-            count(&["XLEN", &key]),
+            count(&["XLEN", &key]) - samples,
             count(&["XINFO", "CONSUMERS", retries]),
             count(&["XAUTOCLAIM", retries]),
         ];

@@ -428,7 +428,9 @@ fn noreplicas_rejects_publishes_and_defers_commits() {
         assert_eq!(seen.all(), ["kept"; 4]);
         assert_few_warnings(&topic, 4, &[]);
         let lines = warned(&format!("topic={topic} consumer=c"));
-        assert!(lines.len() <= 1, "{lines:#?}");
+        let is_renewal = |line: &&String| line.contains("event=lease_renewal_failed");
+        let renewals = lines.iter().filter(is_renewal).count();
+        assert!(renewals <= 1 && lines.len() - renewals <= 1, "{lines:#?}");
     }
 }
 

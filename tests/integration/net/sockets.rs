@@ -341,7 +341,8 @@ fn failed_command_between_reads_is_logged_as_a_read_error() {
 
     publish(&open(&server.url(), topic, 1), topic, 0..1);
     let operation = format!("read on {}", stream_key(topic, 0));
-    let lines = wait_for_log(&["event=read_failed", &operation]);
+    // The first failure of an outage is logged at debug level.
+    let lines = wait_for_log(&["request failed, retrying", &operation]);
     assert!(!lines[0].contains("applied"), "{lines:?}");
 }
 

@@ -250,7 +250,10 @@ fn batch_waits_once_per_chunk() {
     thread::scope(|s| {
         let before = call_count(&pair.primary, "wait");
         let results = s.spawn(|| publisher.send_batch(&batch));
-        wait_until("WAIT", || call_count(&pair.primary, "wait") > before);
+        // The first one is sent with the writes, so only the second shows that their replies have arrived.
+        wait_until("the second WAIT", || {
+            call_count(&pair.primary, "wait") > before + 1
+        });
 
         pair.primary.kill();
         let mut results = results.join().unwrap();

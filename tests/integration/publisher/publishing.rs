@@ -230,6 +230,7 @@ fn topic_creation_and_publish_match_redis_events_commands() {
             .into(),
     );
     want.extend((0..4).map(|p| format!("XLEN re:s:{{t1}}:{p}")));
+    want.push("MEMORY USAGE re:di:{t1} SAMPLES 200".into());
     want.extend(["ZADD re:topics 0 t1", "INFO server stats replication"].map(String::from)); // Not part of RedisEvents.
     want.extend([(0, 0), (1, 1), (2, 0)].map(|(n, p)| {
         format!("XADD re:s:{{t1}}:{p} * b body-{n} t T k key-{n} c c1 h 6:source3:web1:k1:v")
@@ -259,14 +260,21 @@ fn topic_creation_and_publish_match_redis_events_commands() {
 
     let repeated = foreground().split_off(want.len());
     let reads = repeated.iter().filter(|c| !c.starts_with("XADD"));
-    let harmless = ["HMGET", "EXISTS", "XLEN", "INFO", "ZADD re:topics "];
+    let harmless = [
+        "HMGET",
+        "EXISTS",
+        "XLEN",
+        "MEMORY USAGE",
+        "INFO",
+        "ZADD re:topics ",
+    ];
     assert!(
         reads
             .clone()
             .all(|c| harmless.iter().any(|h| c.starts_with(h))),
         "{repeated:?}"
     );
-    assert!(reads.count() == 13, "{repeated:?}");
+    assert!(reads.count() == 14, "{repeated:?}");
 }
 
 #[test]
