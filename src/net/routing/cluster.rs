@@ -28,6 +28,8 @@ use crate::{
 
 /// Connecting to one node may use the timeout divided by this, leaving time to try its successor.
 const DIAL_TIMEOUT_DIVISOR: u32 = 3;
+/// How often a delayed connection attempt checks the local slot map for a successor.
+const RETRY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node counts as down after it failed verification.
 const REJECTION_TIME: Duration = Duration::from_secs(5);
 
@@ -178,7 +180,7 @@ impl Cluster {
             let result = owner
                 .as_ref()
                 .map(|node| self.connect_node(node, connector, timeout));
-            let mut e = match result {
+            let e = match result {
                 Some(Err(e)) if e.kind() == ErrorKind::Connect => e,
                 Some(result) => return result,
                 None => {
@@ -188,10 +190,9 @@ impl Cluster {
                 }
             };
 
-            if self.owner(slot) == owner {
-                e = delay_error(e, connector, deadline);
-            }
-            if self.owner(slot) == owner || deadline.remaining().is_zero() {
+            let has_moved = || self.owner(slot) != owner;
+            let e = delay_error(e, connector, deadline, has_moved);
+            if !has_moved() || deadline.remaining().is_zero() {
                 return Err(e);
             }
         }
@@ -309,11 +310,22 @@ impl Cluster {
     }
 }
 
-/// Delays an error by one poll, so that retrying callers do not spin.
+/// Delays an error by one poll, so that retrying callers do not spin. Returns early once `can_retry`.
 #[cold]
-pub(super) fn delay_error(e: Error, connector: &Connector<'_>, deadline: Deadline) -> Error {
+pub(super) fn delay_error(
+    e: Error,
+    connector: &Connector<'_>,
+    deadline: Deadline,
+    can_retry: impl Fn() -> bool,
+) -> Error {
     let interrupt = connector.interrupt;
-    interrupt.pause(POLL_INTERVAL.min(deadline.remaining()));
+    let wakes = interrupt.wakes();
+    let until = clock::after(POLL_INTERVAL.min(deadline.remaining()));
+    let is_interrupted = || interrupt.is_aborted() || interrupt.wakes() != wakes;
+    while clock::now() < until && !is_interrupted() && !can_retry() {
+        interrupt.wait(wakes, until.min(clock::after(RETRY_CHECK_INTERVAL)));
+    }
+
     if interrupt.is_aborted() {
         return circuit_breaker::stopped(e.endpoint().unwrap_or_default());
     }

@@ -112,7 +112,7 @@ impl Router {
 
             let detected = self.detect(&connector, deadline);
             *self.detection_error.lock() = detected.as_ref().err().map(ToString::to_string);
-            detected.map_err(|e| delay_error(e, &connector, deadline))?;
+            detected.map_err(|e| delay_error(e, &connector, deadline, || false))?;
         }
 
         if let Some(monitor) = self.monitor.get() {
