@@ -781,13 +781,15 @@ fn running_jobs_of_a_pool_do_not_acknowledge_new_jobs_with_the_same_ids() {
         deployment.wait_for(101..102);
         deployment.assert_reported(&streams);
 
+        // The failover can lose the acknowledgements of the first jobs, which then run again.
+        let key = stream_key(&deployment.topic, 0);
+        let pending = || pending_count(&deployment.pair.replica, &key);
+        wait_until("only the blocked job to be pending", || pending() == 1);
+
         gate.open();
-        wait_until("the old job to end", || consumer.in_flight() == 0);
+        deployment.wait_for(5..6);
         consumer.stop();
-        assert_eq!(
-            pending_count(&deployment.pair.replica, &stream_key(&deployment.topic, 0)),
-            1
-        );
+        assert_eq!(pending(), 1);
     });
 }
 
