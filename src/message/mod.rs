@@ -10,7 +10,8 @@
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 // Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
-// `decode_error` removes the contents of a body from the errors of both. `message_type` names Rust types.
+// `decode_error` removes the contents of a body from the errors of both. `message_type` names Rust types,
+// and `variant` the variants of an enum.
 
 // Checks: `fuzzing` has the fuzz targets. `json_differential` and `packed_differential` compare decoders.
 
@@ -27,6 +28,7 @@ mod msgpack;
 mod scratch;
 mod source_id;
 mod tape;
+mod variant;
 pub(crate) mod view;
 
 #[cfg(feature = "msgpack")]
@@ -37,6 +39,7 @@ pub(crate) use self::{
     message_type::MessageType,
     scratch::{decode_owned, recycle_vec},
     source_id::SourceId,
+    variant::{VariantSeed, encode_variant},
     view::{Batch, Message, MessageContext},
 };
 pub use self::{

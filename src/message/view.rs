@@ -13,7 +13,10 @@ use std::{
 
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{index::IndexEntry, message_type::MessageType, scratch::Scratch, source_id::SourceId};
+use super::{
+    index::IndexEntry, message_type::MessageType, scratch::Scratch, source_id::SourceId,
+    variant::VariantSeed,
+};
 use crate::{
     base::{clock, fence::Fence},
     error::{Error, ErrorKind, Result},
@@ -567,19 +570,15 @@ impl<'a> Message<'a> {
 
     /// Decodes the body as JSON if the message has the [`MessageType`] of `T`. Returns `None` for any other type.
     ///
-    /// A handler for a topic with several types tries each type that it knows, and so ignores the others:
+    /// For a topic with several types, [`variant`](Self::variant) lets the compiler check that each one is handled.
     ///
     /// ```
     /// # use streamlane::{HandlerResult, Message, MessageType};
     /// # #[derive(serde::Deserialize)] struct OrderPlaced { id: u64 }
     /// # impl MessageType for OrderPlaced { const MESSAGE_TYPE: &'static str = "OrderPlaced"; }
-    /// # #[derive(serde::Deserialize)] struct OrderCancelled { id: u64 }
-    /// # impl MessageType for OrderCancelled { const MESSAGE_TYPE: &'static str = "OrderCancelled"; }
     /// fn handle(message: &Message) -> HandlerResult {
     ///     if let Some(order) = message.typed::<OrderPlaced>()? {
     ///         println!("placed {}", order.id);
-    ///     } else if let Some(order) = message.typed::<OrderCancelled>()? {
-    ///         println!("cancelled {}", order.id);
     ///     }
     ///     Ok(())
     /// }
@@ -593,6 +592,42 @@ impl<'a> Message<'a> {
             return Ok(None);
         }
         self.json().map(Some)
+    }
+
+    /// Decodes the body as JSON into the variant of `E` that the message type names. Returns `None` for any other type.
+    ///
+    /// [`Record::variant`](crate::Record::variant) creates such a message. serde's `rename`, `rename_all` and `alias`
+    /// apply to the names. A unit variant accepts any JSON body. In steady state, only the value itself allocates.
+    ///
+    /// ```
+    /// # use streamlane::{HandlerResult, Message};
+    /// #[derive(serde::Deserialize)]
+    /// enum Order {
+    ///     Placed { id: u64 },
+    ///     Cancelled { id: u64 },
+    /// }
+    ///
+    /// fn handle(message: &Message) -> HandlerResult {
+    ///     match message.variant()? {
+    ///         Some(Order::Placed { id }) => println!("placed {id}"),
+    ///         Some(Order::Cancelled { id }) => println!("cancelled {id}"),
+    ///         None => {} // A type that this service does not know.
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for the variant, which includes an unknown variant of
+    /// an enum inside the body. Returns [`ErrorKind::Argument`] if `E` is not an enum or has serde's `tag` or `untagged`
+    /// attribute.
+    pub fn variant<E: DeserializeOwned>(&self) -> Result<Option<E>> {
+        let Some(variant) = VariantSeed::find(self.message_type().as_bytes())? else {
+            return Ok(None);
+        };
+        let value = variant.decode(self.body());
+        value.map(Some).map_err(|e| self.invalid_json(e))
     }
 
     /// Decodes the body as JSON into an owned value, whatever the message type is.
@@ -612,12 +647,17 @@ impl<'a> Message<'a> {
     ///
     /// Returns [`ErrorKind::Malformed`] if the body is not valid JSON for `T`.
     pub fn decode_json<'s, T: Deserialize<'s>>(&self, scratch: &'s mut Scratch) -> Result<T> {
-        scratch.decode(self.body()).map_err(|e| {
-            let id = self.id();
-            let bytes = self.body().len();
-            let description = format!("message {id}: cannot decode JSON of {bytes} bytes");
-            Error::new(ErrorKind::Malformed, "decode", description).with_source(e)
-        })
+        scratch
+            .decode(self.body())
+            .map_err(|e| self.invalid_json(e))
+    }
+
+    #[cold]
+    fn invalid_json(&self, cause: serde_json::Error) -> Error {
+        let id = self.id();
+        let bytes = self.body().len();
+        let description = format!("message {id}: cannot decode JSON of {bytes} bytes");
+        Error::new(ErrorKind::Malformed, "decode", description).with_source(cause)
     }
 
     /// Returns an owned copy. Allocates for each field.

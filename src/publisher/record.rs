@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{body::Body, marker::Dedupe};
 use crate::{
     error::{Error, ErrorKind, Result},
-    message::{MessageType, Text},
+    message::{MessageType, Text, encode_variant},
     wire::{self, Entry, MAX_ATTEMPTS_LEN},
 };
 
@@ -126,6 +126,39 @@ impl<'a> Record<'a> {
     /// Returns [`ErrorKind::Argument`] if serialization fails or the value contains NaN or infinity.
     pub fn typed<V: MessageType + Serialize + ?Sized>(value: &V) -> Result<Self> {
         Self::json(V::MESSAGE_TYPE, value)
+    }
+
+    /// Creates a message from a variant of an enum. Its type is the variant's name, and its body is the fields as JSON.
+    ///
+    /// [`Message::variant`](crate::Message::variant) decodes it. serde's `rename` and `rename_all` change the name. Like
+    /// [`typed`](Self::typed), this does not allocate in steady state.
+    ///
+    /// ```
+    /// # use streamlane::Record;
+    /// #[derive(serde::Serialize)]
+    /// enum Cart {
+    ///     Added { item: u32 },
+    ///     Removed(u32),
+    ///     Replaced(u32, u32),
+    ///     Emptied,
+    /// }
+    ///
+    /// assert_eq!(Record::variant(&Cart::Added { item: 7 })?.body(), br#"{"item":7}"#);
+    /// assert_eq!(Record::variant(&Cart::Removed(7))?.body(), b"7");
+    /// assert_eq!(Record::variant(&Cart::Replaced(7, 8))?.body(), b"[7,8]");
+    /// assert_eq!(Record::variant(&Cart::Emptied)?.body(), b"{}");
+    /// # Ok::<(), streamlane::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`typed`](Self::typed), and if `E` is not an enum or has serde's `tag` or `untagged` attribute.
+    pub fn variant<E: Serialize>(value: &E) -> Result<Self> {
+        let (name, body) = encode_variant(value, |fields| Body::json(fields))?;
+        Ok(Self {
+            body,
+            ..Self::new(name, "")
+        })
     }
 
     /// Like [`typed`](Self::typed), for a value that does not implement [`MessageType`].

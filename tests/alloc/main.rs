@@ -658,12 +658,25 @@ fn several_types_handler(fixture: &Fixture) -> Vec<AllocCount> {
         const MESSAGE_TYPE: &'static str = "OrderPlaced";
     }
 
+    #[derive(Serialize, Deserialize)]
+    enum Known {
+        OrderPlaced { id: u64 },
+    }
+
+    #[derive(Deserialize)]
+    enum Unknown {
+        OrderCancelled,
+    }
+
     measure_lanes(true, |pacer| {
         let builder = fixture.reader("types").commit_interval(FLUSH_INTERVAL);
         builder.messages(move |_| {
             let mut pacer = pacer();
             move |m: &Message<'_>| {
                 assert!(m.typed::<OrderId>()?.is_some_and(|order| order.id == 4711));
+                assert!(m.variant::<Unknown>()?.is_none());
+                let known = m.variant::<Known>()?.ok_or("unknown type")?;
+                assert_eq!(Record::variant(&known)?.body(), br#"{"id":4711}"#);
                 pacer.advance(1);
                 Ok(())
             }

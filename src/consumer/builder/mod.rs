@@ -110,7 +110,7 @@ impl ConsumerBuilder {
     /// `.json_handler(|order: Order, message| Ok(()))`.
     ///
     /// It decodes every message, whatever its type. For a topic with several types, set a [`filter`](Self::filter) or
-    /// use [`Message::typed`].
+    /// use [`Message::variant`].
     ///
     /// If decoding fails, the closure is not called and the error policy applies. For values that
     /// borrow their strings, or for another codec, pass [`typed`](crate::handler::typed) to [`messages`](Self::messages).

@@ -18,14 +18,9 @@ use streamlane::{
 };
 
 #[derive(Serialize, Deserialize)]
-struct CreditAdded {
-    payment_id: String,
-    units: i64,
-}
-
-#[derive(Serialize, Deserialize)]
-struct RequestServed {
-    units: i64,
+enum Usage {
+    CreditAdded { payment_id: String, units: i64 },
+    RequestServed { units: i64 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -34,30 +29,22 @@ struct CreditExhausted {
     payment_id: String,
 }
 
-impl MessageType for CreditAdded {
-    const MESSAGE_TYPE: &'static str = "CreditAdded";
-}
-
-impl MessageType for RequestServed {
-    const MESSAGE_TYPE: &'static str = "RequestServed";
-}
-
 impl MessageType for CreditExhausted {
     const MESSAGE_TYPE: &'static str = "CreditExhausted";
 }
 
 fn add_credit(usage: &impl Publish, account: &str, payment_id: &str) -> streamlane::Result<()> {
-    let added = CreditAdded {
+    let added = Usage::CreditAdded {
         payment_id: payment_id.into(),
         units: 100,
     };
-    let record = Record::typed(&added)?.key(account);
+    let record = Record::variant(&added)?.key(account);
     usage.send(&record.dedupe(payment_id, Duration::from_hours(24)))?;
     Ok(())
 }
 
 fn record_request(usage: &impl Enqueue, account: &str) -> streamlane::Result<()> {
-    usage.try_enqueue(&Record::typed(&RequestServed { units: 1 })?.key(account))
+    usage.try_enqueue(&Record::variant(&Usage::RequestServed { units: 1 })?.key(account))
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -73,13 +60,13 @@ fn bill(message: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult
     let account = message.key().as_str()?;
     let mut credit = tx.get(CREDIT, account)?.unwrap_or_default();
     let had_credit = credit.units > 0;
-    if let Some(added) = message.typed::<CreditAdded>()? {
-        credit.units += added.units;
-        credit.last_payment_id = added.payment_id;
-    } else if let Some(request) = message.typed::<RequestServed>()? {
-        credit.units -= request.units;
-    } else {
-        return Ok(());
+    match message.variant()? {
+        Some(Usage::CreditAdded { payment_id, units }) => {
+            credit.units += units;
+            credit.last_payment_id = payment_id;
+        }
+        Some(Usage::RequestServed { units }) => credit.units -= units,
+        None => return Ok(()),
     }
 
     tx.set(CREDIT, account, &credit)?;

@@ -106,6 +106,150 @@ fn typed_decodes_only_its_own_message_type() {
     }
 }
 
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+enum Color {
+    Red,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+struct Size {
+    width: u8,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+#[serde(rename_all = "snake_case", rename_all_fields = "camelCase")]
+enum Change {
+    #[serde(alias = "Emptied")]
+    ClearedAll,
+    #[serde(rename = "Shop.\"Painted\"")]
+    Painted(Color),
+    Noted(Option<String>),
+    Moved(u8, f64),
+    Added {
+        item_id: u8,
+        color: Color,
+    },
+    Resized {
+        #[serde(flatten)]
+        size: Size,
+    },
+}
+
+#[test]
+fn variants_reach_ordinary_and_transactional_handlers() -> HandlerResult {
+    let added = Change::Added {
+        item_id: 7,
+        color: Color::Red,
+    };
+    let resized = Change::Resized {
+        size: Size { width: 3 },
+    };
+    let cases = [
+        (Change::ClearedAll, "cleared_all", "{}"),
+        (Change::Painted(Color::Red), r#"Shop."Painted""#, r#""Red""#),
+        (Change::Noted(None), "noted", "null"),
+        (Change::Moved(1, 0.5), "moved", "[1,0.5]"),
+        (added, "added", r#"{"itemId":7,"color":"Red"}"#),
+        (resized, "resized", r#"{"width":3}"#),
+    ];
+
+    let server = server();
+    let streams = open(&server.url(), "changes", 1);
+    let publisher = streams.publisher("changes")?;
+    for (change, ..) in &cases {
+        publisher.send(&Record::variant(change)?)?;
+    }
+    let stored: Vec<_> = cases.iter().map(|(_, name, body)| (*name, *body)).collect();
+    assert_eq!(messages(&server, "changes"), pairs(&stored));
+    publisher.publish("k", "Future", "not JSON")?;
+
+    let copier = streams.consumer("changes").name("copier");
+    let copier = copier.transactional_handler(|m, tx| {
+        if let Some(change) = m.variant::<Change>()? {
+            tx.send("copies", &Record::variant(&change)?.partition(0))?;
+        }
+        Ok(())
+    });
+    copier.start()?.drain(WAIT_TIMEOUT)?;
+    assert!(read_dead_letters(&streams, "changes").is_empty());
+
+    let (sender, received) = std::sync::mpsc::channel();
+    let reader = streams.consumer("copies").name("reader");
+    let reader = reader.handler(move |m| Ok(sender.send(m.variant::<Change>()?)?));
+    reader.start()?.drain(WAIT_TIMEOUT)?;
+    let received: Vec<_> = received.try_iter().collect();
+    assert_eq!(received, cases.map(|(change, ..)| Some(change)));
+    Ok(())
+}
+
+#[test]
+fn unknown_type_is_none_and_invalid_body_is_an_error() {
+    let malformed = || Err(ErrorKind::Malformed);
+    let cases: [(&[u8], _, _); 10] = [
+        (b"Emptied", r#"{"new":1}"#, Ok(Some(Change::ClearedAll))),
+        (b"ClearedAll", "{}", Ok(None)),
+        (b"Red", "{}", Ok(None)),
+        (b"", "not JSON", Ok(None)),
+        (b"\xff", "", Ok(None)),
+        (b"cleared_all", "secret", malformed()),
+        (b"moved", "[1,2,3]", malformed()),
+        (b"added", "{}", malformed()),
+        (b"added", r#"{"itemId":7,"color":"secret"}"#, malformed()),
+        (br#"Shop."Painted""#, r#""secret""#, malformed()),
+    ];
+
+    for (message_type, body, expected) in cases {
+        let message = TestMessage::new("k", message_type, body);
+        let change = message.message().variant::<Change>();
+        assert!(!format!("{change:?}").contains("secret"), "{change:?}");
+        assert_eq!(change.map_err(|e| e.kind()), expected, "{message:?}");
+    }
+}
+
+#[test]
+fn value_without_a_variant_name_is_refused() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Internal {
+        A,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type", content = "body")]
+    enum Adjacent {
+        A(u8),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        A(String),
+    }
+
+    fn check<T: Serialize + serde::de::DeserializeOwned>(value: &T) {
+        let expected = format!("{} must be an enum", std::any::type_name::<T>());
+        let encoded = Record::variant(value).err();
+        let decoded = TestMessage::new("k", "A", "1")
+            .message()
+            .variant::<T>()
+            .err();
+        for e in [encoded, decoded].map(|e| e.expect(&expected)) {
+            assert_eq!(e.kind(), ErrorKind::Argument);
+            assert!(e.to_string().contains(&expected), "{e}");
+        }
+    }
+
+    check(&Internal::A);
+    check(&Adjacent::A(1));
+    check(&Untagged::A("A".into()));
+    check(&Size { width: 1 });
+    check(&Some(Color::Red));
+    check(&serde_json::json!({"A": 1}));
+
+    let e = Record::variant(&Change::Moved(1, f64::NAN)).unwrap_err();
+    assert!(e.to_string().contains("NaN"), "{e}");
+}
+
 /// The action that the serializer takes partway through a value.
 #[derive(Clone, Copy)]
 enum SerializeAction<'a> {
