@@ -1,6 +1,12 @@
 //! Effectively-once forwarding from an ordered source to a topic.
 
-use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    fmt,
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use redis::Value;
@@ -8,7 +14,7 @@ use redis::Value;
 use crate::{
     base::{Deadline, LogThrottle, clock, log},
     error::{Error, ErrorKind, Outcome, Result},
-    message::Message,
+    message::{ForwardCall, ForwardLog, Message},
     net::{
         Pool, Repeat, Target, retry_write,
         scripts::{EvalMode, FORWARD, with_eval_fallback},
@@ -81,6 +87,8 @@ struct ForwarderShared {
     context: Arc<PublishContext>,
     /// Key of the hash of the first source ID of each consumer. Like the markers, it is shared by all forwarder names.
     sources_key: String,
+    /// The same for all forwarders to this topic that use the same address.
+    target_id: Arc<str>,
     pool: Arc<Pool>,
     slots: CallSlots<ForwardState>,
     log_throttle: Mutex<LogThrottle>,
@@ -129,6 +137,11 @@ pub struct SourcePosition<'a> {
     dedupe_id: Cow<'a, [u8]>,
     has_custom_dedupe_id: bool,
     kind: SourceKind,
+    part: usize,
+    /// Shared by all positions of one handler call, or else by the clones of this value.
+    log: ForwardLog,
+    /// Whether a redelivery has another log. A caller without a handler may reuse its position instead.
+    is_of_handler_call: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -154,7 +167,7 @@ impl<'a> SourcePosition<'a> {
     /// The position is the message ID. A [replayed](Message::replay_id) dead letter has the same dedupe ID as the
     /// original, and the replay ID as its position in a separate source.
     ///
-    /// A live reader has no stable name, so it must use [`in_order`](Self::in_order) instead.
+    /// A live reader has no stable name, so it must use [`from_message_named`](Self::from_message_named) instead.
     pub fn from_message(message: &Message<'_>) -> SourcePosition<'static> {
         Self::from_message_as(message, message.consumer())
     }
@@ -166,15 +179,34 @@ impl<'a> SourcePosition<'a> {
         let topic = message.topic();
         let partition = message.partition();
         let name = format!("{topic}:{partition}/{consumer}");
-        let mut source = SourcePosition::in_order(name, message.id());
+        let mut source = Self::from_message_named(message, name);
         source.kind = match message.source_id() {
-            _ if !message.is_in_order() => SourceKind::Unordered,
+            _ if source.kind == SourceKind::Unordered => SourceKind::Unordered,
             None => SourceKind::Unidentified,
             Some(source_id) => SourceKind::Consumer {
                 name: format!("{topic}/{consumer}"),
                 source_id,
             },
         };
+        source
+    }
+
+    /// Like [`from_message`](Self::from_message), but the source is identified only by `name`, as with
+    /// [`in_order`](Self::in_order). Each partition needs its own name.
+    ///
+    /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
+    /// [dedupe IDs](Self::dedupe_id). `from_message` uses a different name, which has no high-water mark yet, so a
+    /// replay would forward every message again.
+    pub fn from_message_named(
+        message: &Message<'_>,
+        name: impl Into<String>,
+    ) -> SourcePosition<'static> {
+        let mut source = SourcePosition::in_order(name.into(), message.id());
+        source.log = message.forward_log();
+        source.is_of_handler_call = true;
+        if !message.is_in_order() {
+            source.kind = SourceKind::Unordered;
+        }
 
         if let Some(id) = message.replay_id() {
             source.name = format!("replays/{}", source.name).into();
@@ -188,9 +220,9 @@ impl<'a> SourcePosition<'a> {
     /// `name` must be unique among the target topic's sources. The dedupe ID is
     /// `<name>:<position>`.
     ///
-    /// When you replace a `RedisEvents` forwarder, pass the `source` string it used, and keep its forwarder name and
-    /// [dedupe IDs](Self::dedupe_id). [`SourcePosition::from_message`] uses a different name, which has no high-water mark yet, so a
-    /// replay would forward every message again.
+    /// **Create one value for each source message.** Forwarding it again with other records fails. A new value with the same
+    /// position counts as a redelivery, and so do the same records. In a handler, use
+    /// [`from_message_named`](Self::from_message_named), which detects every second call.
     pub fn in_order(name: impl Into<Cow<'a, str>>, position: StreamId) -> Self {
         let name = name.into();
         Self {
@@ -199,7 +231,45 @@ impl<'a> SourcePosition<'a> {
             position,
             has_custom_dedupe_id: false,
             kind: SourceKind::Custom,
+            part: 0,
+            log: ForwardLog::default(),
+            is_of_handler_call: false,
         }
+    }
+
+    /// Numbers one of several calls of [`Forwarder::forward`] for the same source message. Default: 0.
+    ///
+    /// Each part is forwarded once, so a redelivery forwards only the missing parts. **It must give each item the same
+    /// index**, which iterating over a `HashMap` does not. Count from 0, because each index has a permanent high-water mark.
+    ///
+    /// ```
+    /// # use streamlane::{HandlerResult, Message, Record, idempotency::{Forwarder, SourcePosition}};
+    /// fn ship(order: &Message<'_>, shipping: &Forwarder) -> HandlerResult {
+    ///     for (i, item) in order.json::<Vec<String>>()?.iter().enumerate() {
+    ///         let source = SourcePosition::from_message(order).part(i);
+    ///         shipping.forward(&source, &[Record::new("Ship", item)])?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn part(mut self, index: usize) -> Self {
+        self.part = index;
+        self
+    }
+
+    /// Returns the position as Redis stores it. Each part after the first is a separate source.
+    fn resolve_part(&self) -> Cow<'_, Self> {
+        if self.part == 0 {
+            return Cow::Borrowed(self);
+        }
+
+        let prefix = format!("parts/{}/", self.part);
+        Cow::Owned(Self {
+            name: format!("{prefix}{}", self.name).into(),
+            dedupe_id: [prefix.as_bytes(), &self.dedupe_id].concat().into(),
+            ..self.clone()
+        })
     }
 
     /// Sets a dedupe ID (1 to 1024 bytes) that is independent of the position, such as an event ID.
@@ -268,12 +338,19 @@ impl Forwarder {
         }
 
         let sources_key = topic.keys.state(&topic.name, "forward:sources");
+        let target = &context.target;
+        let target_id = format!(
+            "{} {} {sources_key}",
+            target.endpoint(),
+            target.options().db
+        );
         let context = Arc::new(context);
         let forwarder = Self {
             marks_key: marks_key(&context, DEFAULT_NAME),
             marker_ttl: DEFAULT_MARKER_TTL,
             shared: Arc::new(ForwarderShared {
                 sources_key,
+                target_id: target_id.into(),
                 pool: client.new_handle_pool(&context.client_name),
                 slots: CallSlots::new(MAX_CONCURRENT_CALLS),
                 log_throttle: Mutex::default(),
@@ -324,6 +401,8 @@ impl Forwarder {
     /// The messages, high-water mark and marker are written together or not at all. Keys, headers
     /// and partitions are used as given.
     ///
+    /// **Pass all messages in one call**, or give each call its own [`part`](SourcePosition::part).
+    ///
     /// Blocks for one round trip, at most `publish_timeout` (default 5 s).
     ///
     /// # Errors
@@ -334,8 +413,12 @@ impl Forwarder {
     /// instead, with a warning. A position that is [not a time](StreamId::checked_timestamp) never counts as old.
     ///
     /// Returns [`ErrorKind::Argument`] if `messages` is empty, the source is a work queue, or its
-    /// name or dedupe ID is blank, and [`ErrorKind::Config`] if it is a live reader. Otherwise fails like
-    /// [`Publisher::publish`](crate::Publisher::publish). The call is safe to retry after any
+    /// name or dedupe ID is blank, and [`ErrorKind::Config`] if it is a live reader.
+    ///
+    /// Also returns [`ErrorKind::Config`] for a second call with the same source message, part and topic in one handler
+    /// call. With `?`, that blocks the partition. Numbering the calls then forwards the rest of the message.
+    ///
+    /// Otherwise fails like [`Publisher::publish`](crate::Publisher::publish). The call is safe to retry after any
     /// error.
     pub fn forward(
         &self,
@@ -345,12 +428,14 @@ impl Forwarder {
         let context = &*self.shared.context;
         let deadline = Deadline::after(context.timeout);
         let result = self.check(source, messages).and_then(|()| {
-            let mut state = self.shared.acquire(deadline)?;
-            let forward = || state.forward(self, source, messages, deadline);
-            let result = retry_write(&context.target, deadline, forward);
-            state.connection.mark_idle();
-            release_if_large(&mut state.out);
-            result
+            self.run_once(&source.resolve_part(), messages, |source| {
+                let mut state = self.shared.acquire(deadline)?;
+                let forward = || state.forward(self, source, messages, deadline);
+                let result = retry_write(&context.target, deadline, forward);
+                state.connection.mark_idle();
+                release_if_large(&mut state.out);
+                result
+            })
         });
         if let Err(e) = &result {
             for _ in messages {
@@ -394,7 +479,7 @@ impl Forwarder {
         if source.kind == SourceKind::Unidentified {
             return Err(Error::config(
                 "the source has no ID, because it is a live reader or may not write its topic's \
-                 metadata; name it with SourcePosition::in_order",
+                 metadata; name it with SourcePosition::from_message_named",
             ));
         }
 
@@ -402,6 +487,35 @@ impl Forwarder {
             return refused("the name of the source is blank");
         }
         check_marker("forward", &source.dedupe_id, self.marker_ttl)
+    }
+
+    /// Runs `forward`, unless Redis would mistake it for a redelivery of an earlier call.
+    fn run_once(
+        &self,
+        source: &SourcePosition<'_>,
+        messages: &[Record<'_>],
+        forward: impl FnOnce(&SourcePosition<'_>) -> Result<ForwardResult>,
+    ) -> Result<ForwardResult> {
+        let call = ForwardCall {
+            target: Arc::clone(&self.shared.target_id),
+            mark: (self.marks_key.clone(), source.name.to_string()),
+            dedupe_id: source.dedupe_id.to_vec(),
+            records: messages.len(),
+            contents: (!source.is_of_handler_call).then(|| hash_records(messages)),
+        };
+        let is_new = source.log.add(source.position, &call).map_err(|records| {
+            Error::config(format!(
+                "second call for one source message: only the {records} record(s) of the first call are \
+                 forwarded; number the calls from 0 with SourcePosition::part, and a redelivery forwards \
+                 the rest (merging the calls would not)"
+            ))
+        })?;
+
+        let result = forward(source);
+        if is_new && result.is_err() {
+            source.log.remove(source.position, &call);
+        }
+        result
     }
 
     /// Decides about a position that is below the mark and has no marker.
@@ -431,6 +545,14 @@ impl Forwarder {
         );
         Ok(ForwardResult::AlreadyForwarded)
     }
+}
+
+fn hash_records(records: &[Record<'_>]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for r in records {
+        (&r.message_type, &r.key, r.partition, r.body()).hash(&mut hasher);
+    }
+    hasher.finish()
 }
 
 fn marks_key(context: &PublishContext, name: &str) -> String {

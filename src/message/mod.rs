@@ -6,7 +6,7 @@
 //! [`Json`] is the default codec, and [`Scratch`] holds reusable buffers for JSON.
 
 // The `arena` holds the raw reply, the `index` holds message offsets, and a `view` borrows from both.
-// `source_id` identifies the topic of a message to a forwarder.
+// `source_id` identifies the topic of a message to a forwarder, and `forward_log` lists the forwards of a handler call.
 
 // JSON: `scratch` holds the buffers, and `tape` deserializes the output of simd-json.
 // Encoding: `encode` has the trait, and `finite` rejects NaN in JSON. `msgpack` is the other codec.
@@ -19,6 +19,7 @@ mod arena;
 mod decode_error;
 pub(crate) mod encode;
 mod finite;
+mod forward_log;
 #[cfg(fuzzing)]
 pub(crate) mod fuzzing;
 mod index;
@@ -35,6 +36,7 @@ pub(crate) mod view;
 pub use self::msgpack::MessagePack;
 pub(crate) use self::{
     arena::{Arena, ArenaPool},
+    forward_log::{ForwardCall, ForwardLog},
     index::{BodyLocation, Filter, Index, IndexEntry, ParseProgress, SkipReason, UnpackOptions},
     message_type::MessageType,
     scratch::{decode_owned, recycle_vec},

@@ -11,11 +11,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use parking_lot::Mutex;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    index::IndexEntry, message_type::MessageType, scratch::Scratch, source_id::SourceId,
-    variant::VariantSeed,
+    forward_log::ForwardLog, index::IndexEntry, message_type::MessageType, scratch::Scratch,
+    source_id::SourceId, variant::VariantSeed,
 };
 use crate::{
     base::{clock, fence::Fence},
@@ -38,6 +39,8 @@ pub(crate) struct MessageContext {
     pub(crate) attempt: AtomicU32,
     /// Whether the current call has seen a cancellation. The fence may have been extended since.
     pub(crate) was_cancelled: AtomicBool,
+    /// The forwards of the current call. Created on first use.
+    pub(crate) forwards: Mutex<Option<ForwardLog>>,
     /// Whether messages are delivered in publish order.
     pub(crate) in_order: bool,
     pub(crate) replay_id: Option<StreamId>,
@@ -57,6 +60,7 @@ impl Clone for MessageContext {
             fence: Arc::clone(&self.fence),
             attempt: self.attempt.load(Ordering::Relaxed).into(),
             was_cancelled: self.was_cancelled.load(Ordering::Relaxed).into(),
+            forwards: Mutex::default(),
             missing_history: Arc::clone(&self.missing_history),
             timeout: self.timeout.clone(),
             ..*self
@@ -69,6 +73,12 @@ impl MessageContext {
     pub(crate) fn start_call(&mut self, attempt: u32) {
         *self.attempt.get_mut() = attempt;
         *self.was_cancelled.get_mut() = false;
+        *self.forwards.get_mut() = None;
+    }
+
+    /// Makes the next forward of each message its first, for a handler call without [`start_call`](Self::start_call).
+    pub(crate) fn forget_forwards(&self) {
+        *self.forwards.lock() = None;
     }
 
     /// Once this has returned `true`, it does so until the next call starts.
@@ -529,6 +539,11 @@ impl<'a> Message<'a> {
     /// Returns the topic's source ID. A live reader has none.
     pub(crate) fn source_id(&self) -> Option<u64> {
         self.context.source_id.get()
+    }
+
+    /// Returns the forwards of the current handler call.
+    pub(crate) fn forward_log(&self) -> ForwardLog {
+        self.context.forwards.lock().get_or_insert_default().clone()
     }
 
     /// Returns the consumer name.

@@ -119,11 +119,12 @@ impl TestMessage {
         self.change(|m| m.fields.push((name.as_ref().into(), value.as_ref().into())))
     }
 
-    /// Borrows the message as a handler receives it.
+    /// Borrows the message as a handler receives it. For a forwarder, each call is a new delivery.
     pub fn message(&self) -> Message<'_> {
         let batch = self
             .batch
             .get_or_init(|| Arc::new(TestBatch::new(slice::from_ref(self))));
+        batch.context.forget_forwards();
         Message::new(&batch.reply, &batch.index.records()[0], &batch.context)
     }
 
@@ -191,6 +192,7 @@ impl TestBatch {
             fence: Arc::new(Fence::never_expiring()),
             attempt: first.attempt.into(),
             was_cancelled: false.into(),
+            forwards: None.into(),
             in_order: true,
             replay_id: None,
             missing_history: Arc::default(),
@@ -204,8 +206,9 @@ impl TestBatch {
         }
     }
 
-    /// Borrows the batch as a handler receives it.
+    /// Borrows the batch as a handler receives it. For a forwarder, each call is a new delivery.
     pub fn batch(&self) -> Batch<'_> {
+        self.context.forget_forwards();
         Batch::new(&self.reply, self.index.records(), &self.context, &|_| {})
     }
 

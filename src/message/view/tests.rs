@@ -32,6 +32,7 @@ fn context() -> MessageContext {
         replay_id: None,
         attempt: AtomicU32::new(1),
         was_cancelled: false.into(),
+        forwards: None.into(),
         missing_history: Arc::default(),
         timeout: None,
     }

@@ -140,7 +140,8 @@ fn entry() {
         .handler(move |m: &Message<'_>| -> HandlerResult {
             let out = [Record::new("Ship", m.body()).partition(m.partition())];
             // Share one source name. The default would differ between the two consumers.
-            let source = SourcePosition::in_order(format!("{TOPIC}:{}", m.partition()), m.id());
+            let source =
+                SourcePosition::from_message_named(m, format!("{TOPIC}:{}", m.partition()));
             to.forward(&source, &out).or_block()?;
             Ok(())
         })

@@ -4,4 +4,5 @@
 
 mod claims;
 mod forwarder;
+mod repeated_calls;
 mod sources;

@@ -124,6 +124,7 @@ impl Caller {
                 fence: Arc::clone(&resources.fence),
                 attempt: AtomicU32::new(1),
                 was_cancelled: false.into(),
+                forwards: None.into(),
                 replay_id: None,
                 missing_history: Arc::clone(&spec.missing_history),
                 timeout: control
@@ -294,6 +295,8 @@ fn transact(
             return Err(Failure::malformed(cause));
         }
 
+        // After a conflict, the handler is called again for the same message.
+        context.forget_forwards();
         context.start_timeout(record.id);
         let result = unwind::catch(|| handle(&message, backend));
         context.end_timeout(control);
