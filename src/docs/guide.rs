@@ -5,7 +5,7 @@
 //!
 //! - **Basics:** [concepts], [error handling](error_handling), [testing], [guarantees and limits](guarantees).
 //! - **Publishing:** [publishers](publishing), [exactly once](exactly_once), [outbox and idempotency](outbox),
-//!   [packed topics](packed_topics), [codecs], [event sourcing](event_sourcing).
+//!   [timers], [packed topics](packed_topics), [codecs], [event sourcing](event_sourcing).
 //! - **Consuming:** [work queues](work_queues), [concurrency and rate limits](concurrency), [polling],
 //!   [live readers](live_readers), [recipes].
 //! - **Production:** [configuration], [retention], [deployment], [sizing], [security], [failover],
@@ -57,6 +57,7 @@ macro_rules! pages {
 [settings reference]: crate::Settings
 [sizing]: crate::guide::sizing
 [testing]: crate::guide::testing
+[timers]: crate::guide::timers
 [tool]: crate::guide::tool
 [tutorial]: crate::guide::tutorial
 [work queues]: crate::guide::work_queues
@@ -83,6 +84,7 @@ pages! {
     packed_topics: "packed-topics.md",
     exactly_once: "exactly-once.md",
     outbox: "outbox.md",
+    timers: "timers.md",
     recipes: "recipes.md",
     #[cfg(any(not(doctest), feature = "msgpack"))]
     codecs: "codecs.md",

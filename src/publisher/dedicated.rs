@@ -120,6 +120,21 @@ impl DedicatedPublisher {
         self.writer.schedule(record, when, deadline)
     }
 
+    /// Stores a message in Redis for later delivery, in place of the one with this name.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::schedule_named`](crate::Publisher::schedule_named).
+    pub fn schedule_named(
+        &mut self,
+        name: &str,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()> {
+        let deadline = Deadline::after(self.timeout);
+        self.writer.schedule_named(name, record, when, deadline)
+    }
+
     /// Cancels a delayed message and returns whether it was still scheduled.
     ///
     /// # Errors
@@ -128,6 +143,16 @@ impl DedicatedPublisher {
     pub fn cancel(&mut self, delayed: &ScheduledMessage) -> Result<bool> {
         let deadline = Deadline::after(self.timeout);
         self.writer.cancel(delayed, deadline)
+    }
+
+    /// Cancels the delayed message with this name and returns whether there was one.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::cancel_named`](crate::Publisher::cancel_named).
+    pub fn cancel_named(&mut self, name: &str) -> Result<bool> {
+        let deadline = Deadline::after(self.timeout);
+        self.writer.cancel_named(name, deadline)
     }
 
     /// Sets how long to busy-poll for a reply before blocking. Off by default.

@@ -1,4 +1,4 @@
-//! Scheduling and cancelling delayed messages.
+//! The times, names and handles of delayed messages, and the commands that schedule and cancel them.
 
 use std::{
     fmt,
@@ -9,12 +9,12 @@ use std::{
 use super::{
     encoder::{Encoder, protocol_error},
     marker::{Dedupe, invalid_marker},
+    record::Record,
 };
 use crate::{
     base::clock,
-    config::AclRole,
+    config::{AclRole, TopicSettings},
     error::{Error, ErrorKind, Result},
-    metrics::PublishCounter,
     net::scripts::{CANCEL_SCHEDULED, EvalMode, SCHEDULE},
     topic::delay::{DelayQueueKeys, LOCK_TTL, item},
     wire::{
@@ -39,9 +39,22 @@ const MAX_DELAY: Duration = Duration::from_hours(87_660);
 /// The script arguments for a [`DeliveryTime`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EncodedTime {
-    /// `after` or `at`.
+    /// `after`, `at` or `cancel`.
     mode: &'static [u8],
     ms: u64,
+}
+
+impl EncodedTime {
+    /// Marks a change of a transaction as a cancellation.
+    pub(super) const CANCEL: Self = Self {
+        mode: b"cancel",
+        ms: 0,
+    };
+
+    pub(super) fn encode_args(self, out: &mut Vec<u8>) {
+        resp::arg(out, self.mode);
+        resp::arg_number(out, self.ms);
+    }
 }
 
 impl DeliveryTime {
@@ -66,6 +79,48 @@ impl DeliveryTime {
             ms: clock::ceil_ms(time),
         })
     }
+
+    /// Like [`Self::encode`], but checks the limit on this host's clock, because a transaction must not fail on the server.
+    pub(super) fn encode_locally(self) -> Result<EncodedTime> {
+        match self {
+            Self::At(time) if time > clock::wall() + MAX_DELAY => Err(delay_too_long()),
+            _ => self.encode(),
+        }
+    }
+}
+
+const MAX_NAME_BYTES: usize = 1024;
+
+/// Fails unless a delayed message of `topic` can have this name.
+pub(crate) fn check_name(topic: &str, settings: &TopicSettings, name: &str) -> Result<()> {
+    if !settings.co_locate_partitions {
+        return Err(Error::config(format!(
+            "topic {topic:?} has co_locate_partitions false, so its partitions cannot share the names of delayed \
+             messages; schedule without a name, or use a co-located topic"
+        )));
+    }
+
+    let problem = match name.len() {
+        _ if name.trim().is_empty() => "must not be empty or blank".to_owned(),
+        n if n > MAX_NAME_BYTES => {
+            format!("has {n} bytes, more than {MAX_NAME_BYTES}; use a hash of it")
+        }
+        _ if item::is_generated_id(name) => {
+            "has the form of a generated ID; add a prefix".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    let reason = format!("the name of a delayed message {problem}");
+    Err(Error::new(ErrorKind::Argument, "publish", reason))
+}
+
+/// Fails if `record` has a dedupe ID, which would silently prevent a replacement.
+pub(crate) fn check_named_record(record: &Record<'_>) -> Result<()> {
+    if record.dedupe_marker().is_none() {
+        return Ok(());
+    }
+    let reason = "a delayed message cannot have both a name and a dedupe id; remove one of them";
+    Err(Error::new(ErrorKind::Argument, "publish", reason))
 }
 
 #[cold]
@@ -111,7 +166,7 @@ impl ScheduledMessage {
     /// Creates the handle of the `nth` message that an in-memory publisher schedules.
     #[cfg(feature = "testing")]
     pub(crate) fn in_memory(partition: u32, when: DeliveryTime, nth: u64) -> Result<Self> {
-        let ms = when.encode()?.ms;
+        let ms = when.encode_locally()?.ms;
         let due_ms = match when {
             DeliveryTime::After(_) => clock::unix_ms(clock::wall()) + ms,
             DeliveryTime::At(_) => ms,
@@ -135,7 +190,27 @@ impl ScheduledMessage {
 
     /// Parses the dedupe marker of a scheduled message.
     pub(super) fn parse_marker(found: &[u8], partition: u32) -> Option<Self> {
-        Self::parse(found.strip_prefix(b"~")?, partition).map(Self::into_repeated)
+        Self::parse(found.strip_prefix(b"~")?, partition)
+    }
+
+    /// Parses the reply for a message without a name. Leaves [`repeated`](Self::repeated) unset.
+    pub(super) fn from_reply(reply: ScriptReply<'_>, partition: u32) -> Result<Self> {
+        if !reply.is_repeated {
+            let unexpected =
+                || protocol_error("publish", "unexpected reply from the schedule script");
+            return Self::parse(reply.text, partition).ok_or_else(unexpected);
+        }
+
+        let from_published = |id: StreamId| Self {
+            partition,
+            due_ms: id.ms(),
+            added_us: 0,
+            token: 0,
+            repeated: false,
+        };
+        Self::parse_marker(reply.text, partition)
+            .or_else(|| StreamId::parse(reply.text).map(from_published))
+            .ok_or_else(invalid_marker)
     }
 
     /// Parses `<due> <id>`.
@@ -189,7 +264,7 @@ impl FromStr for ScheduledMessage {
     }
 }
 
-fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueKeys {
+pub(super) fn delay_queue_keys(encoder: &Encoder, partition: u32) -> DelayQueueKeys {
     DelayQueueKeys::new(&encoder.context().topic.keys, &encoder.hash_tag(partition))
 }
 
@@ -206,108 +281,104 @@ pub(super) fn encode_item(encoder: &Encoder, out: &mut Vec<u8>, entry: &Entry<'_
     });
 }
 
-/// Encodes the schedule command.
-pub(super) fn encode_schedule(
-    encoder: &Encoder,
-    out: &mut Vec<u8>,
-    item: &[u8],
-    marker: Dedupe<'_>,
-    partition: u32,
-    when: EncodedTime,
-    mode: EvalMode,
-) {
-    let keys = delay_queue_keys(encoder, partition);
-    SCHEDULE.begin(out, mode, 4, 6);
-    resp::arg(out, keys.queue.as_bytes());
-    resp::arg(out, keys.items.as_bytes());
-    resp::arg(out, keys.lock.as_bytes());
-    encoder.encode_marker_key(out, marker.id, partition);
-    resp::arg(out, when.mode);
-    resp::arg_number(out, when.ms);
-    resp::arg(out, item);
+/// Encodes the arguments with which a script takes the scheduler's lock.
+pub(super) fn encode_lock_args(encoder: &Encoder, out: &mut Vec<u8>) {
     resp::arg(out, encoder.context().scheduler_token.as_bytes());
     resp::arg_number(out, clock::ceil_ms(LOCK_TTL));
-    resp::arg_number(out, clock::ceil_ms(marker.ttl));
 }
 
-/// Parses the reply to [`encode_schedule`], and wakes the scheduler if it took the lease.
-pub(super) fn parse_schedule_reply(
-    encoder: &Encoder,
-    reply: Reply<'_>,
-    partition: u32,
-) -> Result<ScheduledMessage> {
-    let context = encoder.context();
-    let text = reply.contents();
-    if let Head::Error(_) = reply.head() {
-        let e = Error::server("publish", text);
-        return Err(encoder.context().target.advise_with(e, AclRole::Delay));
-    }
-    if text == b"far" {
-        return Err(delay_too_long());
-    }
-
-    if let Some(marker) = text.strip_prefix(b"=") {
-        let from_published = |id: StreamId| ScheduledMessage {
-            partition,
-            due_ms: id.ms(),
-            added_us: 0,
-            token: 0,
-            repeated: true,
-        };
-        let marker = ScheduledMessage::parse_marker(marker, partition)
-            .or_else(|| StreamId::parse(marker).map(from_published));
-        return marker.ok_or_else(invalid_marker);
-    }
-
-    let (text, took_lease) = match text.strip_suffix(b" !") {
-        Some(text) => (text, true),
-        None => (text, false),
-    };
-    let delayed = ScheduledMessage::parse(text, partition)
-        .ok_or_else(|| protocol_error("publish", "unexpected reply from the schedule script"))?;
-    if took_lease {
-        context.scheduler.wake();
-    }
-    Ok(delayed)
+/// A message that a publisher schedules.
+pub(super) struct NewItem<'a> {
+    pub(super) partition: u32,
+    pub(super) name: Option<&'a str>,
+    pub(super) when: EncodedTime,
+    /// See [`encode_item`].
+    pub(super) bytes: &'a [u8],
 }
 
-/// Counts a message and returns its handle. Without a dedupe ID, only an attempt of the same call can be repeated.
-pub(super) fn count_scheduled(
-    encoder: &Encoder,
-    mut message: ScheduledMessage,
-    has_dedupe_id: bool,
-) -> ScheduledMessage {
-    message.repeated &= has_dedupe_id;
-    let counter = if message.repeated {
-        PublishCounter::Repeated
-    } else {
-        PublishCounter::Scheduled
-    };
-    encoder.context().counts.add(counter, 1);
-    message
+impl NewItem<'_> {
+    /// Encodes the schedule command.
+    pub(super) fn encode(
+        &self,
+        encoder: &Encoder,
+        out: &mut Vec<u8>,
+        marker: Dedupe<'_>,
+        mode: EvalMode,
+    ) {
+        SCHEDULE.begin(out, mode, 4, 7);
+        delay_queue_keys(encoder, self.partition).encode(out);
+        encoder.encode_marker_key(out, marker.id, self.partition);
+
+        encode_lock_args(encoder, out);
+        self.when.encode_args(out);
+        resp::arg(out, self.name.unwrap_or_default().as_bytes());
+        resp::arg(out, self.bytes);
+        resp::arg_number(out, clock::ceil_ms(marker.ttl));
+    }
 }
 
 pub(super) fn encode_cancel(
     encoder: &Encoder,
     out: &mut Vec<u8>,
-    delayed: &ScheduledMessage,
+    partition: u32,
+    id: &str,
+    marker: Dedupe<'_>,
     mode: EvalMode,
 ) {
-    let keys = delay_queue_keys(encoder, delayed.partition);
-    CANCEL_SCHEDULED.begin(out, mode, 2, 1);
+    let keys = delay_queue_keys(encoder, partition);
+    CANCEL_SCHEDULED.begin(out, mode, 3, 2);
     resp::arg(out, keys.queue.as_bytes());
     resp::arg(out, keys.items.as_bytes());
-    resp::arg(out, delayed.id().as_bytes());
+    encoder.encode_marker_key(out, marker.id, partition);
+
+    resp::arg(out, id.as_bytes());
+    resp::arg_number(out, clock::ceil_ms(marker.ttl));
 }
 
-pub(super) fn parse_cancel_reply(encoder: &Encoder, head: Head, text: &[u8]) -> Result<bool> {
-    match (head, text) {
-        (Head::Scalar(_), b"0") => Ok(false),
-        (Head::Scalar(_), b"1") => Ok(true),
-        (Head::Error(_), _) => {
-            let e = Error::server("cancel", text);
-            Err(encoder.context().target.advise_with(e, AclRole::Delay))
+/// The reply of the schedule or cancel script.
+#[derive(Clone, Copy)]
+pub(super) struct ScriptReply<'a> {
+    text: &'a [u8],
+    /// If set, the script has changed nothing, and `text` is the value of its marker.
+    pub(super) is_repeated: bool,
+}
+
+impl<'a> ScriptReply<'a> {
+    /// Also wakes the scheduler if the script took its lock.
+    pub(super) fn parse(encoder: &Encoder, reply: Reply<'a>) -> Result<Self> {
+        let context = encoder.context();
+        let mut text = reply.contents();
+        match reply.head() {
+            Head::Error(_) => {
+                let e = Error::server("publish", text);
+                return Err(context.target.advise_with(e, AclRole::Delay));
+            }
+            Head::Text(_) if text == b"far" => return Err(delay_too_long()),
+            Head::Text(_) | Head::Scalar(_) => {}
+            _ => {
+                return Err(protocol_error(
+                    "publish",
+                    "unexpected reply from the script",
+                ));
+            }
         }
+
+        let marker = text.strip_prefix(b"=");
+        if let Some(rest) = text.strip_suffix(b" !") {
+            context.scheduler.wake();
+            text = rest;
+        }
+        Ok(Self {
+            text: marker.unwrap_or(text),
+            is_repeated: marker.is_some(),
+        })
+    }
+}
+
+pub(super) fn parse_cancel_reply(reply: ScriptReply<'_>) -> Result<bool> {
+    match reply.text {
+        b"0" => Ok(false),
+        b"1" => Ok(true),
         _ => Err(protocol_error(
             "cancel",
             "unexpected reply from the cancel script",
@@ -369,7 +440,7 @@ mod tests {
         assert_eq!((delayed.due(), delayed.partition()), (due, 3));
         let marker = format!("~{}", &text[2..]);
         let found = ScheduledMessage::parse_marker(marker.as_bytes(), 3).unwrap();
-        assert!(found.repeated() && found.id() == delayed.id());
+        assert_eq!(found, delayed);
 
         for bad in [
             "",

@@ -296,6 +296,12 @@ impl Encoder {
             .map_err(|e| self.add_context(e, partition))
     }
 
+    /// Fails unless the partition's delay queue has room for a message of `bytes`. Blocks like [`Self::admit`].
+    pub(super) fn admit_delayed(&self, partition: u32, bytes: usize, by: Deadline) -> Result<()> {
+        retention::admit_delayed(&self.context.topic, partition, bytes, by)
+            .map_err(|e| self.add_context(e, partition))
+    }
+
     /// Admits all messages of a transaction, or none. Call [`Self::debit_all`] after sending them.
     pub(crate) fn admit_all(&self, partitions: &[u32], deadline: Deadline) -> Result<()> {
         partitions.iter().try_for_each(|p| self.admit(*p, deadline))

@@ -22,6 +22,7 @@
 // partition.
 // Commands and replies: `encoder` (`XADD`), `claim_check`, `dedupe`, `delayed`,
 // `packer` and `durability`.
+// Delayed messages: `delay_calls` for publishers, and `delay_changes` for transactions.
 // `traits` lets tests replace a publisher.
 
 mod body;
@@ -32,7 +33,9 @@ mod connections;
 mod context;
 mod dedicated;
 mod dedupe;
-mod delayed;
+mod delay_calls;
+mod delay_changes;
+pub(crate) mod delayed;
 mod durability;
 mod encoder;
 mod marker;
@@ -63,6 +66,7 @@ pub(crate) use self::{
     call_slots::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS, SlotGuard},
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},
+    delay_changes::{DelayChange, QueueUpdate},
     durability::{DurableWait, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},

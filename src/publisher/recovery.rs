@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// If the old connection cannot be killed, the time for the server to execute its last request.
-const LATE_REQUEST_WAIT: Duration = Duration::from_millis(100);
+pub(super) const LATE_REQUEST_WAIT: Duration = Duration::from_millis(100);
 
 /// The lowest size at which Redis can be configured to close a connection.
 pub(crate) const MIN_SERVER_LIMIT: usize = 1 << 20;
@@ -240,7 +240,7 @@ impl Doubt {
     }
 }
 
-fn count_possible_duplicate(encoder: &Encoder) {
+pub(super) fn count_possible_duplicate(encoder: &Encoder) {
     let context = encoder.context();
     context.counts.add(PublishCounter::PossibleDuplicates, 1);
     log::warn_throttled!(

@@ -223,7 +223,8 @@ impl Publisher {
 
     /// Stores a message in Redis for later delivery. It is invisible to consumers until it is due.
     ///
-    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run scripts.
+    /// Blocks for one round trip, or two if the script is not cached. Requires permission to run scripts. In a transactional
+    /// handler, use [`HandlerTransaction::schedule`](crate::state::HandlerTransaction::schedule) instead.
     ///
     /// - Every process that uses the topic polls for due messages about once per second. The holder
     ///   of a 3 s lock publishes them; scheduling the next due message takes the lock. Delivery
@@ -265,6 +266,28 @@ impl Publisher {
         writer.schedule(record, when, deadline)
     }
 
+    /// Like [`schedule`](Self::schedule), but replaces the topic's delayed message with this `name`, if there is one.
+    ///
+    /// The new message can have another time, key and partition. A name has 1 to 1024 bytes, and is free again once its
+    /// message is published or cancelled. Messages with the same due time are ordered by name. See [timers](crate::guide::timers).
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`schedule`](Self::schedule). Returns [`Argument`](ErrorKind::Argument) if the name is invalid or the record has a
+    /// dedupe ID, and [`Config`](ErrorKind::Config) if the topic has `co_locate_partitions = false`.
+    pub fn schedule_named(
+        &self,
+        name: &str,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()> {
+        let shared = &*self.shared;
+        let deadline = Deadline::after(self.timeout);
+        let writer = shared.writer(deadline);
+        let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
+        writer.schedule_named(name, record, when, deadline)
+    }
+
     /// Cancels a delayed message that any publisher scheduled on this topic.
     ///
     /// Returns `true` if it will never be published, or `false` if it was already published or
@@ -281,6 +304,18 @@ impl Publisher {
         let writer = self.shared.writer(deadline);
         let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
         writer.cancel(delayed, deadline)
+    }
+
+    /// Like [`cancel`](Self::cancel), for the message that any process has scheduled on this topic with `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`cancel`](Self::cancel), or if [`schedule_named`](Self::schedule_named) would refuse the name or the topic.
+    pub fn cancel_named(&self, name: &str) -> Result<bool> {
+        let deadline = Deadline::after(self.timeout);
+        let writer = self.shared.writer(deadline);
+        let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
+        writer.cancel_named(name, deadline)
     }
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.

@@ -11,37 +11,33 @@ use super::{
     call_slots::CallSlot,
     context::{EncodeBuffers, PublishContext},
     dedupe::PublishAck,
-    delayed::{self, DeliveryTime, ScheduledMessage},
-    durability::not_durable,
     encoder::{Encoder, parse_xadd_reply},
-    marker::Dedupe,
     pipeline::{CHUNK_BYTES, Pipeline},
     record::Record,
     recovery::{RoutedResult, SendResult, resolve},
-    topic_connection::{Timeouts, TopicConnection, release_if_large},
+    topic_connection::{Timeouts, TopicConnection},
 };
 use crate::{
-    base::{Deadline, random},
+    base::Deadline,
     error::{Error, ErrorKind, Outcome, Result},
     net::{
         RedirectState, is_redirect,
-        scripts::{EvalMode, is_missing_script, with_eval_fallback},
+        scripts::{EvalMode, is_missing_script},
     },
-    topic::retention::admit_delayed,
 };
 
 /// Publishes to one topic, for one caller at a time.
 #[derive(Debug)]
 pub(super) struct TopicWriter {
     pub(super) connection: TopicConnection,
-    pipeline: Pipeline,
+    pub(super) pipeline: Pipeline,
     /// The partition and result of each message of the current chunk.
     results: Vec<RoutedResult>,
     /// The partitions in which a message of the current batch has failed, and the error for the later ones.
     blocked: BTreeMap<u32, Error>,
-    encode_buffers: EncodeBuffers,
+    pub(super) encode_buffers: EncodeBuffers,
     /// Scratch buffer for delay queue items.
-    item: Vec<u8>,
+    pub(super) item: Vec<u8>,
 }
 
 impl CallSlot for TopicWriter {
@@ -157,117 +153,9 @@ impl TopicWriter {
         self.results.swap_remove(0).result.into_result()
     }
 
-    /// Adds a message to its delay queue.
-    pub(super) fn schedule(
-        &mut self,
-        record: &Record<'_>,
-        when: DeliveryTime,
-        deadline: Deadline,
-    ) -> Result<ScheduledMessage> {
-        let context = Arc::clone(self.context());
-        // The item may be published before a resend arrives, so a marker has to outlast the call.
-        let mut id = [0; 32];
-        let _ = hex::encode_to_slice(random::bytes::<16>(), &mut id);
-        let marker = Dedupe {
-            id: &id,
-            ttl: 2 * deadline
-                .timeout()
-                .max(context.timeout)
-                .max(Duration::from_secs(1)),
-        };
-
-        // A resend must go to the same partition.
-        let mut partition = None;
-        let attempt = |w: &mut Self| w.try_schedule(record, when, marker, &mut partition, deadline);
-        let schedule = || self.repeat(deadline, attempt);
-        let scheduled = context.with_span(slice::from_ref(record), schedule, error_of);
-        self.connection.mark_idle();
-        scheduled.inspect_err(|e| context.counts.count_failure(e))
-    }
-
-    fn try_schedule(
-        &mut self,
-        record: &Record<'_>,
-        when: DeliveryTime,
-        marker: Dedupe<'_>,
-        partition: &mut Option<u32>,
-        deadline: Deadline,
-    ) -> Result<ScheduledMessage> {
-        let connection = &mut self.connection;
-        let pipeline = &mut self.pipeline;
-        let item = &mut self.item;
-        let when = when
-            .encode()
-            .map_err(|e| connection.context().add_context(e))?;
-        let (entry, dedupe) = connection
-            .context()
-            .entry_with_dedupe(record, &mut self.encode_buffers)?;
-        let encoder = connection.ensure_ready(deadline)?;
-        encoder.require_plain("delayed messages")?;
-
-        let routed = encoder.route(record, || encoder.next_partition())?;
-        let partition = *partition.get_or_insert(routed);
-        admit_delayed(&encoder.context().topic, partition, record.size(), deadline)
-            .map_err(|e| encoder.add_context(e, partition))?;
-        delayed::encode_item(&encoder, item, &entry, partition);
-
-        let marker = dedupe.unwrap_or(marker);
-        let scheduled = with_eval_fallback(|mode| {
-            pipeline.run_one(
-                connection,
-                reply_deadline(record.size(), deadline),
-                |out| delayed::encode_schedule(&encoder, out, item, marker, partition, when, mode),
-                |reply| delayed::parse_schedule_reply(&encoder, reply, partition),
-            )
-        });
-
-        release_if_large(item);
-        let found = scheduled.map_err(|e| encoder.add_context(e, partition))?;
-        let scheduled = delayed::count_scheduled(&encoder, found, dedupe.is_some());
-        connection
-            .confirm(found.repeated().then_some(partition), deadline)
-            .map_err(|e| not_durable(&e, &[], Some(scheduled)))?;
-        Ok(scheduled)
-    }
-
-    /// Removes a message from its delay queue and returns whether it was present.
-    pub(super) fn cancel(
-        &mut self,
-        message: &ScheduledMessage,
-        deadline: Deadline,
-    ) -> Result<bool> {
-        // After an unknown outcome, a repeated attempt could not report whether the message was published.
-        let cancelled = self.repeat(deadline, |w| match w.try_cancel(message, deadline) {
-            Err(e) if e.outcome() == Outcome::NotApplied => Err(e),
-            done => Ok(done),
-        });
-        self.connection.mark_idle();
-        cancelled.flatten().map_err(|e| e.with_operation("cancel"))
-    }
-
-    fn try_cancel(&mut self, message: &ScheduledMessage, deadline: Deadline) -> Result<bool> {
-        let connection = &mut self.connection;
-        let pipeline = &mut self.pipeline;
-        let encoder = connection.ensure_ready(deadline)?;
-        let partition = encoder.check_partition(message.partition())?;
-        let cancelled = with_eval_fallback(|mode| {
-            pipeline.run_one(
-                connection,
-                deadline,
-                |out| delayed::encode_cancel(&encoder, out, message, mode),
-                |reply| delayed::parse_cancel_reply(&encoder, reply.head(), reply.contents()),
-            )
-        });
-        let cancelled = cancelled.map_err(|e| encoder.add_context(e, partition))?;
-        connection
-            .confirm((!cancelled).then_some(partition), deadline)
-            .map_err(|e| not_durable(&e, &[], None))?;
-        Ok(cancelled)
-    }
-
     /// Repeats an idempotent operation during an outage, until the deadline.
     #[inline]
-    fn repeat<T>(
+    pub(super) fn repeat<T>(
         &mut self,
         deadline: Deadline,
         mut attempt: impl FnMut(&mut Self) -> Result<T>,
@@ -537,7 +425,7 @@ impl TopicWriter {
 
 /// Returns the deadline for the reply to `bytes` of messages. Large ones may need all the time for one attempt.
 #[inline]
-fn reply_deadline(bytes: usize, deadline: Deadline) -> Deadline {
+pub(super) fn reply_deadline(bytes: usize, deadline: Deadline) -> Deadline {
     if bytes > 2 * CHUNK_BYTES {
         deadline
     } else {

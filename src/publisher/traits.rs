@@ -41,6 +41,20 @@ pub trait Publish: Send + Sync {
     /// See [`Publisher::cancel`].
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool>;
 
+    /// Stores a record for later delivery, in place of the one with this name.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::schedule_named`].
+    fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()>;
+
+    /// Cancels the delayed message with this name and returns whether there was one.
+    ///
+    /// # Errors
+    ///
+    /// See [`Publisher::cancel_named`].
+    fn cancel_named(&self, name: &str) -> Result<bool>;
+
     /// Publishes messages in order and returns a result for each. See [`Publisher::send_batch`].
     #[must_use = "individual messages may have failed"]
     fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
@@ -101,6 +115,14 @@ impl Publish for Publisher {
         self.cancel(delayed)
     }
 
+    fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
+        self.schedule_named(name, record, when)
+    }
+
+    fn cancel_named(&self, name: &str) -> Result<bool> {
+        self.cancel_named(name)
+    }
+
     fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
         self.send_batch(records)
     }
@@ -122,6 +144,16 @@ impl Publish for std::sync::Mutex<DedicatedPublisher> {
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
         let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
         publisher.cancel(delayed)
+    }
+
+    fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
+        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        publisher.schedule_named(name, record, when)
+    }
+
+    fn cancel_named(&self, name: &str) -> Result<bool> {
+        let mut publisher = self.lock().unwrap_or_else(PoisonError::into_inner);
+        publisher.cancel_named(name)
     }
 
     fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {
@@ -158,6 +190,14 @@ macro_rules! forward {
 
             fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
                 P::cancel(self, delayed)
+            }
+
+            fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
+                P::schedule_named(self, name, record, when)
+            }
+
+            fn cancel_named(&self, name: &str) -> Result<bool> {
+                P::cancel_named(self, name)
             }
 
             fn send_batch(&self, records: &[Record<'_>]) -> Vec<Result<PublishAck>> {

@@ -17,8 +17,8 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{Connection, Target, add_encoded_context, commands},
     publisher::{
-        DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT, PublishContext, Record,
-        release_if_large,
+        DelayChange, DeliveryTime, DurableWait, EncodeBuffers, Encoder, MIN_SERVER_LIMIT,
+        PublishContext, QueueUpdate, Record, release_if_large,
     },
     services::Context,
     wire::{
@@ -78,6 +78,12 @@ struct Effects {
     keys: Vec<u64>,
     /// The hashes of the other arguments, in case one of them is a key too.
     args: Vec<u64>,
+    timers: Vec<DelayChange>,
+    timer_bytes: usize,
+    /// The first consumed message with a timer.
+    first_with_timer: Option<StreamId>,
+    /// The commands that the commit has encoded for `timers`.
+    updates: Vec<QueueUpdate>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -86,6 +92,8 @@ struct Origin {
     message: StreamId,
     /// Set if the command publishes a message.
     output: Option<Output>,
+    /// The index in [`Effects::updates`], if the command changes a delay queue.
+    update: Option<usize>,
 }
 
 /// A message that a handler publishes.
@@ -104,6 +112,30 @@ impl Effects {
         self.origins.clear();
         self.keys.clear();
         self.args.clear();
+        self.timers.clear();
+        self.timer_bytes = 0;
+        self.first_with_timer = None;
+        self.updates.clear();
+    }
+
+    fn add_timer(&mut self, change: DelayChange) {
+        self.timer_bytes += change.size();
+        self.timers.push(change);
+    }
+
+    /// Turns the timers into commands.
+    fn encode_timers(&mut self) {
+        let Some(message) = self.first_with_timer else {
+            return;
+        };
+
+        self.updates = QueueUpdate::encode_all(&self.timers, &mut self.encoded);
+        self.timer_bytes = 0;
+        self.origins.extend((0..self.updates.len()).map(|i| Origin {
+            message,
+            update: Some(i),
+            ..Origin::default()
+        }));
     }
 }
 
@@ -195,7 +227,7 @@ impl BatchTransaction {
     }
 
     pub(crate) fn completed_bytes(&self) -> usize {
-        self.completed.encoded.len() + self.state.written_bytes()
+        self.completed.encoded.len() + self.completed.timer_bytes + self.state.written_bytes()
     }
 
     /// Runs a read and adds it as a condition, without a commit.
@@ -323,15 +355,7 @@ impl BatchTransaction {
     }
 
     pub(crate) fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
-        let known = self
-            .topics
-            .iter()
-            .position(|t| t.context().topic.name == topic);
-        let index = match known {
-            Some(index) => index,
-            None => self.open_topic(topic)?,
-        };
-        self.topics[index].refresh();
+        let index = self.topic_index(topic)?;
         let encoder = &self.topics[index];
         let current = &mut self.current;
         let context = encoder.context();
@@ -360,6 +384,44 @@ impl BatchTransaction {
             ..Origin::default()
         });
         Ok(())
+    }
+
+    pub(crate) fn schedule(
+        &mut self,
+        topic: &str,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()> {
+        let index = self.topic_index(topic)?;
+        let encoder = &self.topics[index];
+        let keyless = || encoder.next_partition();
+        let change = DelayChange::schedule(encoder, name, record, when, keyless, self.deadline())
+            .inspect_err(|e| encoder.context().counts.count_failure(e))?;
+
+        self.current.add_timer(change);
+        Ok(())
+    }
+
+    pub(crate) fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()> {
+        let index = self.topic_index(topic)?;
+        let change = DelayChange::cancel_named(&self.topics[index], name)?;
+        self.current.add_timer(change);
+        Ok(())
+    }
+
+    /// Returns the index of the topic's current encoder. Opens the topic on first use.
+    fn topic_index(&mut self, topic: &str) -> Result<usize> {
+        let known = self
+            .topics
+            .iter()
+            .position(|t| t.context().topic.name == topic);
+        let index = match known {
+            Some(index) => index,
+            None => self.open_topic(topic)?,
+        };
+        self.topics[index].refresh();
+        Ok(index)
     }
 
     #[cold]
@@ -401,6 +463,11 @@ impl BatchTransaction {
             completed.args.extend_from_slice(&current.args);
             let origins = current.origins.iter().map(|o| Origin { message, ..*o });
             completed.origins.extend(origins);
+
+            for change in current.timers.drain(..) {
+                completed.first_with_timer.get_or_insert(message);
+                completed.add_timer(change);
+            }
         }
         current.clear_writes();
     }
@@ -419,6 +486,7 @@ impl BatchTransaction {
     pub(crate) fn is_empty(&self) -> bool {
         self.completed.reads.is_empty()
             && self.completed.origins.is_empty()
+            && self.completed.timers.is_empty()
             && self.state.is_empty()
     }
 
@@ -430,6 +498,7 @@ impl BatchTransaction {
         before: &[Command],
         after: &[Command],
     ) -> Result<BatchResult> {
+        self.completed.encode_timers();
         let bytes = self.completed_bytes();
         let (unchanged, mut writes) = self.state.take_commit();
         self.completed
@@ -462,7 +531,7 @@ impl BatchTransaction {
         let mut c = self
             .target
             .connect(CLIENT_NAME, None, deadline.remaining())?;
-        begin(&mut c, &[], deadline)?.holds?;
+        begin(&mut c, &[], &[], deadline)?.holds?;
 
         let encode = |out: &mut Vec<u8>| {
             for command in writes {
@@ -487,7 +556,7 @@ impl BatchTransaction {
         let deadline = self.deadline();
         let c = &mut self.connection;
         let effects = &self.completed;
-        let begun = begin(c, &effects.reads, deadline)?;
+        let begun = begin(c, &effects.reads, &effects.updates, deadline)?;
 
         // Both `EXEC` and `DISCARD` end all watches.
         self.is_watching = false;
@@ -555,6 +624,9 @@ impl BatchTransaction {
                 (Ok(Head::Text(text)), Some(output)) => {
                     let id = StreamId::parse(text.of(reply)).ok_or_else(mismatched_reply)?;
                     self.topics[output.topic].count_stored(output.partition, id);
+                }
+                (Ok(Head::Scalar(took_lock)), _) if let Some(update) = origin.update => {
+                    effects.updates[update].finish(took_lock.of(reply) == b"1");
                 }
                 _ => {}
             }

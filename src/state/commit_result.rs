@@ -44,7 +44,7 @@ pub struct Committed {
 #[non_exhaustive]
 pub struct PartialFailure {
     /// The 0-based index of the first failed command. Publish commands are numbered after all user
-    /// commands.
+    /// commands, and one command for all timers follows them.
     pub command: usize,
     /// The ID of each message in the order added, or `None` if it was not published.
     pub published: Vec<Option<StreamId>>,

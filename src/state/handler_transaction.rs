@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind, Result},
-    publisher::Record,
+    publisher::{DeliveryTime, Record},
     wire::Keys,
 };
 
@@ -22,9 +22,17 @@ pub(crate) trait TransactionBackend {
     fn read(&mut self, command: &Command) -> Result<Reply>;
     fn command(&mut self, command: &Command) -> Result<()>;
     fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()>;
+    fn schedule(
+        &mut self,
+        topic: &str,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()>;
+    fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()>;
 }
 
-/// The state changes and outputs of one message in a
+/// The state changes, outputs and timers of one message in a
 /// [transactional handler](crate::consumer::ConsumerBuilder::transactional_handler).
 ///
 /// They are buffered. If the handler succeeds, they are committed together with the consumer's
@@ -156,6 +164,45 @@ impl<'a> HandlerTransaction<'a> {
     /// Fails if the message is invalid or has a dedupe ID, or if the topic is full or in another cluster slot.
     pub fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
         self.backend.send(topic, record)
+    }
+
+    /// Adds a message to publish to `topic` at a later time. A delay counts from the commit. See [timers](crate::guide::timers).
+    ///
+    /// Blocks like [`send`](Self::send).
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`send`](Self::send). Returns [`ErrorKind::Argument`] if the time is before 1970 or more than 10 years ahead.
+    pub fn schedule(&mut self, topic: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
+        self.backend.schedule(topic, None, record, when)
+    }
+
+    /// Like [`schedule`](Self::schedule), but replaces the delayed message of `topic` with this `name`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`schedule`](Self::schedule), or if the topic has `co_locate_partitions = false`. Returns
+    /// [`ErrorKind::Argument`] if the name is blank or has more than 1024 bytes.
+    pub fn schedule_named(
+        &mut self,
+        topic: &str,
+        name: &str,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()> {
+        self.backend.schedule(topic, Some(name), record, when)
+    }
+
+    /// Cancels the delayed message of `topic` with this `name` at the commit, if there is one.
+    ///
+    /// A message that is already published still arrives, so its handler must check the state. Blocks only to create the
+    /// topic on first use.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`schedule_named`](Self::schedule_named) would refuse the name or the topic.
+    pub fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()> {
+        self.backend.cancel_named(topic, name)
     }
 }
 

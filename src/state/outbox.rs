@@ -6,7 +6,7 @@ use super::{
     command::{Command, Reply},
     commit_result::CommitResult,
     condition::Condition,
-    transaction::{TransactionConnection, TransactionParts},
+    transaction::{Timer, TransactionConnection, TransactionParts},
 };
 use crate::{
     base::{Deadline, exponential},
@@ -14,8 +14,8 @@ use crate::{
     metrics::{PublishCounter, PublishCounts},
     net::{Connection, Pool, Target},
     publisher::{
-        CallSlots, MAX_CONCURRENT_CALLS, PublishContext, Record, SlotGuard, TopicConnection,
-        error_of,
+        CallSlots, DeliveryTime, MAX_CONCURRENT_CALLS, PublishContext, Record, ScheduledMessage,
+        SlotGuard, TopicConnection, error_of,
     },
     services::{Context, SetUp},
 };
@@ -284,6 +284,34 @@ impl Transaction {
         self
     }
 
+    /// Copies a message to [schedule](crate::Publisher::schedule) at the commit. See [timers](crate::guide::timers).
+    pub fn schedule(mut self, record: &Record<'_>, when: DeliveryTime) -> Self {
+        let timer = Timer::schedule(None, record, when);
+        self.parts.timers.push(timer);
+        self
+    }
+
+    /// Like [`schedule`](Self::schedule), but [replaces](crate::Publisher::schedule_named) the delayed message with this name.
+    pub fn schedule_named(mut self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Self {
+        let timer = Timer::schedule(Some(name), record, when);
+        self.parts.timers.push(timer);
+        self
+    }
+
+    /// Cancels a delayed message at the commit, unless it is already published.
+    pub fn cancel(mut self, delayed: &ScheduledMessage) -> Self {
+        let timer = Timer::Cancel(*delayed);
+        self.parts.timers.push(timer);
+        self
+    }
+
+    /// Cancels the delayed message with this name at the commit, if there is one.
+    pub fn cancel_named(mut self, name: &str) -> Self {
+        let timer = Timer::CancelNamed(name.to_owned());
+        self.parts.timers.push(timer);
+        self
+    }
+
     /// Executes the transaction if all its conditions hold.
     ///
     /// Blocks for two round trips. The total, including any wait for an unreachable server, is limited by
@@ -291,8 +319,8 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// - Before sending: [`ErrorKind::Argument`] if the transaction is empty, a command is not allowed
-    ///   or a key is in another slot; [`ErrorKind::TooLarge`] for an oversized message.
+    /// - Before sending: [`ErrorKind::Argument`] if the transaction is empty, a command is not allowed,
+    ///   a key is in another slot, or a timer has an invalid name or time; [`ErrorKind::TooLarge`] for an oversized message.
     /// - [`Outcome::NotApplied`](crate::Outcome::NotApplied): the transaction was not fully sent,
     ///   or Redis rejected it. A rejection has the code and key of the first rejected command.
     /// - [`Outcome::Unknown`](crate::Outcome::Unknown): the reply was lost. Read the state to find
@@ -317,7 +345,7 @@ impl Transaction {
             context.target.add_context(e.with_operation("outbox"))
         });
         if let Err(e) = &commit {
-            count_failed(&context.counts, e, parts.messages.len());
+            count_failed(&context.counts, e, parts.messages.len() + parts.scheduled());
         }
         commit
     }
@@ -369,6 +397,39 @@ impl Update {
     /// Copies a message to publish at the commit.
     pub fn send(&mut self, record: &Record<'_>) -> &mut Self {
         self.0.parts.add_record(record);
+        self
+    }
+
+    /// Copies a message to [schedule](crate::Publisher::schedule) at the commit. See [timers](crate::guide::timers).
+    pub fn schedule(&mut self, record: &Record<'_>, when: DeliveryTime) -> &mut Self {
+        let timer = Timer::schedule(None, record, when);
+        self.0.parts.timers.push(timer);
+        self
+    }
+
+    /// Like [`schedule`](Self::schedule), but [replaces](crate::Publisher::schedule_named) the delayed message with this name.
+    pub fn schedule_named(
+        &mut self,
+        name: &str,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> &mut Self {
+        let timer = Timer::schedule(Some(name), record, when);
+        self.0.parts.timers.push(timer);
+        self
+    }
+
+    /// Cancels a delayed message at the commit, unless it is already published.
+    pub fn cancel(&mut self, delayed: &ScheduledMessage) -> &mut Self {
+        let timer = Timer::Cancel(*delayed);
+        self.0.parts.timers.push(timer);
+        self
+    }
+
+    /// Cancels the delayed message with this name at the commit, if there is one.
+    pub fn cancel_named(&mut self, name: &str) -> &mut Self {
+        let timer = Timer::CancelNamed(name.to_owned());
+        self.0.parts.timers.push(timer);
         self
     }
 

@@ -18,8 +18,9 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write},
     publisher::{
-        CallSlot, EncodeBuffers, Encoder, PublishContext, Record, TopicConnection, not_durable,
-        release_if_large, requires_reconnect,
+        CallSlot, DelayChange, DeliveryTime, EncodeBuffers, Encoder, PublishContext, QueueUpdate,
+        Record, ScheduledMessage, TopicConnection, not_durable, release_if_large,
+        requires_reconnect,
     },
     wire::{StreamId, hash_tag, resp},
 };
@@ -29,6 +30,38 @@ pub(super) struct TransactionParts {
     pub(super) conditions: Vec<Condition>,
     pub(super) commands: Vec<Command>,
     pub(super) messages: Vec<Record<'static>>,
+    pub(super) timers: Vec<Timer>,
+}
+
+/// A change of a delayed message, before it is validated.
+#[derive(Debug)]
+pub(super) enum Timer {
+    /// With the name, if there is one.
+    Schedule(Option<String>, Box<Record<'static>>, DeliveryTime),
+    Cancel(ScheduledMessage),
+    CancelNamed(String),
+}
+
+impl Timer {
+    pub(super) fn schedule(name: Option<&str>, record: &Record<'_>, when: DeliveryTime) -> Self {
+        let record = Box::new(record.clone().into_owned());
+        Self::Schedule(name.map(str::to_owned), record, when)
+    }
+
+    fn prepare(
+        &self,
+        encoder: &Arc<Encoder>,
+        keyless: impl FnOnce() -> u32,
+        deadline: Deadline,
+    ) -> Result<DelayChange> {
+        match self {
+            Self::Schedule(name, record, when) => {
+                DelayChange::schedule(encoder, name.as_deref(), record, *when, keyless, deadline)
+            }
+            Self::Cancel(message) => DelayChange::cancel(encoder, message),
+            Self::CancelNamed(name) => DelayChange::cancel_named(encoder, name),
+        }
+    }
 }
 
 impl TransactionParts {
@@ -37,7 +70,16 @@ impl TransactionParts {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.conditions.is_empty() && self.commands.is_empty() && self.messages.is_empty()
+        self.conditions.is_empty()
+            && self.commands.is_empty()
+            && self.messages.is_empty()
+            && self.timers.is_empty()
+    }
+
+    /// Returns the number of messages to schedule.
+    pub(super) fn scheduled(&self) -> usize {
+        let is_new = |timer: &&Timer| matches!(timer, Timer::Schedule(..));
+        self.timers.iter().filter(is_new).count()
     }
 
     /// Runs the checks that need no server.
@@ -80,9 +122,13 @@ impl TransactionParts {
 
     /// Adds the index, name and key of command `i` to an error.
     fn add_command_context(&self, e: Error, i: usize, routes: &TransactionRoutes<'_>) -> Error {
+        let first_update = self.commands.len() + self.messages.len();
         let (name, key) = match self.commands.get(i) {
             Some(c) => (c.name(), c.keys().next()),
-            None => ("XADD".into(), Some(routes.stream(i - self.commands.len()))),
+            None if i < first_update => {
+                ("XADD".into(), Some(routes.stream(i - self.commands.len())))
+            }
+            None => ("EVAL".into(), Some(routes.updates[i - first_update].key())),
         };
         let e = in_step(&format!("command {i} of the transaction, {name}"), e);
         match key {
@@ -101,6 +147,9 @@ struct TransactionRoutes<'a> {
     encoder: &'a Encoder,
     /// The partition of each message.
     partitions: Vec<u32>,
+    /// The commands for the timers, which follow the messages.
+    updates: Vec<QueueUpdate>,
+    encoded_updates: Vec<u8>,
 }
 
 impl TransactionRoutes<'_> {
@@ -168,7 +217,7 @@ impl TransactionConnection {
     fn try_commit(&mut self, parts: &TransactionParts, deadline: Deadline) -> Result<CommitResult> {
         let encoder = self.connection.ensure_ready(deadline)?;
         self.context.check_transactions()?; // The server may have been unreachable at the start.
-        let routes = self.route(parts, &encoder)?;
+        let routes = self.route(parts, &encoder, deadline)?;
         encoder.admit_all(&routes.partitions, deadline)?;
         let result = self.execute(parts, &routes, deadline);
         encoder.debit_all(&routes.partitions, &parts.messages);
@@ -196,7 +245,7 @@ impl TransactionConnection {
 
         // Nothing is written before `EXEC`, so this step can be repeated.
         let begun = self.connection.request(Repeat::Always, deadline, |c, by| {
-            begin(c, &parts.conditions, by)
+            begin(c, &parts.conditions, &routes.updates, by)
         });
 
         // On an early return or a panic, dropping the connection discards its `WATCH` and `MULTI`
@@ -229,7 +278,7 @@ impl TransactionConnection {
             .and_then(|()| c.send(&self.out, deadline.io_timeout()));
         sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
 
-        let queued = parts.commands.len() + parts.messages.len();
+        let queued = parts.commands.len() + parts.messages.len() + routes.updates.len();
         let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
             self.connection.return_connection(c);
@@ -246,26 +295,31 @@ impl TransactionConnection {
     fn route<'e>(
         &self,
         parts: &TransactionParts,
-        encoder: &'e Encoder,
+        encoder: &'e Arc<Encoder>,
+        deadline: Deadline,
     ) -> Result<TransactionRoutes<'e>> {
         let spread = !self.context.topic.settings.co_locate_partitions;
-        let mut partitions: Vec<u32> = Vec::with_capacity(parts.messages.len());
+        let keyless = |partitions: &[u32]| match partitions.first() {
+            // One transaction cannot span slots.
+            Some(p) if spread => *p,
+            _ => encoder.next_partition(),
+        };
+
+        let mut partitions = Vec::with_capacity(parts.messages.len() + parts.timers.len());
         for m in &parts.messages {
             encoder.require_plain("transactions")?;
-            let keyless = || match partitions.first() {
-                // One transaction cannot span slots.
-                Some(p) if spread => *p,
-                _ => encoder.next_partition(),
-            };
-            partitions.push(encoder.route(m, keyless)?);
+            partitions.push(encoder.route(m, || keyless(&partitions))?);
         }
 
-        let routes = TransactionRoutes {
-            encoder,
-            partitions,
-        };
-        if spread && let Some(&first) = routes.partitions.first() {
-            if let Some(other) = routes.partitions.iter().find(|p| **p != first) {
+        let mut changes = Vec::with_capacity(parts.timers.len());
+        for timer in &parts.timers {
+            let change = timer.prepare(encoder, || keyless(&partitions), deadline)?;
+            partitions.push(change.partition());
+            changes.push(change);
+        }
+
+        if spread && let Some(&first) = partitions.first() {
+            if let Some(other) = partitions.iter().find(|p| **p != first) {
                 let reason = format!(
                     "the messages go to partitions {first} and {other}, which co_locate_partitions=false \
                      spreads over slots: a transaction cannot span slots, so give them one key or one \
@@ -276,10 +330,17 @@ impl TransactionConnection {
             parts.check_slot(encoder.stream(first))?;
         }
 
-        Ok(routes)
+        partitions.truncate(parts.messages.len());
+        let mut encoded_updates = Vec::new();
+        Ok(TransactionRoutes {
+            encoder,
+            partitions,
+            updates: QueueUpdate::encode_all(&changes, &mut encoded_updates),
+            encoded_updates,
+        })
     }
 
-    /// Encodes the user commands, the messages and `EXEC`.
+    /// Encodes the user commands, the messages, the timers and `EXEC`.
     fn encode(&mut self, parts: &TransactionParts, routes: &TransactionRoutes<'_>) -> Result<()> {
         let out = &mut self.out;
         out.clear();
@@ -292,18 +353,20 @@ impl TransactionConnection {
             routes.encoder.append(out, &entry, *partition);
         }
 
+        out.extend_from_slice(&routes.encoded_updates);
         resp::encode_command(out, &[b"EXEC"]);
         Ok(())
     }
 }
 
-/// Sends `WATCH`, the condition reads and `MULTI`.
+/// Sends `WATCH`, the condition reads, the checks of `updates` and `MULTI`.
 ///
 /// This needs its own round trip: after a rejected `MULTI`, pipelined commands would run
 /// outside a transaction.
 pub(super) fn begin(
     c: &mut Connection,
     conditions: &[Condition],
+    updates: &[QueueUpdate],
     deadline: Deadline,
 ) -> Result<BeginResult> {
     let keys: Vec<&[u8]> = conditions.iter().flat_map(|c| c.read().keys()).collect();
@@ -319,14 +382,27 @@ pub(super) fn begin(
         for condition in conditions {
             condition.read().encode(out);
         }
+        for update in updates {
+            update.encode_check(out);
+        }
 
         resp::encode_command(out, &[b"MULTI"]);
-        usize::from(!keys.is_empty()) + conditions.len() + 1
+        usize::from(!keys.is_empty()) + conditions.len() + updates.len() + 1
     });
     let values = sent.and_then(|n| c.read_replies(n, deadline.io_timeout()));
-    let values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+    let mut values = values.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
     c.defer_reauthentication();
-    Ok(parse_begin_replies(conditions, values))
+
+    let multi = values.len() - 1;
+    let refusal = values
+        .drain(multi - updates.len()..multi)
+        .zip(updates)
+        .find_map(|(reply, update)| Some(update.explain(reply.err()?)));
+    let mut begun = parse_begin_replies(conditions, values);
+    if let (Ok(true), Some(e)) = (&begun.holds, refusal) {
+        begun.holds = Err(e);
+    }
+    Ok(begun)
 }
 
 /// Discards a transaction that has no queued commands. After an error, dropping the connection has the same effect.
@@ -354,6 +430,13 @@ fn split_exec_reply(
             _ => None,
         });
 
+    let updated = replies.split_off(parts.commands.len() + parts.messages.len());
+    for (reply, update) in updated.iter().zip(&routes.updates) {
+        if let Reply::Int(took_lock) = reply {
+            update.finish(*took_lock == 1);
+        }
+    }
+
     let ids = replies.drain(parts.commands.len()..);
     let published: Vec<_> = ids.map(|id| parse_xadd_reply(&id)).collect::<Result<_>>()?;
     for (id, partition) in published.iter().zip(&routes.partitions) {
@@ -371,7 +454,7 @@ fn split_exec_reply(
     };
 
     let e = parts.add_command_context(e, command, routes);
-    if parts.commands.is_empty() && published.iter().all(Option::is_none) {
+    if parts.commands.is_empty() && updated.is_empty() && published.iter().all(Option::is_none) {
         return Err(e);
     }
 

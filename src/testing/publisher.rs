@@ -16,6 +16,7 @@ use crate::{
     publisher::{
         DeliveryTime, Enqueue, FlushReport, Publish, PublishAck, Record, ScheduledMessage,
         check_marker,
+        delayed::{check_name, check_named_record},
         routing::{check_partition, check_routing, route},
     },
     wire::{
@@ -47,13 +48,34 @@ struct MemoryTopic {
     stored: Vec<TestMessage>,
     total_stored: u64,
     queued: Vec<TestMessage>,
-    /// Sorted by due time.
-    scheduled: Vec<(ScheduledMessage, TestMessage)>,
+    /// In the order in which Redis would publish them.
+    scheduled: Vec<MemoryTimer>,
     total_scheduled: u64,
     markers: HashMap<MarkerKey, MemoryMarker>,
     failures: VecDeque<Error>,
     flush_failures: VecDeque<Error>,
     lost_replies: u32,
+}
+
+/// A delayed message.
+#[derive(Debug)]
+pub(super) struct MemoryTimer {
+    name: Option<String>,
+    handle: ScheduledMessage,
+    message: TestMessage,
+}
+
+impl MemoryTimer {
+    /// Returns the ID in the delay queue.
+    fn id(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.handle.id())
+    }
+}
+
+/// A valid change of the delayed messages, which a transactional handler has not committed yet.
+pub(super) enum TimerChange {
+    Schedule(Box<MemoryTimer>),
+    CancelNamed(String),
 }
 
 /// The partition, if the topic is spread, and the dedupe ID.
@@ -117,14 +139,23 @@ impl MemoryPublisher {
 
     /// Returns the delayed messages in order of due time. Their IDs change when they are stored.
     pub fn scheduled_messages(&self) -> Vec<(ScheduledMessage, TestMessage)> {
-        self.0.lock().scheduled.clone()
+        let topic = self.0.lock();
+        let timers = topic.scheduled.iter();
+        timers.map(|t| (t.handle, t.message.clone())).collect()
+    }
+
+    /// Returns the names of the delayed messages that have one, in order of due time.
+    pub fn scheduled_names(&self) -> Vec<String> {
+        let topic = self.0.lock();
+        let timers = topic.scheduled.iter();
+        timers.filter_map(|t| t.name.clone()).collect()
     }
 
     /// Stores all delayed messages, as if they were due.
     pub fn publish_scheduled(&self) {
         let mut topic = self.0.lock();
-        for (_, message) in mem::take(&mut topic.scheduled) {
-            topic.store(message);
+        for timer in mem::take(&mut topic.scheduled) {
+            topic.store(timer.message);
         }
     }
 
@@ -136,6 +167,35 @@ impl MemoryPublisher {
         let topic = self.0.lock();
         topic.require_plain("transactions")?;
         topic.prepare(record)
+    }
+
+    /// Validates and routes a timer of a transactional handler.
+    pub(super) fn prepare_schedule(
+        &self,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<TimerChange> {
+        if record.dedupe_marker().is_some() {
+            return reject("a message in a transaction cannot have a dedupe id");
+        }
+        let timer = self.0.lock().prepare_timer(name, record, when)?;
+        Ok(TimerChange::Schedule(Box::new(timer)))
+    }
+
+    pub(super) fn prepare_cancel(&self, name: &str) -> Result<TimerChange> {
+        self.0.lock().check_name(name)?;
+        Ok(TimerChange::CancelNamed(name.to_owned()))
+    }
+
+    pub(super) fn apply(&self, change: TimerChange) {
+        let mut topic = self.0.lock();
+        match change {
+            TimerChange::Schedule(timer) => topic.add_timer(*timer),
+            TimerChange::CancelNamed(name) => {
+                topic.remove_timer(&name);
+            }
+        }
     }
 
     pub(super) fn store(&self, message: TestMessage) {
@@ -188,6 +248,53 @@ impl MemoryTopic {
             self.round_robin.next(count)
         })?;
         Ok(TestMessage::from_entry(&entry, partition).with_topic(&self.name))
+    }
+
+    fn check_name(&self, name: &str) -> Result<()> {
+        self.require_plain("delayed messages")?;
+        check_name(&self.name, &self.settings, name)
+    }
+
+    /// Validates, routes and copies a delayed message.
+    fn prepare_timer(
+        &mut self,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<MemoryTimer> {
+        self.require_plain("delayed messages")?;
+        if let Some(name) = name {
+            self.check_name(name)?;
+            check_named_record(record)?;
+        }
+
+        let message = self.prepare(record)?;
+        let partition = message.message().partition();
+        self.total_scheduled += 1;
+        Ok(MemoryTimer {
+            name: name.map(str::to_owned),
+            handle: ScheduledMessage::in_memory(partition, when, self.total_scheduled)?,
+            message,
+        })
+    }
+
+    /// Replaces the message with the same name.
+    fn add_timer(&mut self, timer: MemoryTimer) {
+        if let Some(name) = &timer.name {
+            self.remove_timer(name);
+        }
+
+        let order = |timer: &MemoryTimer| (timer.handle.due(), timer.id());
+        let new = order(&timer);
+        let index = self.scheduled.partition_point(|other| order(other) < new);
+        self.scheduled.insert(index, timer);
+    }
+
+    /// Returns whether there was a message with this name or ID.
+    fn remove_timer(&mut self, id: &str) -> bool {
+        let before = self.scheduled.len();
+        self.scheduled.retain(|timer| timer.id() != id);
+        self.scheduled.len() < before
     }
 
     /// Runs `apply` subject to the injected failures.
@@ -245,10 +352,9 @@ impl Publish for MemoryPublisher {
 
     fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let mut topic = self.0.lock();
-        topic.require_plain("delayed messages")?;
-        let message = topic.prepare(record)?;
-        let partition = message.message().partition();
-        let handle = ScheduledMessage::in_memory(partition, when, topic.total_scheduled + 1)?;
+        let timer = topic.prepare_timer(None, record, when)?;
+        let handle = timer.handle;
+        let partition = handle.partition();
         let key = topic.marker_key(record, partition);
 
         topic.request(|topic| match topic.marker(key.as_ref()) {
@@ -259,9 +365,7 @@ impl Publish for MemoryPublisher {
                 Ok(ScheduledMessage::in_memory(partition, due, 0)?.into_repeated())
             }
             None => {
-                topic.total_scheduled += 1;
-                topic.scheduled.push((handle, message));
-                topic.scheduled.sort_by_key(|(handle, _)| handle.due());
+                topic.add_timer(timer);
                 if let Some(key) = key {
                     topic.markers.insert(key, MemoryMarker::Scheduled(handle));
                 }
@@ -273,14 +377,24 @@ impl Publish for MemoryPublisher {
     fn cancel(&self, delayed: &ScheduledMessage) -> Result<bool> {
         let mut topic = self.0.lock();
         let count = topic.settings.partitions.unwrap_or(DEFAULT_PARTITIONS);
+        topic.require_plain("delayed messages")?;
         check_partition(delayed.partition(), count)?;
+        topic.request(|topic| Ok(topic.remove_timer(&delayed.id())))
+    }
+
+    fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
+        let mut topic = self.0.lock();
+        let timer = topic.prepare_timer(Some(name), record, when)?;
         topic.request(|topic| {
-            let before = topic.scheduled.len();
-            topic
-                .scheduled
-                .retain(|(handle, _)| handle.id() != delayed.id());
-            Ok(topic.scheduled.len() < before)
+            topic.add_timer(timer);
+            Ok(())
         })
+    }
+
+    fn cancel_named(&self, name: &str) -> Result<bool> {
+        let mut topic = self.0.lock();
+        topic.check_name(name)?;
+        topic.request(|topic| Ok(topic.remove_timer(name)))
     }
 }
 

@@ -2,11 +2,14 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-use super::{message::TestMessage, publisher::MemoryPublisher};
+use super::{
+    message::TestMessage,
+    publisher::{MemoryPublisher, TimerChange},
+};
 use crate::{
     config::Settings,
     error::{Error, ErrorKind, Result},
-    publisher::Record,
+    publisher::{DeliveryTime, Record},
     state::{Command, Reply, StateKey, StateValue, TransactionBackend},
 };
 
@@ -21,6 +24,7 @@ pub(super) struct MemoryTransactions {
     new_state: BTreeMap<Vec<u8>, StoredValue>,
     new_commands: Vec<String>,
     new_messages: Vec<(MemoryPublisher, TestMessage)>,
+    new_timers: Vec<(MemoryPublisher, TimerChange)>,
 }
 
 struct StoredValue {
@@ -52,6 +56,7 @@ impl MemoryTransactions {
             self.new_state.clear();
             self.new_commands.clear();
             self.new_messages.clear();
+            self.new_timers.clear();
             return;
         }
 
@@ -60,6 +65,17 @@ impl MemoryTransactions {
         for (topic, message) in self.new_messages.drain(..) {
             topic.store(message);
         }
+        for (topic, change) in self.new_timers.drain(..) {
+            topic.apply(change);
+        }
+    }
+
+    fn topic(&mut self, name: &str) -> Result<MemoryPublisher> {
+        if !self.topics.contains_key(name) {
+            let publisher = MemoryPublisher::with_settings(&self.settings, name)?;
+            self.topics.insert(name.into(), publisher);
+        }
+        Ok(self.topics[name].clone())
     }
 }
 
@@ -91,13 +107,29 @@ impl TransactionBackend for MemoryTransactions {
     }
 
     fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
-        if !self.topics.contains_key(topic) {
-            let publisher = MemoryPublisher::with_settings(&self.settings, topic)?;
-            self.topics.insert(topic.into(), publisher);
-        }
-        let topic = self.topics[topic].clone();
+        let topic = self.topic(topic)?;
         let message = topic.prepare_output(record)?;
         self.new_messages.push((topic, message));
+        Ok(())
+    }
+
+    fn schedule(
+        &mut self,
+        topic: &str,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()> {
+        let topic = self.topic(topic)?;
+        let change = topic.prepare_schedule(name, record, when)?;
+        self.new_timers.push((topic, change));
+        Ok(())
+    }
+
+    fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()> {
+        let topic = self.topic(topic)?;
+        let change = topic.prepare_cancel(name)?;
+        self.new_timers.push((topic, change));
         Ok(())
     }
 }

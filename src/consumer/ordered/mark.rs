@@ -388,7 +388,10 @@ impl MarkStore {
                 );
                 Ok(true)
             }
-            Err(e) if e.is_permanent_rejection() || e.kind() == ErrorKind::TooLarge => {
+            Err(e)
+                if e.is_permanent_rejection()
+                    || matches!(e.kind(), ErrorKind::TooLarge | ErrorKind::Config) =>
+            {
                 return Err(e);
             }
             Err(e) => Err(e),

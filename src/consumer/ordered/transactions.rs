@@ -16,7 +16,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
     net::commands,
-    publisher::{MIN_SERVER_LIMIT, Record, requires_reconnect},
+    publisher::{DeliveryTime, MIN_SERVER_LIMIT, Record, requires_reconnect},
     services::{Reservation, Reservations},
     state::{
         BatchTransaction, Command, Condition, Reply, StateKey, StateValue, TransactionBackend,
@@ -340,7 +340,9 @@ impl Attempt<'_> {
             _ if !lane.marks.is_claimed() => End::Interrupted,
             Ok(true) => return Ok(()),
             Ok(false) => End::Conflict,
-            Err(e) if e.is_denied() => End::Failed(block(self.control, e)),
+            Err(e) if e.is_denied() || e.kind() == ErrorKind::Config => {
+                End::Failed(block(self.control, e))
+            }
             Err(_) if self.pending > 1 => End::Rejected,
             Err(e) if e.is_setup_fault() || e.kind() == ErrorKind::TooLarge => {
                 End::Failed(block(self.control, e))
@@ -433,6 +435,20 @@ impl TransactionBackend for Attempt<'_> {
 
     fn send(&mut self, topic: &str, record: &Record<'_>) -> Result<()> {
         self.with_transaction(|t| t.send(topic, record))
+    }
+
+    fn schedule(
+        &mut self,
+        topic: &str,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+    ) -> Result<()> {
+        self.with_transaction(|t| t.schedule(topic, name, record, when))
+    }
+
+    fn cancel_named(&mut self, topic: &str, name: &str) -> Result<()> {
+        self.with_transaction(|t| t.cancel_named(topic, name))
     }
 }
 

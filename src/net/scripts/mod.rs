@@ -72,9 +72,11 @@ scripts! {
     PACKED_LENGTH = "packed_length", "no-writes", ["map", "stream_id", "packed", "packed_trim"];
 
     // Delay queues
-    SCHEDULE = "schedule", [];
-    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", [];
-    PUBLISH_DUE = "publish_due", "allow-oom", ["clock"];
+    SCHEDULE = "schedule", ["delay", "permission"];
+    CANCEL_SCHEDULED = "cancel_scheduled", "allow-oom", ["permission"];
+    CHECK_DELAYS = "check_delays", "allow-oom", ["permission"];
+    UPDATE_DELAYS = "update_delays", ["delay"];
+    PUBLISH_DUE = "publish_due", "allow-oom", ["clock", "permission"];
 
     // Partition leases
     RENEW_LEASES = "renew_leases", "allow-oom", ["clock", "deadline", "map", "expiry", "fleet", "plan", "wakeup"];

@@ -1,4 +1,4 @@
--- Publishes due items, ordered by due time and then by insertion. Safe to retry. Stops after 1 MiB
+-- Publishes due items, ordered by due time and then by ID. Safe to retry. Stops after 1 MiB
 -- to avoid blocking the server.
 --
 -- A failed item is dead-lettered or postponed by a minute. An item with an unknown target is
@@ -20,7 +20,11 @@ local bytes = 0
 -- The number of items at the start of the queue that wait for a full target.
 local skipped = 0
 local rank = ARGV[5] ~= '' and redis.call('ZRANK', KEYS[1], ARGV[5])
-if rank then skipped, reply[4] = rank + 1, ARGV[5] end
+
+-- A named item may have been replaced by a later one, behind items that were never skipped.
+if rank and tonumber(redis.call('ZRANGE', KEYS[1], rank, rank, 'WITHSCORES')[2]) <= now then
+  skipped, reply[4] = rank + 1, ARGV[5]
+end
 
 local function report(id, reason)
   reply[#reply + 1] = id
@@ -79,7 +83,7 @@ local function dead_letter(id, item, reason)
 end
 
 -- Fail now if ZREM is denied, because every retry would publish the same item again.
-if not redis.acl_check_cmd('ZREM', KEYS[1], '') then redis.call('ZREM', KEYS[1], '') end
+check_permission('ZREM', KEYS[1], '')
 local first = redis.call('ZRANGE', KEYS[1], skipped, skipped + ARGV[1] - 1, 'WITHSCORES')
 for i = 1, #first, 2 do
   local id = first[i]

@@ -11,6 +11,16 @@ use crate::wire::decimal;
 /// A name and a value.
 type OwnedField = (Vec<u8>, Vec<u8>);
 
+/// Returns whether `id` has the form of a generated ID, which a name must not have.
+pub(crate) fn is_generated_id(id: &str) -> bool {
+    let is_part = |part: &str, is_digit: fn(&u8) -> bool| {
+        part.len() == 16 && part.as_bytes().iter().all(is_digit)
+    };
+    id.split_once('-').is_some_and(|(time, token)| {
+        is_part(time, u8::is_ascii_digit) && is_part(token, u8::is_ascii_hexdigit)
+    })
+}
+
 /// Writes the item header for stream `target` (0-based). Call [`write_string`] twice for each of the
 /// `pairs` fields afterwards.
 pub(crate) fn write_header(out: &mut Vec<u8>, target: u32, pairs: usize) {

@@ -2,7 +2,8 @@
 //!
 //! A queue is a sorted set of item IDs, scored by due time (server clock, milliseconds), and a hash
 //! of [items](item). An ID is the insertion time in microseconds (16 digits, incremented on
-//! collision), `-`, and the scheduler token, so IDs sort in insertion order.
+//! collision), `-`, and the scheduler token, so IDs sort in insertion order. The ID of a named item is
+//! its name, so replacing and cancelling it need no index.
 //!
 //! - `item`: the encoding of a stored entry.
 //! - `queue`: the keys of one queue, and publishing its due items.

@@ -5,10 +5,11 @@ use std::time::Duration;
 use redis::Value;
 
 use crate::{
+    base::Escaped,
     config::Trim,
     error::{Error, Outcome, Result},
     net::{Connection, scripts::PUBLISH_DUE},
-    wire::Keys,
+    wire::{Keys, resp},
 };
 
 /// TTL of the scheduler lock.
@@ -29,6 +30,13 @@ impl DelayQueueKeys {
             queue: keys.delays(tag),
             items: keys.delay_items(tag),
             lock: keys.delay_lock(tag),
+        }
+    }
+
+    /// Encodes the three keys as arguments of a script.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        for key in [&self.queue, &self.items, &self.lock] {
+            resp::arg(out, key.as_bytes());
         }
     }
 }
@@ -138,8 +146,10 @@ fn parse_reply(reply: &Value) -> Option<PublishDueResult> {
         if id.is_empty() {
             result.error = Some(Error::server("publish due messages", reason));
         } else {
-            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-            result.postponed.push((text(id), text(reason)));
+            // A name can contain any character.
+            let id = Escaped(String::from_utf8_lossy(id)).to_string();
+            let reason = String::from_utf8_lossy(reason).into_owned();
+            result.postponed.push((id, reason));
         }
     }
 

@@ -424,18 +424,19 @@ fn items_stay_queued_without_xadd_permission() {
 /// Runs the schedule script and returns its raw reply.
 fn schedule(fixture: &Fixture, mode: &str, ms: &str, token: &str) -> String {
     let item = item(0, b"x");
-    let args: [&[u8]; 11] = [
+    let args: [&[u8]; 12] = [
         b"EVAL",
         SCHEDULE.text.as_bytes(),
         b"3",
         QUEUE.as_bytes(),
         ITEMS.as_bytes(),
         b"re:dl:{t}:mover",
-        mode.as_bytes(),
-        ms.as_bytes(),
-        &item,
         token.as_bytes(),
         b"3000",
+        mode.as_bytes(),
+        ms.as_bytes(),
+        b"",
+        &item,
     ];
     fixture.command(&args).text()
 }

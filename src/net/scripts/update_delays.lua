@@ -1,0 +1,21 @@
+-- Adds and removes the items of a transaction. check_delays.lua must cover every command that this
+-- script runs, because Redis would not roll back the transaction.
+--
+-- KEYS: see prelude/delay.lua.
+-- ARGV: 1-2 see prelude/delay.lua, then for each change: `after`, `at` or `cancel`, the time in ms,
+--   the name or ID (empty to generate one), and the item.
+-- Reply: 1 if the caller took the lock, else 0.
+local earliest = math.huge
+for i = 3, #ARGV, 4 do
+  local id = ARGV[i + 2]
+  if ARGV[i] == 'cancel' then
+    redis.call('ZREM', KEYS[1], id)
+    redis.call('HDEL', KEYS[2], id)
+  else
+    local due = due_time(ARGV[i], ARGV[i + 1])
+    add_item(id, due, ARGV[i + 3])
+    earliest = math.min(earliest, due)
+  end
+end
+
+return take_lock_if_first(earliest) and 1 or 0

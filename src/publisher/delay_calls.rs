@@ -1,0 +1,301 @@
+//! The calls of a publisher that schedule or cancel a delayed message.
+//!
+//! A search cannot show whether such a request has run, because its item may already be published, replaced or cancelled.
+//! Each call therefore writes a short-lived marker, which makes a resend return the first result. The old connection is
+//! killed before a resend, because its request could arrive after the marker has expired.
+
+use std::{slice, sync::Arc, time::Duration};
+
+use super::{
+    delayed::{self, DeliveryTime, ScheduledMessage, ScriptReply},
+    durability::{encode_first_wait, not_durable},
+    encoder::Encoder,
+    marker::Dedupe,
+    pipeline::Pipeline,
+    record::Record,
+    recovery::{LATE_REQUEST_WAIT, count_possible_duplicate},
+    search::{OldConnection, Search},
+    topic_connection::{TopicConnection, release_if_large},
+    topic_writer::{TopicWriter, error_of, reply_deadline},
+};
+use crate::{
+    base::{Deadline, random},
+    error::{Error, Outcome, Result},
+    metrics::PublishCounter,
+    net::{
+        ClientId,
+        scripts::{EvalMode, with_eval_fallback},
+    },
+};
+
+/// The state that the attempts of one call share.
+struct DelayCall {
+    deadline: Deadline,
+    marker_id: [u8; 32],
+    marker_ttl: Duration,
+    /// A resend must go to the same partition.
+    partition: Option<u32>,
+    /// The error of a request without a reply, and the time until which it is expected.
+    unanswered: Option<(Error, Deadline)>,
+    /// Whether the server can still receive an earlier request.
+    may_arrive_late: bool,
+}
+
+/// The result of a script that has run.
+struct Executed<T> {
+    value: T,
+    /// Whether the script has found its marker.
+    is_repeated: bool,
+    durability: Result<()>,
+}
+
+impl DelayCall {
+    fn new(publish_timeout: Duration, deadline: Deadline) -> Self {
+        let mut marker_id = [0; 32];
+        let _ = hex::encode_to_slice(random::bytes::<16>(), &mut marker_id);
+        let timeout = deadline.timeout().max(publish_timeout);
+        Self {
+            deadline,
+            marker_id,
+            marker_ttl: 2 * timeout.max(Duration::from_secs(1)),
+            partition: None,
+            unanswered: None,
+            may_arrive_late: false,
+        }
+    }
+
+    /// Runs the script that `encode` writes with the call's marker, and waits until it is as durable as the topic requires.
+    fn run<T>(
+        &mut self,
+        (connection, pipeline): (&mut TopicConnection, &mut Pipeline),
+        encoder: &Encoder,
+        partition: u32,
+        bytes: usize,
+        encode: impl Fn(&mut Vec<u8>, Dedupe<'_>, EvalMode),
+        parse: impl Fn(ScriptReply<'_>) -> Result<T>,
+    ) -> Result<Executed<T>> {
+        self.close_old_connection(connection, encoder, partition)
+            .map_err(|e| encoder.add_context(e, partition))?;
+
+        let deadline = self.deadline;
+        let settings = &encoder.context().topic.settings;
+        let marker = Dedupe {
+            id: &self.marker_id,
+            ttl: self.marker_ttl,
+        };
+        let mut first_wait = None;
+        let reply = with_eval_fallback(|mode| {
+            let encode = |out: &mut Vec<u8>| {
+                encode(out, marker, mode);
+                if settings.is_durable() {
+                    encode_first_wait(out, settings, deadline);
+                }
+            };
+            let by = reply_deadline(bytes, deadline);
+            let reply = pipeline.run_one(connection, by, encode, |reply| {
+                let reply = ScriptReply::parse(encoder, reply)?;
+                Ok((parse(reply)?, reply.is_repeated))
+            });
+
+            // The wait has a reply even if the script was rejected.
+            if settings.is_durable() {
+                let waited = connection.read_first_wait(deadline);
+                first_wait = Some(waited.inspect_err(|e| connection.on_wait_error(e)));
+            }
+            reply
+        });
+
+        if let Err(e) = &reply
+            && e.outcome() == Outcome::Unknown
+        {
+            self.unanswered = Some((e.clone(), Deadline::after(LATE_REQUEST_WAIT)));
+        }
+        let (value, is_repeated) = reply.map_err(|e| encoder.add_context(e, partition))?;
+
+        let durability = match first_wait {
+            None => Ok(()),
+            // That wait did not cover the write of the earlier request.
+            Some(Ok(_)) if is_repeated => connection.confirm(Some(partition), deadline),
+            first => connection
+                .wait_until_durable(first, deadline, deadline)
+                .inspect_err(|e| connection.on_wait_error(e)),
+        };
+        Ok(Executed {
+            value,
+            is_repeated,
+            durability,
+        })
+    }
+
+    fn close_old_connection(
+        &mut self,
+        connection: &mut TopicConnection,
+        encoder: &Encoder,
+        partition: u32,
+    ) -> Result<()> {
+        let Some((error, late_until)) = &self.unanswered else {
+            return Ok(());
+        };
+
+        let mut search = Search {
+            connection: connection.connection_mut()?,
+            encoder,
+            partition,
+            reply_deadline: &|| self.deadline.for_attempt(),
+        };
+        let closed = search.close(error.details::<ClientId>(), *late_until);
+        let old = closed.inspect_err(|e| connection.on_error(e))?;
+
+        self.may_arrive_late |= old == OldConnection::MayBeOpen;
+        self.unanswered = None;
+        Ok(())
+    }
+}
+
+impl TopicWriter {
+    /// Adds a message to its delay queue.
+    pub(super) fn schedule(
+        &mut self,
+        record: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<ScheduledMessage> {
+        self.repeat_schedule(record, deadline, |writer, call| {
+            let parse = ScheduledMessage::from_reply;
+            let mut done = writer.try_schedule(call, None, record, when, parse)?;
+
+            // Without a dedupe ID, only an attempt of the same call can be repeated.
+            if done.is_repeated && record.dedupe_marker().is_some() {
+                done.value = done.value.into_repeated();
+            }
+            let message = done.value;
+            done.durability
+                .map_err(|e| not_durable(&e, &[], Some(message)))?;
+            Ok(message)
+        })
+    }
+
+    /// Adds a message to its delay queue, in place of the one with this name.
+    pub(super) fn schedule_named(
+        &mut self,
+        name: &str,
+        record: &Record<'_>,
+        when: DeliveryTime,
+        deadline: Deadline,
+    ) -> Result<()> {
+        self.repeat_schedule(record, deadline, |writer, call| {
+            let context = writer.context();
+            context.check_delay_name(name)?;
+            delayed::check_named_record(record).map_err(|e| context.add_context(e))?;
+
+            let done = writer.try_schedule(call, Some(name), record, when, |_, _| Ok(()))?;
+            done.durability.map_err(|e| not_durable(&e, &[], None))
+        })
+    }
+
+    fn repeat_schedule<T>(
+        &mut self,
+        record: &Record<'_>,
+        deadline: Deadline,
+        attempt: impl Fn(&mut Self, &mut DelayCall) -> Result<T>,
+    ) -> Result<T> {
+        let context = Arc::clone(self.context());
+        let mut call = DelayCall::new(context.timeout, deadline);
+        let schedule = || self.repeat(deadline, |writer| attempt(writer, &mut call));
+        let scheduled = context.with_span(slice::from_ref(record), schedule, error_of);
+
+        release_if_large(&mut self.item);
+        self.connection.mark_idle();
+        scheduled.inspect_err(|e| context.counts.count_failure(e))
+    }
+
+    /// `parse` receives the reply and the partition.
+    fn try_schedule<T>(
+        &mut self,
+        call: &mut DelayCall,
+        name: Option<&str>,
+        record: &Record<'_>,
+        when: DeliveryTime,
+        parse: fn(ScriptReply<'_>, u32) -> Result<T>,
+    ) -> Result<Executed<T>> {
+        let context = self.connection.context();
+        let when = when.encode().map_err(|e| context.add_context(e))?;
+        let (entry, dedupe) = context.entry_with_dedupe(record, &mut self.encode_buffers)?;
+        let encoder = self.connection.ensure_ready(call.deadline)?;
+        encoder.require_plain("delayed messages")?;
+
+        let routed = encoder.route(record, || encoder.next_partition())?;
+        let partition = *call.partition.get_or_insert(routed);
+        encoder.admit_delayed(partition, record.size(), call.deadline)?;
+        delayed::encode_item(&encoder, &mut self.item, &entry, partition);
+
+        let item = delayed::NewItem {
+            partition,
+            name,
+            when,
+            bytes: &self.item,
+        };
+        let done = call.run(
+            (&mut self.connection, &mut self.pipeline),
+            &encoder,
+            partition,
+            record.size(),
+            |out, marker, mode| item.encode(&encoder, out, dedupe.unwrap_or(marker), mode),
+            |reply| parse(reply, partition),
+        )?;
+
+        let counter = if done.is_repeated && dedupe.is_some() {
+            PublishCounter::Repeated
+        } else {
+            PublishCounter::Scheduled
+        };
+        encoder.context().counts.add(counter, 1);
+        if call.may_arrive_late && !done.is_repeated && dedupe.is_none() {
+            count_possible_duplicate(&encoder);
+        }
+        Ok(done)
+    }
+
+    /// Removes a message from its delay queue and returns whether it was present.
+    pub(super) fn cancel(
+        &mut self,
+        message: &ScheduledMessage,
+        deadline: Deadline,
+    ) -> Result<bool> {
+        self.cancel_item(message.partition(), &message.id(), deadline)
+            .map_err(|e| e.with_operation("cancel"))
+    }
+
+    /// Like [`Self::cancel`], for the message with this name.
+    pub(super) fn cancel_named(&mut self, name: &str, deadline: Deadline) -> Result<bool> {
+        let checked = self.context().check_delay_name(name);
+        checked
+            .and_then(|()| self.cancel_item(0, name, deadline))
+            .map_err(|e| e.with_operation("cancel"))
+    }
+
+    fn cancel_item(&mut self, partition: u32, id: &str, deadline: Deadline) -> Result<bool> {
+        let mut call = DelayCall::new(self.context().timeout, deadline);
+        let cancelled = self.repeat(deadline, |writer| {
+            let encoder = writer.connection.ensure_ready(deadline)?;
+            encoder.require_plain("delayed messages")?;
+            encoder.check_partition(partition)?;
+
+            let done = call.run(
+                (&mut writer.connection, &mut writer.pipeline),
+                &encoder,
+                partition,
+                id.len(),
+                |out, marker, mode| {
+                    delayed::encode_cancel(&encoder, out, partition, id, marker, mode);
+                },
+                delayed::parse_cancel_reply,
+            )?;
+            done.durability.map_err(|e| not_durable(&e, &[], None))?;
+            Ok(done.value)
+        });
+
+        self.connection.mark_idle();
+        cancelled
+    }
+}
