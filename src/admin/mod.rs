@@ -110,8 +110,8 @@ impl Admin {
     ///
     /// Applies to replays, [`DeadLetters::delete_all`](dead_letters::DeadLetters::delete_all),
     /// [`Reset::apply`](reset::Reset::apply), [`TrimTopic::apply`](trim::TrimTopic::apply),
-    /// [`DeleteTopic::apply`](topics::DeleteTopic::apply), [`DeleteState::apply`](state::DeleteState::apply) and the changes to a
-    /// [`Schedule`](scheduled::Schedule). The callback receives the number of dead
+    /// [`DeleteTopic::apply`](topics::DeleteTopic::apply), [`DeleteState::apply`](state::DeleteState::apply),
+    /// [`ChangeState::apply`](state::ChangeState::apply) and the changes to a [`Schedule`](scheduled::Schedule). The callback receives the number of dead
     /// letters, partitions, messages or keys processed so far, starting at 0. It runs between steps
     /// on the calling thread, so it should be fast. If it returns `false`, the operation stops and
     /// returns its partial result.

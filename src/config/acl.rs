@@ -51,7 +51,7 @@ roles! {
          xrevrange";
     Admin, "Admin API and command-line tool":
         "client|setname del eval evalsha exists get getrange hdel hget hgetall hkeys hlen hmget \
-         hrandfield hset hsetnx info memory|usage ping pttl scan set strlen time unlink xack xadd xdel \
+         hrandfield hset hsetnx info memory|usage pexpiretime ping pttl scan set strlen time unlink xack xadd xdel \
          xgroup|create xgroup|destroy xgroup|setid xinfo|consumers xinfo|groups xinfo|stream xlen \
          xpending xrange xread xrevrange xtrim zadd zcard zrange zrem zscore";
     FieldExpiry, "Consumers on Redis 7.4, Valkey 9 or later. Older servers reject these rules":

@@ -44,6 +44,7 @@ pub struct HandlerTransaction<'a> {
     backend: &'a mut dyn TransactionBackend,
     keys: &'a Keys,
     topic: &'a str,
+    message_key: &'a [u8],
 }
 
 impl<'a> HandlerTransaction<'a> {
@@ -56,7 +57,14 @@ impl<'a> HandlerTransaction<'a> {
             backend,
             keys,
             topic,
+            message_key: b"",
         }
+    }
+
+    /// Sets the key of the handled message, which errors may name.
+    pub(crate) fn with_message_key(mut self, key: &'a [u8]) -> Self {
+        self.message_key = key;
+        self
     }
 
     /// Returns the value of `state` for `key`, or `None` if there is none.
@@ -78,10 +86,12 @@ impl<'a> HandlerTransaction<'a> {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
         let key = state.key(self.keys, key.as_ref())?;
-        key.decode(self.backend.read_state(&key)?)
+        key.decode_for(self.message_key, self.backend.read_state(&key)?)
     }
 
     /// Sets the value of `state` for `key`, and restarts its [`ttl`](KeyedState::ttl). Does not block.
+    ///
+    /// Encodes and stores the whole value, so [split a large one](crate::guide::exactly_once#large-values).
     ///
     /// # Errors
     ///

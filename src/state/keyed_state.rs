@@ -19,6 +19,8 @@ use crate::{
 
 /// Redis rejects an expiry time that overflows, and would apply the rest of the transaction.
 const MAX_TTL: Duration = Duration::from_hours(100 * 366 * 24);
+/// A longer key would displace the cause from a truncated error.
+const MAX_QUOTED_KEY_BYTES: usize = 64;
 pub(crate) const INVALID_NAME: &str =
     "the name of a state must not be empty, or contain braces or control characters";
 
@@ -148,18 +150,35 @@ impl StateKey {
     }
 
     pub(crate) fn decode<T: DeserializeOwned>(&self, value: Option<&[u8]>) -> Result<Option<T>> {
+        self.decode_for(b"", value)
+    }
+
+    /// Like [`decode`](Self::decode), in the handler of a message with the key `message_key`.
+    pub(super) fn decode_for<T: DeserializeOwned>(
+        &self,
+        message_key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<Option<T>> {
         value
             .map(decode_owned)
             .transpose()
-            .map_err(|e| self.add_context(Error::undecodable_state(e)))
+            .map_err(|e| self.add_context(Error::undecodable_state(e), message_key))
     }
 
-    /// Adds the state and the hash of the key to an error.
+    /// Adds the state, the key and the commands that repair it to an error.
+    ///
+    /// Any key other than the message's may come from its body, which errors never contain.
     #[cold]
-    fn add_context(&self, e: Error) -> Error {
-        let hash = key_hash(self.suffix());
+    fn add_context(&self, e: Error, message_key: &[u8]) -> Error {
+        let key = self.suffix();
+        let subject = match str::from_utf8(key) {
+            Ok(text) if key == message_key && key.len() <= MAX_QUOTED_KEY_BYTES => {
+                format!("key {text:?}")
+            }
+            _ => format!("key_hash {} in `streamlane state export`", key_hash(key)),
+        };
         let message = format!(
-            "key_hash {hash} in `streamlane state export`: {}",
+            "{subject} (repair it with `streamlane state set`, `state delete` or `state import`): {}",
             e.message()
         );
         e.with_message(message).with_key(self.prefix())

@@ -280,9 +280,12 @@ fn consumers_can_be_listed_and_deleted() {
     let lines = run(&server, &["consumers", "list", "read", "--json"]).objects(0);
     let names: Vec<_> = lines
         .iter()
-        .map(|l| (l["consumer"].as_str().unwrap(), l["kind"].as_str().unwrap()))
+        .map(|l| (l["consumer"].as_str().unwrap(), l["mode"].as_str().unwrap()))
         .collect();
-    assert_eq!(names, [("billing", "positions"), ("foreign", "group")]);
+    assert_eq!(
+        names,
+        [("billing", "ordered"), ("foreign", "foreign_group")]
+    );
     assert_eq!(
         (&lines[0]["members"], &lines[0]["registered"]),
         (&1.into(), &true.into())

@@ -258,6 +258,9 @@ impl Reset {
         self.run("preview a reset", |client| {
             let half = Deadline::after(self.operation.timeout() / 2);
             let resets = self.plan(client)?.resets;
+            let keys = client.keys;
+            let mark = |p| keys.mark(&self.operation.topic, self.operation.consumer(), p);
+            let has_marks = client.run_all(&resets, |r| commands::exists(mark(r.partition)))?;
             let partitions = resets
                 .into_iter()
                 .map(|reset| self.preview_of(client, reset, half));
@@ -266,6 +269,7 @@ impl Reset {
                 topic: self.operation.topic.clone(),
                 consumer: self.operation.consumer().into(),
                 to: self.to,
+                is_transactional: has_marks.contains(&true),
                 partitions: partitions.collect::<Result<_>>()?,
             })
         })

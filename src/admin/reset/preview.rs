@@ -18,6 +18,9 @@ pub struct ResetPreview {
     pub consumer: String,
     /// The reset target.
     pub to: ResetTo,
+    /// Whether a [transactional handler](crate::guide::exactly_once) has processed these partitions. A reset does not
+    /// change its state.
+    pub is_transactional: bool,
     /// The affected partitions, in ascending order.
     pub partitions: Vec<PartitionPreview>,
 }
@@ -89,6 +92,17 @@ impl fmt::Display for ResetPreview {
 
         for p in &self.partitions {
             write!(f, "\n{p}")?;
+        }
+
+        if self.is_transactional && self.partitions.iter().any(|p| p.target < p.from) {
+            f.write_str(
+                "\nWarning: the consumer is transactional. Its state would count each reprocessed message \
+                 twice, and the outputs would be published again. To rebuild the state, also delete its tables",
+            )?;
+        } else if self.is_transactional {
+            f.write_str(
+                "\nNote: the consumer is transactional. The reset does not change its state",
+            )?;
         }
 
         if self.any_target_trimmed() {
@@ -195,6 +209,7 @@ mod tests {
             topic: "orders".into(),
             consumer: "billing".into(),
             to: ResetTo::Date(parse_timestamp("2026-01-31T08:00:00Z").unwrap()),
+            is_transactional: false,
             partitions: vec![first, second, third],
         };
 

@@ -187,7 +187,8 @@ impl ConsumerBuilder {
             let shared = Arc::clone(&shared);
             Handler::Transactional(Box::new(move |m, backend| {
                 let (handle, keys, topic) = &*shared;
-                handle(m, &mut HandlerTransaction::new(backend, keys, topic))
+                let tx = HandlerTransaction::new(backend, keys, topic);
+                handle(m, &mut tx.with_message_key(m.key().as_bytes()))
             }))
         }));
         builder.hooks.transactions = Some(TransactionScope { context, topic });

@@ -13,6 +13,32 @@ pub(crate) fn unlink(keys: impl ToRedisArgs) -> Request<u64> {
     request("UNLINK", keys)
 }
 
+/// Returns when a key expires, in Unix milliseconds: -1 if it is permanent, and -2 if it is missing.
+pub(crate) fn pexpiretime(key: impl AsRef<[u8]>) -> Request<i64> {
+    request("PEXPIRETIME", key.as_ref())
+}
+
+/// When the key of a `SET` expires.
+#[derive(Clone, Copy)]
+pub(crate) enum Expiry {
+    Never,
+    Keep,
+    AfterMs(u64),
+    /// A Unix time.
+    AtMs(u64),
+}
+
+/// Returns whether the key was set. An existing key is set only with `may_replace`.
+pub(crate) fn set(key: &[u8], value: &[u8], expiry: Expiry, may_replace: bool) -> Request<bool> {
+    let set = request("SET", (key, value, (!may_replace).then_some("NX")));
+    match expiry {
+        Expiry::Never => set,
+        Expiry::Keep => set.arg("KEEPTTL"),
+        Expiry::AfterMs(ms) => set.arg(("PX", ms)),
+        Expiry::AtMs(ms) => set.arg(("PXAT", ms)),
+    }
+}
+
 /// Sets a key unless it exists, and returns its previous value.
 pub(crate) fn set_nx_get(key: impl AsRef<[u8]>, value: &str, ttl_ms: u64) -> Request<Value> {
     request("SET", (key.as_ref(), value, "NX", "GET", "PX", ttl_ms))

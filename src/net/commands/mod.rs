@@ -39,8 +39,8 @@ pub(crate) use self::{
         was_demoted,
     },
     keys::{
-        exists, get, getrange, key_type, memory_usage, sampled_memory_usage, set_nx_get, strlen,
-        unlink,
+        Expiry, exists, get, getrange, key_type, memory_usage, pexpiretime, sampled_memory_usage,
+        set, set_nx_get, strlen, unlink,
     },
     packed::{count_packed, length, read_packed, trim_packed},
     request::{Pipeline, Request, is_group_missing, run_all, run_each},

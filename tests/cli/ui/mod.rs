@@ -398,8 +398,8 @@ fn pages_show_memory_limits_modes_and_failure_rates() {
 
     let modes = [
         ("a", Delivery::Ordered, "ordered"),
-        ("b", Delivery::WorkQueue, "work queue"),
-        ("c", Delivery::LeasedQueue, "leased queue"),
+        ("b", Delivery::WorkQueue, "work_queue"),
+        ("c", Delivery::LeasedQueue, "leased_queue"),
     ];
     let _consumers = modes.map(|(name, delivery, _)| {
         let backoff = Duration::from_millis(100);
@@ -431,6 +431,23 @@ fn pages_show_memory_limits_modes_and_failure_rates() {
     for (name, _, mode) in modes {
         let query = format!("?topic=orders&consumer={name}");
         ui.wait_for(&query, &format!("Mode: {mode}<"));
+        for (command, text) in [
+            ("consumers list orders", format!(" {mode} ")),
+            (
+                "consumers list orders --json",
+                format!(r#""mode":"{mode}""#),
+            ),
+            ("topics describe orders", format!("{name} ({mode})")),
+            (
+                "topics describe orders --json",
+                format!(r#""mode":"{mode}""#),
+            ),
+        ] {
+            let words: Vec<_> = command.split(' ').collect();
+            let is_shown = || run(&server, &words).out.contains(&text);
+            assert!(eventually(TIMEOUT, is_shown), "{command}: {text}");
+        }
+
         let is_failing = || {
             let page = ui.wait_for(&query, failures);
             let rate = page.split(failures).nth(1).unwrap().split('<').next();
@@ -440,10 +457,7 @@ fn pages_show_memory_limits_modes_and_failure_rates() {
     }
 
     ui.wait_for("?topic=orders&consumer=d", &format!("{failures}0<"));
-    let foreign = ui.wait_for(
-        "?topic=orders&consumer=python",
-        "Mode: group of another client",
-    );
+    let foreign = ui.wait_for("?topic=orders&consumer=python", "Mode: foreign_group");
     assert!(foreign.contains(&format!("{failures}?<")), "{foreign}");
 }
 

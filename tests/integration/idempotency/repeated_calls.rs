@@ -14,6 +14,8 @@ use streamlane::{
 
 use crate::support::{case::assert_contains, *};
 
+type Source = fn(&Message<'_>) -> SourcePosition<'static>;
+
 fn shipped(server: &PrivateServer) -> Vec<String> {
     let all = (0..2).flat_map(|p| entries(server, "shipping", p));
     all.map(|(_, fields)| fields[1].clone()).collect()
@@ -79,7 +81,6 @@ fn second_call_is_refused_unless_it_is_independent() {
     let second_server = crate::support::server();
     let other_server = connect(&second_server.url(), "shipping");
 
-    type Source = fn(&Message<'_>) -> SourcePosition<'static>;
     let own_id: Source = |m| of(m).dedupe_id(m.id().to_string().into_bytes());
     let named: Source = |m| SourcePosition::from_message_named(m, "test:0/test");
     let cases: [(&str, &Forwarder, Source, bool); 9] = [

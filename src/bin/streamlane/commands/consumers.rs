@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use streamlane::admin::{
     Admin,
-    consumers::{ConsumerKind, ConsumerProgress, DeleteConsumer, DeleteConsumerReport},
+    consumers::{ConsumerProgress, DeleteConsumer, DeleteConsumerReport},
 };
 
 use super::read_each;
@@ -19,7 +19,7 @@ use crate::{
         stderr::print_err,
         table::Table,
     },
-    overview::max_age,
+    overview::{max_age, mode},
 };
 
 /// List, copy and delete the consumers of a topic
@@ -41,11 +41,15 @@ pub(crate) enum Consumers {
 ///
 /// `committed` is the lowest committed ID of any partition. `behind` is the age of
 /// the oldest unprocessed message. `lag` is the number of unread messages. For a
-/// group, `last commit` is the time of its last read.
+/// queue, `last commit` is the time of its last read.
 ///
-/// JSON output: one line per consumer with "consumer", "kind" (positions, group
-/// or ephemeral), "registered", "members" (live instances), "committed",
-/// "behind_ms", "lag", "pending", "last_seen", "dead_letters".
+/// `mode` is ordered, work_queue, leased_queue, queue (either kind, while no
+/// instance runs), ephemeral (ordered, but never commits) or foreign_group (the
+/// consumer group of another client).
+///
+/// JSON output: one line per consumer with "consumer", "mode", "registered",
+/// "members" (live instances), "committed", "behind_ms", "lag", "pending",
+/// "last_seen", "dead_letters".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct List {
@@ -140,7 +144,7 @@ impl List {
 
         let table = Table::new(&found)
             .left("consumer", |c| &c.consumer)
-            .left("kind", |c| kind_name(c.kind))
+            .left("mode", |c| mode(c))
             .right("members", |c| c.members.len())
             .left("committed", format_committed)
             .right("behind", |c| behind(c).map_or("?".into(), format_duration))
@@ -170,18 +174,10 @@ fn format_committed(c: &ConsumerProgress) -> String {
     }
 }
 
-fn kind_name(kind: ConsumerKind) -> &'static str {
-    match kind {
-        ConsumerKind::Positions => "positions",
-        ConsumerKind::Group => "group",
-        _ => "ephemeral",
-    }
-}
-
 fn to_json(c: &ConsumerProgress) -> serde_json::Value {
     json!({
         "consumer": c.consumer,
-        "kind": kind_name(c.kind),
+        "mode": mode(c),
         "registered": c.registered,
         "members": c.members.len(),
         "committed": c.committed(),

@@ -40,7 +40,8 @@ use crate::{
 ///
 /// JSON output: one line per partition with "partition", "position", "assumed",
 /// "target", "direction" (none, rewind or skip), "entries", "exact", "first",
-/// "tail", "length", "trimmed_away", "pending", "owner", "applied".
+/// "tail", "length", "trimmed_away", "pending", "owner", "transactional",
+/// "applied".
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct Reset {
@@ -90,7 +91,7 @@ enum WhenMissing {
     Now,
 }
 
-fn to_json(p: &PartitionPreview, applied: bool) -> Value {
+fn to_json(preview: &ResetPreview, p: &PartitionPreview, applied: bool) -> Value {
     json!({
         "partition": p.partition,
         "position": p.current,
@@ -109,6 +110,7 @@ fn to_json(p: &PartitionPreview, applied: bool) -> Value {
         "trimmed_away": p.target_trimmed,
         "pending": p.pending,
         "owner": p.owner,
+        "transactional": preview.is_transactional,
         "applied": applied,
     })
 }
@@ -156,7 +158,7 @@ impl Reset {
 
         for p in &preview.partitions {
             let applied = moved.iter().any(|(partition, _)| *partition == p.partition);
-            out.object(&to_json(p, applied))?;
+            out.object(&to_json(&preview, p, applied))?;
         }
         Ok(job.exit_status(Exit::Success))
     }

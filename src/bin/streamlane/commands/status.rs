@@ -66,7 +66,7 @@ use crate::{
 /// "state", "since", "reason", "message_id", "last_error", "last_error_at",
 /// "stale", "paused" (when an operator paused it), "paused_by_application",
 /// "skipped", "dead_lettered", "lost", "lag" (null if unknown),
-/// "lag_above" (a lower bound if counting stopped early), "pending" (groups
+/// "lag_above" (a lower bound if counting stopped early), "pending" (queues
 /// only), "oldest" (the oldest unprocessed ID), "oldest_age_ms",
 /// "backlog_percent", "position", "tail", "length", "owner" (null, or "instance",
 /// "pod" and "epoch"), "at" (server time), "problems" (each with "severity",

@@ -17,7 +17,7 @@ use streamlane::{
     ErrorKind,
     admin::{
         Admin,
-        consumers::{ConsumerProgress, LaneReport, PartitionProgress},
+        consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
         status::{StatusReader, WriteRejection},
         topics::TopicDescription,
     },
@@ -273,6 +273,20 @@ pub(crate) fn oldest_age(p: &PartitionProgress, now: SystemTime) -> Option<Durat
         ),
         (None, true) => Some(Duration::ZERO),
         (None, false) => None,
+    }
+}
+
+/// Returns the name of a consumer's mode for all text, JSON and pages. It is the value of `delivery` where that is known.
+///
+/// Redis records only that a consumer has a group. The leases of its instances show which kind of queue it is.
+pub(crate) fn mode(c: &ConsumerProgress) -> &'static str {
+    match c.kind {
+        ConsumerKind::Group if !c.registered => "foreign_group",
+        ConsumerKind::Group if c.members.is_empty() => "queue",
+        ConsumerKind::Group if c.partitions.iter().any(|p| p.owner.is_some()) => "leased_queue",
+        ConsumerKind::Group => "work_queue",
+        ConsumerKind::Ephemeral => "ephemeral",
+        _ => "ordered",
     }
 }
 

@@ -322,7 +322,10 @@ fn decoding_error_identifies_the_value_without_its_key() {
         bank.wait_for_state(LaneState::Blocked),
         read.unwrap_err().to_string(),
     ] {
-        assert_contains(&text, &["{balances}", &hash, "state export", "drops"]);
+        assert_contains(
+            &text,
+            &["{balances}", &hash, "state export", "state set", "drops"],
+        );
         assert!(!text.contains("secret"), "{text}");
     }
 }

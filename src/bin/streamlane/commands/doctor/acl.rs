@@ -11,7 +11,7 @@ use crate::exit::Result;
 pub(super) const ROLES: [(AclRole, &str); 6] = [
     (AclRole::Publisher, "publishing"),
     (AclRole::OrderedConsumer, "ordered consumers"),
-    (AclRole::QueueConsumer, "work queues"),
+    (AclRole::QueueConsumer, "queues"),
     (AclRole::Admin, "the command-line tool"),
     (AclRole::Packed, "packed topics"),
     (AclRole::KillConnections, "killing failed connections"),
@@ -41,7 +41,7 @@ fn probe_arguments(command: &str) -> &'static str {
         "client|kill" | "client|list" => "ID 9223372036854775807", // No connection has this ID.
         "info" | "scan" | "client|setname" | "script|load" => "streamlane-doctor",
         "eval" | "evalsha" => "return 1 H",
-        "exists" | "pttl" | "xlen" | "xinfo|groups" | "memory|usage" => "S",
+        "exists" | "pexpiretime" | "pttl" | "xlen" | "xinfo|groups" | "memory|usage" => "S",
         "del" | "unlink" | "get" | "strlen" | "hgetall" | "hkeys" | "hlen" | "zcard" => "H",
         "hget" | "hexists" | "zscore" => "H x",
         "hsetnx" | "getrange" => "H x x",

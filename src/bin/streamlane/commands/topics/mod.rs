@@ -6,7 +6,7 @@ use serde_json::json;
 use streamlane::{
     admin::{
         Admin,
-        consumers::{ConsumerKind, ConsumerProgress},
+        consumers::ConsumerProgress,
         topics::{DeleteTopic, GrowTopic, TopicDescription},
     },
     config::{EntryFormat, TopicSettings},
@@ -23,7 +23,7 @@ use crate::{
         progress::{self, Job},
         table::Table,
     },
-    overview::topic_names,
+    overview::{mode, topic_names},
 };
 
 /// List, describe, create, alter, grow and delete topics
@@ -67,7 +67,7 @@ pub(crate) struct List {}
 /// JSON output: one object with "topic", "has_metadata", "registered",
 /// "co_located", "format", "created", "partitioner", "max_len", "limits" (as for
 /// `topics alter`), "delayed", "entries", "memory",
-/// "consumers" (each with "name", "is_group", "registered"),
+/// "consumers" (each with "name", "mode", "registered"),
 /// "partitions" (each with "partition", "key", "exists", "length", "first",
 /// "tail", "added", "groups", "memory").
 #[derive(Debug, clap::Args)]
@@ -378,7 +378,7 @@ fn to_json(topic: &TopicDescription, consumers: &[ConsumerProgress]) -> serde_js
     let consumer = |c: &ConsumerProgress| {
         json!({
             "name": c.consumer,
-            "is_group": c.kind == ConsumerKind::Group,
+            "mode": mode(c),
             "registered": c.registered,
         })
     };
@@ -428,7 +428,7 @@ fn print_description(
     out.line(format_args!("limits: {}", topic.limits))?;
     let consumers: Vec<_> = consumers
         .iter()
-        .map(|c| c.consumer.clone() + note(c.kind == ConsumerKind::Group, " (group)"))
+        .map(|c| format!("{} ({})", c.consumer, mode(c)))
         .collect();
     let none = note(consumers.is_empty(), "none");
     out.line(format_args!("consumers: {}{none}", consumers.join(", ")))?;

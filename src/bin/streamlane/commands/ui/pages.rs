@@ -5,7 +5,7 @@ use std::{mem::discriminant, time::SystemTime};
 use maud::{DOCTYPE, Markup, html};
 use oxhttp::model::StatusCode;
 use streamlane::admin::{
-    consumers::{ConsumerKind, ConsumerProgress, LaneReport, PartitionProgress},
+    consumers::{ConsumerProgress, LaneReport, PartitionProgress},
     topics::TopicDescription,
 };
 use streamlane::health::Cause;
@@ -20,7 +20,7 @@ use crate::{
     output::format::{
         escape, format_bytes, format_count, format_duration, format_id, format_time, with_commas,
     },
-    overview::{self, Overview, Problem, TopicStatus, rates::format_rate},
+    overview::{self, Overview, Problem, TopicStatus, mode, rates::format_rate},
 };
 
 /// The number of partition links on each side of the current partition.
@@ -381,18 +381,6 @@ fn search_summary(page: &Page) -> Markup {
                 "Searched as far as " (id.checked_timestamp().map_or(id.to_string(), format_time)) ". The next page continues."
             } @else { "Searched to the end." }
         }
-    }
-}
-
-/// Redis records only that a consumer has a group. The leases of its instances show which kind of queue it is.
-fn mode(c: &ConsumerProgress) -> &'static str {
-    match c.kind {
-        ConsumerKind::Group if !c.registered => "group of another client",
-        ConsumerKind::Group if c.members.is_empty() => "queue",
-        ConsumerKind::Group if c.partitions.iter().any(|p| p.owner.is_some()) => "leased queue",
-        ConsumerKind::Group => "work queue",
-        ConsumerKind::Ephemeral => "ordered, never commits",
-        _ => "ordered",
     }
 }
 

@@ -1,14 +1,20 @@
-//! Lists, reads and deletes the tables of [keyed state](crate::state::KeyedState).
+//! Lists, reads, changes and deletes the tables of [keyed state](crate::state::KeyedState).
 //!
-//! Start with [`Admin::state_tables`], [`Admin::state_value`], [`Admin::export_state`] or [`Admin::delete_state`].
+//! For one value, use [`Admin::state_value`], [`Admin::set_state_value`] or [`Admin::delete_state_value`]. For tables, use
+//! [`Admin::state_tables`], [`Admin::export_state`], [`Admin::import_state`] or [`Admin::delete_state`].
+//!
 //! A table has no index, so calls on a whole table use a throttled `SCAN`. They take a few seconds per million keys on
 //! the server, and the [timeout](Admin::timeout) applies to each round trip.
+
+mod change;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     fmt,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+pub use self::change::{ChangeState, ChangeStatePreview};
 use super::{
     Admin,
     client::TopicClient,
@@ -20,7 +26,10 @@ use super::{
 use crate::{
     base::{Escaped, log},
     error::{Error, ErrorKind, Result},
-    net::{Connection, commands},
+    net::{
+        Connection,
+        commands::{self, Pipeline},
+    },
     state::{INVALID_NAME, is_valid_name, key_hash},
     wire::escape_glob,
 };
@@ -49,10 +58,21 @@ pub struct StateEntry {
     pub key: Vec<u8>,
     /// The stored bytes. They are JSON, unless another client has written them.
     pub value: Vec<u8>,
+    /// When the value expires, on the server's clock. `None` if it is permanent.
+    pub expires_at: Option<SystemTime>,
 }
 
 impl StateEntry {
-    /// Returns the hash that identifies the key in errors, which never contain the key itself.
+    /// Creates a permanent entry for [`Admin::import_state`].
+    pub fn new(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
+        Self {
+            key: key.into(),
+            value: value.into(),
+            expires_at: None,
+        }
+    }
+
+    /// Returns the hash that identifies the key in errors. They name the key itself only if it is a message's key.
     pub fn key_hash(&self) -> String {
         key_hash(&self.key)
     }
@@ -75,11 +95,10 @@ impl Admin {
     /// Fails if the table name is invalid, or if Redis is unreachable or returns an error.
     pub fn state_value(&self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<StateEntry>> {
         let context = &self.context;
-        let key = key.as_ref().to_vec();
+        let key = context.keys.keyed_state(table, key.as_ref());
         TableClient::run(context, table, "read state", |client| {
-            let get = commands::get(context.keys.keyed_state(table, &key));
-            let value = get.run(&mut client.connection, context.timeout)?;
-            Ok(value.map(|value| StateEntry { key, value }))
+            let connection = &mut client.connection;
+            Ok(read_entries(connection, &[&key], client.prefix.len(), context.timeout)?.pop())
         })
     }
 
@@ -107,15 +126,11 @@ impl Admin {
 
                 let mut done = 0;
                 while done < keys.len() {
-                    let part = &keys[done..][..values_in_reply(&sizes[done..])];
-                    let values = commands::run_all(c, part.iter().map(commands::get), timeout)?;
+                    let part = &keys[done..][..values_in_round_trip(sizes[done..].iter().copied())];
+                    let entries = read_entries(c, part, prefix_len, timeout)?;
                     done += part.len();
 
-                    let mut entries = part.iter().zip(values).filter_map(|(key, value)| {
-                        let key = key[prefix_len..].to_vec();
-                        value.map(|value| StateEntry { key, value })
-                    });
-                    if !entries.all(&mut visit) {
+                    if !entries.into_iter().all(&mut visit) {
                         return Ok(false);
                     }
                 }
@@ -169,11 +184,38 @@ fn list_tables(context: &AdminContext) -> Result<Vec<StateTable>> {
     Ok(tables.into_values().collect())
 }
 
-/// Returns how many leading values of these sizes to read in one round trip. At least one.
-fn values_in_reply(sizes: &[usize]) -> usize {
+/// Reads the values and expiry times of Redis keys in one round trip, and omits the missing ones.
+fn read_entries(
+    connection: &mut Connection,
+    keys: &[&Vec<u8>],
+    prefix_len: usize,
+    timeout: Duration,
+) -> Result<Vec<StateEntry>> {
+    let values: Vec<_> = keys.iter().map(commands::get).collect();
+    let expiries: Vec<_> = keys.iter().map(commands::pexpiretime).collect();
+    let (values, expiries) = (values, expiries).run(connection, timeout)?;
+
+    let mut entries = Vec::new();
+    for ((key, value), expiry) in keys.iter().zip(values).zip(expiries) {
+        // A value that has expired between the two commands must not look permanent.
+        let (Some(value), expiry @ -1..) = (value?, expiry?) else {
+            continue;
+        };
+        let expiry = u64::try_from(expiry).ok();
+        entries.push(StateEntry {
+            key: key[prefix_len..].to_vec(),
+            value,
+            expires_at: expiry.map(|ms| UNIX_EPOCH + Duration::from_millis(ms)),
+        });
+    }
+    Ok(entries)
+}
+
+/// Returns how many leading values of these sizes to transfer in one round trip. At least one.
+fn values_in_round_trip(sizes: impl Iterator<Item = usize>) -> usize {
     let mut total = 0;
-    let fitting = sizes.iter().take_while(|size| {
-        total += **size;
+    let fitting = sizes.take_while(|size| {
+        total += *size;
         total <= REPLY_BYTES
     });
     fitting.count().max(1)
