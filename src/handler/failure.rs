@@ -50,6 +50,8 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Failure {
     action: Option<Action>,
+    /// Whether the `classify` hook has seen this failure.
+    is_classified: bool,
     source: BoxError,
     /// Captured on conversion, before the type is erased.
     type_name: &'static str,
@@ -63,6 +65,7 @@ impl Failure {
     ) -> Self {
         Self {
             action: Some(action),
+            is_classified: false,
             source: boxed(source),
             type_name: "error",
         }
@@ -158,9 +161,22 @@ impl Failure {
         self.source
     }
 
+    /// Lets `hook` choose the action, unless the handler has or it was already called. Returns the action.
+    pub(crate) fn classify(
+        &mut self,
+        hook: impl FnOnce(&Self) -> Option<Action>,
+    ) -> Option<Action> {
+        if !self.is_classified && matches!(self.action, None | Some(Action::NeverSkip)) {
+            self.action = hook(self).or(self.action);
+            self.is_classified = true;
+        }
+        self.action
+    }
+
     fn from_error<E: Into<BoxError> + 'static>(action: Option<Action>, error: E) -> Self {
         Self {
             action,
+            is_classified: false,
             source: boxed(error),
             type_name: short_name::<E>(),
         }

@@ -11,10 +11,7 @@ use parking_lot::Mutex;
 
 use crate::base::clock;
 
-/// A message with this many deliveries without a result is a suspected poison message.
-pub(crate) const ISOLATION_THRESHOLD: u32 = 2;
-
-/// How long other suspects wait for the call of a suspect, by the number of crashes above the threshold.
+/// How long other suspects wait for the call of a suspect, after up to two, three, and more crashes.
 const WAIT_SECONDS: [u64; 3] = [10, 80, 640];
 
 /// Contains the current holder, if any.
@@ -63,7 +60,7 @@ impl IsolationLock {
 }
 
 fn max_wait(unfinished: u32) -> Duration {
-    let crashes = unfinished.saturating_sub(ISOLATION_THRESHOLD) as usize;
+    let crashes = unfinished.saturating_sub(2) as usize;
     Duration::from_secs(WAIT_SECONDS[crashes.min(WAIT_SECONDS.len() - 1)])
 }
 

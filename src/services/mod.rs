@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 pub(crate) use self::{
     consumer_env::{ConsumerEnv, MAX_BRIEF_BLOCK, STOP_RETRY_DELAY},
     consumers::{ConsumerSet, ConsumerStatus, RunningConsumer},
-    isolation::{ISOLATION_THRESHOLD, Isolation, IsolationGuard, IsolationLock},
+    isolation::{Isolation, IsolationGuard, IsolationLock},
     reservations::{Reservation, Reservations},
     setup_queue::{SetUp, SetupQueue, background_setup_deadline},
     wakeups::{Subscription, Wakeups},

@@ -22,8 +22,9 @@ use crate::{
     consumer::{
         ConsumerBuilder,
         lane::{
-            CallPlan, Control, FailedMessage, FetchedBatch, LaneId, LaneIo, LaneResources,
-            OfflineLane, Step, StoredDeadLetter, Tracker, TransactionCall,
+            CallPlan, Control, FailedMessage, FetchedBatch, JoinPolicy, LaneId, LaneIo,
+            LaneResources, OfflineLane, Step, StoredDeadLetter, Tracker, Transacted,
+            TransactionCall,
         },
     },
     error::Result,
@@ -417,10 +418,18 @@ impl Tracker for MemoryTracker<'_> {
         range: Range<usize>,
         _: &Control,
         call: &mut TransactionCall<'_>,
-    ) -> (usize, HandlerResult) {
+        _: &JoinPolicy<'_>,
+    ) -> (Transacted, HandlerResult) {
         let result = call(&batch.records()[range.start], self.transactions);
         self.transactions.finish(result.is_ok());
-        (usize::from(result.is_ok()), result)
+        let messages = usize::from(result.is_ok());
+        (
+            Transacted {
+                messages,
+                failed: 0,
+            },
+            result,
+        )
     }
 
     fn mark_processed(&mut self, _: &FetchedBatch, end: usize) {

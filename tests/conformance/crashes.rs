@@ -12,9 +12,10 @@ use super::{
     Case, Instance,
     case::{assert_contains, bodies},
 };
-use crate::support::{process::Process, *};
+use crate::support::{process::Process, round_trips::RoundTrips, *};
 
 const CHILD: &str = "STREAMLANE_POISONED_CONSUMER";
+const CHILD_LIMIT: &str = "STREAMLANE_POISONED_CONSUMER_LIMIT";
 const CRASH: i32 = 9;
 
 /// In a child process: consumes until `poison` crashes the process or fails, and exits.
@@ -22,7 +23,8 @@ fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilde
     let Ok(job) = env::var(CHILD) else { return };
     let (url, topic) = job.split_once(' ').unwrap();
     let streams = Streams::open(Settings::default().url(url).instance_name("a")).unwrap();
-    let builder = configure(mode.builder(&streams, topic));
+    let limit = env::var(CHILD_LIMIT).unwrap().parse().unwrap();
+    let builder = configure(mode.builder(&streams, topic).max_deliveries(limit));
     let handler = |m: &Message<'_>| match m.body() {
         b"poison" => process::exit(CRASH),
         b"block" => Err(LedgerDown).or_block(),
@@ -40,9 +42,15 @@ fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilde
 
 /// Starts child processes until one does not crash, or `max` have crashed.
 fn count_crashes(case: &Case, max: usize) -> usize {
+    count_crashes_with_limit(case, max, 5)
+}
+
+fn count_crashes_with_limit(case: &Case, max: usize, max_deliveries: usize) -> usize {
+    let limit = max_deliveries.to_string();
     let job = format!("{} {}", case.server.url(), case.topic);
     let crashes = |_: &usize| {
-        let mut child = Process::start(thread::current().name().unwrap(), &[(CHILD, &job)]);
+        let vars = [(CHILD, &*job), (CHILD_LIMIT, &*limit)];
+        let mut child = Process::start(thread::current().name().unwrap(), &vars);
         let code = child.0.wait().unwrap().code();
         assert!(matches!(code, Some(0 | CRASH)), "{code:?}");
         code == Some(CRASH)
@@ -73,6 +81,80 @@ pub fn add_suspect(case: &Case, partition: u32, crashes: u32) {
         let record = format!("0-0 {id} 1 {id} {crashes}");
         run_command(&case.server, &["HSET", &meta, &field, &record]);
     }
+}
+
+in_modes!(
+    one_crash_costs_no_request_per_message: ordered, keyed, leased_queue, work_queue, pool, retry_lane, leased_retry_lane
+);
+
+fn one_crash_costs_no_request_per_message(mode: Mode) {
+    const BACKLOG: usize = 120;
+
+    // A crash leaves the backlog read and unfinished.
+    let mut case = Case::new(mode, 1);
+    let topic = &case.topic;
+    let mut key = stream_key(topic, 0);
+    let mut last = String::new();
+    for n in 1..=BACKLOG {
+        let mut fields = format!("b a t T k {n}");
+        if mode.is_retry {
+            key = format!("re:rt:{{{topic}}}:c");
+            fields = format!("! 3 !partition 0 !first 1-{n} {fields}");
+        }
+        last = case.redis(&format!("XADD {key} * {fields}")).text();
+    }
+
+    if mode.is_queue() {
+        case.redis(&format!("XGROUP CREATE {key} c 0"));
+        case.redis(&format!("XREADGROUP GROUP c x#00000000 STREAMS {key} >"));
+    } else {
+        let meta = format!("{}:meta", positions_key(topic));
+        let record = format!("0-0 {last} 1");
+        run_command(&case.server, &["HSET", &meta, "0:deliveries", &record]);
+    }
+
+    let trips = RoundTrips::to(&case.server);
+    case.settings = case.settings.clone().url(trips.url());
+    let _instance = case.start(|b| b);
+    case.processed.wait_for(BACKLOG);
+
+    // A queue sets the count of an entry together with its owner.
+    let counts_delivery = |requests: &&String| {
+        let words: Vec<_> = requests.lines().collect();
+        let is_second = |w: &[&str]| w[0] == "2" && w[2].starts_with("a#");
+        requests.contains("0:deliveries") || words.windows(3).any(is_second)
+    };
+    let count = trips.of("streams").iter().filter(counts_delivery).count();
+    assert!((1..=15).contains(&count), "{count}");
+}
+
+in_modes!(small_limit_costs_only_the_poison_message: ordered, keyed, batch_queue, leased_queue);
+
+fn small_limit_costs_only_the_poison_message(mode: Mode) {
+    consume_if_child(mode, |b| b);
+    for limit in 2..=4 {
+        let case = Case::new(mode, 1);
+        let ids = case.publish(0, &["poison", "a", "b"]);
+        assert_eq!(count_crashes_with_limit(&case, 8, limit), limit);
+
+        case.restart();
+        let letters = case.dead_letters();
+        let failed: Vec<_> = letters.iter().map(|letter| letter.first_id).collect();
+        assert_eq!(failed, [ids[0]], "{limit}");
+    }
+}
+
+/// The first lane counts only its first read. A slow message elsewhere is counted in every crash, so this one must not
+/// fall behind.
+#[test]
+fn poison_message_after_the_first_read_costs_max_deliveries() {
+    consume_if_child(Mode::ORDERED, |b| b.batch_size(10).commit_interval(NEVER));
+    let case = Case::new(Mode::ORDERED, 1);
+    case.publish(0, &["a"; 50]);
+    let poison = case.publish(0, &["poison"])[0];
+
+    assert_eq!(count_crashes(&case, 8), 5);
+    assert_eq!(case.dead_letters()[0].first_id, poison);
 }
 
 in_modes!(only_running_calls_become_suspects: ordered, keyed, leased_queue);

@@ -231,7 +231,8 @@ pub fn suspected_messages_wait_for_each_other_for_a_bounded_time(mode: Mode) {
         add_suspect(&case, partition, 2);
     }
 
-    let _instance = case.start(|b| b);
+    // With a higher limit, they would become suspects after one more crash, and wait longer.
+    let _instance = case.start(|b| b.max_deliveries(3));
     let calls = case.calls.wait_for(WORKERS as usize);
     assert!(calls[1].started - calls[0].started > Duration::from_secs(5));
 }

@@ -33,11 +33,12 @@ pub use self::handlers::rebalance_hooks::RevokeCause;
 pub(crate) use self::{
     control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
     deliver::{
-        crashes::{set_counted, suspicion_threshold},
+        crashes::{counting_threshold, set_counted, suspicion_threshold},
         dead_letter::{FailedMessage, FailureSummary, PendingDeadLetter, StoredDeadLetter},
         dispatcher::Dispatcher,
+        joined::{FinalFailure, JoinPolicy},
         settle::RetryState,
-        tracker::{CallPlan, Tracker, TransactionCall, poll_signals, retry},
+        tracker::{CallPlan, Tracker, Transacted, TransactionCall, poll_signals, retry},
     },
     fetcher::{FetchResult, Fetcher},
     gates::partition_lock::PartitionLocks,

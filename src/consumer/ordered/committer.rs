@@ -8,7 +8,8 @@ use super::{
     processed::ProcessedRanges,
     resets::LaneResets,
     store::{
-        LoadedPosition, LoadedPositions, MARK_FIELD, PositionCommit, PositionStore, StoredMarker,
+        LoadedPosition, LoadedPositions, MARK_FIELD, MarkChange, PositionCommit, PositionStore,
+        StoredMarker,
     },
 };
 use crate::{
@@ -551,7 +552,7 @@ impl Committer {
         fetched
     }
 
-    /// Stores the dead letter of `record` and commits its position. Returns `None` if another writer has already
+    /// Stores the dead letter of `record`, and commits its position and `mark`. Returns `None` if another writer has already
     /// committed past it. Call [`wait_for_dead_letter`] next.
     pub(super) fn dead_letter(
         &mut self,
@@ -559,6 +560,7 @@ impl Committer {
         control: &Control,
         record: &IndexEntry,
         letter: &PendingDeadLetter<'_>,
+        mark: Option<&MarkChange>,
     ) -> Result<Option<StoredDeadLetter>> {
         const OPERATION: &str = "store a dead letter";
 
@@ -577,7 +579,7 @@ impl Committer {
         control.spec().history.record_effects();
 
         let (result, stored) = store
-            .dead_letter(connection, letter, position, timeout)
+            .dead_letter(connection, letter, position, mark, timeout)
             .map_err(|e| control.error_at(store.dead_letters_key(), e.with_operation(OPERATION)))?;
         self.check_result(control, result)?;
         Ok(stored)

@@ -408,7 +408,7 @@ impl Tracker for KeyedTask {
     }
 
     fn unfinished(&self, batch: &FetchedBatch, index: usize) -> Option<u32> {
-        self.crashes.unfinished(batch.records()[index].id)
+        self.crashes.counted(batch.records()[index].id)
     }
 
     fn set_counted(
@@ -455,11 +455,11 @@ impl Tracker for KeyedTask {
         const OPERATION: &str = "store a dead letter";
 
         control.spec().history.record_effects();
-        let unfinished = self.crashes.unfinished(message.record.id).unwrap_or(0);
+        let unfinished = self.crashes.unfinished(message.record.id);
         let stored = retry(self, io, control, |Self { store, .. }, io| {
             let letter = message.dead_letter(control).after_crashes(unfinished);
             let timeout = control.env().reply_timeout();
-            let stored = store.dead_letter(io.connection(OPERATION)?, &letter, None, timeout);
+            let stored = store.dead_letter(io.connection(OPERATION)?, &letter, None, None, timeout);
             let stored = stored.and_then(|(result, stored)| match result {
                 PositionCommit::NoLease | PositionCommit::NotOwner => {
                     store.lease().mailbox().request_renewal();

@@ -5,6 +5,9 @@
 //!
 //! To keep writes out of the steady state, a lane counts its reads only during a [`Probation`] after it starts. A
 //! message that crashes the process later is near the position, so the next lane counts it.
+//!
+//! The range has one count, which grows with each crash during a probation. A message that the first of two crashes had not
+//! counted therefore catches up with the slow messages beside it, which would otherwise reach the limit first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +22,7 @@ use super::store::{CRASH_FIELD, PositionCommit, PositionStore};
 use crate::{
     base::{clock, log},
     config::ResolvedSettings,
-    consumer::lane::{Control, LaneIo, suspicion_threshold},
+    consumer::lane::{Control, LaneIo, counting_threshold, suspicion_threshold},
     error::Result,
     message::IndexEntry,
     net::Connection,
@@ -30,14 +33,14 @@ use crate::{
 /// stored position.
 const PROBATION_INTERVALS: u32 = 10;
 
-/// Stored as `<after> <through> <0 or 1>`, followed by the ID and count of each listed message.
+/// Stored as `<after> <through> <count>`, followed by the ID and count of each listed message.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct CrashRecord {
     /// The range of messages that were read.
     after: StreamId,
     through: StreamId,
-    /// Whether a delivery of the range is unfinished.
-    is_unfinished: bool,
+    /// The unfinished deliveries of the range.
+    crashes: u32,
     /// The unfinished deliveries of each message that was in a counted call.
     suspects: BTreeMap<StreamId, u32>,
 }
@@ -53,7 +56,7 @@ impl CrashRecord {
         Some(Self {
             after: id(words[0])?,
             through,
-            is_unfinished: count > 0,
+            crashes: count,
             suspects: pairs.collect::<Option<_>>()?,
         })
     }
@@ -62,29 +65,23 @@ impl CrashRecord {
     fn advance(&mut self, position: StreamId) {
         if !(self.after..self.through).contains(&position) {
             self.through = position;
-            self.is_unfinished = false;
+            self.crashes = 0;
             self.suspects.clear();
         }
         self.suspects.retain(|id, _| *id > position);
     }
 
-    /// Returns the unfinished deliveries of a message. The range counts once, and never beyond the `threshold`.
+    /// Returns the unfinished deliveries of a message. The range never counts beyond the `threshold`.
     fn unfinished(&self, id: StreamId, threshold: u32) -> Option<u32> {
-        let was_read = self.is_unfinished && id <= self.through;
+        let was_read = self.crashes > 0 && id <= self.through;
         let own = self.suspects.get(&id).copied();
-        own.or(was_read.then_some(threshold.min(1)))
+        own.or(was_read.then_some(threshold.min(self.crashes)))
     }
 }
 
 impl fmt::Display for CrashRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} {} {}",
-            self.after,
-            self.through,
-            u8::from(self.is_unfinished)
-        )?;
+        write!(f, "{} {} {}", self.after, self.through, self.crashes)?;
         self.suspects
             .iter()
             .try_for_each(|(id, count)| write!(f, " {id} {count}"))
@@ -115,6 +112,7 @@ impl Probation {
 #[derive(Clone)]
 pub(super) struct CrashCounts {
     store: PositionStore,
+    /// The [`counting_threshold`].
     threshold: u32,
     /// Held during a write, which keeps the writes in order.
     state: Arc<Mutex<State>>,
@@ -124,6 +122,8 @@ pub(super) struct CrashCounts {
 struct State {
     /// The deliveries by earlier lanes.
     earlier: CrashRecord,
+    /// The crashes of their range when this lane started.
+    crashes: u32,
     /// The last counted ID that this lane has read.
     read: Option<StreamId>,
     /// The messages whose calls are running and counted.
@@ -138,14 +138,24 @@ impl CrashCounts {
     pub(super) fn new(store: PositionStore, settings: &ResolvedSettings) -> Self {
         Self {
             store,
-            threshold: suspicion_threshold(settings),
+            threshold: counting_threshold(settings),
             state: Arc::default(),
         }
     }
 
+    /// Returns the unfinished deliveries of a message.
+    pub(super) fn unfinished(&self, id: StreamId) -> u32 {
+        self.state
+            .lock()
+            .earlier
+            .unfinished(id, self.threshold)
+            .unwrap_or(0)
+    }
+
     /// Returns the unfinished deliveries of a message, if each of its calls must be counted.
-    pub(super) fn unfinished(&self, id: StreamId) -> Option<u32> {
-        self.state.lock().earlier.unfinished(id, self.threshold)
+    pub(super) fn counted(&self, id: StreamId) -> Option<u32> {
+        let unfinished = self.state.lock().earlier.unfinished(id, self.threshold);
+        unfinished.filter(|count| *count >= self.threshold)
     }
 
     /// Takes the `stored` record for a lane that starts at `position`. An operator's reset clears it.
@@ -170,9 +180,11 @@ impl CrashCounts {
         let earlier = &mut state.earlier;
         earlier.advance(position);
         earlier.after = position;
+        state.crashes = earlier.crashes;
 
+        let threshold = suspicion_threshold(control.settings());
         let mut counts = earlier.suspects.iter();
-        if let Some((id, _)) = counts.find(|(_, count)| **count >= self.threshold) {
+        if let Some((id, _)) = counts.find(|(_, count)| **count >= threshold) {
             log::warn!(
                 "the process has crashed during the calls of some messages, which now run one at a time \
                  (event=poison_suspected {control} id={id})"
@@ -180,7 +192,7 @@ impl CrashCounts {
         }
 
         Probation {
-            follows_crash: earlier.is_unfinished || !earlier.suspects.is_empty(),
+            follows_crash: earlier.crashes > 0 || !earlier.suspects.is_empty(),
             end: None,
         }
     }
@@ -237,7 +249,7 @@ impl CrashCounts {
         let state = &mut *self.state.lock();
         let last = state.read.take().max(state.running.last().copied());
         state.running.clear();
-        if last > Some(position) {
+        if last.is_some_and(|last| last.max(state.earlier.through) > position) {
             self.write(state, &mut connect()?, control, timeout)?;
         }
         Ok(())
@@ -253,7 +265,7 @@ impl CrashCounts {
         let mut record = state.earlier.clone();
         if let Some(last) = state.read {
             record.through = record.through.max(last);
-            record.is_unfinished = true;
+            record.crashes = state.crashes.saturating_add(1).min(self.threshold.max(1));
         }
 
         for &id in &state.running {
@@ -282,6 +294,8 @@ mod tests {
         for (text, position, expected) in [
             ("2-0 6-0 0", 2, [None, None, None]),
             ("2-0 6-0 1", 3, [Some(1), Some(1), None]),
+            ("2-0 6-0 2", 3, [Some(2), Some(2), None]),
+            ("2-0 6-0 3", 3, [Some(2), Some(2), None]),
             ("2-0 6-0 1 5-0 4", 2, [Some(4), Some(1), None]),
             ("2-0 6-0 0 5-0 4", 2, [Some(4), None, None]),
             // The position was moved before the range.

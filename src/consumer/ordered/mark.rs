@@ -9,11 +9,11 @@
 
 use std::{fmt, sync::Arc};
 
-use super::{committer::Committer, gap_check::ReadPosition};
+use super::{committer::Committer, gap_check::ReadPosition, store::MarkChange};
 use crate::{
     base::{Escaped, clock, log, random},
     consumer::lane::{Control, Fetcher, Interruption, LaneExit, LaneIo},
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Outcome, Result},
     net::{commands::history_id, scripts::DETECT_ERRORS},
     publisher::Encoder,
     state::{BatchResult, BatchTransaction, Command, Condition, Reply, TransactionScope},
@@ -31,8 +31,6 @@ pub(super) struct Mark {
     pub(super) ordinal: Option<u64>,
     /// The last applied entry of the retry stream.
     pub(super) replay: StreamId,
-    /// The next message, if its dead letter may have been stored.
-    failing: Option<StreamId>,
     /// The hash of the last applied reset marker.
     reset: u64,
     /// Random for each claim.
@@ -46,7 +44,6 @@ impl Mark {
         Some(Self {
             id: id()?,
             replay: id()?,
-            failing: Some(id()?).filter(|id| *id != StreamId::MIN),
             reset: words.next()?.parse().ok()?,
             owner: words.next()?.parse().ok()?,
             ordinal: words.next().and_then(|n| n.parse().ok()),
@@ -63,7 +60,6 @@ impl Mark {
         Self {
             id: position.id,
             ordinal: position.ordinal,
-            failing: self.failing.filter(|id| *id > position.id),
             ..self
         }
     }
@@ -71,20 +67,15 @@ impl Mark {
     /// Returns where a lane resumes that has found this mark and the stored `position`. `may_be_outdated` is set if a
     /// handler without transactions has owned the partition since the mark was written.
     fn resume(self, position: ReadPosition, may_be_outdated: bool) -> Self {
-        let start = match self.failing {
-            // Only that handler has moved the position past the mark.
-            _ if may_be_outdated && self.id < position.id => position,
-            // The position may know an ordinal that the mark lacks.
-            _ if self.id == position.id && position.ordinal.is_some() => position,
-            // The script that stores a dead letter also commits the position.
-            Some(failing) if failing <= position.id => ReadPosition {
-                id: failing,
-                ordinal: position.ordinal.filter(|_| failing == position.id),
-            },
-            // A failover can roll back effects that the position has passed, so the mark takes precedence.
-            _ => self.position(),
-        };
-        self.at(start)
+        // Only that handler has moved the position past the mark.
+        let is_outdated = may_be_outdated && self.id < position.id;
+        let may_add_ordinal = self.id == position.id && position.ordinal.is_some();
+        if is_outdated || may_add_ordinal {
+            return self.at(position);
+        }
+
+        // A failover can roll back effects that the position has passed, so the mark takes precedence.
+        self
     }
 }
 
@@ -92,8 +83,7 @@ impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id;
         let replay = self.replay;
-        let failing = self.failing.unwrap_or_default();
-        write!(f, "{id} {replay} {failing} {} {}", self.reset, self.owner)?;
+        write!(f, "{id} {replay} {} {}", self.reset, self.owner)?;
         self.ordinal.map_or(Ok(()), |n| write!(f, " {n}"))
     }
 }
@@ -222,7 +212,6 @@ impl MarkStore {
             return Ok(());
         }
 
-        mark.failing = None;
         mark.owner = u64::from_ne_bytes(random::bytes());
         let clear = Command::new("HDEL").key(&self.key).arg("error");
         self.write(mark, &[clear])?;
@@ -322,16 +311,35 @@ impl MarkStore {
         result.inspect_err(|e| self.interrupt(control, e))
     }
 
-    /// Call before a write that depends on the earlier commits: the dead letter of the message `failing`, or the removal
-    /// of a replay. The connection for that write must be open already, so that it cannot reach a newer server.
-    pub(super) fn confirm(&mut self, control: &Control, failing: Option<StreamId>) -> Result<()> {
-        let failing = failing.or(self.mark.failing);
-        let mark = Mark {
-            failing,
-            ..self.mark
-        };
-        self.write(mark, &[])
+    /// Call before a write that depends on the earlier commits, such as the removal of a replay. The connection for that
+    /// write must be open already, so that it cannot reach a newer server.
+    pub(super) fn confirm(&mut self, control: &Control) -> Result<()> {
+        self.write(self.mark, &[])
             .inspect_err(|e| self.interrupt(control, e))
+    }
+
+    /// Moves the mark to `position` with `store`, which stores a dead letter in the same step. It returns `None` if it has
+    /// done neither.
+    pub(super) fn move_with<T>(
+        &mut self,
+        control: &Control,
+        position: ReadPosition,
+        store: impl FnOnce(&MarkChange) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        let mark = self.mark.at(position);
+        let stored = store(&MarkChange {
+            key: self.key.clone(),
+            from: self.mark.to_string(),
+            to: mark.to_string(),
+        });
+
+        match &stored {
+            Ok(Some(_)) => self.record_write(mark),
+            // The cause may be a changed mark. After a lost reply, the next attempt accepts either value.
+            Err(e) if e.outcome() == Outcome::NotApplied => self.confirm(control)?,
+            _ => {}
+        }
+        stored
     }
 
     /// Fails if the mark has changed.
@@ -351,14 +359,14 @@ impl MarkStore {
 
     /// Commits `mark` alone, after `before`.
     fn write(&mut self, mark: Mark, before: &[Command]) -> Result<()> {
-        match self.execute(mark, None, before, None)? {
+        match self.execute(mark, Vec::new(), before, Vec::new())? {
             BatchResult::Committed(_) => self.transaction()?.wait_until_durable(),
             _ => Err(mark_changed(&self.key)),
         }
     }
 
-    /// Commits the completed messages, from `first` to `last`, together with `mark`. Returns `false` if `condition` or
-    /// one of their reads no longer holds.
+    /// Commits the completed messages, from `first` to `last`, together with `mark` and their dead `letters`. Returns the
+    /// reply to `letters`, or `None` if `conditions` or one of their reads no longer hold.
     ///
     /// # Errors
     ///
@@ -367,17 +375,25 @@ impl MarkStore {
         &mut self,
         control: &Control,
         mark: Mark,
-        condition: Condition,
-        first: StreamId,
-        last: StreamId,
-    ) -> Result<bool> {
+        conditions: Vec<Condition>,
+        letters: Option<Command>,
+        (first, last): (StreamId, StreamId),
+    ) -> Result<Option<Reply>> {
         let detect = Command::new("EVAL").arg(DETECT_ERRORS.text).arg(1);
         let detect = detect.key(&self.key);
         let unnamed = format!("Redis rejected a command of a message from {first} to {last}");
-        let after = Some(detect.clone().arg(unnamed));
-        let confirmed = match self.execute(mark, Some(condition), &[detect], after) {
-            Ok(BatchResult::Committed(replies)) => self.finish(&replies).map(|()| true),
-            Ok(BatchResult::Conflict) => self.check().map(|()| false),
+        let after = letters.into_iter().chain([detect.clone().arg(unnamed)]);
+        let confirmed = match self.execute(mark, conditions, &[detect], after.collect()) {
+            Ok(BatchResult::Committed(replies)) => match &replies[..] {
+                [Reply::Failed(reply), _, _] => {
+                    let what = format!("the dead letters of the messages from {first} to {last}");
+                    self.store_error(control, format!("Redis rejected {what}: {reply}"));
+                    Ok(Some(Reply::Nil))
+                }
+                [letters, detected, _] => self.finish(detected).map(|()| Some(letters.clone())),
+                _ => self.finish(&replies[0]).map(|()| Some(Reply::Nil)),
+            },
+            Ok(BatchResult::Conflict) => self.check().map(|()| None),
             Ok(BatchResult::PartlyFailed(id, e)) => {
                 let reply = e.server_reply().unwrap_or_default();
                 let name = e.operation();
@@ -386,7 +402,7 @@ impl MarkStore {
                     control,
                     format!("Redis rejected {name} {key} of message {id}: {reply}"),
                 );
-                Ok(true)
+                Ok(Some(Reply::Nil))
             }
             Err(e)
                 if e.is_permanent_rejection()
@@ -400,8 +416,8 @@ impl MarkStore {
         confirmed.inspect_err(|e| self.fail_transaction(control, e))
     }
 
-    fn finish(&mut self, replies: &[Reply]) -> Result<()> {
-        if replies.first() == Some(&Reply::Int(1)) {
+    fn finish(&mut self, detected: &Reply) -> Result<()> {
+        if *detected == Reply::Int(1) {
             // The error was inside a script, which has handled it.
             let clear = Command::new("HDEL").key(&self.key).arg("error");
             self.transaction()?.call(&clear)?;
@@ -412,22 +428,28 @@ impl MarkStore {
     fn execute(
         &mut self,
         mark: Mark,
-        condition: Option<Condition>,
+        mut conditions: Vec<Condition>,
         before: &[Command],
-        after: Option<Command>,
+        mut after: Vec<Command>,
     ) -> Result<BatchResult> {
-        let unchanged = Condition::unchanged(self.read_command(), self.expected.clone());
-        let value = mark.to_string();
-        let set = Command::new("HSET").key(&self.key).arg("mark").arg(&value);
-        let after: Vec<_> = after.into_iter().chain([set]).collect();
-        let conditions = condition.into_iter().chain([unchanged]);
+        conditions.push(Condition::unchanged(
+            self.read_command(),
+            self.expected.clone(),
+        ));
+        let set = Command::new("HSET").key(&self.key).arg("mark");
+        after.push(set.arg(mark.to_string()));
+
         let result = self.transaction()?.commit(conditions, before, &after)?;
         if !matches!(result, BatchResult::Conflict) {
-            self.expected = Reply::Array(vec![Reply::Text(value.into()), Reply::Nil]);
-            self.mark = mark;
-            self.checked_ms = clock::coarse_ms();
+            self.record_write(mark);
         }
         Ok(result)
+    }
+
+    fn record_write(&mut self, mark: Mark) {
+        self.expected = Reply::Array(vec![Reply::Text(mark.to_string().into()), Reply::Nil]);
+        self.mark = mark;
+        self.checked_ms = clock::coarse_ms();
     }
 
     /// Stops the partition, also under its next owners.
@@ -469,24 +491,19 @@ mod tests {
     fn mark_takes_precedence_over_the_position_unless_it_has_missed_a_commit() {
         let id = |ms| StreamId::new(ms, 0);
         // The mark is at 10, with the ordinal 1.
-        for (failing, (stored, ordinal), may_be_outdated, expected) in [
-            (None, (5, Some(7)), false, (10, Some(1), None)),
-            (None, (20, Some(7)), false, (10, Some(1), None)),
+        for ((stored, ordinal), may_be_outdated, expected) in [
+            ((5, Some(7)), false, (10, Some(1))),
+            ((20, Some(7)), false, (10, Some(1))),
             // A handler without transactions counts only if it got further.
-            (None, (5, Some(7)), true, (10, Some(1), None)),
-            (Some(11), (20, Some(7)), true, (20, Some(7), None)),
+            ((5, Some(7)), true, (10, Some(1))),
+            ((20, Some(7)), true, (20, Some(7))),
             // At the same ID, a known ordinal is kept.
-            (None, (10, Some(7)), false, (10, Some(7), None)),
-            (None, (10, None), false, (10, Some(1), None)),
-            // The dead letter was stored if the position has reached it. Later messages are not skipped.
-            (Some(11), (10, None), false, (10, Some(1), Some(11))),
-            (Some(11), (11, Some(7)), false, (11, Some(7), None)),
-            (Some(11), (20, Some(7)), false, (11, None, None)),
+            ((10, Some(7)), false, (10, Some(7))),
+            ((10, None), false, (10, Some(1))),
         ] {
             let mark = Mark {
                 id: id(10),
                 ordinal: Some(1),
-                failing: failing.map(id),
                 ..Mark::default()
             };
             let position = ReadPosition {
@@ -494,11 +511,7 @@ mod tests {
                 ordinal,
             };
             let start = mark.resume(position, may_be_outdated);
-            let found = (
-                start.id.ms(),
-                start.ordinal,
-                start.failing.map(StreamId::ms),
-            );
+            let found = (start.id.ms(), start.ordinal);
             assert_eq!(found, expected, "{mark} {stored} {may_be_outdated}");
         }
     }

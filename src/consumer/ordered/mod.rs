@@ -18,6 +18,7 @@ mod crash_counts;
 mod flusher;
 mod gap_check;
 mod gap_detector;
+mod joined_letters;
 mod mark;
 mod processed;
 mod replays;

@@ -20,8 +20,8 @@ use crate::{
     config::ResolvedSettings,
     consumer::lane::{
         CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher,
-        Interruption, LaneIo, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker,
-        TransactionCall, retry,
+        Interruption, JoinPolicy, LaneIo, RetryMetadata, RetryState, Step, StoredDeadLetter,
+        Tracker, Transacted, TransactionCall, retry,
     },
     error::Result,
     handler::HandlerResult,
@@ -332,7 +332,7 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
         if operation == "remove"
             && let Some(transactions) = self.lane.transactions()
         {
-            transactions.marks.confirm(control, None)?;
+            transactions.marks.confirm(control)?;
         }
         let k = &control.env().keys;
         let leases = (&k.ownership, &k.expiries);
@@ -387,7 +387,8 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         range: Range<usize>,
         control: &Control,
         call: &mut TransactionCall<'_>,
-    ) -> (usize, HandlerResult) {
+        _: &JoinPolicy<'_>,
+    ) -> (Transacted, HandlerResult) {
         let transactions = self.lane.transactions().expect("set when the lane starts");
         transactions.run(Source::Replay(self.entry), batch, range, control, call)
     }

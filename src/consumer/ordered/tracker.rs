@@ -20,8 +20,9 @@ use crate::{
     consumer::{
         lane::{
             CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
-            FetchedBatch, Fetcher, INTERRUPTS, Interruption, LOST, LaneIo, LaneSpec, PAUSE, Reader,
-            Step, StoredDeadLetter, Tracker, TransactionCall, WorkerPool, poll_signals, retry,
+            FetchedBatch, Fetcher, INTERRUPTS, Interruption, JoinPolicy, LOST, LaneIo, LaneSpec,
+            PAUSE, Reader, Step, StoredDeadLetter, Tracker, Transacted, TransactionCall,
+            WorkerPool, poll_signals, retry,
         },
         position_table::PositionWriter,
     },
@@ -531,7 +532,7 @@ impl Tracker for PositionTracker {
         if !self.follows_crash() {
             return None;
         }
-        self.crashes.unfinished(batch.records()[index].id)
+        self.crashes.counted(batch.records()[index].id)
     }
 
     fn set_counted(
@@ -568,16 +569,21 @@ impl Tracker for PositionTracker {
         range: Range<usize>,
         control: &Control,
         call: &mut TransactionCall<'_>,
-    ) -> (usize, HandlerResult) {
-        let source = Source::Stream(self.committer.base());
+        policy: &JoinPolicy<'_>,
+    ) -> (Transacted, HandlerResult) {
+        let source = Source::Stream {
+            base: self.committer.base(),
+            policy,
+            crashes: &self.crashes,
+        };
         let start = range.start;
         let transactions = self
             .transactions
             .as_mut()
             .expect("set when the lane starts");
         let (done, result) = transactions.run(source, batch, range, control, call);
-        if done > 0 && !control.has_signal(LOST) {
-            self.mark_done(&batch.records()[start + done - 1]); // Also if the partition stops.
+        if done.messages > 0 && !control.has_signal(LOST) {
+            self.mark_done(&batch.records()[start + done.messages - 1]); // Also if the partition stops.
         }
         (done, result)
     }
@@ -609,21 +615,26 @@ impl Tracker for PositionTracker {
     ) -> Step<Option<StoredDeadLetter>> {
         let record = &message.record;
         let stored = retry(self, io, control, |tracker, io| {
-            let unfinished = tracker.crashes.unfinished(record.id).unwrap_or(0);
+            let unfinished = tracker.crashes.unfinished(record.id);
             let letter = message.dead_letter(control).after_crashes(unfinished);
-            if let Some(marks) = tracker.marks() {
-                marks.confirm(control, Some(record.id))?;
-            }
-            let stored = tracker
-                .committer
-                .dead_letter(io, control, record, &letter)?;
+            let committer = &mut tracker.committer;
+            let stored = match &mut tracker.transactions {
+                Some(transactions) => {
+                    let (id, ordinal) = (record.id, committer.ordinal(record.nth));
+                    let store =
+                        |mark: &_| committer.dead_letter(io, control, record, &letter, Some(mark));
+                    transactions
+                        .marks
+                        .move_with(control, ReadPosition { id, ordinal }, store)?
+                }
+                None => committer.dead_letter(io, control, record, &letter, None)?,
+            };
             wait_for_dead_letter(io, control)?;
             Ok(stored)
         })?;
 
         self.advance_to(record.id, record.nth);
         self.committer.mark_committed(); // The script committed the position.
-        let _ = self.update_mark(control, false); // A failure interrupts the lane.
         control.mark_recovered();
         Ok(stored)
     }

@@ -7,12 +7,17 @@
 use std::{ops::Range, slice, sync::Arc, time::Duration};
 
 use super::{
+    crash_counts::CrashCounts,
     gap_check::ReadPosition,
+    joined_letters::JoinedLetters,
     mark::{Mark, MarkStore},
 };
 use crate::{
     base::{clock, random},
-    consumer::lane::{Control, FetchedBatch, LOST, TransactionCall},
+    consumer::lane::{
+        Control, FetchedBatch, FinalFailure, JoinPolicy, LOST, StoredDeadLetter, Transacted,
+        TransactionCall,
+    },
     error::{Error, ErrorKind, Result},
     handler::{Action, Failure, HandlerResult},
     net::commands,
@@ -58,9 +63,14 @@ pub(super) struct Transactions {
 
 /// Where the messages of an attempt come from.
 #[derive(Clone, Copy)]
-pub(super) enum Source {
-    /// The partition, with the ordinal before the batch.
-    Stream(Option<u64>),
+pub(super) enum Source<'a> {
+    /// The partition. Only its failed messages can join a transaction.
+    Stream {
+        /// The ordinal before the batch.
+        base: Option<u64>,
+        policy: &'a JoinPolicy<'a>,
+        crashes: &'a CrashCounts,
+    },
     /// This entry of the retry stream.
     Replay(StreamId),
 }
@@ -83,12 +93,12 @@ impl Transactions {
     /// See [`Tracker::transact`](crate::consumer::lane::Tracker::transact).
     pub(super) fn run(
         &mut self,
-        source: Source,
+        source: Source<'_>,
         batch: &FetchedBatch,
         range: Range<usize>,
         control: &Control,
         call: &mut TransactionCall<'_>,
-    ) -> (usize, HandlerResult) {
+    ) -> (Transacted, HandlerResult) {
         let needs_lock = self.conflicts >= CONFLICTS_BEFORE_LOCK;
         let ready = if needs_lock {
             self.wait_for_lock(control)
@@ -97,10 +107,10 @@ impl Transactions {
         };
         match ready {
             Ok(true) => {}
-            Ok(false) => return (0, Ok(())),
+            Ok(false) => return (Transacted::default(), Ok(())),
             Err(e) => {
                 self.marks.fail_transaction(control, &e);
-                return (0, Ok(()));
+                return (Transacted::default(), Ok(()));
             }
         }
 
@@ -117,19 +127,22 @@ impl Transactions {
             remaining: range.start..range.end.min(range.start + self.limit),
             lane: self,
             control,
-            committed: 0,
+            source,
+            committed: Transacted::default(),
+            failures: Vec::new(),
+            letters: JoinedLetters::default(),
             pending: 0,
             first_pending: StreamId::MIN,
             last_pending: StreamId::MIN,
             end: None,
         };
-        let result = attempt.run(source, call);
+        let result = attempt.run(call);
         let committed = attempt.committed;
         let pending = attempt.pending;
         let mut end = attempt.end;
         self.last_attempt = Duration::from_millis(clock::coarse_ms() - started_ms);
 
-        let is_stuck = committed == 0 && matches!(end, Some(End::Conflict));
+        let is_stuck = committed.messages == 0 && matches!(end, Some(End::Conflict));
         self.conflicts = if is_stuck { self.conflicts + 1 } else { 0 };
         if self.conflicts == MAX_CONFLICTS {
             let e = conflict(KEEPS_CHANGING);
@@ -243,9 +256,13 @@ struct Attempt<'a> {
     remaining: Range<usize>,
     /// The mark after the pending messages.
     next: Mark,
-    committed: usize,
-    /// The number of messages that have succeeded and are not committed.
+    source: Source<'a>,
+    committed: Transacted,
+    /// The number of messages that have succeeded or joined, and are not committed.
     pending: usize,
+    /// The pending messages that have failed, and their dead letters.
+    failures: Vec<FinalFailure>,
+    letters: JoinedLetters,
     first_pending: StreamId,
     last_pending: StreamId,
     end: Option<End>,
@@ -253,7 +270,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Returns the failure of the handler, which applies only if `end` stays `None`.
-    fn run(&mut self, source: Source, call: &mut TransactionCall<'_>) -> HandlerResult {
+    fn run(&mut self, call: &mut TransactionCall<'_>) -> HandlerResult {
         let until_ms = clock::coarse_ms() + MAX_OPEN_MS;
         let mut result = Ok(());
         for index in self.remaining.clone() {
@@ -269,12 +286,17 @@ impl Attempt<'_> {
             };
 
             transaction.complete(result.is_ok().then_some(record.id));
+            let bytes = transaction.completed_bytes();
+            result = result.or_else(|failure| self.join(index, failure));
+            if self.end.is_some() {
+                return result;
+            }
             if result.is_err() {
                 break;
             }
 
-            let is_due = transaction.completed_bytes() >= MAX_BYTES;
-            self.add_pending(source, index);
+            let is_due = bytes + self.letters.bytes() >= MAX_BYTES;
+            self.add_pending(index);
             if is_due || clock::coarse_ms() >= until_ms || !self.control.may_deliver() {
                 break;
             }
@@ -284,7 +306,41 @@ impl Attempt<'_> {
         result
     }
 
-    fn add_pending(&mut self, source: Source, index: usize) {
+    /// Lets a failed message join the transaction, or else returns its failure.
+    #[cold]
+    fn join(&mut self, index: usize, failure: Failure) -> HandlerResult {
+        let Source::Stream {
+            policy, crashes, ..
+        } = self.source
+        else {
+            return Err(failure);
+        };
+
+        let control = self.control;
+        let failed = policy.judge(index, failure)?;
+        let joined = policy.dead_message(&failed).map_or(Ok(true), |message| {
+            let unfinished = crashes.unfinished(message.record.id);
+            let letter = message.dead_letter(control).after_crashes(unfinished);
+            let transaction = self.lane.marks.transaction()?;
+            self.letters
+                .try_add(&letter, MAX_BYTES, transaction, control)
+        });
+
+        match joined {
+            Ok(true) => {
+                self.failures.push(failed);
+                return Ok(());
+            }
+            Ok(false) => {}
+            Err(e) => {
+                self.lane.marks.fail_transaction(control, &e);
+                self.end = Some(End::Interrupted);
+            }
+        }
+        Err(failed.failure)
+    }
+
+    fn add_pending(&mut self, index: usize) {
         let batch = self.batch;
         let record = &self.batch.records()[index];
         if self.pending == 0 {
@@ -293,9 +349,9 @@ impl Attempt<'_> {
 
         self.pending += 1;
         self.last_pending = record.id;
-        match source {
+        match self.source {
             Source::Replay(entry) => self.next.replay = entry,
-            Source::Stream(base) => {
+            Source::Stream { base, .. } => {
                 let (id, nth) = batch
                     .last_before(index + 1)
                     .unwrap_or((record.id, record.nth));
@@ -325,21 +381,26 @@ impl Attempt<'_> {
         let is_unlocked = Condition::check(Command::new("GET").key(&lane.lock_key), move |reply| {
             reply.text().is_none_or(|holder| holder == token.as_bytes())
         });
-        let result = lane.marks.commit(
-            self.control,
-            self.next,
-            is_unlocked,
-            self.first_pending,
-            self.last_pending,
-        );
-        if matches!(result, Ok(true)) {
-            self.committed += std::mem::take(&mut self.pending);
+        let (has_room, letters) = self.letters.take_commit(self.control).unzip();
+        let conditions = has_room.into_iter().chain([is_unlocked]).collect();
+        let ids = (self.first_pending, self.last_pending);
+        let result = lane
+            .marks
+            .commit(self.control, self.next, conditions, letters, ids);
+        if let Ok(Some(letters)) = &result {
+            self.committed.messages += std::mem::take(&mut self.pending);
+            self.committed.failed += self.failures.len();
+            if let Source::Stream { policy, .. } = self.source {
+                let stored = letters.items().iter().filter_map(Reply::text);
+                policy.report(&self.failures, stored.filter_map(StoredDeadLetter::parse));
+            }
+            self.failures.clear();
         }
 
         self.end = Some(match result {
             _ if !lane.marks.is_claimed() => End::Interrupted,
-            Ok(true) => return Ok(()),
-            Ok(false) => End::Conflict,
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => End::Conflict,
             Err(e) if e.is_denied() || e.kind() == ErrorKind::Config => {
                 End::Failed(block(self.control, e))
             }

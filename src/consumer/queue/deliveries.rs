@@ -1,9 +1,10 @@
 //! The delivery counts of fetched entries. Reads that never reach the handler do not count towards `max_deliveries`.
 //!
 //! Redis increments an entry's delivery count on every `XREADGROUP`, even if the reply is lost. The lane therefore
-//! decrements the count before it rereads a pending entry, and increments it only during its handler call. The
-//! first read of an entry counts without an extra command. If the lane abandons a batch without crashing, it undoes the
-//! increment for the unprocessed entries. All state is in Redis, so this also holds across restarts.
+//! decrements the count before it rereads a pending entry, and increments it once the reply has arrived, or
+//! after repeated crashes only during its handler call. The first read of an entry counts without an extra command.
+//! If the lane abandons a batch without crashing, it undoes the increment for the unprocessed entries. All state is in
+//! Redis, so this also holds across restarts.
 
 use std::{collections::BTreeSet, mem, ops::Range, sync::Arc};
 
@@ -12,7 +13,7 @@ use crate::{
     base::{clock, log},
     consumer::lane::{
         CallPlan, Control, FailedMessage, FailureSummary, FetchedBatch, Fetcher, LaneId, LaneIo,
-        RetryMetadata, suspicion_threshold,
+        RetryMetadata, counting_threshold, suspicion_threshold,
     },
     error::Result,
     message::IndexEntry,
@@ -203,16 +204,37 @@ impl Deliveries {
         info.clone_into(&mut self.info);
     }
 
-    /// Returns the earlier deliveries of the entry at `index`, if its call must be counted. Redis counts the read of an
-    /// entry that has none.
+    /// Returns the earlier deliveries of the entry at `index`, if its call must be counted.
     #[inline]
     pub(super) fn unfinished(&self, index: usize) -> Option<u32> {
         if !self.is_reread {
             return None;
         }
         let prior = self.info.get(index)?.prior_deliveries;
-        let is_suspect = prior >= suspicion_threshold(&self.group.env.settings);
-        (prior > 0 || is_suspect).then_some(prior)
+        (prior >= counting_threshold(&self.group.env.settings)).then_some(prior)
+    }
+
+    /// Counts the delivery of the reread entries whose calls are not counted. Redis has counted those without an earlier
+    /// delivery. A failure does not hold up the handler.
+    #[cold]
+    pub(super) fn count_reread(
+        &mut self,
+        io: &mut LaneIo,
+        records: &[IndexEntry],
+        control: &Control,
+    ) {
+        let uncounted = 1..counting_threshold(control.settings());
+        let indexes =
+            (0..records.len()).filter(|i| uncounted.contains(&self.info[*i].prior_deliveries));
+        let counts: Vec<_> = indexes.map(|i| self.count_of(records, i, true)).collect();
+
+        let stored = io
+            .connection("set delivery counts")
+            .and_then(|c| self.store_counts(c, control, &counts, false));
+        if let Err(e) = stored {
+            log::debug!("cannot store a delivery count: {e} ({control})");
+            io.disconnect_if_broken(&e);
+        }
     }
 
     /// Returns the indexes of the records that are not processed or passed on.

@@ -531,6 +531,9 @@ impl Reader for GroupReader {
             self.release_batch(batch, control);
             let (_, records) = batch.records_mut();
             records.clear();
+        } else if self.tracker.deliveries.is_reread() {
+            let deliveries = &mut self.tracker.deliveries;
+            deliveries.count_reread(&mut fetcher.io, batch.records(), control);
         }
 
         self.batch_started = clock::now();

@@ -90,6 +90,8 @@ scripts! {
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];
     DEAD_LETTER_AND_COMMIT = "dead_letter_and_commit", "allow-oom", ["clock", "lease", "stream_id", "position", "memory", "dead_letter", "prune_records"];
     UPDATE_REPLAY = "update_replay", "allow-oom", ["clock", "lease", "memory", "dead_letter"];
+    DEAD_LETTER_ROOM = "dead_letter_room", "no-writes", ["clock", "memory", "dead_letter"];
+    ADD_DEAD_LETTERS = "add_dead_letters", "allow-oom", ["clock", "memory", "dead_letter"];
     DETECT_ERRORS = "detect_errors", "allow-oom", [];
 
     // Consumer groups

@@ -13,7 +13,9 @@ use super::{
     crashes,
     dead_letter::payload_reference,
     delivery::Delivery,
-    tracker::{CallPlan, Tracker},
+    joined::JoinPolicy,
+    settle::RetryState,
+    tracker::{CallPlan, Tracker, Transacted, TransactionCall},
 };
 use crate::{
     base::{clock, unwind},
@@ -22,7 +24,6 @@ use crate::{
         control::Control,
         gates::{partition_lock::PartitionGuard, semaphore::Permit},
         handlers::kinds::{Handler, Handlers, TransactionalHandler, handle_batch},
-        read::batch::FetchedBatch,
         signals::{INTERRUPTS, LOST, PAUSE},
     },
     error::{Error, ErrorKind},
@@ -100,6 +101,8 @@ impl CallRange {
 pub(super) struct CallOutcome {
     pub(super) result: HandlerResult,
     pub(super) range: CallRange,
+    /// The messages of the range that have failed, and were committed with their transaction.
+    pub(super) joined: usize,
 }
 
 /// A lane's handlers, and the context that their messages refer to.
@@ -172,12 +175,13 @@ impl Caller {
         &mut self,
         d: &mut Delivery<'_, impl Tracker>,
         ticket: Ticket<'_>,
+        attempts: &RetryState,
     ) -> CallOutcome {
         let stats = d.control.stats();
         self.context.start_call(ticket.attempt);
         stats.start_call(ticket.now_ms);
         d.timer.start(d.next);
-        let outcome = self.invoke(d, ticket.max_messages);
+        let outcome = self.invoke(d, ticket.max_messages, attempts);
         stats.end_call();
 
         // A round trip after the call must not count as handler time.
@@ -196,7 +200,12 @@ impl Caller {
     }
 
     #[inline(always)]
-    fn invoke(&mut self, d: &mut Delivery<'_, impl Tracker>, max_messages: usize) -> CallOutcome {
+    fn invoke(
+        &mut self,
+        d: &mut Delivery<'_, impl Tracker>,
+        max_messages: usize,
+        attempts: &RetryState,
+    ) -> CallOutcome {
         let control = d.control;
         let tracker = &mut *d.tracker;
         let batch = &mut *d.batch;
@@ -204,6 +213,7 @@ impl Caller {
         let bytes = batch.bytes();
         let records = batch.ready_from(start);
         let context = &self.context;
+        let mut joined = 0;
         let (result, delivered, done) = match self.handlers.active() {
             _ if records[0].location == BodyLocation::Missing => {
                 control.stats().record_payload_missing();
@@ -245,14 +255,19 @@ impl Caller {
                     max_messages
                 };
                 let range = start..start + records.len().min(max);
-                let (done, result) = transact(h, tracker, batch, range, context, control);
-                let failed = result.is_err();
+                let policy = JoinPolicy {
+                    batch,
+                    control,
+                    context,
+                    log: d.log,
+                    first: (start, attempts),
+                };
+                let (done, result) = transact(h, tracker, range, &policy);
+                joined = done.failed;
 
-                (
-                    Ok(result),
-                    done + usize::from(failed),
-                    failed.then_some(done),
-                )
+                let failed = result.is_err();
+                let delivered = done.messages + usize::from(failed);
+                (Ok(result), delivered, failed.then_some(done.messages))
             }
             Handler::Polled(lender) => {
                 let len = batch_len(records, max_messages);
@@ -270,7 +285,11 @@ impl Caller {
             Err(Failure::panicked("handler", panic_message))
         });
         let range = CallRange { delivered, done };
-        CallOutcome { result, range }
+        CallOutcome {
+            result,
+            range,
+            joined,
+        }
     }
 }
 
@@ -279,13 +298,17 @@ impl Caller {
 fn transact(
     handle: &TransactionalHandler,
     tracker: &mut impl Tracker,
-    batch: &FetchedBatch,
     range: Range<usize>,
-    context: &MessageContext,
-    control: &Control,
-) -> (usize, HandlerResult) {
+    policy: &JoinPolicy<'_>,
+) -> (Transacted, HandlerResult) {
+    let JoinPolicy {
+        batch,
+        control,
+        context,
+        ..
+    } = *policy;
     let first = batch.records()[range.start].id;
-    tracker.transact(batch, range, control, &mut |record, backend| {
+    let call: &mut TransactionCall<'_> = &mut |record, backend| {
         if record.id != first {
             context.attempt.store(1, Relaxed);
         }
@@ -301,7 +324,8 @@ fn transact(
         let result = unwind::catch(|| handle(&message, backend));
         context.end_timeout(control);
         result.unwrap_or_else(|cause| Err(Failure::panicked("handler", cause)))
-    })
+    };
+    tracker.transact(batch, range, control, call, policy)
 }
 
 /// Returns how many of `records` one batch can hold. It ends before a [withheld](IndexEntry::withheld) entry.

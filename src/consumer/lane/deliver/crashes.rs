@@ -1,9 +1,9 @@
 //! The rule for messages that may crash the process or hang their handler (`max_deliveries`).
 //!
-//! A delivery is counted in Redis before the handler call, so a crash leaves it *unfinished*. The first crash counts for
-//! all messages that were read. From then on, each of them is counted only while its own call runs. From the
-//! [threshold](suspicion_threshold), a message is a *suspect*: its call has no other message, and waits for the calls of
-//! other suspects.
+//! A delivery is counted in Redis before the handler call, so a crash leaves it *unfinished*. The first two crashes count
+//! for all messages that were read, so one crash costs no request per message. From then on, each of them is
+//! [counted](counting_threshold) only while its own call runs. After a crash in such a call, a message is a
+//! [*suspect*](suspicion_threshold): its call has no other message, and waits for the calls of other suspects.
 //!
 //! A [`Tracker`] only loads and stores the counts.
 
@@ -23,13 +23,25 @@ use crate::{
     error::{Error, ErrorKind},
     handler::Failure,
     net::{commands, scripts::write_despite_oom},
-    services::{ISOLATION_THRESHOLD, Isolation, IsolationGuard},
+    services::{Isolation, IsolationGuard},
     wire::StreamId,
 };
 
-/// Returns the number of unfinished deliveries from which a message is a suspect.
+/// The number of crashes that count for a whole read, if `max_deliveries` allows it.
+const SHARED_CRASHES: u32 = 2;
+
+/// Returns the number of unfinished deliveries from which a message is a suspect. Its last delivery always is isolated.
 pub(crate) fn suspicion_threshold(settings: &ResolvedSettings) -> u32 {
-    ISOLATION_THRESHOLD.min(settings.max_deliveries.wrapping_sub(1)) // 0 means no limit.
+    (SHARED_CRASHES + 1).min(settings.max_deliveries.wrapping_sub(1)) // 0 means no limit.
+}
+
+/// Returns the number of unfinished deliveries from which each call of a message is counted, instead of its read.
+pub(crate) fn counting_threshold(settings: &ResolvedSettings) -> u32 {
+    match suspicion_threshold(settings) {
+        // The limit leaves no delivery in which to find the running calls.
+        threshold @ (0 | 1) => threshold,
+        threshold => threshold - 1,
+    }
 }
 
 /// What earlier crashes mean for a message. The numbers are its unfinished deliveries.

@@ -176,8 +176,14 @@ impl PendingDeadLetter<'_> {
 
     /// Returns the arguments with which each dead-letter script ends.
     pub(crate) fn script_args(&self) -> Vec<Vec<u8>> {
+        let mut args = self.append_args();
+        args.insert(0, self.metadata.last.to_string().into());
+        args
+    }
+
+    /// Returns the arguments of `prelude/dead_letter.lua`.
+    pub(crate) fn append_args(&self) -> Vec<Vec<u8>> {
         let mut args = vec![
-            self.metadata.last.to_string(),
             self.max_len.to_string(),
             u8::from(self.evicts).to_string(),
             self.max_age.as_millis().to_string(),

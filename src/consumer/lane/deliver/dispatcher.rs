@@ -108,7 +108,7 @@ impl Dispatcher {
         while !d.is_done() {
             match gates.admit(d, caller, attempts)? {
                 Admit::Call(ticket) => {
-                    let outcome = caller.call(d, ticket);
+                    let outcome = caller.call(d, ticket, attempts);
                     attempts.settle(d, &caller.context, outcome)?;
                 }
                 Admit::Refuse(crashes) => attempts.refuse(d, &mut caller.context, crashes)?,

@@ -7,6 +7,7 @@
 //! - `crashes`: isolates messages that may crash the process (`max_deliveries`).
 //! - `backoff`: the delay before a retry.
 //! - `dead_letter`: copies a failed message for its dead letter or delayed retry.
+//! - `joined`: applies the error policy within a handler's transaction.
 //! - `failure_log` and `handler_timer`: the logs and metrics of handler calls.
 //! - `offline`: runs the dispatcher without Redis, for the test consumer.
 
@@ -19,6 +20,7 @@ pub(super) mod delivery;
 pub(super) mod dispatcher;
 pub(super) mod failure_log;
 pub(super) mod handler_timer;
+pub(super) mod joined;
 #[cfg(feature = "testing")]
 pub(super) mod offline;
 pub(super) mod settle;

@@ -22,6 +22,7 @@ use crate::{
     config::OnError,
     consumer::lane::{
         control::{Control, Interruption, LaneExit, RETRY_DELAY, Step},
+        read::batch::FetchedBatch,
         signals::{BY_OPERATOR, LOST, RESET},
         spec::LaneId,
     },
@@ -72,14 +73,17 @@ impl RetryState {
         context: &MessageContext,
         outcome: CallOutcome,
     ) -> Step {
-        let CallOutcome { result, range } = outcome;
+        let CallOutcome {
+            result,
+            range,
+            joined,
+        } = outcome;
         if let Err(failure) = result {
-            return self.on_error(d, context, failure, range);
+            return self.on_error(d, context, failure, range, joined);
         }
 
-        d.control
-            .stats()
-            .add(LaneCounter::Handled, range.delivered as u64);
+        let handled = range.delivered - joined;
+        d.control.stats().add(LaneCounter::Handled, handled as u64);
         if d.control.has_signal(RESET | LOST) {
             return abandon_batch(d, range.delivered);
         }
@@ -109,7 +113,7 @@ impl RetryState {
         let mut failure = crashes::refusal(unfinished, "");
         let call = FailedCall {
             cause: FailureCause::Crashes,
-            ..self.describe(d, context, &failure, range)
+            ..self.describe(d, context, &mut failure, range)
         };
 
         if decide(&call).next.holds_partition() {
@@ -159,11 +163,14 @@ impl RetryState {
         &mut self,
         d: &mut Delivery<'_, impl Tracker>,
         context: &MessageContext,
-        failure: Failure,
+        mut failure: Failure,
         range: CallRange,
+        joined: usize,
     ) -> Step {
         let done = range.done.unwrap_or(0);
-        d.control.stats().add(LaneCounter::Handled, done as u64);
+        d.control
+            .stats()
+            .add(LaneCounter::Handled, (done - joined) as u64);
         if d.control.has_signal(RESET | LOST) {
             report_discarded(d, &failure, range);
             return abandon_batch(d, done);
@@ -175,7 +182,7 @@ impl RetryState {
         if done > 0 {
             self.reset(d.control); // Another message has failed, and this call was its first attempt.
         }
-        let call = self.describe(d, context, &failure, range);
+        let call = self.describe(d, context, &mut failure, range);
         self.apply_policy(d, context, failure, &call)
     }
 
@@ -184,13 +191,29 @@ impl RetryState {
         &self,
         d: &Delivery<'_, impl Tracker>,
         context: &MessageContext,
-        failure: &Failure,
+        failure: &mut Failure,
         range: CallRange,
     ) -> FailedCall {
-        let env = d.control.env();
+        let mut call = self.describe_at(d.batch, d.next, d.control, context, failure, range);
+        call.attempts = call.attempts.saturating_add(d.plan().retries);
+        call
+    }
+
+    /// Like [`describe`](Self::describe), for a call from the message at `index` that had no scheduled retries.
+    pub(super) fn describe_at(
+        &self,
+        batch: &FetchedBatch,
+        index: usize,
+        control: &Control,
+        context: &MessageContext,
+        failure: &mut Failure,
+        range: CallRange,
+    ) -> FailedCall {
+        let env = control.env();
         let policy = env.settings.on_error;
-        let failed = range.failed(d.remaining());
-        let own_limit = |record| Message::new(d.batch.bytes(), record, context).max_attempts();
+        let remaining = &batch.records()[index..];
+        let failed = range.failed(remaining);
+        let own_limit = |record| Message::new(batch.bytes(), record, context).max_attempts();
         let own_limits = failed.iter().filter_map(own_limit);
 
         let is_invalid =
@@ -200,7 +223,7 @@ impl RetryState {
                 FailureCause::Outage
             }
             Some(_) => FailureCause::Environment,
-            None if range.known_to_fail(d.remaining()).is_some_and(is_invalid) => {
+            None if range.known_to_fail(remaining).is_some_and(is_invalid) => {
                 FailureCause::InvalidEntry
             }
             None => FailureCause::Handler,
@@ -210,16 +233,11 @@ impl RetryState {
             policy,
             has_default_policy: env.has_default_policy,
             is_live: env.is_live(),
-            action: match failure.action() {
-                default @ (None | Some(Action::NeverSkip)) => {
-                    classify(d.control, failure).or(default)
-                }
-                action => action,
-            },
+            action: failure.classify(|failure| classify(control, failure)),
             cause,
             delivered: range.delivered,
             done: range.done,
-            attempts: d.plan().retries.saturating_add(self.policy_retries),
+            attempts: self.policy_retries,
             max_attempts: own_limits.fold(env.settings.retries, u32::min),
             out_of_order: (env.is_work_queue() || policy == OnError::Retry)
                 && failed.iter().all(|r| r.pairs as usize <= MAX_FIELDS),
@@ -237,18 +255,21 @@ impl RetryState {
         let retries = d.plan().retries;
         let failed = FailedRange::new(d, context, call);
         let decision = decide(call);
+        let earlier = Self {
+            rejected: None,
+            ..*self
+        };
         self.calls += 1;
         self.failed_since.get_or_insert_with(clock::now);
         control.stats().set_failed_calls(self.calls);
-        report_failure(d, context, &failure, call, decision);
+        report_decision(d, context, &failure, call, decision);
         if decision.finished > 0 {
             d.finish(decision.finished)?;
         }
 
         let summary = || FailureSummary {
             is_deferred: matches!(decision.next, NextAction::ScheduleRetry(_, Some(_))),
-            deliveries: self.calls - u32::from(call.cause == FailureCause::Crashes),
-            ..self.summarize(unwind::safe_to_string(&failure), call.dead_letter_reason())
+            ..earlier.summarize_failure(&failure, call)
         };
         let delay = match decision.next {
             NextAction::Continue => {
@@ -335,6 +356,14 @@ impl RetryState {
                 .stats()
                 .note(fault, delay.saturating_add(MIN_REPORTED_WAIT));
             self.is_noted = true;
+        }
+    }
+
+    /// Summarizes the earlier failures and a new one.
+    pub(super) fn summarize_failure(&self, failure: &Failure, call: &FailedCall) -> FailureSummary {
+        FailureSummary {
+            deliveries: self.calls + u32::from(call.cause != FailureCause::Crashes),
+            ..self.summarize(unwind::safe_to_string(failure), call.dead_letter_reason())
         }
     }
 
@@ -447,7 +476,7 @@ fn range_of(call: &FailedCall) -> CallRange {
 }
 
 /// Counts and logs a failure and the decision for it.
-fn report_failure(
+fn report_decision(
     d: &mut Delivery<'_, impl Tracker>,
     context: &MessageContext,
     failure: &Failure,
@@ -455,26 +484,38 @@ fn report_failure(
     decision: FailureDecision,
 ) {
     let control = d.control;
-    let stats = control.stats();
     let failed = range_of(call).failed(&d.batch.records()[d.next..]);
     let skipped = decision.finished - call.done.unwrap_or(0);
 
     d.tracker.on_failure(failed, failure, decision.next);
-    stats.record_error(|| unwind::safe_to_string(failure));
-    count_failure(control, decision.next.error_action(), failure);
-    if skipped > 0 {
-        stats.record_skipped(skipped as u64);
-    }
-    // A block is reported by the lane's state, and ends with the first success.
-    if decision.next != NextAction::Block {
-        control.spec().failure_rate.record(failed.len());
-    }
+    record_failure(control, failed.len(), failure, decision.next, skipped);
 
     let attempt = context.attempt.load(Relaxed);
     let bytes = d.batch.bytes();
     d.log
         .lock()
         .report_failure(control, failure, bytes, failed, decision.next, attempt);
+}
+
+/// Updates the metrics after a failure of this many `messages`.
+pub(super) fn record_failure(
+    control: &Control,
+    messages: usize,
+    failure: &Failure,
+    next: NextAction,
+    skipped: usize,
+) {
+    let stats = control.stats();
+    stats.record_error(|| unwind::safe_to_string(failure));
+    count_failure(control, next.error_action(), failure);
+    if skipped > 0 {
+        stats.record_skipped(skipped as u64);
+    }
+
+    // A block is reported by the lane's state, and ends with the first success.
+    if next != NextAction::Block {
+        control.spec().failure_rate.record(messages);
+    }
 }
 
 fn stop_partition(control: &Control, failure: &Failure, id: StreamId) -> Interruption {

@@ -2,7 +2,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::dead_letter::{FailedMessage, StoredDeadLetter};
+use super::{
+    dead_letter::{FailedMessage, StoredDeadLetter},
+    joined::JoinPolicy,
+};
 use crate::consumer::lane::{
     control::{Control, Step},
     read::{batch::FetchedBatch, io::LaneIo},
@@ -27,6 +30,14 @@ const SUSPECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Calls a transactional handler for one message.
 pub(crate) type TransactionCall<'a> =
     dyn FnMut(&IndexEntry, &mut dyn TransactionBackend) -> HandlerResult + 'a;
+
+/// The committed messages of a transactional handler.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Transacted {
+    pub(crate) messages: usize,
+    /// How many of them were skipped or dead-lettered.
+    pub(crate) failed: usize,
+}
 
 /// Tracks and commits processed messages. Indexes refer to [`FetchedBatch::records`].
 pub(crate) trait Tracker {
@@ -71,9 +82,10 @@ pub(crate) trait Tracker {
         _range: Range<usize>,
         _: &Control,
         _: &mut TransactionCall<'_>,
-    ) -> (usize, HandlerResult) {
+        _: &JoinPolicy<'_>,
+    ) -> (Transacted, HandlerResult) {
         (
-            0,
+            Transacted::default(),
             Err(Failure::new(
                 Action::Stop,
                 "this consumer does not support transactions",

@@ -58,6 +58,13 @@ pub(crate) const KNOWN_PARTITIONS_FIELD: &str = "partitions";
 
 /// The name of a partition's field for [`LoadedPositions::has_mark`].
 pub(super) const MARK_FIELD: &str = "mark";
+
+/// A compare-and-set of a high-water mark.
+pub(crate) struct MarkChange {
+    pub(super) key: String,
+    pub(super) from: String,
+    pub(super) to: String,
+}
 /// The name of a partition's field for its crash record.
 pub(super) const CRASH_FIELD: &str = "deliveries";
 
@@ -406,10 +413,11 @@ impl PositionStore {
         connection: &mut Connection,
         letter: &PendingDeadLetter<'_>,
         position: Option<Position>,
+        mark: Option<&MarkChange>,
         timeout: Duration,
     ) -> Result<(PositionCommit, Option<StoredDeadLetter>)> {
         let reply = eval(connection, timeout, |out, mode| {
-            self.encode_dead_letter(mode, out, letter, position);
+            self.encode_dead_letter(mode, out, letter, position, mark);
         });
         parse_dead_letter_reply(reply?.text()?)
     }
@@ -420,12 +428,17 @@ impl PositionStore {
         out: &mut Vec<u8>,
         letter: &PendingDeadLetter<'_>,
         position: Option<Position>,
+        mark: Option<&MarkChange>,
     ) {
         let args = letter.script_args();
-        DEAD_LETTER_AND_COMMIT.begin(out, eval, 6, 6 + args.len());
+        let keys = if mark.is_some() { 7 } else { 6 };
+        DEAD_LETTER_AND_COMMIT.begin(out, eval, keys, 8 + args.len());
         self.encode_keys(out);
         resp::arg(out, self.dead_letters_key());
         resp::arg(out, self.lease.env.keys.dead_letters_meta.as_bytes());
+        if let Some(mark) = mark {
+            resp::arg(out, mark.key.as_bytes());
+        }
         self.encode_lease(out);
         resp::arg_number(out, u64::from(letter.metadata.partition));
 
@@ -443,6 +456,8 @@ impl PositionStore {
         let partition = letter.metadata.partition;
         let id = letter.metadata.last;
         resp::arg(out, format!("m{partition}:{id}:{hash:x}").as_bytes());
+        resp::arg(out, mark.map_or("", |m| &m.from).as_bytes());
+        resp::arg(out, mark.map_or("", |m| &m.to).as_bytes());
 
         for arg in &args {
             resp::arg(out, arg);

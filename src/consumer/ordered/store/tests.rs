@@ -298,7 +298,7 @@ fn dead_letter(
     let store = &mut fixture.store;
     let connection = &mut fixture.connection;
     let (commit_result, written) = store
-        .dead_letter(connection, &request, position.then(|| at(ms)), LONG)
+        .dead_letter(connection, &request, position.then(|| at(ms)), None, LONG)
         .unwrap();
     (commit_result, written.map(|written| written.id))
 }
@@ -465,9 +465,10 @@ fn dead_letter_checks_lease_and_reset_marker() {
         max_age: Duration::ZERO,
         evicts: false,
     };
-    let rejected = fixture
-        .store
-        .dead_letter(&mut fixture.connection, &request, Some(at(6)), LONG);
+    let rejected =
+        fixture
+            .store
+            .dead_letter(&mut fixture.connection, &request, Some(at(6)), None, LONG);
     assert!(rejected.unwrap_err().to_string().contains("WRONGTYPE"));
     assert!(fixture.get("0").starts_with("5-0|"));
 }

@@ -290,7 +290,7 @@ fn suspect_is_counted_only_during_its_calls() {
 fn only_the_suspects_of_a_read_are_delivered_alone() {
     let topic = "crashed-read";
     let (server, streams, ids) = topic_with_messages(topic, 6);
-    let record = format!("0-0 {} 1 {} 2 {} 2", ids[5], ids[1], ids[2]);
+    let record = format!("0-0 {} 2 {} 3 {} 3", ids[5], ids[1], ids[2]);
     run_command(&server, &["HSET", &meta(topic), "0:deliveries", &record]);
     let sizes = Seen::default();
     let seen = sizes.clone();

@@ -6,9 +6,6 @@ use crate::support::{queue::*, *};
 
 #[test]
 fn paused_member_does_not_reclaim() {
-    // More than one claim request takes. Each redelivery needs two round trips, which are slow on a busy machine.
-    const JOBS: u32 = 250;
-
     let server = server();
     let topic = "paused-heir";
     let pods = ["paused", "works"].map(|pod| open_as_pod(&server, topic, 1, pod));
@@ -19,9 +16,9 @@ fn paused_member_does_not_reclaim() {
     });
     consumers.iter().for_each(wait_until_running);
     consumers[0].pause();
-    add_pending_for(&server, &stream_key(topic, 0), "gone#0a1b2c3d", 0..JOBS);
+    add_pending_for(&server, &stream_key(topic, 0), "gone#0a1b2c3d", 0..900);
 
-    seen.wait_for(JOBS as usize);
+    seen.wait_for(900);
     wait_until("all to be acknowledged", || {
         pending_count(&server, &stream_key(topic, 0)) == 0
     });

@@ -16,7 +16,7 @@ const CHILD: &str = "STREAMLANE_TEST_TRANSACTIONS";
 const MID_COMMIT: Fault = Fault::CutAfter(400);
 
 /// Returns a function whose first call cuts the connection during the next commit.
-fn cut_once(relay: &Arc<Relay>, direction: Direction) -> impl Fn() + use<> {
+pub(super) fn cut_once(relay: &Arc<Relay>, direction: Direction) -> impl Fn() + use<> {
     let relay = Arc::clone(relay);
     let is_done = Switch::default();
     move || {
@@ -300,7 +300,7 @@ fn lost_connections_before_a_dead_letter_store_it_once() {
             _ => book(m, tx),
         });
 
-    // The hook runs between the commit of the earlier messages and the dead letter.
+    // The hook runs between the call and the dead letter.
     let builder = builder.classify(move |_| {
         if !is_done.is_on() {
             is_done.turn_on();
@@ -320,8 +320,7 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
     for is_stored in [false, true] {
         let server = server();
         let bank = Bank::open(&server.url());
-        let ids = bank.order(&["a", "fail"]);
-        let monitor = Monitor::of(&server);
+        bank.order(&["a", "fail"]);
         if !is_stored {
             set_wrong_type(&server, "re:d:{orders}:c");
         }
@@ -337,13 +336,8 @@ fn crash_around_a_dead_letter_applies_the_message_or_its_replay() {
             consumer.stop();
         }
 
-        // Restore the last mark before the dead letter.
-        let writes = monitor.commands(&server, &["HSET", MARK, "mark"]);
-        let before = writes.iter().rfind(|words| words[3] == ids[0].to_string());
-        run_command(
-            &server,
-            &["HSET", MARK, "mark", &before.unwrap()[3..].join(" ")],
-        );
+        // A crash can lose the commit of the position.
+        run_command(&server, &["HSET", &positions_key("orders"), "0", "0-0"]);
         if is_stored {
             bank.replay(1);
         }

@@ -1,8 +1,10 @@
 //! Transactional handlers. The conformance suite covers what they share with other handlers.
 //!
-//! `effects` tests what a transaction commits, `faults` its recovery, `conflicts` shared values, and `keyed_state` typed state.
+//! `effects` tests what a transaction commits, `faults` its recovery, `conflicts` shared values, `dead_letters` failed
+//! messages, and `keyed_state` typed state.
 
 mod conflicts;
+mod dead_letters;
 mod effects;
 mod faults;
 mod keyed_state;

@@ -1,0 +1,94 @@
+//! The dead letters that commit with a handler's transaction.
+//!
+//! Redis does not roll back, so a dead letter joins only if the stream would accept it. That is checked for the first
+//! one, and again as a condition of the commit. Any other dead letter ends the transaction, and is stored alone.
+
+use std::mem;
+
+use crate::{
+    consumer::lane::{Control, PendingDeadLetter},
+    error::Result,
+    net::scripts::{ADD_DEAD_LETTERS, DEAD_LETTER_ROOM},
+    publisher::requires_reconnect,
+    state::{BatchTransaction, Command, Condition, Reply},
+};
+
+#[derive(Default)]
+pub(super) struct JoinedLetters {
+    /// The script arguments of each dead letter.
+    letters: Vec<Vec<Vec<u8>>>,
+    bytes: usize,
+    /// How many more may join. `None` until the first one does.
+    room: Option<usize>,
+}
+
+impl JoinedLetters {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds a dead letter, unless the stream has no room or all would exceed `max_bytes`. The first one blocks for a
+    /// round trip. Fails if the connection is lost.
+    pub(super) fn try_add(
+        &mut self,
+        letter: &PendingDeadLetter<'_>,
+        max_bytes: usize,
+        transaction: &mut BatchTransaction,
+        control: &Control,
+    ) -> Result<bool> {
+        let args = letter.append_args();
+        let bytes = self.bytes + args.iter().map(Vec::len).sum::<usize>();
+        if bytes > max_bytes {
+            return Ok(false);
+        }
+
+        let room = match self.room {
+            Some(room) => room,
+            None => match transaction.call(&read_room(control)) {
+                Ok(reply) => parse_room(&reply),
+                Err(e) if requires_reconnect(&e) => return Err(e),
+                Err(_) => 0, // Storing the dead letter alone reports the cause.
+            },
+        };
+        if room == 0 {
+            return Ok(false);
+        }
+
+        self.room = Some(room - 1);
+        self.bytes = bytes;
+        self.letters.push(args);
+        Ok(true)
+    }
+
+    /// Removes the dead letters, and returns the condition and the command that commit them.
+    pub(super) fn take_commit(&mut self, control: &Control) -> Option<(Condition, Command)> {
+        if self.letters.is_empty() {
+            return None;
+        }
+
+        let letters = mem::take(self).letters;
+        let count = letters.len();
+        let has_room = Condition::check(read_room(control), move |r| parse_room(r) >= count);
+
+        let add = Command::new("EVAL").arg(ADD_DEAD_LETTERS.text).arg(1);
+        let mut add = add.key(&control.env().keys.dead_letters);
+        for args in letters {
+            add = args.iter().fold(add.arg(args.len()), Command::arg);
+        }
+        Some((has_room, add))
+    }
+}
+
+/// The stream is not marked as a key, so it is not watched. The dead letters of other partitions would cause conflicts.
+fn read_room(control: &Control) -> Command {
+    let settings = control.settings();
+    let read = Command::new("EVAL").arg(DEAD_LETTER_ROOM.text).arg(1);
+    read.arg(&control.env().keys.dead_letters)
+        .arg(settings.dead_letters_max_len)
+        .arg(u32::from(settings.dead_letters_evict))
+        .arg(settings.dead_letters_max_age.as_millis().to_string())
+}
+
+fn parse_room(reply: &Reply) -> usize {
+    reply.int().and_then(|n| n.try_into().ok()).unwrap_or(0)
+}

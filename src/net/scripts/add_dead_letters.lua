@@ -1,0 +1,17 @@
+-- Adds the dead letters of a transaction, after dead_letter_room.lua has allowed them. It accepts them even
+-- if another partition has filled the stream since, because the rest of the transaction applies in any case.
+--
+-- KEYS: 1 dead-letter stream.
+-- ARGV: for each dead letter, the number of its arguments, and those of prelude/dead_letter.lua.
+-- Reply: the result of `add_dead_letter` for each.
+local key = KEYS[1]
+local max_len = ARGV[3] == '1' and dead_letter_limit(key, ARGV[2], '1') or '1000000000000'
+local results = {}
+local at = 1
+while ARGV[at] do
+  local last = at + tonumber(ARGV[at])
+  results[#results + 1] = add_dead_letter(key, at + 1, last, max_len, function() end)
+  at = last + 1
+end
+
+return results
