@@ -119,7 +119,7 @@ key_table! {
         "Dead letters, including their bodies. Written by the consumer and limited by \
          `dead_letters_max_len`.";
     DeadLettersMeta: "d:{T}:C:meta", "hash", Persistent, Consumer,
-        "Replay records, each partition's current replay, and records that prevent duplicate dead letters.";
+        "Replay records, the delivery counts of replays, and records that prevent duplicate dead letters.";
     Payload: "x:{T*}:ID", "string", Expires, TopicOrPartition,
         "An externally stored body (`claim_check_above`), kept for `claim_check_ttl`. Written \
          with the entry that references it.";

@@ -1,6 +1,12 @@
 //! The contents of dead letters, replays, and faults while a failed message is stored.
 
-use std::sync::Arc;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
+    },
+    thread,
+};
 
 use streamlane::{
     admin::{consumers::SkipState, dead_letters::DeadLetterReason},
@@ -156,6 +162,72 @@ pub fn replay_stays_unprocessed_while_it_blocks_or_stops(mode: Mode) {
     }
 }
 
+pub fn bulk_replay_does_not_stop_new_messages(mode: Mode) {
+    assert_few_pass_many(mode, "old", "new");
+}
+
+pub fn backlog_does_not_stop_replays(mode: Mode) {
+    assert_few_pass_many(mode, "new", "old");
+}
+
+/// Adds a few messages while many slow ones are being delivered. The `old` ones are replays. All have the same key.
+fn assert_few_pass_many(mode: Mode, many: &'static str, few: &str) {
+    const MANY: usize = 200;
+    const FEW: usize = 3;
+
+    let case = Case::for_replays(mode, 1);
+    let count = |body| if body == many { MANY } else { FEW };
+    let publish = |body| {
+        // A lane delivers a whole packed entry at once.
+        for chunk in vec![body; count(body)].chunks(FEW) {
+            case.publish(0, chunk);
+        }
+    };
+    publish("old");
+    case.consume(|b| b, |_| Err(LedgerDown).or_dead_letter());
+    let add = |body| {
+        if body == "old" {
+            let admin = dead_letter_admin(&case.streams, &case.topic);
+            admin.replay_all(10_000).unwrap();
+        } else {
+            publish(body);
+        }
+    };
+
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let most_calls = Arc::new(AtomicU32::new(0));
+    let (slow, most) = (Arc::clone(&is_slow), Arc::clone(&most_calls));
+    let running = AtomicU32::new(0);
+    let handler = move |m: &Message<'_>| {
+        most.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
+        if m.body() == many.as_bytes() && slow.load(SeqCst) {
+            thread::sleep(ms(300));
+        }
+        running.fetch_sub(1, SeqCst);
+        Ok(())
+    };
+    let processed = |body| {
+        let calls = case.processed.all().into_iter();
+        let ids = calls.filter(|call| call.body == body).map(|call| call.id);
+        ids.collect::<Vec<_>>()
+    };
+
+    add(many);
+    let instance = case.start_as("a", |b| b.batch_size(3), handler).unwrap();
+    case.processed.wait_for(1);
+    add(few);
+    wait_until("the few messages", || processed(few).len() >= FEW);
+    assert!(processed(many).len() < MANY);
+
+    is_slow.store(false, SeqCst);
+    instance.finish();
+    assert_eq!((processed(many).len(), processed(few).len()), (MANY, FEW));
+    if !mode.is_queue() {
+        assert!(processed(many).is_sorted() && processed(few).is_sorted());
+        assert_eq!(most_calls.load(SeqCst), 1);
+    }
+}
+
 pub fn blocked_replay_does_not_hold_up_other_keys(mode: Mode) {
     for body in ["block", "later", "fail"] {
         let case = Case::for_replays(mode, 1);
@@ -258,7 +330,7 @@ pub fn skip_request_ends_with_the_call_that_it_came_too_late_for(mode: Mode) {
 
         let skip = case.streams.admin().skip(&case.topic, "c", 1, id);
         let caller = if caller_waits {
-            Some(std::thread::spawn(move || skip.apply().unwrap()))
+            Some(thread::spawn(move || skip.apply().unwrap()))
         } else {
             case.redis(&format!("HSET {key} skip:1:{id} 1"));
             None

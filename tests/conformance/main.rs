@@ -237,6 +237,8 @@ promises! {
     dead_letters::replayed_message_restarts_its_attempts_and_keeps_its_first_id except NEEDS_SERVER;
     dead_letters::replay_reaches_only_the_consumer_that_failed except NEEDS_SERVER;
     dead_letters::replay_stays_unprocessed_while_it_blocks_or_stops except NEEDS_SERVER;
+    dead_letters::bulk_replay_does_not_stop_new_messages except NEEDS_SERVER, SHARED_RETRY_LANE;
+    dead_letters::backlog_does_not_stop_replays except NEEDS_SERVER, SHARED_RETRY_LANE;
     dead_letters::blocked_replay_does_not_hold_up_other_keys except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;

@@ -19,7 +19,7 @@ use crate::{
 pub(crate) trait Reader {
     fn tracker(&mut self) -> &mut impl Tracker;
 
-    /// Blocks until more messages can be processed. `takes_batches` describes the lane's handler.
+    /// Blocks until more messages or replays can be processed. `takes_batches` describes the lane's handler.
     fn wait_for_capacity(&mut self, _: &mut LaneIo, _: &Control, _takes_batches: bool) -> Step {
         Ok(())
     }
@@ -35,12 +35,14 @@ pub(crate) trait Reader {
     /// After an empty read, returns `true` if earlier messages may still be unprocessed.
     fn has_unprocessed(&self) -> bool;
 
-    /// Returns `true` if [`deliver_replay`](Self::deliver_replay) should replace the next read.
-    fn has_replays(&self) -> bool {
+    /// Returns `true` if [`deliver_replay`](Self::deliver_replay) should precede the next read.
+    fn has_replays(&self, _: &Control) -> bool {
         false
     }
 
-    /// Searches for a replayed dead letter of this lane, and delivers it. No read may be outstanding.
+    /// Searches for replayed dead letters of this lane, and delivers one or passes them to the workers.
+    ///
+    /// No read may be outstanding.
     fn deliver_replay(&mut self, _: &mut Dispatcher, _: &mut LaneIo, _: &Control) -> Step {
         Ok(())
     }

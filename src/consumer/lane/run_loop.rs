@@ -177,10 +177,10 @@ impl<R: Reader> Lane<R> {
         let reader = &mut self.reader;
         let fetcher = &mut self.fetcher;
         let control = &mut self.control;
-        if reader.has_replays() && !fetcher.io.is_outstanding() {
+        reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
+        if reader.has_replays(control) && !fetcher.io.is_outstanding() {
             return reader.deliver_replay(&mut self.dispatcher, &mut fetcher.io, control);
         }
-        reader.wait_for_capacity(&mut fetcher.io, control, self.dispatcher.takes_batches())?;
 
         let requested_ms = clock::coarse_ms();
         control.stats().start_read(requested_ms);
@@ -207,7 +207,11 @@ impl<R: Reader> Lane<R> {
                 control
                     .stats()
                     .add(LaneCounter::EmptyReads, is_caught_up.into());
-                control.on_empty_read(fetcher.block_timeout(), requested_ms);
+                if reader.has_replays(control) {
+                    control.mark_recovered(); // The lane is not idle, so it must not back off.
+                } else {
+                    control.on_empty_read(fetcher.block_timeout(), requested_ms);
+                }
                 fetcher.randomize_block();
             }
             Err(_) if is_cancelled => {}

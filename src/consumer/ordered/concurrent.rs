@@ -3,6 +3,8 @@
 //! The lane adds each read to its [`Window`], and reads again until that is full. A worker takes one message for
 //! one handler call. Instead of waiting for a retry, it returns the message to the window. Only the lane moves the
 //! position and lists the [processed ranges](super::processed), between its reads.
+//!
+//! The lane also adds its replayed dead letters to the [`LookAhead`]. A worker removes them from the retry stream.
 
 use std::{
     collections::BTreeMap,
@@ -17,8 +19,11 @@ use super::{
     committer::{Committer, commit_error, wait_for_dead_letter},
     crash_counts::CrashCounts,
     gap_check::ReadPosition,
+    look_ahead::{LookAhead, MessageHandle},
     processed::{ProcessedRanges, RangeAnchor},
+    replays::{self, ReplayLane},
     store::{PositionCommit, PositionStore},
+    transactions::Transactions,
     window::Window,
 };
 use crate::{
@@ -33,6 +38,7 @@ use crate::{
     message::IndexEntry,
     metrics::{Fault, LaneState, LaneStats},
     net::commands::{Presence, find_entry, fingerprint},
+    wire::StreamId,
 };
 
 /// The look-ahead, in full reads.
@@ -44,21 +50,18 @@ const LOOK_AHEAD_PER_WORKER: usize = 4;
 /// Spreads the retries of dead letters that do not fit, so that each waiting message adds up to this delay.
 const DEAD_LETTER_SPACING_MS: u64 = 5;
 
-/// The sequence number under which a replay is listed among the blocked messages.
-const REPLAY_SEQUENCE: u64 = u64::MAX;
-
 /// The state that a lane shares with the workers.
 #[derive(Default)]
 struct Shared {
-    window: Window,
+    messages: LookAhead,
     /// When to list the processed ranges, if they have changed. Listing visits every message, so it is delayed.
     list_at: Option<Instant>,
     /// The lane needs all calls to end.
     is_suspended: bool,
     /// A worker saw the fence expire. The lane must reload the position, even if the lease was renewed since.
     has_expired: bool,
-    /// The reason and number of failed calls of each blocked message, by sequence number.
-    blocked: BTreeMap<u64, (Fault, u32)>,
+    /// The reason and number of failed calls of each blocked message.
+    blocked: BTreeMap<MessageHandle, (Fault, u32)>,
     /// Reports the oldest blocked message.
     stats: Arc<LaneStats>,
 }
@@ -70,7 +73,7 @@ impl Shared {
 
     /// Updates the lane's offer. If it is withdrawn because of a signal, the lane renews it later.
     fn offer(&self, lane: &Arc<PooledLane>, control: &Control) {
-        match self.window.availability() {
+        match self.messages.availability() {
             Some(at) if self.may_dispatch(control) => lane.offer(at),
             _ => {
                 lane.withdraw();
@@ -80,14 +83,14 @@ impl Shared {
     }
 
     /// Records whether a message is blocked, from the stats of the worker that has delivered it.
-    fn set_blocked(&mut self, sequence: u64, by: Option<&LaneStats>) {
+    fn set_blocked(&mut self, message: MessageHandle, by: Option<&LaneStats>) {
         let oldest = self.blocked.keys().next().copied();
         match by {
             Some(stats) => self
                 .blocked
-                .insert(sequence, (stats.fault(), stats.attempt())),
+                .insert(message, (stats.fault(), stats.attempt())),
             None if oldest.is_none() => return,
-            None => self.blocked.remove(&sequence),
+            None => self.blocked.remove(&message),
         };
 
         if oldest != self.blocked.keys().next().copied() {
@@ -103,6 +106,13 @@ impl Shared {
         self.stats.set_state(LaneState::Running, "");
         self.stats.set_failed_calls(0);
     }
+}
+
+fn has_room(window: &Window, settings: &ResolvedSettings) -> bool {
+    let (messages, bytes) = window.size();
+    let min = LOOK_AHEAD_PER_WORKER * settings.concurrency.unwrap_or(0) as usize;
+    messages < min.max(LOOK_AHEAD_READS * settings.batch_size as usize)
+        && bytes < LOOK_AHEAD_READS * settings.batch_bytes as usize
 }
 
 /// The lane's side. Dropping it waits for the lane's running handler calls.
@@ -174,19 +184,30 @@ impl WindowSender {
         let ordinal = committer.base();
         self.shared
             .lock()
-            .window
+            .messages
+            .stream
             .start(ReadPosition { id, ordinal }, earlier);
         Ok(())
     }
 
     /// See [`Window::is_empty`].
     pub(super) fn is_empty(&self) -> bool {
-        self.shared.lock().window.is_empty()
+        self.shared.lock().messages.stream.is_empty()
     }
 
-    /// Records whether a replay is blocked, from the stats of the lane that has delivered it.
-    pub(super) fn set_replay_blocked(&self, by: Option<&LaneStats>) {
-        self.shared.lock().set_blocked(REPLAY_SEQUENCE, by);
+    /// Returns `true` if the workers may have replays that are still in the retry stream.
+    pub(super) fn has_replays(&self) -> bool {
+        !self.shared.lock().messages.replays.is_empty()
+    }
+
+    pub(super) fn has_room_for_replays(&self, settings: &ResolvedSettings) -> bool {
+        has_room(&self.shared.lock().messages.replays, settings)
+    }
+
+    /// See [`Window::push_replay`]. The next [`advance`](Self::advance) offers it.
+    pub(super) fn push_replay(&self, reply: &[u8], record: &IndexEntry, entry: StreamId) {
+        let window = &mut self.shared.lock().messages.replays;
+        window.push_replay(reply, record, entry);
     }
 
     /// Returns `true` if the lane may read. Fails if it must reload its position.
@@ -195,17 +216,12 @@ impl WindowSender {
         if shared.has_expired {
             return Err(Interruption::LeaseExpired);
         }
-        let (messages, bytes) = shared.window.size();
-        let min = LOOK_AHEAD_PER_WORKER * settings.concurrency.unwrap_or(0) as usize;
-        Ok(
-            messages < min.max(LOOK_AHEAD_READS * settings.batch_size as usize)
-                && bytes < LOOK_AHEAD_READS * settings.batch_bytes as usize,
-        )
+        Ok(has_room(&shared.messages.stream, settings))
     }
 
     /// Adds the messages of a read. The next [`advance`](Self::advance) offers them.
     pub(super) fn push(&self, batch: &FetchedBatch, committer: &Committer) {
-        let window = &mut self.shared.lock().window;
+        let window = &mut self.shared.lock().messages.stream;
         for record in batch.records() {
             window.push(batch.bytes(), record, committer.ordinal(record.nth));
         }
@@ -229,7 +245,7 @@ impl WindowSender {
 
     /// Records that the cursor has moved without a read.
     pub(super) fn set_end(&self, end: ReadPosition) {
-        self.shared.lock().window.set_end(end);
+        self.shared.lock().messages.stream.set_end(end);
     }
 
     /// Offers the messages that are ready, and passes the workers' progress to the committer.
@@ -237,9 +253,9 @@ impl WindowSender {
         let shared = &mut *self.shared.lock();
         let skips = &control.resources().skips;
         if skips.has_any() {
-            shared
-                .window
-                .end_delays(|r| skips.find(control.partition(), &[r]).is_some());
+            let is_skipped = |r| skips.find(control.partition(), &[r]).is_some();
+            shared.messages.stream.end_delays(is_skipped);
+            shared.messages.replays.end_delays(is_skipped);
         }
 
         shared.offer(&self.workers.lane, control);
@@ -248,7 +264,8 @@ impl WindowSender {
             return;
         }
 
-        let window = &mut shared.window;
+        shared.messages.replays.advance(0);
+        let window = &mut shared.messages.stream;
         let now = clock::now();
         let has_changed = window.advance(control.env().arena_bytes());
         if has_changed {
@@ -281,7 +298,7 @@ impl WindowSender {
     /// Discards all messages. No call may be running.
     pub(super) fn clear(&self, control: &Control) {
         let mut shared = self.shared.lock();
-        shared.window.clear();
+        shared.messages.clear();
         shared.blocked.clear();
         shared.clear_report();
         shared.has_expired = false;
@@ -294,7 +311,7 @@ impl Drop for WindowSender {
     fn drop(&mut self) {
         // After a panic, the window still has messages. Idle workers keep it alive.
         let mut shared = self.shared.lock();
-        shared.window.clear();
+        shared.messages.clear();
         shared.clear_report();
     }
 }
@@ -304,8 +321,8 @@ struct KeyedTask {
     shared: Arc<Mutex<Shared>>,
     store: PositionStore,
     crashes: CrashCounts,
-    /// The sequence number of the message that is being delivered.
-    taken: Option<u64>,
+    /// The message that is being delivered.
+    taken: Option<MessageHandle>,
     is_processed: bool,
 }
 
@@ -318,13 +335,19 @@ impl Task for KeyedTask {
         batch: &mut FetchedBatch,
         control: &Control,
     ) {
-        let Some((sequence, mut retry)) = self.take(lane, batch, control) else {
+        let Some((message, replay, mut retry)) = self.take(lane, batch, control) else {
             return;
         };
 
-        self.taken = Some(sequence);
+        self.taken = Some(message);
         self.is_processed = false;
-        let result = dispatcher.resume(&mut retry, self, io, batch, control);
+        let result = match replay {
+            None => dispatcher.resume(&mut retry, self, io, batch, control),
+            Some(entry) => {
+                replays::deliver(self, entry, &mut retry, dispatcher, io, batch, control)
+                    .inspect(|()| self.is_processed = true)
+            }
+        };
 
         let has_expired = matches!(result, Err(Interruption::LeaseExpired));
         let mut retry_delay = None;
@@ -339,12 +362,14 @@ impl Task for KeyedTask {
         self.taken = None;
         shared.has_expired |= has_expired;
         if self.is_processed {
-            shared.window.finish(sequence);
-            shared.set_blocked(sequence, None);
+            shared.messages.finish(message);
+            shared.set_blocked(message, None);
         } else if let Some(delay) = retry_delay {
-            shared.window.put_back(sequence, retry, clock::after(delay));
+            shared
+                .messages
+                .put_back(message, retry, clock::after(delay));
             let is_blocked = stats.state() == LaneState::Blocked;
-            shared.set_blocked(sequence, is_blocked.then_some(stats));
+            shared.set_blocked(message, is_blocked.then_some(stats));
         } else {
             // A worker abandons its message if the lane's server is unreachable.
             let delay = if control.has_stale_ids() {
@@ -352,7 +377,9 @@ impl Task for KeyedTask {
             } else {
                 Duration::ZERO
             };
-            shared.window.put_back(sequence, retry, clock::after(delay));
+            shared
+                .messages
+                .put_back(message, retry, clock::after(delay));
         }
 
         shared.offer(lane, control);
@@ -367,37 +394,57 @@ impl Task for KeyedTask {
 }
 
 impl KeyedTask {
-    /// Loads the next message into `batch`.
+    /// Loads the next message into `batch`. Also returns its ID in the retry stream, if it is a replay.
     fn take(
         &self,
         lane: &Arc<PooledLane>,
         batch: &mut FetchedBatch,
         control: &Control,
-    ) -> Option<(u64, RetryState)> {
+    ) -> Option<(MessageHandle, Option<StreamId>, RetryState)> {
         let mut shared = self.shared.lock();
         let mut next = None;
         if shared.may_dispatch(control)
-            && let Some(taken) = shared.window.take(clock::now())
+            && let Some((message, taken)) = shared.messages.take(clock::now())
         {
             batch.copy_reply(taken.bytes);
             batch.load_records(&[taken.record]);
             // The lane clears the window before it starts a new generation.
             control.set_worker_generation(control.spec().history.generation());
-            next = Some((taken.sequence, taken.retry));
+            next = Some((message, taken.replay, taken.retry));
         }
 
         shared.offer(lane, control);
         next
+    }
+
+    /// Returns the delay before a dead letter that did not fit is stored again.
+    fn dead_letter_delay(&self) -> Duration {
+        let spread = DEAD_LETTER_SPACING_MS * self.shared.lock().blocked.len() as u64;
+        RETRY_DELAY + Duration::from_millis(fastrand::u64(..=spread))
+    }
+}
+
+impl ReplayLane for KeyedTask {
+    fn store(&mut self) -> &PositionStore {
+        &self.store
+    }
+
+    fn transactions(&mut self) -> Option<&mut Transactions> {
+        None
+    }
+
+    fn delay_when_full(&self) -> Option<Duration> {
+        Some(self.dead_letter_delay())
     }
 }
 
 impl Drop for KeyedTask {
     fn drop(&mut self) {
         // The worker has panicked outside the handler.
-        if let Some(sequence) = self.taken {
+        if let Some(message) = self.taken {
             let retry = RetryState::default();
             let at = clock::after(RETRY_DELAY);
-            self.shared.lock().window.put_back(sequence, retry, at);
+            self.shared.lock().messages.put_back(message, retry, at);
         }
     }
 }
@@ -485,10 +532,7 @@ impl Tracker for KeyedTask {
             }
             Err(e) => {
                 control.report_failure(&e);
-                let spread = DEAD_LETTER_SPACING_MS * self.shared.lock().blocked.len() as u64;
-                Err(Interruption::RetryAfter(
-                    RETRY_DELAY + Duration::from_millis(fastrand::u64(..=spread)),
-                ))
+                Err(Interruption::RetryAfter(self.dead_letter_delay()))
             }
         }
     }

@@ -8,8 +8,8 @@
 //! - `crash_counts`: the deliveries that ended in a crash.
 //! - `replays`: delivers replayed dead letters.
 //! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects.
-//! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key, and `processed` lists
-//!   those that are processed after the position.
+//! - `concurrent`: passes messages to worker threads. `window` keeps them in order per key, `look_ahead` adds the
+//!   replays, and `processed` lists those that are processed after the position.
 
 mod checkpoint;
 mod committer;
@@ -19,6 +19,7 @@ mod flusher;
 mod gap_check;
 mod gap_detector;
 mod joined_letters;
+mod look_ahead;
 mod mark;
 mod processed;
 mod replays;

@@ -1,9 +1,9 @@
 //! Delivers the dead letters that were replayed to an ordered consumer.
 //!
 //! They wait in the consumer's retry stream, which the topic watcher polls. If it has entries, each lane scans it
-//! between two batches and delivers those of its own partition, one at a time. They do not affect the position.
+//! between its reads for those of its own partition. They do not affect the position.
 //!
-//! Under `concurrency`, the lane and its workers continue while a replay waits for its next attempt.
+//! The lane delivers them one at a time, or passes them to its workers. This work and the reads take [turns](Turn).
 
 use std::{
     ops::Range,
@@ -14,14 +14,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::transactions::{Source, Transactions};
+use super::{
+    store::PositionStore,
+    transactions::{Source, Transactions},
+};
 use crate::{
     base::{clock, log},
     config::ResolvedSettings,
     consumer::lane::{
-        CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher,
-        Interruption, JoinPolicy, LaneIo, RetryMetadata, RetryState, Step, StoredDeadLetter,
-        Tracker, Transacted, TransactionCall, retry,
+        CallPlan, Control, Dispatcher, FailedMessage, FetchedBatch, Fetcher, Interruption,
+        JoinPolicy, LaneIo, RetryMetadata, RetryState, Step, StoredDeadLetter, Tracker, Transacted,
+        TransactionCall, retry,
     },
     error::Result,
     handler::HandlerResult,
@@ -35,6 +38,9 @@ const OPERATION: &str = "deliver a replayed message";
 
 /// The entries per request of a scan. They include their bodies.
 const PAGE_LEN: u32 = 8;
+
+/// Limits a turn of the replays, because the preceding batch may have included a pause or an outage.
+const MAX_TURN: Duration = Duration::from_secs(1);
 
 /// Timeout for the last write of an interrupted delivery.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,123 +76,111 @@ pub(super) struct ReplayScan {
     seen: u64,
     /// All entries up to this ID belong to other partitions.
     after: StreamId,
-    waiting: Option<Box<WaitingReplay>>,
+    /// The last entry that was read. The lane's own entries up to it are with the workers, or removed.
+    cursor: StreamId,
+    turn: Turn,
 }
 
-/// A replay that waits for its next attempt. The later replays of its partition wait too.
-struct WaitingReplay {
-    replay: Replay,
-    due: Instant,
+/// Divides a lane's time. After each read, replays get as much time as that read and its batch took, and at least one step.
+#[derive(Clone, Copy, Default)]
+enum Turn {
+    /// No scan is in progress.
+    #[default]
+    Idle,
+    Replays {
+        until: Instant,
+    },
+    ReadIsDue,
+    Read {
+        since: Instant,
+    },
 }
 
-/// A replayed message.
+/// A replayed message in a page of the retry stream.
 pub(super) struct Replay {
     /// The ID in the retry stream.
-    entry: StreamId,
-    /// Has only this message, or none if it was filtered out.
-    batch: FetchedBatch,
-    attempts: RetryState,
+    pub(super) entry: StreamId,
+    /// `None` if it was filtered out.
+    pub(super) record: Option<IndexEntry>,
 }
 
 impl ReplayScan {
+    /// Returns `true` if the retry stream may have more entries, and it is their turn.
     #[inline]
     pub(super) fn is_due(&self, signal: &ReplaySignal) -> bool {
-        signal.raised.load(Relaxed) != self.seen
-            && self.waiting.as_ref().is_none_or(|w| w.due <= clock::now())
+        signal.raised.load(Relaxed) != self.seen && !matches!(self.turn, Turn::ReadIsDue)
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
-    }
-
-    /// Takes the waiting replay, whose wait is then no longer reported.
-    pub(super) fn take_waiting(&mut self, control: &Control) -> Option<Replay> {
-        let mut replay = self.waiting.take()?.replay;
-        replay.attempts.clear_note(control);
-        Some(replay)
-    }
-
-    pub(super) fn end_delay_if_skipped(&mut self, control: &Control) {
-        let Some(waiting) = &mut self.waiting else {
-            return;
-        };
-        let records = waiting.replay.batch.records();
-        if control
-            .resources()
-            .skips
-            .find(control.partition(), records)
-            .is_some()
-        {
-            waiting.due = clock::now();
+    /// Call when the lane reads its stream, or has no room for that.
+    #[inline]
+    pub(super) fn start_read(&mut self) {
+        if matches!(self.turn, Turn::ReadIsDue) {
+            let since = clock::now();
+            self.turn = Turn::Read { since };
         }
     }
 
-    /// Keeps a replay that is to be retried. Returns any other `result` of its delivery.
-    pub(super) fn end_delivery(
-        &mut self,
-        mut replay: Replay,
-        result: Step,
-        control: &Control,
-    ) -> Step {
-        let Err(Interruption::RetryAfter(delay)) = result else {
-            replay.attempts.clear_note(control);
-            return result;
-        };
-
-        // Each attempt suspends the workers, which need time in between.
-        let due = clock::after(delay.max(CHECK_INTERVAL));
-        self.waiting = Some(Box::new(WaitingReplay { replay, due }));
-        Ok(())
+    /// Call when the replays of a [step](Self::step) are delivered or passed on.
+    pub(super) fn end_step(&mut self) {
+        if matches!(self.turn, Turn::Replays { until } if until <= clock::now()) {
+            self.turn = Turn::ReadIsDue;
+        }
     }
 
-    /// Returns the oldest replay of the lane's partition, if it is waiting or in the next page.
+    /// Reads the next page, and returns it with the replays of the lane's partition. Unless workers still have earlier
+    /// replays (`has_queued`), the page starts at the oldest replay.
     pub(super) fn step(
         &mut self,
         signal: &ReplaySignal,
+        has_queued: bool,
         io: &mut LaneIo,
         control: &Control,
-    ) -> Result<Option<Replay>> {
-        if let Some(replay) = self.take_waiting(control) {
-            return Ok(Some(replay));
-        }
+    ) -> Result<(FetchedBatch, Vec<Replay>)> {
+        let until = match self.turn {
+            Turn::Replays { until } => until,
+            Turn::Read { since } => clock::after(since.elapsed().min(MAX_TURN)),
+            Turn::Idle | Turn::ReadIsDue => clock::now(),
+        };
+        self.turn = Turn::Replays { until };
 
         let raised = signal.raised.load(Relaxed);
-        let mut batch = Fetcher::read_replays(io, control, self.after, PAGE_LEN)?;
+        let from = if has_queued { self.cursor } else { self.after };
+        let batch = Fetcher::read_replays(io, control, from, PAGE_LEN)?;
+        let replays = own_replays(&batch, from, control);
 
-        // The instances that own other partitions may have other filters, so the partition is checked first.
-        let mut page = Index::default();
-        let key = control.env().keys.retries.as_bytes();
-        let _ = page.advance(batch.bytes(), key, self.after, &Filter::default()); // Cannot fail: it was already parsed.
-
-        let own = page.records().iter().copied().find_map(|mut record| {
-            let origin = RetryMetadata::strip(batch.bytes(), &mut record)?;
-            (origin.partition == control.partition()).then_some((record, origin.first))
-        });
-        if let Some((stripped, id)) = own {
-            let entry = stripped.id;
-            let fields = stripped.fields;
-            let pairs = stripped.pairs;
-            let accepted = batch.records().iter().find(|r| r.id == entry);
-            let record = accepted.map(|r| IndexEntry {
-                id,
-                fields,
-                pairs,
-                ..*r
-            });
-            batch.load_records(record.as_slice());
-            return Ok(Some(Replay {
-                entry,
-                batch,
-                attempts: RetryState::default(),
-            }));
+        if let Some(last) = batch.index().last() {
+            self.cursor = last;
+            if replays.is_empty() && from == self.after {
+                self.after = last;
+            }
+        } else {
+            self.seen = raised;
+            self.turn = Turn::Idle;
         }
-
-        match batch.index().last() {
-            Some(last) => self.after = last,
-            None => self.seen = raised,
-        }
-        Ok(None)
+        Ok((batch, replays))
     }
+}
+
+/// Returns the replays of the lane's partition in a page that starts after the ID `from`.
+fn own_replays(batch: &FetchedBatch, from: StreamId, control: &Control) -> Vec<Replay> {
+    // The instances that own other partitions may have other filters, so the partition is checked first.
+    let mut page = Index::default();
+    let key = control.env().keys.retries.as_bytes();
+    let _ = page.advance(batch.bytes(), key, from, &Filter::default()); // Cannot fail: it was already parsed.
+
+    let own = page.records().iter().copied().filter_map(|mut stripped| {
+        let origin = RetryMetadata::strip(batch.bytes(), &mut stripped)?;
+        let entry = stripped.id;
+        let accepted = batch.records().iter().find(|r| r.id == entry);
+        let record = accepted.map(|r| IndexEntry {
+            id: origin.first,
+            fields: stripped.fields,
+            pairs: stripped.pairs,
+            ..*r
+        });
+        (origin.partition == control.partition()).then_some(Replay { entry, record })
+    });
+    own.collect()
 }
 
 /// Returns `true` if a replay of `partition` is waiting. Blocks for one round trip per page.
@@ -209,73 +203,69 @@ pub(crate) fn has_replay(c: &mut Connection, env: &ConsumerEnv, partition: u32) 
     }
 }
 
-impl Replay {
-    /// Delivers the message and removes it from the retry stream. No read may be outstanding.
-    pub(super) fn deliver(
-        &mut self,
-        lane: &mut impl ReplayLane,
-        lease_token: &str,
-        expiry_mode: &str,
-        dispatcher: &mut Dispatcher,
-        io: &mut LaneIo,
-        control: &Control,
-    ) -> Step {
-        let mut tracker = ReplayTracker {
-            lane,
-            lease_token,
-            expiry_mode,
-            entry: self.entry,
-            unfinished: 0,
-            is_processed: false,
-        };
-        if tracker
-            .lane
-            .transactions()
-            .is_some_and(|t| self.entry <= t.marks.mark().replay)
-        {
-            tracker.update(io, control, "remove")?; // It has taken effect.
-            return Ok(());
-        }
-
-        let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
-            return Ok(()); // A previous owner has just removed it.
-        };
-
-        tracker.unfinished = u32::try_from(count).unwrap_or(u32::MAX);
-        dispatcher.set_replay_id(Some(self.entry));
-        let result = dispatcher.resume(
-            &mut self.attempts,
-            &mut tracker,
-            io,
-            &mut self.batch,
-            control,
-        );
-        dispatcher.set_replay_id(None);
-
-        let result = result.and_then(|()| tracker.update(io, control, "remove").map(drop));
-        if !matches!(result, Ok(()) | Err(Interruption::RetryAfter(_))) {
-            // A signal may have closed the lane's own connection.
-            let operation = if tracker.is_processed {
-                "remove"
-            } else {
-                "count"
-            };
-            let args = tracker.count_args(false);
-            let timeout = FINAL_WRITE_TIMEOUT;
-            let written = control
-                .dial_separate(io, timeout)
-                .and_then(|mut c| tracker.run_script(&mut c, control, operation, &args, timeout));
-            if let Err(e) = written {
-                log::debug!("cannot update a replayed message: {e} ({control})");
-            }
-        }
-
-        result
+/// Delivers the replay in `batch`, unless that is empty, and removes its `entry` from the retry stream. No read may be
+/// outstanding.
+pub(super) fn deliver(
+    lane: &mut impl ReplayLane,
+    entry: StreamId,
+    attempts: &mut RetryState,
+    dispatcher: &mut Dispatcher,
+    io: &mut LaneIo,
+    batch: &mut FetchedBatch,
+    control: &Control,
+) -> Step {
+    let mut tracker = ReplayTracker {
+        lane,
+        entry,
+        unfinished: 0,
+        is_processed: false,
+    };
+    if tracker
+        .lane
+        .transactions()
+        .is_some_and(|t| entry <= t.marks.mark().replay)
+    {
+        tracker.update(io, control, "remove")?; // It has taken effect.
+        return Ok(());
     }
+
+    let Some(count) = decimal::parse(&tracker.update(io, control, "count")?) else {
+        return Ok(()); // A previous owner has just removed it.
+    };
+
+    tracker.unfinished = u32::try_from(count).unwrap_or(u32::MAX);
+    dispatcher.set_replay_id(Some(entry));
+    let result = dispatcher.resume(attempts, &mut tracker, io, batch, control);
+    dispatcher.set_replay_id(None);
+
+    let result = result.and_then(|()| tracker.update(io, control, "remove").map(drop));
+    if !matches!(result, Ok(()) | Err(Interruption::RetryAfter(_))) {
+        // A signal may have closed the lane's own connection.
+        let operation = if tracker.is_processed {
+            "remove"
+        } else {
+            "count"
+        };
+        let args = tracker.count_args(false);
+        let timeout = FINAL_WRITE_TIMEOUT;
+        let written = control
+            .dial_separate(io, timeout)
+            .and_then(|mut c| tracker.run_script(&mut c, control, operation, &args, timeout));
+        if let Err(e) = written {
+            log::debug!("cannot update a replayed message: {e} ({control})");
+        }
+    }
+
+    result
 }
 
-/// The tracker of a lane that delivers replays.
+/// The tracker of a lane or worker that delivers replays.
 pub(super) trait ReplayLane: Tracker {
+    fn store(&mut self) -> &PositionStore;
+
+    /// Returns the delay after which a worker tries again if the dead letters are full. A lane waits in place.
+    fn delay_when_full(&self) -> Option<Duration>;
+
     /// Returns `None` unless the handler is transactional.
     fn transactions(&mut self) -> Option<&mut Transactions>;
 }
@@ -284,8 +274,6 @@ pub(super) trait ReplayLane: Tracker {
 struct ReplayTracker<'a, T> {
     /// Manages the connection.
     lane: &'a mut T,
-    lease_token: &'a str,
-    expiry_mode: &'a str,
     entry: StreamId,
     /// Earlier deliveries that ended without a result.
     unfinished: u32,
@@ -300,20 +288,11 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
 
     /// Runs an operation of the script that takes only the entry's ID, until it succeeds or is interrupted.
     fn update(&mut self, io: &mut LaneIo, control: &Control, operation: &str) -> Step<Vec<u8>> {
-        self.update_with(io, control, operation, &[self.entry.to_string().into()])
-    }
-
-    fn update_with(
-        &mut self,
-        io: &mut LaneIo,
-        control: &Control,
-        operation: &str,
-        args: &[Vec<u8>],
-    ) -> Step<Vec<u8>> {
+        let args = [self.entry.to_string().into()];
         let reply = retry(self, io, control, |tracker, io| {
             let connection = io.connection(OPERATION)?;
             let timeout = control.env().timeout;
-            tracker.run_script(connection, control, operation, args, timeout)
+            tracker.run_script(connection, control, operation, &args, timeout)
         })?;
         if control.has_outage() {
             control.mark_recovered();
@@ -337,9 +316,10 @@ impl<T: ReplayLane> ReplayTracker<'_, T> {
         let k = &control.env().keys;
         let leases = (&k.ownership, &k.expiries);
         let keys = (&k.retries, leases, &k.dead_letters, &k.dead_letters_meta);
+        let (lease_token, expiry_mode) = self.lane.store().lease_args();
         let args = (
-            self.lease_token,
-            self.expiry_mode,
+            lease_token,
+            expiry_mode,
             control.partition(),
             operation,
             args,
@@ -407,9 +387,6 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
         delay: Duration,
         is_skipped: &dyn Fn() -> bool,
     ) -> Step {
-        if control.settings().concurrency.is_some() {
-            return Err(Interruption::RetryAfter(delay));
-        }
         self.lane.wait_for_retry(control, delay, is_skipped)
     }
 
@@ -422,7 +399,22 @@ impl<T: ReplayLane> Tracker for ReplayTracker<'_, T> {
     ) -> Step<Option<StoredDeadLetter>> {
         let mut letter = message.dead_letter(control).after_crashes(self.unfinished);
         letter.metadata.last = self.entry;
-        let reply = self.update_with(io, control, "dead-letter", &letter.script_args())?;
+        let args = letter.script_args();
+
+        // The inner error ends the retries, so that a full stream does not occupy a worker.
+        let reply = retry(self, io, control, |tracker, io| {
+            let connection = io.connection(OPERATION)?;
+            let timeout = control.env().timeout;
+            let reply = tracker.run_script(connection, control, "dead-letter", &args, timeout);
+            match (reply, tracker.lane.delay_when_full()) {
+                (Err(e), Some(delay)) if e.server_code() == Some("DEADLETTERSFULL") => {
+                    control.report_failure(&e);
+                    Ok(Err(Interruption::RetryAfter(delay)))
+                }
+                (reply, _) => reply.map(Ok),
+            }
+        })??;
+
         control.mark_recovered();
         Ok(StoredDeadLetter::parse(&reply))
     }

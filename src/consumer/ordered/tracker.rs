@@ -10,8 +10,9 @@ use super::{
     gap_detector::GapDetector,
     mark::MarkStore,
     processed::ProcessedRanges,
-    replays::{ReplayLane, ReplayScan, ReplaySignal},
+    replays::{self, Replay, ReplayLane, ReplayScan, ReplaySignal},
     start::Positions,
+    store::PositionStore,
     transactions::{Source, Transactions},
 };
 use crate::{
@@ -21,8 +22,8 @@ use crate::{
         lane::{
             CHECK_INTERVAL, CallPlan, Control, Dispatcher, FailedMessage, FetchResult, Fetched,
             FetchedBatch, Fetcher, INTERRUPTS, Interruption, JoinPolicy, LOST, LaneIo, LaneSpec,
-            PAUSE, Reader, Step, StoredDeadLetter, Tracker, Transacted, TransactionCall,
-            WorkerPool, poll_signals, retry,
+            PAUSE, Reader, RetryState, Step, StoredDeadLetter, Tracker, Transacted,
+            TransactionCall, WorkerPool, poll_signals, retry,
         },
         position_table::PositionWriter,
     },
@@ -165,9 +166,11 @@ impl PositionTracker {
     }
 
     /// Limits `BLOCK` if the lane has other work between its reads.
-    fn max_block(&self) -> Duration {
-        if self.has_unprocessed() || self.session.replays.is_waiting() {
-            CHECK_INTERVAL // The position moves and a replay is retried only between reads.
+    fn max_block(&self, control: &Control) -> Duration {
+        if self.has_replays(control) {
+            Duration::ZERO
+        } else if self.has_unprocessed() || self.has_queued_replays() {
+            CHECK_INTERVAL // The lane follows its workers only between reads.
         } else if self.replays.is_repeating() || self.transactions.is_some() {
             // Each replay signal would cancel an idle read. A mark is checked between reads, which keeps its connection open.
             MAX_BRIEF_BLOCK
@@ -246,23 +249,14 @@ impl PositionTracker {
     fn follow_workers(&mut self, control: &Control) {
         if let Some(window) = &self.window {
             window.advance(control, &mut self.committer);
-            self.session.replays.end_delay_if_skipped(control);
         }
     }
 
-    /// Reports a blocked replay like a blocked key, because the lane itself continues.
-    fn report_replay(&self, control: &Control) {
-        let Some(window) = &self.window else { return };
-        let stats = control.stats();
-        let is_blocked = self.session.replays.is_waiting() && stats.state() == LaneState::Blocked;
-        window.set_replay_blocked(is_blocked.then_some(stats));
-        if is_blocked {
-            stats.set_state(LaneState::Running, "");
-        }
-        stats.set_failed_calls(0);
+    fn has_queued_replays(&self) -> bool {
+        self.window.as_ref().is_some_and(WindowSender::has_replays)
     }
 
-    /// Blocks until the window has room for a read.
+    /// Blocks until the window has room for a read, or replays are due.
     #[inline(never)]
     fn wait_for_room(&mut self, io: &mut LaneIo, control: &Control) -> Step {
         let interrupt = &control.spec().interrupt;
@@ -272,6 +266,11 @@ impl PositionTracker {
             match &self.window {
                 Some(window) if !window.has_room(control.settings())? => {}
                 _ => return Ok(()),
+            }
+
+            self.session.replays.start_read();
+            if self.has_replays(control) {
+                return Ok(());
             }
             interrupt.wait(wakes, clock::after(CHECK_INTERVAL));
             poll_signals(self, io, control)?;
@@ -323,6 +322,7 @@ impl Reader for PositionTracker {
         batch: &mut FetchedBatch,
         control: &Control,
     ) -> Result<Fetched> {
+        self.session.replays.start_read();
         if !self.session.is_open {
             self.open(fetcher, control)?;
         }
@@ -342,7 +342,7 @@ impl Reader for PositionTracker {
         }
         self.update_mark(control, false)?;
 
-        fetcher.set_max_block(self.max_block());
+        fetcher.set_max_block(self.max_block(control));
         let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
         let FetchResult::Entries { full } = fetched else {
             if !self.follows_crash() || !self.has_unprocessed() {
@@ -366,7 +366,7 @@ impl Reader for PositionTracker {
             && control.settings().reads_ahead()
             && !self.follows_crash()
             && !self.session.gaps.is_due()
-            && !self.has_replays();
+            && !self.has_replays(control);
         Ok(Fetched::Batch { prefetch })
     }
 
@@ -377,8 +377,11 @@ impl Reader for PositionTracker {
     }
 
     #[inline]
-    fn has_replays(&self) -> bool {
-        self.session.replays.is_due(&self.replays) && self.session.is_open
+    fn has_replays(&self, control: &Control) -> bool {
+        let has_room = |window: &WindowSender| window.has_room_for_replays(control.settings());
+        self.session.replays.is_due(&self.replays)
+            && self.session.is_open
+            && self.window.as_ref().is_none_or(has_room)
     }
 
     #[cold]
@@ -388,26 +391,32 @@ impl Reader for PositionTracker {
         io: &mut LaneIo,
         control: &Control,
     ) -> Step {
-        let found = retry(self, io, control, |tracker, io| {
-            tracker.committer.commit(io, control)?; // No read will carry it.
-            tracker.session.replays.step(&tracker.replays, io, control)
+        let has_queued = self.has_queued_replays();
+        let (mut batch, mut found) = retry(self, io, control, |tracker, io| {
+            tracker.committer.commit(io, control)?; // The next read would delay it.
+            let scan = &mut tracker.session.replays;
+            scan.step(&tracker.replays, has_queued, io, control)
         })?;
-        let Some(mut replay) = found else {
-            return Ok(());
-        };
-        let (token, mode) = self.committer.store().lease_args();
-        let token = token.to_owned();
+        if self.window.is_none() {
+            found.truncate(1); // The turn can end after each call.
+        }
 
-        // A worker may have a message with the same key.
-        let deliver = |this: &mut Self| match &this.window {
-            Some(window) if !window.poll_idle() => Err(Interruption::RetryAfter(Duration::ZERO)),
-            _ => replay.deliver(this, &token, mode, dispatcher, io, control),
-        };
-        let result = self.without_workers(control, || control.may_deliver(), deliver);
+        for Replay { entry, record } in found {
+            if let (Some(window), Some(record)) = (&self.window, &record) {
+                window.push_replay(batch.bytes(), record, entry);
+                continue;
+            }
 
-        let result = self.session.replays.end_delivery(replay, result, control);
-        self.report_replay(control);
-        result
+            batch.load_records(record.as_slice());
+            let attempts = &mut RetryState::default();
+            let result =
+                replays::deliver(self, entry, attempts, dispatcher, io, &mut batch, control);
+            attempts.clear_note(control);
+            result?;
+        }
+
+        self.session.replays.end_step();
+        Ok(())
     }
 
     #[inline]
@@ -451,7 +460,6 @@ impl Reader for PositionTracker {
             }
         };
         self.without_workers(control, || true, clear);
-        self.session.replays.take_waiting(control);
         match cause {
             Interruption::Exit(_) if control.has_signal(LOST) => {
                 self.committer.discard_uncommitted();
@@ -513,6 +521,14 @@ impl Reader for PositionTracker {
 }
 
 impl ReplayLane for PositionTracker {
+    fn store(&mut self) -> &PositionStore {
+        self.committer.store()
+    }
+
+    fn delay_when_full(&self) -> Option<Duration> {
+        None
+    }
+
     fn transactions(&mut self) -> Option<&mut Transactions> {
         self.transactions.as_deref_mut()
     }

@@ -1,4 +1,4 @@
-//! The look-ahead of a partition under `concurrency`: the messages that were read and are not processed.
+//! The messages of a partition that were read and are not processed, under `concurrency`.
 //!
 //! The messages of a key form a chain, of which only the oldest unprocessed one can be taken. Each message has a
 //! sequence number that is never reused. All entries between two unprocessed messages are processed.
@@ -57,11 +57,13 @@ struct Slot {
     retry: RetryState,
     /// The position while this is the oldest unprocessed message.
     before: ReadPosition,
+    /// Its ID in the retry stream, if it is a replay.
+    replay: Option<StreamId>,
 }
 
 /// A message that a worker must [finish](Window::finish) or [return](Window::put_back).
 pub(super) struct Taken<'a> {
-    pub(super) sequence: u64,
+    pub(super) replay: Option<StreamId>,
     pub(super) record: IndexEntry,
     pub(super) bytes: &'a [u8],
     pub(super) retry: RetryState,
@@ -92,12 +94,25 @@ impl Window {
     /// Appends a copy of a message of `reply`, unless the previous owner has processed it.
     pub(super) fn push(&mut self, reply: &[u8], record: &IndexEntry, ordinal: Option<u64>) {
         let id = record.id;
-        let sequence = self.next_sequence;
         let before = mem::replace(&mut self.end, ReadPosition { id, ordinal });
-        if self.earlier.contains(id) {
-            return;
+        if !self.earlier.contains(id) {
+            self.append(reply, record, before, None);
         }
+    }
 
+    /// Appends a copy of a replay with the ID `entry` in the retry stream. A window of replays has no position.
+    pub(super) fn push_replay(&mut self, reply: &[u8], record: &IndexEntry, entry: StreamId) {
+        self.append(reply, record, self.end, Some(entry));
+    }
+
+    fn append(
+        &mut self,
+        reply: &[u8],
+        record: &IndexEntry,
+        before: ReadPosition,
+        replay: Option<StreamId>,
+    ) {
+        let sequence = self.next_sequence;
         let (record, bytes) = record.extract(reply);
         let key = (record.key.len > 0).then(|| xxh3_64(record.key.of(bytes)));
         let previous = key.and_then(|key| self.newest.insert(key, sequence));
@@ -116,6 +131,7 @@ impl Window {
             is_processed: false,
             retry: RetryState::default(),
             before,
+            replay,
         });
         self.bytes.extend_from_slice(bytes);
         self.unprocessed_messages += 1;
@@ -147,8 +163,9 @@ impl Window {
         self.delayed.peek().map(|Reverse((at, _))| Some(*at))
     }
 
-    /// Takes a due retry, or the oldest message whose key has no earlier unprocessed message.
-    pub(super) fn take(&mut self, now: Instant) -> Option<Taken<'_>> {
+    /// Selects a due retry, or the oldest message whose key has no earlier unprocessed message. Returns its sequence
+    /// number and key. It must then be [loaded](Self::load), or later be [ready](Self::set_ready) again.
+    pub(super) fn pop(&mut self, now: Instant) -> Option<(u64, Option<u64>)> {
         self.prefers_retry = !self.prefers_retry;
         let has_retry = self
             .delayed
@@ -161,11 +178,19 @@ impl Window {
             let Reverse(sequence) = self.ready.pop()?;
             sequence
         };
+        Some((sequence, self.slot(sequence)?.key))
+    }
+
+    pub(super) fn set_ready(&mut self, sequence: u64) {
+        self.ready.push(Reverse(sequence));
+    }
+
+    pub(super) fn load(&mut self, sequence: u64) -> Option<Taken<'_>> {
         let slot = self.slot(sequence)?;
         let bytes = slot.start..slot.start + slot.len;
 
         Some(Taken {
-            sequence,
+            replay: slot.replay,
             record: slot.record,
             retry: mem::take(&mut slot.retry),
             bytes: &self.bytes[bytes],

@@ -6,9 +6,9 @@
 -- Reply: `x` if the entry does not exist. Otherwise the number of deliveries without a result, an
 --   empty string after `remove`, or the result of `append_dead_letter`.
 local stream, owners_key, expiries_key, dead_letters_key, records_key = unpack(KEYS)
-local field = 'r' .. ARGV[3]
 local operation = ARGV[4]
 local id = ARGV[5]
+local field = 'r' .. id
 if check_lease(owners_key, expiries_key, ARGV[1], ARGV[2], ARGV[3]) then
   return redis.error_reply('NOLEASE this instance does not own the partition')
 end
@@ -26,6 +26,5 @@ if operation == 'remove' then return remove() end
 -- A no-op, to raise a permission error before the message is delivered or dead-lettered.
 redis.call('XDEL', stream, '0-0')
 if operation == 'dead-letter' then return append_dead_letter(dead_letters_key, 6, remove) end
-if ARGV[6] then redis.call('HSET', records_key, field, id .. ' ' .. ARGV[6]) end
-local counted_id, count = string.match(redis.call('HGET', records_key, field) or '', '^(%S+) (%d+)$')
-return counted_id == id and count or '0'
+if ARGV[6] then redis.call('HSET', records_key, field, ARGV[6]) end
+return string.match(redis.call('HGET', records_key, field) or '', '^%d+$') or '0'

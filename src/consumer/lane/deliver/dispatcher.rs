@@ -26,9 +26,9 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Creates the dispatcher of a lane. In a queue with a worker pool, it creates no handler.
+    /// Creates the dispatcher of a lane. With a worker pool, it creates no handler.
     pub(crate) fn new(control: &Control) -> Self {
-        let has_pool = control.env().is_work_queue() && control.settings().concurrency.is_some();
+        let has_pool = control.settings().concurrency.is_some();
         let partition = control.spec().id.partition().filter(|_| !has_pool);
         Self {
             gates: Gates::new(control),

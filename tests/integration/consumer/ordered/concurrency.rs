@@ -530,10 +530,27 @@ fn reset_discards_the_look_ahead_after_the_running_calls() {
     assert_eq!(bodies(&case.processed.all()), ["a", "b", "b", "hold"]);
 }
 
+/// Dead-letters a message for each key and body, and replays them. No consumer is running afterwards.
+fn replay_keys(case: &Case, messages: &[(&str, &str)]) {
+    for (key, body) in messages {
+        case.send(&Record::new("T", *body).key(*key).partition(0));
+    }
+    case.consume(|b| b, |_| Err(LedgerDown).or_dead_letter());
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    admin.replay_all(10_000).unwrap();
+}
+
 #[test]
-fn replay_waits_for_running_calls_but_not_for_a_blocked_key() {
+fn replay_waits_only_for_a_running_call_of_its_key() {
     let case = keyed();
-    publish_keys(&case, ["block", "dead", "hold"]);
+    for (key, body) in [
+        ("held", "dead held"),
+        ("held", "hold"),
+        ("blocked", "dead blocked"),
+        ("blocked", "block"),
+    ] {
+        case.send(&Record::new("T", body).key(key).partition(0));
+    }
     let obey = case.handler();
     let handler = move |m: &Message<'_>| {
         if m.replay_id().is_some() {
@@ -543,19 +560,73 @@ fn replay_waits_for_running_calls_but_not_for_a_blocked_key() {
         }
     };
     let _instance = case.start_as("a", |b| b, handler).unwrap();
-    let letter = wait_for_dead_letters(&case.streams, &case.topic, 1).remove(0);
+    let mut letters = wait_for_dead_letters(&case.streams, &case.topic, 2);
+    letters.sort_by_key(|letter| letter.first_id);
     case.gate.wait_for(0);
 
-    dead_letter_admin(&case.streams, &case.topic)
-        .replay(&[letter.id])
-        .unwrap();
-    thread::sleep(5 * SHORT);
-    assert_eq!(case.processed.len(), 0);
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    for letter in letters {
+        admin.replay(&[letter.id]).unwrap();
+    }
+    assert_eq!(bodies(&case.processed.wait_for(1)), ["dead blocked"]);
 
     case.gate.open();
-    case.processed.wait_for(2);
+    let calls = case.processed.wait_for(3).into_iter();
+    let order: Vec<_> = calls.map(|call| call.body).collect();
+    assert_eq!(order, ["dead blocked", "hold", "dead held"]);
+}
+
+#[test]
+fn replays_use_all_workers_and_a_blocked_one_delays_only_the_replays_of_its_key() {
+    let case = keyed();
+    let keys = numbers(0..WORKERS);
+    let mut messages = vec![("blocked", "block"), ("blocked", "behind")];
+    messages.extend(keys.iter().map(|key| (&**key, "hold")));
+    replay_keys(&case, &messages);
+
+    let instance = case.start(|b| b);
+    case.gate.wait_for(WORKERS as usize - 1);
+
+    // A crash would count for each running call.
+    let counts = case.redis(&format!("HVALS re:d:{{{}}}:c:meta", case.topic));
+    let unfinished = counts.items().iter().filter(|count| count.text() == "1");
+    assert_eq!(unfinished.count(), WORKERS as usize);
+
+    case.gate.open();
+    let id = case.send(&Record::new("T", "new").key("blocked").partition(0));
+    wait_until("the position", || position(&case) == Some(id));
+    instance.wait_for_state(LaneState::Blocked);
+    wait_until("the other replays to be removed", || {
+        case.redis(&format!("XLEN re:rt:{{{}}}:c", case.topic))
+            .int()
+            == Some(2)
+    });
+
+    instance.stop();
+    let calls = case.restart().into_iter();
+    let left: Vec<_> = calls.map(|call| call.body).collect();
+    assert_eq!(left, ["block", "behind"]);
+}
+
+#[test]
+fn replays_that_wait_for_room_in_the_dead_letters_occupy_no_worker() {
+    let case = keyed();
+    let keys = numbers(0..2 * WORKERS);
+    let messages: Vec<_> = keys.iter().map(|key| (&**key, "dead")).collect();
+    replay_keys(&case, &messages);
+
+    let instance = case.start(|b| b.dead_letters_max_len(messages.len() as u64));
+    case.calls.wait_for(2 * messages.len());
+    instance.wait_for_state(LaneState::Blocked);
     publish_keys(&case, ["a"]);
-    assert_eq!(bodies(&case.processed.wait_for(3)), ["a", "dead", "hold"]);
+    case.processed.wait_for(1);
+
+    let ids: Vec<_> = case.dead_letters().iter().map(|l| l.id).collect();
+    let admin = dead_letter_admin(&case.streams, &case.topic);
+    admin.delete(&ids).unwrap();
+    instance.finish();
+    assert_eq!(case.dead_letters().len(), messages.len());
+    assert_eq!(case.calls.len(), 2 * messages.len() + 1);
 }
 
 #[test]
