@@ -111,16 +111,15 @@ impl AdminContext {
         target: &Arc<Target>,
         deadline: Deadline,
     ) -> Result<Connection> {
-        let timeout = deadline
-            .remaining()
-            .min(self.settings.effective_connect_timeout());
-        match &self.cache {
-            Some(cache) => cache
-                .pool
-                .connection(target, &Arc::default())
-                .take_or_connect(timeout),
-            None => target.connect(&self.client_name, None, timeout),
-        }
+        let limit = self.settings.effective_connect_timeout();
+        let timeout = || deadline.remaining().min(limit);
+        let Some(cache) = &self.cache else {
+            return target.connect(&self.client_name, None, timeout());
+        };
+
+        let mut pooled = cache.pool.connection(target, &Arc::default());
+        pooled.borrow_unless_silent(deadline);
+        pooled.take_or_connect(timeout())
     }
 
     /// Keeps a connection for the next call, or closes it. No reply may be outstanding.

@@ -73,11 +73,12 @@ impl Session {
     fn open(context: &AdminContext, node: &Arc<Target>) -> Result<Self> {
         let connect_timeout = context.settings.effective_connect_timeout();
         let mut connection = PooledConnection::private(&context.client_name, node);
+        let opened = connection.get_or_connect(connect_timeout)?;
+        let endpoint = opened.endpoint().to_owned();
+        connection.release();
+
         Ok(Self {
-            endpoint: connection
-                .get_or_connect(connect_timeout)?
-                .endpoint()
-                .to_owned(),
+            endpoint,
             node: Arc::clone(node),
             connection,
             connect_timeout,
@@ -131,6 +132,7 @@ impl Session {
                 .take_while(|command| self.route(command).same_node(&node))
                 .collect();
             self.connection.set_target(Arc::clone(&node));
+            self.connection.borrow_unless_silent(deadline);
 
             let connection = self.connection.get_or_connect(self.connect_timeout);
             let sent = connection.and_then(|connection| {
@@ -148,6 +150,7 @@ impl Session {
                 0 => e,
                 _ => e.with_outcome(Outcome::Unknown), // earlier commands already ran
             })?;
+            self.connection.release(); // The pool records the time of this use.
 
             let replies = all.into_iter().zip(batch).map(|(reply, command)| {
                 let add_context = |e: Error| node.add_context(e.with_operation(command.name()));

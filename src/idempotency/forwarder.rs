@@ -115,6 +115,7 @@ impl ForwarderShared {
             connection: TopicConnection::pooled(&self.context, &self.pool),
             out: Vec::new(),
             encode_buffers: EncodeBuffers::default(),
+            has_lost_reply: false,
         })
     }
 }
@@ -123,6 +124,8 @@ struct ForwardState {
     connection: TopicConnection,
     out: Vec<u8>,
     encode_buffers: EncodeBuffers,
+    /// Whether an attempt of the current call may have taken effect.
+    has_lost_reply: bool,
 }
 
 /// The origin of a forwarded message: a source name, a position and a dedupe ID.
@@ -304,6 +307,8 @@ pub enum ForwardResult {
     Forwarded(Vec<StreamId>),
     /// The source message is a duplicate, and nothing was published. The high-water mark was
     /// advanced if it was below this position.
+    ///
+    /// After a lost reply, the first attempt of the same call may have published the messages.
     AlreadyForwarded,
 }
 
@@ -403,7 +408,8 @@ impl Forwarder {
     ///
     /// **Pass all messages in one call**, or give each call its own [`part`](SourcePosition::part).
     ///
-    /// Blocks for one round trip, at most `publish_timeout` (default 5 s).
+    /// Blocks for one round trip, at most `publish_timeout` (default 5 s). After a lost reply, the call is repeated on a
+    /// new connection, and returns [`ForwardResult::AlreadyForwarded`] if its first attempt has taken effect.
     ///
     /// # Errors
     ///
@@ -431,7 +437,10 @@ impl Forwarder {
             self.run_once(&source.resolve_part(), messages, |source| {
                 let mut state = self.shared.acquire(deadline)?;
                 let forward = || state.forward(self, source, messages, deadline);
-                let result = retry_write(&context.target, deadline, forward);
+                let mut result = retry_write(&context.target, deadline, forward);
+                if state.has_lost_reply {
+                    result = result.map_err(|e| e.with_outcome(Outcome::Unknown));
+                }
                 state.connection.mark_idle();
                 release_if_large(&mut state.out);
                 result
@@ -564,6 +573,7 @@ fn marks_key(context: &PublishContext, name: &str) -> String {
 
 impl CallSlot for ForwardState {
     fn check_out(&mut self) {
+        self.has_lost_reply = false;
         self.connection.check_out();
     }
 
@@ -682,16 +692,17 @@ impl ForwardState {
         Ok(())
     }
 
-    /// Sends the buffered command and reads its reply.
+    /// Sends the buffered command and reads its reply. The mark makes it safe to repeat.
     fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
         self.connection.ensure_ready(deadline)?;
-        self.connection
-            .request(Repeat::IfNotApplied, deadline, |c, by| {
-                // Redis never executes a partially written command.
-                c.send(&self.out, by.io_timeout())
-                    .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-                c.read_replies(1, by.io_timeout())?.remove(0)
-            })
+        self.connection.request(Repeat::Always, deadline, |c, by| {
+            // Redis never executes a partially written command.
+            c.send(&self.out, by.io_timeout())
+                .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+            let replies = c.read_replies(1, by.io_timeout());
+            self.has_lost_reply |= replies.is_err();
+            replies?.remove(0)
+        })
     }
 }
 

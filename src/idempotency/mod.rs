@@ -35,7 +35,7 @@ use crate::{
 /// Cloning is cheap. Clones run [up to 64 calls](crate::guide::publishing#sharing-a-handle) at the same time.
 ///
 /// IDs are compared bytewise within a scope and are shared with other RedisEvents clients. Each call takes one round
-/// trip and blocks for at most `publish_timeout`.
+/// trip and blocks for at most `publish_timeout`. A connection that was unused for longer than that is checked first.
 ///
 /// A marker cannot be set atomically with work outside Redis, so neither method guarantees
 /// exactly-once execution:

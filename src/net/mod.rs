@@ -28,7 +28,10 @@ pub(crate) use self::{
         Connection, Duplex, HistoryId, IDLE_CHECK_MS, Routing, WriteSocket, add_encoded_context,
     },
     handshake::ClientId,
-    pool::{IdleConnection, Pool, PooledConnection, Repeat, SURPLUS_TIMEOUT, retry_on_dead_socket},
+    pool::{
+        IdleConnection, Pool, PooledConnection, Repeat, SURPLUS_TIMEOUT, is_silent,
+        retry_on_dead_socket,
+    },
     routing::{
         Dialer, RedirectState, Target, TopologyProblem, follow_redirects, is_redirect, retry_write,
     },

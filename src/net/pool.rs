@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
-use super::{connection::Connection, routing::Target, transport::Interrupt};
+use super::{commands, connection::Connection, routing::Target, transport::Interrupt};
 use crate::{
     base::{Deadline, clock},
     error::{Error, ErrorKind, Outcome, Result},
@@ -57,6 +57,7 @@ impl Pool {
             target: Arc::clone(target),
             interrupt: Arc::clone(interrupt),
             borrowed: None,
+            used_ms: 0,
         }
     }
 
@@ -159,6 +160,23 @@ pub(crate) fn retry_on_dead_socket<T>(
     }
 }
 
+/// Returns `true` if a connection that was last used at `used_ms` does not reply. Call before a request that cannot be
+/// repeated, and replace a silent connection.
+///
+/// Only a connection that was unused for longer than the call's timeout is checked, so a warm call has no additional round
+/// trip. The check takes at most half of that timeout.
+pub(crate) fn is_silent(connection: &mut Connection, used_ms: u64, deadline: Deadline) -> bool {
+    let idle = Duration::from_millis(deadline.started_ms().saturating_sub(used_ms));
+    if idle <= deadline.timeout() {
+        return false;
+    }
+
+    let by = deadline.for_attempt();
+    let has_time = by.timeout() < deadline.timeout();
+    let is_dead = |e: Error| matches!(e.kind(), ErrorKind::Io | ErrorKind::Timeout);
+    has_time && commands::ping().run(connection, by).is_err_and(is_dead)
+}
+
 /// Borrows one connection at a time from a [`Pool`], and connects if the pool has none.
 ///
 /// It keeps the connection until [`Self::release`]. Dropping it closes the connection.
@@ -168,6 +186,8 @@ pub(crate) struct PooledConnection {
     target: Arc<Target>,
     interrupt: Arc<Interrupt>,
     borrowed: Option<Connection>,
+    /// The coarse time of the last use of the connection that was last taken from the pool.
+    used_ms: u64,
 }
 
 impl PooledConnection {
@@ -210,7 +230,9 @@ impl PooledConnection {
 
         // An aborted interrupt would shut down a connection that others can still use.
         while self.borrowed.is_none() && !self.interrupt.is_aborted() {
-            let mut connection = self.pool.take(|c| self.target.can_reuse(c))?.connection;
+            let idle = self.pool.take(|c| self.target.can_reuse(c))?;
+            let mut connection = idle.connection;
+            self.used_ms = idle.used_ms;
             if connection.check_idle().is_ok() {
                 self.target.adopt(&mut connection);
                 connection.attach(&self.interrupt);
@@ -219,6 +241,16 @@ impl PooledConnection {
         }
 
         self.borrowed.as_mut()
+    }
+
+    /// Borrows an idle connection, unless it [is silent](is_silent). Call while none is borrowed.
+    pub(crate) fn borrow_unless_silent(&mut self, deadline: Deadline) {
+        self.get();
+        if let Some(connection) = &mut self.borrowed
+            && is_silent(connection, self.used_ms, deadline)
+        {
+            self.close();
+        }
     }
 
     /// Returns the borrowed connection without checking or replacing it.

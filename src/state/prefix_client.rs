@@ -10,7 +10,7 @@ use crate::{
     config::{AclRole, AclRules},
     error::{Error, Result},
     net::{
-        Connection, Dialer, Pool, Repeat, Target, retry_on_dead_socket, retry_write,
+        Connection, Dialer, Pool, Repeat, Target, is_silent, retry_on_dead_socket, retry_write,
         scripts::{self, Script},
     },
     publisher::{CallSlot, CallSlots, MAX_CONCURRENT_CALLS},
@@ -99,7 +99,7 @@ impl PrefixClient {
         let mut dialer = slot.map_err(|e| self.add_context(e))?;
 
         retry_write(&self.target, deadline, || {
-            let mut idle = self.take_idle();
+            let mut idle = self.take_idle(repeat, deadline);
             retry_on_dead_socket(repeat, idle.is_some(), deadline, |by| {
                 let mut connection = match idle.take() {
                     Some(connection) => connection,
@@ -116,12 +116,18 @@ impl PrefixClient {
         })
     }
 
-    fn take_idle(&self) -> Option<Connection> {
+    fn take_idle(&self, repeat: Repeat, deadline: Deadline) -> Option<Connection> {
         loop {
-            let mut connection = self.pool.take(|_| true)?.connection;
-            if self.target.can_reuse(&connection) && connection.check_idle().is_ok() {
+            let idle = self.pool.take(|_| true)?;
+            let mut connection = idle.connection;
+            if !self.target.can_reuse(&connection) || connection.check_idle().is_err() {
+                continue;
+            }
+
+            if repeat == Repeat::Always || !is_silent(&mut connection, idle.used_ms, deadline) {
                 return Some(connection);
             }
+            self.pool.close_stale(|_| true);
         }
     }
 

@@ -11,9 +11,9 @@ use crate::{
         paging::next_count,
         reset::ResetTo,
     },
-    base::Deadline,
+    base::{Deadline, clock},
     error::Result,
-    net::{Connection, Interrupt, commands},
+    net::{Connection, Interrupt, commands, is_silent},
     topic::date_position,
     wire::{FieldMap, PartitionStream, StreamId, check_topic, packed, slot_of},
 };
@@ -80,6 +80,7 @@ impl Admin {
                 positions,
                 next_refresh: Deadline::after(REFRESH_INTERVAL),
                 connection: Some(connection),
+                used_ms: clock::coarse_ms(),
                 count: INITIAL_COUNT,
             })
         };
@@ -102,6 +103,8 @@ pub struct Tail {
     /// When to check for new partitions.
     next_refresh: Deadline,
     connection: Option<Connection>,
+    /// The coarse time of the last read.
+    used_ms: u64,
     /// The `COUNT` of the next `XREAD`.
     count: usize,
 }
@@ -118,8 +121,12 @@ impl Tail {
     /// the same position.
     pub fn next(&mut self, wait: Duration) -> Result<Vec<StoredEntry>> {
         let deadline = Deadline::after(wait);
+        self.connection
+            .take_if(|c| is_silent(c, self.used_ms, self.context.deadline()));
+
         loop {
             let entries = self.read(deadline.remaining().min(REFRESH_INTERVAL));
+            self.used_ms = clock::coarse_ms();
             if entries.is_err() {
                 self.connection = None;
             }

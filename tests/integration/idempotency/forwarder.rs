@@ -562,8 +562,7 @@ fn cut_after(server: &PrivateServer, n: usize, cut: Cut) -> (Stub, Arc<Mutex<usi
 fn disconnect_at_any_command_leaves_one_copy() {
     for cut in [Cut::Before, Cut::After] {
         let mut n = 0;
-        let mut died = 0;
-        let mut forwarded = 0;
+        let mut repeated = 0;
 
         // Move the cut later until the forwarder finishes before it.
         loop {
@@ -577,25 +576,19 @@ fn disconnect_at_any_command_leaves_one_copy() {
             // The set-up has cached the script, but the fallback to `EVAL` must be cut too.
             server.command(&["SCRIPT", "FLUSH"]).unwrap();
 
-            let mut lost = None;
             for n in 1..=3 {
                 let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
-                if let Err(e) = interrupted.forward(&source, &ship(&n.to_string())) {
-                    lost = Some(e);
-                    break;
-                }
+                let result = interrupted.forward(&source, &ship(&n.to_string()));
+                repeated += usize::from(result.unwrap() == ForwardResult::AlreadyForwarded);
             }
             drop(interrupted);
 
             // A replacement restarts from the first message.
             let replacement = forwarder(&server);
-            let mut copies = 0;
             for n in 1..=3 {
                 let source = SourcePosition::in_order("orders:0", StreamId::new(n, 0));
-                match replacement.forward(&source, &ship(&n.to_string())).unwrap() {
-                    ForwardResult::Forwarded(_) => copies += 1,
-                    ForwardResult::AlreadyForwarded => {}
-                }
+                let result = replacement.forward(&source, &ship(&n.to_string()));
+                assert_eq!(result.unwrap(), ForwardResult::AlreadyForwarded);
             }
 
             assert_eq!(
@@ -605,23 +598,15 @@ fn disconnect_at_any_command_leaves_one_copy() {
             );
             assert_eq!(mark(&server, "orders:0"), "3-0");
 
-            forwarded += 3 - copies;
-            match lost {
-                Some(_) => died += 1,
-                // Topic creation is retried, so a cut there causes no failure.
-                None if *seen.lock().unwrap() >= n => {}
-                None => break,
+            if *seen.lock().unwrap() < n {
+                break;
             }
         }
 
-        assert!(
-            died >= 4,
-            "{cut:?}: {died} of {n} runs failed; expected one per script call, including \
-             NOSCRIPT"
-        );
-        assert!(
-            forwarded > 3,
-            "{cut:?}: some runs should fail after forwarding: {forwarded}"
-        );
+        // Each script call was cut once, and only a lost reply makes its second attempt a duplicate.
+        match cut {
+            Cut::Before => assert_eq!(repeated, 0),
+            Cut::After => assert!(repeated >= 3, "{repeated} in {n} runs"),
+        }
     }
 }

@@ -3,18 +3,21 @@
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     thread,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use streamlane::{
-    idempotency::SourcePosition,
+    admin::reset::ResetTo,
+    idempotency::{Completion, SourcePosition},
     publisher::DeliveryTime,
     state::{Command, KeyedState},
     testing::{Direction, Fault, PrivateServer, Relay, eventually},
     *,
 };
 
-use crate::support::{harness::PrivateCluster, replication::Replicated, *};
+use crate::support::{
+    harness::PrivateCluster, replication::Replicated, round_trips::RoundTrips, *,
+};
 
 const TOPIC: &str = "t";
 const THREADS: usize = 6;
@@ -162,8 +165,8 @@ fn pool_of_silent_or_closed_connections_costs_at_most_one_timeout() {
 
         relay.fault_existing(Direction::Replies, Fault::Swallow);
         let result = (api.call)();
-        if matches!(api.name, "forwarder" | "idempotency") {
-            // Their first request is the write, and a second copy would report the first as a duplicate.
+        if api.name == "idempotency" {
+            // Its socket has just been used. A second copy of the write would report the first as a duplicate.
             assert_publish_fails(result, ErrorKind::Timeout, Outcome::Unknown);
         } else {
             result.expect(api.name);
@@ -183,6 +186,59 @@ fn pool_of_silent_or_closed_connections_costs_at_most_one_timeout() {
         for create in POOLED {
             s.spawn(move || check(create));
         }
+    });
+}
+
+#[test]
+fn call_that_cannot_be_repeated_replaces_a_socket_that_went_silent_while_idle() {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), TOPIC, TIMEOUT);
+    streams.publisher(TOPIC).unwrap().send(&record()).unwrap();
+
+    // Each handle has its own socket.
+    let ids = || streams.idempotency("scope").unwrap();
+    let claim = |id| ids().claim(id, HOUR).unwrap().acquired().unwrap();
+    let (to_begin, to_claim) = (ids(), ids());
+    let (to_complete, to_release) = (claim("complete"), claim("release"));
+    let admin = streams.admin().timeout(TIMEOUT);
+    let mut session = admin.session().unwrap();
+    let mut tail = admin.tail(TOPIC, ResetTo::Start).unwrap();
+    let monitoring = admin.for_monitoring();
+    monitoring.describe(TOPIC).unwrap();
+
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    thread::sleep(TIMEOUT + SHORT);
+
+    let increment = Command::new("INCR").key("count");
+    thread::scope(|s| {
+        s.spawn(|| assert!(to_begin.try_begin("begin", HOUR).unwrap()));
+        s.spawn(|| drop(to_claim.claim("claim", HOUR).unwrap().acquired().unwrap()));
+        s.spawn(|| assert_eq!(to_complete.complete(HOUR).unwrap(), Completion::InTime));
+        s.spawn(|| assert!(to_release.release().unwrap()));
+        s.spawn(|| assert_eq!(session.call(&increment, TIMEOUT).unwrap().int(), Some(1)));
+        s.spawn(|| assert_eq!(tail.next(Duration::ZERO).unwrap().len(), 1));
+        s.spawn(|| assert!(monitoring.describe(TOPIC).unwrap().is_some()));
+    });
+}
+
+#[test]
+fn forward_has_an_unknown_outcome_if_its_second_attempt_is_rejected() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    let streams = open_with_timeout(&relay.url(), TOPIC, 3 * WAIT_TIMEOUT);
+    let forwarder = streams.forwarder(TOPIC).unwrap();
+    let source = SourcePosition::in_order("source", StreamId::new(1, 0));
+
+    relay.fault_existing(Direction::Replies, Fault::Swallow);
+    thread::scope(|s| {
+        let call = s.spawn(|| forwarder.forward(&source, &[record()]));
+        wait_until("the write", || stream_len(&server, TOPIC, 0) == 1);
+        run_command(&server, &["ACL", "SETUSER", "default", "-evalsha", "-eval"]);
+        relay.close();
+        assert_publish_fails(call.join().unwrap(), ErrorKind::Server, Outcome::Unknown);
     });
 }
 
@@ -334,6 +390,30 @@ fn wait_for_replicas_is_sent_with_the_write() {
     let port = relay.addr().port().to_string();
     run_command(primary, &["CONFIG", "SET", "cluster-announce-port", &port]);
     check(primary, &relay);
+}
+
+#[test]
+fn wait_for_replicas_is_sent_with_a_commit_and_a_forward() {
+    let pair = Replicated::start();
+    let trips = RoundTrips::to(&pair.primary);
+    let topic = config::TopicSettings::default().partitions(1);
+    let settings = Settings::default().url(trips.url());
+    let settings = settings.with_topic(TOPIC, topic.wait_for_replicas(1));
+    let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+
+    for create in POOLED {
+        let api = create(&streams);
+        if !matches!(api.client, "streams-outbox" | "streams-forward") {
+            continue;
+        }
+        (api.call)().unwrap();
+
+        let mut writes = trips.of(api.client);
+        writes.retain(|requests| requests.contains("\r\nbody\r\n"));
+        let has_wait = |requests: &String| requests.contains("\r\nWAIT\r\n");
+        let is_pipelined = !writes.is_empty() && writes.iter().all(has_wait);
+        assert!(is_pipelined, "{}: {writes:?}", api.name);
+    }
 }
 
 #[test]
