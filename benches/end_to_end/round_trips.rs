@@ -46,6 +46,7 @@ enum Operation {
     Transaction,
     Flush,
     Replicated,
+    ReplicatedTransaction,
     /// Like `Dedupe`, with [`FAST_REFRESH`].
     Burst,
 }
@@ -62,7 +63,7 @@ enum Situation {
     Restart,
 }
 
-const ROWS: [(&str, Situation); 16] = [
+const ROWS: [(&str, Situation); 17] = [
     (
         "16 threads: `send` (round trips)",
         Situation::Shared(Operation::Send),
@@ -98,6 +99,10 @@ const ROWS: [(&str, Situation); 16] = [
     (
         "16 threads: `send` with `wait_for_replicas` (round trips)",
         Situation::Shared(Operation::Replicated),
+    ),
+    (
+        "16 threads: an outbox transaction with `wait_for_replicas` (round trips)",
+        Situation::Shared(Operation::ReplicatedTransaction),
     ),
     (
         "16 threads: a dedupe ID after a quiet minute (round trips)",
@@ -165,7 +170,10 @@ fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f
 
     match situation {
         Situation::Shared(operation) => {
-            let needs_replica = matches!(operation, Operation::Replicated);
+            let needs_replica = matches!(
+                operation,
+                Operation::Replicated | Operation::ReplicatedTransaction
+            );
             let _replica = needs_replica.then(|| replica_of(&server)).transpose()?;
 
             let call = client(&relay.url(), operation, DEFAULT_TIMEOUT)?;
@@ -324,7 +332,7 @@ fn streamlane_client(url: &str, operation: Operation, timeout: Duration) -> Benc
 
     let settings = settings(url).publish_timeout(timeout);
     let streams = Streams::open(match operation {
-        Operation::Replicated => {
+        Operation::Replicated | Operation::ReplicatedTransaction => {
             let topic = settings.topic(TOPIC).wait_for_replicas(1);
             settings.with_topic(TOPIC, topic)
         }
@@ -357,7 +365,7 @@ fn streamlane_client(url: &str, operation: Operation, timeout: Duration) -> Benc
             let reader = streams.state_reader(KeyedState::<u64>::new("state"));
             boxed(move || reader.get(KEY))
         }
-        Operation::Transaction => {
+        Operation::Transaction | Operation::ReplicatedTransaction => {
             let outbox = streams.outbox(TOPIC)?;
             boxed(move || outbox.transaction().send(&record()).commit())
         }
@@ -403,6 +411,10 @@ fn equivalent_commands(operation: Operation) -> redis::Pipeline {
         Operation::Schedule => pipeline.cmd("ZADD").arg(("delayed", unique(), BODY)),
         Operation::ReadState => pipeline.cmd("GET").arg(KEY),
         Operation::Transaction => pipeline.atomic().add_command(xadd),
+        Operation::ReplicatedTransaction => {
+            pipeline.cmd("MULTI").add_command(xadd).cmd("EXEC");
+            pipeline.cmd("WAIT").arg((1, 500))
+        }
     };
     pipeline
 }

@@ -20,9 +20,9 @@ use crate::{
         scripts::{EvalMode, FORWARD, with_eval_fallback},
     },
     publisher::{
-        CallSlot, CallSlots, EncodeBuffers, Encoder, MAX_CONCURRENT_CALLS, PublishContext, Record,
-        SlotGuard, TopicConnection, check_marker, check_ttl, not_durable, protocol_error,
-        release_if_large,
+        CallSlot, CallSlots, EncodeBuffers, Encoder, FirstWait, MAX_CONCURRENT_CALLS,
+        PublishContext, Record, SlotGuard, TopicConnection, check_marker, check_ttl,
+        exchange_write, not_durable, protocol_error, release_if_large,
     },
     services::{Context, SetUp},
     state::Reply,
@@ -603,9 +603,12 @@ impl ForwardState {
             .collect::<Result<Vec<_>>>()?;
         encoder.admit_all(&partitions, deadline)?;
 
+        let mut wait = FirstWait::default();
         let reply = with_eval_fallback(|mode| {
             self.encode(forwarder, &encoder, mode, source, messages, &partitions)?;
-            self.exchange(deadline)
+            let reply = self.exchange(deadline);
+            wait = self.connection.read_wait(deadline);
+            reply
         });
         encoder.debit_all(&partitions, messages);
 
@@ -625,7 +628,7 @@ impl ForwardState {
             ForwardResult::AlreadyForwarded => (&[][..], Some(partitions[0])),
         };
         self.connection
-            .confirm(repeated_in, deadline)
+            .confirm(wait, repeated_in, deadline)
             .map_err(|e| not_durable(&e, ids, None))?;
         Ok(result)
     }
@@ -695,12 +698,10 @@ impl ForwardState {
     /// Sends the buffered command and reads its reply. The mark makes it safe to repeat.
     fn exchange(&mut self, deadline: Deadline) -> Result<Value> {
         self.connection.ensure_ready(deadline)?;
+        let has_wait = self.connection.append_wait(&mut self.out, deadline);
         self.connection.request(Repeat::Always, deadline, |c, by| {
-            // Redis never executes a partially written command.
-            c.send(&self.out, by.io_timeout())
-                .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-            let replies = c.read_replies(1, by.io_timeout());
-            self.has_lost_reply |= replies.is_err();
+            let replies = exchange_write(c, &self.out, 1, has_wait, by);
+            self.has_lost_reply |= matches!(&replies, Err(e) if e.outcome() == Outcome::Unknown);
             replies?.remove(0)
         })
     }

@@ -15,7 +15,7 @@ use super::{
     record::Record,
     recovery::{LATE_REQUEST_WAIT, count_possible_duplicate},
     search::{OldConnection, Search},
-    topic_connection::{TopicConnection, release_if_large},
+    topic_connection::{FirstWait, TopicConnection, release_if_large},
     topic_writer::{TopicWriter, error_of, reply_deadline},
 };
 use crate::{
@@ -83,7 +83,7 @@ impl DelayCall {
             id: &self.marker_id,
             ttl: self.marker_ttl,
         };
-        let mut first_wait = None;
+        let mut wait = FirstWait::default();
         let reply = with_eval_fallback(|mode| {
             let encode = |out: &mut Vec<u8>| {
                 encode(out, marker, mode);
@@ -96,12 +96,7 @@ impl DelayCall {
                 let reply = ScriptReply::parse(encoder, reply)?;
                 Ok((parse(reply)?, reply.is_repeated))
             });
-
-            // The wait has a reply even if the script was rejected.
-            if settings.is_durable() {
-                let waited = connection.read_first_wait(deadline);
-                first_wait = Some(waited.inspect_err(|e| connection.on_wait_error(e)));
-            }
+            wait = connection.read_wait(deadline);
             reply
         });
 
@@ -112,14 +107,7 @@ impl DelayCall {
         }
         let (value, is_repeated) = reply.map_err(|e| encoder.add_context(e, partition))?;
 
-        let durability = match first_wait {
-            None => Ok(()),
-            // That wait did not cover the write of the earlier request.
-            Some(Ok(_)) if is_repeated => connection.confirm(Some(partition), deadline),
-            first => connection
-                .wait_until_durable(first, deadline, deadline)
-                .inspect_err(|e| connection.on_wait_error(e)),
-        };
+        let durability = connection.confirm(wait, is_repeated.then_some(partition), deadline);
         Ok(Executed {
             value,
             is_repeated,

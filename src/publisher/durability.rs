@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use redis::Value;
+
 use super::delayed::ScheduledMessage;
 use crate::{
     base::{Deadline, clock},
@@ -116,6 +118,26 @@ impl WaitReply {
 pub(super) fn encode_first_wait(out: &mut Vec<u8>, settings: &TopicSettings, until: Deadline) {
     let time = until.remaining().min(FIRST_WAIT);
     encode_wait(out, settings, settings.wait_for_replicas, time);
+}
+
+/// Sends `out`, which has one script or transaction, and reads `n` replies. If `has_wait`, the first wait follows in `out`,
+/// and its reply is left to read.
+pub(crate) fn exchange_write(
+    c: &mut Connection,
+    out: &[u8],
+    n: usize,
+    has_wait: bool,
+    deadline: Deadline,
+) -> Result<Vec<Result<Value>>> {
+    let sent = c.send(out, deadline.io_timeout());
+    if has_wait {
+        sent?; // The failure may have cut off only the wait.
+        return c.read_some_replies(n, deadline.io_timeout());
+    }
+
+    // Redis never executes a partially written command or transaction.
+    sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+    c.read_replies(n, deadline.io_timeout())
 }
 
 fn encode_wait(out: &mut Vec<u8>, settings: &TopicSettings, replicas: u32, time: Duration) {

@@ -67,13 +67,13 @@ pub(crate) use self::{
     connections::PublisherConnections,
     context::{EncodeBuffers, PublishContext},
     delay_changes::{DelayChange, QueueUpdate},
-    durability::{DurableWait, not_durable, wait_for_replica},
+    durability::{DurableWait, exchange_write, not_durable, wait_for_replica},
     encoder::{Encoder, protocol_error},
     marker::{check_marker, check_ttl},
     record::Record,
     recovery::MIN_SERVER_LIMIT,
     shared::Publisher,
-    topic_connection::{TopicConnection, release_if_large, requires_reconnect},
+    topic_connection::{FirstWait, TopicConnection, release_if_large, requires_reconnect},
     topic_writer::error_of,
 };
 pub use crate::{message::encode::Encode, wire::Partitioner};

@@ -4,7 +4,7 @@ use std::{sync::Arc, thread, time::Duration};
 
 use super::{
     context::PublishContext,
-    durability::{DurableWait, WaitReply},
+    durability::{DurableWait, WaitReply, encode_first_wait},
     encoder::Encoder,
 };
 use crate::{
@@ -49,6 +49,10 @@ impl Timeouts {
         Deadline::after(self.max_wait.min(self.call.remaining()))
     }
 }
+
+/// The reply to the wait that was sent with a write, if there was one.
+#[derive(Default)]
+pub(crate) struct FirstWait(Option<Result<WaitReply>>);
 
 /// A connection to one topic. One call at a time.
 #[derive(Debug)]
@@ -197,18 +201,47 @@ impl TopicConnection {
     /// Waits until this connection's writes are as durable as the topic requires. Never reconnects.
     ///
     /// Pass the partition as `repeated_in` if the result depends on a write by an earlier call.
+    /// Otherwise no request is needed if the `first` wait has succeeded.
     #[inline]
-    pub(crate) fn confirm(&mut self, repeated_in: Option<u32>, deadline: Deadline) -> Result<()> {
+    pub(crate) fn confirm(
+        &mut self,
+        FirstWait(mut first): FirstWait,
+        repeated_in: Option<u32>,
+        deadline: Deadline,
+    ) -> Result<()> {
         if !self.context.topic.settings.is_durable() {
             return Ok(());
         }
 
-        if let Some(partition) = repeated_in {
+        if let Some(partition) = repeated_in
+            && !matches!(first, Some(Err(_)))
+        {
+            first = None; // It does not cover the barrier.
             self.write_barrier(partition, deadline)
                 .inspect_err(|e| self.on_wait_error(e))?;
         }
-        self.wait_until_durable(None, deadline, deadline)
+        self.wait_until_durable(first, deadline, deadline)
             .inspect_err(|e| self.on_wait_error(e))
+    }
+
+    /// On a durable topic, appends the first wait to the writes in `out` and returns `true`. Call [`Self::read_wait`]
+    /// after their replies.
+    pub(crate) fn append_wait(&self, out: &mut Vec<u8>, deadline: Deadline) -> bool {
+        let settings = &self.context.topic.settings;
+        if settings.is_durable() {
+            encode_first_wait(out, settings, deadline);
+        }
+        settings.is_durable()
+    }
+
+    /// Reads the reply to [`Self::append_wait`], which arrives even if the writes were rejected.
+    pub(crate) fn read_wait(&mut self, deadline: Deadline) -> FirstWait {
+        if !self.context.topic.settings.is_durable() {
+            return FirstWait::default();
+        }
+
+        let reply = self.read_first_wait(deadline);
+        FirstWait(Some(reply.inspect_err(|e| self.on_error(e))))
     }
 
     /// See [`DurableWait::write_barrier`]. Returns the socket that must be confirmed.

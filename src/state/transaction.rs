@@ -18,9 +18,9 @@ use crate::{
     error::{Error, ErrorKind, Outcome, Result},
     net::{Connection, Pool, Repeat, commands, follow_redirects, retry_write},
     publisher::{
-        CallSlot, DelayChange, DeliveryTime, EncodeBuffers, Encoder, PublishContext, QueueUpdate,
-        Record, ScheduledMessage, TopicConnection, not_durable, release_if_large,
-        requires_reconnect,
+        CallSlot, DelayChange, DeliveryTime, EncodeBuffers, Encoder, FirstWait, PublishContext,
+        QueueUpdate, Record, ScheduledMessage, TopicConnection, exchange_write, not_durable,
+        release_if_large, requires_reconnect,
     },
     wire::{StreamId, hash_tag, resp},
 };
@@ -219,7 +219,8 @@ impl TransactionConnection {
         self.context.check_transactions()?; // The server may have been unreachable at the start.
         let routes = self.route(parts, &encoder, deadline)?;
         encoder.admit_all(&routes.partitions, deadline)?;
-        let result = self.execute(parts, &routes, deadline);
+        let mut wait = FirstWait::default();
+        let result = self.execute(parts, &routes, &mut wait, deadline);
         encoder.debit_all(&routes.partitions, &parts.messages);
 
         // A result without new messages may depend on an earlier attempt that is not durable yet.
@@ -230,15 +231,17 @@ impl TransactionConnection {
             Err(_) => return result,
         };
         self.connection
-            .confirm(repeated_in, deadline)
+            .confirm(wait, repeated_in, deadline)
             .map_err(|e| not_durable(&e, ids, None))?;
         result
     }
 
+    /// Sets `wait` if the transaction was sent.
     fn execute(
         &mut self,
         parts: &TransactionParts,
         routes: &TransactionRoutes<'_>,
+        wait: &mut FirstWait,
         deadline: Deadline,
     ) -> Result<CommitResult> {
         self.encode(parts, routes)?;
@@ -272,16 +275,15 @@ impl TransactionConnection {
             return Err(Error::new(ErrorKind::Timeout, "outbox", reason));
         }
 
-        // `EXEC` is written last, so a failed write executes nothing.
-        let sent = c
-            .check_idle()
-            .and_then(|()| c.send(&self.out, deadline.io_timeout()));
-        sent.map_err(|e| e.with_outcome(Outcome::NotApplied))?;
-
+        c.check_idle()
+            .map_err(|e| e.with_outcome(Outcome::NotApplied))?;
+        let has_wait = self.connection.append_wait(&mut self.out, deadline);
         let queued = parts.commands.len() + parts.messages.len() + routes.updates.len();
-        let executed = parse_exec_replies(c.read_replies(queued + 1, deadline.io_timeout())?);
+        let replies = exchange_write(&mut c, &self.out, queued + 1, has_wait, deadline)?;
+        let executed = parse_exec_replies(replies);
         if !matches!(&executed, ExecResult::Failed(_, e) if requires_reconnect(e)) {
             self.connection.return_connection(c);
+            *wait = self.connection.read_wait(deadline);
         }
 
         match executed {

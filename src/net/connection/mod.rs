@@ -536,12 +536,19 @@ impl Connection {
         n: usize,
         deadline: impl Into<Deadline>,
     ) -> Result<Vec<Result<Value>>> {
-        let deadline = deadline.into();
-        let results = (0..n)
-            .map(|_| self.read_value(deadline))
-            .collect::<Result<_>>()?;
+        let results = self.read_some_replies(n, deadline)?;
         self.check_drained()?;
         Ok(results)
+    }
+
+    /// Like [`Self::read_replies`], but more replies can follow.
+    pub(crate) fn read_some_replies(
+        &mut self,
+        n: usize,
+        deadline: impl Into<Deadline>,
+    ) -> Result<Vec<Result<Value>>> {
+        let deadline = deadline.into();
+        (0..n).map(|_| self.read_value(deadline)).collect()
     }
 
     fn read_value(&mut self, deadline: Deadline) -> Result<Result<Value>> {
