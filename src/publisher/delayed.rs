@@ -82,8 +82,12 @@ impl DeliveryTime {
 
     /// Like [`Self::encode`], but checks the limit on this host's clock, because a transaction must not fail on the server.
     pub(super) fn encode_locally(self) -> Result<EncodedTime> {
+        self.encode_at(clock::wall())
+    }
+
+    fn encode_at(self, now: SystemTime) -> Result<EncodedTime> {
         match self {
-            Self::At(time) if time > clock::wall() + MAX_DELAY => Err(delay_too_long()),
+            Self::At(time) if time > now + MAX_DELAY => Err(delay_too_long()),
             _ => self.encode(),
         }
     }
@@ -163,12 +167,17 @@ impl ScheduledMessage {
         self.repeated
     }
 
-    /// Creates the handle of the `nth` message that an in-memory publisher schedules.
+    /// Creates the handle of the `nth` message that an in-memory publisher schedules. A delay counts from `now`.
     #[cfg(feature = "testing")]
-    pub(crate) fn in_memory(partition: u32, when: DeliveryTime, nth: u64) -> Result<Self> {
-        let ms = when.encode_locally()?.ms;
+    pub(crate) fn in_memory(
+        partition: u32,
+        when: DeliveryTime,
+        now: SystemTime,
+        nth: u64,
+    ) -> Result<Self> {
+        let ms = when.encode_at(now)?.ms;
         let due_ms = match when {
-            DeliveryTime::After(_) => clock::unix_ms(clock::wall()) + ms,
+            DeliveryTime::After(_) => clock::unix_ms(now).saturating_add(ms),
             DeliveryTime::At(_) => ms,
         };
 

@@ -5,10 +5,11 @@ use std::{
     fmt, iter,
     ops::Range,
     slice,
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, Weak},
+    time::{Duration, SystemTime},
 };
 
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
@@ -17,7 +18,7 @@ use super::{
     transactions::{MemoryTransactions, text_of},
 };
 use crate::{
-    base::unwind,
+    base::{clock, unwind},
     config::{ResolvedSettings, Settings},
     consumer::{
         ConsumerBuilder,
@@ -37,6 +38,8 @@ use crate::{
 
 /// A message that still blocks after this many failures is reported as blocked.
 const MAX_BLOCKED_FAILURES: usize = 10;
+/// Timers that keep setting already due timers would make `advance` run forever.
+const MAX_ROUNDS_AT_ONE_TIME: usize = 10_000;
 
 /// Runs a handler through the real filter, decoding and error policy, without a server.
 ///
@@ -48,8 +51,30 @@ const MAX_BLOCKED_FAILURES: usize = 10;
 /// an example.
 pub struct TestConsumer {
     resources: Arc<LaneResources>,
-    lanes: BTreeMap<LaneId, OfflineLane>,
+    lanes: Arc<Mutex<Lanes>>,
+    shared: Arc<Mutex<SharedState>>,
+}
+
+/// Replaces the server for a group of consumers. Lock it before their lanes.
+struct SharedState {
     transactions: MemoryTransactions,
+    /// In order of creation.
+    consumers: Vec<Weak<Mutex<Lanes>>>,
+}
+
+/// The handlers of one consumer.
+struct Lanes {
+    resources: Arc<LaneResources>,
+    by_id: BTreeMap<LaneId, OfflineLane>,
+}
+
+/// The parts of a consumer that take no more messages during one call of the test.
+#[derive(Default)]
+struct Halts {
+    lanes: BTreeSet<LaneId>,
+    keys: BTreeSet<(LaneId, Vec<u8>)>,
+    workers: u32,
+    is_consumer_halted: bool,
 }
 
 /// The result of delivering one message to a [`TestConsumer`].
@@ -112,7 +137,25 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
-        Self::build(settings, |context| {
+        Self::build(SharedState::new(settings), |context| {
+            configure(ConsumerBuilder::for_topic(context, topic.into()))
+        })
+    }
+
+    /// Like [`new`](Self::new), but behaves as if it used the same server as `other`.
+    ///
+    /// The two have the same settings, and share their keyed state, outputs, raw commands and replies, timers and clock.
+    /// So does each consumer that is created from either of them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the names or options are invalid.
+    pub fn with_shared_state(
+        other: &Self,
+        topic: &str,
+        configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    ) -> Result<Self> {
+        Self::build(Arc::clone(&other.shared), |context| {
             configure(ConsumerBuilder::for_topic(context, topic.into()))
         })
     }
@@ -126,32 +169,29 @@ impl TestConsumer {
         topic: &str,
         configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
     ) -> Result<Self> {
-        Self::build(&Settings::default(), |context| {
+        Self::build(SharedState::new(&Settings::default()), |context| {
             configure(ConsumerBuilder::for_live_reader(context, topic.into()))
         })
     }
 
     fn build(
-        settings: &Settings,
+        shared: Arc<Mutex<SharedState>>,
         builder: impl FnOnce(&Arc<Context>) -> ConsumerBuilder,
     ) -> Result<Self> {
-        let mut offline = Settings::default().url("unix:///dev/null");
-        offline.consumer_name.clone_from(&settings.consumer_name);
-        offline.consumers.clone_from(&settings.consumers);
-        offline.topics.clone_from(&settings.topics);
-        offline.key_prefix.clone_from(&settings.key_prefix);
-        offline.has_redis_events_defaults = settings.has_redis_events_defaults;
-        offline.max_message_bytes = settings.max_message_bytes;
+        let settings = shared.lock().transactions.settings.clone();
+        let context = Arc::new(Context::new(settings)?);
+        let resources = Arc::new(builder(&context).offline_resources()?);
 
-        let mut transactions = MemoryTransactions::default();
-        transactions.settings.clone_from(&offline);
-        let context = Arc::new(Context::new(offline)?);
-        let builder = builder(&context);
+        let lanes = Arc::new(Mutex::new(Lanes {
+            resources: Arc::clone(&resources),
+            by_id: BTreeMap::new(),
+        }));
+        shared.lock().consumers.push(Arc::downgrade(&lanes));
 
         Ok(Self {
-            resources: Arc::new(builder.offline_resources()?),
-            lanes: BTreeMap::new(),
-            transactions,
+            resources,
+            lanes,
+            shared,
         })
     }
 
@@ -166,7 +206,7 @@ impl TestConsumer {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
         let key = state.key(&self.resources.env.key_names, key.as_ref())?;
-        key.decode(self.transactions.value(&key))
+        key.decode(self.shared.lock().transactions.value(&key))
     }
 
     /// Stores a value for the following messages.
@@ -181,31 +221,84 @@ impl TestConsumer {
         value: &T,
     ) -> Result<()> {
         let env = &self.resources.env;
-        HandlerTransaction::new(&mut self.transactions, &env.key_names, &env.topic)
-            .set(state, key, value)?;
-        self.transactions.finish(true);
+        let transactions = &mut self.shared.lock().transactions;
+        HandlerTransaction::new(transactions, &env.key_names, &env.topic).set(state, key, value)?;
+        transactions.finish(true);
         Ok(())
     }
 
-    /// Lets `time` pass for the values that have a [`ttl`](KeyedState::ttl). They never expire otherwise. Does not block.
-    pub fn age_state(&mut self, time: Duration) {
-        self.transactions.age_state(time);
+    /// Returns the time of the test's clock. It starts at 2026-01-01T00:00:00Z, and moves only in [`advance`](Self::advance).
+    ///
+    /// The clock replaces that of the server. It determines when timers are due, when state expires, and the
+    /// [timestamp](crate::Message::timestamp) of each message that has no [explicit ID](TestMessage::with_id).
+    pub fn now(&self) -> SystemTime {
+        self.shared.lock().transactions.now()
+    }
+
+    /// Lets `time` pass, rounded up to milliseconds. Returns a report for each delivery of a timer. Does not block.
+    ///
+    /// Values expire according to their [`ttl`](KeyedState::ttl). The clock stops at each time when timers are due, including
+    /// timers that were set meanwhile. Those are [published](Self::published), and then delivered to each consumer of their
+    /// topic that [shares this state](Self::with_shared_state). As in production, a published timer cannot be cancelled.
+    ///
+    /// Only this method delivers timers. Pass [`Duration::ZERO`] for those that are already due.
+    ///
+    /// # Panics
+    ///
+    /// Panics if timers set already due timers 10,000 times in a row.
+    #[must_use = "the handler of a timer may have failed or panicked"]
+    pub fn advance(&mut self, time: Duration) -> Vec<DeliveryReport> {
+        let SharedState {
+            transactions,
+            consumers,
+        } = &mut *self.shared.lock();
+        let running = consumers.iter().filter_map(Weak::upgrade);
+        let mut consumers: Vec<_> = running.map(|lanes| (lanes, Halts::default())).collect();
+        let end_ms = transactions.now_ms.saturating_add(clock::ceil_ms(time));
+        let mut reports = Vec::new();
+        let mut rounds = 0;
+
+        while let Some(due_ms) = transactions.next_due_ms().filter(|due| *due <= end_ms) {
+            if due_ms > transactions.now_ms {
+                transactions.now_ms = due_ms;
+                rounds = 0;
+            }
+            rounds += 1;
+            assert!(
+                rounds <= MAX_ROUNDS_AT_ONE_TIME,
+                "timers keep setting timers that are already due; compute their times from Message::timestamp"
+            );
+
+            let timers = transactions.publish_due();
+            for (lanes, halts) in &mut consumers {
+                let mut lanes = lanes.lock();
+                if let Some(timers) = timers.get(&*lanes.resources.env.topic) {
+                    reports.extend(lanes.deliver(timers, transactions, halts));
+                }
+            }
+        }
+
+        transactions.now_ms = end_ms;
+        reports
     }
 
     /// Sets the reply that a transactional handler receives for a raw read. Other
     /// raw reads fail. Commands are recorded but not executed, so they do not change the reply.
     pub fn set_reply(&mut self, read: &Command, reply: Reply) {
-        self.transactions.replies.insert(text_of(read), reply);
+        let transactions = &mut self.shared.lock().transactions;
+        transactions.replies.insert(text_of(read), reply);
     }
 
     /// Returns the commands that a transactional handler has committed, such as `HINCRBY balances ann 5`.
-    pub fn commands(&self) -> &[String] {
-        &self.transactions.commands
+    pub fn commands(&self) -> Vec<String> {
+        self.shared.lock().transactions.commands.clone()
     }
 
-    /// Returns the messages that a transactional handler has committed to `topic`, oldest first.
+    /// Returns the messages that a transactional handler has committed to `topic`, oldest first. A timer appears when
+    /// [`advance`](Self::advance) publishes it. Each message keeps its timestamp if you deliver it later.
     pub fn published(&self, topic: &str) -> Vec<TestMessage> {
-        let topic = self.transactions.topics.get(topic);
+        let shared = self.shared.lock();
+        let topic = shared.transactions.topics.get(topic);
         topic.map_or_else(Vec::new, MemoryPublisher::messages)
     }
 
@@ -221,51 +314,79 @@ impl TestConsumer {
     /// its key, or in a work queue one worker.
     #[must_use = "the handler may have failed or panicked"]
     pub fn deliver_all(&mut self, messages: &[TestMessage]) -> Vec<DeliveryReport> {
+        let transactions = &mut self.shared.lock().transactions;
+        let mut lanes = self.lanes.lock();
+        lanes.deliver(messages, transactions, &mut Halts::default())
+    }
+}
+
+impl SharedState {
+    fn new(settings: &Settings) -> Arc<Mutex<Self>> {
+        let mut offline = Settings::default().url("unix:///dev/null");
+        offline.consumer_name.clone_from(&settings.consumer_name);
+        offline.consumers.clone_from(&settings.consumers);
+        offline.topics.clone_from(&settings.topics);
+        offline.key_prefix.clone_from(&settings.key_prefix);
+        offline.has_redis_events_defaults = settings.has_redis_events_defaults;
+        offline.max_message_bytes = settings.max_message_bytes;
+
+        Arc::new(Mutex::new(Self {
+            transactions: MemoryTransactions::new(offline),
+            consumers: Vec::new(),
+        }))
+    }
+}
+
+impl Lanes {
+    fn deliver(
+        &mut self,
+        messages: &[TestMessage],
+        transactions: &mut MemoryTransactions,
+        halts: &mut Halts,
+    ) -> Vec<DeliveryReport> {
         let mut queue: VecDeque<_> = messages
             .iter()
+            .map(|message| message.delivered_at(transactions.now_ms))
             .enumerate()
             .map(|(index, message)| TrackedMessage::new(index, message))
             .collect();
         let mut reports = vec![DeliveryReport::default(); queue.len()];
-        let mut stopped = BTreeSet::new();
         let settings = &self.resources.env.settings;
 
         let is_keyed = settings.concurrency.is_some() && !settings.delivery.is_queue();
-        let mut idle_workers = settings.concurrency.filter(|_| !is_keyed);
-        let mut blocked_keys = BTreeSet::new();
-        while let Some(first) = queue.front() {
+        let workers = settings.concurrency.filter(|_| !is_keyed);
+        while let Some(first) = queue.front()
+            && !halts.is_consumer_halted
+        {
             let id = first.lane();
             let key = first.message.message().key().as_bytes().to_vec();
             let has_key = !key.is_empty();
             let key = (id, key);
-            if stopped.contains(&id) || has_key && blocked_keys.contains(&key) {
+            if halts.lanes.contains(&id) || has_key && halts.keys.contains(&key) {
                 queue.pop_front();
                 continue;
             }
 
             let new_lane = || OfflineLane::new(&self.resources, id);
-            let lane = self.lanes.entry(id).or_insert_with(new_lane);
+            let lane = self.by_id.entry(id).or_insert_with(new_lane);
 
             // Workers take the messages of a read one at a time.
-            let is_shared = is_keyed || idle_workers.is_some() && !lane.takes_batches();
+            let is_shared = is_keyed || workers.is_some() && !lane.takes_batches();
             let max = if is_shared { 1 } else { settings.batch_size };
-            let mut tracker = MemoryTracker::load(
-                lane,
-                take_batch(&mut queue, max as usize),
-                &mut self.transactions,
-            );
+            let mut tracker =
+                MemoryTracker::load(lane, take_batch(&mut queue, max as usize), transactions);
             let is_running = lane.deliver(&mut tracker);
             if !is_running {
                 let is_blocked = tracker
                     .batch
                     .iter()
                     .any(|m| m.report.disposition == Disposition::Blocked);
-                if is_blocked && let Some(idle) = &mut idle_workers {
-                    *idle -= 1;
+                if is_blocked && workers.is_some() {
+                    halts.workers += 1;
                 } else if is_blocked && is_keyed {
-                    blocked_keys.insert(key);
+                    halts.keys.insert(key);
                 } else {
-                    stopped.insert(id);
+                    halts.lanes.insert(id);
                 }
             }
 
@@ -279,9 +400,7 @@ impl TestConsumer {
                 }
             }
 
-            if has_failed || idle_workers == Some(0) {
-                break;
-            }
+            halts.is_consumer_halted = has_failed || workers == Some(halts.workers);
         }
 
         reports
@@ -319,11 +438,11 @@ struct TrackedMessage {
 }
 
 impl TrackedMessage {
-    fn new(index: usize, message: &TestMessage) -> Self {
+    fn new(index: usize, message: TestMessage) -> Self {
         Self {
             index,
             deliveries: message.message().attempt().saturating_sub(1),
-            message: message.clone(),
+            message,
             report: DeliveryReport::default(),
             retries: None,
             is_rescheduled: false,

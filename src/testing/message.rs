@@ -15,12 +15,20 @@ use crate::{
     wire::{Entry, StreamId, resp},
 };
 
-static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+/// The start of every test's clock, 2026-01-01T00:00:00Z. It is fixed, so that time windows are the same in each run.
+pub(super) const START_MS: u64 = 1_767_225_600_000;
+
+/// Returns a unique ID with the given time.
+pub(super) fn next_id(ms: u64) -> StreamId {
+    static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(1);
+    StreamId::new(ms, NEXT_SEQUENCE.fetch_add(1, Relaxed))
+}
 
 /// A message to pass to a handler or a [`TestConsumer`](super::TestConsumer).
 ///
 /// By default, it is the first attempt in partition 0, and both its topic and its consumer are named
-/// `test`. IDs increase in order of creation.
+/// `test`. IDs increase in order of creation. Their time is 2026-01-01T00:00:00Z, and a `TestConsumer` replaces it with
+/// that of its [clock](super::TestConsumer::now).
 ///
 /// ```
 /// use streamlane::{Record, testing::TestMessage};
@@ -34,6 +42,8 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 #[must_use]
 pub struct TestMessage {
     id: StreamId,
+    /// If not, the ID takes the time of each delivery.
+    has_fixed_time: bool,
     topic: Arc<str>,
     partition: u32,
     attempt: u32,
@@ -73,7 +83,8 @@ impl TestMessage {
         fields: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Self {
         Self {
-            id: StreamId::new(NEXT_ID.fetch_add(1, Relaxed), 0),
+            id: next_id(START_MS),
+            has_fixed_time: false,
             topic: "test".into(),
             partition: 0,
             attempt: 1,
@@ -89,14 +100,30 @@ impl TestMessage {
         Self::from_fields(entry.pairs()).with_partition(partition)
     }
 
-    /// Sets the stream ID, which also determines the [timestamp](Message::timestamp).
+    /// Sets the stream ID, which also determines the [timestamp](Message::timestamp). A `TestConsumer` does not change it.
     ///
     /// # Panics
     ///
     /// Panics if `id` is `0-0`, which Redis does not allow.
     pub fn with_id(self, id: StreamId) -> Self {
         assert_ne!(id, StreamId::MIN, "the ID must be greater than 0-0");
-        self.change(|m| m.id = id)
+        self.change(|m| {
+            m.id = id;
+            m.has_fixed_time = true;
+        })
+    }
+
+    /// Gives the message an ID after those of all existing messages. Its time still follows the test's clock.
+    pub(super) fn with_next_id(self) -> Self {
+        self.change(|m| m.id = next_id(START_MS))
+    }
+
+    /// Returns the message as it is delivered at `now_ms`.
+    pub(super) fn delivered_at(&self, now_ms: u64) -> Self {
+        if self.has_fixed_time {
+            return self.clone();
+        }
+        self.clone().with_id(StreamId::new(now_ms, self.id.seq()))
     }
 
     /// Sets the topic name. A `TestConsumer` uses its own topic instead.

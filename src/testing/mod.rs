@@ -3,7 +3,7 @@
 //! # Without a server
 //!
 //! - [`TestMessage`] and [`TestBatch`]: arguments for calling a handler directly.
-//! - [`TestConsumer`]: runs a handler through the real error policy.
+//! - [`TestConsumer`]: runs a handler through the real error policy, with state, timers and a clock.
 //! - [`MemoryPublisher`]: records published messages and injects failures.
 //! - [`error()`] and [`server_error`]: create library errors.
 //!

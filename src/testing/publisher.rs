@@ -4,13 +4,14 @@ use std::{
     collections::{HashMap, VecDeque},
     mem,
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use parking_lot::Mutex;
 
-use super::message::TestMessage;
+use super::message::{TestMessage, next_id};
 use crate::{
+    base::clock,
     config::{Settings, TopicSettings},
     error::{Error, ErrorKind, Outcome, Result},
     publisher::{
@@ -30,7 +31,8 @@ use crate::{
 /// It validates and routes messages with the same code as a real publisher. Clones share all state.
 /// No call blocks, and results do not depend on time:
 ///
-/// - Stream IDs are `1-0`, `2-0` and so on. Keyless messages start at partition 0.
+/// - Stream IDs increase, and have the same fixed time as those of a [`TestMessage`]. Keyless messages start at
+///   partition 0.
 /// - Enqueued messages are stored by [`flush`](Enqueue::flush), and delayed messages by
 ///   [`publish_scheduled`](Self::publish_scheduled).
 /// - Dedupe IDs do not expire, messages are not trimmed, and the queue has no limit.
@@ -46,7 +48,6 @@ struct MemoryTopic {
     max_message_bytes: usize,
     round_robin: RoundRobin,
     stored: Vec<TestMessage>,
-    total_stored: u64,
     queued: Vec<TestMessage>,
     /// In the order in which Redis would publish them.
     scheduled: Vec<MemoryTimer>,
@@ -69,6 +70,10 @@ impl MemoryTimer {
     /// Returns the ID in the delay queue.
     fn id(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.handle.id())
+    }
+
+    fn due_ms(&self) -> u64 {
+        clock::unix_ms(self.handle.due())
     }
 }
 
@@ -175,11 +180,12 @@ impl MemoryPublisher {
         name: Option<&str>,
         record: &Record<'_>,
         when: DeliveryTime,
+        now: SystemTime,
     ) -> Result<TimerChange> {
         if record.dedupe_marker().is_some() {
             return reject("a message in a transaction cannot have a dedupe id");
         }
-        let timer = self.0.lock().prepare_timer(name, record, when)?;
+        let timer = self.0.lock().prepare_timer(name, record, when, now)?;
         Ok(TimerChange::Schedule(Box::new(timer)))
     }
 
@@ -198,8 +204,27 @@ impl MemoryPublisher {
         }
     }
 
-    pub(super) fn store(&self, message: TestMessage) {
-        self.0.lock().store(message);
+    /// Stores a message with the timestamp `now_ms`, and returns a copy.
+    pub(super) fn store_at(&self, message: TestMessage, now_ms: u64) -> TestMessage {
+        let message = message.with_id(next_id(now_ms));
+        self.0.lock().stored.push(message.clone());
+        message
+    }
+
+    /// Returns the due time of the first delayed message.
+    pub(super) fn next_due_ms(&self) -> Option<u64> {
+        self.0.lock().scheduled.first().map(MemoryTimer::due_ms)
+    }
+
+    /// Stores and returns the delayed messages that are due at `now_ms`.
+    pub(super) fn publish_due(&self, now_ms: u64) -> Vec<TestMessage> {
+        let mut topic = self.0.lock();
+        let count = topic.scheduled.partition_point(|t| t.due_ms() <= now_ms);
+        let due: Vec<_> = topic.scheduled.drain(..count).collect();
+        drop(topic);
+
+        let store = |timer: MemoryTimer| self.store_at(timer.message, now_ms);
+        due.into_iter().map(store).collect()
     }
 
     /// Makes the next publish, enqueue or cancellation return `error` and have no effect.
@@ -261,6 +286,7 @@ impl MemoryTopic {
         name: Option<&str>,
         record: &Record<'_>,
         when: DeliveryTime,
+        now: SystemTime,
     ) -> Result<MemoryTimer> {
         self.require_plain("delayed messages")?;
         if let Some(name) = name {
@@ -273,7 +299,7 @@ impl MemoryTopic {
         self.total_scheduled += 1;
         Ok(MemoryTimer {
             name: name.map(str::to_owned),
-            handle: ScheduledMessage::in_memory(partition, when, self.total_scheduled)?,
+            handle: ScheduledMessage::in_memory(partition, when, now, self.total_scheduled)?,
             message,
         })
     }
@@ -314,9 +340,9 @@ impl MemoryTopic {
     }
 
     fn store(&mut self, message: TestMessage) -> StreamId {
-        self.total_stored += 1;
-        let id = StreamId::new(self.total_stored, 0);
-        self.stored.push(message.with_id(id));
+        let message = message.with_next_id();
+        let id = message.message().id();
+        self.stored.push(message);
         id
     }
 
@@ -352,7 +378,7 @@ impl Publish for MemoryPublisher {
 
     fn schedule(&self, record: &Record<'_>, when: DeliveryTime) -> Result<ScheduledMessage> {
         let mut topic = self.0.lock();
-        let timer = topic.prepare_timer(None, record, when)?;
+        let timer = topic.prepare_timer(None, record, when, clock::wall())?;
         let handle = timer.handle;
         let partition = handle.partition();
         let key = topic.marker_key(record, partition);
@@ -362,7 +388,7 @@ impl Publish for MemoryPublisher {
             // The handle refers to a message that is already published.
             Some(MemoryMarker::Stored(id)) => {
                 let due = DeliveryTime::At(id.timestamp());
-                Ok(ScheduledMessage::in_memory(partition, due, 0)?.into_repeated())
+                Ok(ScheduledMessage::in_memory(partition, due, id.timestamp(), 0)?.into_repeated())
             }
             None => {
                 topic.add_timer(timer);
@@ -384,7 +410,7 @@ impl Publish for MemoryPublisher {
 
     fn schedule_named(&self, name: &str, record: &Record<'_>, when: DeliveryTime) -> Result<()> {
         let mut topic = self.0.lock();
-        let timer = topic.prepare_timer(Some(name), record, when)?;
+        let timer = topic.prepare_timer(Some(name), record, when, clock::wall())?;
         topic.request(|topic| {
             topic.add_timer(timer);
             Ok(())

@@ -1,12 +1,17 @@
-//! Records the effects of a transactional handler in a test consumer.
+//! Stores the effects of transactional handlers in test consumers, and has their clock.
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{
+    collections::BTreeMap,
+    mem,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use super::{
-    message::TestMessage,
+    message::{START_MS, TestMessage},
     publisher::{MemoryPublisher, TimerChange},
 };
 use crate::{
+    base::clock,
     config::Settings,
     error::{Error, ErrorKind, Result},
     publisher::{DeliveryTime, Record},
@@ -16,6 +21,8 @@ use crate::{
 #[derive(Default)]
 pub(super) struct MemoryTransactions {
     pub(super) settings: Settings,
+    /// The test's clock, in Unix milliseconds.
+    pub(super) now_ms: u64,
     /// By the text of the command.
     pub(super) replies: BTreeMap<String, Reply>,
     pub(super) commands: Vec<String>,
@@ -29,25 +36,40 @@ pub(super) struct MemoryTransactions {
 
 struct StoredValue {
     value: StateValue,
-    /// The time until it expires.
-    ttl: Option<Duration>,
+    expires_ms: Option<u64>,
 }
 
 impl MemoryTransactions {
-    /// Deletes the values that expire within `time`, and brings the others closer to their expiry.
-    pub(super) fn age_state(&mut self, time: Duration) {
-        self.state.retain(|_, stored| {
-            stored.ttl = stored.ttl.map(|ttl| ttl.saturating_sub(time));
-            stored.ttl != Some(Duration::ZERO)
-        });
+    pub(super) fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            now_ms: START_MS,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.now_ms)
     }
 
     pub(super) fn value(&self, key: &StateKey) -> Option<&[u8]> {
-        let value = self.new_state.get(&key.bytes);
-        value
-            .or_else(|| self.state.get(&key.bytes))?
-            .value
-            .as_deref()
+        let new = self.new_state.get(&key.bytes);
+        let stored = new.or_else(|| self.state.get(&key.bytes))?;
+        let is_expired = stored.expires_ms.is_some_and(|ms| ms <= self.now_ms);
+        stored.value.as_deref().filter(|_| !is_expired)
+    }
+
+    /// Returns the due time of the first timer of any topic.
+    pub(super) fn next_due_ms(&self) -> Option<u64> {
+        let topics = self.topics.values();
+        topics.filter_map(MemoryPublisher::next_due_ms).min()
+    }
+
+    /// Publishes the timers that are due, and returns them by topic.
+    pub(super) fn publish_due(&self) -> BTreeMap<String, Vec<TestMessage>> {
+        let topics = self.topics.iter();
+        let due = topics.map(|(name, topic)| (name.clone(), topic.publish_due(self.now_ms)));
+        due.collect()
     }
 
     /// Commits or discards the effects of the current message.
@@ -63,7 +85,7 @@ impl MemoryTransactions {
         self.state.extend(mem::take(&mut self.new_state));
         self.commands.append(&mut self.new_commands);
         for (topic, message) in self.new_messages.drain(..) {
-            topic.store(message);
+            let _ = topic.store_at(message, self.now_ms);
         }
         for (topic, change) in self.new_timers.drain(..) {
             topic.apply(change);
@@ -85,10 +107,9 @@ impl TransactionBackend for MemoryTransactions {
     }
 
     fn write_state(&mut self, key: &StateKey, value: StateValue) -> Result<()> {
-        let stored = StoredValue {
-            value,
-            ttl: key.ttl,
-        };
+        let ttl_ms = key.ttl.map(clock::ceil_ms);
+        let expires_ms = ttl_ms.map(|ms| self.now_ms.saturating_add(ms));
+        let stored = StoredValue { value, expires_ms };
         self.new_state.insert(key.bytes.clone(), stored);
         Ok(())
     }
@@ -121,7 +142,7 @@ impl TransactionBackend for MemoryTransactions {
         when: DeliveryTime,
     ) -> Result<()> {
         let topic = self.topic(topic)?;
-        let change = topic.prepare_schedule(name, record, when)?;
+        let change = topic.prepare_schedule(name, record, when, self.now())?;
         self.new_timers.push((topic, change));
         Ok(())
     }

@@ -107,6 +107,7 @@ fn public_types_implement_expected_traits() {
     owned::<Json>();
     send_and_sync::<Message<'static>>();
     send::<ConsumerBuilder>();
+    send::<TestConsumer>();
     send_and_sync::<Condition>();
     send_and_sync::<Transaction>();
     send_and_sync::<Claim>();

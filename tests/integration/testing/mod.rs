@@ -2,3 +2,4 @@
 
 mod consumer;
 mod publisher;
+mod shared_state;

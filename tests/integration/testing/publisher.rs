@@ -156,7 +156,8 @@ fn injected_failures_apply_once() {
     assert_eq!(e.server_error_kind(), Some(ServerErrorKind::OutOfMemory));
     assert_publish_fails(publish("b"), ErrorKind::Timeout, Outcome::Unknown);
     assert_eq!(take_bodies(&publisher), ["b"]);
-    assert_eq!(publish("c").unwrap(), StreamId::new(2, 0));
+    let id = publish("c").unwrap();
+    assert_eq!(id, publisher.messages()[0].message().id());
 
     publisher.fail_next(error(ErrorKind::Full, Outcome::NotApplied));
     publisher.fail_next_flush(error(ErrorKind::Connect, Outcome::NotApplied));

@@ -382,7 +382,7 @@ fn last_successful_write_sets_the_time_to_live() {
             let exists = double.state(BALANCES, key).unwrap().is_some();
             assert_eq!(exists, hours.is_none_or(|h| h > passed), "{key} {passed}");
         }
-        double.age_state(HOUR);
+        assert_eq!(double.advance(HOUR), []);
     }
 
     for invalid in [Duration::ZERO, Duration::from_micros(999), Duration::MAX] {
