@@ -17,7 +17,8 @@ use streamlane::{
 use crate::support::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-const START: Duration = Duration::from_secs(1_767_225_600);
+/// From 1970 to 2026.
+const START: Duration = Duration::from_hours(20_454 * 24);
 const ROWS: KeyedState<()> = KeyedState::new("rows").ttl(Duration::from_secs(10));
 
 fn at(second: u32) -> SystemTime {
