@@ -171,6 +171,7 @@ fn run() -> BenchResult<()> {
     packed::measure(&bench)?;
     contention::measure(&bench)?;
     round_trips::measure(&bench)?;
+    round_trips::measure_failures(&bench)?;
     lanes::measure(&bench)?;
     renewals::measure(&bench)?;
     cluster::measure(&bench)?;

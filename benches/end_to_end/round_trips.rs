@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 use streamlane::{
-    Record, Settings, Streams, config::TopicSettings, publisher::DeliveryTime, state::KeyedState,
+    Record, Settings, Streams, config::{Delivery, TopicSettings}, consumer::ConsumerBuilder, OrAction, publisher::DeliveryTime, state::KeyedState,
     testing::PrivateServer,
 };
 
@@ -21,6 +21,7 @@ const DELAY: Duration = Duration::from_millis(10);
 const TOPIC: &str = "trips";
 const THREADS: usize = 16;
 const LOW_MEMORY_PARTITIONS: u32 = 4;
+const BACKLOG: u32 = 120;
 const BODY: &[u8] = &[b'x'; 1000];
 const HOUR: Duration = Duration::from_hours(1);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -417,4 +418,92 @@ fn equivalent_commands(operation: Operation) -> redis::Pipeline {
         }
     };
     pipeline
+}
+
+/// Measures what failures add to the time that a consumer needs for a backlog.
+pub(crate) fn measure_failures(bench: &Bench) -> BenchResult<()> {
+    type Drain = fn(bool) -> BenchResult<f64>;
+
+    let options = &bench.options;
+    let mut rows: Vec<(_, Drain, _)> = vec![
+        ("A transactional handler dead-letters every second message (for each)", drain_payments, BACKLOG / 2),
+        ("A leased queue's successor after one crash (for 120 pending messages)", drain_jobs, 1),
+    ];
+    rows.retain(|(label, ..)| options.wants(TITLE, label));
+    if rows.is_empty() || options.tls || options.unix {
+        return Ok(());
+    }
+
+    println!("\n| Failure | Additional round trips |\n|---|--:|");
+    for (label, drain, failures) in rows {
+        let round = |_| Ok((drain(true)? - drain(false)?) / f64::from(failures));
+        let added: BenchResult<Vec<_>> = (0..options.rounds).map(round).collect();
+        println!("| {label} | {} |", spread(&added?));
+    }
+    Ok(())
+}
+
+/// Starts a server whose topic has the numbers below [`BACKLOG`].
+fn server_with_backlog() -> BenchResult<PrivateServer> {
+    let server = PrivateServer::builder().tcp().start()?;
+    let publisher = Streams::open(settings(&server.url()))?.publisher(TOPIC)?;
+    for n in 0..BACKLOG {
+        publisher.publish(KEY, TYPE, n.to_string())?;
+    }
+    Ok(server)
+}
+
+/// Returns the round trips from the start of a consumer until it has finished the backlog.
+fn time_backlog(
+    server: &PrivateServer,
+    configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) -> BenchResult<f64> {
+    let relay = SlowLink::to(server, DELAY)?;
+    let streams = Streams::open(settings(&relay.url()))?;
+    let start = Instant::now();
+    let consumer = configure(streams.consumer(TOPIC).name("c")).start()?;
+
+    let finished = || -> u64 {
+        let lanes = consumer.partitions().into_iter();
+        lanes.map(|lane| lane.handled + lane.dead_lettered).sum()
+    };
+    while finished() < BACKLOG.into() {
+        if start.elapsed() > 12 * DEFAULT_TIMEOUT {
+            return Err("the consumer has not finished the backlog".into());
+        }
+        thread::sleep(Duration::from_millis(1));
+    }
+    Ok(start.elapsed().div_duration_f64(DELAY))
+}
+
+fn drain_payments(has_failures: bool) -> BenchResult<f64> {
+    const BALANCES: KeyedState<u32> = KeyedState::new("balances");
+
+    time_backlog(&server_with_backlog()?, |builder| {
+        builder.transactional_handler(move |m, tx| {
+            let balance = tx.get(BALANCES, m.key())?.unwrap_or(0);
+            let amount: u32 = m.json()?;
+            if has_failures && amount.is_multiple_of(2) {
+                return Err("insufficient funds").or_dead_letter();
+            }
+            Ok(tx.set(BALANCES, m.key(), &(balance + amount))?)
+        })
+    })
+}
+
+/// A crash leaves the messages that were read pending with one delivery. A graceful stop undoes that count.
+fn drain_jobs(has_crashed: bool) -> BenchResult<f64> {
+    const READ: &str = "redis.call('XGROUP', 'CREATE', KEYS[1], 'c', 0)
+        local read = redis.call('XREADGROUP', 'GROUP', 'c', 'gone', 'STREAMS', KEYS[1], '>')
+        for _, entry in ipairs(read[1][2]) do
+          redis.call('XCLAIM', KEYS[1], 'c', 'gone', 0, entry[1], 'RETRYCOUNT', ARGV[1], 'JUSTID')
+        end";
+
+    let server = server_with_backlog()?;
+    let stream = format!("re:s:{{{TOPIC}}}:0");
+    let deliveries = if has_crashed { "1" } else { "0" };
+    server.command(&["EVAL", READ, "1", &stream, deliveries])?;
+    time_backlog(&server, |builder| {
+        builder.delivery(Delivery::LeasedQueue).handler(|_| Ok(()))
+    })
 }

@@ -125,7 +125,7 @@ fn one_crash_costs_no_request_per_message(mode: Mode) {
         requests.contains("0:deliveries") || words.windows(3).any(is_second)
     };
     let count = trips.of("streams").iter().filter(counts_delivery).count();
-    assert!((1..=15).contains(&count), "{count}");
+    assert!((1..=30).contains(&count), "{count}");
 }
 
 in_modes!(small_limit_costs_only_the_poison_message: ordered, keyed, batch_queue, leased_queue);

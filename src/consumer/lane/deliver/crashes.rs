@@ -30,7 +30,7 @@ use crate::{
 /// The number of crashes that count for a whole read, if `max_deliveries` allows it.
 const SHARED_CRASHES: u32 = 2;
 
-/// Returns the number of unfinished deliveries from which a message is a suspect. Its last delivery always is isolated.
+/// Returns the number of unfinished deliveries from which a message is a suspect. Its last delivery is always isolated.
 pub(crate) fn suspicion_threshold(settings: &ResolvedSettings) -> u32 {
     (SHARED_CRASHES + 1).min(settings.max_deliveries.wrapping_sub(1)) // 0 means no limit.
 }

@@ -255,6 +255,8 @@ impl RetryState {
         let retries = d.plan().retries;
         let failed = FailedRange::new(d, context, call);
         let decision = decide(call);
+
+        // A summary adds this failure to the earlier ones.
         let earlier = Self {
             rejected: None,
             ..*self
