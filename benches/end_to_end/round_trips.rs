@@ -10,7 +10,11 @@ use std::{
 
 use parking_lot::Mutex;
 use streamlane::{
-    Record, Settings, Streams, config::{Delivery, TopicSettings}, consumer::ConsumerBuilder, OrAction, publisher::DeliveryTime, state::KeyedState,
+    OrAction, Record, Settings, Streams,
+    config::{Delivery, TopicSettings},
+    consumer::ConsumerBuilder,
+    publisher::DeliveryTime,
+    state::KeyedState,
     testing::PrivateServer,
 };
 
@@ -426,8 +430,16 @@ pub(crate) fn measure_failures(bench: &Bench) -> BenchResult<()> {
 
     let options = &bench.options;
     let mut rows: Vec<(_, Drain, _)> = vec![
-        ("A transactional handler dead-letters every second message (for each)", drain_payments, BACKLOG / 2),
-        ("A leased queue's successor after one crash (for 120 pending messages)", drain_jobs, 1),
+        (
+            "A transactional handler dead-letters every second message (for each)",
+            drain_payments,
+            BACKLOG / 2,
+        ),
+        (
+            "A leased queue's successor after one crash (for 120 pending messages)",
+            drain_jobs,
+            1,
+        ),
     ];
     rows.retain(|(label, ..)| options.wants(TITLE, label));
     if rows.is_empty() || options.tls || options.unix {

@@ -68,7 +68,10 @@ fn failed_message_costs_at_most_one_round_trip() {
 
         // On a slow machine, a new transaction of four round trips starts every 100 ms.
         let early_commits = start.elapsed().as_millis() as usize / 100;
-        assert!(count <= FAILURES + 4 * early_commits, "{body} {policy:?}: {count}");
+        assert!(
+            count <= FAILURES + 4 * early_commits,
+            "{body} {policy:?}: {count}"
+        );
         direct.assert_booked(&booked);
 
         let mut failed: Vec<_> = ids.into_iter().step_by(2).collect();
