@@ -282,10 +282,8 @@ fn consumers_can_be_listed_and_deleted() {
         .iter()
         .map(|l| (l["consumer"].as_str().unwrap(), l["mode"].as_str().unwrap()))
         .collect();
-    assert_eq!(
-        names,
-        [("billing", "ordered"), ("foreign", "foreign_group")]
-    );
+    let modes = [("billing", "ordered"), ("foreign", "foreign_group")];
+    assert_eq!(names, modes);
     assert_eq!(
         (&lines[0]["members"], &lines[0]["registered"]),
         (&1.into(), &true.into())
