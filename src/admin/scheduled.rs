@@ -65,8 +65,10 @@ pub struct Schedule {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScheduledEntry {
-    /// Identifies the entry in its [`Schedule`].
+    /// Identifies the entry in its [`Schedule`]. The ID of a named message is its name.
     pub id: String,
+    /// The [name](crate::Publisher::schedule_named) of a delayed message, if it has one.
+    pub name: Option<String>,
     /// The due time, on the server clock.
     pub due: SystemTime,
     /// The number of this retry, starting at 1. It is 0 for a delayed message.
@@ -128,7 +130,7 @@ impl Schedule {
         })
     }
 
-    /// Returns the entry with this ID, if it is still scheduled.
+    /// Returns the entry with this ID or name, if it is still scheduled.
     ///
     /// # Errors
     ///
@@ -193,7 +195,7 @@ impl Schedule {
         })
     }
 
-    /// **Permanently discards** these entries, and returns how many were still scheduled.
+    /// **Permanently discards** the entries with these IDs or names, and returns how many were still scheduled.
     ///
     /// # Errors
     ///
@@ -299,6 +301,7 @@ impl Schedule {
         let due = StreamId::new(due_ms as u64, 0).timestamp();
         Ok(Some(ScheduledEntry {
             id: id.into(),
+            name: (!self.has_retries() && !item::is_generated_id(id)).then(|| id.into()),
             due,
             attempts: get("!attempts").and_then(decimal::parse).unwrap_or(0) as u32,
             message,

@@ -59,7 +59,7 @@ roles! {
     Cluster, "Redis Cluster": "asking cluster|info cluster|slots";
     Database, "A database other than 0": "select";
     Markers, "Dedupe IDs, `Idempotency`, and publishing with `claim_check_above`": "del eval evalsha get script|load set";
-    Delay, "Every client of a topic with delayed messages":
+    Delay, "Every client of a topic with delayed messages, and transactions with timers":
         "del get hdel pexpire set time zrange zrank zrem zrevrangebyscore";
     Outbox, "Outbox and event store, in addition to your own commands":
         "discard exec get hexists multi unwatch watch";

@@ -99,7 +99,7 @@ pub(super) static INSTRUMENTS: &[Metric] = &[
     ),
     Metric::new(
         Counter.named("streams.delayed.scheduled", MESSAGES),
-        "Messages scheduled for delayed delivery.",
+        "Messages scheduled for delayed delivery, including replacements and the timers of transactions.",
         Topic(|t| Some(t.published.scheduled)),
     ),
     Metric::new(

@@ -125,12 +125,13 @@ key_table! {
          with the entry that references it.";
     DedupeMarker: "once:{T*}:ID", "string", Expires, TopicOrPartition,
         "A dedupe marker with the ID of the published or scheduled message. The \
-         publisher sets the TTL.";
+         publisher sets the TTL. Other calls that schedule or cancel leave a marker for twice \
+         `publish_timeout`.";
     Delays: "dl:{T*}", "zset", Persistent, TopicOrPartition,
         "IDs of delayed messages, scored by due time (server clock, milliseconds). \
-         Written by publishers.";
+         Written by publishers and transactions.";
     DelayItems: "di:{T*}", "hash", Persistent, TopicOrPartition,
-        "Delayed messages, by ID.";
+        "Delayed messages, by ID. The ID of a named message is its name.";
     DelayLease: "dl:{T*}:mover", "string", Expires, TopicOrPartition,
         "The lease of the process that publishes delayed messages. Exists only while a \
          message is due soon.";

@@ -134,3 +134,32 @@ fn running_delayed_messages_keeps_their_order() {
     let bodies = run(&server, &["tail", "t", "--raw"]).stdout(0);
     assert_eq!(bodies, "1\n2\n3\n4\n");
 }
+
+#[test]
+fn named_messages_are_shown_and_cancelled_by_name() {
+    let server = server();
+    let publisher = seed_topic(&server, "t", 2, 0).publisher("t").unwrap();
+    let record = Record::new("T", "x");
+    let after = |hours| DeliveryTime::After(HOUR * hours);
+    publisher
+        .schedule_named("expire:7", &record, after(1))
+        .unwrap();
+    publisher
+        .schedule_named("a\x1b[2J", &record, after(2))
+        .unwrap();
+    publisher.schedule(&record, after(3)).unwrap();
+
+    let listed = run(&server, &["delayed", "list", "t", "--json"]).objects(0);
+    let names: Vec<_> = listed.iter().map(|entry| entry["name"].as_str()).collect();
+    assert_eq!(names, [Some("expire:7"), Some("a\x1b[2J"), None]);
+    let table = run(&server, &["delayed", "list", "t"]).stdout(0);
+    let shown = run(&server, &["delayed", "show", "t", "a\x1b[2J"]).stdout(0);
+    assert!(table.contains("expire:7") && !(table + &shown).contains('\x1b'));
+
+    run(
+        &server,
+        &["delayed", "cancel", "t", "expire:7", "--discard", "-y"],
+    )
+    .stdout(0);
+    assert!(!publisher.cancel_named("expire:7").unwrap());
+}

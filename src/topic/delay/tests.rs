@@ -492,3 +492,24 @@ fn scheduling_earliest_imminent_item_takes_the_lease() {
     assert_eq!(schedule(&fixture, "at", "99999999999999", &one), "far");
     assert_eq!(fixture.count("ZCARD", QUEUE), 5);
 }
+
+#[test]
+fn replacing_the_last_skipped_item_does_not_skip_others() {
+    let mut fixture = fixture();
+    fixture.add("other", -1000, &item(1, b"x"));
+    fixture.add("replaced", 60_000, &item(0, b"x"));
+    let queue = DelayQueue {
+        queue: QUEUE.as_bytes(),
+        items: ITEMS.as_bytes(),
+        dead_letters: None,
+        targets: &streams(2),
+        limit: None,
+        skip: &Skip {
+            is_full: vec![true, false],
+            last: b"replaced".into(),
+        },
+    };
+
+    let result = queue.publish(&mut fixture.connection, LONG).unwrap();
+    assert_eq!(result.published, 1);
+}

@@ -258,6 +258,45 @@ fn documented_rules_suffice_for_each_publishing_feature() {
     assert_nothing_denied(&server);
 }
 
+#[test]
+fn documented_rules_suffice_for_timers() {
+    let server = server();
+    let roles = [
+        AclRole::OrderedConsumer,
+        AclRole::FieldExpiry,
+        AclRole::Publisher,
+        AclRole::TransactionalHandler,
+        AclRole::Delay,
+    ];
+    let streams = Streams::open(user_with(&server, "t", &roles)).unwrap();
+    let consumer = streams.consumer("t").name("c");
+    let consumer = consumer.transactional_handler(|m, tx| {
+        if m.body() == b"start" {
+            let soon = DeliveryTime::After(SOON);
+            tx.schedule("t", &Record::new("T", "due"), soon)?;
+            tx.schedule_named("t", "a", &Record::new("T", "due"), soon)?;
+            tx.cancel_named("t", "b")?;
+        }
+        Ok(())
+    });
+    let _consumer = consumer.start().unwrap();
+
+    let other = Streams::open(user_with(
+        &server,
+        "t",
+        &[AclRole::Publisher, AclRole::Delay],
+    ))
+    .unwrap();
+    let publisher = other.publisher("t").unwrap();
+    let start = Record::new("T", "start");
+    publisher
+        .schedule_named("start", &start, DeliveryTime::After(SOON))
+        .unwrap();
+    assert!(!publisher.cancel_named("b").unwrap());
+    wait_until("the timers", || stream_len(&server, "t", 0) == 3);
+    assert_nothing_denied(&server);
+}
+
 /// Runs `start` as a user with `rules`, grants the advice in its error, and runs it again.
 fn start_twice(server: &PrivateServer, rules: &str, start: impl Fn() -> Result<()>) {
     set_user(server, "app", &format!("-@all resetkeys {rules}"));

@@ -29,8 +29,8 @@ pub(crate) enum Delayed {
     ///
     ///   streamlane delayed list reminders
     ///
-    /// JSON output: one line per message with "id", "due", "attempts", and "message"
-    /// (as for `tail`).
+    /// JSON output: one line per message with "id", "name", "due", "attempts", and "message"
+    /// (as for `tail`). The ID of a named message is its name.
     #[command(verbatim_doc_comment)]
     List(List<TopicArgs>),
     /// Show one message, including its headers and body
@@ -177,7 +177,7 @@ pub(crate) struct List<S: Source> {
 pub(crate) struct Show<S: Source> {
     #[command(flatten)]
     source: S,
-    /// An ID from `list`
+    /// An ID or name from `list`
     id: String,
 }
 
@@ -185,7 +185,7 @@ pub(crate) struct Show<S: Source> {
 pub(crate) struct Selection<S: Source> {
     #[command(flatten)]
     source: S,
-    /// IDs from `list`
+    /// IDs or names from `list`
     #[arg(
         value_name = "ID",
         required_unless_present = "all",
@@ -238,7 +238,7 @@ impl<S: Source> List<S> {
                 let message = &entry.message;
                 let shorten = |bytes: &[u8]| truncate(&escape(bytes), 40);
                 rows.push(ListRow {
-                    id: entry.id,
+                    id: escape(&entry.id),
                     due: entry.due,
                     attempts: entry.attempts,
                     partition: message.partition(),
@@ -273,7 +273,8 @@ impl<S: Source> Show<S> {
         let entry = self.source.open(&global.admin()?)?.get(&self.id)?;
         let entry =
             entry.ok_or_else(|| CliError::NotFound(format!("{:?} is not scheduled", self.id)))?;
-        out.line(format_args!("{}  due {}", entry.id, format_time(entry.due)))?;
+        let id = escape(&entry.id);
+        out.line(format_args!("{id}  due {}", format_time(entry.due)))?;
         out.show(&to_json(&entry), &entry.message)?;
         Ok(Exit::Success)
     }
@@ -316,6 +317,7 @@ impl<S: Source> Selection<S> {
 fn to_json(entry: &ScheduledEntry) -> Value {
     json!({
         "id": entry.id,
+        "name": entry.name,
         "due": format_time(entry.due),
         "attempts": entry.attempts,
         "message": entry::to_json(&entry.message),

@@ -3,5 +3,6 @@
 //! `transactions` tests commits, `update` retries on conflict, and `event_store` event streams.
 
 mod event_store;
+mod timers;
 mod transactions;
 mod update;

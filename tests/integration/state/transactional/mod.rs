@@ -8,6 +8,7 @@ mod dead_letters;
 mod effects;
 mod faults;
 mod keyed_state;
+mod timers;
 
 use std::collections::BTreeMap;
 

@@ -1,3 +1,4 @@
 //! Tests of the `topic::delay` module.
 
 mod delayed_messages;
+mod names;
