@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    delayed::check_name,
     marker::{Dedupe, check_marker},
     record::Record,
     routing::{check_partition, check_routing},
@@ -201,11 +200,6 @@ impl PublishContext {
 
     pub(super) fn check_partition(&self, p: u32, partitions: u32) -> Result<()> {
         check_partition(p, partitions).map_err(|e| self.add_context(e))
-    }
-
-    /// Fails unless a delayed message of this topic can have the name.
-    pub(super) fn check_delay_name(&self, name: &str) -> Result<()> {
-        check_name(&self.topic.name, &self.topic.settings, name).map_err(|e| self.add_context(e))
     }
 
     /// Connects to `target`. A library thread passes its `interrupt` and connects directly. Other callers use

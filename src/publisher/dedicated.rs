@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use super::{
     context::{PublishContext, clamp_timeout},
     dedupe::PublishAck,
+    delay_calls,
     delayed::{DeliveryTime, ScheduledMessage},
     record::Record,
     topic_connection::TopicConnection,
@@ -117,7 +118,7 @@ impl DedicatedPublisher {
         when: DeliveryTime,
     ) -> Result<ScheduledMessage> {
         let deadline = Deadline::after(self.timeout);
-        self.writer.schedule(record, when, deadline)
+        delay_calls::schedule(&mut self.writer, record, when, deadline)
     }
 
     /// Stores a message in Redis for later delivery, in place of the one with this name.
@@ -132,7 +133,7 @@ impl DedicatedPublisher {
         when: DeliveryTime,
     ) -> Result<()> {
         let deadline = Deadline::after(self.timeout);
-        self.writer.schedule_named(name, record, when, deadline)
+        delay_calls::schedule_named(&mut self.writer, name, record, when, deadline)
     }
 
     /// Cancels a delayed message and returns whether it was still scheduled.
@@ -142,7 +143,7 @@ impl DedicatedPublisher {
     /// See [`Publisher::cancel`](crate::Publisher::cancel).
     pub fn cancel(&mut self, delayed: &ScheduledMessage) -> Result<bool> {
         let deadline = Deadline::after(self.timeout);
-        self.writer.cancel(delayed, deadline)
+        delay_calls::cancel(&mut self.writer, delayed, deadline)
     }
 
     /// Cancels the delayed message with this name and returns whether there was one.
@@ -152,7 +153,7 @@ impl DedicatedPublisher {
     /// See [`Publisher::cancel_named`](crate::Publisher::cancel_named).
     pub fn cancel_named(&mut self, name: &str) -> Result<bool> {
         let deadline = Deadline::after(self.timeout);
-        self.writer.cancel_named(name, deadline)
+        delay_calls::cancel_named(&mut self.writer, name, deadline)
     }
 
     /// Sets how long to busy-poll for a reply before blocking. Off by default.

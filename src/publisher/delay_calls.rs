@@ -140,150 +140,157 @@ impl DelayCall {
     }
 }
 
-impl TopicWriter {
-    /// Adds a message to its delay queue.
-    pub(super) fn schedule(
-        &mut self,
-        record: &Record<'_>,
-        when: DeliveryTime,
-        deadline: Deadline,
-    ) -> Result<ScheduledMessage> {
-        self.repeat_schedule(record, deadline, |writer, call| {
-            let parse = ScheduledMessage::from_reply;
-            let mut done = writer.try_schedule(call, None, record, when, parse)?;
+/// Adds a message to its delay queue.
+pub(super) fn schedule(
+    writer: &mut TopicWriter,
+    record: &Record<'_>,
+    when: DeliveryTime,
+    deadline: Deadline,
+) -> Result<ScheduledMessage> {
+    repeat_schedule(writer, record, deadline, |writer, call| {
+        let parse = ScheduledMessage::from_reply;
+        let mut done = try_schedule(writer, call, None, record, when, parse)?;
 
-            // Without a dedupe ID, only an attempt of the same call can be repeated.
-            if done.is_repeated && record.dedupe_marker().is_some() {
-                done.value = done.value.into_repeated();
-            }
-            let message = done.value;
-            done.durability
-                .map_err(|e| not_durable(&e, &[], Some(message)))?;
-            Ok(message)
-        })
+        // Without a dedupe ID, only an attempt of the same call can be repeated.
+        if done.is_repeated && record.dedupe_marker().is_some() {
+            done.value = done.value.into_repeated();
+        }
+        let message = done.value;
+        done.durability
+            .map_err(|e| not_durable(&e, &[], Some(message)))?;
+        Ok(message)
+    })
+}
+
+/// Adds a message to its delay queue, in place of the one with this name.
+pub(super) fn schedule_named(
+    writer: &mut TopicWriter,
+    name: &str,
+    record: &Record<'_>,
+    when: DeliveryTime,
+    deadline: Deadline,
+) -> Result<()> {
+    repeat_schedule(writer, record, deadline, |writer, call| {
+        let context = writer.context();
+        delayed::check_name_in(context, name)?;
+        delayed::check_named_record(record).map_err(|e| context.add_context(e))?;
+
+        let done = try_schedule(writer, call, Some(name), record, when, |_, _| Ok(()))?;
+        done.durability.map_err(|e| not_durable(&e, &[], None))
+    })
+}
+
+fn repeat_schedule<T>(
+    writer: &mut TopicWriter,
+    record: &Record<'_>,
+    deadline: Deadline,
+    attempt: impl Fn(&mut TopicWriter, &mut DelayCall) -> Result<T>,
+) -> Result<T> {
+    let context = Arc::clone(writer.context());
+    let mut call = DelayCall::new(context.timeout, deadline);
+    let schedule = || writer.repeat(deadline, |writer| attempt(writer, &mut call));
+    let scheduled = context.with_span(slice::from_ref(record), schedule, error_of);
+
+    release_if_large(&mut writer.item);
+    writer.connection.mark_idle();
+    scheduled.inspect_err(|e| context.counts.count_failure(e))
+}
+
+/// `parse` receives the reply and the partition.
+fn try_schedule<T>(
+    writer: &mut TopicWriter,
+    call: &mut DelayCall,
+    name: Option<&str>,
+    record: &Record<'_>,
+    when: DeliveryTime,
+    parse: fn(ScriptReply<'_>, u32) -> Result<T>,
+) -> Result<Executed<T>> {
+    let context = writer.connection.context();
+    let when = when.encode().map_err(|e| context.add_context(e))?;
+    let (entry, dedupe) = context.entry_with_dedupe(record, &mut writer.encode_buffers)?;
+    let encoder = writer.connection.ensure_ready(call.deadline)?;
+    encoder.require_plain("delayed messages")?;
+
+    let routed = encoder.route(record, || encoder.next_partition())?;
+    let partition = *call.partition.get_or_insert(routed);
+    encoder.admit_delayed(partition, record.size(), call.deadline)?;
+    delayed::encode_item(&encoder, &mut writer.item, &entry, partition);
+
+    let item = delayed::NewItem {
+        partition,
+        name,
+        when,
+        bytes: &writer.item,
+    };
+    let done = call.run(
+        (&mut writer.connection, &mut writer.pipeline),
+        &encoder,
+        partition,
+        record.size(),
+        |out, marker, mode| item.encode(&encoder, out, dedupe.unwrap_or(marker), mode),
+        |reply| parse(reply, partition),
+    )?;
+
+    let counter = if done.is_repeated && dedupe.is_some() {
+        PublishCounter::Repeated
+    } else {
+        PublishCounter::Scheduled
+    };
+    encoder.context().counts.add(counter, 1);
+    if call.may_arrive_late && !done.is_repeated && dedupe.is_none() {
+        count_possible_duplicate(&encoder);
     }
+    Ok(done)
+}
 
-    /// Adds a message to its delay queue, in place of the one with this name.
-    pub(super) fn schedule_named(
-        &mut self,
-        name: &str,
-        record: &Record<'_>,
-        when: DeliveryTime,
-        deadline: Deadline,
-    ) -> Result<()> {
-        self.repeat_schedule(record, deadline, |writer, call| {
-            let context = writer.context();
-            context.check_delay_name(name)?;
-            delayed::check_named_record(record).map_err(|e| context.add_context(e))?;
+/// Removes a message from its delay queue and returns whether it was present.
+pub(super) fn cancel(
+    writer: &mut TopicWriter,
+    message: &ScheduledMessage,
+    deadline: Deadline,
+) -> Result<bool> {
+    cancel_item(writer, message.partition(), &message.id(), deadline)
+        .map_err(|e| e.with_operation("cancel"))
+}
 
-            let done = writer.try_schedule(call, Some(name), record, when, |_, _| Ok(()))?;
-            done.durability.map_err(|e| not_durable(&e, &[], None))
-        })
-    }
+/// Like [`cancel`], for the message with this name.
+pub(super) fn cancel_named(
+    writer: &mut TopicWriter,
+    name: &str,
+    deadline: Deadline,
+) -> Result<bool> {
+    let checked = delayed::check_name_in(writer.context(), name);
+    checked
+        .and_then(|()| cancel_item(writer, 0, name, deadline))
+        .map_err(|e| e.with_operation("cancel"))
+}
 
-    fn repeat_schedule<T>(
-        &mut self,
-        record: &Record<'_>,
-        deadline: Deadline,
-        attempt: impl Fn(&mut Self, &mut DelayCall) -> Result<T>,
-    ) -> Result<T> {
-        let context = Arc::clone(self.context());
-        let mut call = DelayCall::new(context.timeout, deadline);
-        let schedule = || self.repeat(deadline, |writer| attempt(writer, &mut call));
-        let scheduled = context.with_span(slice::from_ref(record), schedule, error_of);
-
-        release_if_large(&mut self.item);
-        self.connection.mark_idle();
-        scheduled.inspect_err(|e| context.counts.count_failure(e))
-    }
-
-    /// `parse` receives the reply and the partition.
-    fn try_schedule<T>(
-        &mut self,
-        call: &mut DelayCall,
-        name: Option<&str>,
-        record: &Record<'_>,
-        when: DeliveryTime,
-        parse: fn(ScriptReply<'_>, u32) -> Result<T>,
-    ) -> Result<Executed<T>> {
-        let context = self.connection.context();
-        let when = when.encode().map_err(|e| context.add_context(e))?;
-        let (entry, dedupe) = context.entry_with_dedupe(record, &mut self.encode_buffers)?;
-        let encoder = self.connection.ensure_ready(call.deadline)?;
+fn cancel_item(
+    writer: &mut TopicWriter,
+    partition: u32,
+    id: &str,
+    deadline: Deadline,
+) -> Result<bool> {
+    let mut call = DelayCall::new(writer.context().timeout, deadline);
+    let cancelled = writer.repeat(deadline, |writer| {
+        let encoder = writer.connection.ensure_ready(deadline)?;
         encoder.require_plain("delayed messages")?;
+        encoder.check_partition(partition)?;
 
-        let routed = encoder.route(record, || encoder.next_partition())?;
-        let partition = *call.partition.get_or_insert(routed);
-        encoder.admit_delayed(partition, record.size(), call.deadline)?;
-        delayed::encode_item(&encoder, &mut self.item, &entry, partition);
-
-        let item = delayed::NewItem {
-            partition,
-            name,
-            when,
-            bytes: &self.item,
-        };
         let done = call.run(
-            (&mut self.connection, &mut self.pipeline),
+            (&mut writer.connection, &mut writer.pipeline),
             &encoder,
             partition,
-            record.size(),
-            |out, marker, mode| item.encode(&encoder, out, dedupe.unwrap_or(marker), mode),
-            |reply| parse(reply, partition),
+            id.len(),
+            |out, marker, mode| {
+                delayed::encode_cancel(&encoder, out, partition, id, marker, mode);
+            },
+            delayed::parse_cancel_reply,
         )?;
+        done.durability.map_err(|e| not_durable(&e, &[], None))?;
+        Ok(done.value)
+    });
 
-        let counter = if done.is_repeated && dedupe.is_some() {
-            PublishCounter::Repeated
-        } else {
-            PublishCounter::Scheduled
-        };
-        encoder.context().counts.add(counter, 1);
-        if call.may_arrive_late && !done.is_repeated && dedupe.is_none() {
-            count_possible_duplicate(&encoder);
-        }
-        Ok(done)
-    }
-
-    /// Removes a message from its delay queue and returns whether it was present.
-    pub(super) fn cancel(
-        &mut self,
-        message: &ScheduledMessage,
-        deadline: Deadline,
-    ) -> Result<bool> {
-        self.cancel_item(message.partition(), &message.id(), deadline)
-            .map_err(|e| e.with_operation("cancel"))
-    }
-
-    /// Like [`Self::cancel`], for the message with this name.
-    pub(super) fn cancel_named(&mut self, name: &str, deadline: Deadline) -> Result<bool> {
-        let checked = self.context().check_delay_name(name);
-        checked
-            .and_then(|()| self.cancel_item(0, name, deadline))
-            .map_err(|e| e.with_operation("cancel"))
-    }
-
-    fn cancel_item(&mut self, partition: u32, id: &str, deadline: Deadline) -> Result<bool> {
-        let mut call = DelayCall::new(self.context().timeout, deadline);
-        let cancelled = self.repeat(deadline, |writer| {
-            let encoder = writer.connection.ensure_ready(deadline)?;
-            encoder.require_plain("delayed messages")?;
-            encoder.check_partition(partition)?;
-
-            let done = call.run(
-                (&mut writer.connection, &mut writer.pipeline),
-                &encoder,
-                partition,
-                id.len(),
-                |out, marker, mode| {
-                    delayed::encode_cancel(&encoder, out, partition, id, marker, mode);
-                },
-                delayed::parse_cancel_reply,
-            )?;
-            done.durability.map_err(|e| not_durable(&e, &[], None))?;
-            Ok(done.value)
-        });
-
-        self.connection.mark_idle();
-        cancelled
-    }
+    writer.connection.mark_idle();
+    cancelled
 }

@@ -48,7 +48,7 @@ impl DelayChange {
         let context = encoder.context();
         encoder.require_plain("delayed messages")?;
         if let Some(name) = name {
-            context.check_delay_name(name)?;
+            delayed::check_name_in(context, name)?;
         }
 
         let when = when.encode_locally().map_err(|e| context.add_context(e))?;
@@ -69,7 +69,7 @@ impl DelayChange {
     }
 
     pub(crate) fn cancel_named(encoder: &Arc<Encoder>, name: &str) -> Result<Self> {
-        encoder.context().check_delay_name(name)?;
+        delayed::check_name_in(encoder.context(), name)?;
         Self::cancel_id(encoder, 0, name.to_owned())
     }
 

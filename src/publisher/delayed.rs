@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{
+    context::PublishContext,
     encoder::{Encoder, protocol_error},
     marker::{Dedupe, invalid_marker},
     record::Record,
@@ -116,6 +117,12 @@ pub(crate) fn check_name(topic: &str, settings: &TopicSettings, name: &str) -> R
     };
     let reason = format!("the name of a delayed message {problem}");
     Err(Error::new(ErrorKind::Argument, "publish", reason))
+}
+
+/// Like [`check_name`], for the topic of a publisher.
+pub(super) fn check_name_in(context: &PublishContext, name: &str) -> Result<()> {
+    let topic = &context.topic;
+    check_name(&topic.name, &topic.settings, name).map_err(|e| context.add_context(e))
 }
 
 /// Fails if `record` has a dedupe ID, which would silently prevent a replacement.

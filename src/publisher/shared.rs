@@ -18,6 +18,7 @@ use super::{
     context::{EncodeBuffers, PublishContext, clamp_timeout},
     dedicated::DedicatedPublisher,
     dedupe::PublishAck,
+    delay_calls,
     delayed::{DeliveryTime, ScheduledMessage},
     encoder::Encoder,
     multiplexer::Waiter,
@@ -263,7 +264,7 @@ impl Publisher {
         let deadline = Deadline::after(self.timeout);
         let writer = shared.writer(deadline);
         let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
-        writer.schedule(record, when, deadline)
+        delay_calls::schedule(&mut writer, record, when, deadline)
     }
 
     /// Like [`schedule`](Self::schedule), but replaces the topic's delayed message with this `name`, if there is one.
@@ -285,7 +286,7 @@ impl Publisher {
         let deadline = Deadline::after(self.timeout);
         let writer = shared.writer(deadline);
         let mut writer = writer.inspect_err(|e| shared.context.counts.count_failure(e))?;
-        writer.schedule_named(name, record, when, deadline)
+        delay_calls::schedule_named(&mut writer, name, record, when, deadline)
     }
 
     /// Cancels a delayed message that any publisher scheduled on this topic.
@@ -303,7 +304,7 @@ impl Publisher {
         let deadline = Deadline::after(self.timeout);
         let writer = self.shared.writer(deadline);
         let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
-        writer.cancel(delayed, deadline)
+        delay_calls::cancel(&mut writer, delayed, deadline)
     }
 
     /// Like [`cancel`](Self::cancel), for the message that any process has scheduled on this topic with `name`.
@@ -315,7 +316,7 @@ impl Publisher {
         let deadline = Deadline::after(self.timeout);
         let writer = self.shared.writer(deadline);
         let mut writer = writer.map_err(|e| e.with_operation("cancel"))?;
-        writer.cancel_named(name, deadline)
+        delay_calls::cancel_named(&mut writer, name, deadline)
     }
 
     /// Creates a publisher with its own connection, for a latency-sensitive thread.
