@@ -51,9 +51,9 @@ pub(super) fn check_existing_streams(
         return Ok(());
     }
 
-    for key in streams {
-        let stream = StreamInfo::without_bodies(c, key, env.timeout)?;
-        date_position(&env.key_names, key, &stream, start)?;
+    let infos = StreamInfo::each_without_bodies(c, streams, env.timeout)?;
+    for (key, stream) in streams.iter().zip(infos) {
+        date_position(&env.key_names, key, &stream?, start)?;
     }
     Ok(())
 }

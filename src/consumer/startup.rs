@@ -22,11 +22,12 @@ use crate::{
     },
     error::{Error, ErrorKind, Result},
     message::SourceId,
-    net::Connection,
+    net::{Connection, commands::Pipeline},
     services::{ConsumerEnv, Context, instance_name},
     topic::{
-        ClientRole, Pauses, Topic, count_streams, ensure_topic, inspect_topic, register_consumer,
-        retention, warn_of_stream_with_topic_name,
+        ClientRole, Pauses, Topic, count_streams, ensure_topic, has_more_streams,
+        has_stream_with_topic_name, inspect_topic, may_have_more_streams, register_consumer,
+        retention,
     },
     wire::LeaseHolder,
 };
@@ -147,18 +148,17 @@ fn join(
             scope.check_source()?;
         }
 
-        let (recorded, streams) = prepare(env, c, &partitions)?;
+        let JoinedTopic {
+            recorded,
+            streams,
+            pauses,
+        } = prepare(env, c, &partitions)?;
         if hooks.transactions.is_some() {
             start_checks::warn_without_progress(env, c, &streams)?;
         }
 
         let progress = Progress::start(c, env, &lease, &streams)?;
         partitions.update_and_notify(recorded);
-        let pauses = if env.is_live() {
-            Pauses::default()
-        } else {
-            Pauses::read(&env.keys.pauses).run(c, env.timeout)?
-        };
         Ok((progress, streams.len() as u32, pauses))
     })?;
     partitions.note_streams(count);
@@ -182,31 +182,77 @@ fn join(
     })
 }
 
-/// Creates the topic if needed and registers the consumer. Returns the recorded partition count
-/// and the keys of all streams, which may be more.
-fn join_topic(
-    env: &ConsumerEnv,
-    c: &mut Connection,
-    partitions: &Topic,
-) -> Result<(u32, Vec<Box<[u8]>>)> {
-    let keys = &env.key_names;
-    let settings = &env.settings;
-    let name = &env.topic;
-    let deadline = || Deadline::after(env.timeout);
+/// What a consumer has found out about its topic.
+struct JoinedTopic {
+    /// The recorded partition count.
+    recorded: u32,
+    /// The keys of all streams, which may be more.
+    streams: Vec<Box<[u8]>>,
+    pauses: Pauses,
+}
 
+/// Creates the topic if needed, and loads its state.
+fn load_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Result<JoinedTopic> {
+    let deadline = || Deadline::after(env.timeout);
     let topic = partitions.to_ref();
     let mut streams = ensure_topic(c, topic, ClientRole::Consumer(&env.name), deadline())?;
     let recorded = streams.len() as u32;
-    if !env.topic_settings.has_existing_streams() {
-        warn_of_stream_with_topic_name(c, topic, deadline())?;
-        let key = |p| env.stream_key(p);
+    partitions.note_consumer();
+
+    // Each list has at most one request.
+    let is_ordinary = !env.topic_settings.has_existing_streams();
+    let key = |p| env.stream_key(p);
+    let extra = may_have_more_streams(c, key).then(|| has_more_streams(key, recorded));
+    let requests = (
+        Vec::from_iter(is_ordinary.then(|| has_stream_with_topic_name(topic))),
+        Vec::from_iter(extra.filter(|_| is_ordinary)),
+        vec![partitions.limits.request()],
+        vec![partitions.request_source_id()],
+        vec![Pauses::read(&env.keys.pauses)],
+    );
+    let (same_name, has_more, mut limits, mut source_id, mut pauses) =
+        requests.run(c, deadline())?;
+
+    if matches!(same_name[..], [Ok(true)]) {
+        let name = &env.topic;
+        log::warn!(
+            "a stream has the topic's name, but the consumer reads only the topic's own partitions \
+             (event=stream_not_consumed topic={name}); to read the stream, set stream_keys to [{name:?}] \
+             for a topic with a new name"
+        );
+    }
+    if !matches!(has_more[..], [] | [Ok(false)]) {
         let readable = count_streams(c, key, recorded, deadline())?;
         streams.extend((recorded..readable).map(|p| key(p).into_bytes().into()));
     }
 
-    let count = streams.len() as u32;
-    partitions.note_consumer();
-    partitions.limits.refresh(c, count, deadline())?;
+    let limits = limits.remove(0);
+    let limits = limits.map_err(|e| e.with_operation("read retention limits"))?;
+    partitions
+        .limits
+        .apply(c, streams.len() as u32, limits, deadline())?;
+
+    match source_id.remove(0) {
+        // Only a forwarder needs the ID. The topic watcher retries, and logs the error.
+        Err(e) if e.is_denied() => {}
+        stored => partitions.source_id.set(stored?),
+    }
+
+    Ok(JoinedTopic {
+        recorded,
+        streams,
+        pauses: pauses.remove(0)?,
+    })
+}
+
+/// Creates the topic if needed and registers the consumer.
+fn join_topic(env: &ConsumerEnv, c: &mut Connection, partitions: &Topic) -> Result<JoinedTopic> {
+    let keys = &env.key_names;
+    let settings = &env.settings;
+    let name = &env.topic;
+
+    let joined = load_topic(env, c, partitions)?;
+    let streams = &joined.streams;
     if settings.delivery.is_queue() {
         partitions
             .limits
@@ -214,36 +260,26 @@ fn join_topic(
             .require_plain(name, "queue consumers")?;
     }
 
-    match partitions.ensure_source_id(c, env.timeout) {
-        // Only a forwarder needs the ID. The topic watcher retries, and logs the error.
-        Err(e) if e.is_denied() => {}
-        result => result?,
-    }
-
-    partitions.register(c, deadline())?;
+    partitions.register(c, Deadline::after(env.timeout))?;
     let commit_mode = env.commit_mode();
     if commit_mode.is_group() && env.topic_settings.has_existing_streams() {
-        check_shared_group(c, settings, &env.name, &streams, env.timeout)?;
+        check_shared_group(c, settings, &env.name, streams, env.timeout)?;
     }
     if commit_mode.is_group() && settings.ack_delete == AckDelete::Immediate {
-        reject_other_groups(env, c, &streams)?;
+        reject_other_groups(env, c, streams)?;
     }
 
-    start_checks::check_existing_streams(env, c, &streams)?;
-    register_consumer(c, keys, name, &env.name, &streams, commit_mode, env.timeout)?;
+    start_checks::check_existing_streams(env, c, streams)?;
+    register_consumer(c, keys, name, &env.name, streams, commit_mode, env.timeout)?;
     if env.cleanup.ack_delete == AckDelete::Immediate {
-        partitions.note_streams(count);
+        partitions.note_streams(streams.len() as u32);
         retention::start_deleting_on_ack(c, partitions, &env.cleanup, env.timeout)?;
     }
-    Ok((recorded, streams))
+    Ok(joined)
 }
 
 /// [`join_topic`] for a live reader, which neither creates the topic nor registers.
-fn find_topic(
-    env: &ConsumerEnv,
-    c: &mut Connection,
-    topic: &Topic,
-) -> Result<(u32, Vec<Box<[u8]>>)> {
+fn find_topic(env: &ConsumerEnv, c: &mut Connection, topic: &Topic) -> Result<JoinedTopic> {
     let (count, exists) = inspect_topic(c, topic.to_ref(), Deadline::after(env.timeout))?;
     if !exists {
         log::warn!(
@@ -251,7 +287,11 @@ fn find_topic(
         );
     }
     let streams = (0..count).map(|p| env.stream_key(p).into_bytes().into());
-    Ok((count, streams.collect()))
+    Ok(JoinedTopic {
+        recorded: count,
+        streams: streams.collect(),
+        pauses: Pauses::default(),
+    })
 }
 
 /// Fails unless the settings support a transactional handler.

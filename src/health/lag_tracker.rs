@@ -118,6 +118,13 @@ impl LagTracker {
         self.state.lock().sample.as_ref()?.reply.dead_letters
     }
 
+    /// Returns the stream of the latest sample, unless an ordered lane has passed its end. A queue has none, because it
+    /// can delete the entries that it reads.
+    pub(crate) fn known_stream(&self, position: Position) -> Option<StreamInfo> {
+        let stream = self.state.lock().sample.as_ref()?.reply.stream;
+        stream.filter(|stream| !self.is_queue && stream.is_valid_position(position.id))
+    }
+
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         now_ms >= self.state.lock().due_ms
     }

@@ -157,12 +157,17 @@ impl Sampler {
     ) -> Result<()> {
         self.requests.clear();
         let mut sent = Vec::new();
+        let mut replies = Vec::with_capacity(chunk.len());
         for (i, target) in chunk.iter().enumerate() {
+            let known = target.lag_tracker.known_stream(target.position);
             let on_sent = |request| sent.push((i, request));
-            encode_requests(&mut self.requests, target, on_sent);
+            encode_requests(&mut self.requests, target, known.as_ref(), on_sent);
+            replies.push(SampleReply {
+                known,
+                ..SampleReply::default()
+            });
         }
 
-        let mut replies: Vec<SampleReply> = chunk.iter().map(|_| SampleReply::default()).collect();
         let started_ms = clock::coarse_ms();
         let encode = |out: &mut Vec<u8>| {
             out.extend_from_slice(&self.requests);
@@ -257,7 +262,12 @@ enum SampleRequest {
 
 /// Encodes the requests for a partition and passes each to `sent`. `XINFO STREAM` comes last, so
 /// that it includes every entry delivered to the group.
-fn encode_requests(out: &mut Vec<u8>, target: &SampleTarget, mut sent: impl FnMut(SampleRequest)) {
+fn encode_requests(
+    out: &mut Vec<u8>,
+    target: &SampleTarget,
+    known: Option<&StreamInfo>,
+    mut sent: impl FnMut(SampleRequest),
+) {
     let key = &*target.key;
     let group = target.consumer.as_bytes();
     if let Some(dead_letters) = &target.dead_letters {
@@ -280,7 +290,7 @@ fn encode_requests(out: &mut Vec<u8>, target: &SampleTarget, mut sent: impl FnMu
         }
     }
 
-    StreamInfo::encode_without_bodies(out, key);
+    StreamInfo::encode_update(out, key, known);
     sent(SampleRequest::Stream);
 }
 
@@ -288,6 +298,8 @@ fn encode_requests(out: &mut Vec<u8>, target: &SampleTarget, mut sent: impl FnMu
 #[derive(Default)]
 struct SampleReply {
     sample: ServerSample,
+    /// The stream of the previous sample.
+    known: Option<StreamInfo>,
     /// Whether `XINFO STREAM` was omitted, but the group cannot replace it.
     needs_stream: bool,
     /// An error from `XINFO STREAM`.
@@ -306,7 +318,9 @@ impl SampleReply {
 
     fn on_reply(&mut self, request: SampleRequest, reply: &[u8], target: &SampleTarget) {
         match request {
-            SampleRequest::Stream => self.set_stream(StreamInfo::from_reply(reply)),
+            SampleRequest::Stream => {
+                self.set_stream(StreamInfo::from_update(reply, self.known.as_ref()));
+            }
             SampleRequest::Length => {
                 let facts = self.sample.group.zip(decode(reply));
                 self.sample.stream = facts.and_then(|(group, length)| group.stream(length));

@@ -15,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     net::{
         Connection, commands,
-        scripts::{REGISTER_CONSUMER, write_despite_oom},
+        scripts::{EvalMode, REGISTER_CONSUMER, write_despite_oom},
     },
     wire::Keys,
 };
@@ -83,7 +83,7 @@ impl CommitMode {
     }
 }
 
-/// Registers a consumer of the topic. Blocks for one or two round trips. `has_group` is whether a consumer group
+/// Registers a consumer of the topic. Blocks for one round trip. `has_group` is whether a consumer group
 /// has its name.
 ///
 /// # Errors
@@ -104,12 +104,11 @@ pub(super) fn register(
     let group = has_group.then(|| CommitMode::Group.as_str());
     let args = (consumer, mode.as_str(), group.unwrap_or_default());
 
-    let reply: String = REGISTER_CONSUMER
-        .invoke(connection, (&key, &positions), args, timeout)
-        .map_err(|e| {
-            e.with_operation("register consumer")
-                .with_key(key.as_bytes())
-        })?;
+    let command = REGISTER_CONSUMER.command(EvalMode::Eval, (&key, &positions), args);
+    let reply: String = connection.query(&command, timeout).map_err(|e| {
+        e.with_operation("register consumer")
+            .with_key(key.as_bytes())
+    })?;
 
     let template = "consumers delete {T} {C} --dry-run";
     let delete = |consumer| keys.commands.build(template, topic, consumer);

@@ -152,23 +152,7 @@ pub(super) fn record_streams(
     )))
 }
 
-/// Logs a warning if an ordinary topic has the name of a stream, which the user may expect to read.
-pub(crate) fn warn_of_stream_with_topic_name(
-    connection: &mut Connection,
-    topic: TopicRef<'_>,
-    deadline: Deadline,
-) -> Result<()> {
-    let name = topic.name;
-    let meta = topic.keys.topic_meta(topic.name);
-    match IS_STREAM.invoke(connection, meta, name, deadline.remaining()) {
-        Ok(true) => log::warn!(
-            "a stream has the topic's name, but the consumer reads only the topic's own partitions \
-             (event=stream_not_consumed topic={name}); to read the stream, set stream_keys to [{name:?}] \
-             for a topic with a new name"
-        ),
-        Err(e) if !e.is_connection_reusable() => return Err(e),
-        _ => {}
-    }
-
-    Ok(())
+/// Checks whether an ordinary topic has the name of a stream, which the user may expect to read.
+pub(crate) fn has_stream_with_topic_name(topic: TopicRef<'_>) -> Request<bool> {
+    commands::script(&IS_STREAM, topic.keys.topic_meta(topic.name), topic.name)
 }

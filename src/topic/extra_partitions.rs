@@ -26,8 +26,7 @@ pub(crate) fn count_streams(
     known: u32,
     by: Deadline,
 ) -> Result<u32> {
-    // The outbox cannot write to partitions that are spread over a cluster.
-    if connection.is_in_cluster() && slot_of(key(0).as_bytes()) != slot_of(key(1).as_bytes()) {
+    if !may_have_more_streams(connection, &key) {
         return Ok(known);
     }
 
@@ -42,6 +41,11 @@ pub(crate) fn count_streams(
         Err(e) if e.is_permanent_rejection() => Ok(known),
         count => count,
     }
+}
+
+/// Returns `false` if the partitions are spread over a cluster, where the outbox cannot write to them.
+pub(crate) fn may_have_more_streams(connection: &Connection, key: impl Fn(u32) -> String) -> bool {
+    !connection.is_in_cluster() || slot_of(key(0).as_bytes()) == slot_of(key(1).as_bytes())
 }
 
 /// Like [`count_streams`], but sends one command per key and returns every error.

@@ -217,12 +217,20 @@ impl Topic {
 
     /// Loads the source ID in one round trip. If none is stored, stores the last known one, or else a new one.
     pub(crate) fn ensure_source_id(&self, c: &mut Connection, timeout: Duration) -> Result<()> {
-        let new_id = || u64::from_le_bytes(random::bytes()) / 2 + 1;
-        let proposed = self.source_id.get().unwrap_or_else(new_id);
-        let meta = self.keys.topic_meta(&self.name);
-        let stored = ENSURE_SOURCE_ID.invoke(c, &meta, proposed, timeout)?;
+        let stored = self.request_source_id().run(c, timeout)?;
         self.source_id.set(stored);
         Ok(())
+    }
+
+    /// Returns the request of [`ensure_source_id`](Self::ensure_source_id).
+    pub(crate) fn request_source_id(&self) -> Request<u64> {
+        let new_id = || u64::from_le_bytes(random::bytes()) / 2 + 1;
+        let proposed = self.source_id.get().unwrap_or_else(new_id);
+        commands::script(
+            &ENSURE_SOURCE_ID,
+            self.keys.topic_meta(&self.name),
+            proposed,
+        )
     }
 
     pub(crate) fn note_consumer(&self) {

@@ -10,7 +10,11 @@ use serde_json::json;
 use super::consumer_registry::{CommitMode, register};
 use crate::{
     error::{Error, Result},
-    net::{Connection, commands, scripts::write_despite_oom},
+    net::{
+        Connection,
+        commands::{self, Request},
+        scripts::write_each_despite_oom,
+    },
     wire::Keys,
 };
 
@@ -73,8 +77,8 @@ impl StreamUser {
     }
 
     /// Fails if this consumer and one of another topic would lose each other's messages.
-    fn check(&self, connection: &mut Connection, keys: &Keys, timeout: Duration) -> Result<()> {
-        for other in stream_users(connection, self.stream.as_bytes(), timeout)? {
+    fn check(&self, keys: &Keys, others: &[Self]) -> Result<()> {
+        for other in others {
             if other.is_of_topic(keys, &self.topic) {
                 continue;
             }
@@ -109,10 +113,44 @@ pub(crate) fn stream_users(
     stream: &[u8],
     timeout: Duration,
 ) -> Result<Vec<StreamUser>> {
-    let all: BTreeMap<Vec<u8>, Vec<u8>> =
-        commands::hgetall(Keys::stream_users(stream)).run(connection, timeout)?;
-    let users = all.values().filter_map(|value| StreamUser::parse(value));
-    Ok(users.filter(|u| u.stream.as_bytes() == stream).collect())
+    read_users(stream).run(connection, timeout)
+}
+
+fn read_users(stream: &[u8]) -> Request<Vec<StreamUser>> {
+    let stream = stream.to_vec();
+    commands::hgetall(Keys::stream_users(&stream)).map(move |all: BTreeMap<Vec<u8>, Vec<u8>>| {
+        let users = all.values().filter_map(|value| StreamUser::parse(value));
+        users.filter(|u| u.stream.as_bytes() == stream).collect()
+    })
+}
+
+/// Runs [`StreamUser::check`] for all `users` in one round trip.
+fn check_users(
+    connection: &mut Connection,
+    keys: &Keys,
+    users: &[StreamUser],
+    timeout: Duration,
+) -> Result<()> {
+    let requests = users.iter().map(|user| read_users(user.stream.as_bytes()));
+    let others = commands::run_all(connection, requests, timeout)?;
+    let mut pairs = users.iter().zip(&others);
+    pairs.try_for_each(|(user, others)| user.check(keys, others))
+}
+
+/// Writes the entries of all `users` with `command`, in one round trip.
+fn store_users(
+    connection: &mut Connection,
+    users: &[StreamUser],
+    command: fn(String, (String, String)) -> Request<()>,
+    timeout: Duration,
+) -> Result<()> {
+    let writes = users.iter().map(|user| {
+        let key = Keys::stream_users(user.stream.as_bytes());
+        let request = command(key.clone(), (user.field(), user.encode()));
+        (key, request.into_cmd())
+    });
+    let results = write_each_despite_oom(connection, writes, timeout)?;
+    results.into_iter().try_for_each(|result| result.map(drop))
 }
 
 /// Registers a consumer with its topic, and with those of its `streams` that are existing streams.
@@ -141,9 +179,7 @@ pub(crate) fn register_consumer(
             mode,
         })
         .collect();
-    for user in &users {
-        user.check(connection, keys, timeout)?;
-    }
+    check_users(connection, keys, &users, timeout)?;
 
     // On an existing stream, a group of this name can belong to another application.
     let mut has_group = false;
@@ -160,18 +196,10 @@ pub(crate) fn register_consumer(
 
     register(connection, keys, topic, consumer, mode, has_group, timeout)?;
 
-    for user in &users {
-        let key = Keys::stream_users(user.stream.as_bytes());
-        let pair = (user.field(), user.encode());
-        // The second check finds a consumer that starts concurrently. `HSET` updates the mode.
-        let insert = commands::hsetnx(&key, &pair).into_cmd();
-        write_despite_oom(connection, key.as_bytes(), &[insert], timeout)?;
-        user.check(connection, keys, timeout)?;
-        let update = commands::hset(&key, &pair).into_cmd();
-        write_despite_oom(connection, key.as_bytes(), &[update], timeout)?;
-    }
-
-    Ok(())
+    // The second check finds a consumer that starts concurrently. `HSET` updates the mode.
+    store_users(connection, &users, commands::hsetnx, timeout)?;
+    check_users(connection, keys, &users, timeout)?;
+    store_users(connection, &users, commands::hset, timeout)
 }
 
 /// Removes one consumer of a topic, or all of them, from the topic's existing streams.

@@ -571,6 +571,7 @@ mod tests {
         let is_empty = to < from;
         StreamInfo {
             is_packed: false,
+            entries: 0,
             first: (!is_empty).then_some(id(from)),
             newest: (!is_empty).then_some(id(to)),
             last: id(to.max(from - 1)),

@@ -89,12 +89,35 @@ impl PositionCheckpoint {
             write_despite_oom(c, store.meta_key(), &[history.into_cmd()], timeout)?;
         } else if self.saved != Some((server, id)) {
             c.request(timeout, |out| {
-                resp::encode_command(out, &[b"HSET", key, field, value]);
+                self.encode_update(out, control, id);
             })?;
         }
 
         self.saved = Some((server, id));
         Ok(())
+    }
+
+    /// Returns `true` if [`save`](Self::save) has succeeded on this server, so that an update is one command.
+    pub(super) fn is_saved_on(&self, server: Option<HistoryId>) -> bool {
+        self.saved.is_some_and(|(saved, _)| Some(saved) == server)
+    }
+
+    /// Encodes the update to `id`. Returns `false` if none is needed.
+    pub(super) fn encode_update(&self, out: &mut Vec<u8>, control: &Control, id: StreamId) -> bool {
+        if self.saved.is_none_or(|(_, saved)| saved == id) {
+            return false;
+        }
+
+        let key = control.spec().checkpoints_key.as_bytes();
+        let field = self.position_field.as_bytes();
+        let mut buf = [0; MAX_ID_BYTES];
+        resp::encode_command(out, &[b"HSET", key, field, id.encode(&mut buf)]);
+        true
+    }
+
+    /// Records that an update has succeeded.
+    pub(super) fn confirm_update(&mut self, id: StreamId) {
+        self.saved = self.saved.map(|(server, _)| (server, id));
     }
 }
 

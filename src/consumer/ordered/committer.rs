@@ -24,7 +24,7 @@ use crate::{
     },
     error::{Error, ErrorKind, Outcome, Result},
     message::IndexEntry,
-    net::{commands::was_demoted, scripts::EvalMode},
+    net::{HistoryId, scripts::EvalMode},
     publisher::wait_for_replica,
     wire::{Position, StreamId},
 };
@@ -211,13 +211,9 @@ impl Committer {
             .shares_history(&control.env().target, control.key())
     }
 
-    /// Disconnects and fails if the server's data was replaced while the connection stayed open.
-    pub(super) fn check_history(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        let connection = io.connection("check the stream")?;
-        if !was_demoted(connection, control.settings().read_timeout)? {
-            return Ok(());
-        }
-
+    /// Disconnects from a server whose data was replaced while the connection stayed open, and returns the error.
+    #[cold]
+    pub(super) fn leave_demoted_server(&mut self, io: &mut LaneIo, control: &Control) -> Error {
         self.has_unverified_commits = true;
         io.disconnect();
         let e = Error::new(
@@ -225,12 +221,26 @@ impl Committer {
             "check the stream",
             "the server changed in a failover",
         );
-        Err(control.error_at(control.key(), e))
+        control.error_at(control.key(), e)
+    }
+
+    fn needs_checkpoint(&self, control: &Control) -> bool {
+        self.persist != Commit::Never && !self.shares_history(control)
+    }
+
+    /// Returns `true` if [`save_checkpoint`](Self::save_checkpoint) has yet to succeed on this server.
+    pub(super) fn lacks_checkpoint(&self, control: &Control, server: Option<HistoryId>) -> bool {
+        let checkpoint = self.checkpoint.as_ref();
+        self.needs_checkpoint(control) && !checkpoint.is_some_and(|c| c.is_saved_on(server))
+    }
+
+    pub(super) fn checkpoint(&mut self) -> Option<&mut PositionCheckpoint> {
+        self.checkpoint.as_mut()
     }
 
     /// Copies the position to the stream's node, if another cluster node may store it.
     pub(super) fn save_checkpoint(&mut self, io: &mut LaneIo, control: &Control) -> Result<()> {
-        if self.persist == Commit::Never || self.shares_history(control) {
+        if !self.needs_checkpoint(control) {
             return Ok(());
         }
 
@@ -514,25 +524,37 @@ impl Committer {
         Ok(())
     }
 
-    /// Sends the pending commit and the next read in one write, unless a prefetch is outstanding. Then receives the
-    /// replies.
-    pub(super) fn commit_and_read(
+    /// Sends the commands of `first`, the pending commit and the next read in one write, unless a prefetch is
+    /// outstanding. Returns the number of replies to the commit.
+    #[inline]
+    pub(super) fn request_read(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        first: impl FnOnce(&mut Vec<u8>, &mut Self),
+    ) -> Result<usize> {
+        let mut replies = 0;
+        if !fetcher.io.is_outstanding() {
+            fetcher.request(!control.has_just_caught_up(), |out| {
+                first(out, self);
+                if let Some(position) = self.pending_commit {
+                    let positions = [(control.partition(), position)];
+                    replies = self.store.encode_commit(EvalMode::EvalSha, out, &positions);
+                }
+            })?;
+        }
+        Ok(replies)
+    }
+
+    /// Receives the replies to the commit, of which there are `before`, and to the read.
+    pub(super) fn receive_read(
         &mut self,
         fetcher: &mut Fetcher,
         batch: &mut FetchedBatch,
         control: &Control,
+        before: usize,
     ) -> Result<FetchResult> {
-        let store = &mut self.store;
-        let partition = control.partition();
-        let mut before = 0;
-        if !fetcher.io.is_outstanding() {
-            fetcher.request(!control.has_just_caught_up(), |out| {
-                if let Some(position) = self.pending_commit {
-                    before = store.encode_commit(EvalMode::EvalSha, out, &[(partition, position)]);
-                }
-            })?;
-        }
-
+        let store = &self.store;
         let mut result = PositionCommit::Stored;
         let fetched = fetcher.receive(batch, before, Some(store.key()), |nth, reply| {
             if nth > 0 {

@@ -177,6 +177,7 @@ mod tests {
     fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
         StreamInfo {
             is_packed: false,
+            entries: 0,
             newest: None,
             deleted: None,
             first: (length > 0).then(|| id(first)),
@@ -557,6 +558,7 @@ mod tests {
         fn info(&self) -> StreamInfo {
             StreamInfo {
                 is_packed: false,
+                entries: 0,
                 newest: None,
                 deleted: None,
                 first: self.entries.first().map(|n| id(*n)),

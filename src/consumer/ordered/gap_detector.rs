@@ -1,20 +1,24 @@
 //! Periodic checks for problems that reads do not reveal: missing entries, a recreated stream, a
 //! deleted position and a TTL on the stream.
+//!
+//! The first check of a connection has its own round trip. Later ones are sent with a read. If one of those finds a
+//! problem that affects the read, the lane cancels the read and repeats the check alone.
 
-use std::{mem, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use super::{
     committer::Committer,
     gap_check::{GapCheck, Observations, ReadPosition, check_gap},
+    stream_query::{QueryMode, QueryReplies, StreamQuery},
 };
 use crate::{
-    base::{CheckBackoff, LogThrottle, clock, log},
+    base::{CheckBackoff, Deadline, LogThrottle, clock, log},
     config::Commit,
     consumer::lane::{Control, Fetcher, Gap, GapCause, Interruption, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::Loss,
     net::commands::StreamInfo,
-    wire::{StreamId, decimal, resp},
+    wire::StreamId,
 };
 
 /// The interval between checks. A check also runs after connecting.
@@ -42,6 +46,7 @@ enum PositionValidity {
 
 /// The gap detection state of one lane.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct GapDetector {
     /// The time of the next check, on the coarse clock.
     due_ms: u64,
@@ -53,6 +58,8 @@ pub(super) struct GapDetector {
     checks_until_save: u32,
 
     validity: PositionValidity,
+    /// Whether the last check on this connection has succeeded with the script, so that the next can be sent with a read.
+    can_join_read: bool,
     /// Whether the server has changed since the last check.
     has_new_history: bool,
     /// Consecutive checks that broke the connection.
@@ -65,19 +72,10 @@ pub(super) struct GapDetector {
     deleted_throttle: LogThrottle,
 }
 
-struct CheckReplies {
-    info: Result<Option<StreamInfo>>,
-    /// The stream's TTL in milliseconds, if it has one.
-    ttl: Option<u64>,
-    /// Whether the stored position exists; `None` if not queried or unknown.
-    is_stored: Option<bool>,
-    /// The last saved stream info.
-    saved_info: Option<StreamInfo>,
-}
-
 impl GapDetector {
     /// Schedules an immediate check, because the new connection may be to a different server.
     pub(super) fn on_reconnect(&mut self) {
+        self.can_join_read = false;
         if self.failed_checks < MAX_FAILED_CHECKS {
             self.due_ms = 0;
             self.checks_until_save = 0;
@@ -132,8 +130,9 @@ impl GapDetector {
         committer: &mut Committer,
         has_unprocessed: bool,
     ) -> Result<()> {
+        self.can_join_read = false;
         let began_ms = clock::coarse_ms();
-        let results = match self.query_stream(&mut fetcher.io, control, committer) {
+        let (results, has_script) = match self.query_alone(&mut fetcher.io, control, committer) {
             Ok(results) => results,
             Err(e) => {
                 // Back off, so that a check that always breaks the connection cannot prevent
@@ -141,10 +140,7 @@ impl GapDetector {
                 let wait = CHECK_INTERVAL_MS << self.failed_checks.min(MAX_DOUBLINGS);
                 self.failed_checks += 1;
                 self.due_ms = clock::coarse_ms() + wait;
-                return Err(e
-                    .with_operation("check the stream")
-                    .with_outcome(Outcome::NotApplied)
-                    .with_key(control.key()));
+                return Err(check_error(control, e));
             }
         };
         self.failed_checks = 0;
@@ -154,8 +150,8 @@ impl GapDetector {
         match results.info.map(Option::unwrap_or_default) {
             Ok(now) => {
                 self.unavailable = false;
-                if self.last_info.is_some_and(|earlier| earlier != now) {
-                    committer.check_history(&mut fetcher.io, control)?;
+                if results.was_demoted {
+                    return Err(committer.leave_demoted_server(&mut fetcher.io, control));
                 }
 
                 // The first read need not wait for a save if the saved info still describes this stream.
@@ -167,15 +163,10 @@ impl GapDetector {
                 }
 
                 self.last_info = self.last_info.or(results.saved_info);
-                self.apply_gap_check(
-                    fetcher,
-                    control,
-                    committer,
-                    &now,
-                    results.is_stored,
-                    has_unprocessed,
-                )?;
+                let found = self.compare(fetcher, committer, &now, results.is_stored);
+                self.apply_gap_check(fetcher, control, committer, &now, found, has_unprocessed)?;
                 self.save_stream_info(&mut fetcher.io, control, committer, &now);
+                self.can_join_read = has_script;
             }
             Err(e) if e.is_retryable() && e.kind() == ErrorKind::Server => {
                 self.due_ms = 0;
@@ -190,73 +181,103 @@ impl GapDetector {
         Ok(())
     }
 
-    /// Sends all queries in one round trip.
-    fn query_stream(
+    /// Sends all queries in one round trip. Also returns whether the server has accepted the script.
+    fn query_alone(
         &self,
         io: &mut LaneIo,
         control: &Control,
         committer: &mut Committer,
-    ) -> Result<CheckReplies> {
-        let store = committer.store();
-        let settings = control.settings();
-        let encode = |out: &mut Vec<u8>| {
-            StreamInfo::encode_without_bodies(out, control.key());
-            resp::encode_command(out, &[b"PTTL", control.key()]);
-            if settings.commit == Commit::Never {
-                return 2;
-            }
+    ) -> Result<(QueryReplies, bool)> {
+        let timeout = control.settings().read_timeout;
+        let deadline = Deadline::after(timeout);
+        let c = io.connection("check the stream")?;
+        let loads_info = self.validity != PositionValidity::Valid;
+        let mut query = StreamQuery::new(QueryMode::Alone { loads_info }, c.history_id());
 
-            store.encode_position_exists(out, control.partition());
-            if self.validity == PositionValidity::Valid {
-                return 3;
-            }
+        c.send_commands(deadline, |out| query.encode(out, control, committer))?;
+        let mut replies = query.receive(c, deadline)?;
 
-            store.encode_load_stream_info(out, control.partition());
-            4
-        };
-
-        let mut results = CheckReplies {
-            info: Ok(None),
-            ttl: None,
-            is_stored: None,
-            saved_info: None,
-        };
-        let connection = io.connection("check the stream")?;
-
-        connection
-            .exchange(settings.read_timeout, encode, |i, reply| {
-                let text = reply.contents();
-                let reply = reply.bytes();
-                match i {
-                    0 => results.info = StreamInfo::from_reply(reply),
-                    1 => results.ttl = decimal::parse(text), // PTTL is negative without a TTL.
-                    2 => results.is_stored = decimal::parse(text).map(|n| n != 0),
-                    _ => results.saved_info = StreamInfo::parse(text),
-                }
-
-                Ok(())
-            })
-            .map_err(|e| control.error_at(control.key(), e))?;
-
-        results.info = StreamInfo::fetch_if_rejected(
-            results.info,
-            connection,
-            control.key(),
-            settings.read_timeout,
-        )?;
-        Ok(results)
+        let has_script = replies.info.is_ok();
+        replies.info = StreamInfo::fetch_if_rejected(replies.info, c, control.key(), timeout)?;
+        Ok((replies, has_script))
     }
 
-    /// Runs the gap check and acts on its result.
-    fn apply_gap_check(
+    /// Returns the check to send with the next read, or `None` if it needs its own round trip.
+    #[cold]
+    pub(super) fn plan_with_read(
+        &self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        committer: &Committer,
+    ) -> Result<Option<StreamQuery>> {
+        let history = fetcher.io.connection("check the stream")?.history_id();
+        if !self.can_join_read || committer.lacks_checkpoint(control, history) {
+            return Ok(None);
+        }
+
+        let cursor = fetcher.cursor();
+        let mode = QueryMode::WithRead {
+            known: self.last_info.filter(|info| info.is_valid_position(cursor)),
+            to_save: self.last_info.filter(|_| self.checks_until_save == 0),
+        };
+        Ok(Some(StreamQuery::new(mode, history)))
+    }
+
+    /// Receives and applies a check that was sent with the outstanding read, without waiting for that read. Returns
+    /// `false` after it has cancelled the read. The next check is then due, and is sent alone.
+    #[cold]
+    pub(super) fn receive(
         &mut self,
+        query: &StreamQuery,
         fetcher: &mut Fetcher,
         control: &Control,
         committer: &mut Committer,
+        has_unprocessed: bool,
+    ) -> Result<bool> {
+        self.can_join_read = false;
+        let deadline = Deadline::after(control.settings().read_timeout);
+        let c = fetcher.io.connection("check the stream")?;
+        let replies = query.receive(c, deadline).map_err(|e| {
+            fetcher.io.cancel_read();
+            check_error(control, e)
+        })?;
+        if replies.was_demoted {
+            return Err(committer.leave_demoted_server(&mut fetcher.io, control));
+        }
+
+        // The read usually fails with the same error, which keeps the connection. The check remains due.
+        let Ok(info) = replies.info else {
+            return Ok(true);
+        };
+
+        let now = info.unwrap_or_default();
+        let found = self.compare(fetcher, committer, &now, replies.is_stored);
+        if affects_read(&replies, found, fetcher.cursor()) {
+            fetcher.io.end_idle();
+            fetcher.io.cancel_read();
+            return Ok(false);
+        }
+
+        self.schedule_next(query.began_ms);
+        self.check_ttl(control, replies.ttl);
+        self.checks_until_save = self.checks_until_save.checked_sub(1).unwrap_or(SAVE_EVERY);
+        if let (Some(checkpoint), Some(Ok(id))) = (committer.checkpoint(), replies.checkpoint) {
+            checkpoint.confirm_update(id);
+        }
+
+        self.apply_gap_check(fetcher, control, committer, &now, found, has_unprocessed)?;
+        self.can_join_read = true;
+        Ok(true)
+    }
+
+    /// Compares the cursor with the state of the stream.
+    fn compare(
+        &self,
+        fetcher: &Fetcher,
+        committer: &Committer,
         now: &StreamInfo,
         is_stored: Option<bool>,
-        has_unprocessed: bool,
-    ) -> Result<()> {
+    ) -> GapCheck {
         let position = ReadPosition {
             id: fetcher.cursor(),
             ordinal: committer.base(),
@@ -265,19 +286,34 @@ impl GapDetector {
             previous: self.last_info,
             read_here: self.validity == PositionValidity::Valid,
             position_lost: is_stored == Some(false),
-            has_new_history: mem::take(&mut self.has_new_history),
+            has_new_history: self.has_new_history,
         };
-        match check_gap(position, now, &observed) {
+        check_gap(position, now, &observed)
+    }
+
+    /// Acts on the result of a comparison.
+    fn apply_gap_check(
+        &mut self,
+        fetcher: &mut Fetcher,
+        control: &Control,
+        committer: &mut Committer,
+        now: &StreamInfo,
+        found: GapCheck,
+        has_unprocessed: bool,
+    ) -> Result<()> {
+        let cursor = fetcher.cursor();
+        self.has_new_history = false;
+        match found {
             GapCheck::NoGap(ordinal) => {
                 let learned = committer.base().is_none() && ordinal.is_some();
-                let starts_late = learned && position.id == StreamId::MIN && now.removed > 0;
+                let starts_late = learned && cursor == StreamId::MIN && now.removed > 0;
 
-                if position.id == StreamId::MIN {
+                if cursor == StreamId::MIN {
                     control.spec().missing_history.store(now.removed, Relaxed);
                 }
 
                 // A consumer that was reset to the start has seen the stream before.
-                if starts_late && observed.previous.is_none() && !control.env().is_live() {
+                if starts_late && self.last_info.is_none() && !control.env().is_live() {
                     let spec = control.spec();
                     let trims = &control.env().trims;
                     trims.report_trimmed_before_start(
@@ -297,7 +333,7 @@ impl GapDetector {
                 committer.set_base(control, ordinal);
                 if learned && !has_unprocessed {
                     // The flusher commits the ordinal later; delivery need not wait.
-                    committer.set(position.id, ordinal);
+                    committer.set(cursor, ordinal);
                 }
             }
             GapCheck::Gap {
@@ -310,7 +346,7 @@ impl GapDetector {
                 if at.id < committer.position().id {
                     committer.rewind(&mut fetcher.io, control, at)?;
                 }
-                if at.id < position.id && has_unprocessed {
+                if at.id < cursor && has_unprocessed {
                     control.spec().history.truncate(at.id);
                     control.interrupt(Interruption::StreamReplaced);
                 }
@@ -320,7 +356,7 @@ impl GapDetector {
                     topic: control.spec().topic.clone(),
                     consumer: control.spec().consumer.clone(),
                     partition: control.partition(),
-                    position: position.id,
+                    position: cursor,
                     first,
                     lost,
                     cause,
@@ -333,7 +369,7 @@ impl GapDetector {
                 }
 
                 committer.set_base(control, at.ordinal);
-                if at.id != position.id {
+                if at.id != cursor {
                     fetcher.move_to(at.id);
                     if !has_unprocessed {
                         committer.advance(at.id, at.ordinal);
@@ -343,7 +379,7 @@ impl GapDetector {
             GapCheck::Ahead => {
                 self.validity = PositionValidity::Ahead;
                 self.due_ms = 0;
-                return Err(control.position_ahead_error(position.id, now.last));
+                return Err(control.position_ahead_error(cursor, now.last));
             }
         }
 
@@ -420,4 +456,22 @@ impl GapDetector {
             );
         }
     }
+}
+
+/// Returns `true` if a check calls for another request or another cursor.
+fn affects_read(replies: &QueryReplies, found: GapCheck, cursor: StreamId) -> bool {
+    let keeps_cursor = match found {
+        GapCheck::NoGap(_) => true,
+        GapCheck::Gap { cause, at, .. } => cause == GapCause::Removed && at.id == cursor,
+        GapCheck::Ahead => false,
+    };
+
+    // An outdated checkpoint only causes more duplicates, so a temporary error is ignored.
+    let is_refused = matches!(&replies.checkpoint, Some(Err(e)) if !e.is_retryable());
+    !keeps_cursor || is_refused || replies.is_stored == Some(false)
+}
+
+fn check_error(control: &Control, e: Error) -> Error {
+    let e = e.with_operation("check the stream");
+    control.error_at(control.key(), e.with_outcome(Outcome::NotApplied))
 }

@@ -4,7 +4,7 @@
 //! - `committer`: a lane's position and its synchronous commits. `flusher` commits in the background.
 //! - `store`: the Redis commands that read and write positions. `checkpoint` copies them to the stream's node.
 //! - `start`: the first position of a partition. `resets` passes an operator's reset to the lane.
-//! - `gap_detector`: queries the stream for lost entries. `gap_check` interprets the replies.
+//! - `gap_detector`: checks the stream for lost entries. `stream_query` has its requests, and `gap_check` interprets them.
 //! - `crash_counts`: the deliveries that ended in a crash.
 //! - `replays`: delivers replayed dead letters.
 //! - `transactions`: runs a transactional handler. `mark` stores its progress with its effects.
@@ -26,6 +26,7 @@ mod replays;
 mod resets;
 mod start;
 mod store;
+mod stream_query;
 mod tracker;
 mod transactions;
 mod window;

@@ -109,25 +109,22 @@ fn resolve(
     } = store.load(connection, 0..partitions, env.timeout)?;
 
     let mut missing = Vec::new();
+    let mut new = Vec::new();
     let mut gone = Vec::new();
-    let mut starts = Vec::with_capacity(positions.len());
+    let mut starts = vec![ReadPosition::default(); positions.len()];
     for ((p, stored), key) in (0..).zip(positions).zip(streams) {
-        starts.push(match stored {
-            LoadedPosition::At(s) => s,
-            stored => {
-                if stored == LoadedPosition::Lost {
-                    gone.push(p);
-                }
-                let start = if known.is_some_and(|n| p >= n) {
-                    ADDED
-                } else {
-                    initial_position(connection, env, p, key)?
-                };
-                missing.push((p, start));
-                start
-            }
-        });
+        match stored {
+            LoadedPosition::At(start) => starts[p as usize] = start,
+            _ if known.is_some_and(|n| p >= n) => missing.push((p, ADDED)),
+            _ => new.push((p, &**key)),
+        }
+        if stored == LoadedPosition::Lost {
+            gone.push(p);
+        }
     }
+
+    let configured = configured_positions(connection, env, &new)?;
+    missing.extend(new.iter().map(|(p, _)| *p).zip(configured));
 
     if !gone.is_empty() {
         log::error!(
@@ -161,11 +158,18 @@ fn store_initial(
     let commands: Vec<_> = missing.iter().map(set_new).collect();
     let mut follow_up = Vec::new();
     let replies = write_despite_oom(connection, store.key(), &commands, timeout)?;
-    for ((p, start), new) in missing.iter_mut().zip(replies) {
-        let mut is_new = matches!(new, redis::Value::Int(1));
+    let is_new = |reply: &redis::Value| matches!(reply, redis::Value::Int(1));
+
+    let mut loaded = Vec::new();
+    if !replies.iter().all(is_new) {
+        let end = missing.iter().map(|(p, _)| p + 1).max().unwrap_or(0);
+        loaded = store.load(connection, 0..end, timeout)?.positions;
+    }
+
+    for ((p, start), reply) in missing.iter_mut().zip(&replies) {
+        let mut is_new = is_new(reply);
         if !is_new {
-            let loaded = store.load(connection, *p..*p + 1, timeout)?.positions[0];
-            if let LoadedPosition::At(stored) = loaded {
+            if let LoadedPosition::At(stored) = loaded[*p as usize] {
                 *start = stored;
             } else {
                 // Overwrite the corrupt value.
@@ -213,71 +217,93 @@ fn initial_positions(
         return Ok(given.chain(iter::repeat(ADDED)).take(count).collect());
     }
 
-    (0..)
-        .zip(streams)
-        .map(|(p, key)| initial_position(connection, env, p, key))
-        .collect()
+    let partitions: Vec<_> = (0..).zip(streams.iter().map(|key| &**key)).collect();
+    configured_positions(connection, env, &partitions)
 }
 
-/// Computes one start position, ignoring the stored position.
-fn initial_position(
+/// Computes the positions that `start_from` selects, given the numbers and keys of partitions.
+fn configured_positions(
     connection: &mut Connection,
     env: &ConsumerEnv,
-    partition: u32,
-    key: &[u8],
-) -> Result<ReadPosition> {
-    Ok(match env.settings.start_from {
+    partitions: &[(u32, &[u8])],
+) -> Result<Vec<ReadPosition>> {
+    let keys: Vec<_> = partitions.iter().map(|(_, key)| *key).collect();
+    match env.settings.start_from {
         StartFrom::Beginning => {
-            let ordinal = removed_baseline(connection, key, env.timeout)?;
-            if let Some(count @ 1..) = ordinal
-                && !env.is_live()
-            {
-                env.trims
-                    .report_trimmed_before_start(&env.topic, partition, &env.name, count);
+            let ordinals = removed_baselines(connection, &keys, env.timeout)?;
+            for ((partition, _), ordinal) in partitions.iter().zip(&ordinals) {
+                if let Some(count @ 1..) = *ordinal
+                    && !env.is_live()
+                {
+                    env.trims
+                        .report_trimmed_before_start(&env.topic, *partition, &env.name, count);
+                }
             }
-            ReadPosition {
-                id: StreamId::MIN,
-                ordinal,
-            }
+
+            let id = StreamId::MIN;
+            let start = |ordinal| ReadPosition { id, ordinal };
+            Ok(ordinals.into_iter().map(start).collect())
         }
         StartFrom::Now => {
-            let now = match StreamInfo::without_bodies(connection, key, env.timeout) {
-                Err(e) if e.is_wrong_type() => StreamInfo::default(), // The lane reports it.
-                now => now?,
+            let start = |info: Result<StreamInfo>| {
+                let now = match info {
+                    Err(e) if e.is_wrong_type() => StreamInfo::default(), // The lane reports it.
+                    now => now?,
+                };
+                Ok(ReadPosition {
+                    id: now.last,
+                    ordinal: Some(now.added),
+                })
             };
-            ReadPosition {
-                id: now.last,
-                ordinal: Some(now.added),
-            }
+            let infos = StreamInfo::each_without_bodies(connection, &keys, env.timeout)?;
+            infos.into_iter().map(start).collect()
         }
         StartFrom::Timestamp(time) => {
-            let mut id = StreamId::starting_at(time).before();
-            if env.key_names.is_existing(key) {
-                let info = StreamInfo::without_bodies(connection, key, env.timeout)?;
-                id = date_position(&env.key_names, key, &info, id)?;
+            let before = StreamId::starting_at(time).before();
+            let at = |id| ReadPosition { id, ordinal: None };
+            if !env.topic_settings.has_existing_streams() {
+                return Ok(vec![at(before); keys.len()]);
             }
-            ReadPosition { id, ordinal: None }
+
+            let infos = StreamInfo::each_without_bodies(connection, &keys, env.timeout)?;
+            let start = |(key, info): (_, Result<StreamInfo>)| {
+                date_position(&env.key_names, key, &info?, before).map(at)
+            };
+            keys.into_iter().zip(infos).map(start).collect()
         }
-    })
+    }
 }
 
-/// Returns the number of entries removed from an empty stream, as the baseline for gap detection.
+/// Returns the number of entries removed from each empty stream, as the baseline for gap detection.
 ///
 /// For a non-empty stream, the lane finds the baseline later. `XINFO STREAM` includes entries and
 /// could exceed the server's output limit, which must not prevent startup.
-fn removed_baseline(
+fn removed_baselines(
     connection: &mut Connection,
-    key: &[u8],
+    keys: &[&[u8]],
     timeout: Duration,
-) -> Result<Option<u64>> {
-    let gone = match commands::xlen(key).run(connection, timeout) {
-        Ok(0) => StreamInfo::fetch(connection, key, timeout).map(|info| Some(info.removed)),
-        Ok(_) => Ok(None),
-        Err(e) => Err(e),
+) -> Result<Vec<Option<u64>>> {
+    let lengths = commands::run_each(connection, keys.iter().map(commands::xlen), timeout)?;
+    let empty = keys
+        .iter()
+        .zip(&lengths)
+        .filter(|(_, n)| matches!(n, Ok(0)));
+    let empty: Vec<_> = empty.map(|(key, _)| key).collect();
+    let mut infos = StreamInfo::each_without_bodies(connection, &empty, timeout)?.into_iter();
+
+    let baseline = |length: Result<u64>| {
+        let info = length.and_then(|n| {
+            if n == 0 {
+                infos.next().transpose()
+            } else {
+                Ok(None)
+            }
+        });
+        match info {
+            // Reading still works if these commands are denied.
+            Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(None),
+            info => Ok(info?.map(|info| info.removed)),
+        }
     };
-    match gone {
-        // Reading still works if these commands are denied.
-        Err(e) if e.is_connection_reusable() && !e.is_retryable() => Ok(None),
-        gone => gone,
-    }
+    lengths.into_iter().map(baseline).collect()
 }

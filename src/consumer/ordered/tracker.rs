@@ -154,15 +154,61 @@ impl PositionTracker {
                 .gaps
                 .check(fetcher, control, &mut self.committer, has_unprocessed);
 
+        self.update_window_end(fetcher);
+        checked?;
+        self.update_mark(control, fetcher.cursor() < cursor)?;
+        self.committer.save_checkpoint(&mut fetcher.io, control)
+    }
+
+    /// Passes the cursor and its ordinal to the window, after a check may have changed them.
+    fn update_window_end(&self, fetcher: &Fetcher) {
         if let Some(window) = &self.window {
             let id = fetcher.cursor();
             let ordinal = self.committer.base();
             window.set_end(ReadPosition { id, ordinal });
         }
+    }
 
-        checked?;
-        self.update_mark(control, fetcher.cursor() < cursor)?;
-        self.committer.save_checkpoint(&mut fetcher.io, control)
+    /// Reads, with the pending commit and any check that is due in the same write. Returns `None` if the check has
+    /// cancelled the read.
+    fn read(
+        &mut self,
+        fetcher: &mut Fetcher,
+        batch: &mut FetchedBatch,
+        control: &Control,
+    ) -> Result<Option<FetchResult>> {
+        let mut check = None;
+        if !fetcher.io.is_outstanding() && self.session.gaps.is_due() {
+            let gaps = &self.session.gaps;
+            check = gaps.plan_with_read(fetcher, control, &self.committer)?;
+            if check.is_none() {
+                self.check_stream(fetcher, control)?;
+            }
+        }
+        self.update_mark(control, false)?;
+
+        fetcher.set_max_block(self.max_block(control));
+        let commits = self
+            .committer
+            .request_read(fetcher, control, |out, committer| {
+                if let Some(check) = &mut check {
+                    check.encode(out, control, committer);
+                }
+            })?;
+
+        if let Some(check) = &check {
+            let has_unprocessed = self.has_unprocessed();
+            let committer = &mut self.committer;
+            let gaps = &mut self.session.gaps;
+            if !gaps.receive(check, fetcher, control, committer, has_unprocessed)? {
+                return Ok(None);
+            }
+            self.update_window_end(fetcher);
+        }
+
+        self.committer
+            .receive_read(fetcher, batch, control, commits)
+            .map(Some)
     }
 
     /// Limits `BLOCK` if the lane has other work between its reads.
@@ -337,13 +383,10 @@ impl Reader for PositionTracker {
         if self.committer.needs_separate_commit(control) {
             self.committer.commit(&mut fetcher.io, control)?;
         }
-        if !fetcher.io.is_outstanding() && self.session.gaps.is_due() {
-            self.check_stream(fetcher, control)?;
-        }
-        self.update_mark(control, false)?;
 
-        fetcher.set_max_block(self.max_block(control));
-        let fetched = self.committer.commit_and_read(fetcher, batch, control)?;
+        let Some(fetched) = self.read(fetcher, batch, control)? else {
+            return self.fetch(fetcher, batch, control); // Repeats the check alone, on a new connection.
+        };
         let FetchResult::Entries { full } = fetched else {
             if !self.follows_crash() || !self.has_unprocessed() {
                 // An earlier crash cannot have been in a later message.
@@ -361,7 +404,7 @@ impl Reader for PositionTracker {
             }
         }
 
-        // The other requests need a connection with no outstanding read.
+        // A prefetch carries no check, and the other requests need a connection with no outstanding read.
         let prefetch = full
             && control.settings().reads_ahead()
             && !self.follows_crash()

@@ -24,8 +24,9 @@ pub(crate) fn check_shared_group(
     streams: &[Box<[u8]>],
     timeout: Duration,
 ) -> Result<()> {
-    for stream in streams {
-        let members = commands::xinfo_consumers(stream, group).run(connection, timeout)?;
+    let requests = streams.iter().map(|s| commands::xinfo_consumers(s, group));
+    let members = commands::run_all(connection, requests, timeout)?;
+    for (stream, members) in streams.iter().zip(members) {
         let Some(member) = members.iter().find(|m| !is_streamlane_member(&m.name)) else {
             continue;
         };

@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use super::{
     checkpoint::{GroupCheckpoint, GroupStart, checkpoint_fields, missed_field},
-    context::GroupContext,
+    context::{GroupContext, LaneStream},
     in_flight::InFlight,
     missing_group::MissingGroup,
 };
@@ -21,8 +21,8 @@ use crate::{
     },
     net::{
         Connection,
-        commands::{self, StreamInfo},
-        scripts::write_despite_oom,
+        commands::{self, Pipeline, Request, StreamInfo},
+        scripts::{write_despite_oom, write_each_despite_oom},
     },
     services::ConsumerEnv,
     topic::date_position,
@@ -39,7 +39,15 @@ pub(crate) fn create_group(
     timeout: Duration,
 ) -> Result<bool> {
     let cmd = commands::xgroup_create(stream, group, &start.text()).into_cmd();
-    match write_despite_oom(connection, stream, &[cmd], timeout) {
+    is_created(
+        stream,
+        write_despite_oom(connection, stream, &[cmd], timeout),
+    )
+}
+
+/// Interprets the reply to `XGROUP CREATE`.
+fn is_created<T>(stream: &[u8], reply: Result<T>) -> Result<bool> {
+    match reply {
         Ok(_) => Ok(true),
         Err(e) if e.server_code() == Some("BUSYGROUP") => Ok(false),
         Err(e) => Err(e
@@ -49,7 +57,7 @@ pub(crate) fn create_group(
 }
 
 /// Creates the group on all partitions and the retry stream, restoring lost groups from their
-/// checkpoints. Blocks for a few round trips per stream.
+/// checkpoints. Blocks for a few round trips.
 pub(crate) fn create_groups(
     group: &GroupContext,
     connection: &mut Connection,
@@ -63,39 +71,23 @@ pub(crate) fn create_groups(
     let all = (0..)
         .map(LaneId::Partition)
         .zip(streams.iter().map(|s| &**s));
-    for (lane, stream) in all.chain([(LaneId::Retry, group.env.keys.retries.as_bytes())]) {
-        // An earlier run of this consumer in this process already reported its losses.
-        let reset = commands::hdel(
-            group.checkpoints_key(stream),
-            missed_field(lane, &group.env.member),
-        );
-        match reset.run(connection, group.env.timeout) {
-            // The lane restores the group if it is missing when the node is back.
-            Err(e) if e.is_node_failure() && lane.partition() < known => continue,
-            reset => reset?,
-        }
+    let all = all.chain([(LaneId::Retry, group.env.keys.retries.as_bytes())]);
+    let all: Vec<_> = all
+        .map(|(lane, stream)| LaneStream { lane, stream })
+        .collect();
 
-        let info = match StreamInfo::without_bodies(connection, stream, group.env.timeout) {
-            Err(e) if e.is_wrong_type() => {
-                defer_group(group, connection, lane, stream)?;
-                continue;
+    match ensure_groups(group, connection, &all, known) {
+        // One unreachable cluster node fails a whole pipeline.
+        Err(e) if e.is_node_failure() && known.is_some() => {
+            for source in all {
+                match ensure_groups(group, connection, &[source], known) {
+                    // The lane restores the group if it is missing when the node is back.
+                    Err(e) if e.is_node_failure() && source.lane.partition() < known => {}
+                    result => result?,
+                }
             }
-            info => info?,
-        };
-
-        if let Some(RecreatedGroup {
-            after,
-            reason,
-            checkpoint: Some(checkpoint),
-        }) = recreate_group(connection, group, lane, stream, &info, known, None)?
-        {
-            let how =
-                format!("while no member was running and was recreated after {after}, {reason}");
-            let key = stream.escape_ascii();
-            let name = &group.env.name;
-            let context = format_args!("key={key} group={name:?} {checkpoint}");
-            report_loss(Loss::Group(&how), None, context);
         }
+        result => result?,
     }
 
     let partitions = streams.len() as u32;
@@ -107,16 +99,88 @@ pub(crate) fn create_groups(
     Ok(())
 }
 
+/// Creates the group on those of `sources` that lack it. Blocks for one round trip if there are none.
+fn ensure_groups(
+    group: &GroupContext,
+    connection: &mut Connection,
+    sources: &[LaneStream<'_>],
+    known: Option<u32>,
+) -> Result<()> {
+    let timeout = group.env.timeout;
+    let missing = find_missing_groups(group, connection, sources)?;
+    let streams: Vec<_> = missing.iter().map(|(source, _)| source.stream).collect();
+    let infos = StreamInfo::each_without_bodies(connection, &streams, timeout)?;
+
+    let mut plans = Vec::new();
+    for ((source, stored), info) in missing.into_iter().zip(infos) {
+        match info {
+            Err(e) if e.is_wrong_type() => defer_group(group, connection, source)?,
+            info => plans.push(GroupPlan::new(group, source, &info?, stored, known, None)?),
+        }
+    }
+
+    // Report every group that was created before failing, because the next attempt will not notice its loss.
+    let starts: Vec<_> = plans.iter().map(|plan| (plan.source, plan.start)).collect();
+    let results = create_lane_groups(group, connection, &starts)?;
+    for (plan, result) in plans.iter().zip(&results) {
+        if matches!(result, Ok(true)) {
+            plan.record_gaps(group);
+            plan.report_at_start(group);
+        }
+    }
+    results.into_iter().try_for_each(|result| result.map(drop))
+}
+
+/// The value of a [checkpoint](GroupCheckpoint) field.
+type StoredCheckpoint = Option<Vec<u8>>;
+
+fn read_checkpoint(group: &GroupContext, source: LaneStream<'_>) -> Request<StoredCheckpoint> {
+    let [field, _] = checkpoint_fields(source.lane);
+    commands::hget(group.checkpoints_key(source.stream), field)
+}
+
+/// Returns the streams that may lack the group, with their checkpoints. Also clears this member's loss counters, which an
+/// earlier run of this consumer in this process has reported.
+fn find_missing_groups<'a>(
+    group: &GroupContext,
+    connection: &mut Connection,
+    sources: &[LaneStream<'a>],
+) -> Result<Vec<(LaneStream<'a>, StoredCheckpoint)>> {
+    let env = &group.env;
+    let clear = |source: &LaneStream<'_>| {
+        let field = missed_field(source.lane, &env.member);
+        commands::hdel(group.checkpoints_key(source.stream), field)
+    };
+    let list_groups = |source: &LaneStream<'_>| commands::xinfo_groups(source.stream);
+    let load = |source: &LaneStream<'_>| read_checkpoint(group, *source);
+    let requests: (Vec<_>, Vec<_>, Vec<_>) = (
+        sources.iter().map(clear).collect(),
+        sources.iter().map(list_groups).collect(),
+        sources.iter().map(load).collect(),
+    );
+    let (cleared, groups, checkpoints) = requests.run(connection, env.timeout)?;
+    cleared.into_iter().collect::<Result<()>>()?;
+
+    let mut missing = Vec::new();
+    for ((source, groups), stored) in sources.iter().zip(groups).zip(checkpoints) {
+        // After an error, the creation reports the cause.
+        let exists = groups.is_ok_and(|all| all.iter().any(|g| *g.name == *env.name.as_bytes()));
+        if !exists {
+            missing.push((*source, stored?));
+        }
+    }
+    Ok(missing)
+}
+
 /// Leaves a key that is not a stream to its lane, which reports it. Once the key is a stream, all its entries are newer
 /// than the consumer's start, so the lane creates the group at the beginning.
 fn defer_group(
     group: &GroupContext,
     connection: &mut Connection,
-    lane: LaneId,
-    stream: &[u8],
+    source: LaneStream<'_>,
 ) -> Result<()> {
-    let key = group.checkpoints_key(stream);
-    let [field, _] = checkpoint_fields(lane);
+    let key = group.checkpoints_key(source.stream);
+    let [field, _] = checkpoint_fields(source.lane);
     let checkpoint = GroupCheckpoint::new(None, StreamId::MIN);
     let start = commands::hset(&key, (field, checkpoint.encode()));
     write_despite_oom(
@@ -142,8 +206,10 @@ pub(crate) fn reject_other_groups(
     connection: &mut Connection,
     streams: &[Box<[u8]>],
 ) -> Result<()> {
-    for stream in streams {
-        let groups = match commands::xinfo_groups(stream).run(connection, env.timeout) {
+    let requests = streams.iter().map(commands::xinfo_groups);
+    let groups = commands::run_each(connection, requests, env.timeout)?;
+    for (stream, groups) in streams.iter().zip(groups) {
+        let groups = match groups {
             Err(e) if e.is_wrong_type() => continue,
             groups => groups?,
         };
@@ -169,119 +235,167 @@ pub(crate) fn create_groups_for_added(
     connection: &mut Connection,
     added: Range<u32>,
 ) -> Result<()> {
-    for partition in added {
-        let stream = group.env.stream_key(partition).into_bytes();
+    let streams: Vec<_> = added.clone().map(|p| group.env.stream_key(p)).collect();
+    let start = |(partition, stream)| {
         let lane = LaneId::Partition(partition);
-        match create_lane_group(group, connection, lane, &stream, GroupStart::Beginning) {
-            Err(e) if e.is_wrong_type() => defer_group(group, connection, lane, &stream)?,
-            Err(e) => return Err(e),
-            Ok(_) => {}
+        (LaneStream { lane, stream }, GroupStart::Beginning)
+    };
+    let starts: Vec<_> = added
+        .zip(streams.iter().map(String::as_bytes))
+        .map(start)
+        .collect();
+
+    let results = create_lane_groups(group, connection, &starts)?;
+    for ((source, _), result) in starts.into_iter().zip(results) {
+        match result {
+            Err(e) if e.is_wrong_type() => defer_group(group, connection, source)?,
+            result => _ = result?,
         }
     }
     Ok(())
 }
 
-/// Creates the group on a lane's stream. Returns `false` if it exists.
-fn create_lane_group(
+/// Creates the group on the streams of lanes. A result is `false` if the group exists. Blocks for at most two round trips.
+fn create_lane_groups(
     group: &GroupContext,
     connection: &mut Connection,
-    lane: LaneId,
-    stream: &[u8],
+    starts: &[(LaneStream<'_>, GroupStart)],
+) -> Result<Vec<Result<bool>>> {
+    let env = &group.env;
+    let writes = starts.iter().map(|(source, start)| {
+        let create = commands::xgroup_create(source.stream, &env.name, &start.text());
+        (source.stream, create.into_cmd())
+    });
+    let replies = write_each_despite_oom(connection, writes, env.timeout)
+        .map_err(|e| e.with_operation("create the consumer group"))?;
+
+    let mut results = Vec::new();
+    let mut ordinals = Vec::new();
+    for ((source, start), reply) in starts.iter().zip(replies) {
+        let result = is_created(source.stream, reply);
+        if matches!(result, Ok(true)) && *start == GroupStart::Beginning {
+            let [_, field] = checkpoint_fields(source.lane);
+            let key = group.checkpoints_key(source.stream);
+            let set = commands::hset(&key, (field, format!("{} 0", StreamId::MIN)));
+            ordinals.push((key, set.into_cmd()));
+        }
+        results.push(result);
+    }
+
+    for reply in write_each_despite_oom(connection, ordinals, env.timeout)? {
+        reply?;
+    }
+    Ok(results)
+}
+
+/// Where a missing group is created.
+struct GroupPlan<'a> {
+    source: LaneStream<'a>,
+    missing: MissingGroup,
     start: GroupStart,
-) -> Result<bool> {
-    let created = create_group(
-        connection,
-        stream,
-        &group.env.name,
-        start,
-        group.env.timeout,
-    )?;
-    if created && start == GroupStart::Beginning {
-        let [_, count] = checkpoint_fields(lane);
-        let meta = &group.checkpoints_key(stream).into_bytes();
-        let checkpoint = commands::hset(meta, (count, format!("{} 0", StreamId::MIN)));
-        write_despite_oom(
-            connection,
-            meta,
-            &[checkpoint.into_cmd()],
-            group.env.timeout,
-        )?;
-    }
-
-    Ok(created)
-}
-
-struct RecreatedGroup {
-    /// Delivery resumes after this ID.
-    after: String,
     reason: &'static str,
-    /// The checkpoint used, if any.
-    checkpoint: Option<GroupCheckpoint>,
 }
 
-/// Creates a missing group at its checkpoint, so that messages may be redelivered but are not skipped.
-///
-/// `known` is the partition count at the consumer's last start. `last_read` is set for a running lane.
-/// Returns `None` if the group exists. Blocks for two round trips.
-fn recreate_group(
-    connection: &mut Connection,
-    group: &GroupContext,
-    lane: LaneId,
-    stream: &[u8],
-    info: &StreamInfo,
-    known: Option<u32>,
-    last_read: Option<StreamId>,
-) -> Result<Option<RecreatedGroup>> {
-    let stored = commands::hget(group.checkpoints_key(stream), &checkpoint_fields(lane)[0]);
-    let stored: Option<Vec<u8>> = stored.run(connection, group.env.timeout)?;
-    if stored.is_none() {
-        // The whole hash may be gone, including this member's loss counter.
-        group.reset_reported_losses(lane);
-    }
-    let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
+impl<'a> GroupPlan<'a> {
+    /// Chooses the group's checkpoint if there is one, so that messages may be redelivered but are not skipped.
+    ///
+    /// `known` is the partition count at the consumer's last start. `last_read` is set for a running lane.
+    fn new(
+        group: &GroupContext,
+        source: LaneStream<'a>,
+        info: &StreamInfo,
+        stored: StoredCheckpoint,
+        known: Option<u32>,
+        last_read: Option<StreamId>,
+    ) -> Result<Self> {
+        let lane = source.lane;
+        let stored = stored.and_then(|text| GroupCheckpoint::parse(&text));
 
-    // The stored checkpoint is replicated with its stream. The in-memory copy lacks the progress of other members.
-    let checkpoint = stored.or_else(|| group.checkpoint(lane));
-    let missing = MissingGroup {
-        lane,
-        stream: *info,
-        checkpoint,
-        start_from: GroupStart::from_settings(&group.env.settings),
-        known_partitions: known,
-        last_read,
-    };
+        // The stored checkpoint is replicated with its stream. The in-memory copy lacks the progress of other members.
+        let checkpoint = stored.or_else(|| group.checkpoint(lane));
+        let missing = MissingGroup {
+            lane,
+            stream: *info,
+            checkpoint,
+            start_from: GroupStart::from_settings(&group.env.settings),
+            known_partitions: known,
+            last_read,
+        };
 
-    let (mut start, reason) = missing.start();
-    if let GroupStart::After(id) = &mut start
-        && id.is_time_boundary()
-        && checkpoint.is_none()
-    {
-        // The IDs of an existing stream need not be times.
-        *id = date_position(&group.env.key_names, stream, info, *id)?;
-    }
+        let (mut start, reason) = missing.start();
+        if let GroupStart::After(id) = &mut start
+            && id.is_time_boundary()
+            && checkpoint.is_none()
+        {
+            // The IDs of an existing stream need not be times.
+            *id = date_position(&group.env.key_names, source.stream, info, *id)?;
+        }
 
-    let is_created = create_lane_group(group, connection, lane, stream, start)?;
-    if !is_created {
-        return Ok(None);
+        Ok(Self {
+            source,
+            missing,
+            start,
+            reason,
+        })
     }
 
-    // A lost retry stream is not a gap in a partition.
-    if let Some(partition) = lane.partition() {
-        if let Some(position) = missing.position_before_deletion() {
+    /// Records the gaps that the missing group reveals. Call it after creating the group.
+    fn record_gaps(&self, group: &GroupContext) {
+        // A lost retry stream is not a gap in a partition.
+        let Some(partition) = self.source.lane.partition() else {
+            return;
+        };
+
+        let info = &self.missing.stream;
+        if let Some(position) = self.missing.position_before_deletion() {
             group.record_deletion(partition, position, info.first);
         }
-        if missing.was_trimmed_before(start) {
+        if self.missing.was_trimmed_before(self.start) {
             let env = &group.env;
             env.trims
                 .report_trimmed_before_start(&env.topic, partition, &env.name, info.removed);
         }
     }
 
-    Ok(Some(RecreatedGroup {
-        after: start.text(),
-        reason,
-        checkpoint,
-    }))
+    /// Reports the loss of a group that a starting member has recreated. A group without a checkpoint is new.
+    fn report_at_start(&self, group: &GroupContext) {
+        let Some(checkpoint) = self.missing.checkpoint else {
+            return;
+        };
+
+        let after = self.start.text();
+        let reason = self.reason;
+        let how = format!("while no member was running and was recreated after {after}, {reason}");
+        let key = self.source.stream.escape_ascii();
+        let name = &group.env.name;
+        let context = format_args!("key={key} group={name:?} {checkpoint}");
+        report_loss(Loss::Group(&how), None, context);
+    }
+}
+
+/// Creates the missing group of a running lane. Returns `None` if the group exists. Blocks for two round trips.
+fn recreate_group<'a>(
+    connection: &mut Connection,
+    group: &GroupContext,
+    source: LaneStream<'a>,
+    info: &StreamInfo,
+    known: Option<u32>,
+    last_read: StreamId,
+) -> Result<Option<GroupPlan<'a>>> {
+    let stored = read_checkpoint(group, source).run(connection, group.env.timeout)?;
+    if stored.is_none() {
+        // The whole hash may be gone, including this member's loss counter.
+        group.reset_reported_losses(source.lane);
+    }
+
+    let plan = GroupPlan::new(group, source, info, stored, known, Some(last_read))?;
+    let mut results = create_lane_groups(group, connection, &[(source, plan.start)])?;
+    if !results.remove(0)? {
+        return Ok(None);
+    }
+
+    plan.record_gaps(group);
+    Ok(Some(plan))
 }
 
 /// Recreates the lost group and logs the consequences. Calls `on_attempt` if the group may have been recreated.
@@ -297,7 +411,8 @@ pub(super) fn recover_group(
     let info = StreamInfo::without_bodies(connection, key, group.env.timeout)?;
     let known = known_partitions(group, connection)?;
     let last_read = control.spec().history.last_id().unwrap_or_default();
-    let recreated = recreate_group(connection, group, lane, key, &info, known, Some(last_read));
+    let source = LaneStream { lane, stream: key };
+    let recreated = recreate_group(connection, group, source, &info, known, last_read);
     on_attempt(&info);
 
     let name = &group.env.name;
@@ -314,15 +429,13 @@ pub(super) fn recover_group(
         let how = format!("and may have been recreated: {error}");
         report_loss(Loss::Group(&how), Some(control.stats()), &context);
     }
-    let Some(RecreatedGroup {
-        after,
-        reason,
-        checkpoint,
-    }) = recreated?
-    else {
+    let Some(plan) = recreated? else {
         return Ok(()); // Another member recreated the group and logged it.
     };
 
+    let after = plan.start.text();
+    let reason = plan.reason;
+    let checkpoint = plan.missing.checkpoint;
     let progress = checkpoint.map_or("last_delivered=unknown".into(), |c| c.to_string());
     let how = format!(
         "and was recreated after {after}, {reason}; messages may be redelivered, or lost if the \

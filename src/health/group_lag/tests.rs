@@ -7,6 +7,7 @@ fn id(n: u64) -> StreamId {
 fn stream(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
     StreamInfo {
         is_packed: false,
+        entries: 0,
         first: (length > 0).then(|| id(first)),
         newest: (length > 0).then(|| id(last)),
         deleted: None,

@@ -20,6 +20,7 @@ fn at(ms: u64, ordinal: u64) -> Position {
 fn stream(first: u64, last: u64, length: u64) -> StreamInfo {
     StreamInfo {
         is_packed: false,
+        entries: 0,
         first: (length > 0).then(|| id(first)),
         newest: (length > 0).then(|| id(last)),
         deleted: None,

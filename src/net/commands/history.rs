@@ -8,10 +8,7 @@ use super::{request::request, stream::first_entry, stream_info::StreamInfo};
 use crate::{
     error::{ErrorKind, Result},
     net::{Connection, HistoryId, handshake::HISTORY_SECTIONS},
-    wire::{
-        StreamId,
-        resp::{self, Reply},
-    },
+    wire::{StreamId, resp},
 };
 
 /// The number of bytes that a fingerprint covers at each end of a long entry.
@@ -29,21 +26,11 @@ pub(crate) fn history_id(c: &mut Connection, timeout: Duration) -> Result<Histor
     Ok(id)
 }
 
-/// Returns `true` if the server has been a replica since [`history_id`] queried it. Does not allocate.
-pub(crate) fn was_demoted(c: &mut Connection, timeout: Duration) -> Result<bool> {
-    let Some(earlier @ HistoryId::Known(_)) = c.history_id() else {
-        return Ok(false);
-    };
-
-    let reply = c.request(timeout, |out| {
-        resp::encode_command(out, &[b"INFO", b"replication"]);
-    });
-    let Some(info) = if_available(reply.and_then(Reply::text))? else {
-        return Ok(false);
-    };
+/// Returns `true` if the `INFO replication` of a connection shows that its server has been a replica since it had the
+/// `earlier` history. Does not allocate.
+pub(crate) fn was_demoted(info: &[u8], earlier: HistoryId) -> bool {
     let info = str::from_utf8(info).unwrap_or_default();
-
-    Ok(HistoryId::after_role_change(info).is_some_and(|id| id.has_changed_from(earlier)))
+    HistoryId::after_role_change(info).is_some_and(|id| id.has_changed_from(earlier))
 }
 
 /// Returns `true` if a reader may have received this server's entries from a demoted primary.

@@ -43,7 +43,7 @@ pub(crate) use self::{
         set, set_nx_get, strlen, unlink,
     },
     packed::{count_packed, length, read_packed, trim_packed},
-    request::{Pipeline, Request, is_group_missing, run_all, run_each},
+    request::{Pipeline, Request, is_group_missing, run_all, run_each, script},
     scan::{require_stable_slot, scan, scan_page},
     server::{
         MemoryInfo, client_kill, client_list, client_list_id, config_get, discard, info,

@@ -7,7 +7,7 @@ use redis::{Cmd, FromRedisValue, ToRedisArgs, Value};
 use crate::{
     base::Deadline,
     error::{Error, Result},
-    net::Connection,
+    net::{Connection, scripts::Script},
 };
 
 /// A parsed reply, or the message of a protocol error.
@@ -31,6 +31,15 @@ pub(super) fn request<T: FromRedisValue>(name: &str, args: impl ToRedisArgs) -> 
         parse: Box::new(|reply| redis::from_redis_value(reply).map_err(|e| e.to_string())),
         if_missing: None,
     }
+}
+
+/// Builds a call of a script that runs rarely. It sends the source, so it needs no second attempt and can be pipelined.
+pub(crate) fn script<T: FromRedisValue>(
+    script: &Script,
+    key: impl AsRef<[u8]>,
+    args: impl ToRedisArgs,
+) -> Request<T> {
+    request("EVAL", (script.text, 1, key.as_ref(), args))
 }
 
 impl<T: 'static> Request<T> {
@@ -171,6 +180,7 @@ macro_rules! impl_pipeline {
 impl_pipeline!(A 0, B 1);
 impl_pipeline!(A 0, B 1, C 2);
 impl_pipeline!(A 0, B 1, C 2, D 3);
+impl_pipeline!(A 0, B 1, C 2, D 3, E 4);
 
 /// Returns `true` if an error reply means that the group or its stream does not exist.
 pub(crate) fn is_group_missing(e: &Error) -> bool {

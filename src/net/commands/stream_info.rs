@@ -4,12 +4,18 @@ use std::{fmt, time::Duration};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    net::{Connection, scripts::STREAM_INFO},
+    net::{
+        Connection,
+        scripts::{EvalMode, STREAM_INFO},
+    },
     wire::{
-        StreamId, decimal, packed,
+        MAX_ID_BYTES, StreamId, decimal, packed,
         resp::{self, Cursor, Head, ParseError},
     },
 };
+
+/// The maximum number of streams per round trip. For each, the server copies two entries, which can be large.
+const MAX_PIPELINE: usize = 64;
 
 /// A snapshot of a stream's bounds and counters. The default describes a stream that never had
 /// entries. In a packed stream, all of them refer to messages instead of entries.
@@ -30,6 +36,8 @@ pub(crate) struct StreamInfo {
     pub(crate) removed: u64,
     /// Whether the oldest or newest entry is packed. Not persisted.
     pub(crate) is_packed: bool,
+    /// The number of entries, also in a packed stream. Not persisted.
+    pub(crate) entries: u64,
 }
 
 /// Returns `true` if `position` is at or after `end`, and is not ahead of the stream `key`. May block for one round trip.
@@ -175,6 +183,7 @@ impl StreamInfo {
         Ok(Self {
             first,
             is_packed,
+            entries: length,
             newest,
             deleted: deleted.filter(|id| *id > StreamId::MIN),
             last,
@@ -216,8 +225,47 @@ impl StreamInfo {
 
     /// Like [`Self::encode_request`], but a script strips the bodies of the first and last entry from the reply. They can
     /// exceed `client-output-buffer-limit`, in which case Redis closes the connection.
-    pub(crate) fn encode_without_bodies(out: &mut Vec<u8>, key: &[u8]) {
+    fn encode_without_bodies(out: &mut Vec<u8>, key: &[u8]) {
         resp::encode_command(out, &[b"EVAL", STREAM_INFO.text.as_bytes(), b"1", key]);
+    }
+
+    /// Like [`Self::encode_without_bodies`], but the server copies no entry if the stream still has those of `known`.
+    /// Pass the same value to [`Self::from_update`].
+    ///
+    /// This misses entries that were added and deleted again, so a reader must not pass a state that it has read beyond.
+    pub(crate) fn encode_update(out: &mut Vec<u8>, key: &[u8], known: Option<&Self>) {
+        let bounds = known.and_then(|known| Some((known.entries, known.first?, known.newest?)));
+        let Some((entries, first, newest)) = bounds else {
+            return Self::encode_without_bodies(out, key);
+        };
+
+        STREAM_INFO.begin(out, EvalMode::Eval, 1, 3);
+        resp::arg(out, key);
+        resp::arg_number(out, entries);
+        resp::arg(out, first.encode(&mut [0; MAX_ID_BYTES]));
+        resp::arg(out, newest.encode(&mut [0; MAX_ID_BYTES]));
+    }
+
+    /// Like [`Self::from_reply`], for [`Self::encode_update`].
+    pub(crate) fn from_update(reply: &[u8], known: Option<&Self>) -> Result<Option<Self>> {
+        match known {
+            Some(known) if reply == b":0\r\n" => Ok(Some(*known)),
+            _ => Self::from_reply(reply),
+        }
+    }
+
+    /// Like [`Self::without_bodies`], with the request of [`Self::encode_update`].
+    pub(crate) fn update(
+        connection: &mut Connection,
+        key: &[u8],
+        known: Option<&Self>,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let reply = connection.request(timeout, |out| Self::encode_update(out, key, known));
+        match reply.and_then(|reply| Self::from_update(reply.bytes(), known)) {
+            Err(e) if e.kind() == ErrorKind::Server => Self::fetch(connection, key, timeout),
+            info => info.map(Option::unwrap_or_default),
+        }
     }
 
     /// Like [`Self::fetch`], with a small reply. Falls back to plain `XINFO` if the server rejects the script.
@@ -236,6 +284,37 @@ impl StreamInfo {
         keys: &[K],
         timeout: Duration,
     ) -> Result<Vec<Option<Self>>> {
+        let infos = Self::run_scripts(connection, keys, timeout)?;
+        let infos: Result<_> = infos.into_iter().collect();
+        infos.or_else(|_| Self::fetch_all(connection, keys, timeout))
+    }
+
+    /// Like [`Self::without_bodies`], with one round trip per [`MAX_PIPELINE`] streams. The outer error is a connection
+    /// failure.
+    pub(crate) fn each_without_bodies<K: AsRef<[u8]>>(
+        connection: &mut Connection,
+        keys: &[K],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Self>>> {
+        let mut all = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(MAX_PIPELINE) {
+            let infos = Self::run_scripts(connection, keys, timeout)?;
+            for (key, info) in keys.iter().zip(infos) {
+                let info = info.map(Option::unwrap_or_default);
+                match info.or_else(|_| Self::fetch(connection, key.as_ref(), timeout)) {
+                    Err(e) if !e.is_connection_reusable() => return Err(e),
+                    info => all.push(info),
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    fn run_scripts<K: AsRef<[u8]>>(
+        connection: &mut Connection,
+        keys: &[K],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Option<Self>>>> {
         let encode = |out: &mut Vec<u8>| {
             for key in keys {
                 Self::encode_without_bodies(out, key.as_ref());
@@ -248,12 +327,10 @@ impl StreamInfo {
             infos.push(Self::from_reply(reply.bytes()));
             Ok(())
         })?;
-
-        let infos: Result<_> = infos.into_iter().collect();
-        infos.or_else(|_| Self::fetch_all(connection, keys, timeout))
+        Ok(infos)
     }
 
-    /// Takes the result of [`Self::encode_without_bodies`], and repeats the request as plain `XINFO` if the server has
+    /// Takes the result of [`Self::encode_update`], and repeats the request as plain `XINFO` if the server has
     /// rejected the script. The outer error is a connection failure.
     pub(crate) fn fetch_if_rejected(
         result: Result<Option<Self>>,
@@ -357,6 +434,7 @@ mod tests {
     fn info(first: u64, last: u64, added: u64, length: u64) -> StreamInfo {
         StreamInfo {
             is_packed: false,
+            entries: 0,
             first: (length > 0).then(|| StreamId::new(first, 0)),
             newest: None,
             deleted: None,
@@ -371,6 +449,7 @@ mod tests {
         let want = Some(StreamInfo {
             newest: Some(StreamId::new(8, 0)),
             deleted: Some(StreamId::new(6, 0)),
+            entries: 3,
             ..info(5, 9, 12, 3)
         });
         let entry = "*2\r\n$3\r\n5-0\r\n*2\r\n$1\r\nb\r\n$7\r\nentries\r\n";

@@ -67,7 +67,7 @@ pub(crate) struct WriteSocket {
 /// An authenticated connection with its database selected.
 ///
 /// Most code uses [`Self::call`], or [`Self::request`] and [`Self::exchange`] if it must not allocate.
-/// A lane reads into its arena with [`Self::recv`]. Do not mix them while a reply is outstanding.
+/// A lane reads into its arena with [`Self::recv`]. It may follow [`Self::read_reply`] within a pipeline.
 ///
 /// The time limit of a request is a [`Deadline`], or a `Duration` that starts with the call.
 pub(crate) struct Connection {
@@ -269,6 +269,9 @@ impl Connection {
         spin: Duration,
         timeout: Duration,
     ) -> Result<usize> {
+        if self.has_unread_data() {
+            return Ok(self.reader.take_bytes(buf));
+        }
         self.channel
             .recv(buf, spin, timeout, Deadline::after(timeout))
     }

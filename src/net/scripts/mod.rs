@@ -142,22 +142,47 @@ pub(crate) fn write_despite_oom(
     timeout: Duration,
 ) -> Result<Vec<Value>> {
     let replies = connection.pipeline(commands, timeout)?;
-    let retry = |(command, reply): (&Cmd, Result<Value>)| match reply {
-        Err(oom) if oom.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => {
-            let mut eval = RUN_DESPITE_OOM.command(EvalMode::Eval, key, NO_ARGS);
-            for arg in command.args_iter() {
-                if let Arg::Simple(arg) = arg {
-                    eval.arg(arg);
-                }
-            }
-            match connection.call(&eval, timeout) {
-                Err(e) if e.is_denied() => Err(oom),
-                reply => reply,
-            }
-        }
-        reply => reply,
-    };
+    let retry = |(command, reply)| retry_if_oom(connection, key, command, reply, timeout);
     commands.iter().zip(replies).map(retry).collect()
+}
+
+/// Like [`write_despite_oom`], for commands that each have their own key and result. The outer error is a connection
+/// failure.
+pub(crate) fn write_each_despite_oom<K: AsRef<[u8]>>(
+    connection: &mut Connection,
+    writes: impl IntoIterator<Item = (K, Cmd)>,
+    timeout: Duration,
+) -> Result<Vec<Result<Value>>> {
+    let (keys, commands): (Vec<_>, Vec<_>) = writes.into_iter().unzip();
+    let replies = connection.pipeline(&commands, timeout)?;
+    let retry = |((key, command), reply): ((&K, _), _)| {
+        retry_if_oom(connection, key.as_ref(), command, reply, timeout)
+    };
+    Ok(keys.iter().zip(&commands).zip(replies).map(retry).collect())
+}
+
+fn retry_if_oom(
+    connection: &mut Connection,
+    key: &[u8],
+    command: &Cmd,
+    reply: Result<Value>,
+    timeout: Duration,
+) -> Result<Value> {
+    let oom = match reply {
+        Err(e) if e.server_error_kind() == Some(ServerErrorKind::OutOfMemory) => e,
+        reply => return reply,
+    };
+
+    let mut eval = RUN_DESPITE_OOM.command(EvalMode::Eval, key, NO_ARGS);
+    for arg in command.args_iter() {
+        if let Arg::Simple(arg) = arg {
+            eval.arg(arg);
+        }
+    }
+    match connection.call(&eval, timeout) {
+        Err(e) if e.is_denied() => Err(oom),
+        reply => reply,
+    }
 }
 
 #[cfg(all(test, not(loom)))]

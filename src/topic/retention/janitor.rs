@@ -141,6 +141,8 @@ struct Work {
 #[derive(Default)]
 struct TopicState {
     settled: BTreeMap<u32, Settled>,
+    /// The streams at the last check of their age.
+    streams: BTreeMap<u32, StreamInfo>,
     /// The limits that `settled` applies to.
     limits: Option<RetentionLimits>,
     /// The partitions that this process trims, or `None` for all.
@@ -467,8 +469,10 @@ impl TopicState {
             let mut by_age = false;
             if let Some(limit) = self.work.age_limit {
                 let key = topic.stream(partition);
-                let info = StreamInfo::without_bodies(c, key.as_bytes(), timeout);
+                let known = self.streams.get(&partition);
+                let info = StreamInfo::update(c, key.as_bytes(), known, timeout);
                 let info = self.errors.check(info.map_err(|e| e.with_key(key)))?;
+                self.streams.insert(partition, info.unwrap_or_default());
                 by_age = info
                     .and_then(|info| info.first)
                     .is_some_and(|id| id < limit.cutoff);

@@ -43,9 +43,9 @@ fn two_messages(
             b"HGET" if args[1].starts_with(b"re:o:") => Reply::Nil,
             b"TIME" => Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")]),
             // The consumer registers.
-            b"EVALSHA" if args[3].starts_with(b"re:c:") => Reply::bulk(""),
+            b"EVAL" if args[3].starts_with(b"re:c:") => Reply::bulk(""),
             // Its metadata is stored, and its source ID is 1.
-            b"EVALSHA" if args[3] == meta.as_bytes() => Reply::Int(1),
+            b"EVAL" | b"EVALSHA" if args[3] == meta.as_bytes() => Reply::Int(1),
             _ if uses_lease(args) => owner_reply(args),
             b"HGETALL" | b"ZRANGE" => Reply::Array(Vec::new()),
             b"XREAD" if args.last().unwrap() == b"0-0" => {

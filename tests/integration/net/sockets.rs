@@ -213,9 +213,9 @@ fn scripted(read: impl Fn(usize) -> StubResponse + Send + 'static) -> Stub {
         b"HGET" if args[1].starts_with(b"re:o:") => StubResponse::Reply(Reply::Nil),
         b"TIME" => StubResponse::Reply(Reply::Array(vec![Reply::bulk("1"), Reply::bulk("1")])),
         // The consumer registers.
-        b"EVALSHA" if args[3].starts_with(b"re:c:") => StubResponse::Reply(Reply::bulk("")),
+        b"EVAL" if args[3].starts_with(b"re:c:") => StubResponse::Reply(Reply::bulk("")),
         // Its metadata is stored, and its source ID is 1.
-        b"EVALSHA" if args[3].starts_with(b"re:m:") => StubResponse::Reply(Reply::Int(1)),
+        b"EVAL" | b"EVALSHA" if args[3].starts_with(b"re:m:") => StubResponse::Reply(Reply::Int(1)),
         _ if uses_lease(args) => StubResponse::Reply(owner_reply(args)),
         b"HGETALL" | b"ZRANGE" => StubResponse::Reply(Reply::Array(Vec::new())),
         b"XREAD" => {
@@ -323,7 +323,7 @@ fn dead_link_is_detected_within_timeouts(Mode { delivery, .. }: Mode) {
 in_modes!(dead_link_is_detected_within_timeouts: ordered, work_queue, leased_queue);
 
 #[test]
-fn failed_command_between_reads_is_logged_as_a_read_error() {
+fn failed_check_is_logged_with_the_key_of_its_stream() {
     // The failover check of an ordered lane.
     let server = server();
     let topic = "between-reads";
@@ -334,13 +334,12 @@ fn failed_command_between_reads_is_logged_as_a_read_error() {
         (has_read && proxy::is_command(args, "INFO")).then_some(StubResponse::Close)
     });
     let streams = open(&front.url(), topic, 1);
-    let _consumer = recording(streams.consumer(topic).name("c"), &Seen::default())
-        .start()
-        .unwrap();
+    let builder = streams.consumer(topic).name("c").block_timeout(SHORT);
+    let _consumer = recording(builder, &Seen::default()).start().unwrap();
     wait_until("a read", || front.count("XREAD") > 0);
 
     publish(&open(&server.url(), topic, 1), topic, 0..1);
-    let operation = format!("read on {}", stream_key(topic, 0));
+    let operation = format!("check the stream on {}", stream_key(topic, 0));
     // The first failure of an outage is logged at debug level.
     let lines = wait_for_log(&["request failed, retrying", &operation]);
     assert!(!lines[0].contains("applied"), "{lines:?}");

@@ -1,0 +1,167 @@
+//! The requests and replies of one [check of a stream](super::gap_detector). Does not allocate.
+
+use smallvec::SmallVec;
+
+use super::committer::Committer;
+use crate::{
+    base::{Deadline, clock},
+    config::Commit,
+    consumer::lane::Control,
+    error::Result,
+    net::{
+        Connection, HistoryId,
+        commands::{StreamInfo, was_demoted},
+    },
+    wire::{
+        StreamId, decimal,
+        resp::{self, Reply},
+    },
+};
+
+/// How a check is sent.
+#[derive(Clone, Copy)]
+#[expect(clippy::large_enum_variant, reason = "a check must not allocate")]
+pub(super) enum QueryMode {
+    /// In its own round trip. Also loads the saved stream info if `loads_info`.
+    Alone { loads_info: bool },
+    /// Before a read in the same write, together with the writes that would follow a check that is sent alone.
+    WithRead {
+        /// The state of the stream, if it may be unchanged.
+        known: Option<StreamInfo>,
+        to_save: Option<StreamInfo>,
+    },
+}
+
+#[derive(Clone, Copy)]
+enum Command {
+    Stream,
+    Ttl,
+    Role(HistoryId),
+    PositionExists,
+    LoadInfo,
+    SaveInfo,
+    SaveCheckpoint(StreamId),
+}
+
+pub(super) struct StreamQuery {
+    mode: QueryMode,
+    /// The history of the connection.
+    history: Option<HistoryId>,
+    commands: SmallVec<[Command; 6]>,
+    /// When the query was encoded, on the coarse clock.
+    pub(super) began_ms: u64,
+}
+
+pub(super) struct QueryReplies {
+    pub(super) info: Result<Option<StreamInfo>>,
+    /// The stream's TTL in milliseconds, if it has one.
+    pub(super) ttl: Option<u64>,
+    /// Whether the server has been a replica since the connection was opened.
+    pub(super) was_demoted: bool,
+    /// Whether the stored position exists; `None` if not queried or unknown.
+    pub(super) is_stored: Option<bool>,
+    /// The last saved stream info.
+    pub(super) saved_info: Option<StreamInfo>,
+    /// The checkpoint that was stored, if one was sent.
+    pub(super) checkpoint: Option<Result<StreamId>>,
+}
+
+impl StreamQuery {
+    pub(super) fn new(mode: QueryMode, history: Option<HistoryId>) -> Self {
+        Self {
+            mode,
+            history,
+            commands: SmallVec::new(),
+            began_ms: 0,
+        }
+    }
+
+    fn known(&self) -> Option<&StreamInfo> {
+        match &self.mode {
+            QueryMode::WithRead { known, .. } => known.as_ref(),
+            QueryMode::Alone { .. } => None,
+        }
+    }
+
+    /// Appends the commands to `out`, and returns their number.
+    #[cold]
+    pub(super) fn encode(
+        &mut self,
+        out: &mut Vec<u8>,
+        control: &Control,
+        committer: &mut Committer,
+    ) -> usize {
+        self.began_ms = clock::coarse_ms();
+        StreamInfo::encode_update(out, control.key(), self.known());
+        resp::encode_command(out, &[b"PTTL", control.key()]);
+        self.commands.extend([Command::Stream, Command::Ttl]);
+
+        // After the stream, so that it reveals a failover that has changed the stream.
+        if let Some(history @ HistoryId::Known(_)) = self.history {
+            resp::encode_command(out, &[b"INFO", b"replication"]);
+            self.commands.push(Command::Role(history));
+        }
+
+        if control.settings().commit != Commit::Never {
+            self.encode_progress(out, control, committer);
+        }
+        self.commands.len()
+    }
+
+    fn encode_progress(&mut self, out: &mut Vec<u8>, control: &Control, committer: &mut Committer) {
+        let partition = control.partition();
+        let store = committer.store();
+        store.encode_position_exists(out, partition);
+        self.commands.push(Command::PositionExists);
+
+        match self.mode {
+            QueryMode::Alone { loads_info: false } => {}
+            QueryMode::Alone { loads_info: true } => {
+                store.encode_load_stream_info(out, partition);
+                self.commands.push(Command::LoadInfo);
+            }
+            QueryMode::WithRead { to_save, .. } => {
+                if let Some(info) = &to_save {
+                    store.encode_save_stream_info(out, partition, info);
+                    self.commands.push(Command::SaveInfo);
+                }
+
+                let id = committer.position().id;
+                if let Some(checkpoint) = committer.checkpoint()
+                    && checkpoint.encode_update(out, control, id)
+                {
+                    self.commands.push(Command::SaveCheckpoint(id));
+                }
+            }
+        }
+    }
+
+    /// Blocks for the replies. Redis sends them at once, even if a read that follows them blocks.
+    pub(super) fn receive(&self, c: &mut Connection, deadline: Deadline) -> Result<QueryReplies> {
+        let mut replies = QueryReplies {
+            info: Ok(None),
+            ttl: None,
+            was_demoted: false,
+            is_stored: None,
+            saved_info: None,
+            checkpoint: None,
+        };
+        for command in &self.commands {
+            self.parse(*command, c.read_reply(deadline)?, &mut replies);
+        }
+        Ok(replies)
+    }
+
+    fn parse(&self, command: Command, reply: Reply<'_>, replies: &mut QueryReplies) {
+        let text = reply.contents();
+        match command {
+            Command::Stream => replies.info = StreamInfo::from_update(reply.bytes(), self.known()),
+            Command::Ttl => replies.ttl = decimal::parse(text), // PTTL is negative without a TTL.
+            Command::Role(history) => replies.was_demoted = was_demoted(text, history),
+            Command::PositionExists => replies.is_stored = decimal::parse(text).map(|n| n != 0),
+            Command::LoadInfo => replies.saved_info = StreamInfo::parse(text),
+            Command::SaveInfo => {}
+            Command::SaveCheckpoint(id) => replies.checkpoint = Some(reply.check().map(|()| id)),
+        }
+    }
+}
