@@ -17,5 +17,6 @@ mod queue;
 mod rate_limit;
 mod reading;
 mod rebalance_hooks;
+mod round_trips;
 mod sharing;
 mod stop_errors;
