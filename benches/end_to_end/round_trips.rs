@@ -3,7 +3,10 @@
 //! On loopback, a needless round trip is too short to notice.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        atomic::{AtomicU64, Ordering::Relaxed},
+        mpsc,
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -136,6 +139,32 @@ const ROWS: [(&str, Situation); 17] = [
     ),
 ];
 
+type Measure = fn(&Options) -> BenchResult<f64>;
+
+/// These have no equivalent in the `redis` crate.
+const CONSUMER_ROWS: [(&str, Measure); 5] = [
+    (
+        "An ordered consumer (round trips of the slowest message)",
+        slowest_message,
+    ),
+    (
+        "`start` until the first message: ordered, 64 partitions (round trips)",
+        |_| first_message(Delivery::Ordered, 1),
+    ),
+    (
+        "`start` until the first message: a new ordered consumer (round trips)",
+        |_| first_message(Delivery::Ordered, 0),
+    ),
+    (
+        "`start` until the first message: work queue, 64 partitions (round trips)",
+        |_| first_message(Delivery::WorkQueue, 1),
+    ),
+    (
+        "`start` until the first message: a new work queue (round trips)",
+        |_| first_message(Delivery::WorkQueue, 0),
+    ),
+];
+
 type Call = Box<dyn Fn() -> BenchResult<()> + Sync>;
 
 /// Creates a handle for a URL, with a timeout for each call.
@@ -145,7 +174,9 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
     let options = &bench.options;
     let mut rows = ROWS.to_vec();
     rows.retain(|(label, _)| options.wants(TITLE, label));
-    if rows.is_empty() || options.tls || options.unix {
+    let mut consumer_rows = CONSUMER_ROWS.to_vec();
+    consumer_rows.retain(|(label, _)| options.wants(TITLE, label));
+    if rows.is_empty() && consumer_rows.is_empty() || options.tls || options.unix {
         return Ok(());
     }
 
@@ -159,6 +190,12 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
             theirs.push(run(options, situation, pooled_client)?);
         }
         println!("| {label} | {} | {} |", spread(&ours), spread(&theirs));
+    }
+
+    for (label, measure) in consumer_rows {
+        let ours = (0..options.rounds).map(|_| measure(options));
+        let ours = ours.collect::<BenchResult<Vec<_>>>()?;
+        println!("| {label} | {} | |", spread(&ours));
     }
     Ok(())
 }
@@ -238,6 +275,64 @@ fn run(options: &Options, situation: Situation, client: Client) -> BenchResult<f
             recovery_ms(&call, RESTART, || server.restart())
         }
     }
+}
+
+/// Publishes without a delay, several times per round trip, and returns the longest time until the handler's call.
+fn slowest_message(options: &Options) -> BenchResult<f64> {
+    const WARM_UP: u32 = 50;
+
+    let server = PrivateServer::builder().tcp().start()?;
+    let relay = SlowLink::to(&server, DELAY)?;
+    let publisher = Streams::open(settings(&server.url()))?.publisher(TOPIC)?;
+    let streams = Streams::open(settings(&relay.url()))?;
+    let (sender, calls) = mpsc::channel();
+    let builder = streams.consumer(TOPIC).name("reader");
+    let _consumer = builder
+        .handler(move |_| Ok(sender.send(Instant::now())?))
+        .start()?;
+    publisher.send(&Record::new(TYPE, BODY))?;
+    calls.recv_timeout(DEFAULT_TIMEOUT)?;
+
+    // By default, this takes longer than the interval between two gap checks.
+    let mut sent = Vec::new();
+    for _ in 0..WARM_UP + 10 * options.delayed_calls {
+        publisher.send(&Record::new(TYPE, BODY))?;
+        sent.push(Instant::now());
+        thread::sleep(DELAY / 4);
+    }
+
+    let mut waits = Vec::new();
+    for at in sent {
+        let called = calls.recv_timeout(DEFAULT_TIMEOUT)?;
+        waits.push(called.saturating_duration_since(at));
+    }
+    let slowest = waits.into_iter().skip(WARM_UP as usize).max();
+    Ok(slowest.unwrap_or_default().div_duration_f64(DELAY))
+}
+
+/// Returns the round trips from `start` to the first call, for a consumer that has had `earlier_starts`.
+fn first_message(delivery: Delivery, earlier_starts: u32) -> BenchResult<f64> {
+    let server = PrivateServer::builder().tcp().start()?;
+    let relay = SlowLink::to(&server, DELAY)?;
+    let open = |url: &str| {
+        let topic = TopicSettings::default().partitions(64);
+        Streams::open(settings(url).with_topic(TOPIC, topic))
+    };
+    let publisher = open(&server.url())?.publisher(TOPIC)?;
+
+    let mut took = Duration::ZERO;
+    for _ in 0..=earlier_starts {
+        publisher.send(&Record::new(TYPE, BODY).partition(0))?;
+        let streams = open(&relay.url())?;
+        let (sender, calls) = mpsc::channel();
+        let builder = streams.consumer(TOPIC).name("reader").delivery(delivery);
+        let builder = builder.handler(move |_| Ok(sender.send(Instant::now())?));
+
+        let start = Instant::now();
+        let _consumer = builder.start()?;
+        took = calls.recv_timeout(DEFAULT_TIMEOUT)? - start;
+    }
+    Ok(took.div_duration_f64(DELAY))
 }
 
 /// Returns the duration of a call, in units of the relay's delay.
