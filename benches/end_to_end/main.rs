@@ -37,6 +37,7 @@ mod scale;
 mod setup;
 mod slow_jobs;
 mod slow_link;
+mod timers;
 #[allow(unreachable_pub, clippy::unwrap_used)]
 #[path = "../../tests/support/tls.rs"]
 mod tls;
@@ -179,6 +180,7 @@ fn run() -> BenchResult<()> {
     overhead::measure(&bench)?;
     slow_jobs::measure(&bench)?;
     transactions::measure(&bench)?;
+    timers::measure(&bench)?;
     if bench.options.tls {
         return Ok(()); // The paced publisher reads replies from the raw socket.
     }

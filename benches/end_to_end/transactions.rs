@@ -42,7 +42,7 @@ pub(crate) fn measure(bench: &Bench) -> BenchResult<()> {
 }
 
 /// Opens a client whose `source` keeps all messages.
-fn open(settings: Settings, source: &str) -> BenchResult<Streams> {
+pub(crate) fn open(settings: Settings, source: &str) -> BenchResult<Streams> {
     let topic = |max_len| {
         let topic = TopicSettings::default().when_full(WhenFull::DropOldest);
         topic.partitions(1).max_len(max_len)
@@ -82,11 +82,7 @@ fn measure_wallet(bench: &Bench, accounts: u64) -> BenchResult<()> {
         let source = &format!("wallet-{accounts}-{}", delay.as_micros());
         let streams = &open(direct.clone().url(&url), source)?;
         let messages = bench.options.entries / 6;
-        let record = |n| Record::new(TYPE, &BODY[..]).key(format!("account-{}", n % accounts));
-        let records: Vec<_> = (0..messages).map(record).collect();
-        for id in streams.publisher(source)?.send_batch(&records) {
-            id?;
-        }
+        fill_wallet(streams, source, messages, accounts)?;
 
         let cases = vec![
             Case::baseline(labels[0], move || wallet_by_hand(&url, source, messages)),
@@ -147,12 +143,29 @@ fn wallet_by_hand(url: &str, source: &str, messages: u64) -> BenchResult<Vec<f64
 }
 
 fn wallet(streams: &Streams, source: &str, messages: u64) -> BenchResult<Vec<f64>> {
-    run(streams.consumer(source), messages, |m, tx| {
-        let balance = tx.get(WALLETS, m.key())?.unwrap_or(0) + 1;
-        tx.set(WALLETS, m.key(), &balance)?;
-        let receipt = Record::json(TYPE, &balance)?.key(m.key());
-        Ok(tx.send(OUTPUTS[0], &receipt)?)
-    })
+    run(streams.consumer(source), messages, pay)
+}
+
+pub(crate) fn pay(m: &Message<'_>, tx: &mut HandlerTransaction<'_>) -> HandlerResult {
+    let balance = tx.get(WALLETS, m.key())?.unwrap_or(0) + 1;
+    tx.set(WALLETS, m.key(), &balance)?;
+    let receipt = Record::json(TYPE, &balance)?.key(m.key());
+    Ok(tx.send(OUTPUTS[0], &receipt)?)
+}
+
+/// Publishes messages whose keys cycle through the accounts.
+pub(crate) fn fill_wallet(
+    streams: &Streams,
+    source: &str,
+    messages: u64,
+    accounts: u64,
+) -> BenchResult<()> {
+    let record = |n| Record::new(TYPE, &BODY[..]).key(format!("account-{}", n % accounts));
+    let records: Vec<_> = (0..messages).map(record).collect();
+    for id in streams.publisher(source)?.send_batch(&records) {
+        id?;
+    }
+    Ok(())
 }
 
 /// Each message causes one `HINCRBY` and two outputs.
@@ -210,7 +223,7 @@ fn transactional(streams: &Streams, messages: u64) -> BenchResult<Vec<f64>> {
 }
 
 /// Returns the rate between the first handler call and call number `messages`, rounded down to whole batches.
-fn run(
+pub(crate) fn run(
     builder: ConsumerBuilder,
     messages: u64,
     handle: fn(&Message<'_>, &mut HandlerTransaction<'_>) -> HandlerResult,
