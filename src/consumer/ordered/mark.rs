@@ -24,6 +24,8 @@ use crate::{
 const CHECK_INTERVAL_MS: u64 = 1000;
 
 /// The field `mark` of the mark's hash. The field `error` is set if the partition must not continue.
+///
+/// Stored as `<id> <replay> 0-0 <reset> <owner> [<ordinal>]`. The third word is reserved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Mark {
     /// All messages up to this ID are processed.
@@ -40,10 +42,11 @@ pub(super) struct Mark {
 impl Mark {
     fn parse(text: &[u8]) -> Option<Self> {
         let mut words = str::from_utf8(text).ok()?.split(' ');
-        let mut id = || StreamId::parse(words.next()?.as_bytes());
+        let mut next_id = || StreamId::parse(words.next()?.as_bytes());
+        let (id, replay, _reserved) = (next_id()?, next_id()?, next_id()?);
         Some(Self {
-            id: id()?,
-            replay: id()?,
+            id,
+            replay,
             reset: words.next()?.parse().ok()?,
             owner: words.next()?.parse().ok()?,
             ordinal: words.next().and_then(|n| n.parse().ok()),
@@ -83,7 +86,7 @@ impl fmt::Display for Mark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id;
         let replay = self.replay;
-        write!(f, "{id} {replay} {} {}", self.reset, self.owner)?;
+        write!(f, "{id} {replay} 0-0 {} {}", self.reset, self.owner)?;
         self.ordinal.map_or(Ok(()), |n| write!(f, " {n}"))
     }
 }
@@ -486,6 +489,16 @@ fn mark_changed(key: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_form_is_stable() {
+        for text in ["5-1 3-0 0-0 7 9", "5-1 3-0 0-0 7 9 12"] {
+            let mark = Mark::parse(text.as_bytes()).unwrap();
+            assert_eq!(mark.id, StreamId::new(5, 1));
+            assert_eq!((mark.reset, mark.owner), (7, 9));
+            assert_eq!(mark.to_string(), text);
+        }
+    }
 
     #[test]
     fn mark_takes_precedence_over_the_position_unless_it_has_missed_a_commit() {
