@@ -1,6 +1,6 @@
 //! What a crash of the process costs the messages that did not cause it, and how an operator recovers from one.
 
-use std::{env, process, thread};
+use std::{env, process, thread, time::Duration};
 
 use streamlane::{
     config::OnError,
@@ -17,6 +17,7 @@ use crate::support::{process::Process, round_trips::RoundTrips, *};
 const CHILD: &str = "STREAMLANE_POISONED_CONSUMER";
 const CHILD_LIMIT: &str = "STREAMLANE_POISONED_CONSUMER_LIMIT";
 const CRASH: i32 = 9;
+const SLOW: Duration = ms(600);
 
 /// In a child process: consumes until `poison` crashes the process or fails, and exits.
 fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilder) {
@@ -25,8 +26,18 @@ fn consume_if_child(mode: Mode, configure: fn(ConsumerBuilder) -> ConsumerBuilde
     let streams = Streams::open(Settings::default().url(url).instance_name("a")).unwrap();
     let limit = env::var(CHILD_LIMIT).unwrap().parse().unwrap();
     let builder = configure(mode.builder(&streams, topic).max_deliveries(limit));
-    let handler = |m: &Message<'_>| match m.body() {
+    let is_slow_running = Switch::default();
+    let handler = move |m: &Message<'_>| match m.body() {
         b"poison" => process::exit(CRASH),
+        b"slow" => {
+            is_slow_running.turn_on();
+            thread::sleep(SLOW);
+            Ok(())
+        }
+        b"poison beside slow" => {
+            testing::eventually(SLOW / 2, || is_slow_running.is_on());
+            process::exit(CRASH)
+        }
         b"block" => Err(LedgerDown).or_block(),
         _ => Ok(()),
     };
@@ -141,6 +152,25 @@ fn small_limit_costs_only_the_poison_message(mode: Mode) {
         let letters = case.dead_letters();
         let failed: Vec<_> = letters.iter().map(|letter| letter.first_id).collect();
         assert_eq!(failed, [ids[0]], "{limit}");
+    }
+}
+
+/// An ordered lane does not count a crash after its probation, but a queue, a replay or a newer lane does.
+#[test]
+fn slow_message_survives_a_poison_message_whose_first_crash_was_not_counted() {
+    consume_if_child(Mode::ORDERED, |b| b);
+    for limit in 4..=5 {
+        let case = Case::new(Mode::ORDERED, 2);
+        let poison = case.publish(0, &["poison beside slow"])[0];
+        let slow = case.publish(1, &["slow"])[0];
+        let meta = format!("{}:meta", positions_key(&case.topic));
+        let record = format!("0-0 {slow} 1");
+        run_command(&case.server, &["HSET", &meta, "1:deliveries", &record]);
+
+        count_crashes_with_limit(&case, 8, limit);
+        let letters = case.dead_letters().into_iter();
+        let failed: Vec<_> = letters.map(|l| (l.partition, l.first_id)).collect();
+        assert_eq!(failed, [(0, poison)], "{limit}");
     }
 }
 

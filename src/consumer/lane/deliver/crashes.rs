@@ -32,7 +32,14 @@ const SHARED_CRASHES: u32 = 2;
 
 /// Returns the number of unfinished deliveries from which a message is a suspect. Its last delivery is always isolated.
 pub(crate) fn suspicion_threshold(settings: &ResolvedSettings) -> u32 {
-    (SHARED_CRASHES + 1).min(settings.max_deliveries.wrapping_sub(1)) // 0 means no limit.
+    let last = settings.max_deliveries.wrapping_sub(1); // 0 means no limit.
+
+    // An ordered lane may not count the first crash, so the messages beside its poison message need one spare delivery.
+    if last > SHARED_CRASHES + 1 {
+        SHARED_CRASHES + 1
+    } else {
+        last.min(SHARED_CRASHES)
+    }
 }
 
 /// Returns the number of unfinished deliveries from which each call of a message is counted, instead of its read.
