@@ -11,7 +11,7 @@ use std::{
 use streamlane::{
     admin::{consumers::SkipState, dead_letters::DeadLetterReason},
     config::OnError,
-    consumer::LaneState,
+    consumer::{ConsumerBuilder, LaneState},
     health::{Cause, Status},
     testing::{Direction, Disposition::*, Fault, Relay},
     *,
@@ -388,6 +388,18 @@ pub fn full_dead_letter_stream_blocks_until_there_is_room(mode: Mode) {
     let stored = first.into_iter().chain(case.dead_letters());
     assert_eq!(sorted(stored.map(|l| l.first_id).collect()), ids);
     assert_eq!(case.calls.len(), 5);
+}
+
+pub fn largest_limit_of_dead_letters_is_accepted(mode: Mode) {
+    for evicts in [false, true] {
+        let case = Case::new(mode, 1);
+        case.publish(0, &["dead"]);
+        let configure = |builder: ConsumerBuilder| {
+            let builder = builder.dead_letters_max_len(1_000_000_000);
+            builder.dead_letters_evict(evicts)
+        };
+        assert_eq!(case.consume(configure, case.handler()), 1);
+    }
 }
 
 pub fn waiting_for_room_occupies_no_worker(mode: Mode) {

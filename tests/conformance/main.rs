@@ -242,6 +242,7 @@ promises! {
     dead_letters::blocked_replay_does_not_hold_up_other_keys except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     dead_letters::dead_letters_degrade_health_and_their_log_is_throttled except NEEDS_SERVER;
     dead_letters::full_dead_letter_stream_blocks_until_there_is_room except NEEDS_SERVER;
+    dead_letters::largest_limit_of_dead_letters_is_accepted except NEEDS_SERVER;
     dead_letters::waiting_for_room_occupies_no_worker except NEEDS_SERVER, NO_WINDOW, NO_POOL;
     dead_letters::evicted_dead_letters_are_reported except NEEDS_SERVER;
     dead_letters::message_stays_unprocessed_until_its_dead_letter_is_stored except NEEDS_SERVER;

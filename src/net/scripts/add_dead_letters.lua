@@ -5,7 +5,7 @@
 -- ARGV: for each dead letter, the number of its arguments, and those of prelude/dead_letter.lua.
 -- Reply: the result of `add_dead_letter` for each.
 local key = KEYS[1]
-local max_len = ARGV[3] == '1' and dead_letter_limit(key, ARGV[2], '1') or '1000000000000'
+local max_len = ARGV[3] == '1' and dead_letter_limit(key, ARGV[2], '1') or 1e12
 local results = {}
 local at = 1
 while ARGV[at] do
