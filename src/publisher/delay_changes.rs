@@ -150,6 +150,11 @@ impl QueueUpdate {
         }
     }
 
+    /// Returns whether the command stores a message. A cancellation may write nothing.
+    pub(crate) fn schedules(&self) -> bool {
+        self.scheduled > 0
+    }
+
     pub(crate) fn key(&self) -> &[u8] {
         self.keys.queue.as_bytes()
     }

@@ -147,6 +147,8 @@ struct TransactionRoutes<'a> {
     encoder: &'a Encoder,
     /// The partition of each message.
     partitions: Vec<u32>,
+    /// A partition in the slot of the messages and timers.
+    home: u32,
     /// The commands for the timers, which follow the messages.
     updates: Vec<QueueUpdate>,
     encoded_updates: Vec<u8>,
@@ -224,10 +226,11 @@ impl TransactionConnection {
         encoder.debit_all(&routes.partitions, &parts.messages);
 
         // A result without new messages may depend on an earlier attempt that is not durable yet.
-        let partition = routes.partitions.first().copied().unwrap_or(0);
+        let has_messages =
+            !parts.messages.is_empty() || routes.updates.iter().any(QueueUpdate::schedules);
         let (ids, repeated_in) = match &result {
-            Ok(CommitResult::Committed(done)) if !done.ids.is_empty() => (&done.ids[..], None),
-            Ok(_) => (&[][..], Some(partition)),
+            Ok(CommitResult::Committed(done)) if has_messages => (&done.ids[..], None),
+            Ok(_) => (&[][..], Some(routes.home)),
             Err(_) => return result,
         };
         self.connection
@@ -332,11 +335,13 @@ impl TransactionConnection {
             parts.check_slot(encoder.stream(first))?;
         }
 
+        let home = partitions.first().copied().unwrap_or(0);
         partitions.truncate(parts.messages.len());
         let mut encoded_updates = Vec::new();
         Ok(TransactionRoutes {
             encoder,
             partitions,
+            home,
             updates: QueueUpdate::encode_all(&changes, &mut encoded_updates),
             encoded_updates,
         })

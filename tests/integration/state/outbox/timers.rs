@@ -7,7 +7,7 @@ use streamlane::{
     *,
 };
 
-use crate::support::{round_trips::RoundTrips, timers::*, *};
+use crate::support::{replication::Replicated, round_trips::RoundTrips, timers::*, *};
 
 const STATE: &str = "re:{t}:state:order";
 
@@ -132,4 +132,37 @@ fn timers_of_a_spread_topic_stay_in_the_partition_of_the_transaction() {
     assert_eq!(timers(&streams, "t"), ["x"]);
     assert!(exists(&server, "re:dl:{re:s:t:2}"));
     assert_eq!(command_int(&server, &["XLEN", "re:s:t:2"]), 1);
+}
+
+/// On a cluster, another partition can be on another node, whose replica proves nothing.
+#[test]
+fn timers_without_messages_wait_for_the_replica_of_their_partition() {
+    let pair = Replicated::start();
+    let relay = RoundTrips::to(&pair.primary);
+    let topic = TopicSettings::default()
+        .partitions(4)
+        .co_locate_partitions(false)
+        .wait_for_replicas(1);
+    let settings = Settings::default().url(relay.url()).with_topic("t", topic);
+    let streams = Streams::open(settings.publish_timeout(WAIT_TIMEOUT)).unwrap();
+    let timer = record("x").partition(2);
+    let publisher = streams.publisher("t").unwrap();
+    let handle = publisher.schedule(&timer, IN_AN_HOUR).unwrap();
+
+    // A cancellation may write nothing, so it needs a barrier.
+    let outbox = streams.outbox("t").unwrap();
+    for (transaction, barriers, stored) in [
+        (outbox.transaction().cancel(&handle), 1, 0),
+        (outbox.transaction().schedule(&timer, IN_AN_HOUR), 0, 1),
+    ] {
+        let before = relay.of("streams-outbox").len();
+        transaction.commit().unwrap().committed().unwrap();
+        let replicated = command_int(&pair.replica, &["ZCARD", "re:dl:{re:s:t:2}"]);
+        assert_eq!(replicated, stored);
+
+        let mut trips = relay.of("streams-outbox").split_off(before);
+        trips.retain(|trip| trip.contains("\nSET\r"));
+        assert_eq!(trips.len(), barriers, "{trips:?}");
+        assert!(trips.iter().all(|t| t.contains("{re:s:t:2}")), "{trips:?}");
+    }
 }
