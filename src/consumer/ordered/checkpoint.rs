@@ -9,8 +9,8 @@ use crate::{
     error::Result,
     net::{
         Connection, HistoryId,
-        commands::{Presence, find_entry, hget, history_id, hset},
-        scripts::write_despite_oom,
+        commands::{Presence, ReplicationId, find_entry, hget, history_id, hset},
+        scripts::{COPY_POSITION, EvalMode, write_despite_oom},
     },
     wire::{MAX_ID_BYTES, StreamId, resp},
 };
@@ -89,7 +89,7 @@ impl PositionCheckpoint {
             write_despite_oom(c, store.meta_key(), &[history.into_cmd()], timeout)?;
         } else if self.saved != Some((server, id)) {
             c.request(timeout, |out| {
-                self.encode_update(out, control, id);
+                resp::encode_command(out, &[b"HSET", key, field, value]);
             })?;
         }
 
@@ -102,8 +102,15 @@ impl PositionCheckpoint {
         self.saved.is_some_and(|(saved, _)| Some(saved) == server)
     }
 
-    /// Encodes the update to `id`. Returns `false` if none is needed.
-    pub(super) fn encode_update(&self, out: &mut Vec<u8>, control: &Control, id: StreamId) -> bool {
+    /// Encodes an update to `id` that need not wait for a check, because only the `checked` server accepts it. Returns
+    /// `false` if none is needed.
+    pub(super) fn encode_update(
+        &self,
+        out: &mut Vec<u8>,
+        control: &Control,
+        id: StreamId,
+        checked: Option<&ReplicationId>,
+    ) -> bool {
         if self.saved.is_none_or(|(_, saved)| saved == id) {
             return false;
         }
@@ -111,7 +118,17 @@ impl PositionCheckpoint {
         let key = control.spec().checkpoints_key.as_bytes();
         let field = self.position_field.as_bytes();
         let mut buf = [0; MAX_ID_BYTES];
-        resp::encode_command(out, &[b"HSET", key, field, id.encode(&mut buf)]);
+        let value = id.encode(&mut buf);
+        let Some(checked) = checked else {
+            // Without `INFO`, a check would not reveal a failover either.
+            resp::encode_command(out, &[b"HSET", key, field, value]);
+            return true;
+        };
+
+        COPY_POSITION.begin(out, EvalMode::Eval, 1, 3);
+        for arg in [key, field, value, checked] {
+            resp::arg(out, arg);
+        }
         true
     }
 

@@ -17,7 +17,7 @@ use crate::{
     consumer::lane::{Control, Fetcher, Gap, GapCause, Interruption, LaneIo},
     error::{Error, ErrorKind, Outcome, Result, ServerErrorKind},
     metrics::Loss,
-    net::commands::StreamInfo,
+    net::commands::{ReplicationId, StreamInfo},
     wire::StreamId,
 };
 
@@ -60,6 +60,8 @@ pub(super) struct GapDetector {
     validity: PositionValidity,
     /// Whether the last check on this connection has succeeded with the script, so that the next can be sent with a read.
     can_join_read: bool,
+    /// The server at the last check that was sent alone.
+    replication_id: Option<ReplicationId>,
     /// Whether the server has changed since the last check.
     has_new_history: bool,
     /// Consecutive checks that broke the connection.
@@ -167,6 +169,7 @@ impl GapDetector {
                 self.apply_gap_check(fetcher, control, committer, &now, found, has_unprocessed)?;
                 self.save_stream_info(&mut fetcher.io, control, committer, &now);
                 self.can_join_read = has_script;
+                self.replication_id = results.replication_id;
             }
             Err(e) if e.is_retryable() && e.kind() == ErrorKind::Server => {
                 self.due_ms = 0;
@@ -219,6 +222,7 @@ impl GapDetector {
         let mode = QueryMode::WithRead {
             known: self.last_info.filter(|info| info.is_valid_position(cursor)),
             to_save: self.last_info.filter(|_| self.checks_until_save == 0),
+            checked: self.replication_id,
         };
         Ok(Some(StreamQuery::new(mode, history)))
     }
@@ -261,12 +265,16 @@ impl GapDetector {
         self.schedule_next(query.began_ms);
         self.check_ttl(control, replies.ttl);
         self.checks_until_save = self.checks_until_save.checked_sub(1).unwrap_or(SAVE_EVERY);
-        if let (Some(checkpoint), Some(Ok(id))) = (committer.checkpoint(), replies.checkpoint) {
-            checkpoint.confirm_update(id);
+        if let (Some(checkpoint), Some(Ok(Some(id)))) =
+            (committer.checkpoint(), &replies.checkpoint)
+        {
+            checkpoint.confirm_update(*id);
         }
 
         self.apply_gap_check(fetcher, control, committer, &now, found, has_unprocessed)?;
-        self.can_join_read = true;
+
+        // A first replica also changes the replication ID. The next check then stores the checkpoint afterwards.
+        self.can_join_read = !matches!(replies.checkpoint, Some(Ok(None)));
         Ok(true)
     }
 

@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     net::{
         Connection, HistoryId,
-        commands::{StreamInfo, was_demoted},
+        commands::{ReplicationId, StreamInfo, replication_id, was_demoted},
     },
     wire::{
         StreamId, decimal,
@@ -29,6 +29,8 @@ pub(super) enum QueryMode {
         /// The state of the stream, if it may be unchanged.
         known: Option<StreamInfo>,
         to_save: Option<StreamInfo>,
+        /// The server at the last check.
+        checked: Option<ReplicationId>,
     },
 }
 
@@ -58,12 +60,13 @@ pub(super) struct QueryReplies {
     pub(super) ttl: Option<u64>,
     /// Whether the server has been a replica since the connection was opened.
     pub(super) was_demoted: bool,
+    pub(super) replication_id: Option<ReplicationId>,
     /// Whether the stored position exists; `None` if not queried or unknown.
     pub(super) is_stored: Option<bool>,
     /// The last saved stream info.
     pub(super) saved_info: Option<StreamInfo>,
-    /// The checkpoint that was stored, if one was sent.
-    pub(super) checkpoint: Option<Result<StreamId>>,
+    /// The checkpoint that was stored, if one was sent. `Ok(None)` if the replication ID has changed.
+    pub(super) checkpoint: Option<Result<Option<StreamId>>>,
 }
 
 impl StreamQuery {
@@ -120,7 +123,9 @@ impl StreamQuery {
                 store.encode_load_stream_info(out, partition);
                 self.commands.push(Command::LoadInfo);
             }
-            QueryMode::WithRead { to_save, .. } => {
+            QueryMode::WithRead {
+                to_save, checked, ..
+            } => {
                 if let Some(info) = &to_save {
                     store.encode_save_stream_info(out, partition, info);
                     self.commands.push(Command::SaveInfo);
@@ -128,7 +133,7 @@ impl StreamQuery {
 
                 let id = committer.position().id;
                 if let Some(checkpoint) = committer.checkpoint()
-                    && checkpoint.encode_update(out, control, id)
+                    && checkpoint.encode_update(out, control, id, checked.as_ref())
                 {
                     self.commands.push(Command::SaveCheckpoint(id));
                 }
@@ -142,6 +147,7 @@ impl StreamQuery {
             info: Ok(None),
             ttl: None,
             was_demoted: false,
+            replication_id: None,
             is_stored: None,
             saved_info: None,
             checkpoint: None,
@@ -157,11 +163,24 @@ impl StreamQuery {
         match command {
             Command::Stream => replies.info = StreamInfo::from_update(reply.bytes(), self.known()),
             Command::Ttl => replies.ttl = decimal::parse(text), // PTTL is negative without a TTL.
-            Command::Role(history) => replies.was_demoted = was_demoted(text, history),
+            Command::Role(history) => {
+                replies.was_demoted = was_demoted(text, history);
+                replies.replication_id = replication_id(text);
+            }
             Command::PositionExists => replies.is_stored = decimal::parse(text).map(|n| n != 0),
             Command::LoadInfo => replies.saved_info = StreamInfo::parse(text),
             Command::SaveInfo => {}
-            Command::SaveCheckpoint(id) => replies.checkpoint = Some(reply.check().map(|()| id)),
+            Command::SaveCheckpoint(id) => {
+                let is_conditional = matches!(
+                    self.mode,
+                    QueryMode::WithRead {
+                        checked: Some(_),
+                        ..
+                    }
+                );
+                let is_stored = !is_conditional || text == b"1";
+                replies.checkpoint = Some(reply.check().map(|()| is_stored.then_some(id)));
+            }
         }
     }
 }

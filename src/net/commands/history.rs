@@ -33,6 +33,16 @@ pub(crate) fn was_demoted(info: &[u8], earlier: HistoryId) -> bool {
     HistoryId::after_role_change(info).is_some_and(|id| id.has_changed_from(earlier))
 }
 
+/// The `master_replid` of a server, which every failover changes.
+pub(crate) type ReplicationId = [u8; 40];
+
+/// Finds the replication ID in `INFO replication`.
+pub(crate) fn replication_id(info: &[u8]) -> Option<ReplicationId> {
+    let mut lines = info.split(|byte| *byte == b'\n');
+    let id = lines.find_map(|line| line.strip_prefix(b"master_replid:"))?;
+    id.first_chunk().copied()
+}
+
 /// Returns `true` if a reader may have received this server's entries from a demoted primary.
 ///
 /// Outside a cluster, such a server keeps serving reads on open connections after a full

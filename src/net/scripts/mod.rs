@@ -85,6 +85,7 @@ scripts! {
 
     // Ordered consumers
     COMMIT_POSITIONS = "commit_positions", "allow-oom", ["clock", "stream_id", "position"];
+    COPY_POSITION = "copy_position", "allow-oom", [];
     SET_POSITION = "set_position", "allow-oom", ["clock", "lease"];
     RESET_POSITIONS = "reset_positions", "allow-oom", ["stream_id", "position"];
     STORE_AS_OWNER = "store_as_owner", "allow-oom", ["clock", "lease"];

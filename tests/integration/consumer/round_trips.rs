@@ -8,7 +8,7 @@ use streamlane::{
 };
 
 use crate::support::{
-    cluster::single_node_cluster, harness::StubResponse, round_trips::RoundTrips, *,
+    cluster::single_node_cluster_with, harness::StubResponse, round_trips::RoundTrips, *,
 };
 
 const TOPIC: &str = "trips";
@@ -29,7 +29,10 @@ fn open_counted(layout: Layout, partitions: u32) -> (PrivateServer, RoundTrips, 
         Layout::Plain => (server(), topic.partitions(partitions)),
         Layout::Spread => {
             let topic = topic.partitions(partitions).co_locate_partitions(false);
-            (single_node_cluster(), topic)
+            (
+                single_node_cluster_with(&["enable-debug-command yes"]),
+                topic,
+            )
         }
         Layout::Existing => {
             let keys = (0..partitions).map(|p| format!("existing:{p}"));
@@ -138,6 +141,51 @@ fn checks_of_a_running_lane_share_the_round_trip_of_a_read() {
             s.spawn(move || run(row));
         }
     });
+}
+
+/// A successor trusts the checkpoint after a failover, so a position from before it must not be stored unchecked.
+#[test]
+fn checkpoint_waits_for_a_check_after_the_replication_id_changes() {
+    let (server, relay, streams) = open_counted(Layout::Spread, 1);
+    let gate = HandlerGate::default();
+    let entry = gate.clone();
+    let builder = Mode::ORDERED.builder(&streams, TOPIC).block_timeout(SHORT);
+    let _consumer = builder.handler(move |m| entry.enter(m)).start().unwrap();
+    let id = publish_to(&streams, TOPIC, 0, &["x"])[0].to_string();
+    gate.wait_for(0);
+
+    run_command(&server, &["DEBUG", "CHANGE-REPL-ID"]);
+    gate.open();
+    let key = format!("re:p:{{re:s:{TOPIC}:0}}:c:meta");
+    wait_until("the checkpoint", || {
+        command_text(&server, &["HGET", &key, "0:position"]) == id
+    });
+    wait_until("its own round trip", || {
+        let mut trips = relay.of("streams-rd").into_iter();
+        trips.any(|t| t.contains("0:position") && t.contains(&id) && !t.contains("PTTL"))
+    });
+}
+
+/// The stream looks the same before and after, except for its counters.
+#[test]
+fn entry_that_is_trimmed_unread_from_an_empty_stream_is_reported() {
+    let server = server();
+    let streams = open(&server.url(), TOPIC, 1);
+    let key = stream_key(TOPIC, 0);
+    let gaps = Seen::<Gap>::default();
+    let sink = gaps.clone();
+    let builder = Mode::ORDERED.builder(&streams, TOPIC).block_timeout(SHORT);
+    let builder = builder.on_gap(move |gap| sink.push(gap.clone()));
+    let seen = Seen::default();
+    let _consumer = recording(builder, &seen).start().unwrap();
+    publish_to(&streams, TOPIC, 0, &["x"]);
+    seen.wait_for(1);
+
+    for count in 1..=2 {
+        run_command(&server, &["XADD", &key, "MAXLEN", "0", "*", "b", "lost"]);
+        let gap = &gaps.wait_for(count)[count - 1];
+        assert_eq!((gap.cause, gap.lost), (GapCause::Removed, Some(1)));
+    }
 }
 
 #[test]
