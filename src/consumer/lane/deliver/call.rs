@@ -13,8 +13,7 @@ use super::{
     crashes,
     dead_letter::payload_reference,
     delivery::Delivery,
-    joined::JoinPolicy,
-    settle::RetryState,
+    joined::{Attempts, JoinPolicy},
     tracker::{CallPlan, Tracker, Transacted, TransactionCall},
 };
 use crate::{
@@ -175,7 +174,7 @@ impl Caller {
         &mut self,
         d: &mut Delivery<'_, impl Tracker>,
         ticket: Ticket<'_>,
-        attempts: &RetryState,
+        attempts: &impl Attempts,
     ) -> CallOutcome {
         let stats = d.control.stats();
         self.context.start_call(ticket.attempt);
@@ -204,7 +203,7 @@ impl Caller {
         &mut self,
         d: &mut Delivery<'_, impl Tracker>,
         max_messages: usize,
-        attempts: &RetryState,
+        attempts: &impl Attempts,
     ) -> CallOutcome {
         let control = d.control;
         let tracker = &mut *d.tracker;
@@ -260,7 +259,8 @@ impl Caller {
                     control,
                     context,
                     log: d.log,
-                    first: (start, attempts),
+                    first: start,
+                    attempts,
                 };
                 let (done, result) = transact(h, tracker, range, &policy);
                 joined = done.failed;

@@ -1,4 +1,4 @@
-//! Logs handler failures and dead letters, with one throttle per kind of record.
+//! Counts and logs handler failures and dead letters, with one throttle per kind of record.
 
 use std::{fmt, slice::EscapeAscii, sync::Arc, time::Instant};
 
@@ -10,7 +10,7 @@ use crate::{
     base::{LogThrottle, Suppressed, log, unwind},
     handler::{Failure, NextAction},
     message::IndexEntry,
-    metrics::LaneCounter,
+    metrics::{ErrorAction, LaneCounter},
     wire::DeadLetterReason,
 };
 
@@ -169,6 +169,34 @@ impl FailureLog {
             );
         }
     }
+}
+
+/// Updates the metrics after a failure of this many `messages`.
+pub(super) fn record_failure(
+    control: &Control,
+    messages: usize,
+    failure: &Failure,
+    next: NextAction,
+    skipped: usize,
+) {
+    let stats = control.stats();
+    stats.record_error(|| unwind::safe_to_string(failure));
+    count_failure(control, next.error_action(), failure);
+    if skipped > 0 {
+        stats.record_skipped(skipped as u64);
+    }
+
+    // A block is reported by the lane's state, and ends with the first success.
+    if next != NextAction::Block {
+        control.spec().failure_rate.record(messages);
+    }
+}
+
+#[cold]
+pub(super) fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure) {
+    control.stats().add(LaneCounter::Failures, 1);
+    let errors = &control.env().counters.errors;
+    errors.count(error_action, failure.type_name());
 }
 
 /// Returns the message type, shortened because a publisher can make it any length.

@@ -6,10 +6,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::{
-    call::CallRange,
     dead_letter::{FailedMessage, FailureSummary, StoredDeadLetter},
-    failure_log::SharedFailureLog,
-    settle::{RetryState, record_failure},
+    failure_log::{SharedFailureLog, record_failure},
 };
 use crate::{
     consumer::lane::{
@@ -17,9 +15,21 @@ use crate::{
         read::batch::FetchedBatch,
         signals::{LOST, RESET},
     },
-    handler::{Failure, FailureDecision, NextAction, decide},
+    handler::{Failure, FailureDecision},
     message::MessageContext,
 };
+
+/// The attempts of a transaction's first message.
+pub(super) trait Attempts {
+    /// Returns the decision for the failure of the message at `index`, and the summary for its dead letter. Returns `None`
+    /// unless the message is skipped or dead-lettered.
+    fn decide_final(
+        &self,
+        policy: &JoinPolicy<'_>,
+        index: usize,
+        failure: &mut Failure,
+    ) -> Option<(FailureDecision, Option<FailureSummary>)>;
+}
 
 /// A failure after which its message is not called again.
 pub(crate) struct FinalFailure {
@@ -37,8 +47,9 @@ pub(crate) struct JoinPolicy<'a> {
     pub(super) control: &'a Control,
     pub(super) context: &'a MessageContext,
     pub(super) log: &'a SharedFailureLog,
-    /// The index of the transaction's first message, and its earlier attempts.
-    pub(super) first: (usize, &'a RetryState),
+    /// The index of the transaction's first message.
+    pub(super) first: usize,
+    pub(super) attempts: &'a dyn Attempts,
 }
 
 impl JoinPolicy<'_> {
@@ -55,23 +66,10 @@ impl JoinPolicy<'_> {
             return Err(failure);
         }
 
-        let fresh = RetryState::default();
-        let attempts = match self.first {
-            (first, attempts) if first == index => attempts,
-            _ => &fresh,
+        let Some((decision, summary)) = self.attempts.decide_final(self, index, &mut failure)
+        else {
+            return Err(failure);
         };
-        let range = CallRange {
-            delivered: 1,
-            done: None,
-        };
-        let call = attempts.describe_at(self.batch, index, control, context, &mut failure, range);
-        let decision = decide(&call);
-        let summary = match decision.next {
-            NextAction::Continue => None,
-            NextAction::DeadLetter(_) => Some(attempts.summarize_failure(&failure, &call)),
-            _ => return Err(failure),
-        };
-
         Ok(FinalFailure {
             index,
             attempt: context.attempt.load(Relaxed),

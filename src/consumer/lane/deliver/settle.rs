@@ -14,7 +14,8 @@ use super::{
     crashes,
     dead_letter::{FailedMessage, FailureSummary},
     delivery::Delivery,
-    failure_log::Ids,
+    failure_log::{Ids, count_failure, record_failure},
+    joined::{Attempts, JoinPolicy},
     tracker::{Tracker, poll_signals},
 };
 use crate::{
@@ -200,7 +201,7 @@ impl RetryState {
     }
 
     /// Like [`describe`](Self::describe), for a call from the message at `index` that had no scheduled retries.
-    pub(super) fn describe_at(
+    fn describe_at(
         &self,
         batch: &FetchedBatch,
         index: usize,
@@ -362,7 +363,7 @@ impl RetryState {
     }
 
     /// Summarizes the earlier failures and a new one.
-    pub(super) fn summarize_failure(&self, failure: &Failure, call: &FailedCall) -> FailureSummary {
+    fn summarize_failure(&self, failure: &Failure, call: &FailedCall) -> FailureSummary {
         FailureSummary {
             deliveries: self.calls + u32::from(call.cause != FailureCause::Crashes),
             ..self.summarize(unwind::safe_to_string(failure), call.dead_letter_reason())
@@ -436,6 +437,38 @@ impl RetryState {
     }
 }
 
+impl Attempts for RetryState {
+    fn decide_final(
+        &self,
+        policy: &JoinPolicy<'_>,
+        index: usize,
+        failure: &mut Failure,
+    ) -> Option<(FailureDecision, Option<FailureSummary>)> {
+        let JoinPolicy {
+            batch,
+            control,
+            context,
+            first,
+            ..
+        } = *policy;
+        let fresh = Self::default();
+        let attempts = if index == first { self } else { &fresh };
+        let range = CallRange {
+            delivered: 1,
+            done: None,
+        };
+
+        let call = attempts.describe_at(batch, index, control, context, failure, range);
+        let decision = decide(&call);
+        let summary = match decision.next {
+            NextAction::Continue => None,
+            NextAction::DeadLetter(_) => Some(attempts.summarize_failure(failure, &call)),
+            _ => return None,
+        };
+        Some((decision, summary))
+    }
+}
+
 /// The unprocessed messages that a failure applies to.
 #[derive(Clone, Copy)]
 struct FailedRange {
@@ -499,27 +532,6 @@ fn report_decision(
         .report_failure(control, failure, bytes, failed, decision.next, attempt);
 }
 
-/// Updates the metrics after a failure of this many `messages`.
-pub(super) fn record_failure(
-    control: &Control,
-    messages: usize,
-    failure: &Failure,
-    next: NextAction,
-    skipped: usize,
-) {
-    let stats = control.stats();
-    stats.record_error(|| unwind::safe_to_string(failure));
-    count_failure(control, next.error_action(), failure);
-    if skipped > 0 {
-        stats.record_skipped(skipped as u64);
-    }
-
-    // A block is reported by the lane's state, and ends with the first success.
-    if next != NextAction::Block {
-        control.spec().failure_rate.record(messages);
-    }
-}
-
 fn stop_partition(control: &Control, failure: &Failure, id: StreamId) -> Interruption {
     let origin = match (control.settings().on_error, failure.action()) {
         (OnError::StopPartition, None | Some(Action::NeverSkip)) => "on_error stop_partition",
@@ -547,13 +559,6 @@ fn classify(control: &Control, failure: &Failure) -> Option<Action> {
         );
         None
     })
-}
-
-#[cold]
-fn count_failure(control: &Control, error_action: ErrorAction, failure: &Failure) {
-    control.stats().add(LaneCounter::Failures, 1);
-    let errors = &control.env().counters.errors;
-    errors.count(error_action, failure.type_name());
 }
 
 /// Ends the batch after a call returned to a partition that was reset or lost. Only a forward reset commits the
