@@ -19,7 +19,6 @@ use crate::{
 };
 
 /// How a check is sent.
-#[derive(Clone, Copy)]
 #[expect(clippy::large_enum_variant, reason = "a check must not allocate")]
 pub(super) enum QueryMode {
     /// In its own round trip. Also loads the saved stream info if `loads_info`.
