@@ -96,6 +96,43 @@ fn cli_reference_matches_help_output() {
     );
 }
 
+#[test]
+fn table_lists_every_command_that_writes_with_its_guards() {
+    const READ_ONLY: &str = "completions, consumers list, dead-letters list, dead-letters show, delayed list, \
+        delayed show, doctor, pending, retries list, retries show, state export, state get, state list, status, tail, \
+        topics describe, topics list, ui";
+    const GUARDS: &str =
+        "--allow-missing-payload --create --dead-letters --discard --force --pending --repeat";
+
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/tool.md");
+    let page = fs::read_to_string(path).unwrap();
+    let rows = page.lines().skip_while(|l| !l.starts_with("| Command |"));
+    let mut listed: Vec<_> = rows.skip(2).take_while(|l| !l.is_empty()).collect();
+    listed.sort_unstable();
+
+    let mut expected = Vec::new();
+    for command in commands() {
+        let name = command.join(" ");
+        let help = help(&command);
+        let has = |flag: &str| {
+            let mut options = help.lines().filter_map(|l| l.strip_prefix("      "));
+            options.any(|option| option.split(' ').next() == Some(flag))
+        };
+        let prompts = if has("--dry-run") { "yes" } else { "no" };
+        let guards = GUARDS.split(' ').filter(|flag| has(flag));
+        let guards: Vec<_> = guards.map(|flag| format!("`{flag}`")).collect();
+
+        if READ_ONLY.split(", ").any(|read| read == name) {
+            assert!(prompts == "no" && guards.is_empty(), "{name} writes");
+        } else if !help.contains("Commands:\n") {
+            expected.push(format!("| `{name}` | {prompts} | {} |", guards.join(", ")));
+        }
+    }
+
+    expected.sort_unstable();
+    assert_eq!(listed, expected, "update src/docs/tool.md, or READ_ONLY");
+}
+
 fn trimmed(text: &str) -> String {
     let lines: Vec<_> = text.trim_end().lines().map(str::trim_end).collect();
     lines.join("\n")

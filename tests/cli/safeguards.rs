@@ -1,6 +1,6 @@
 //! Commands refuse unknown names, and discard or repeat messages only on request.
 
-use streamlane::testing::PrivateServer;
+use streamlane::{Streams, testing::PrivateServer};
 
 use crate::support::*;
 
@@ -424,6 +424,50 @@ fn deleting_unreplayed_dead_letters_needs_its_flag() {
     )
     .stdout(0);
     cli(&server, "dead-letters delete lost billing --all -y").stdout(0);
+}
+
+#[test]
+fn replay_to_everyone_needs_repeat_for_another_transactional_consumer() {
+    let server = with_dead_letters(3);
+    let letters = ids(&server, DEAD_LETTERS);
+    let streams = Streams::connect(server.url()).unwrap();
+    let consume = |name| {
+        let builder = streams.consumer("lost").name(name);
+        let consumer = builder.transactional_handler(|_, _| Ok(())).start();
+        consumer.unwrap().drain(TIMEOUT).unwrap();
+    };
+    let replay = |rest: &str| format!("dead-letters replay lost billing {rest}");
+
+    // The consumer that failed has not applied the message.
+    consume("billing");
+    cli(
+        &server,
+        &replay(&format!("{} --to everyone -y", letters[0])),
+    )
+    .stdout(0);
+
+    consume("ledger");
+    for selection in [&letters[1], "--all", "--all -y"] {
+        let line = replay(&format!("{selection} --to everyone"));
+        let error = cli(&server, &line).stderr(2);
+        assert!(
+            error.contains("ledger") && error.contains("--repeat"),
+            "{error}"
+        );
+    }
+
+    let to_all = streams
+        .admin()
+        .dead_letters("lost", "billing")
+        .to_all_consumers();
+    assert!(to_all.replay(&[letters[1].parse().unwrap()]).is_err());
+    assert!(to_all.replay_all(1000).is_err());
+    cli(&server, &replay("--all --to everyone --dry-run")).stdout(0);
+    cli(&server, &replay(&format!("{} -y", letters[1]))).stdout(0);
+    assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 4);
+
+    cli(&server, &replay("--all --to everyone --repeat -y")).stdout(0);
+    assert_eq!(number(&server, "XLEN re:s:{lost}:0"), 5);
 }
 
 #[test]

@@ -501,7 +501,8 @@ impl DeadLetters {
     ///
     /// # Errors
     ///
-    /// Fails if Redis is unreachable or returns an error. Safe to retry.
+    /// Fails if Redis is unreachable or returns an error. Safe to retry. Also fails like
+    /// [`check_replay`](Self::check_replay).
     ///
     /// Returns [`ErrorKind::NotFound`] at the first dead letter whose partition no longer exists, because the topic was
     /// deleted or recreated with fewer partitions. To replay the others, select their [`partition`](Self::partition).
@@ -516,6 +517,8 @@ impl DeadLetters {
     /// one minute.
     pub fn replay(&self, ids: &[StreamId]) -> Result<ReplaySummary> {
         self.operation.run("replay a dead letter", |client| {
+            self.check_repeats(client)?;
+
             let mut done = ReplaySummary::default();
             let mut budget = ReplayBudget::default();
             for id in ids {
@@ -552,6 +555,8 @@ impl DeadLetters {
         }
 
         self.operation.run("replay dead letters", |client| {
+            self.check_repeats(client)?;
+
             let mut cursor = self.bounded_cursor(client)?;
             let interval = Duration::from_secs(1) / per_second;
             let pause = Interrupt::default();

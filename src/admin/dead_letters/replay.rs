@@ -6,6 +6,7 @@ use super::{DeadLetter, DeadLetters};
 use crate::{
     admin::{
         client::{StoredLayout, TopicClient},
+        operation::Effects,
         unprocessed,
     },
     base::clock,
@@ -104,12 +105,58 @@ impl ReplayBudget {
 impl DeadLetters {
     /// Replays by publishing a new message to the original partition.
     ///
-    /// Every consumer receives it, including those that already processed the original. The replay fails on an
+    /// Every consumer receives it, including those that already processed the original. If one of them is
+    /// transactional, the replay needs [`repeat`](Self::repeat). It fails on an
     /// [existing stream](crate::guide::existing_streams) whose IDs are not times, because the new ID could collide with
     /// the owner's next one.
     pub fn to_all_consumers(mut self) -> Self {
         self.replay_to = ReplayTo::AllConsumers;
         self
+    }
+
+    /// Allows a replay [to all consumers](Self::to_all_consumers) although another consumer of the topic is
+    /// [transactional](crate::guide::exactly_once). That consumer applies the effects of each message again.
+    pub fn repeat(mut self) -> Self {
+        self.operation.repeat = true;
+        self
+    }
+
+    /// Checks whether a replay is allowed, without replaying. Blocks for a few round trips.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::Argument`] if the replay needs [`repeat`](Self::repeat). Also fails if Redis is unreachable.
+    pub fn check_replay(&self) -> Result<()> {
+        self.operation
+            .run("replay dead letters", |client| self.check_repeats(client))
+    }
+
+    pub(super) fn check_repeats(&self, client: &mut TopicClient<'_>) -> Result<()> {
+        if !matches!(self.replay_to, ReplayTo::AllConsumers) || self.operation.repeat {
+            return Ok(());
+        }
+
+        // The consumer that failed has not applied these messages.
+        let mut others = client.registered()?;
+        others.remove(self.operation.consumer());
+        if others.is_empty() {
+            return Ok(());
+        }
+
+        let keys = client.keys;
+        let partitions: Vec<_> = (0..client.layout()?.partitions).collect();
+        let mut repeated = Vec::new();
+        for name in others.keys() {
+            let has_mark = |p: &u32| commands::exists(keys.mark(&self.operation.topic, name, *p));
+            if client.run_all(&partitions, has_mark)?.contains(&true) {
+                repeated.push(format!("the effects of transactional consumer {name}"));
+            }
+        }
+
+        self.operation.check(Effects {
+            repeated: &repeated,
+            ..Effects::default()
+        })
     }
 
     /// Also replays messages whose external payload was lost. By default they are skipped.

@@ -214,8 +214,9 @@ pub(crate) struct Show {
 ///
 /// By default, only the consumer that failed receives the message again.
 /// `--to everyone` publishes it to the topic, so consumers that have already
-/// processed it receive it too. Each dead letter is replayed at most once.
-/// `skip` withdraws a replay that keeps failing.
+/// processed it receive it too. That requires --repeat if one of them is
+/// transactional. Each dead letter is replayed at most once. `skip` withdraws a
+/// replay that keeps failing.
 ///
 /// `--to everyone` fails if the partition's backlog is full or, in a topic that
 /// drops its oldest messages, once it reaches half of the length limit. Repeat the
@@ -240,6 +241,10 @@ pub(crate) struct ReplayArgs {
     /// Use an empty body if a message's external payload was lost
     #[arg(long)]
     allow_missing_payload: bool,
+
+    /// Allow transactional consumers to apply a message again
+    #[arg(long)]
+    repeat: bool,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -357,6 +362,11 @@ impl ReplayArgs {
                 (query, "to this consumer only")
             }
         };
+
+        let query = query.flag(self.repeat, DeadLetterQuery::repeat);
+        if !self.selection.confirm.dry_run {
+            query.check_replay()?;
+        }
 
         let ConsumerArgs { topic, consumer } = &self.selection.source;
         let action =
