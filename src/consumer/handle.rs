@@ -7,7 +7,7 @@ use super::{
     supervisor::Supervisor,
 };
 use crate::{
-    base::{Deadline, fork},
+    base::{Deadline, fork, log},
     error::Result,
     health::PartitionStatus,
     metrics::LaneState,
@@ -18,7 +18,8 @@ use crate::{
 
 /// A handle to a running consumer.
 ///
-/// Dropping it stops the consumer, which blocks for up to the shutdown timeout.
+/// Dropping it stops the consumer, which blocks for up to the shutdown timeout. That logs a warning, unless
+/// [`stop`](Self::stop), [`drain`](Self::drain) or [`Streams::stop`](crate::Streams::stop) was called first.
 ///
 /// # Examples
 ///
@@ -212,6 +213,15 @@ impl Drop for Consumer {
         if self.state().env.target.process().is_forked() {
             fork::leak(Arc::clone(&self.supervisor));
             return;
+        }
+
+        if self.state().env.stop_deadline.get().is_none() {
+            log::warn!(
+                "the consumer stops, because its handle was dropped (event=consumer_dropped topic={} consumer={}); \
+                 keep the handle while it should run, and then call stop",
+                self.topic(),
+                self.name()
+            );
         }
 
         self.supervisor.signal_stop();

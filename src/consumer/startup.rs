@@ -52,9 +52,11 @@ pub(super) fn start(
         let with_acl_rules = |e| context.with_consumer_acl_rules(e, entry);
         let state = join(context, &env, holder, handler, hooks).map_err(with_acl_rules)?;
         let supervisor = Supervisor::new(state, name_guard);
-        // If a thread fails to start, dropping the handle stops the others.
         let handle = Consumer::new(Arc::clone(&supervisor), Arc::clone(context));
-        supervisor.start(context).map_err(with_acl_rules)?;
+        if let Err(e) = supervisor.start(context) {
+            handle.stop(); // Other threads may have started.
+            return Err(with_acl_rules(e));
+        }
         Ok(handle)
     })
 }

@@ -86,7 +86,9 @@ pub fn call_that_returns_just_before_the_deadline_is_committed(mode: Mode) {
         case.calls.wait_for(1);
 
         let result = way.stop(&mut instance);
-        if result.is_err() || !case.unexpected_warnings().is_empty() {
+        let mut warnings = case.unexpected_warnings();
+        warnings.retain(|line| way != Way::Drop || !line.contains("event=consumer_dropped"));
+        if result.is_err() || !warnings.is_empty() {
             return false;
         }
         assert_eq!(ownership_fields(&case), 0);

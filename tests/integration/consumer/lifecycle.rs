@@ -361,3 +361,25 @@ fn stop_waits_for_a_consumer_that_was_dropped_on_its_own_thread() {
         assert_eq!(seen.wait_for(1), ["1"], "{site}");
     }
 }
+
+#[test]
+fn dropping_a_handle_warns_unless_the_consumer_was_stopped() {
+    let server = server();
+    let topic = &*unique_topic();
+    let streams = open(&server.url(), topic, 1);
+    let builder = |name| streams.consumer(topic).name(name);
+    let start = |name| builder(name).handler(|_| Ok(())).start().unwrap();
+
+    drop(start("dropped"));
+    drop(builder("polled").start_polling().unwrap());
+    start("stopped").stop();
+    start("drained").drain(WAIT_TIMEOUT).unwrap();
+    let last = start("last");
+    streams.stop().unwrap();
+    drop(last);
+
+    let lines = warned(&format!("event=consumer_dropped topic={topic} "));
+    assert_eq!(lines.len(), 2, "{lines:?}");
+    assert!(lines[0].contains("consumer=dropped"), "{lines:?}");
+    assert!(lines[1].contains("consumer=polled"), "{lines:?}");
+}

@@ -83,6 +83,7 @@ pub(super) fn run(listen: SocketAddr, out: &mut Output) -> Result {
         let admin = streams.admin();
         let exit = ui::serve(move || Ok(admin.clone()), listen, &[], Duration::MAX, out);
         drop(stop);
+        let _ = streams.stop(); // The data is discarded with the server.
         exit
     })
 }
