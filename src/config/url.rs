@@ -417,13 +417,14 @@ impl ConnectOptions {
                 self.sentinel.password = Some(SecretBytes::new(password));
             }
             "sslHost" => self.ssl_host = Some(decode_utf8("parameter sslHost", value)?),
+            "abortConnect" => self.wait_for_server = !parse_bool("parameter abortConnect", value)?,
             // The client chooses the protocol version itself.
             "protocol" => {}
             _ => {
                 return Err(invalid(
                     "query",
-                    "has an unknown parameter; expected db, user, pass, sslHost, sentinelUser or \
-                     sentinelPassword",
+                    "has an unknown parameter; expected db, user, pass, abortConnect, sslHost, \
+                     sentinelUser or sentinelPassword",
                 ));
             }
         }

@@ -197,8 +197,10 @@ impl Context {
                 Err(e) => return Err(context.with_all_acl_rules(e)),
             }
         } else {
+            // A sidecar or the server may start at the same time as this process.
+            let min_wait = context.settings.effective_connect_timeout();
             let mut connection = context
-                .retry_until_ready(|| context.dial_any("streams-admin"))
+                .retry_until_ready(min_wait, || context.dial_any("streams-admin"))
                 .map_err(|e| context.with_all_acl_rules(e))?;
             durability_check::check_server(&mut connection);
         }
@@ -335,10 +337,15 @@ impl Context {
         })
     }
 
-    /// Runs `f`, retrying for up to `start_timeout` while the server is not ready or may be failing over.
-    pub(crate) fn retry_until_ready<T>(&self, mut f: impl FnMut() -> Result<T>) -> Result<T> {
-        let settings = &self.settings;
-        let until = clock::now() + settings.start_timeout;
+    /// Runs `f`, retrying for up to `start_timeout` while the server is not ready or may be failing over. Other
+    /// retryable errors are retried for `min_wait`.
+    pub(crate) fn retry_until_ready<T>(
+        &self,
+        min_wait: Duration,
+        mut f: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        let start_timeout = self.settings.start_timeout;
+        let started = clock::now();
         let mut logged = false;
         loop {
             let e = match f() {
@@ -353,19 +360,27 @@ impl Context {
             let should_wait = may_be_failover
                 || self.target.options().wait_for_server
                 || e.server_error_kind().is_some();
-            if !(e.is_retryable() && should_wait) || clock::now() >= until {
+            let timeout = if should_wait {
+                start_timeout
+            } else {
+                start_timeout.min(min_wait)
+            };
+            let remaining = (started + timeout).saturating_duration_since(clock::now());
+            if !e.is_retryable() || remaining.is_zero() {
                 return Err(e);
             }
 
             if !logged {
                 logged = true;
                 log::warn!(
-                    "server is not ready, waiting: {e} (event=server_not_ready timeout={:?})",
-                    settings.start_timeout
+                    "server is not ready, waiting: {e} (event=server_not_ready timeout={timeout:?})"
                 );
             }
 
-            if self.consumers.stopped_within(jittered(START_RETRY)) {
+            if self
+                .consumers
+                .stopped_within(jittered(START_RETRY).min(remaining))
+            {
                 let message = format!("stopped while waiting for the server: {e}");
                 return Err(Error::new(ErrorKind::Stopped, "start", message));
             }

@@ -95,9 +95,9 @@ impl Streams {
     ///
     /// Logs the effective settings with secrets masked, and a warning for each questionable value.
     ///
-    /// Blocks for up to `connect_timeout` (default 5 s), or up to 60 s
-    /// while the server is loading its dataset or failing over. With `abortConnect=false` in the
-    /// connection string, succeeds even if the server is not up yet.
+    /// Retries a failed connection for `connect_timeout` (default 5 s), or for 60 s while the server is loading its
+    /// dataset or failing over. A wrong password fails immediately. With `abortConnect=false` in the
+    /// URL or connection string, succeeds even if the server is not up yet.
     ///
     /// # Errors
     ///

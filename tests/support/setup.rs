@@ -22,6 +22,12 @@ pub fn settings(url: &str, topic: &str, partitions: u32) -> Settings {
     )
 }
 
+/// Returns the error of `open`, without waiting for its retries.
+#[track_caller]
+pub fn open_error(settings: Settings) -> streamlane::Error {
+    Streams::open(settings.start_timeout(Duration::from_millis(1))).unwrap_err()
+}
+
 /// Adds options to the `url` of settings.
 pub trait UrlOptions: Sized {
     fn url_option(self, name: &str, value: impl Display) -> Self;

@@ -174,7 +174,7 @@ fn order_of_the_seeds_does_not_matter() {
     }
 
     for seeds in [[&foreign, a], [a, &foreign]] {
-        let e = Streams::connect(url(seeds)).unwrap_err();
+        let e = open_error(Settings::default().url(url(seeds)));
         assert!(e.to_string().contains("different deployments"), "{e}");
     }
 
@@ -190,7 +190,7 @@ fn sentinels_that_disagree_at_one_epoch_are_a_conflict() {
     let servers = [(); 3].map(|()| server());
     let [a, b, c] = servers.each_ref().map(|s| start_sentinel(s.port()));
     for order in [[&a, &b, &c], [&c, &b, &a]] {
-        let e = Streams::connect(sentinel_url(order)).unwrap_err();
+        let e = open_error(Settings::default().url(sentinel_url(order)));
         assert!(e.to_string().contains("different primaries"), "{e}");
     }
 

@@ -233,7 +233,7 @@ fn assert_refuses_writes(login: &str, split: impl FnOnce(&PrivateServer)) {
         ErrorKind::Connect,
         Outcome::NotApplied,
     );
-    for e in [refused, Streams::open(settings).unwrap_err()] {
+    for e in [refused, open_error(settings)] {
         assert!(
             e.to_string().contains("several servers are primaries"),
             "{e}"
@@ -359,7 +359,9 @@ fn wrong_sentinel_settings_are_refused_with_the_fix() {
         ),
     ] {
         let text = format!("{},{options}", host_list([host]));
-        let e = assert_prompt(&text, || Streams::connect(&*text).unwrap_err());
+        // A failover would be awaited for much longer.
+        let settings = Settings::default().url(&*text).connect_timeout(2 * SECOND);
+        let e = assert_prompt(&text, || Streams::open(settings).unwrap_err());
         assert!(e.to_string().contains(expected), "{text}: {e}");
     }
 

@@ -1,9 +1,11 @@
 //! How settings, topic metadata and server configuration affect startup.
 
+use std::thread;
+
 use streamlane::{
     config::{ConsumerSettings, Delivery, TopicSettings},
     consumer::ConsumerBuilder,
-    testing::PrivateServer,
+    testing::{Direction, Fault, PrivateServer, Relay},
     *,
 };
 
@@ -500,4 +502,41 @@ fn mistaken_settings_of_a_handle_created_during_an_outage_degrade_health() {
     });
     run_command(&server, &["HSET", "re:m:{t}", "partitioner", "xxh3"]);
     wait_until("recovery", || clients.iter().all(is_healthy));
+}
+
+#[test]
+fn open_retries_while_a_sidecar_closes_or_refuses_connections() {
+    for refuses in [false, true] {
+        let server = server();
+        let relay = Relay::to(&server).unwrap();
+        relay.refuse_new(refuses).unwrap();
+        relay.fault_new(Direction::Requests, Fault::CutAfter(0));
+
+        let settings = settings(&relay.url(), "t", 1).connect_timeout(TOO_LONG);
+        thread::scope(|s| {
+            let opened = s.spawn(|| Streams::open(settings));
+            let waiting = ["event=server_not_ready", &format!("{}:", relay.addr())];
+            wait_until("a failed attempt", || {
+                opened.is_finished() || !logged(&waiting).is_empty()
+            });
+
+            relay.heal();
+            relay.refuse_new(false).unwrap();
+            opened.join().unwrap().unwrap();
+        });
+    }
+}
+
+#[test]
+fn open_fails_after_connect_timeout_unless_abort_connect_is_false() {
+    let server = server();
+    let relay = Relay::to(&server).unwrap();
+    relay.fault_new(Direction::Requests, Fault::CutAfter(0));
+
+    for url in [relay.url(), relay.addr().to_string()] {
+        let settings = settings(&url, "t", 1).connect_timeout(SHORT);
+        let e = Streams::open(settings.clone().start_timeout(NEVER)).unwrap_err();
+        assert_eq!(e.kind(), ErrorKind::Connect, "{e}");
+        Streams::open(settings.url_option("abortConnect", false)).unwrap();
+    }
 }

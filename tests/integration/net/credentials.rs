@@ -160,6 +160,7 @@ fn failing_provider_is_reported_and_its_last_result_is_used() {
         let open = |successes| {
             let calls = AtomicU32::new(0);
             let settings = settings(&server.url(), "t", 1).connect_timeout(Duration::from_secs(2));
+            let settings = settings.start_timeout(ms(1));
             Streams::open(settings.credentials_provider(move || {
                 if calls.fetch_add(1, SeqCst) < successes {
                     return Ok(Credentials::new("default", ""));

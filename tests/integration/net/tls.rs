@@ -94,7 +94,7 @@ fn ssl_host_replaces_the_name_that_is_verified() {
     let pki = Pki::new();
     let server = pki.server().start().unwrap();
     let settings = pki.trust(Settings::default().url(server.tcp_url()));
-    let e = Streams::open(settings.url_option("sslHost", "db.test")).unwrap_err();
+    let e = open_error(settings.url_option("sslHost", "db.test"));
     assert!(e.to_string().contains("for a different name"), "{e}");
 }
 
@@ -129,7 +129,7 @@ fn each_handshake_failure_has_its_own_error() {
         ),
     ] {
         let server = server.start().unwrap();
-        let e = Streams::open(settings.url(server.tcp_url())).unwrap_err();
+        let e = open_error(settings.url(server.tcp_url()));
         assert!(e.to_string().contains(expected), "{expected}: {e}");
         assert_eq!(
             (e.kind(), e.outcome()),
@@ -144,7 +144,7 @@ fn each_handshake_failure_has_its_own_error() {
     assert_eq!(call_count(&plain, "hello"), 0);
 
     let encrypted = pki.server().start().unwrap();
-    let e = Streams::connect(format!("redis://127.0.0.1:{}", encrypted.port())).unwrap_err();
+    let e = open_error(Settings::default().url(format!("redis://127.0.0.1:{}", encrypted.port())));
     assert!(e.to_string().contains("rediss://"), "{e}");
 }
 
@@ -189,7 +189,7 @@ fn server_certificate_that_is_configured_as_the_ca_is_trusted() {
     for ((ca, server), expected) in cases {
         let server = server.start().unwrap();
         let settings = settings(&server.tcp_url(), "t", 1).tls_ca(pki.ca() + &ca);
-        match (Streams::open(settings), expected) {
+        match (Streams::open(settings.start_timeout(ms(1))), expected) {
             (Ok(streams), None) => publish(&streams, "t", 0..1),
             (Err(e), Some(expected)) => assert!(e.to_string().contains(expected), "{e}"),
             (result, _) => panic!("expected {expected:?}: {:?}", result.err()),
@@ -342,7 +342,7 @@ fn password_and_private_key_appear_in_no_output() {
         (base(&url).tls_key(&key[10..]), false),
     ] {
         write!(output, "{settings:#?} {}", settings.summary()).unwrap();
-        let opened = Streams::open(settings);
+        let opened = Streams::open(settings.start_timeout(ms(1)));
         write!(output, "{opened:?}").unwrap();
         assert_eq!(opened.is_ok(), connects, "{opened:?}");
 
